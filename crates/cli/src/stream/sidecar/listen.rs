@@ -18,8 +18,8 @@ use url::{Host, Url};
 use super::budget::{Budget, Exhausted, Reservation};
 use super::messages::Messages;
 use super::secret::{SECRET_ENV, Secret};
-use super::socket;
 use super::status::Status;
+use super::{socket, trace_context};
 use crate::args::UsageError;
 use crate::process::log_writer::print_line;
 use crate::process::signals::Signals;
@@ -34,8 +34,6 @@ const MAX_CONNECTIONS: usize = 768;
 const MAX_KEPT_CONNECTIONS: usize = 512;
 /// Longer than common clients keep an idle connection, so that closing it does not hit a request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
-/// The length that W3C Trace Context requires to be passed on.
-const MAX_TRACESTATE_BYTES: usize = 512;
 
 /// A bound socket. Its clients wait until [`serve`](Self::serve) is called.
 pub(crate) struct Listener {
@@ -209,11 +207,10 @@ async fn receive(
         })??;
     let messages = Messages::parse(&body).map_err(|error| Rejection::new(StatusCode::BAD_REQUEST, error))?;
     reservation.grow(messages.overhead())?;
-    let Some(parent) = text(headers, "traceparent").filter(|parent| is_traceparent(parent)) else {
+    let context = trace_context::validate(text(headers, "traceparent"), text(headers, "tracestate"));
+    let Some((parent, tracestate)) = context else {
         return Ok((messages.list, reservation));
     };
-    let tracestate =
-        text(headers, "tracestate").filter(|state| (1..=MAX_TRACESTATE_BYTES).contains(&state.len()));
     reservation.grow(messages.list.len() * tracestate.map_or(0, str::len))?;
     let add_trace = |message: Message| message.trace_context(parent, tracestate.map(str::to_owned));
     Ok((messages.list.into_iter().map(add_trace).collect(), reservation))
@@ -293,10 +290,4 @@ async fn read_body(mut payload: Payload, reservation: &mut Reservation) -> Resul
 /// Returns a header's value, which is empty if it is not ASCII.
 fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name).map(|value| value.to_str().unwrap_or_default())
-}
-
-/// Checks the shape of a W3C `traceparent`. That standard has an invalid one ignored.
-fn is_traceparent(value: &str) -> bool {
-    value.split('-').map(str::len).eq([2, 32, 16, 2])
-        && value.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f' | b'-'))
 }

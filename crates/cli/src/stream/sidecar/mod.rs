@@ -9,3 +9,4 @@ mod messages;
 pub(crate) mod secret;
 mod socket;
 pub(crate) mod status;
+mod trace_context;

@@ -16,8 +16,9 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use url::Url;
 
-use self::request::{Body, trace_headers};
+use self::request::Body;
 use super::secret::Secret;
+use super::trace_context;
 use crate::args::UsageError;
 
 /// The reason for which the consumer starts suspended.
@@ -75,8 +76,11 @@ impl Application {
         let _running = Arc::clone(&self.running);
         let secret = self.secret.as_ref().map(Secret::expose);
         let mut request = self.client.post(self.url.clone()).header(CONTENT_TYPE, "application/json");
-        for (name, value) in trace_headers(message.traceparent(), message.tracestate()) {
-            request = request.header(name, value);
+        if let Some((parent, state)) = trace_context::validate(message.traceparent(), message.tracestate()) {
+            request = request.header("traceparent", parent);
+            if let Some(state) = state {
+                request = request.header("tracestate", state);
+            }
         }
         if let Some(secret) = secret {
             request = request.bearer_auth(secret);

@@ -1,4 +1,4 @@
-//! The body and headers of a forwarded message. `docs/reference/sidecar.openapi.json` describes them.
+//! The body of a forwarded message. `docs/reference/sidecar.openapi.json` describes it.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -8,10 +8,6 @@ use base64::prelude::BASE64_STANDARD;
 use rsc_client::consumer::Message;
 use rsc_protocol::FencingToken;
 use serde::Serialize;
-
-/// The longest `tracestate` that the W3C asks every system to accept. A server rejects a request
-/// whose headers are too long.
-const MAX_TRACESTATE_BYTES: usize = 512;
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -57,56 +53,6 @@ impl<'a> Body<'a> {
         } else {
             self.fields.remove(&name);
             self.binary_fields.insert(name, BASE64_STANDARD.encode(value));
-        }
-    }
-}
-
-/// Returns the valid parts of a trace context as headers. An invalid one must not fail its message.
-pub(super) fn trace_headers<'a>(
-    parent: Option<&'a str>,
-    state: Option<&'a str>,
-) -> impl Iterator<Item = (&'static str, &'a str)> {
-    let parent = parent.filter(|parent| is_traceparent(parent));
-    let state = state.filter(|state| parent.is_some() && is_tracestate(state));
-    [("traceparent", parent), ("tracestate", state)]
-        .into_iter()
-        .filter_map(|(name, value)| Some((name, value?)))
-}
-
-fn is_traceparent(text: &str) -> bool {
-    let parts: Vec<&str> = text.splitn(4, '-').collect();
-    let [version, trace_id, span_id, flags] = parts[..] else { return false };
-    let is_hex = |part: &str, digits: usize| {
-        part.len() == digits && part.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'))
-    };
-    let is_id = |part: &str, digits: usize| is_hex(part, digits) && part.bytes().any(|digit| digit != b'0');
-    is_hex(version, 2) && version != "ff" && is_id(trace_id, 32) && is_id(span_id, 16) && is_hex(flags, 2)
-}
-
-fn is_tracestate(text: &str) -> bool {
-    text.len() <= MAX_TRACESTATE_BYTES && text.bytes().all(|byte| matches!(byte, b' '..=b'~'))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn drops_an_invalid_trace_context() {
-        let valid = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
-        let count = |parent: &str, state: &str| trace_headers(Some(parent), Some(state)).count();
-        assert_eq!(count(valid, "a=b"), 2);
-        for state in ["a=b\r\nx-admin: 1", "a=\u{e9}", &"a".repeat(513)] {
-            assert_eq!(count(valid, state), 1, "{state}");
-        }
-        for parent in [
-            String::new(),
-            valid.to_uppercase(),
-            format!("{valid}\r\nx-admin: 1"),
-            valid.replacen("00", "ff", 1),
-            valid.replace("b7ad6b7169203331", "0000000000000000"),
-        ] {
-            assert_eq!(count(&parent, "a=b"), 0, "{parent}");
         }
     }
 }
