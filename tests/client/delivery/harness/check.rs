@@ -2,7 +2,8 @@
 //!
 //! These invariants must hold under any injected fault:
 //!
-//! 1. Every message that Redis accepted was handled, and none whose publish failed.
+//! 1. Every message that Redis accepted was handled, and none whose publish failed. A library
+//!    producer wrote none twice, and learned every outcome.
 //! 2. Within a shard, the messages of a key are handled one at a time, in ID order. Each is
 //!    delivered directly after its predecessor succeeded. A new owner may go back, but then repeats
 //!    all later messages too.
@@ -19,10 +20,9 @@
 //! 6. Across all shards, the confirmed messages of a key are handled in the order of publishing.
 //!    Once the key is handled in another shard, no earlier message is repeated. See
 //!    [`find_overtaking`].
-//!
-//! A message whose publish had an unknown outcome is exempt from invariants 1 and 6.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::hash::{BuildHasher, RandomState};
 
 use super::history::{
     HandlerCall, Id, MAX_CONCURRENCY, Outcome, ProcessExit, ProcessHistory, Session, SessionEnd,
@@ -173,6 +173,7 @@ pub(crate) fn check(histories: &[ProcessHistory], published: &Published) -> Find
         findings.violations.extend(history.log_errors.iter().map(describe));
     }
     let counts = count(histories, published, &mut findings);
+    check_written_once(histories, published, &mut findings);
     let mut ownerships: Vec<Ownership<'_>> = Vec::new();
     for (process, history) in histories.iter().enumerate() {
         ownerships.extend(history.sessions.iter().map(|session| Ownership {
@@ -224,6 +225,22 @@ fn count(histories: &[ProcessHistory], published: &Published, findings: &mut Fin
         }
     }
     counts
+}
+
+/// Checks that all deliveries of a confirmed message come from the same stream entry (invariant 1).
+fn check_written_once(histories: &[ProcessHistory], published: &Published, findings: &mut Findings) {
+    // A hash of the entry keeps a long run's memory low.
+    let hasher = RandomState::new();
+    let mut entries = vec![None; published.statuses.len()];
+    for session in histories.iter().flat_map(|history| &history.sessions) {
+        let is_confirmed = |call: &&HandlerCall| published.status(call.sequence) == Some(Status::Confirmed);
+        for call in session.calls.iter().filter(is_confirmed) {
+            let entry = hasher.hash_one((session.shard, call.id()));
+            if *entries[at(call.sequence)].get_or_insert(entry) != entry {
+                findings.violations.push(format!("message {} was written twice", call.sequence));
+            }
+        }
+    }
 }
 
 fn at(sequence: u32) -> usize {

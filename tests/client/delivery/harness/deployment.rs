@@ -1,5 +1,6 @@
 //! The system under test.
 
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use rsc_client::Credentials;
@@ -10,6 +11,7 @@ use tokio::sync::watch;
 
 use super::consumers::{ConsumerConfig, Consumers};
 use super::coordinators::{Coordinators, MEMBER, PASSWORD};
+use super::link::Link;
 use super::producers;
 use super::publisher::{Load, Publisher};
 use super::raw_producer::RawProducer;
@@ -30,6 +32,7 @@ pub(crate) struct Deployment {
     pub(crate) consumers: Consumers,
     /// While a resize is being requested, the index of the coordinator that got the request.
     pub(super) resize_request: watch::Sender<Option<usize>>,
+    producer_link: OnceLock<Link>,
 }
 
 impl Deployment {
@@ -68,6 +71,7 @@ impl Deployment {
             shards,
             consumers,
             resize_request: watch::Sender::new(None),
+            producer_link: OnceLock::new(),
         }
     }
 
@@ -84,6 +88,11 @@ impl Deployment {
             .credentials(Credentials::login(MEMBER, PASSWORD))
             .stream(&self.stream.prefix);
         self.coordinators.urls().into_iter().fold(builder, |builder, url| builder.coordinator(url))
+    }
+
+    /// Returns the path to Redis of the producers that [`Self::publish_with_producers`] starts.
+    pub(super) fn producer_link(&self) -> &Link {
+        self.producer_link.get_or_init(|| Link::new(self))
     }
 
     /// Makes the coordinators trim the acknowledged messages that are older than `window`.

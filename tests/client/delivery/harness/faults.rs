@@ -8,7 +8,6 @@ use rand::{RngExt, SeedableRng};
 use tokio::time::{sleep, timeout};
 
 use super::deployment::Deployment;
-use super::producers;
 use super::shards::MAX_SHARDS;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,7 +23,7 @@ pub(crate) enum Fault {
     Pause,
     /// Stops all coordinators for longer than a lease, so every shard is lost.
     Outage,
-    /// Closes the producers' Redis connections, which can leave a publish without a reply.
+    /// Drops a reply to the producers, and closes their Redis connections.
     Disconnect,
     /// Replaces a Redis master with its replica, without losing writes.
     Failover,
@@ -46,6 +45,9 @@ const ROUND: [Fault; 8] = [
 
 /// How long a fault that is aimed at a resize waits for one.
 const MAX_RESIZE_WAIT: Duration = Duration::from_millis(1_500);
+
+/// How long replies are dropped if no producer sends anything. Below their publish timeout.
+const MAX_REPLY_WAIT: Duration = Duration::from_millis(400);
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct FaultCounts {
@@ -153,8 +155,8 @@ impl FaultInjector {
                 self.faults.outages += 1;
             }
             Fault::Disconnect => {
-                deployment.redis.disconnect(producers::CLIENT_NAME).await;
-                self.faults.disconnects += 1;
+                let is_lost = deployment.producer_link().drop_replies(MAX_REPLY_WAIT).await;
+                self.faults.disconnects += usize::from(is_lost);
             }
             Fault::Failover => {
                 let shard = deployment.shards.get(self.rng.random_range(0..MAX_SHARDS));

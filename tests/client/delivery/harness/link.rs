@@ -1,7 +1,9 @@
-//! The network path of one consumer, which a test can partition.
+//! The network path of a client, which a test can partition.
 
 use std::ops::ControlFlow;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
 use super::deployment::Deployment;
 use rsc_testkit::{Hook, Proxy};
@@ -19,6 +21,7 @@ pub(super) enum Unreachable {
 pub(super) struct Link {
     redis: Vec<Proxy>,
     coordinators: Vec<Proxy>,
+    hook: AnnounceProxies,
 }
 
 impl Link {
@@ -29,7 +32,7 @@ impl Link {
             nodes.iter().map(|port| Proxy::with_hook(Some(*port), hook.clone())).collect();
         hook.ports.set(nodes.into_iter().zip(redis.iter().map(Proxy::port)).collect()).unwrap();
         let ports = (0..deployment.coordinators.len()).map(|index| deployment.coordinators.port(index));
-        Link { redis, coordinators: ports.map(Proxy::start).collect() }
+        Link { redis, coordinators: ports.map(Proxy::start).collect(), hook }
     }
 
     pub(super) fn redis_url(&self) -> String {
@@ -38,6 +41,22 @@ impl Link {
 
     pub(super) fn coordinator_urls(&self) -> Vec<String> {
         self.coordinators.iter().map(Proxy::http_url).collect()
+    }
+
+    /// Discards what Redis sends until a reply is lost, for at most `limit`, and then closes the
+    /// connections. Returns whether a reply was lost.
+    pub(super) async fn drop_replies(&self, limit: Duration) -> bool {
+        self.redis.iter().for_each(Proxy::mute_open_connections);
+        let replies = || self.hook.replies.load(Ordering::Relaxed);
+        let (before, started) = (replies(), Instant::now());
+        while replies() == before && started.elapsed() < limit {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        let is_lost = replies() > before;
+        for (proxy, (node, _)) in self.redis.iter().zip(self.hook.ports.wait()) {
+            proxy.set_upstream(Some(*node));
+        }
+        is_lost
     }
 
     /// Holds back traffic until [`Self::heal`].
@@ -66,10 +85,13 @@ impl Link {
 struct AnnounceProxies {
     /// The port of each node, and that of its proxy.
     ports: Arc<OnceLock<Vec<(u16, u16)>>>,
+    /// The number of chunks that Redis has sent.
+    replies: Arc<AtomicU64>,
 }
 
 impl Hook for AnnounceProxies {
     fn on_reply(&mut self, bytes: &mut Vec<u8>) -> ControlFlow<()> {
+        self.replies.fetch_add(1, Ordering::Relaxed);
         let ports = self.ports.wait();
         // The client of a single server discovers no addresses.
         if ports.len() > 1

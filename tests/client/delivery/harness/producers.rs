@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use rsc_client::ConnectionSettings;
 use rsc_client::producer::{Message, Producer, PublishError};
 use tokio::time::sleep;
 
@@ -42,7 +43,12 @@ impl Keys {
 pub(super) async fn start(deployment: &Deployment, publisher: &mut Publisher, keys_per_task: u32, seed: u64) {
     let mut producers = Vec::new();
     for _ in 0..PRODUCERS {
-        let builder = deployment.producer().publish_timeout(Duration::from_millis(500));
+        let urls = vec![deployment.producer_link().redis_url()];
+        let redis = ConnectionSettings { urls, ..deployment.redis.settings(CLIENT_NAME) };
+        let builder = deployment.producer().redis_settings(redis);
+        // The command timeout leaves a busy machine time to find out every outcome.
+        let builder =
+            builder.publish_timeout(Duration::from_millis(500)).command_timeout(Duration::from_secs(10));
         producers.push(builder.start().await.unwrap());
     }
     for task in 0..TASKS {
@@ -112,7 +118,11 @@ async fn publish_concurrently(producer: &Producer, keys: Keys, sequences: Range<
 fn status(result: PublishResult, ledger: &Ledger) -> Status {
     match result {
         Ok(()) => Status::Confirmed,
-        Err(error) if error.may_be_published() => Status::Unknown,
+        // No fault keeps Redis unreachable for the publish timeout.
+        Err(error) if error.may_be_published() => {
+            ledger.published().errors.push(error.to_string());
+            Status::Unknown
+        }
         // A shard was deleted, and no coordinator could supply the new routing.
         Err(PublishError::StaleRoute { .. }) => Status::Failed,
         Err(error) if error.is_retryable() => Status::Failed,

@@ -57,7 +57,10 @@ impl Report<'_> {
                 format!("{}, {}", findings.reordered, findings.overtaking),
             ),
             ("duplicates, unexplained ones", format!("{}, {}", findings.duplicates(), findings.unexplained)),
-            ("library producers, disconnections", format!("{PRODUCERS}, {}", faults.disconnects)),
+            (
+                "library producers, faults that lost their replies",
+                format!("{PRODUCERS}, {}", faults.disconnects),
+            ),
             (
                 "their messages: confirmed, failed, unknown outcome",
                 [Status::Confirmed, Status::Failed, Status::Unknown]

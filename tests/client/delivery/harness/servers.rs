@@ -80,15 +80,6 @@ impl Servers {
         failover.await.unwrap();
     }
 
-    /// Closes all connections of the clients with this name.
-    pub(crate) async fn disconnect(&self, client_name: &str) {
-        for node in self.nodes() {
-            for port in node.client_ports(client_name).await {
-                let _: u64 = node.command(&["CLIENT", "KILL", "ADDR", &format!("127.0.0.1:{port}")]).await;
-            }
-        }
-    }
-
     /// Sums a field of `INFO` over all nodes.
     pub(crate) fn statistic(&self, name: &str) -> u64 {
         let value = |node: &RedisServer| {
