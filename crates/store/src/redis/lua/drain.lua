@@ -96,8 +96,8 @@ local function known_large_in(start, stop, wants_last)
   local best, best_position
   for id in pairs(known_large) do
     local position = sortable(id)
-    local is_in_range = position <= highest and (position > lowest or (position == lowest and not is_exclusive))
-    if is_in_range and (not best or (position > best_position) == wants_last) then
+    local is_from_start = position > lowest or (position == lowest and not is_exclusive)
+    if is_from_start and position <= highest and (not best or (position > best_position) == wants_last) then
       best, best_position = id, position
     end
   end
