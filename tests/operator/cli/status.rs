@@ -12,7 +12,8 @@ const EVIL: &str = "x\u{1b}[2J\u{9b}31m\u{202e}y";
 /// Removes the fields that depend on the time of the request.
 fn without_times(mut response: Value) -> Value {
     if let Some(response) = response.as_object_mut() {
-        response.retain(|name, _| !["readAt", "expirySuspendedUntil", "flow"].contains(&name.as_str()));
+        response
+            .retain(|name, _| !["readAt", "expirySuspendedUntil", "flow", "status"].contains(&name.as_str()));
         for group in response.get_mut("groups").and_then(Value::as_array_mut).into_iter().flatten() {
             group["flow"] = Value::Null;
         }

@@ -67,15 +67,17 @@ pub(super) async fn provision(
             .await
             .map_err(|failure| ProvisionError::Store(failure.into_error()))?;
         let mut failures: Vec<(String, ServerError)> = Vec::new();
-        let mut created = Vec::new();
+        let mut provisioned = Vec::new();
         for ((key, _), reply) in commands.into_iter().zip(replies) {
             match reply {
-                Ok(_) => created.push(key),
-                Err(error) if error.code == mode.expected_error() => {}
-                Err(error) => failures.push((key, error)),
+                Err(error) if error.code != mode.expected_error() => failures.push((key, error)),
+                _ => provisioned.push(key),
             }
         }
-        count_reads(client, created, consumer_group, deadline).await;
+        // This includes existing groups, because raising a new shard's fence creates one.
+        if matches!(mode, Mode::Create) {
+            count_reads(client, provisioned, consumer_group, deadline).await;
+        }
         // A full Redis replies `OOM` even if the group exists. `XPENDING` succeeds only if it does.
         let exists = |key: &str| {
             redis::cmd("XPENDING").arg(key).arg(consumer_group).arg("-").arg("+").arg(1).to_owned()
