@@ -211,7 +211,9 @@ async fn health_reports_corrupt_and_missing_groups() {
         "{actor}"
     );
     let mut summary = api.get(&monitoring_path(&fine)).await.json();
-    assert!(summary.as_object_mut().unwrap().remove("flow").is_some());
+    for field in ["flow", "status"] {
+        assert!(summary.as_object_mut().unwrap().remove(field).is_some(), "{field}");
+    }
     assert_eq!(summary, api.get(&group_path(&fine)).await.json());
 }
 

@@ -17,7 +17,11 @@ async fn lists_streams_in_pages() {
     let orders = json!({"streamPrefix": "orders", "shardCount": 2, "consumerGroups": ["billing", "mail"],
         "retentionWindowMs": 1000, "deleting": false, "ordered": true});
     let second = api.get("/coord/v1/monitoring/streams?limit=1&after=a:b").await.success();
-    assert_eq!(second, json!({"streams": [orders], "next": null}));
+    assert_eq!((second["streams"].as_array().unwrap().len(), &second["next"]), (1, &json!(null)));
+    // The size and the rate depend on the time of the first sample.
+    for (field, expected) in orders.as_object().unwrap() {
+        assert_eq!(&second["streams"][0][field], expected, "{field}");
+    }
     fixture.expect("streams", 0, &["a:b", "billing, mail", "1s"]).await;
 }
 

@@ -1,4 +1,4 @@
-//! Remembers which messages are too large to read again (protocol: "Large messages").
+//! Remembers which messages are too large to read again (protocol: "Lag and message flow").
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};

@@ -1,5 +1,5 @@
 -- Carries the IDs of a shard's large messages from one call to the next, so that each is copied at
--- most once (protocol: "Large messages"). Follows drain.lua.
+-- most once (protocol: "Lag and message flow"). Follows drain.lua.
 --
 -- The script's last argument is the note from the previous call, or ''. The script ends with
 -- `return with_note(reply)`. A note is "peak margin ID...": its IDs count as existing until the
