@@ -27,6 +27,8 @@ use crate::process::signals::Signals;
 const MAX_BODY_BYTES: usize = 16 << 20;
 /// How long a client may take to send its body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the rest of a rejected body is discarded, so that its sender can read the response.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Further connections wait to be accepted. This leaves files for Redis under a limit of 1,024.
 const MAX_CONNECTIONS: usize = 768;
 /// With more connections than this, each is closed after its response. actix does not limit the time
@@ -76,6 +78,7 @@ impl Listener {
                 .workers(1)
                 .max_connections(MAX_CONNECTIONS)
                 .keep_alive(IDLE_TIMEOUT)
+                .client_disconnect_timeout(CLOSE_TIMEOUT)
                 .on_connect({
                     let connections = Arc::downgrade(&connections);
                     move |_, data| drop(data.insert(connections.upgrade()))
