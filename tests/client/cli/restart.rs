@@ -86,10 +86,10 @@ async fn crash_loop_resumes_at_once_and_moves_no_other_shard() {
         assert!(next["fencingToken"].as_u64() > last["fencingToken"].as_u64(), "{last}, then {next}");
         last = next;
     }
-    // The median tolerates a busy test machine.
+    // A busy test machine can delay any start, but a wait in our code would delay them all.
     delays.sort();
     println!("first message after {delays:?}");
-    assert!(delays[2] < Duration::from_millis(500), "{delays:?}");
+    assert!(delays[0] < Duration::from_millis(500), "{delays:?}");
     assert_eq!((fixture.events("revoked").len(), fixture.events("lost").len()), (1, 0));
     assert_eq!(fixture.events("assigned").len(), 3 + 5);
     assert_eq!(fs::read_dir(fixture.path("state")).unwrap().count(), 2);

@@ -2,7 +2,7 @@
 
 use std::net::{SocketAddr, TcpListener};
 use std::process::ExitCode;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use actix_web::http::header::{self, HeaderMap};
@@ -71,7 +71,7 @@ impl Listener {
             producer: producer.clone(),
             secret: self.secret,
             budget: Budget::default(),
-            connections: Arc::clone(&connections),
+            connections: Arc::downgrade(&connections),
         });
         let server =
             HttpServer::new(move || App::new().app_data(state.clone()).default_service(web::to(respond)))
@@ -79,9 +79,8 @@ impl Listener {
                 .max_connections(MAX_CONNECTIONS)
                 .keep_alive(IDLE_TIMEOUT)
                 .client_disconnect_timeout(CLOSE_TIMEOUT)
-                .on_connect({
-                    let connections = Arc::downgrade(&connections);
-                    move |_, data| drop(data.insert(connections.upgrade()))
+                .on_connect(move |_, data| {
+                    data.insert(Arc::clone(&connections));
                 })
                 .shutdown_timeout(BODY_TIMEOUT.saturating_add(publish_time).as_secs().saturating_add(1))
                 .disable_signals()
@@ -114,8 +113,8 @@ struct State {
     producer: Producer,
     secret: Option<Secret>,
     budget: Budget,
-    /// Each open connection holds a clone.
-    connections: Arc<()>,
+    /// Each open connection holds a strong reference, and so does the server.
+    connections: Weak<()>,
 }
 
 /// The reason why nothing of a request was published.
@@ -187,7 +186,7 @@ async fn respond(
     let outcomes: Vec<Outcome> = results.into_iter().map(Outcome::from).collect();
     let body = reservation.into_body(serde_json::to_vec(&outcomes)?);
     let mut response = HttpResponse::build(status).content_type("application/json").body(body);
-    if Arc::strong_count(&state.connections) > MAX_KEPT_CONNECTIONS {
+    if state.connections.strong_count() > MAX_KEPT_CONNECTIONS {
         response.head_mut().set_connection_type(ConnectionType::Close);
     }
     Ok(response)
