@@ -19,13 +19,14 @@ local action = table.remove(ARGV)
 
 -- A receipt is a number and a space, followed by the reply in MessagePack.
 local stored = redis.call('GET', receipt)
-local latest, reply_at = string.match(stored or '', '^(%d+) ()')
+-- The empty capture `()` returns its position in the string, which is where the reply starts.
+local latest, reply_offset = string.match(stored or '', '^(%d+) ()')
 if not latest then
   if action ~= 'create' then
     return { 'NO_RECEIPT', {}, {} }
   end
-elseif latest == number and reply_at <= #stored then
-  return cmsgpack.unpack(string.sub(stored, reply_at))
+elseif latest == number and reply_offset <= #stored then
+  return cmsgpack.unpack(string.sub(stored, reply_offset))
 elseif tonumber(latest) >= tonumber(number) then
   return { 'NO_REPLY', {}, {} }
 end

@@ -188,7 +188,7 @@ async fn second_signal_aborts_batch() {
     .await;
     running.signal(Signal::TERM);
     wait_until("the signal is received", async || {
-        fixture.stderr().contains("shutting down after the current batch")
+        fixture.stderr().contains("shutting down after the messages in flight")
     })
     .await;
     assert!(!running.has_exited(), "the first signal waits for the batch");

@@ -36,7 +36,8 @@ async fn documented_script_applies_each_message_once() {
     let calls = Arc::new(AtomicU64::new(0));
     let in_handler = apply.clone();
     let handler = move |message: Message| {
-        let (applying, calls) = (in_handler(message.id().to_owned(), number(&message)), Arc::clone(&calls));
+        let applying = in_handler(message.id().to_owned(), number(&message));
+        let calls = Arc::clone(&calls);
         async move {
             applying.await?;
             // Every other call behaves as if the script's reply was lost.

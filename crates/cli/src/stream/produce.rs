@@ -190,8 +190,9 @@ async fn produce(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {
         if !is_reading && in_flight.is_empty() {
             break;
         }
-        let (room, was_requested) = (window.room(), shutdown.is_requested);
-        // A part is submitted when `in_flight` is polled, so that comes before reading the next one.
+        let room = window.room();
+        let was_requested = shutdown.is_requested;
+        // A call is submitted when `in_flight` is polled, so that comes before reading the next one.
         tokio::select! {
             biased;
             () = shutdown.requested() => {
@@ -203,9 +204,9 @@ async fn produce(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {
                     sequence - count
                 );
             }
-            Some(part) = in_flight.next() => {
-                report(&part, &mut counts, &mut shutdown).await?;
-                window.finished(part.load, part.elapsed);
+            Some(call) = in_flight.next() => {
+                report(&call, &mut counts, &mut shutdown).await?;
+                window.finished(call.load, call.elapsed);
             }
             error = producer.fatal_error(), if is_reading => fatal_error = Some(error),
             next = async { source.next(limiter.due(room as u64).await).await }, if is_reading && room > 0 => match next {
@@ -281,7 +282,7 @@ impl Shutdown {
     async fn requested(&mut self) {
         self.signals.next().await;
         if !self.is_requested {
-            tracing::info!("shutting down after the current batch");
+            tracing::info!("shutting down after the messages in flight");
         }
         self.is_requested = true;
         self.log.begin_shutdown();
@@ -304,7 +305,7 @@ impl Shutdown {
 }
 
 /// The messages of one call, with their outcomes.
-struct Part {
+struct CompletedCall {
     first_sequence: u64,
     keys: Vec<Vec<u8>>,
     outcomes: Vec<Result<Published, PublishError>>,
@@ -312,24 +313,27 @@ struct Part {
     elapsed: Duration,
 }
 
-async fn publish(producer: &Producer, lines: Vec<Input>, first_sequence: u64, load: Load) -> Part {
-    let (started, sent_at) = (Instant::now(), now_us().to_string());
-    let convert = |(sequence, line): (u64, Input)| {
+async fn publish(producer: &Producer, lines: Vec<Input>, first_sequence: u64, load: Load) -> CompletedCall {
+    let started = Instant::now();
+    let sent_at = now_us().to_string();
+    let mut keys = Vec::with_capacity(lines.len());
+    let mut messages = Vec::with_capacity(lines.len());
+    for (sequence, line) in (first_sequence..).zip(lines) {
         let message = Message::new(&line.key)
             .field("key", &line.key)
             .field("sequence", sequence.to_string())
             .field("sent_at", &sent_at)
             .field(line.name, &line.value);
-        (line.key, message)
-    };
-    let (keys, messages) = (first_sequence..).zip(lines).map(convert).unzip();
+        keys.push(line.key);
+        messages.push(message);
+    }
     let outcomes = producer.publish_batch(messages).await;
-    Part { first_sequence, keys, outcomes, load, elapsed: started.elapsed() }
+    CompletedCall { first_sequence, keys, outcomes, load, elapsed: started.elapsed() }
 }
 
 /// Adds the outcomes to `counts` and to the log, which remembers a failed write.
-async fn report(part: &Part, counts: &mut Counts, shutdown: &mut Shutdown) -> anyhow::Result<()> {
-    for outcome in &part.outcomes {
+async fn report(call: &CompletedCall, counts: &mut Counts, shutdown: &mut Shutdown) -> anyhow::Result<()> {
+    for outcome in &call.outcomes {
         match outcome {
             Ok(_) => counts.published += 1,
             Err(error) => {
@@ -339,9 +343,9 @@ async fn report(part: &Part, counts: &mut Counts, shutdown: &mut Shutdown) -> an
             }
         }
     }
-    let lines: Vec<LogLine<'_>> = (part.first_sequence..)
-        .zip(&part.keys)
-        .zip(&part.outcomes)
+    let lines: Vec<LogLine<'_>> = (call.first_sequence..)
+        .zip(&call.keys)
+        .zip(&call.outcomes)
         .map(|((sequence, key), outcome)| log_line(sequence, key, outcome))
         .collect();
     let log = Arc::clone(&shutdown.log);
@@ -349,7 +353,7 @@ async fn report(part: &Part, counts: &mut Counts, shutdown: &mut Shutdown) -> an
         log.error().is_some() || shutdown.unless_forced(log.write_all(&lines)).await.is_some(),
         "aborted by a second signal after publishing at least {} messages; --log output is incomplete from sequence {}",
         counts.published,
-        part.first_sequence
+        call.first_sequence
     );
     Ok(())
 }

@@ -22,7 +22,7 @@ pub(crate) struct Incarnation {
     pub(crate) sequence: u64,
     file: Option<IdentityFile>,
     /// Whether the IDs are a dead process's, and the coordinator has not yet accepted them from us.
-    is_on_trial: bool,
+    is_resume_unconfirmed: bool,
     /// Whether the coordinator may be keeping shards from other members for us.
     may_own_shards: bool,
 }
@@ -35,7 +35,7 @@ impl Incarnation {
             instance_id: random_instance_id(),
             sequence: wall_millis(),
             file: None,
-            is_on_trial: false,
+            is_resume_unconfirmed: false,
             may_own_shards: false,
         }
     }
@@ -56,11 +56,11 @@ impl Incarnation {
             incarnation.member_id = stored.member_id;
             incarnation.instance_id = stored.instance_id;
             incarnation.sequence = stored.first_sequence + SEQUENCES_PER_START;
-            incarnation.is_on_trial = true;
+            incarnation.is_resume_unconfirmed = true;
         }
         file.write(incarnation.ids())?;
         let member = &incarnation.member_id;
-        tracing::info!(member, file = %file.path().display(), resumed = incarnation.is_on_trial, "identity stored");
+        tracing::info!(member, file = %file.path().display(), resumed = incarnation.is_resume_unconfirmed, "identity stored");
         incarnation.file = Some(file);
         Ok(incarnation)
     }
@@ -80,7 +80,7 @@ impl Incarnation {
 
     pub(crate) fn on_response(&mut self, request: &HeartbeatRequest, response: &HeartbeatResponse) {
         if response.status == Status::Ok {
-            self.is_on_trial = false;
+            self.is_resume_unconfirmed = false;
             let has_left = request.member_epoch == HeartbeatEpoch::LEAVE
                 && request.owned_shards.is_empty()
                 && request.revoking_shards.iter().all(RevokingReport::is_finished);
@@ -93,11 +93,11 @@ impl Incarnation {
     /// That happens if another process has used the member ID since, or if the file was rolled back.
     /// `retries` is the number of `RETRY` responses in a row.
     pub(crate) fn replace_if_refused(&mut self, status: Status, retries: u64) -> bool {
-        if !self.is_on_trial || (status != Status::InvalidRequest && retries < MAX_RETRIES) {
+        if !self.is_resume_unconfirmed || (status != Status::InvalidRequest && retries < MAX_RETRIES) {
             return false;
         }
         tracing::warn!(member = self.member_id, "stored identity refused; its shards wait for the lease");
-        self.is_on_trial = false;
+        self.is_resume_unconfirmed = false;
         self.instance_id = random_instance_id();
         let ids = self.ids();
         if let Some(file) = &mut self.file

@@ -1,4 +1,4 @@
-//! What a producer knows about its receipts in Redis (protocol: "Idempotent publishing").
+//! Tracks the batch numbers and expiry of a producer's receipts (protocol: "Idempotent publishing").
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -13,8 +13,8 @@ use super::shared::Shared;
 const MAX_IDLE: Duration = Duration::from_secs(60);
 /// Limits how much a long publish timeout adds to a receipt's lifetime.
 const MAX_RECOVERY: Duration = Duration::from_secs(3_600);
-/// How long a shard publishes without a receipt after Redis has refused one.
-const SUSPENSION: Duration = Duration::from_secs(10);
+/// How long a shard publishes without a receipt after one was unavailable.
+const DISABLED_FOR: Duration = Duration::from_secs(10);
 
 /// The receipts of the shards that have no batch in flight.
 pub(super) struct Receipts {
@@ -52,7 +52,7 @@ pub(super) struct Receipt {
     number: u64,
     /// A batch that starts before this time ends before the receipt expires.
     fresh_until: Duration,
-    suspended_until: Duration,
+    disabled_until: Duration,
 }
 
 impl Receipt {
@@ -74,12 +74,12 @@ impl Receipt {
         self.fresh_until = Duration::ZERO;
     }
 
-    pub(super) fn is_suspended(&self, now: Duration) -> bool {
-        now < self.suspended_until
+    pub(super) fn is_disabled(&self, now: Duration) -> bool {
+        now < self.disabled_until
     }
 
-    pub(super) fn suspend(&mut self, now: Duration) {
-        self.suspended_until = now + SUSPENSION;
+    pub(super) fn disable(&mut self, now: Duration) {
+        self.disabled_until = now + DISABLED_FOR;
     }
 
     /// Returns the call that creates or renews the receipt. It uses up a number.

@@ -186,7 +186,7 @@ impl Sender<'_> {
 
     fn on_reply(&mut self, Reply { shard, mut publish_ids, outcomes, stop, timed_out, receipt }: Reply) {
         self.receipts.put_back(shard, receipt);
-        let is_raise = publish_ids.is_empty();
+        let only_raises_fence = publish_ids.is_empty();
         let mut unsent = publish_ids.split_off(outcomes.len());
         for (publish_id, outcome) in publish_ids.into_iter().zip(outcomes) {
             self.finish(publish_id, outcome);
@@ -203,7 +203,7 @@ impl Sender<'_> {
             }
             Stop::Failed(error) => {
                 unsent.drain(..).for_each(|publish_id| self.finish(publish_id, Err(error.clone())));
-                self.errors.extend(is_raise.then_some((shard, error)));
+                self.errors.extend(only_raises_fence.then_some((shard, error)));
                 BatchOutcome::Failed
             }
         };

@@ -33,7 +33,7 @@ pub(super) struct Shared {
     pub(super) max_call_time: Duration,
     /// Whether a failed exact trim has been logged.
     pub(super) trim_warned: AtomicBool,
-    /// Whether a refused receipt has been logged.
+    /// Whether an unavailable receipt has been logged.
     pub(super) receipt_warned: AtomicBool,
     /// The order in this channel is the submission order.
     pub(super) inbox: mpsc::UnboundedSender<Input>,

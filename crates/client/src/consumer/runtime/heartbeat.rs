@@ -172,7 +172,8 @@ impl<'a> HeartbeatLoop<'a> {
         self.incarnation.on_response(request, &response);
         if self.incarnation.replace_if_refused(response.status, self.retries) {
             self.state = initial_state(self.member, self.incarnation);
-            // The new state does not know whether the member was about to leave.
+            // A request to leave was lost with the old state, so repeat it. `on_command` turns it into
+            // a tick unless the member is stopping or has a reason to stay out of the group.
             return self.on_command(Command::Leave);
         }
         Event::Response(Box::new(response))

@@ -44,11 +44,22 @@ struct Target {
     stream_key: String,
     /// The fence's key and the layout to raise it to, if the stream is ordered.
     fence: Option<(String, ShardLayout)>,
-    is_raise: bool,
+    only_raises_fence: bool,
 }
 
-/// The outcomes of a batch's first messages, and what applies to the rest.
-type Ending = (Vec<Outcome>, Stop);
+/// How a batch ended.
+struct Ending {
+    /// The outcomes of the first messages.
+    outcomes: Vec<Outcome>,
+    /// Applies to the remaining messages.
+    stop: Stop,
+}
+
+impl Ending {
+    fn without_outcomes(stop: Stop) -> Self {
+        Ending { outcomes: Vec::new(), stop }
+    }
+}
 
 /// The status, IDs and details that `publish.lua` describes.
 type ScriptReply = (String, Vec<String>, Vec<Option<Vec<u8>>>);
@@ -102,7 +113,7 @@ impl<'a> Request<'a> {
             shard: batch.shard,
             stream_key: shard_key(&shared.stream, batch.shard),
             fence: batch.layout.map(|layout| (fence_key(&shared.stream, batch.shard), layout)),
-            is_raise: batch.publish_ids.is_empty(),
+            only_raises_fence: batch.publish_ids.is_empty(),
         };
         Request {
             shared,
@@ -132,10 +143,10 @@ impl<'a> Request<'a> {
 
     /// Sends the batch. Ends within the command timeout of its oldest message's deadline.
     pub(super) async fn send(self, mut receipt: Receipt) -> Reply {
-        let (outcomes, stop) = if self.target.is_raise {
+        let Ending { outcomes, stop } = if self.target.only_raises_fence {
             self.send_without_receipt().await
         } else if self.messages.is_empty() {
-            (Vec::new(), Stop::Done)
+            Ending::without_outcomes(Stop::Done)
         } else {
             self.append(&mut receipt).await
         };
@@ -149,20 +160,20 @@ impl<'a> Request<'a> {
     /// Appends the messages, with a receipt if Redis allows it.
     async fn append(&self, receipt: &mut Receipt) -> Ending {
         let Shared { clock, metrics, receipt_warned, .. } = self.shared;
-        let mut refusal = None;
+        let mut receipt_error = None;
         let fits_script = self.messages().all(|message| check_fits_script(message).is_ok());
-        if fits_script && !receipt.is_suspended(clock.now()) {
+        if fits_script && !receipt.is_disabled(clock.now()) {
             match self.send_with_receipt(receipt).await {
                 Ok(ending) => return ending,
-                Err(error) => refusal = Some(error),
+                Err(error) => receipt_error = Some(error),
             }
         }
-        let (outcomes, stop) = self.send_without_receipt().await;
-        let written = outcomes.iter().filter(|outcome| outcome.is_ok()).count();
+        let ending = self.send_without_receipt().await;
+        let written = ending.outcomes.iter().filter(|outcome| outcome.is_ok()).count();
         metrics.without_receipt.increment(written as u64);
         // If this failed too, the receipt was not the problem.
-        if let Some(error) = refusal.filter(|_| written > 0) {
-            receipt.suspend(clock.now());
+        if let Some(error) = receipt_error.filter(|_| written > 0) {
+            receipt.disable(clock.now());
             if !receipt_warned.swap(true, Ordering::Relaxed) {
                 tracing::warn!(
                     key = receipt.key(),
@@ -171,12 +182,13 @@ impl<'a> Request<'a> {
                 );
             }
         }
-        (outcomes, stop)
+        ending
     }
 
     /// Makes a single attempt.
     async fn send_without_receipt(&self) -> Ending {
-        let (xadd, target) = (&self.shared.xadd, &self.target);
+        let xadd = &self.shared.xadd;
+        let target = &self.target;
         if !xadd.needs_script(target.layout()) {
             let commands: Vec<Cmd> =
                 self.messages().map(|message| xadd.xadd(&target.stream_key, message)).collect();
@@ -189,7 +201,7 @@ impl<'a> Request<'a> {
         }
         match self.run(&PUBLISH_SCRIPT, &call, Limit::SendDeadline).await {
             Ok(reply) => self.ending(reply),
-            Err(error) => (Vec::new(), target.classify(error)),
+            Err(error) => Ending::without_outcomes(target.classify(error)),
         }
     }
 
@@ -218,7 +230,7 @@ impl<'a> Request<'a> {
 
     fn ending(&self, reply: ScriptReply) -> Ending {
         let parsed = self.target.parse_script(reply, self.messages.len(), self.shared.xadd.capacity);
-        parsed.unwrap_or_else(|error| (Vec::new(), self.target.classify(error)))
+        parsed.unwrap_or_else(|error| Ending::without_outcomes(self.target.classify(error)))
     }
 
     fn time_to_send(&self) -> Duration {
@@ -279,7 +291,7 @@ impl Target {
             Err(Stop::Retry(error) | Stop::Failed(error)) => Err(error),
             Err(_) => Err(PublishError::StaleRoute { stream_key: self.stream_key.clone(), cause: None }),
         });
-        (outcomes.collect(), stop.unwrap_or(Stop::Done))
+        Ending { outcomes: outcomes.collect(), stop: stop.unwrap_or(Stop::Done) }
     }
 
     /// Interprets the script's reply to a batch of `count` messages.
@@ -313,7 +325,8 @@ impl Target {
             "ERROR" => self.classify(CommandError::Rejected(server_error(detail(0).unwrap_or("ERR")))),
             _ => return Err(malformed()),
         };
-        Ok((ids.into_iter().map(|id| Ok(self.published(id))).collect(), stop))
+        let outcomes = ids.into_iter().map(|id| Ok(self.published(id))).collect();
+        Ok(Ending { outcomes, stop })
     }
 
     fn classify(&self, error: CommandError) -> Stop {
@@ -335,7 +348,7 @@ impl Target {
             CommandError::NotSent(error @ RedisClientError::Misconfigured(_)) => {
                 Stop::Failed(PublishError::Misconfigured { stream_key, cause: error.into() })
             }
-            CommandError::Unknown(error) if !self.is_raise => {
+            CommandError::Unknown(error) if !self.only_raises_fence => {
                 Stop::Failed(PublishError::Indeterminate { stream_key, cause: error.into() })
             }
             // Raising a fence twice is harmless.
@@ -368,16 +381,17 @@ mod tests {
 
     #[test]
     fn does_not_retry_message_after_later_one_was_written() {
-        let target = Target { shard: 0, stream_key: "s:0".to_owned(), fence: None, is_raise: false };
+        let target = Target { shard: 0, stream_key: "s:0".to_owned(), fence: None, only_raises_fence: false };
         let loading = || Err(CommandError::Rejected(server_error("LOADING wait")));
         let added = Ok(Value::SimpleString("1-0".to_owned()));
-        let (outcomes, stop) = target.parse_pipeline(vec![Ok(Value::Nil), loading(), added, loading()]);
+        let Ending { outcomes, stop } =
+            target.parse_pipeline(vec![Ok(Value::Nil), loading(), added, loading()]);
         assert!(matches!(
             outcomes[..],
             [Err(PublishError::StaleRoute { .. }), Err(PublishError::Rejected { .. }), Ok(_)]
         ));
         assert!(matches!(stop, Stop::Retry(_)));
-        let (outcomes, stop) = target.parse_pipeline(vec![Ok(Value::Nil), Ok(Value::Nil)]);
+        let Ending { outcomes, stop } = target.parse_pipeline(vec![Ok(Value::Nil), Ok(Value::Nil)]);
         assert!(outcomes.is_empty() && matches!(stop, Stop::NoStream));
     }
 }

@@ -17,12 +17,13 @@ use crate::transport::redis::is_transient_code;
 
 const RESEND_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(100));
 
-/// A batch is cancelled after this many sends without an answer, because it may be their cause.
+/// After this many unanswered sends the batch is cancelled: Redis closes the connection on an oversized
+/// message.
 const MAX_SENDS: u32 = 3;
 
 /// Why a batch cannot have a receipt. None of its messages was written.
 #[derive(Debug, Error)]
-pub(super) enum Refusal {
+pub(super) enum ReceiptUnavailable {
     #[error("{}; allow +evalsha +eval on the shards, and +get +set on their receipts", .0.message)]
     Denied(Box<ServerError>),
     #[error(transparent)]
@@ -31,19 +32,22 @@ pub(super) enum Refusal {
     Evicted,
 }
 
-impl Refusal {
+impl ReceiptUnavailable {
     fn new(error: ServerError) -> Self {
         if error.is_command_unavailable() {
-            Refusal::Denied(error.into())
+            ReceiptUnavailable::Denied(error.into())
         } else {
-            Refusal::Rejected(error.into())
+            ReceiptUnavailable::Rejected(error.into())
         }
     }
 }
 
 impl Request<'_> {
     /// Appends the batch once, after creating the receipt if Redis may not have it.
-    pub(super) async fn send_with_receipt(&self, receipt: &mut Receipt) -> Result<Ending, Refusal> {
+    pub(super) async fn send_with_receipt(
+        &self,
+        receipt: &mut Receipt,
+    ) -> Result<Ending, ReceiptUnavailable> {
         loop {
             let started = self.shared.clock.now();
             let is_new = !receipt.is_fresh(started);
@@ -51,7 +55,7 @@ impl Request<'_> {
                 match self.run(&RECEIPT_SCRIPT, &receipt.create(), Limit::SendDeadline).await {
                     Ok(_) => receipt.written(started),
                     Err(CommandError::Rejected(error)) if !is_transient_code(&error.code) => {
-                        return Err(Refusal::new(error));
+                        return Err(ReceiptUnavailable::new(error));
                     }
                     // No message has been sent yet.
                     Err(CommandError::Unknown(error)) => return Ok(self.fail(CommandError::NotSent(error))),
@@ -71,12 +75,12 @@ impl Request<'_> {
                 Err(CommandError::Rejected(error))
                     if error.is_command_unavailable() || error.code == "TRYAGAIN" =>
                 {
-                    return Err(Refusal::new(error));
+                    return Err(ReceiptUnavailable::new(error));
                 }
                 Err(error) => return Ok(self.fail(error)),
             }
             if is_new {
-                return Err(Refusal::Evicted);
+                return Err(ReceiptUnavailable::Evicted);
             }
         }
     }
@@ -102,7 +106,7 @@ impl Request<'_> {
             };
             let Ok(reply) = reply else { continue };
             return match reply.0.as_str() {
-                "EMPTY" => (Vec::new(), self.cancelled(cause, sends)),
+                "EMPTY" => Ending::without_outcomes(self.cancelled(cause, sends)),
                 "NO_RECEIPT" | "NO_REPLY" => {
                     receipt.lost();
                     let detail = ErrorDetail::other("the reply was lost, and redis has no receipt for it");
@@ -124,6 +128,6 @@ impl Request<'_> {
     }
 
     fn fail(&self, error: CommandError) -> Ending {
-        (Vec::new(), self.target.classify(error))
+        Ending::without_outcomes(self.target.classify(error))
     }
 }

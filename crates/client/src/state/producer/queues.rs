@@ -153,12 +153,12 @@ impl Queues {
     ) {
         let Some(shard) = self.shards.get_mut(&index) else { return };
         let Some(mut batch) = shard.in_flight.take() else { return };
-        let is_raise = batch.is_empty();
+        let only_raises_fence = batch.is_empty();
         batch.retain(|queued| unsent.binary_search(&queued.message.publish_id).is_ok());
         let retries = std::mem::take(&mut shard.retries);
         match outcome {
-            BatchOutcome::Done if is_raise => drop(self.raised.insert(index)),
-            BatchOutcome::Failed if is_raise => {
+            BatchOutcome::Done if only_raises_fence => drop(self.raised.insert(index)),
+            BatchOutcome::Failed if only_raises_fence => {
                 shard.moved.expire(Duration::MAX, RouteError::ShardUnavailable(index), actions);
             }
             BatchOutcome::Done | BatchOutcome::Failed | BatchOutcome::Fenced(_) => {}
@@ -285,12 +285,16 @@ impl Queues {
     fn start_batches(&mut self, lease_end: Duration, actions: &mut Vec<ProducerAction>) {
         for (&index, shard) in &mut self.shards {
             // A raise does not need the stream, so it does not wait for routing.
-            let is_raise = !shard.moved.0.is_empty();
-            let is_blocked = if is_raise { shard.retry_at.is_some() } else { shard.is_blocked() };
+            let only_raises_fence = !shard.moved.0.is_empty();
+            let is_blocked = if only_raises_fence { shard.retry_at.is_some() } else { shard.is_blocked() };
             let Some(deadline) = shard.deadline().filter(|_| shard.in_flight.is_none() && !is_blocked) else {
                 continue;
             };
-            let batch = shard.in_flight.insert(if is_raise { Vec::new() } else { shard.queued.take_batch() });
+            let batch = shard.in_flight.insert(if only_raises_fence {
+                Vec::new()
+            } else {
+                shard.queued.take_batch()
+            });
             actions.push(ProducerAction::Send(Batch {
                 shard: index,
                 layout: self.route.layout,
