@@ -5,6 +5,7 @@ use std::time::Duration;
 use rsc_client::producer::{Producer, ProducerBuilder, PublishError, Published};
 use rsc_protocol::ordering::ShardLayout;
 use rsc_testkit::{Proxy, RedisServer, wait_until};
+use tokio::time::{Instant, sleep_until};
 
 use super::fixture::{
     NEW, OLD, SINGLE, builder, builder_with_ttl, message, numbers, publish, run_script, start_redis, stored,
@@ -72,6 +73,63 @@ async fn lost_reply_is_replaced_by_the_stored_one() {
         let [receipt] = &fixture.receipts()[..] else { panic!("{:?}", fixture.receipts()) };
         assert!(fixture.redis.query::<i64>(&["PTTL", receipt]) > 0);
     }
+}
+
+#[tokio::test]
+async fn promoted_replica_has_the_lost_reply() {
+    let fixture = Fixture::new(Some(SINGLE), |builder| builder).await;
+    let master = &fixture.redis;
+    let replica = RedisServer::start();
+    master.exec(&["CONFIG", "SET", "repl-diskless-sync-delay", "0"]);
+    replica.exec(&["REPLICAOF", "127.0.0.1", &master.port().to_string()]);
+    master.write_replicated(&["SET", "marker", "before"], 1);
+
+    fixture.proxy.mute_open_connections();
+    let fail_over = async {
+        wait_until("the replica has the batch", async || numbers(&replica).len() == 4).await;
+        replica.exec(&["REPLICAOF", "NO", "ONE"]);
+        fixture.proxy.set_upstream(Some(replica.port()));
+    };
+    let publishing = fixture.producer.publish_batch((1..=3).map(message).collect());
+    let (outcomes, ()) = tokio::join!(publishing, fail_over);
+    assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
+    assert_eq!(numbers(&replica), [0, 1, 2, 3]);
+}
+
+#[tokio::test]
+async fn old_message_does_not_shorten_the_recovery_of_its_batch() {
+    let fixture = Fixture::new(Some(SINGLE), |builder| {
+        builder.publish_timeout(Duration::from_secs(4)).command_timeout(Duration::from_millis(500))
+    })
+    .await;
+    let producer = &fixture.producer;
+    let started = Instant::now();
+    let at = |millis| sleep_until(started + Duration::from_millis(millis));
+    let mut first_outage = fixture.proxy.lose_replies_to("blocker");
+    let mut second_outage = fixture.proxy.lose_replies_to("latecomer");
+
+    // Message 2 waits behind message 1, and then shares a batch with message 3.
+    let blocker = producer.publish_batch(vec![message(1).field("blocker", "")]);
+    let others = async {
+        first_outage.reached().await;
+        let fresh = async {
+            at(2_000).await;
+            producer.publish_batch(vec![message(3).field("latecomer", "")]).await
+        };
+        let faults = async {
+            at(2_200).await;
+            first_outage.release();
+            second_outage.reached().await;
+            // Both timeouts of message 2 have passed, but this outage is shorter than the publish timeout.
+            at(5_200).await;
+            second_outage.release();
+        };
+        tokio::join!(producer.publish_batch(vec![message(2)]), fresh, faults)
+    };
+    let (blocker, (old, fresh, ())) = tokio::join!(blocker, others);
+    let outcomes = [blocker, old, fresh].concat();
+    assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
+    assert_eq!(numbers(&fixture.redis), [0, 1, 2, 3]);
 }
 
 /// Rule 1. Otherwise the fence would reject the resend, and the batch would be written again.

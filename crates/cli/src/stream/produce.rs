@@ -165,7 +165,9 @@ async fn produce(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {
     };
     status.set_check(readiness(producer.clone()));
     if let Some(listener) = listener {
-        let publish_time = arguments.publish_timeout.saturating_add(arguments.command_timeout);
+        // The longest call: see `ProducerBuilder::publish_timeout`.
+        let publish_time =
+            arguments.publish_timeout.saturating_mul(2).saturating_add(arguments.command_timeout);
         return listener.serve(&producer, publish_time, &status, signals).await;
     }
     let mut source = match arguments.count {

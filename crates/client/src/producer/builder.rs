@@ -139,8 +139,9 @@ impl ProducerBuilder {
 
     /// Sets how long a message may wait for routing, for Redis or in its queue. Default: 5 s.
     ///
-    /// A shorter outage of Redis leaves no outcome unknown.
-    /// A publish call returns within this timeout plus the command timeout. Without valid routing,
+    /// A shorter outage of Redis leaves no outcome unknown, because the producer asks for a lost
+    /// reply until this timeout plus the command timeout after the batch started. A publish call
+    /// therefore returns within twice this timeout plus the command timeout. Without valid routing,
     /// it fails as soon as a routing request does.
     pub fn publish_timeout(mut self, timeout: Duration) -> Self {
         self.routing.publish_timeout = timeout.min(MAX_DURATION);

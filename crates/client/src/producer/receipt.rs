@@ -33,7 +33,7 @@ impl Receipts {
     pub(super) fn take(&mut self, shared: &Shared, shard: u32) -> Receipt {
         self.idle.remove(&shard).unwrap_or_else(|| Receipt {
             key: receipt_key(&shared.stream, shard, self.producer_id),
-            lifetime: MAX_IDLE + shared.max_call_time.min(MAX_RECOVERY),
+            lifetime: MAX_IDLE + shared.max_batch_time.min(MAX_RECOVERY),
             ..Receipt::default()
         })
     }

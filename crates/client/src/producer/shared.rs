@@ -29,7 +29,9 @@ pub(super) struct Shared {
     pub(super) stream: String,
     pub(super) xadd: XaddOptions,
     pub(super) metrics: Metrics,
-    /// How long a call can take while the sender task is running.
+    /// How long a batch can be in flight, which includes recovering a lost reply.
+    pub(super) max_batch_time: Duration,
+    /// How long a call can take while the sender task is running: the wait in the queue, then a batch.
     pub(super) max_call_time: Duration,
     /// Whether a failed exact trim has been logged.
     pub(super) trim_warned: AtomicBool,
@@ -60,12 +62,14 @@ impl Shared {
         command_timeout: Duration,
         inbox: mpsc::UnboundedSender<Input>,
     ) -> Self {
+        let max_batch_time = settings.publish_timeout + command_timeout;
         Shared {
             clock: Clock::new(),
             metrics: Metrics::new(stream, group),
             stream: stream.to_owned(),
             xadd,
-            max_call_time: settings.publish_timeout + command_timeout,
+            max_batch_time,
+            max_call_time: settings.publish_timeout + max_batch_time,
             trim_warned: AtomicBool::new(false),
             receipt_warned: AtomicBool::new(false),
             inbox,

@@ -123,8 +123,7 @@ impl StreamWorld {
     /// Schedules a plain `XADD` by the producer that has a fixed shard count.
     pub(crate) fn schedule_static_append(&mut self, at: i64, producer: usize, shard: u32) {
         let publish_ids = vec![self.order.submitted(producer, 0)];
-        let batch =
-            Batch { shard, layout: None, publish_ids, valid_until: Duration::MAX, deadline: Duration::MAX };
+        let batch = Batch { shard, layout: None, publish_ids, valid_until: Duration::MAX };
         self.schedule(at, Event::Append { producer, batch, is_awaited: false });
     }
 

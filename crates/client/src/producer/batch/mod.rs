@@ -31,7 +31,7 @@ pub(super) struct Request<'a> {
     target: Target,
     /// See [`Batch::valid_until`].
     valid_until: Duration,
-    /// When the calls must have their outcomes.
+    /// When the producer stops asking for a lost reply.
     ends_at: Duration,
     publish_ids: Vec<u64>,
     /// The messages of a call, and the position of the one that is in this batch.
@@ -70,7 +70,7 @@ enum Limit {
     /// It may write messages, so it is sent only until [`Request::valid_until`].
     SendDeadline,
     /// It writes no messages, and only has to end by [`Request::ends_at`].
-    EndOfCall,
+    EndOfBatch,
 }
 
 /// The result of a [`Request`].
@@ -120,7 +120,9 @@ impl<'a> Request<'a> {
             redis,
             target,
             valid_until: batch.valid_until,
-            ends_at: batch.deadline.saturating_add(redis.command_timeout()),
+            // The time that messages have spent in the queue does not count. Otherwise one old message
+            // would let a short outage leave the outcome of the whole batch unknown.
+            ends_at: shared.clock.now().saturating_add(shared.max_batch_time),
             publish_ids: Vec::with_capacity(batch.publish_ids.len()),
             messages: Vec::with_capacity(batch.publish_ids.len()),
         }
@@ -141,7 +143,7 @@ impl<'a> Request<'a> {
         Ok(())
     }
 
-    /// Sends the batch. Ends within the command timeout of its oldest message's deadline.
+    /// Sends the batch. Ends within [`Shared::max_batch_time`].
     pub(super) async fn send(self, mut receipt: Receipt) -> Reply {
         let Ending { outcomes, stop } = if self.target.only_raises_fence {
             self.send_without_receipt().await
@@ -259,7 +261,7 @@ impl<'a> Request<'a> {
         let key = &self.target.stream_key;
         match limit {
             Limit::SendDeadline => self.redis.send_independent(key, commands, &|| self.time_to_send()).await,
-            Limit::EndOfCall => {
+            Limit::EndOfBatch => {
                 let timeout = self.time_to_end().min(self.redis.command_timeout());
                 self.redis.send_with_timeout(ConnectionRole::Default, key, commands, timeout).await
             }

@@ -102,7 +102,7 @@ impl Request<'_> {
                 sends += u32::from(!matches!(reply, Err(CommandError::NotSent(_))));
                 reply
             } else {
-                self.run(&RECEIPT_SCRIPT, &receipt.cancel(), Limit::EndOfCall).await
+                self.run(&RECEIPT_SCRIPT, &receipt.cancel(), Limit::EndOfBatch).await
             };
             let Ok(reply) = reply else { continue };
             return match reply.0.as_str() {

@@ -118,8 +118,6 @@ pub struct Batch {
     pub publish_ids: Vec<u64>,
     /// The send deadline. After it, report [`BatchOutcome::Retry`] instead of sending.
     pub valid_until: Duration,
-    /// When the publish timeout of the oldest message ends. Not before `valid_until`.
-    pub deadline: Duration,
 }
 
 /// How a [`Batch`] ended.

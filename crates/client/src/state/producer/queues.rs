@@ -300,7 +300,6 @@ impl Queues {
                 layout: self.route.layout,
                 publish_ids: batch.iter().map(|queued| queued.message.publish_id).collect(),
                 valid_until: lease_end.min(deadline),
-                deadline,
             }));
         }
     }
