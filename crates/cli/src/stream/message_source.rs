@@ -15,8 +15,6 @@ const READ_AHEAD_BYTES: usize = 64 << 20;
 /// The size of one read, which is that of a pipe's buffer.
 const READ_BYTES: usize = 64 << 10;
 const MAX_LINE_BYTES: usize = READ_AHEAD_BYTES;
-/// A batch is complete once it reaches this size.
-const BATCH_BYTES: usize = 4 << 20;
 
 /// The key and payload of a message.
 pub(crate) struct Input {
@@ -109,10 +107,12 @@ impl MessageSource {
     }
 
     /// Waits for one message, then returns up to `max` that are ready. Cancel safe.
-    pub(crate) async fn next(&mut self, max: usize) -> Next {
+    ///
+    /// The batch also ends once it has about `max_bytes`.
+    pub(crate) async fn next(&mut self, max: usize, max_bytes: usize) -> Next {
         match self {
             MessageSource::Generated { next, count, keys, value } => {
-                let max = max.min((BATCH_BYTES / value.len().max(1)).max(1));
+                let max = max.min((max_bytes / value.len().max(1)).max(1));
                 let numbers = *next..(*next).saturating_add(max as u64).min(*count);
                 *next = numbers.end;
                 let item = |number: u64| Input {
@@ -141,7 +141,7 @@ impl MessageSource {
                         Err(reason) if batch.is_empty() => return Next::Failed(reason),
                         Err(reason) => *error = Some(reason),
                     }
-                    let has_capacity = batch.len() < max && bytes < BATCH_BYTES;
+                    let has_capacity = batch.len() < max && bytes < max_bytes;
                     next = if has_capacity { lines.try_recv().ok() } else { None };
                 }
                 Next::Lines(batch)

@@ -68,7 +68,8 @@ pub struct ProduceArguments {
     /// Sequence number of the first message
     #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(u64).range(..1 << 62))]
     first_sequence: u64,
-    /// Maximum number of messages in flight; fewer if they are large or Redis is slow
+    /// Maximum number of messages in flight; fewer if they are large or Redis is slow. An outage longer
+    /// than --publish-timeout fails all of them
     #[arg(long, value_name = "N", default_value_t = 20_000, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     batch: u64,
     /// Trim each shard to about N messages, even if they are unread
@@ -194,6 +195,10 @@ async fn produce(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {
         }
         let room = window.room();
         let was_requested = shutdown.is_requested;
+        let read = async {
+            let due = limiter.due(room.messages as u64).await;
+            source.next(due, room.bytes).await
+        };
         // A call is submitted when `in_flight` is polled, so that comes before reading the next one.
         tokio::select! {
             biased;
@@ -208,10 +213,14 @@ async fn produce(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {
             }
             Some(call) = in_flight.next() => {
                 report(&call, &mut counts, &mut shutdown).await?;
-                window.finished(call.load, call.elapsed);
+                if call.outcomes.iter().all(Result::is_ok) {
+                    window.succeeded(call.load, call.elapsed);
+                } else {
+                    window.failed(call.load);
+                }
             }
             error = producer.fatal_error(), if is_reading => fatal_error = Some(error),
-            next = async { source.next(limiter.due(room as u64).await).await }, if is_reading && room > 0 => match next {
+            next = read, if is_reading && room.messages > 0 => match next {
                 Next::Lines(lines) => {
                     let load = Load { messages: lines.len(), bytes: lines.iter().map(Input::bytes).sum() };
                     window.submitted(load);
