@@ -5,10 +5,13 @@
 //! under, so a copy of it proves nothing.
 
 use std::cmp::Reverse;
-use std::fs::{self, File, Metadata, TryLockError};
+use std::fs::{self, DirBuilder, File, Metadata, TryLockError};
 use std::io::{self, Read, Seek, Write};
+#[cfg(unix)]
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
 
 use rsc_protocol::GroupKey;
 use rsc_protocol::hash::murmur3_32;
@@ -67,7 +70,6 @@ struct LockId {
 impl LockId {
     #[cfg(unix)]
     fn of(metadata: &Metadata, boot_id: &str) -> io::Result<Self> {
-        use std::os::unix::fs::MetadataExt;
         Ok(LockId { boot_id: boot_id.to_owned(), device: metadata.dev(), inode: metadata.ino() })
     }
 
@@ -102,7 +104,7 @@ fn with_checksum(json: &str) -> String {
 /// The order in which files are tried. It decides which member is resumed, never whether that is safe.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Preference {
-    /// Of the files with our role, the last one started is the most likely to own shards.
+    /// Of the files with our role, the last one refreshed is the most likely to own shards.
     SameRole(Reverse<SystemTime>),
     Unused,
     Missing,
@@ -112,17 +114,19 @@ enum Preference {
 
 /// A locked file. The lock ends when the file is closed, here and in all forked children.
 pub(super) struct IdentityFile {
-    file: File,
+    /// Shared only with a running refresh.
+    file: Arc<File>,
     path: PathBuf,
     lock: LockId,
     role: Role,
+    refreshed_at: Instant,
 }
 
 impl IdentityFile {
     /// Locks a free file. Also returns its IDs if their last user has provably stopped.
     pub(super) fn acquire(directory: &Path, role: Role) -> io::Result<(Self, Option<StoredIds>)> {
         let boot_id = read_boot_id()?;
-        fs::create_dir_all(directory)?;
+        create_private_directory(directory)?;
         let mut candidates: Vec<(Preference, PathBuf)> = (0..MAX_FILES)
             .map(|number| directory.join(role.file_name(number)))
             .filter_map(|path| Some((preference(&path, &role, &boot_id)?, path)))
@@ -134,7 +138,9 @@ impl IdentityFile {
                 Ok(Some((file, lock))) => {
                     // The file may have changed before it was locked.
                     let record = Record::read(&file, &lock).filter(|record| record.role == role);
-                    return Ok((IdentityFile { file, path, lock, role }, record.map(|record| record.ids)));
+                    let file =
+                        IdentityFile { file: Arc::new(file), path, lock, role, refreshed_at: Instant::now() };
+                    return Ok((file, record.map(|record| record.ids)));
                 }
                 Ok(None) => {}
                 Err(error) => last_error = error,
@@ -153,9 +159,25 @@ impl IdentityFile {
     pub(super) fn write(&mut self, ids: StoredIds) -> io::Result<()> {
         let record = Record { lock: self.lock.clone(), role: self.role.clone(), ids };
         let text = with_checksum(&serde_json::to_string(&record)?);
-        self.file.rewind()?;
-        self.file.write_all(text.as_bytes())?;
-        self.file.set_len(text.len() as u64)
+        let mut file: &File = &self.file;
+        file.rewind()?;
+        file.write_all(text.as_bytes())?;
+        file.set_len(text.len() as u64)
+    }
+
+    /// Updates the modification time at most once per `interval`, without blocking.
+    ///
+    /// After a crash, this file is then resumed before those of processes that died long ago.
+    pub(super) fn refresh(&mut self, interval: Duration) {
+        let is_running = Arc::strong_count(&self.file) > 1;
+        if is_running || self.refreshed_at.elapsed() < interval {
+            return;
+        }
+        self.refreshed_at = Instant::now();
+        let file = Arc::clone(&self.file);
+        let thread = std::thread::Builder::new().name("rsc-identity".to_owned());
+        // A failure only affects the order in which files are tried.
+        let _ = thread.spawn(move || file.set_modified(SystemTime::now()));
     }
 
     /// Unlocks the file of a member that has left, so that others are resumed first.
@@ -177,10 +199,35 @@ fn read_boot_id() -> io::Result<String> {
     Ok(boot_id.to_string())
 }
 
-/// Returns `None` for a link or anything else that is not a regular file.
+fn create_private_directory(path: &Path) -> io::Result<()> {
+    let mut builder = DirBuilder::new();
+    #[cfg(unix)]
+    builder.mode(0o700);
+    builder.recursive(true).create(path)
+}
+
+fn create_private_file(path: &Path) -> io::Result<File> {
+    let mut options = File::options();
+    #[cfg(unix)]
+    options.mode(0o600);
+    options.read(true).write(true).create_new(true).open(path)
+}
+
+/// Returns whether this is a regular file of our user. Another user could store a live member's IDs.
+#[cfg(target_os = "linux")]
+fn is_trusted(metadata: &Metadata) -> bool {
+    metadata.is_file() && metadata.uid() == rustix::process::geteuid().as_raw()
+}
+
+#[cfg(not(target_os = "linux"))]
+fn is_trusted(_: &Metadata) -> bool {
+    false
+}
+
+/// Returns `None` for a link or anything else that is not a regular file of our user.
 fn preference(path: &Path, role: &Role, boot_id: &str) -> Option<Preference> {
     let Ok(metadata) = fs::symlink_metadata(path) else { return Some(Preference::Missing) };
-    if !metadata.is_file() {
+    if !is_trusted(&metadata) {
         return None;
     }
     let lock = LockId::of(&metadata, boot_id).ok()?;
@@ -194,13 +241,17 @@ fn preference(path: &Path, role: &Role, boot_id: &str) -> Option<Preference> {
 
 /// Opens or creates a file and locks it. Returns `None` if it is in use or has just been replaced.
 fn try_lock(path: &Path, boot_id: &str) -> io::Result<Option<(File, LockId)>> {
-    let file = match File::create_new(path) {
+    let file = match create_private_file(path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
             File::options().read(true).write(true).open(path)?
         }
         created => created?,
     };
-    let lock = LockId::of(&file.metadata()?, boot_id)?;
+    let metadata = file.metadata()?;
+    if !is_trusted(&metadata) {
+        return Err(io::Error::other(format!("{} is not a regular file of this user", path.display())));
+    }
+    let lock = LockId::of(&metadata, boot_id)?;
     // Never write through a symbolic link.
     if lock != LockId::of(&fs::symlink_metadata(path)?, boot_id)? {
         return Ok(None);
@@ -250,6 +301,41 @@ mod tests {
         last.release();
         drop(crashed);
         assert_eq!(start("next").1.as_deref(), Some("crashed"));
+    }
+
+    #[test]
+    fn resumes_the_member_that_was_alive_last() {
+        let directory = tempfile::tempdir().unwrap();
+        let start = |name| start(directory.path(), &role("g", None), name);
+        let hours_ago = |hours: u64| SystemTime::now() - Duration::from_secs(hours * 3_600);
+        let (mut crashed, _) = start("crashed");
+        let (long_dead, _) = start("long dead");
+        crashed.file.set_modified(hours_ago(2)).unwrap();
+        long_dead.file.set_modified(hours_ago(1)).unwrap();
+        drop(long_dead);
+        crashed.refresh(Duration::ZERO);
+        while Arc::strong_count(&crashed.file) > 1 {
+            std::thread::yield_now();
+        }
+        drop(crashed);
+        assert_eq!(start("next").1.as_deref(), Some("crashed"));
+    }
+
+    #[test]
+    fn creates_private_files_and_ignores_those_of_other_users() {
+        let parent = tempfile::tempdir().unwrap();
+        let directory = parent.path().join("state");
+        let role = role("g", None);
+        let path = start(&directory, &role, "old").0.path;
+        assert_eq!(fs::metadata(&directory).unwrap().mode() & 0o777, 0o700);
+        assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
+
+        // Only root can give a file away. For everyone else, root's files have another owner.
+        let is_given_away = std::os::unix::fs::chown(&path, Some(54_321), None).is_ok();
+        let foreign = if is_given_away { path.as_path() } else { Path::new("/etc/passwd") };
+        let boot_id = read_boot_id().unwrap();
+        assert!(preference(foreign, &role, &boot_id).is_none());
+        assert!(try_lock(foreign, &boot_id).is_err());
     }
 
     #[test]

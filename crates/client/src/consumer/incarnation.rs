@@ -2,6 +2,7 @@
 
 use std::io;
 use std::path::Path;
+use std::time::Duration;
 
 use rsc_protocol::heartbeat::MAX_COUNTER;
 use rsc_protocol::{HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, RevokingReport, Status};
@@ -85,6 +86,11 @@ impl Incarnation {
                 && request.owned_shards.is_empty()
                 && request.revoking_shards.iter().all(RevokingReport::is_finished);
             self.may_own_shards = !has_left;
+            if request.member_epoch != HeartbeatEpoch::LEAVE
+                && let Some(file) = &mut self.file
+            {
+                file.refresh(Duration::from_millis(response.assignment_lease_ms));
+            }
         }
     }
 
