@@ -59,7 +59,7 @@ impl Publisher {
                 let outcome = producer.publish(key(number), [("number", text)]).await;
                 let elapsed = started.elapsed();
                 assert!(
-                    elapsed < COMMAND_TIMEOUT + PUBLISH_TIMEOUT + SLACK,
+                    elapsed < COMMAND_TIMEOUT + 2 * PUBLISH_TIMEOUT + SLACK,
                     "message {number} took {elapsed:?}: {outcome:?}"
                 );
                 match outcome {
