@@ -44,6 +44,7 @@ pub(super) fn table() -> Vec<Route> {
         Route::new("metrics", "/metrics", Access::Scrape).any_query().get(probes::metrics),
         public("openapi", "/openapi.json").get(openapi::json),
         public("docs", "/docs").get(openapi::reference_page),
+        public("root", "/").get(console::root),
         public("console", "/console").get(console::page),
         public("console_asset", "/console/{asset}").get(console::asset),
         public(LOGIN, "/coord/v1/auth/login").post(login::login),

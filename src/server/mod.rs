@@ -133,6 +133,7 @@ impl RunningServer {
             metrics: metrics.clone(),
         });
         let Listener { server, address, connections } = listen(config, state, certificate.as_ref())?;
+        let console = console_url(address, certificate.is_some());
         let running = RunningServer {
             coordinator,
             address,
@@ -146,6 +147,7 @@ impl RunningServer {
         log_security_notices(config, generated.as_ref());
         tracing::info!(
             addr = %address,
+            %console,
             store = running.coordinator.health().store_kind(),
             instance_id,
             version = env!("CARGO_PKG_VERSION"),
@@ -184,6 +186,16 @@ impl RunningServer {
         let took_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
         tracing::info!(took_ms, complete, "stopped");
         complete
+    }
+}
+
+/// Returns the URL at which a browser on this machine finds the console.
+fn console_url(address: SocketAddr, is_https: bool) -> String {
+    let scheme = if is_https { "https" } else { "http" };
+    if address.ip().is_unspecified() {
+        format!("{scheme}://localhost:{}/console", address.port())
+    } else {
+        format!("{scheme}://{address}/console")
     }
 }
 

@@ -11,6 +11,11 @@ use crate::http::error::ApiError;
 /// Isolates the console's window from cross-origin pages.
 const OPENER_POLICY: HeaderName = HeaderName::from_static("cross-origin-opener-policy");
 
+/// `GET /`. The location is relative, so that it works behind a proxy that adds a path.
+pub(crate) async fn root() -> HttpResponse {
+    HttpResponse::Found().insert_header((LOCATION, "console")).finish()
+}
+
 /// `GET /console`.
 pub(crate) async fn page(request: HttpRequest) -> HttpResponse {
     serve_asset(&request, &console::PAGE)

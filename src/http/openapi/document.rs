@@ -140,6 +140,12 @@ fn operation_doc(id: &str) -> Option<OperationDoc> {
         "metrics" => text_response("Get metrics in Prometheus text format", &["text/plain"]),
         "openapi" => read("Get this OpenAPI document", object),
         "docs" => text_response("Get the API reference page", &["text/html"]),
+        "root" => OperationDoc {
+            summary: "Go to the web console",
+            request: None,
+            responses: vec![(302, Content::Empty)],
+            headers: &[],
+        },
         "console" => text_response("Get the web console", &["text/html"])
             .or(304, Content::Empty)
             .with_headers(&[IF_NONE_MATCH]),

@@ -180,7 +180,6 @@ fn derives_scope_from_path() {
 async fn unknown_paths_return_404() {
     let app = init_service(application(state(true))).await;
     for path in [
-        "/",
         "/livez/",
         "//livez",
         "/coord/v1",

@@ -79,3 +79,10 @@ async fn rejects_unknown_assets_and_redirects_trailing_slash() {
     assert_eq!(api.get("/console/").await.header("content-type"), "text/html; charset=utf-8");
     api.post("/console", &serde_json::json!({})).await.expect_error(ErrorCode::MethodNotAllowed);
 }
+
+#[tokio::test]
+async fn the_logged_url_and_the_root_lead_to_the_console() {
+    let mut daemon = Daemon::memory().start();
+    assert_eq!(daemon.ready_field("console"), Some(format!("{}/console", daemon.url())));
+    assert_eq!(daemon.api().get("/").await.body, daemon.api().get("/console").await.body);
+}

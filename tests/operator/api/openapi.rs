@@ -313,6 +313,11 @@ async fn responses_match_schemas() {
         contract.check_as(id, 400, &api.get(&format!("{url}?x=1")).await);
     }
 
+    let staying = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none()).build().unwrap();
+    let redirect = api.send(staying.get(daemon.url())).await;
+    assert_eq!(redirect.header("location"), "console");
+    contract.check("root", &redirect);
+
     let documented: BTreeSet<_> = operations(&contract.document)
         .iter()
         .flat_map(|(_, _, operation)| {
