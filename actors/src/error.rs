@@ -248,6 +248,9 @@ pub enum InDoubt {
     /// Deleting this group.
     #[error("group {0} may have been deleted; check whether it exists")]
     Deletion(GroupKey),
+    /// Deleting this group and its Redis consumer group.
+    #[error("group {0} may have been deleted and partly removed from Redis; repeat the request")]
+    Removal(GroupKey),
     /// Changing this group's timing, pauses or seek.
     #[error("group {0} may have been changed; check its status")]
     Control(GroupKey),

@@ -268,6 +268,19 @@ tests:
         eval_time: 5m15s
         exp_samples:
           - { labels: '{alertname="RscLagSampleStale"}', value: 1 }
+  # RscRetentionHeldBack: ignores a group that stays a little behind the window
+  - interval: 5s
+    input_series:
+      - { series: 'rsc_retention_overdue_seconds{instance="a",stream="orders",group="deleted"}', values: '600+5x200' }
+      - { series: 'rsc_retention_overdue_seconds{instance="b",stream="orders",group="deleted"}', values: '600+5x200' }
+      - { series: 'rsc_retention_overdue_seconds{instance="a",stream="events",group="busy"}', values: '30+0x200' }
+    alert_rule_test:
+      - { alertname: RscRetentionHeldBack, eval_time: 9m45s, exp_alerts: [] }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing", alertname!="RscDown"})
+        eval_time: 10m30s
+        exp_samples:
+          - { labels: '{alertname="RscRetentionHeldBack"}', value: 1 }
   # RscMigrationStuck
   - interval: 5s
     input_series:

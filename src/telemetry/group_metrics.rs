@@ -3,6 +3,7 @@
 //! Each scrape starts empty, so deleted groups and members leave no stale series (ADR 0002). The
 //! number of series is capped, and the groups that most need attention come first (ADR 0036).
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -96,6 +97,7 @@ impl GroupMetrics {
             let omitted = coordinator.queries().overviews(max_groups, flow, record).await;
             let omitted =
                 omitted.inspect_err(|error| tracing::debug!(%error, "failed to read group metrics")).ok()?;
+            let omitted = omitted + record_retention(&exposition.labels(), &coordinator, max_groups);
             gauge!("rsc_metrics_omitted_groups").set(omitted as f64);
             gauge!("rsc_metrics_omitted_series").set(exposition.omitted() as f64);
             Some(Arc::<str>::from(exposition.render()))
@@ -106,6 +108,17 @@ impl GroupMetrics {
         gauge!("rsc_group_metrics_complete").set(f64::from(text.is_some()));
         text.unwrap_or_default()
     }
+}
+
+/// Records the `limit` groups that hold back retention the longest. Returns the number of others.
+fn record_retention(labels: &Labels<'_>, coordinator: &Coordinator, limit: usize) -> usize {
+    let mut overdue = Vec::from_iter(coordinator.data().overdue_retention());
+    overdue.sort_by_key(|(_, overdue_ms)| Reverse(*overdue_ms));
+    for ((stream, group), overdue_ms) in overdue.iter().take(limit) {
+        let labels = labels.with("stream", stream).with("group", group);
+        labels.set("rsc_retention_overdue_seconds", *overdue_ms as f64 / 1_000.0);
+    }
+    overdue.len().saturating_sub(limit)
 }
 
 fn record_group(labels: &Labels<'_>, overview: &GroupOverview, lag: &GroupLag, per_member: bool) {

@@ -13,6 +13,7 @@ use rsc_store::GroupStore;
 use tokio::sync::{Notify, mpsc};
 
 use crate::admin::task::AdminTasks;
+use crate::data::held::HeldRetention;
 use crate::data::{self, DataOperations};
 use crate::groups::GroupAdmin;
 use crate::health::Health;
@@ -92,25 +93,27 @@ impl Coordinator {
             watches: Watches::default(),
         });
         let sampler = Arc::new(Sampler::new(Arc::clone(catalog), Arc::clone(&resizes), samples));
-        let groups = Arc::new(GroupAdmin {
-            storage: Arc::clone(storage),
-            catalog: Arc::clone(catalog),
-            actors: actors.clone(),
-            locks: locks.clone(),
-            tasks: tasks.clone(),
-            health: Arc::clone(&health),
-            reader: Arc::clone(&reader),
-            sampler: Arc::clone(&sampler),
-        });
         let data = Arc::new(DataOperations {
             storage: Arc::clone(storage),
             catalog: Arc::clone(catalog),
             actors: actors.clone(),
             runtime: Arc::clone(runtime),
-            locks,
-            tasks,
+            locks: locks.clone(),
+            tasks: tasks.clone(),
             routing: Arc::clone(&routing),
             retention_changed: Notify::new(),
+            held: HeldRetention::default(),
+        });
+        let groups = Arc::new(GroupAdmin {
+            storage: Arc::clone(storage),
+            catalog: Arc::clone(catalog),
+            actors: actors.clone(),
+            locks,
+            tasks,
+            health: Arc::clone(&health),
+            reader: Arc::clone(&reader),
+            data: Arc::clone(&data),
+            sampler: Arc::clone(&sampler),
         });
 
         runtime.arbiters.spawn(Arc::clone(&resizes).serve(watch_requests));

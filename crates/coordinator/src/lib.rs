@@ -18,8 +18,8 @@
 //! | Module | Handle | Responsibility |
 //! | --- | --- | --- |
 //! | `coordinator` | [Coordinator] | Startup, heartbeats and shutdown |
-//! | `data` | [DataOperations] | Retention, stream deletion, dead letters and shard repair |
 //! | `groups` | [GroupAdmin] | Creating, controlling and deleting groups |
+//! | `data` | [DataOperations] | Retention, stream deletion, dead letters and shard repair |
 //! | `lag` | [Sampler] | Sampling lag and detecting stalls |
 //! | `resize` | [Resizes] | Changing a stream's shard count |
 //! | `admin` | | Validating and running admin requests |

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::controls::{Controls, Position};
 use crate::heartbeat::ShardRef;
 use crate::time::Timestamp;
-use crate::{Epoch, MetadataVersion, StoreRevision};
+use crate::{Epoch, MetadataVersion, ShardSet, StoreRevision};
 
 /// Body of `POST /streams/{p}`.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -111,9 +111,14 @@ pub struct DeleteGroupRequest {
     pub requested_by: String,
     /// The reason, for the audit log. Must not be blank.
     pub reason: String,
-    /// Delete the group even if it has active members or unreadable metadata.
+    /// Delete the group even if it has active members or unreadable metadata or, with `fromRedis`,
+    /// may belong to another application.
     #[serde(default)]
     pub force: bool,
+    /// Also remove the Redis consumer group, with its position and pending list, from every shard.
+    /// The group may have been deleted already. No message is deleted (extension).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub from_redis: bool,
     /// Check the request and return its result without changing anything (extension).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub dry_run: bool,
@@ -275,6 +280,9 @@ pub struct GroupResponse {
     /// The one status to show for the group. Only on monitoring routes (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub status: Option<GroupStatus>,
+    /// Only after a deletion with `fromRedis` (extension).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub removal: Option<Box<GroupRemoval>>,
     /// When the group was created.
     #[serde(default)]
     pub created_at: Timestamp,
@@ -318,6 +326,17 @@ pub enum GroupStatus {
     /// A status introduced by a newer version.
     #[serde(other)]
     Other,
+}
+
+/// The removal of a group's Redis consumer group (protocol: "Removing a group from Redis").
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct GroupRemoval {
+    /// The shards that had the Redis consumer group.
+    pub shards: ShardSet,
+    /// Whether the coordinator had no such group. The group's state and counters are then blank.
+    pub unmanaged: bool,
 }
 
 fn yes() -> bool {

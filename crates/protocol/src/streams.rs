@@ -46,6 +46,9 @@ pub struct StreamSummary {
     pub retention_window_ms: Option<u64>,
     /// Whether a deletion has started and not finished.
     pub deleting: bool,
+    /// The groups that held back retention in this instance's latest pass, oldest message first.
+    #[serde(default)]
+    pub retention_held_by: Vec<RetentionHolder>,
 }
 
 /// Body of `POST /streams/{p}/retention`.
@@ -94,6 +97,12 @@ pub struct RetentionHolder {
     pub reason: String,
     /// The oldest message that it needs, or the cursor that its seek will set.
     pub oldest_id: EntryId,
+    /// Milliseconds since that message left the window. 0 if the reason is `SEEKING`.
+    #[serde(default)]
+    pub overdue_ms: u64,
+    /// Whether the coordinator has no such group, for example because it was deleted.
+    #[serde(default)]
+    pub unmanaged: bool,
     /// The requested position, if the reason is `SEEKING`.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -20,7 +20,7 @@ pub use api::manifest::{Manifest, ManifestShard};
 pub use api::sample::{GroupCounters, GroupSample, SampleOptions, ShardCounters, ShardSample, StreamSample};
 pub use api::stream_data::{
     AppendError, Appended, DeadLetterAction, DeadLetterChange, NewMessage, PendingOperation, PendingWork,
-    StreamData, StreamDeletion, StreamSettings, Trim,
+    StreamData, StreamDeletion, StreamSettings, Trim, TrimHolder,
 };
 pub use api::stream_reads::{
     GroupView, HistoryPage, MessagePage, MessageRange, ShardView, StreamMessage, StreamReads, StreamView,

@@ -228,6 +228,15 @@ spec:
             summary: Coordinator {{ $labels.instance }} cannot sample the lag of {{ $labels.stream }}/{{ $labels.group }}
             description: It cannot tell whether messages flow. Run rsc lag to see the error.
             runbook_url: docs/runbooks/messages-not-flowing.md#the-sample-is-stale
+        - alert: RscRetentionHeldBack
+          expr: max without (instance) (rsc_retention_overdue_seconds) > 900
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: Group {{ $labels.group }} keeps messages of {{ $labels.stream }} {{ $value | humanizeDuration }} beyond their retention
+            description: The stream grows until the group reads them or is removed. Run rsc retention to see the cause.
+            runbook_url: docs/runbooks/other.md#retention-is-held-back
 
     - name: rsc-loss
       rules:

@@ -52,7 +52,7 @@ pub(super) fn process() -> impl Iterator<Item = &'static Metric> {
 
 /// Returns the metrics that are computed from group metadata for each scrape.
 pub(super) fn per_scrape() -> impl Iterator<Item = &'static Metric> {
-    GROUPS.iter().chain(LAG).chain(MEMBERS)
+    GROUPS.iter().chain(LAG).chain(MEMBERS).chain(RETENTION)
 }
 
 const SERVER: &[Metric] = define! {
@@ -174,6 +174,11 @@ const MEMBERS: &[Metric] = define! {
     Gauge rsc_member_lease_remaining_seconds() "Time until the lease expires.";
     Gauge rsc_member_shards(state) "Shards by state: `READABLE`, `PENDING`, `REVOKING`.";
     Gauge rsc_member_drain_age_seconds() "Time spent draining revoked shards, or 0.";
+};
+
+const RETENTION: &[Metric] = define! {
+    Gauge rsc_retention_overdue_seconds(stream, group)
+        "Time since the oldest message that the Redis consumer group needs has left the replay window.";
 };
 
 const FAULTS: &[Metric] = define! {

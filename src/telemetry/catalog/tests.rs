@@ -41,6 +41,12 @@ const SECTIONS: &[(&str, &[Metric])] = &[
          Set `telemetry.per-member-metrics = false` to disable them.",
         MEMBERS,
     ),
+    (
+        "## Retention\n\n\
+         From each instance's latest [retention pass](../operations/stream-data.md#trim-acknowledged-messages).\n\
+         Only a group that holds back a shard has a series, even if it is deleted or unmanaged.",
+        RETENTION,
+    ),
     ("## Data loss and faults", FAULTS),
     ("## Group actors", ACTORS),
     ("## Redis", STORE),

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use rsc_protocol::keys::Keys;
 use rsc_protocol::resize::MigrationState;
 use rsc_testkit::{
     Api, Daemon, DaemonBuilder, Member, RedisServer, Stream, Tool, heartbeat_until_stable, monitoring_path,
@@ -90,7 +91,8 @@ async fn exercise_all_commands(api: &Api, redis: &RedisServer) {
     members.remove(0).leave().await;
     let change = json!({"requestedBy": "test", "reason": "test", "force": true});
     api.delete(&format!("{}/members/b", rsc_testkit::group_path(group)), &change).await.success();
-    api.delete(&rsc_testkit::group_path(group), &change).await.success();
+    let removal = json!({"requestedBy": "test", "reason": "test", "force": true, "fromRedis": true});
+    api.delete(&rsc_testkit::group_path(group), &removal).await.success();
     let (mail, root) = (rsc_testkit::group_path(&stream.groups[1]), "/coord/v1/streams/orders");
     redis.exec(&["XADD", "orders:mail:dlq", "*", "rsc-stream", "orders:0", "n", "2"]);
     let all = json!({"requestedBy": "test", "reason": "test", "all": true});
@@ -138,4 +140,41 @@ async fn doctor_passes_with_shipped_permissions() {
         report.expect("shards", "ok", if has_stream { "2 shards" } else { "0 shards" });
         assert_eq!(report.level("acl.optional"), None, "{report:#?}");
     }
+}
+
+#[tokio::test]
+async fn maintenance_user_runs_every_maintenance_command() {
+    let granted = permissions("maintenance");
+    let granted: Vec<&str> = granted.split([' ', '(', ')']).collect();
+    assert!(permissions("coordinator").split([' ', '(', ')']).all(|rule| granted.contains(&rule)));
+
+    let directory = tempfile::tempdir().unwrap();
+    let redis = server(&directory);
+    let mut daemon = daemon(&redis).start();
+    let api = daemon.api();
+    let stream = Stream::create(&api, "orders", 2, &["billing", "mail"]).await;
+    let change = json!({"requestedBy": "test", "reason": "test"});
+    api.delete(&rsc_testkit::group_path(&stream.groups[1]), &change).await.success();
+    let window = json!({"requestedBy": "test", "reason": "test", "windowMs": 0});
+    api.post("/coord/v1/streams/orders/retention", &window).await.success();
+    daemon.terminate();
+    daemon.wait_for_exit();
+
+    let tool = Tool::at(&format!("redis://maintenance:MAINTENANCE_PASSWORD@127.0.0.1:{}", redis.port()));
+    let report = tool.doctor().await;
+    assert!(
+        report.findings.iter().all(|finding| !["error", "unknown"].contains(&&*finding.level)),
+        "{report:#?}"
+    );
+    let file = directory.path().join("backup");
+    let file = file.to_str().unwrap();
+    tool.run(&["backup", "--history", file]).await.expect_success();
+    let index = Keys::new("redis-stream:coord").unwrap().groups();
+    redis.exec(&["DEL", &index]);
+    tool.run(&["repair", "index"]).await.expect_success();
+    assert!(redis.exists(&index));
+    redis.exec(&["FLUSHALL"]);
+    tool.run(&["restore", file]).await.expect_success();
+    assert!(redis.exists(&index));
+    assert_eq!(acl_log(&redis).await, [""; 0]);
 }

@@ -63,7 +63,7 @@ pub(super) async fn run(
             }
         };
     };
-    let DeleteGroupRequest { requested_by, reason, force, dry_run } = request;
+    let DeleteGroupRequest { requested_by, reason, force, dry_run, .. } = request;
     if *dry_run {
         return (outcome, reply);
     }

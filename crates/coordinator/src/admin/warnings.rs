@@ -29,6 +29,38 @@ pub(crate) async fn of_deletion(storage: &Storage, key: &GroupKey, shard_count: 
     }))
 }
 
+/// Warns about what the Redis consumer group of a deleted group holds back.
+pub(crate) async fn of_kept_group(storage: &Storage, key: &GroupKey, is_resizing: bool) -> Option<String> {
+    let settings = storage.store.stream_settings(key.stream_prefix()).await.ok().flatten();
+    let has_retention = settings.is_some_and(|settings| settings.retention_window_ms.is_some());
+    let effect = match (has_retention, is_resizing) {
+        (false, false) => return None,
+        (true, false) => "retention trims nothing that it has not read",
+        (false, true) => "the running resize waits for its backlog in removed shards",
+        (true, true) => "retention and the running resize wait for its backlog",
+    };
+    Some(format!(
+        "the Redis consumer group stays, and {effect}; to remove it, run rsc delete {} {} --from-redis --reason TEXT",
+        shell_quote(key.stream_prefix()),
+        shell_quote(key.consumer_group())
+    ))
+}
+
+/// Warns about the backlog that a group gives up when it is removed from `shards`.
+pub(crate) async fn of_removal(storage: &Storage, key: &GroupKey, shards: &ShardSet) -> Vec<String> {
+    let name = key.consumer_group();
+    let samples = sample_now(storage, key.stream_prefix(), shards, &[name.to_owned()]).await;
+    let failed = |error| CoordinatorError::store_logged(&error, "count unread messages", key.stream_prefix());
+    or_failure(samples.map_err(failed).map(|samples| {
+        let left = unread(&samples, name, |_, exists| exists);
+        Vec::from_iter(
+            left.map(|left| {
+                format!("the group gives up {left}, which retention or a scale-in can then delete")
+            }),
+        )
+    }))
+}
+
 /// Warns about messages in keys beyond the shard count of new `groups`, which share a stream.
 pub(crate) async fn of_creation(storage: &Storage, groups: &[Group]) -> Vec<String> {
     let Some(first @ Group { key, shard_count, .. }) = groups.first() else { return Vec::new() };

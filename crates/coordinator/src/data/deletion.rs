@@ -168,7 +168,7 @@ async fn plan(
 }
 
 /// Returns the shard keys that belong to the stream (protocol: "Managed keys").
-async fn find_shards(
+pub(super) async fn find_shards(
     storage: &Storage,
     prefix: &str,
     stream: &Stream,
@@ -206,9 +206,7 @@ async fn find_shards(
 /// Rejects deleting shards that another application or deployment appears to be using.
 fn check_readers(prefix: &str, stream: &Stream, shards: &BTreeMap<u32, Box<StreamView>>) -> Result<()> {
     for (shard, view) in shards {
-        let mut unmanaged = view.groups.iter().filter(|group| !stream.keys.has_group(&group.consumer_group));
-        // Once the last group is deleted, someone else may have taken the shards over.
-        if let Some(reader) = unmanaged.find(|group| group.consumers > 0 || stream.groups.is_empty()) {
+        if let Some(reader) = view.groups.iter().find(|group| stream.may_be_foreign(group)) {
             let key = shard_key(prefix, *shard);
             let message = format!(
                 "cannot delete {key}: it has the unmanaged consumer group {:?}",
@@ -330,6 +328,7 @@ pub(super) async fn finish(data: &DataOperations, prefix: &str, token: MutexToke
                 requested_by: requested_by.clone(),
                 reason: reason.clone(),
                 force: true,
+                from_redis: false,
             };
             stream_lock::renew(&data.storage, prefix, &token).await?;
             match data.actors.submit(&group, Request::Delete(request)).await {

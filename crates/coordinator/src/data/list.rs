@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use rsc_actors::error::Result;
-use rsc_actors::storage::Storage;
 use rsc_actors::storage::catalog::Catalog;
 use rsc_actors::storage::index::{IndexEntry, resolve};
 use rsc_protocol::GroupKey;
@@ -41,7 +40,7 @@ impl DataOperations {
         let next = if has_more { groups.keys().take(limit).next_back().cloned() } else { None };
         let summaries = groups.into_iter().take(limit).map(|(prefix, groups)| {
             let settings = settings.remove(&prefix).unwrap_or_default();
-            summarize(&self.storage, prefix, groups, settings)
+            summarize(self, prefix, groups, settings)
         });
         let streams = stream::iter(summaries).buffered(MAX_IN_FLIGHT).try_collect().await.map_err(&failed)?;
         Ok(StreamList { streams, next })
@@ -65,7 +64,7 @@ async fn owner(catalog: &Catalog, candidates: Vec<GroupKey>) -> Result<Option<Gr
 }
 
 async fn summarize(
-    storage: &Storage,
+    data: &DataOperations,
     stream_prefix: String,
     mut groups: Vec<GroupKey>,
     settings: StreamSettings,
@@ -74,12 +73,13 @@ async fn summarize(
     let mut shard_count = None;
     let mut ordered = None;
     for group in &groups {
-        if let IndexEntry::Group { loaded, .. } = resolve(storage, vec![group.clone()]).await? {
+        if let IndexEntry::Group { loaded, .. } = resolve(&data.storage, vec![group.clone()]).await? {
             shard_count = Some(loaded.group.shard_count);
             ordered = Some(loaded.group.ordering.is_some());
             break;
         }
     }
+    let retention_held_by = settings.retention_window_ms.map(|_| data.held.of(&stream_prefix));
     Ok(StreamSummary {
         stream_prefix,
         shard_count,
@@ -90,5 +90,6 @@ async fn summarize(
         publish_rate: None,
         retention_window_ms: settings.retention_window_ms,
         deleting: settings.deletion.is_some(),
+        retention_held_by: retention_held_by.unwrap_or_default(),
     })
 }

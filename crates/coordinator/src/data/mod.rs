@@ -4,8 +4,10 @@
 
 mod dead_letters;
 mod deletion;
+pub(crate) mod held;
 mod list;
 mod pending;
+mod removal;
 mod repair;
 mod retention;
 mod stream;
@@ -19,6 +21,7 @@ use rsc_actors::storage::Storage;
 use rsc_actors::storage::catalog::Catalog;
 use tokio::sync::Notify;
 
+use self::held::HeldRetention;
 use crate::admin::task::AdminTasks;
 use crate::query::routing::Routing;
 use crate::stream::stream_lock::StreamLocks;
@@ -37,4 +40,5 @@ pub struct DataOperations {
     pub(crate) routing: Arc<Routing>,
     /// Wakes the worker that applies retention.
     pub(crate) retention_changed: Notify,
+    pub(crate) held: HeldRetention,
 }

@@ -14,7 +14,7 @@ use rsc_protocol::keys::shard_key;
 use rsc_protocol::resize::Retire;
 use rsc_protocol::streams::{RetentionHolder, RetentionRequest, RetentionResponse};
 use rsc_protocol::{GroupKey, ShardRef, Timestamp};
-use rsc_store::{MutexToken, ShardView, StreamSettings, Trim};
+use rsc_store::{MutexToken, ShardView, StreamSettings, Trim, TrimHolder};
 
 use super::DataOperations;
 use super::stream::{MAX_IN_FLIGHT, Stream, failed};
@@ -41,7 +41,13 @@ impl DataOperations {
     /// `STREAM_NOT_FOUND`.
     pub async fn retention(&self, prefix: &str) -> Result<RetentionResponse> {
         let stream = Stream::load_existing(&self.catalog, prefix).await?;
-        preview(&self.storage, prefix, &stream, stream.settings.retention_window_ms).await
+        preview(self, prefix, &stream, stream.settings.retention_window_ms).await
+    }
+
+    /// Returns, by stream prefix and group, for how many milliseconds the oldest message that the group
+    /// needs has been outside the window. Reads the results of this instance's latest pass from memory.
+    pub fn overdue_retention(&self) -> BTreeMap<(String, String), u64> {
+        self.held.overdue()
     }
 
     /// Changes a stream's retention. Also returns the previous window, in milliseconds.
@@ -78,7 +84,7 @@ async fn preview_and_store(
 ) -> Result<(Option<u64>, RetentionResponse)> {
     let RetentionRequest { window_ms, requested_by, reason, dry_run } = request;
     let stream = load_changeable(&data.catalog, prefix).await?;
-    let response = RetentionResponse { dry_run, ..preview(&data.storage, prefix, &stream, window_ms).await? };
+    let response = RetentionResponse { dry_run, ..preview(data, prefix, &stream, window_ms).await? };
     if dry_run {
         return Ok((stream.settings.retention_window_ms, response));
     }
@@ -122,7 +128,7 @@ async fn store(
 
 /// Reports what a window would trim now.
 async fn preview(
-    storage: &Storage,
+    data: &DataOperations,
     prefix: &str,
     stream: &Stream,
     window_ms: Option<u64>,
@@ -131,11 +137,21 @@ async fn preview(
     let Some(window_ms) = window_ms else { return Ok(response) };
     let shards = trimmed_shards(stream).iter().map(|shard| (shard, None)).collect();
     let mut holders = BTreeMap::new();
-    for (shard_index, trim) in trim_shards(storage, prefix, stream, window_ms, shards).await? {
+    for (shard, trim) in trim_shards(data, prefix, stream, window_ms, shards).await? {
         response.trimmable += trim.count;
         response.trimmable_is_at_least |= trim.more;
-        let Some((consumer_group, reason, oldest_id)) = trim.holder else { continue };
-        let seek_to = match stream.groups.get(&consumer_group) {
+        holders.extend(trim.holder.map(|holder| (shard, holder)));
+    }
+    response.held_by = summarize_holders(stream, holders);
+    Ok(response)
+}
+
+/// Merges the holders of the shards by group and reason, oldest message first.
+fn summarize_holders(stream: &Stream, by_shard: BTreeMap<u32, TrimHolder>) -> Vec<RetentionHolder> {
+    let mut holders = BTreeMap::new();
+    for (shard_index, TrimHolder { consumer_group, reason, oldest_id, overdue_ms }) in by_shard {
+        let metadata = stream.groups.get(&consumer_group);
+        let seek_to = match metadata {
             Some(Ok(group)) if reason == SEEKING => group.unmoved_seek().map(|seek| seek.to),
             _ => None,
         };
@@ -144,15 +160,18 @@ async fn preview(
             consumer_group,
             reason,
             oldest_id,
+            overdue_ms,
+            unmanaged: metadata.is_none(),
             seek_to,
             shards: Vec::new(),
         });
         holder.oldest_id = holder.oldest_id.min(oldest_id);
+        holder.overdue_ms = holder.overdue_ms.max(overdue_ms);
         holder.shards.push(ShardRef { shard_index });
     }
-    response.held_by = holders.into_values().collect();
-    response.held_by.sort_by_key(|holder| holder.oldest_id);
-    Ok(response)
+    let mut holders: Vec<RetentionHolder> = holders.into_values().collect();
+    holders.sort_by_key(|holder| holder.oldest_id);
+    holders
 }
 
 /// Trims every shard of a stream, releasing the stream mutex between batches.
@@ -160,10 +179,9 @@ async fn preview(
 /// `index` holds the stream's entries in the group index at the start of the pass.
 pub(super) async fn trim(data: &DataOperations, prefix: &str, index: &[Vec<GroupKey>]) -> Result<()> {
     let mut progress = TrimPass::default();
-    for _ in 0..MAX_BATCHES {
+    while progress.batches < MAX_BATCHES {
         let Some(_guard) = data.runtime.shutdown.try_guard() else { break };
-        let batch =
-            data.locks.locked(prefix, |token| trim_batch(&data.catalog, prefix, index, token, &mut progress));
+        let batch = data.locks.locked(prefix, |token| trim_batch(data, prefix, index, token, &mut progress));
         let is_finished = batch.await?;
         if is_finished {
             break;
@@ -179,6 +197,8 @@ struct TrimPass {
     /// The number of script calls so far, for the shards that have more to trim.
     calls: BTreeMap<u32, usize>,
     finished: ShardSet,
+    batches: usize,
+    holders: BTreeMap<u32, TrimHolder>,
 }
 
 impl TrimPass {
@@ -191,7 +211,8 @@ impl TrimPass {
         unfinished
     }
 
-    fn record(&mut self, shard: u32, trim: &Trim) {
+    fn record(&mut self, shard: u32, trim: Trim) {
+        self.holders.extend(trim.holder.map(|holder| (shard, holder)));
         if trim.more {
             *self.calls.entry(shard).or_default() += 1;
         } else {
@@ -202,24 +223,28 @@ impl TrimPass {
 
 /// Trims the unfinished shards that have had the fewest calls. Returns whether all are finished.
 async fn trim_batch(
-    catalog: &Catalog,
+    data: &DataOperations,
     prefix: &str,
     index: &[Vec<GroupKey>],
     token: MutexToken,
     progress: &mut TrimPass,
 ) -> Result<bool> {
-    let stream = Stream::reload(catalog, prefix, index).await?;
+    let stream = Stream::reload(&data.catalog, prefix, index).await?;
     let Some(window_ms) = stream.settings.retention_window_ms else { return Ok(true) };
     let unfinished = progress.unfinished(&trimmed_shards(&stream));
     let batch: ShardSet = unfinished.iter().copied().take(SHARDS_PER_BATCH).collect();
-    let deadlines = stream_lock::shard_deadlines(&catalog.storage, prefix, &token, &batch).await?;
+    let deadlines = stream_lock::shard_deadlines(&data.storage, prefix, &token, &batch).await?;
     let shards = deadlines.into_iter().map(|(shard, deadline)| (shard, Some(deadline))).collect();
     let mut is_finished = unfinished.len() <= SHARDS_PER_BATCH;
-    for (shard, trim) in trim_shards(&catalog.storage, prefix, &stream, window_ms, shards).await? {
+    for (shard, trim) in trim_shards(data, prefix, &stream, window_ms, shards).await? {
         metrics::trimmed(trim.count);
         is_finished &= !trim.more;
-        progress.record(shard, &trim);
+        progress.record(shard, trim);
     }
+    if is_finished || progress.batches + 1 == MAX_BATCHES {
+        data.held.record(prefix, summarize_holders(&stream, std::mem::take(&mut progress.holders)));
+    }
+    progress.batches += 1;
     Ok(is_finished)
 }
 
@@ -239,14 +264,14 @@ fn trimmed_shards(stream: &Stream) -> ShardSet {
 
 /// Runs the trim script once per shard. A shard without a deadline is only counted.
 async fn trim_shards(
-    storage: &Storage,
+    data: &DataOperations,
     prefix: &str,
     stream: &Stream,
     window_ms: u64,
     shards: Vec<(u32, Option<Timestamp>)>,
 ) -> Result<BTreeMap<u32, Trim>> {
     let trims = shards.into_iter().map(|(shard, not_after)| async move {
-        let trim = trim_shard(storage, prefix, stream, window_ms, shard, not_after).await?;
+        let trim = trim_shard(data, prefix, stream, window_ms, shard, not_after).await?;
         report_progress();
         Ok((shard, trim))
     });
@@ -255,7 +280,7 @@ async fn trim_shards(
 
 /// Trims one shard, and deletes it if a scale-in has left that to retention and it is now empty.
 async fn trim_shard(
-    storage: &Storage,
+    data: &DataOperations,
     prefix: &str,
     stream: &Stream,
     window_ms: u64,
@@ -265,25 +290,30 @@ async fn trim_shard(
     // A seek may be about to move a cursor back to messages that it has promised to replay.
     let seeking = |group: &Group| {
         let cursor = *group.unmoved_seek()?.cursors.get(&shard)?;
-        Some((group.key.consumer_group().to_owned(), SEEKING.to_owned(), cursor))
+        let consumer_group = group.key.consumer_group().to_owned();
+        Some(TrimHolder { consumer_group, reason: SEEKING.to_owned(), oldest_id: cursor, overdue_ms: 0 })
     };
     if let Some(holder) = stream.readable_groups().find_map(seeking) {
         return Ok(Trim { holder: Some(holder), ..Trim::default() });
     }
-    // The length of a shard that no group reads.
+    let storage = &data.storage;
+    let key = shard_key(prefix, shard);
     let mut unused_length = None;
     if !stream.keys.is_in_use(shard) {
-        match managed_keys::view(storage, prefix, shard).await.map_err(failed("inspect shards", prefix))? {
-            ShardView::Stream(view) if stream.keys.owns(shard, &view) => unused_length = Some(view.length),
-            _ => return Ok(Trim::default()),
+        unused_length = length_if_owned(storage, prefix, stream, shard).await?;
+        if unused_length.is_none() {
+            return Ok(Trim::default());
         }
     }
     let required = possible_readers(stream, shard);
     let retired = stream.keys.retired(shard);
     let drained_at = retired.map(|retired| retired.managed_until);
-    let trim =
-        storage.store.trim(&shard_key(prefix, shard), window_ms, &required, drained_at, not_after).await;
+    let large_message = data.held.large_messages.get(&key).await;
+    let trim = storage.store.trim(&key, window_ms, &required, drained_at, not_after, large_message).await;
     let trim = trim.map_err(failed("trim shards with XTRIM", prefix))?;
+    if let Some(id) = trim.large_message {
+        data.held.large_messages.insert(key, id).await;
+    }
     if let Some(not_after) = not_after
         && retired.is_some_and(|retired| retired.retire == Some(Retire::Delete))
         && required.is_empty()
@@ -293,6 +323,27 @@ async fn trim_shard(
         deleted.map_err(failed("delete a removed shard", prefix))?;
     }
     Ok(trim)
+}
+
+/// Returns the length of a shard that no group reads, or `None` if its key is not the stream's.
+async fn length_if_owned(
+    storage: &Storage,
+    prefix: &str,
+    stream: &Stream,
+    shard: u32,
+) -> Result<Option<u64>> {
+    let failed = failed("inspect shards", prefix);
+    let key = shard_key(prefix, shard);
+    // The names usually settle it. The view copies the first and the last message.
+    let names = storage.store.consumer_groups(&key).await.map_err(&failed)?;
+    if names.iter().any(|name| stream.keys.has_group(name)) {
+        let (_, length) = storage.store.time_and_length(&key).await.map_err(&failed)?;
+        return Ok(Some(length));
+    }
+    Ok(match managed_keys::view(storage, prefix, shard).await.map_err(&failed)? {
+        ShardView::Stream(view) if stream.keys.owns(shard, &view) => Some(view.length),
+        _ => None,
+    })
 }
 
 /// Returns the names of the groups that must have acknowledged a message before it is trimmed.

@@ -8,7 +8,7 @@ use rsc_actors::storage::catalog::Catalog;
 use rsc_actors::storage::{Storage, index};
 use rsc_core::Group;
 use rsc_protocol::{ErrorCode, GroupKey};
-use rsc_store::{StoreError, StreamSettings};
+use rsc_store::{GroupView, StoreError, StreamSettings};
 
 use crate::stream::groups::{candidates_for_stream, candidates_in};
 use crate::stream::managed_keys::ManagedKeys;
@@ -98,6 +98,12 @@ impl Stream {
     /// Returns whether the stream has a group or a setting. Its keys may remain without either.
     pub(super) fn exists(&self) -> bool {
         !self.groups.is_empty() || self.settings != StreamSettings::default()
+    }
+
+    /// Returns whether another application or deployment appears to use a Redis consumer group.
+    pub(super) fn may_be_foreign(&self, group: &GroupView) -> bool {
+        // Once the last group is deleted, someone else may have taken the shards over.
+        !self.keys.has_group(&group.consumer_group) && (group.consumers > 0 || self.groups.is_empty())
     }
 
     pub(super) fn readable_groups(&self) -> impl Iterator<Item = &Group> {

@@ -32,6 +32,7 @@ async fn pass(data: Arc<DataOperations>) {
         Ok(streams) => streams,
         Err(error) => return tracing::warn!(%error, "failed to read stream settings"),
     };
+    data.held.retain(|prefix| streams.get(prefix).is_some_and(|stream| stream.retention_window_ms.is_some()));
     let mut index = None;
     if streams.values().any(|settings| settings.retention_window_ms.is_some()) {
         match data.catalog.index.read(Duration::ZERO).await {

@@ -26,6 +26,7 @@ use self::create::CreatePlan;
 use crate::admin::task::AdminTasks;
 use crate::admin::validate::check_reason;
 use crate::admin::warnings;
+use crate::data::DataOperations;
 use crate::health::{Health, blocked};
 use crate::lag::sampler::Sampler;
 use crate::query::streams::StreamReader;
@@ -43,6 +44,7 @@ pub struct GroupAdmin {
     pub(crate) tasks: AdminTasks,
     pub(crate) health: Arc<Health>,
     pub(crate) reader: Arc<StreamReader>,
+    pub(crate) data: Arc<DataOperations>,
     pub(crate) sampler: Arc<Sampler>,
 }
 
@@ -79,7 +81,8 @@ impl GroupAdmin {
         Ok(GroupResponse { dry_run, ..create::group_response(&groups, warnings)? })
     }
 
-    /// Deletes a group and returns its final state.
+    /// Deletes a group and returns its final state. With `from_redis`, also removes its Redis consumer
+    /// group, even if the group was deleted before (protocol: "Removing a group from Redis").
     ///
     /// # Errors
     /// `GROUP_HAS_ACTIVE_MEMBERS` or `GROUP_METADATA_CORRUPT` unless forced. See also protocol:
@@ -87,15 +90,26 @@ impl GroupAdmin {
     pub async fn delete(&self, group: &GroupKey, request: DeleteGroupRequest) -> Result<GroupResponse> {
         check_reason(&request.requested_by, &request.reason, "the group is deleted")?;
         let dry_run = request.dry_run;
-        let Response::Deleted(mut response) = self.submit_admin(group, Request::Delete(request)).await?
-        else {
-            return Err(CoordinatorError::internal());
+        let response = if request.from_redis {
+            self.data.remove_group(group, request).await?
+        } else {
+            self.delete_metadata(group, request).await?
         };
         if !dry_run {
             self.sampler.forget(group);
         }
+        Ok(GroupResponse { dry_run, ..response })
+    }
+
+    async fn delete_metadata(&self, group: &GroupKey, request: DeleteGroupRequest) -> Result<GroupResponse> {
+        let Response::Deleted(mut response) = self.submit_admin(group, Request::Delete(request)).await?
+        else {
+            return Err(CoordinatorError::internal());
+        };
         response.warnings.extend(warnings::of_deletion(&self.storage, group, response.shard_count).await);
-        Ok(GroupResponse { dry_run, ..*response })
+        let is_resizing = response.active_migration.is_some();
+        response.warnings.extend(warnings::of_kept_group(&self.storage, group, is_resizing).await);
+        Ok(*response)
     }
 
     /// Fences a member. Its shards stay on hold until its lease would have expired.

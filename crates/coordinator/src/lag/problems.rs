@@ -229,7 +229,7 @@ fn stalled_scale_in(key: &GroupKey, sample: &Sample, drain: &StalledDrain) -> Fl
         None if *is_coordinated => (format!("group {name:?}, which has no consumer,"), "start a consumer"),
         None => (
             format!("unmanaged consumer group {name:?}"),
-            "check its consumers; if nothing reads it any more, remove it from these shards with XGROUP DESTROY",
+            "check its consumers; if nothing reads it any more, remove it with rsc delete --from-redis",
         ),
     };
     FlowProblem {

@@ -149,7 +149,13 @@ pub(crate) fn stream_request(shards: Option<i64>, groups: &[&str]) -> CreateStre
 }
 
 pub(crate) fn delete_request(force: bool) -> DeleteGroupRequest {
-    DeleteGroupRequest { requested_by: "test".into(), reason: "a test".into(), force, dry_run: false }
+    DeleteGroupRequest {
+        requested_by: "test".into(),
+        reason: "a test".into(),
+        force,
+        from_redis: false,
+        dry_run: false,
+    }
 }
 
 /// Creates a group whose actor runs no transaction until it receives a request.

@@ -297,6 +297,7 @@ impl Group {
             controls: self.controls.clone(),
             flow: None,
             status: None,
+            removal: None,
             dry_run: false,
             created_at: self.created_at,
             updated_at: self.updated_at,

@@ -72,6 +72,8 @@ scripts! {
     write_when_full: lua!("common", "write_when_full"),
     trim: lua!("common", "drain", "trim"),
     delete_stream_key: lua!("common", "drain", "delete_stream_key"),
+    destroy_group: lua!("common", "destroy_group"),
+    group_names: lua!("drain", "group_names"),
     length: lua!("common", "drain", "length"),
     acl_probe: lua!("common", "acl_probe"),
     acl_check: lua!("common", "acl_check"),

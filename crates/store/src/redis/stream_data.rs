@@ -15,7 +15,9 @@ use super::reply::{bytes, list, number, optional, parse_id, row, text, timestamp
 use super::scripts::SCRIPTS;
 use super::stream_reads::Oversized;
 use crate::api::manifest::Manifest;
-use crate::api::stream_data::{AppendError, Appended, NewMessage, StreamData, StreamSettings, Trim};
+use crate::api::stream_data::{
+    AppendError, Appended, NewMessage, StreamData, StreamSettings, Trim, TrimHolder,
+};
 use crate::api::stream_reads::{MessagePage, MessageRange};
 use crate::api::types::StoreError;
 
@@ -93,16 +95,34 @@ impl StreamData for RedisStore {
         required: &[String],
         drained_at: Option<Timestamp>,
         not_after: Option<Timestamp>,
+        large_message: Option<EntryId>,
     ) -> Result<Trim, StoreError> {
         let not_after = not_after.map(|time| time.as_millis().to_string()).unwrap_or_default();
         let drained_at = drained_at.map_or(0, Timestamp::as_millis).max(0).to_string();
-        let arguments = [&[window_ms.to_string(), not_after, drained_at], required].concat();
-        let [count, more, holder] = row(self.run_bulk(&SCRIPTS.trim, &[key], &arguments).await?)?;
+        let large_message = large_message.map(|id| id.to_string()).unwrap_or_default();
+        let arguments = [&[window_ms.to_string(), not_after, drained_at, large_message], required].concat();
+        let [count, more, holder, large_message] =
+            row(self.run_bulk(&SCRIPTS.trim, &[key], &arguments).await?)?;
         let holder = optional(holder, |holder| {
-            let [group, reason, id] = row(holder)?;
-            Ok((text(group)?, text(reason)?, parse_id(id)?))
+            let [group, reason, id, overdue_ms] = row(holder)?;
+            Ok(TrimHolder {
+                consumer_group: text(group)?,
+                reason: text(reason)?,
+                oldest_id: parse_id(id)?,
+                overdue_ms: number(overdue_ms)?,
+            })
         })?;
-        Ok(Trim { count: number(count)?, more: number(more)? != 0, holder })
+        let large_message = optional(large_message, parse_id)?;
+        Ok(Trim { count: number(count)?, more: number(more)? != 0, holder, large_message })
+    }
+
+    async fn consumer_groups(&self, key: &str) -> Result<Vec<String>, StoreError> {
+        list(self.run_bulk::<&str>(&SCRIPTS.group_names, &[key], &[]).await?)?.into_iter().map(text).collect()
+    }
+
+    async fn destroy_group(&self, key: &str, name: &str, not_after: Timestamp) -> Result<bool, StoreError> {
+        let arguments = [name.to_owned(), not_after.as_millis().to_string()];
+        Ok(number(self.run_bulk(&SCRIPTS.destroy_group, &[key], &arguments).await?)? != 0)
     }
 
     async fn delete_stream_key(

@@ -19,10 +19,11 @@ fn shard(count: u32) -> (RedisServer, RedisStore) {
 
 async fn trim(store: &RedisStore, window_ms: u64, required: &[&str]) -> (u64, String) {
     let required: Vec<String> = required.iter().map(|name| (*name).to_owned()).collect();
-    let counted = store.trim(KEY, window_ms, &required, None, None).await.unwrap();
-    let trimmed = store.trim(KEY, window_ms, &required, None, Some(Timestamp::MAX)).await.unwrap();
-    assert_eq!(counted, trimmed);
-    let holder = trimmed.holder.map(|(group, reason, id)| format!("{group} {reason} {id}"));
+    let counted = store.trim(KEY, window_ms, &required, None, None, None).await.unwrap();
+    let trimmed = store.trim(KEY, window_ms, &required, None, Some(Timestamp::MAX), None).await.unwrap();
+    assert_eq!((counted.count, counted.more), (trimmed.count, trimmed.more));
+    let holder =
+        trimmed.holder.map(|held| format!("{} {} {}", held.consumer_group, held.reason, held.oldest_id));
     (trimmed.count, holder.unwrap_or_default())
 }
 
@@ -66,11 +67,51 @@ async fn keeps_the_replay_window() {
 async fn limits_its_work_and_obeys_the_deadline() {
     let (server, store) = shard(15_000);
     server.exec(&["XGROUP", "CREATE", KEY, "billing", "1-14999"]);
-    let late = store.trim(KEY, 0, &[], None, Some(Timestamp::MIN)).await.unwrap();
-    assert_eq!(late, Trim { count: 0, more: true, holder: None });
+    let late = store.trim(KEY, 0, &[], None, Some(Timestamp::MIN), None).await.unwrap();
+    assert_eq!(late, Trim { more: true, ..Trim::default() });
+    assert!(!store.destroy_group(KEY, "billing", Timestamp::MIN).await.unwrap());
     assert!(!store.delete_stream_key(KEY, None, Timestamp::MIN).await.unwrap());
     for expected in [(10_100, true), (4_899, false)] {
-        let trimmed = store.trim(KEY, 0, &[], None, Some(Timestamp::MAX)).await.unwrap();
+        let trimmed = store.trim(KEY, 0, &[], None, Some(Timestamp::MAX), None).await.unwrap();
         assert_eq!((trimmed.count, trimmed.more), expected);
     }
+}
+
+/// A script that receives a large payload blocks Redis while it copies and hashes it.
+#[tokio::test]
+async fn does_not_copy_a_large_message_at_rest() {
+    const SIZE: u64 = 4 << 20;
+    let (server, store) = shard(0);
+    let append = "redis.call('XADD', KEYS[1], ARGV[1], 'n', string.rep('x', ARGV[2]))";
+    for id in ["1-1", "*"] {
+        server.exec(&["EVAL", append, "1", KEY, id, &SIZE.to_string()]);
+    }
+    server.exec(&["XGROUP", "CREATE", KEY, "billing", "0"]);
+    let pass =
+        async |known| store.trim(KEY, 3_600_000, &[], None, Some(Timestamp::MAX), known).await.unwrap();
+    let known = pass(None).await.large_message;
+    // The commands of a script appear in the slow log, so that their replies can be measured.
+    server.exec(&["CONFIG", "SET", "slowlog-log-slower-than", "0"]);
+    let pass_without_payloads = async || {
+        server.exec(&["SLOWLOG", "RESET"]);
+        let trim = pass(known).await;
+        store.time_and_length(KEY).await.unwrap();
+        let log: Vec<Vec<redis::Value>> = server.query(&["SLOWLOG", "GET", "100"]);
+        let commands = log.into_iter().map(|entry| redis::from_redis_value(entry[3].clone()).unwrap());
+        let is_read = |command: &Vec<String>| ["XINFO", "XRANGE", "XREVRANGE"].contains(&command[0].as_str());
+        let reads: Vec<Vec<String>> = commands.filter(is_read).collect();
+        assert!(!reads.is_empty());
+        for command in reads {
+            let reply: redis::Value = server.query(&Vec::from_iter(command.iter().map(String::as_str)));
+            assert!(format!("{reply:?}").len() < 10_000, "{command:?}");
+        }
+        (trim.count, trim.holder.map(|holder| holder.reason))
+    };
+
+    assert_eq!(pass_without_payloads().await, (0, Some("UNDELIVERED".into())));
+    server.exec(&["XREADGROUP", "GROUP", "billing", "c", "STREAMS", KEY, ">"]);
+    assert_eq!(pass_without_payloads().await, (0, Some("PENDING".into())));
+    server.exec(&["XACK", KEY, "billing", "1-1"]);
+    assert_eq!(pass_without_payloads().await, (1, None));
+    assert_eq!(pass_without_payloads().await, (0, None));
 }

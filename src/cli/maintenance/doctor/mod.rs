@@ -11,6 +11,7 @@ mod groups;
 mod mutexes;
 mod query;
 mod report;
+mod retention;
 mod sentinels;
 mod server;
 mod shards;
@@ -119,6 +120,7 @@ async fn check_servers(redis: &RedisContext, nodes: &[RedisNode], report: &mut R
     let found = groups::check(redis, &mut budget, report).await;
     mutexes::check(redis, &found, &mut budget, report).await;
     shards::check(redis, &found, &mut budget, report).await;
+    retention::check(redis, &found, &mut budget, report).await;
 }
 
 fn report_if_aborted(

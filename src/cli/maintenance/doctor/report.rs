@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::config::one_line;
 
 /// The stable finding IDs in check order, excluding `invariant.*`. Documented in docs/reference/doctor.md.
-const IDS: [&str; 50] = [
+const IDS: [&str; 51] = [
     "connection",
     "nodes",
     "sentinels",
@@ -60,6 +60,7 @@ const IDS: [&str; 50] = [
     "shard.missing",
     "shard.group",
     "shard.unread",
+    "retention",
 ];
 
 /// The severity of a finding.

@@ -1,0 +1,60 @@
+//! Remembers what held back each stream's retention in the latest pass (protocol: "Retention").
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use moka::future::Cache;
+use parking_lot::Mutex;
+use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::streams::RetentionHolder;
+
+/// A large message is then read again, because another program may have deleted it.
+const LARGE_MESSAGE_TTL: Duration = Duration::from_secs(15 * 60);
+const MAX_LARGE_MESSAGES: u64 = 100_000;
+
+/// The groups and messages that hold back retention.
+pub(crate) struct HeldRetention {
+    /// By stream prefix. A stream that is not held back has no entry.
+    holders: Mutex<BTreeMap<String, Vec<RetentionHolder>>>,
+    /// By shard key, a message that is too expensive to find again in every pass.
+    pub(super) large_messages: Cache<String, EntryId>,
+}
+
+impl Default for HeldRetention {
+    fn default() -> Self {
+        let large_messages =
+            Cache::builder().max_capacity(MAX_LARGE_MESSAGES).time_to_live(LARGE_MESSAGE_TTL);
+        HeldRetention { holders: Mutex::default(), large_messages: large_messages.build() }
+    }
+}
+
+impl HeldRetention {
+    pub(super) fn record(&self, prefix: &str, holders: Vec<RetentionHolder>) {
+        if holders.is_empty() {
+            self.holders.lock().remove(prefix);
+        } else {
+            self.holders.lock().insert(prefix.to_owned(), holders);
+        }
+    }
+
+    /// Forgets the streams for which `has_retention` returns false.
+    pub(super) fn retain(&self, has_retention: impl Fn(&str) -> bool) {
+        self.holders.lock().retain(|prefix, _| has_retention(prefix));
+    }
+
+    pub(super) fn of(&self, prefix: &str) -> Vec<RetentionHolder> {
+        self.holders.lock().get(prefix).cloned().unwrap_or_default()
+    }
+
+    /// Returns the longest `overdue_ms` by stream prefix and group.
+    pub(super) fn overdue(&self) -> BTreeMap<(String, String), u64> {
+        let mut overdue = BTreeMap::new();
+        for (prefix, holders) in self.holders.lock().iter() {
+            for holder in holders {
+                let longest = overdue.entry((prefix.clone(), holder.consumer_group.clone())).or_default();
+                *longest = holder.overdue_ms.max(*longest);
+            }
+        }
+        overdue
+    }
+}

@@ -1,0 +1,14 @@
+-- Removes a consumer group from a shard. The deadline prevents a delayed call from removing a
+-- recreated group.
+-- KEYS: 1 shard stream
+-- ARGV: 1 group, 2 deadline in ms of server time
+-- Returns 0 if the deadline has passed, otherwise 1.
+if redis_time_ms() > tonumber(ARGV[2]) then
+  return 0
+end
+if redis.call('TYPE', KEYS[1]).ok == 'stream' then
+  -- Redis 6.2 rejects every XGROUP command while it is full.
+  allow_oom(KEYS[1])
+  redis.call('XGROUP', 'DESTROY', KEYS[1], ARGV[1])
+end
+return 1
