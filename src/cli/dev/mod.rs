@@ -59,12 +59,16 @@ pub(crate) struct DevArguments {
     /// Loopback address to listen on; port 0 picks a free port
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:8080", value_parser = loopback_address)]
     listen: SocketAddr,
-    /// Exit after this many seconds
-    #[arg(long, value_name = "N")]
+    /// Exit after this many seconds, or after a duration such as 5m
+    #[arg(long, value_name = "DURATION", value_parser = parse_seconds)]
     seconds: Option<u64>,
     /// Filter for logs on standard error (try info 2>rsc.log)
     #[arg(long, value_name = "FILTER", default_value = "error,rsc::audit=off")]
     log_filter: String,
+}
+
+fn parse_seconds(text: &str) -> Result<u64, humantime::DurationError> {
+    text.parse().or_else(|_| humantime::parse_duration(text).map(|duration| duration.as_secs()))
 }
 
 fn loopback_address(text: &str) -> Result<SocketAddr, &'static str> {

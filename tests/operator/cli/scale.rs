@@ -66,7 +66,7 @@ async fn reports_backlog_of_unmanaged_group() {
     // Repeating the command waits for the same migration.
     let waited = cli.run(&["scale", "orders", "2", "--reason", "r", "--wait", "--timeout", "2s"]).await;
     assert_eq!(waited.code, 1, "{waited:?}");
-    assert!(waited.stderr.contains("XGROUP DESTROY on orders:2"), "{waited:?}");
+    assert!(waited.stderr.contains("on orders:2 with rsc delete --from-redis"), "{waited:?}");
     assert!(waited.stderr.contains("it depends on unmanaged consumer groups"), "{waited:?}");
     for text in [&explained, &of_shard, &waited.stderr] {
         for part in parts {
@@ -172,7 +172,7 @@ async fn advises_on_group_without_consumers() {
     let deletion =
         cli.run(&["delete", "orders", "idle", "--reason", "r", "--dry-run"]).await.expect_success();
     for plan in [planned, deletion] {
-        assert!(plan.stdout.contains("XGROUP DESTROY"), "{plan:?}");
+        assert!(plan.stdout.contains("rsc delete --from-redis"), "{plan:?}");
     }
     let id = stream.scale(1).await;
     stream.wait_until("the drain check has run", &id, |row| !row.drain.is_empty()).await;
@@ -182,8 +182,8 @@ async fn advises_on_group_without_consumers() {
         "it needs operator action",
         "consumer group \"idle\" has no consumers: start one, or roll back:",
         &format!("  rsc rollback orders idle {id} --reason TEXT"),
-        "then run XGROUP DESTROY on orders:1:",
-        "  rsc delete orders idle --force --reason TEXT",
+        "gives up its backlog on orders:1:",
+        "  rsc delete orders idle --from-redis --force --reason TEXT",
     ] {
         assert!(waited.stderr.contains(part), "{part} is missing in {waited:?}");
     }

@@ -6,6 +6,7 @@ mod foreign_keys;
 mod limits;
 mod mutex;
 mod pending;
+mod removal;
 mod removed_shards;
 mod retention;
 mod tail;

@@ -116,6 +116,8 @@ async fn redrives_trims_and_deletes_on_a_cluster() {
     assert!(all("XLEN", 2));
     api.post(&format!("{root}/retention"), &body("windowMs", json!(0))).await.success();
     wait_until("the shards are trimmed", async || all("XLEN", 1)).await;
+    api.delete(&format!("{root}/groups/g"), &body("fromRedis", json!(true))).await.success();
+    assert!(keys.iter().all(|key| run(key, &["XINFO", "GROUPS", key]) == redis::Value::Array(Vec::new())));
     api.delete(root, &body("deleteData", json!(true))).await.success();
     assert!(all("EXISTS", 0));
 }

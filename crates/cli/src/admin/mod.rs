@@ -6,6 +6,7 @@ mod commands;
 mod error;
 mod output;
 mod prompt;
+mod times;
 
 use std::process::ExitCode;
 
@@ -14,7 +15,7 @@ use clap::Subcommand;
 use api::client::Client;
 use args::CommonArguments;
 use commands::{
-    change, controls, dlq, explain, health, history, lag, login, migrations, ordering, scale, status,
+    change, controls, create, dlq, explain, health, history, lag, login, migrations, ordering, scale, status,
     streams, tail, watch,
 };
 use error::{CommandError, CommandResult, EXIT_CODES, Exit};
@@ -49,7 +50,7 @@ pub enum AdminCommand {
     /// Parsed as `rsc repair shards`.
     #[command(skip)]
     RepairShards(RepairShardsArguments),
-    Create(change::CreateArguments),
+    Create(create::CreateArguments),
     Settings(controls::SettingsArguments),
     Pause(controls::PauseArguments),
     Resume(controls::ResumeArguments),
@@ -114,7 +115,7 @@ async fn execute(command: &AdminCommand) -> CommandResult {
         AdminCommand::Explain(arguments) => call(&arguments.common, arguments, explain::explain).await,
         AdminCommand::Lag(arguments) => call(&arguments.common, arguments, lag::lag).await,
         AdminCommand::RepairShards(arguments) => call(&arguments.common, arguments, lag::repair).await,
-        AdminCommand::Create(arguments) => call(&arguments.common, arguments, change::create).await,
+        AdminCommand::Create(arguments) => call(&arguments.common, arguments, create::create).await,
         AdminCommand::Settings(arguments) => {
             call(&arguments.control.common, arguments, controls::settings).await
         }

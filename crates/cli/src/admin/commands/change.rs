@@ -1,14 +1,12 @@
-//! `rsc create`, `delete`, `rollback` and `evict`.
+//! `rsc delete`, `rollback` and `evict`.
 
 use clap::Args;
 use reqwest::Method;
-use rsc_protocol::admin::{CreateStreamResponse, EvictResponse, GroupResponse};
-use rsc_protocol::controls::Position;
+use rsc_protocol::admin::{EvictResponse, GroupRemoval, GroupResponse};
 use rsc_protocol::resize::MigrationResponse;
 use rsc_protocol::{ErrorCode, ShardSet, pluralize};
 use serde_json::json;
 
-use super::controls::TimingArguments;
 use super::migrations::predicted_blockers;
 use super::mutation::{Mutation, Outcome};
 use super::status::has_metadata;
@@ -20,45 +18,16 @@ use crate::admin::output::screen::Screen;
 use crate::admin::output::shell::shell_command;
 
 const CONSUMER_GROUP_KEPT_NOTE: &str = "The Redis consumer group remains on every shard, and its \
-     backlog blocks a scale-in: remove it with XGROUP DESTROY if it is no longer needed";
+     backlog holds back retention and a scale-in: remove it with --from-redis if it is no longer needed";
 /// See protocol: "Holds".
 const REJOIN_NOTE: &str =
     "it can rejoin, which may end the hold early, so stop its process if it ignores fencing";
 
-/// Create a stream, or add a group to a stream.
-#[derive(Args, Clone, Debug)]
-pub struct CreateArguments {
-    /// The stream prefix
-    #[arg(value_name = "STREAM")]
-    stream: String,
-    /// Group to add to the stream [default: create a new stream]
-    #[arg(value_name = "GROUP", conflicts_with = "groups")]
-    group: Option<String>,
-    /// Group of the new stream; may be repeated [default: one group named after the stream]
-    #[arg(long = "group", value_name = "GROUP")]
-    groups: Vec<String>,
-    /// Shard count [default: the stream's count, or the coordinator's default]
-    #[arg(long, value_name = "N")]
-    shards: Option<i64>,
-    /// Whether a resize keeps the order of each key's messages; false publishes with plain XADD
-    /// [default: the stream's mode, or true]
-    #[arg(long, value_name = "BOOL")]
-    ordered: Option<bool>,
-    /// First message to deliver: earliest, latest, a time such as 2026-01-31T12:00:00Z, or an ID
-    #[arg(long, value_name = "POSITION")]
-    start: Option<Position>,
-    #[command(flatten)]
-    timing: TimingArguments,
-    /// Reason for the audit log
-    #[arg(long, value_name = "TEXT")]
-    reason: Option<String>,
-    #[command(flatten)]
-    change: ChangeArguments,
-    #[command(flatten)]
-    pub(crate) common: CommonArguments,
-}
-
 /// Delete a consumer group; messages are kept.
+///
+/// Its position stays in Redis, so that a group with the same name continues from there. Until
+/// then, retention and scale-ins wait for the messages that it has not read. Use --from-redis to
+/// give them up, also after the group was deleted.
 #[derive(Args, Clone, Debug)]
 pub struct DeleteArguments {
     #[command(flatten)]
@@ -66,7 +35,11 @@ pub struct DeleteArguments {
     /// Reason for the audit log
     #[arg(long, value_name = "TEXT")]
     reason: String,
-    /// Delete even if members are live, a resize is running or the metadata is corrupt
+    /// Also remove the Redis consumer group, with its position and pending list, from every shard
+    #[arg(long)]
+    from_redis: bool,
+    /// Delete even if members are live, a resize is running, the metadata is corrupt or the Redis
+    /// consumer group may belong to another application
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -112,58 +85,12 @@ pub struct EvictArguments {
     pub(crate) common: CommonArguments,
 }
 
-pub(crate) async fn create(client: &Client, screen: &Screen, arguments: &CreateArguments) -> CommandResult {
-    let stream = arguments.stream.as_str();
-    let mut body = json!({
-        "reason": arguments.reason,
-        "initialShardCount": arguments.shards,
-        "ordered": arguments.ordered,
-        "startPosition": arguments.start,
-        "memberLeaseTtlMs": arguments.timing.lease,
-        "rebalanceTimeoutMs": arguments.timing.rebalance_timeout,
-    });
-    if let Some(group) = &arguments.group {
-        let mutation = Mutation { method: Method::POST, path: &["streams", stream, "groups", group], body };
-        return mutation.send(client, screen, &arguments.change, describe_new_group).await;
-    }
-    if !arguments.groups.is_empty() {
-        body["consumerGroups"] = json!(arguments.groups);
-    }
-    let mutation = Mutation { method: Method::POST, path: &["streams", stream], body };
-    match mutation.send(client, screen, &arguments.change, describe_new_stream).await {
-        Err(error) if error.code == Some(ErrorCode::StreamPrefixAlreadyExists) => {
-            let group = arguments.groups.first().map_or("GROUP", String::as_str);
-            let command = shell_command("create", &[stream, group], "");
-            Err(error.with_hint(&format!("to add a group, run {command}")))
-        }
-        result => result,
-    }
-}
-
-fn describe_new_group(group: GroupResponse) -> Outcome {
-    let name = format!("{}/{}", group.stream_prefix, group.consumer_group);
-    let shards = pluralize(group.shard_count, "shard");
-    Outcome::line(if group.dry_run {
-        format!("group {name} would be created with {shards}")
-    } else {
-        format!("created group {name} with {shards}")
-    })
-}
-
-fn describe_new_stream(stream: CreateStreamResponse) -> Outcome {
-    let name = &stream.stream_prefix;
-    let shards = pluralize(stream.shard_count, "shard");
-    let groups = stream.consumer_groups.join(", ");
-    Outcome::line(if stream.dry_run {
-        format!("stream {name} would be created with {shards}, groups: {groups}")
-    } else {
-        format!("created stream {name} with {shards}, groups: {groups}")
-    })
-}
-
 pub(crate) async fn delete(client: &Client, screen: &Screen, arguments: &DeleteArguments) -> CommandResult {
     let GroupArguments { stream, group } = &arguments.group;
-    let body = json!({"reason": arguments.reason, "force": arguments.force});
+    let mut body = json!({"reason": arguments.reason, "force": arguments.force});
+    if arguments.from_redis {
+        body["fromRedis"] = true.into();
+    }
     let mutation = Mutation { method: Method::DELETE, path: &["streams", stream, "groups", group], body };
     let result = mutation.run(client, screen, &arguments.change, describe_deletion).await;
     result.map_err(|error| match error.code {
@@ -172,14 +99,25 @@ pub(crate) async fn delete(client: &Client, screen: &Screen, arguments: &DeleteA
             | ErrorCode::ActiveMigrationExists
             | ErrorCode::GroupMetadataCorrupt,
         ) if !arguments.force => error.with_hint("to delete anyway, run again with --force"),
+        Some(ErrorCode::GroupNotFound) if !arguments.from_redis => {
+            error.with_hint("to remove a Redis consumer group that it left, run again with --from-redis")
+        }
         _ => error,
     })
 }
 
 fn describe_deletion(group: GroupResponse) -> Outcome {
     let name = format!("{}/{}", group.stream_prefix, group.consumer_group);
+    let removal = group.removal.as_deref();
+    let in_redis = match removal {
+        Some(removal) => describe_removal(removal, group.dry_run),
+        None => CONSUMER_GROUP_KEPT_NOTE.to_owned(),
+    };
+    if removal.is_some_and(|removal| removal.unmanaged) {
+        return Outcome::line(format!("group {name} is deleted or unmanaged; messages are kept. {in_redis}"));
+    }
     if !group.dry_run {
-        return Outcome::line(format!("deleted group {name}; messages are kept. {CONSUMER_GROUP_KEPT_NOTE}"));
+        return Outcome::line(format!("deleted group {name}; messages are kept. {in_redis}"));
     }
     let details = if has_metadata(&group) {
         let shards = pluralize(group.shard_count, "shard");
@@ -188,9 +126,15 @@ fn describe_deletion(group: GroupResponse) -> Outcome {
     } else {
         "state, shards and members unknown".to_owned()
     };
-    Outcome::line(format!(
-        "group {name} ({details}) would be deleted; messages would be kept. {CONSUMER_GROUP_KEPT_NOTE}"
-    ))
+    Outcome::line(format!("group {name} ({details}) would be deleted; messages would be kept. {in_redis}"))
+}
+
+fn describe_removal(removal: &GroupRemoval, dry_run: bool) -> String {
+    if removal.shards.is_empty() {
+        return "No shard has its Redis consumer group".to_owned();
+    }
+    let verb = if dry_run { "would be" } else { "was" };
+    format!("The Redis consumer group {verb} removed from {}, with its position", removal.shards.describe())
 }
 
 pub(crate) async fn roll_back(

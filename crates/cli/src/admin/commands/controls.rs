@@ -14,6 +14,7 @@ use crate::admin::error::{CommandError, CommandResult};
 use crate::admin::output::format::{at_least, escaped};
 use crate::admin::output::screen::Screen;
 use crate::admin::prompt::confirm;
+use crate::admin::times::{parse_millis, parse_position};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -88,9 +89,9 @@ pub struct ResumeArguments {
 /// if they are pending. Use --dry-run to see how many messages are skipped and replayed.
 #[derive(Args, Clone, Debug)]
 pub struct SeekArguments {
-    /// First message to deliver: earliest, latest, a time such as 2026-01-31T12:00:00Z, or an ID;
-    /// needs --reason
-    #[arg(long, value_name = "POSITION", required_unless_present = "cancel", requires = "reason")]
+    /// First message to deliver: earliest, latest, an age such as 5m, a time such as
+    /// 2026-01-31T12:00:00Z, or an ID; needs --reason
+    #[arg(long, value_name = "POSITION", required_unless_present = "cancel", requires = "reason", value_parser = parse_position)]
     to: Option<Position>,
     #[command(flatten)]
     only: ShardArguments,
@@ -102,10 +103,6 @@ pub struct SeekArguments {
     no_wait: bool,
     #[command(flatten)]
     pub(crate) control: ControlArguments,
-}
-
-pub(super) fn parse_millis(text: &str) -> Result<u64, humantime::DurationError> {
-    Ok(u64::try_from(humantime::parse_duration(text)?.as_millis()).unwrap_or(u64::MAX))
 }
 
 pub(super) fn format_millis(millis: u64) -> String {

@@ -305,10 +305,11 @@ impl<'r> Blockers<'r> {
                 lines.push(format!("  {}", shell_command("rollback", &names, "--reason TEXT")));
             }
             lines.push(format!(
-                "  if {group:?} is no longer needed, delete it, then run XGROUP DESTROY on {keys}:"
+                "  if {group:?} is no longer needed, delete it, which gives up its backlog on {keys}:"
             ));
             let names = [row.stream_prefix.as_str(), group];
-            lines.push(format!("  {}", shell_command("delete", &names, "--force --reason TEXT")));
+            lines
+                .push(format!("  {}", shell_command("delete", &names, "--from-redis --force --reason TEXT")));
         }
         for ((group, member), Stalled { stream, keys, since }) in &self.stalled {
             lines.push(format!(
@@ -322,8 +323,8 @@ impl<'r> Blockers<'r> {
         }
         for (group, keys) in &self.unmanaged {
             lines.push(format!(
-                "  consumer group {group:?} is unmanaged: let its consumers finish, or run XGROUP \
-                 DESTROY on {keys} if it has none. To keep the backlog of a group that was deleted, roll \
+                "  consumer group {group:?} is unmanaged: let its consumers finish, or give up its \
+                 backlog on {keys} with rsc delete --from-redis. To keep the backlog of a group that was deleted, roll \
                  the resize back and create the group again"
             ));
         }
@@ -349,12 +350,12 @@ fn describe_predicted_blocker(row: &UnreadGroup) -> String {
     if row.coordinated {
         format!(
             "the resize would stall: consumer group {group:?} has no consumers and {backlog}; \
-             start a consumer, or delete the group and run XGROUP DESTROY on these shards"
+             start a consumer, or delete the group with rsc delete --from-redis --force"
         )
     } else {
         format!(
             "the resize would wait for unmanaged consumer group {group:?} to read the \
-             {backlog}; if it has no consumers, run XGROUP DESTROY on these shards"
+             {backlog}; if it has no consumers, remove it with rsc delete --from-redis"
         )
     }
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod change;
 pub(crate) mod controls;
+pub(crate) mod create;
 pub(crate) mod dlq;
 pub(crate) mod drains;
 pub(crate) mod explain;

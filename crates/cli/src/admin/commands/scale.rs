@@ -22,6 +22,7 @@ use crate::admin::output::format::{duration, escaped, field, mode, or_none, plai
 use crate::admin::output::screen::Screen;
 use crate::admin::output::table::TableBuilder;
 use crate::admin::prompt::confirm;
+use crate::admin::times::parse_future_time;
 use crate::process::log_writer::print_line;
 use crate::process::time::local_time;
 
@@ -53,8 +54,9 @@ pub struct ScaleArguments {
     /// Whether to keep or delete the keys of removed shards once they are drained
     #[arg(long, value_enum, value_name = "MODE")]
     retire: Option<RetireMode>,
-    /// Earliest completion time, such as 2026-12-01T12:00:00Z; rollback is possible until then
-    #[arg(long, value_name = "INSTANT", value_parser = parse_timestamp)]
+    /// Earliest completion time, such as 2026-12-01T12:00:00Z, or 5m from now; rollback is possible
+    /// until then
+    #[arg(long, value_name = "INSTANT", value_parser = parse_future_time)]
     deprecated_after: Option<Timestamp>,
     /// Wait for the resize to complete
     #[arg(long, conflicts_with = "dry_run")]
@@ -74,10 +76,6 @@ enum RetireMode {
     Keep,
     /// Delete the keys; with retention on, once their messages have left the replay window
     Delete,
-}
-
-fn parse_timestamp(text: &str) -> Result<Timestamp, String> {
-    serde_json::from_value(text.into()).map_err(|error| error.to_string())
 }
 
 impl ScaleArguments {

@@ -2,19 +2,21 @@
 
 use clap::Args;
 use reqwest::Method;
-use rsc_protocol::streams::{DeleteStreamResponse, RetentionResponse, StreamList};
+use rsc_protocol::streams::{DeleteStreamResponse, RetentionHolder, RetentionResponse, StreamList};
 use rsc_protocol::{ErrorCode, ShardSet, pluralize};
 use serde_json::json;
 
-use super::controls::{format_millis, parse_millis};
+use super::controls::format_millis;
 use super::lag::rate;
-use super::mutation::{Mutation, Outcome};
+use super::mutation::{Mutation, Outcome, print_warnings};
 use crate::admin::api::client::Client;
 use crate::admin::args::{ChangeArguments, CommonArguments};
 use crate::admin::error::{CommandError, CommandResult};
-use crate::admin::output::format::{at_least, bytes, escaped, field, mode, or_none, or_unknown};
+use crate::admin::output::format::{at_least, bytes, duration, escaped, field, mode, or_none, or_unknown};
 use crate::admin::output::screen::Screen;
+use crate::admin::output::shell::shell_command;
 use crate::admin::output::table::TableBuilder;
+use crate::admin::times::parse_millis;
 
 /// List all streams.
 #[derive(Args, Clone, Debug)]
@@ -83,7 +85,12 @@ pub(crate) async fn streams(client: &Client, screen: &Screen, _: &StreamsArgumen
     )
     .optional(&["MEMORY", "IN/S", "LENGTH"])
     .wrappable(&[("GROUPS", 40)]);
+    let mut warnings = Vec::new();
     for stream in list.streams {
+        warnings.extend(stream.retention_held_by.iter().map(|holder| {
+            let prefix = &stream.stream_prefix;
+            format!("retention of stream {prefix}: {}", describe_holder(prefix, holder))
+        }));
         let groups = Some(stream.consumer_groups.join(", ")).filter(|groups| !groups.is_empty());
         table.row([
             field(stream.stream_prefix + if stream.deleting { " (deleting)" } else { "" }),
@@ -96,7 +103,9 @@ pub(crate) async fn streams(client: &Client, screen: &Screen, _: &StreamsArgumen
             or_none(groups),
         ]);
     }
-    table.print()
+    table.print()?;
+    print_warnings(&warnings);
+    Ok(())
 }
 
 async fn fetch_all_streams(client: &Client) -> CommandResult<StreamList> {
@@ -143,20 +152,29 @@ fn describe_retention(stream: &str, response: &RetentionResponse) -> Outcome {
             pluralize(response.trimmable, "message")
         ),
     }];
-    for holder in &response.held_by {
-        let shards: ShardSet = holder.shards.iter().map(|shard| shard.shard_index).collect();
-        let id = holder.oldest_id;
-        let cause = match (holder.seek_to, holder.reason.as_str()) {
-            (Some(position), _) => format!("it is seeking to {position}"),
-            (None, "PENDING") => format!("it has not acknowledged message {id}"),
-            (None, "GROUP_MISSING") => {
-                format!("its Redis consumer group is missing and would start at message {id}")
-            }
-            (None, _) => format!("it has not read message {id}"),
-        };
-        lines.push(format!("- group {:?} holds back {}: {cause}", holder.consumer_group, shards.describe()));
-    }
+    lines.extend(response.held_by.iter().map(|holder| format!("- {}", describe_holder(stream, holder))));
     Outcome { lines, rejection: None }
+}
+
+fn describe_holder(stream: &str, holder: &RetentionHolder) -> String {
+    let group = &holder.consumer_group;
+    let shards: ShardSet = holder.shards.iter().map(|shard| shard.shard_index).collect();
+    let overdue = duration(i64::try_from(holder.overdue_ms).unwrap_or(i64::MAX));
+    let message = format!("message {}, which left the window {overdue} ago", holder.oldest_id);
+    let cause = match (holder.seek_to, holder.reason.as_str()) {
+        (Some(position), _) => format!("it is seeking to {position}"),
+        (None, "PENDING") => format!("it has not acknowledged {message}"),
+        (None, "GROUP_MISSING") => {
+            format!("its Redis consumer group is missing and would start at {message}")
+        }
+        (None, _) => format!("it has not read {message}"),
+    };
+    let mut text = format!("group {group:?} holds back {}: {cause}", shards.describe());
+    if holder.unmanaged {
+        let command = shell_command("delete", &[stream, group], "--from-redis --reason TEXT");
+        text += &format!("; it is deleted or unmanaged, so if nothing reads it, run {command}");
+    }
+    text
 }
 
 pub(crate) async fn delete(

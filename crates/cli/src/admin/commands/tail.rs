@@ -18,14 +18,13 @@ use rsc_protocol::routing::ProducerRouting;
 use rsc_protocol::{ErrorCode, Timestamp};
 use serde_json::json;
 
-use super::controls::parse_millis;
 use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::args::CommonArguments;
 use crate::admin::error::{CommandResult, Exit};
 use crate::admin::output::format::{escaped, wire_name};
 use crate::admin::output::screen::Screen;
+use crate::admin::times::parse_position;
 use crate::process::log_writer;
-use crate::process::time::local_time;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const PAGE_SIZE: usize = 500;
@@ -61,17 +60,16 @@ pub struct TailArguments {
 
 /// Converts `--since` to the first ID to print.
 fn parse_start(text: &str) -> Result<EntryId, &'static str> {
-    let milliseconds = match text.parse() {
-        // As an age, 0 would mean now. In Redis it is the first ID.
+    let milliseconds = match parse_position(text) {
+        // In Redis, 0 is the first ID.
         _ if text == "0" => 0,
         Ok(Position::Earliest) => 0,
         Ok(Position::Id(id)) => return Ok(id),
         Ok(Position::Time(time)) => u64::try_from(time.as_millis()).unwrap_or(0),
-        _ => {
-            let age_ms = parse_millis(text).map_err(
-                |_| "expected an age such as 10m, a time such as 2026-01-31T12:00:00Z, an ID or earliest",
-            )?;
-            local_time().as_millis().unsigned_abs().saturating_sub(age_ms)
+        Ok(Position::Latest) | Err(_) => {
+            return Err(
+                "expected an age such as 10m, a time such as 2026-01-31T12:00:00Z, an ID or earliest",
+            );
         }
     };
     Ok(EntryId { milliseconds, sequence: 0 })

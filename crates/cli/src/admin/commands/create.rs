@@ -1,0 +1,230 @@
+//! `rsc create`.
+
+use clap::Args;
+use reqwest::Method;
+use rsc_protocol::admin::{CreateStreamResponse, GroupResponse};
+use rsc_protocol::controls::{ControlsResponse, Position};
+use rsc_protocol::{ErrorCode, pluralize};
+use serde_json::json;
+
+use super::controls::{TimingArguments, format_millis};
+use super::mutation::{Mutation, Outcome, print_warnings};
+use crate::admin::api::client::Client;
+use crate::admin::args::{ChangeArguments, CommonArguments};
+use crate::admin::error::{CommandResult, Exit};
+use crate::admin::output::format::{escaped, mode};
+use crate::admin::output::screen::Screen;
+use crate::admin::output::shell::shell_command;
+use crate::admin::times::parse_position;
+
+/// Create a stream, or add a group to a stream.
+#[derive(Args, Clone, Debug)]
+pub struct CreateArguments {
+    /// The stream prefix
+    #[arg(value_name = "STREAM")]
+    stream: String,
+    /// Group to add to the stream [default: create a new stream]
+    #[arg(value_name = "GROUP", conflicts_with = "groups")]
+    group: Option<String>,
+    /// Group of the new stream; may be repeated [default: one group named after the stream]
+    #[arg(long = "group", value_name = "GROUP")]
+    groups: Vec<String>,
+    /// Shard count [default: the stream's count, or the coordinator's default]
+    #[arg(long, value_name = "N")]
+    shards: Option<i64>,
+    /// Whether a resize keeps the order of each key's messages; false publishes with plain XADD
+    /// [default: the stream's mode, or true]
+    #[arg(long, value_name = "BOOL")]
+    ordered: Option<bool>,
+    /// First message to deliver: earliest, latest, an age such as 5m, a time such as
+    /// 2026-01-31T12:00:00Z, or an ID
+    #[arg(long, value_name = "POSITION", value_parser = parse_position)]
+    start: Option<Position>,
+    #[command(flatten)]
+    timing: TimingArguments,
+    /// Succeed without a change if it exists, and warn if it differs from these options
+    #[arg(long)]
+    if_not_exists: bool,
+    /// Reason for the audit log
+    #[arg(long, value_name = "TEXT")]
+    reason: Option<String>,
+    #[command(flatten)]
+    change: ChangeArguments,
+    #[command(flatten)]
+    pub(crate) common: CommonArguments,
+}
+
+impl CreateArguments {
+    fn named_groups(&self) -> impl Iterator<Item = &String> {
+        self.group.iter().chain(&self.groups)
+    }
+}
+
+pub(crate) async fn create(client: &Client, screen: &Screen, arguments: &CreateArguments) -> CommandResult {
+    if !arguments.if_not_exists {
+        return send(client, screen, arguments).await;
+    }
+    // Looking first keeps a repeated command out of the audit log.
+    if let Some(existing) = find_existing(client, arguments).await? {
+        return report_existing(client, screen, arguments, &existing).await;
+    }
+    match send(client, screen, arguments).await {
+        // Someone else may have been faster.
+        Err(conflict) if conflict.exit == Exit::Conflict => {
+            let existing = find_existing(client, arguments).await?.ok_or(conflict)?;
+            report_existing(client, screen, arguments, &existing).await
+        }
+        result => result,
+    }
+}
+
+async fn send(client: &Client, screen: &Screen, arguments: &CreateArguments) -> CommandResult {
+    let stream = arguments.stream.as_str();
+    let mut body = json!({
+        "reason": arguments.reason,
+        "initialShardCount": arguments.shards,
+        "ordered": arguments.ordered,
+        "startPosition": arguments.start,
+        "memberLeaseTtlMs": arguments.timing.lease,
+        "rebalanceTimeoutMs": arguments.timing.rebalance_timeout,
+    });
+    if let Some(group) = &arguments.group {
+        let mutation = Mutation { method: Method::POST, path: &["streams", stream, "groups", group], body };
+        return mutation.send(client, screen, &arguments.change, describe_new_group).await;
+    }
+    if !arguments.groups.is_empty() {
+        body["consumerGroups"] = json!(arguments.groups);
+    }
+    let mutation = Mutation { method: Method::POST, path: &["streams", stream], body };
+    match mutation.send(client, screen, &arguments.change, describe_new_stream).await {
+        Err(error) if error.code == Some(ErrorCode::StreamPrefixAlreadyExists) => {
+            let group = arguments.groups.first().map_or("GROUP", String::as_str);
+            let command = shell_command("create", &[stream, group], "");
+            Err(error.with_hint(&format!("to add a group, run {command}")))
+        }
+        result => result,
+    }
+}
+
+fn describe_new_group(group: GroupResponse) -> Outcome {
+    let name = format!("{}/{}", group.stream_prefix, group.consumer_group);
+    let shards = pluralize(group.shard_count, "shard");
+    Outcome::line(if group.dry_run {
+        format!("group {name} would be created with {shards}")
+    } else {
+        format!("created group {name} with {shards}")
+    })
+}
+
+fn describe_new_stream(stream: CreateStreamResponse) -> Outcome {
+    let name = &stream.stream_prefix;
+    let shards = pluralize(stream.shard_count, "shard");
+    let groups = stream.consumer_groups.join(", ");
+    Outcome::line(if stream.dry_run {
+        format!("stream {name} would be created with {shards}, groups: {groups}")
+    } else {
+        format!("created stream {name} with {shards}, groups: {groups}")
+    })
+}
+
+/// Returns the requested group, or any group of the requested stream, if it is usable.
+async fn find_existing(client: &Client, arguments: &CreateArguments) -> CommandResult<Option<GroupResponse>> {
+    let stream = &arguments.stream;
+    if let Some(group) = &arguments.group {
+        return find_group(client, stream, group).await;
+    }
+    // The list can miss a group that another instance has just created.
+    if let Some(first) = find_group(client, stream, arguments.groups.first().unwrap_or(stream)).await? {
+        return Ok(Some(first));
+    }
+    Ok(client.groups(Some(stream)).await?.groups.into_iter().find(|group| group.healthy))
+}
+
+async fn find_group(client: &Client, stream: &str, group: &str) -> CommandResult<Option<GroupResponse>> {
+    match client.fetch::<GroupResponse>(&["streams", stream, "groups", group]).await {
+        Ok(group) => Ok(Some(group).filter(|group| group.healthy)),
+        Err(error) if error.exit == Exit::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+async fn report_existing(
+    client: &Client,
+    screen: &Screen,
+    arguments: &CreateArguments,
+    existing: &GroupResponse,
+) -> CommandResult {
+    let stream = &arguments.stream;
+    let mut warnings = stream_differences(arguments, existing);
+    let mut names: Vec<&String> = arguments.named_groups().collect();
+    if names.is_empty() {
+        names.push(&existing.consumer_group);
+    }
+    for name in names {
+        warnings.extend(group_differences(client, arguments, name).await?);
+    }
+    if screen.is_json() {
+        let result = json!({
+            "streamPrefix": stream,
+            "shardCount": existing.shard_count,
+            "ordered": existing.ordered,
+            "alreadyExists": true,
+            "warnings": warnings,
+        });
+        screen.json(&result.to_string())?;
+    } else {
+        let subject = match &arguments.group {
+            Some(group) => format!("group {stream}/{group}"),
+            None => format!("stream {stream}"),
+        };
+        screen.print(&escaped(&format!("{subject} already exists: nothing was changed")))?;
+    }
+    print_warnings(&warnings);
+    Ok(())
+}
+
+fn stream_differences(arguments: &CreateArguments, existing: &GroupResponse) -> Vec<String> {
+    let mut differences = Vec::new();
+    if let Some(shards) = arguments.shards.filter(|shards| *shards != i64::from(existing.shard_count)) {
+        let actual = pluralize(existing.shard_count, "shard");
+        let command = shell_command("scale", &[&arguments.stream, &shards.to_string()], "--reason TEXT");
+        differences.push(format!("the stream has {actual}, not {shards}; to change that, run {command}"));
+    }
+    if let Some(ordered) = arguments.ordered.filter(|ordered| *ordered != existing.ordered) {
+        let command =
+            shell_command("scale", &[&arguments.stream], &format!("--ordered {ordered} --reason TEXT"));
+        differences.push(format!("the stream is {}; to change that, run {command}", mode(existing.ordered)));
+    }
+    differences
+}
+
+async fn group_differences(
+    client: &Client,
+    arguments: &CreateArguments,
+    name: &str,
+) -> CommandResult<Vec<String>> {
+    let stream = arguments.stream.as_str();
+    let actual =
+        match client.fetch::<ControlsResponse>(&["streams", stream, "groups", name, "settings"]).await {
+            Ok(actual) => actual,
+            Err(error) if error.exit == Exit::NotFound => {
+                let command = shell_command("create", &[stream, name], "");
+                return Ok(vec![format!("the stream has no group {name:?}; to add it, run {command}")]);
+            }
+            Err(error) => return Err(error),
+        };
+    let mut differences = Vec::new();
+    for (setting, requested_ms, actual_ms) in [
+        ("lease", arguments.timing.lease, actual.member_lease_ttl_ms),
+        ("rebalance timeout", arguments.timing.rebalance_timeout, actual.rebalance_timeout_ms),
+    ] {
+        if let Some(requested_ms) = requested_ms.filter(|requested_ms| *requested_ms != actual_ms) {
+            differences.push(format!(
+                "group {name:?} has a {setting} of {}, not {}; change it with rsc settings",
+                format_millis(actual_ms),
+                format_millis(requested_ms)
+            ));
+        }
+    }
+    Ok(differences)
+}

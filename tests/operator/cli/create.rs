@@ -1,0 +1,30 @@
+//! `rsc create --if-not-exists`.
+
+use rsc_testkit::{Cli, Daemon};
+
+#[tokio::test]
+async fn if_not_exists_succeeds_and_reports_differences() {
+    let daemon = Daemon::memory().start();
+    let cli = Cli::for_daemon(&daemon);
+    for (arguments, result, warnings) in [
+        ("orders --group billing --shards 2 --lease 5s", "created stream", &[][..]),
+        ("orders --group billing --shards 2 --lease 5s", "stream orders already exists", &[]),
+        ("orders", "stream orders already exists", &[]),
+        ("orders --group mail --shards 3", "already exists", &["2 shards, not 3", "no group \"mail\""]),
+        ("orders mail", "created group", &[]),
+        (
+            "orders billing --lease 6s --ordered false",
+            "orders/billing already",
+            &["is ordered", "5s, not 6s"],
+        ),
+    ] {
+        let run = cli.run(&Vec::from_iter(format!("create {arguments} --if-not-exists").split(' '))).await;
+        assert!(run.code == 0 && run.stdout.contains(result), "{arguments}: {run:?}");
+        if !result.starts_with("created") {
+            assert_eq!(run.stderr.lines().count(), warnings.len(), "{arguments}: {run:?}");
+        }
+        assert!(warnings.iter().all(|warning| run.stderr.contains(warning)), "{arguments}: {run:?}");
+    }
+    let conflict = cli.run(&["create", "orders", "audit", "--shards", "3", "--if-not-exists"]).await;
+    assert!(conflict.code == 4 && conflict.stderr.contains("SHARD_COUNT_MISMATCH"), "{conflict:?}");
+}
