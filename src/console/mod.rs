@@ -60,7 +60,7 @@ static ASSETS: LazyLock<Vec<Asset>> = LazyLock::new(|| {
         "map.js" SCRIPT, "members.js" SCRIPT, "reasons.js" SCRIPT, "history.js" SCRIPT, "migrations.js" SCRIPT,
         "charts.js" SCRIPT, "messages.js" SCRIPT, "audit.js" SCRIPT, "actions.js" SCRIPT, "dialog.js" SCRIPT,
         "controls.js" SCRIPT,
-        "streams.js" SCRIPT, "dead-letters.js" SCRIPT,
+        "create.js" SCRIPT, "json.js" SCRIPT, "status.js" SCRIPT, "streams.js" SCRIPT, "dead-letters.js" SCRIPT,
         "base.css" STYLE, "pages.css" STYLE, "map.css" STYLE,
         "icon.svg" IMAGE,
     ]

@@ -125,6 +125,14 @@ async fn manages_stream_data() {
 }
 
 #[tokio::test]
+async fn creates_shows_and_removes_streams_and_groups() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).long_lease().set("lag", "sample-interval", "200ms").start();
+    let execute = async |command: &str| redis.exec(&Vec::from_iter(command.split(' ')));
+    run("stream_lifecycle", &daemon.url(), execute).await;
+}
+
+#[tokio::test]
 async fn shows_owner_of_removed_shard() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();

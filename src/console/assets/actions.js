@@ -10,13 +10,16 @@ import { migrationTitle, SWITCHES } from "./model.js";
 const REQUESTER_KEY = "rsc-requested-by";
 const MAX_MEMBERS = 20;
 
-export function auditFields(session) {
+export function auditFields(session, { needsReason = true } = {}) {
   const defaultName = session.user || sessionStorage.getItem(REQUESTER_KEY) || "";
   const name = textField("Requested by", defaultName, { required: true, maxlength: 200 });
-  const reason = textField("Reason", "", { required: true, maxlength: 1000 });
+  const reason = textField("Reason", "", { required: needsReason, maxlength: 1000 });
   const body = () => {
     sessionStorage.setItem(REQUESTER_KEY, name.input.value.trim());
-    return { requestedBy: name.input.value.trim(), reason: reason.input.value.trim() };
+    return {
+      requestedBy: name.input.value.trim(),
+      reason: reason.input.value.trim() || (needsReason ? "" : null),
+    };
   };
   return { fields: [name.element, reason.element], body };
 }
@@ -160,7 +163,7 @@ export function warnings(result) {
 }
 
 /** Shows the warnings of a completed change. */
-function showWarnings(texts) {
+export function showWarnings(texts) {
   if (!texts?.length) return;
   const dialog = new Dialog("The change was made", warnings({ warnings: texts }), []);
   dialog.element.querySelector(".cancel").textContent = "Close";
@@ -181,12 +184,12 @@ function blockers(rows) {
           ? [
               "The resize would stall: ",
               isolated(row.consumerGroup),
-              ` has no consumers and ${backlog}. Start a consumer, or delete the group and run XGROUP DESTROY on these shards.`,
+              ` has no consumers and ${backlog}. Start a consumer, or delete the group and remove it from Redis.`,
             ]
           : [
               "The resize would wait for the unmanaged group ",
               isolated(row.consumerGroup),
-              ` to read the ${backlog}. If it has no consumers, run XGROUP DESTROY on these shards.`,
+              ` to read the ${backlog}. If it has no consumers, remove it with rsc delete --from-redis.`,
             ],
       );
     }),
@@ -265,13 +268,25 @@ function showPlan(result, tags) {
   ];
 }
 
+/** Describes the part of a group's deletion that changes its shards, if there is one. */
+function removalPlan({ removal }) {
+  if (!removal?.shards.length) return null;
+  const from = shards(removal.shards.map((item) => item.shardIndex));
+  return h("p", {}, `The Redis consumer group would be removed from ${from}, with its position.`);
+}
+
 /** Returns a dialog action that shows the coordinator's dry run of `send`, and the element for it. */
 function optionalPlan(send) {
   const element = h("div", { class: "plan", "aria-live": "polite" });
   const run = async () => {
     replace(element);
     const result = await send({ dryRun: true });
-    replace(element, h("p", {}, "The coordinator would accept this request."), warnings(result));
+    replace(
+      element,
+      h("p", {}, "The coordinator would accept this request."),
+      removalPlan(result),
+      warnings(result),
+    );
   };
   return { element, action: { text: "Show plan", run } };
 }
@@ -420,9 +435,18 @@ export function removeGroup({ group, liveMembers, backlog, session, onDone }) {
     spellcheck: "false",
   });
   const force = checkField("Force deletion despite live members, a running resize or corrupt metadata");
+  const fromRedis = checkField(
+    "Also remove it from Redis, and give up the messages that it has not processed",
+  );
   const send = (options) =>
-    remove(adminPath(group), { ...audit.body(), force: force.input.checked, ...options });
+    remove(adminPath(group), {
+      ...audit.body(),
+      force: force.input.checked,
+      fromRedis: fromRedis.input.checked,
+      ...options,
+    });
   const plan = optionalPlan(send);
+  fromRedis.input.addEventListener("input", () => replace(plan.element));
   new Dialog(
     ["Delete the group ", isolated(group.name), " of ", isolated(group.stream)],
     [
@@ -433,7 +457,7 @@ export function removeGroup({ group, liveMembers, backlog, session, onDone }) {
         h("strong", { class: "name" }, group.name),
         " of ",
         h("strong", { class: "name" }, group.stream),
-        " is deleted and its members stop reading. Messages are kept. The Redis consumer group also remains, and its backlog blocks a scale-in: remove it with XGROUP DESTROY if it is no longer needed.",
+        " is deleted and its members stop reading. Messages are kept. Unless you remove it from Redis, its position is kept too, and retention and scale-ins wait for the messages that it has not read.",
       ),
       liveMembers
         ? h(
@@ -443,14 +467,15 @@ export function removeGroup({ group, liveMembers, backlog, session, onDone }) {
             " They stop after their next heartbeat.",
           )
         : null,
-      backlog?.lag || backlog?.pending
+      backlog?.lag
         ? h(
             "p",
             { class: "error" },
-            `The group leaves ${backlog.lagIsEstimate ? "about " : ""}${plural(backlog.lag + backlog.pending, "unprocessed message")}.`,
+            `The group leaves ${backlog.lagIsEstimate ? "about " : ""}${plural(backlog.lag, "unprocessed message")}.`,
           )
         : null,
       name.element,
+      fromRedis.element,
       force.element,
       audit.fields,
       plan.element,
@@ -471,4 +496,26 @@ export function removeGroup({ group, liveMembers, backlog, session, onDone }) {
       plan.action,
     ],
   );
+}
+
+/** Opens the dialog that removes the Redis consumer group of a deleted or unmanaged group. */
+export function removeFromRedis({ group, session, onDone }) {
+  const force = checkField("Force the removal even if another application may use the group");
+  const send = (body) => remove(adminPath(group), { ...body, fromRedis: true, force: force.input.checked });
+  confirmPlan({
+    title: ["Remove ", isolated(group.name), " of ", isolated(group.stream), " from Redis"],
+    text: "Its position and pending list are lost. Retention and scale-ins no longer wait for it.",
+    fields: [force],
+    action: "Remove",
+    session,
+    onDone,
+    send,
+    show: (plan) => [
+      plan.removal.unmanaged
+        ? null
+        : h("p", { class: "error" }, "The group exists again, and would be deleted."),
+      removalPlan(plan),
+      warnings(plan),
+    ],
+  });
 }

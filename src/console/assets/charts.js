@@ -1,18 +1,12 @@
 // Lag and throughput charts, sampled since the page was opened.
 
 import { h, svg, replace, setText } from "./dom.js";
-import { count, duration, UNKNOWN } from "./format.js";
+import { count, duration, rounded, UNKNOWN } from "./format.js";
 import { lagText } from "./model.js";
 
 const WIDTH = 320;
 const HEIGHT = 72;
 const MAX_POINTS = 240;
-
-/** Formats a value with one decimal place below 10, and none otherwise. */
-function rounded(value) {
-  if (value === null) return UNKNOWN;
-  return count(value >= 10 ? Math.round(value) : Math.round(value * 10) / 10);
-}
 
 /** A time series chart. Unknown values leave a gap. */
 class Chart {
@@ -88,9 +82,9 @@ class Chart {
 
 export class Charts {
   constructor() {
-    this.lag = new Chart("Lag (messages)", ["lag"], "");
-    this.rate = new Chart("Messages per second", ["written", "read"], "/s");
-    this.pending = new Chart("Pending (not acknowledged)", ["pending"], "");
+    this.lag = new Chart("Lag (not acknowledged)", ["lag"], "");
+    this.rate = new Chart("Messages per second", ["published", "acknowledged"], "/s");
+    this.pending = new Chart("Pending (delivered part of the lag)", ["pending"], "");
     this.element = h("div", { class: "charts" }, this.lag.element, this.rate.element, this.pending.element);
     this.previous = null;
   }
@@ -103,18 +97,13 @@ export class Charts {
     const at = performance.now() - (total ? flow.sampleAgeMs : 0);
     this.lag.add(at, [total?.lag ?? null], lagText(total));
     this.pending.add(at, [total?.pending ?? null], count(total?.pending));
-    const counters = (sum) =>
-      Number.isInteger(sum?.entriesAdded) ? [sum.entriesAdded, sum.entriesAdded - sum.lag] : null;
-    const [now, before] = [
-      counters(total),
-      flow.shards?.length === previous?.shards?.length ? counters(previous?.total) : null,
-    ];
-    const rates = [0, 1].map((item) =>
-      now && before && now[item] >= before[item]
-        ? (now[item] - before[item]) / ((at - previous.at) / 1000)
-        : null,
+    const published = total ? flow.publishRate : null;
+    const acknowledged = total ? flow.ackRate : null;
+    this.rate.add(
+      at,
+      [published, acknowledged],
+      `${rounded(published)} published, ${rounded(acknowledged)} acknowledged`,
     );
-    if (previous) this.rate.add(at, rates, `${rounded(rates[0])} written, ${rounded(rates[1])} read`);
-    this.previous = { ...flow, total, at };
+    this.previous = { total, sampledAt: flow.sampledAt };
   }
 }

@@ -38,7 +38,7 @@ function show(next) {
 function createPage(pageName) {
   if (pageName === "audit") return new AuditPage();
   if (pageName === "streams") return new StreamsPage({ session });
-  return new OverviewPage();
+  return new OverviewPage({ session });
 }
 
 function route() {

@@ -1,20 +1,10 @@
 // Dialogs for a group's settings, pauses and seeks.
 
-import { h, badge, isolated, replace } from "./dom.js";
+import { h, isolated, replace } from "./dom.js";
 import { adminPath, post, remove } from "./api.js";
 import { count, plural } from "./format.js";
-import { Dialog, field, textField } from "./dialog.js";
+import { Dialog, durationField, positionField, textField } from "./dialog.js";
 import { auditFields } from "./actions.js";
-
-/** Returns badges for a group's pauses and its running seek. */
-export function controlBadges({ controls }, kind = "") {
-  const pauses = controls?.pauses ?? [];
-  const isWhole = pauses.some((pause) => !pause.shards && !pause.resumed);
-  return [
-    pauses.length ? badge(isWhole ? "paused" : "partly paused", `${kind} off`) : null,
-    controls?.seek ? badge("seeking", `${kind} busy`) : null,
-  ];
-}
 
 function shardsField() {
   const { input, element } = textField(
@@ -24,15 +14,6 @@ function shardsField() {
     "Indexes, separated by commas. Leave empty for all shards.",
   );
   return { input, element, value: () => (input.value ? input.value.split(",").map(Number) : null) };
-}
-
-function durationField(label, ms, unitMs, hint) {
-  const { input, element } = field(
-    label,
-    (id) => h("input", { id, type: "number", min: 0, step: "any", value: ms ? ms / unitMs : "" }),
-    hint,
-  );
-  return { element, value: () => (input.value === "" ? null : Math.round(Number(input.value) * unitMs)) };
 }
 
 /** Opens a dialog that sends `body()` to one of the group's endpoints. */
@@ -102,16 +83,11 @@ export function cancelSeek(context) {
 
 /** Opens the seek dialog. The user must preview the effect before confirming. */
 export function seek({ group, session, onDone }) {
-  const position = textField(
-    "Position",
-    "",
-    { required: true, spellcheck: "false" },
-    "earliest, latest, a time such as 2026-01-31T12:00:00Z, or a message ID.",
-  );
+  const position = positionField("Position", { required: true });
   const shards = shardsField();
   const audit = auditFields(session);
   const plan = h("div", { class: "plan", "aria-live": "polite" });
-  const selection = () => ({ to: position.input.value.trim(), shards: shards.value() });
+  const selection = () => ({ to: position.value(), shards: shards.value() });
   const send = (dryRun) => post(adminPath(group, "seek"), { ...selection(), ...audit.body(), dryRun });
   const preview = {
     text: "Show effect",

@@ -1,6 +1,7 @@
 // Modal form dialogs. The native `<dialog>` element handles focus trapping and Escape.
 
 import { h, button, replace } from "./dom.js";
+import { parseDuration } from "./format.js";
 
 let lastId = 0;
 
@@ -26,6 +27,34 @@ export function textField(label, value, properties, hint) {
     (id) => h("input", { id, type: "text", value, autocomplete: "off", ...properties }),
     hint,
   );
+}
+
+/** Creates a field for a duration such as `5m`, or a number of `unitMs`. `value` returns milliseconds. */
+export function durationField(label, ms, unitMs, hint) {
+  const shown = ms === null || ms === undefined ? "" : String(ms / unitMs);
+  const { input, element } = textField(label, shown, {}, `Or a duration such as 5m. ${hint}`);
+  const value = () => {
+    const text = input.value.trim();
+    if (!text) return null;
+    const result = Number(text) >= 0 ? Math.round(text * unitMs) : parseDuration(text);
+    if (!Number.isFinite(result)) throw new Error(`${label}: expected a number, or a duration such as 5m.`);
+    return result;
+  };
+  return { input, element, value };
+}
+
+/** Creates a field for a position in a stream. `value` converts an age; the API checks any other text. */
+export function positionField(label, properties, hint = "") {
+  const forms = "earliest, latest, an age such as 5m, a time such as 2026-01-31T12:00:00Z, or a message ID.";
+  const { input, element } = textField(label, "", { spellcheck: "false", ...properties }, `${forms} ${hint}`);
+  let position = null;
+  // An age is converted only once, so that a change has the position that its preview had.
+  input.addEventListener("input", () => {
+    const text = input.value.trim();
+    const ageMs = parseDuration(text);
+    position = ageMs === null ? text || null : new Date(Math.max(0, Date.now() - ageMs)).toISOString();
+  });
+  return { input, element, value: () => position };
 }
 
 export function checkField(label) {

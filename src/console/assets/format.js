@@ -35,6 +35,26 @@ export function amount(value, { atLeast = false, reason } = {}) {
   );
 }
 
+/** Formats a value with one decimal place below 10, and none otherwise. */
+export function rounded(value) {
+  if (!isKnown(value)) return UNKNOWN;
+  if (value > 0 && value < 0.1) return `< ${count(0.1)}`;
+  return count(value >= 10 ? Math.round(value) : Math.round(value * 10) / 10);
+}
+
+/** Renders a number of messages per second. */
+export function rate(perSecond) {
+  if (!isKnown(perSecond)) return unknown("not measured");
+  return h("span", { class: "number rate" }, `${rounded(perSecond)}/s`);
+}
+
+/** Formats a size as `512 B` or `1.5 MiB`. */
+export function bytes(size) {
+  const units = ["B", "KiB", "MiB", "GiB", "TiB"];
+  const power = Math.min(Math.floor(Math.log2(Math.max(size, 1)) / 10), units.length - 1);
+  return `${rounded(size / 1024 ** power)} ${units[power]}`;
+}
+
 export function plural(number, item, many) {
   return `${count(number)} ${number === 1 ? item : many || `${item}s`}`;
 }
@@ -49,6 +69,16 @@ export function duration(ms) {
   const hours = Math.floor(minutes / 60);
   if (hours < 48) return minutes % 60 ? `${hours} h ${minutes % 60} min` : `${hours} h`;
   return `${Math.floor(hours / 24)} d ${hours % 24} h`;
+}
+
+const UNIT_MS = { ms: 1, s: 1_000, m: 60_000, min: 60_000, h: 3_600_000, d: 86_400_000 };
+const DURATION_PART = /(\d+(?:\.\d+)?) *(ms|min|s|m|h|d) */g;
+
+/** Converts a duration such as `5m` or `1h 30m` to milliseconds. Returns null for any other text. */
+export function parseDuration(text) {
+  if (!text || text.replace(DURATION_PART, "")) return null;
+  const parts = [...text.matchAll(DURATION_PART)];
+  return Math.round(parts.reduce((sum, [, number, unit]) => sum + number * UNIT_MS[unit], 0));
 }
 
 export function millis(text) {

@@ -1,18 +1,19 @@
 // The group page: shards, members, status, history, charts, migrations and messages.
 
-import { h, badge, button, fact, panel, replace } from "./dom.js";
+import { h, button, fact, panel, replace } from "./dom.js";
 import { ApiError, get, monitoringPath } from "./api.js";
 import { observeStoreTime, storeNow } from "./clock.js";
-import { ago, amount, count, duration, millis, plural, tick } from "./format.js";
+import { ago, amount, count, duration, millis, plural, rate, tick } from "./format.js";
 import { groupModel, MemberTags } from "./model.js";
 import { ShardMap } from "./map.js";
 import { leaseSummary, Members } from "./members.js";
 import { Reasons } from "./reasons.js";
-import { History, stateKind } from "./history.js";
+import { History } from "./history.js";
 import { Migrations } from "./migrations.js";
 import { OrderWait, skipWait } from "./ordering.js";
 import { Charts } from "./charts.js";
-import { flowBadge, lagOf, oldestOf, sampleAge, ShardTable } from "./lag.js";
+import { deadLettersOf, lagWithParts, oldestOf, sampleAge, ShardTable } from "./lag.js";
+import { statusOf } from "./status.js";
 import { PollStatus } from "./live.js";
 import { Messages } from "./messages.js";
 import { DeadLetters } from "./dead-letters.js";
@@ -39,6 +40,7 @@ export class GroupPage {
     this.tags = new MemberTags();
     const write = canWrite(session);
     this.head = h("div", { class: "group-head" });
+    this.details = h("dl", { class: "facts coordination" });
     this.errorBox = h("div", { role: "alert" });
     this.messages = new Messages(this.group);
     this.map = new ShardMap(this.tags, { onOpen: (shard) => this.messages.open(shard) });
@@ -61,6 +63,7 @@ export class GroupPage {
     this.history = new History(this.group, this.tags);
     this.migrations = new Migrations(this.group, this.tags, {
       canWrite: write,
+      onRemoveGroup: (name) => actions.removeFromRedis({ ...this.context(), group: { stream, name } }),
       onRollback: (migration) => actions.rollBack({ ...this.context(), migration }),
     });
     this.charts = new Charts();
@@ -134,6 +137,7 @@ export class GroupPage {
       panel("Resizes", this.migrations.element),
       panel("Dead letters", new DeadLetters(this.group, session).element),
       panel("Messages", this.messages.element),
+      panel("Coordination", this.details),
     );
     this.element = h(
       "div",
@@ -302,20 +306,20 @@ export class GroupPage {
     if (this.errorBox.textContent !== text) replace(this.errorBox, h("p", { class: "error" }, text));
   }
 
-  /** Prefers values from `assignments`, so that the header agrees with the shard map. */
+  /** Prefers values from `assignments`, so that the page agrees with the shard map. */
   showHead(actor, assignments) {
     const summary = assignments ? { ...this.summary, ...headOf(assignments) } : this.summary;
     const renderKey = JSON.stringify([summary, actor]);
     if (renderKey === this.headKey) return;
     this.headKey = renderKey;
-    const content = headBadges(summary);
     // Without usable metadata, the numbers in the summary are placeholders.
-    if (summary.healthy || assignments) {
-      content.push(
-        h("dl", { class: "facts" }, groupFacts(summary, assignments), actorFacts(actor, assignments)),
-      );
-    }
-    replace(this.head, content);
+    const hasNumbers = summary.healthy || assignments;
+    replace(
+      this.head,
+      h("p", {}, statusOf(summary, "big")),
+      hasNumbers ? h("dl", { class: "facts" }, flowFacts(summary)) : null,
+    );
+    replace(this.details, groupFacts(summary, assignments), actorFacts(actor, assignments));
   }
 
   /** Called once per second. */
@@ -324,6 +328,7 @@ export class GroupPage {
     this.members.tick();
     this.reasons.tick();
     tick(this.head);
+    tick(this.details);
     tick(this.memberNote);
     tick(this.history.element);
     tick(this.migrations.element);
@@ -331,15 +336,17 @@ export class GroupPage {
   }
 }
 
-function headBadges(summary) {
-  const badges = summary.healthy
-    ? [badge(summary.state, `big ${stateKind(summary.state)}`), flowBadge(summary.flow, "big")]
-    : [badge(summary.errorCode || "UNHEALTHY", "big bad")];
-  badges.push(controls.controlBadges(summary, "big"));
-  if (summary.metadataSyncInProgress) badges.push(badge("metadata correction", "big bad"));
-  if (summary.warnings?.length) badges.push(badge("needs attention", "big bad"));
-  if (summary.activeMigration) badges.push(badge("resize running", "big busy"));
-  return badges;
+function flowFacts({ flow, liveMembers, shardCount }) {
+  return [
+    fact("Published", rate(flow?.publishRate)),
+    fact("Acknowledged", rate(flow?.ackRate)),
+    fact("Lag", lagWithParts(flow?.total)),
+    fact("Oldest", oldestOf(flow?.total)),
+    fact("Dead letters", deadLettersOf(flow)),
+    fact("Members", amount(liveMembers)),
+    fact("Shards", amount(shardCount)),
+    fact("Sampled", sampleAge(flow, storeNow())),
+  ];
 }
 
 function groupFacts(summary, assignments) {
@@ -347,13 +354,9 @@ function groupFacts(summary, assignments) {
   const number = (text, title) => h("span", { class: "number", title }, text);
   const leaseMs = summary.controls?.memberLeaseTtlMs;
   return [
-    fact("Lag", lagOf(summary.flow?.total)),
-    fact("Oldest", oldestOf(summary.flow?.total)),
-    fact("Sampled", sampleAge(summary.flow, storeNow())),
-    fact("Shards", amount(summary.shardCount)),
+    fact("State", summary.state),
     fact("Mode", summary.ordered ? "ordered" : "unordered"),
     fact("Assigned", amount(assigned)),
-    fact("Members", amount(summary.liveMembers)),
     fact("Version", number(String(summary.metadataVersion), `token ${summary.metadataToken}`)),
     fact(
       "Epochs",

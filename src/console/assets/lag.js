@@ -1,24 +1,11 @@
 // Renders lag samples: status, problems and the sortable shard table.
 
 import { h, badge, button, replace, table } from "./dom.js";
-import { ago, amount, count, duration, plural } from "./format.js";
+import { ago, amount, count, duration, plural, rate } from "./format.js";
 import { namedChip } from "./map.js";
 import { lagText, PROBLEMS } from "./model.js";
 
 const PAGE_SIZE = 25;
-const KINDS = { DEGRADED: "bad", STALE: "bad", BEHIND: "busy", OK: "good" };
-
-export function isDegraded(flow) {
-  return KINDS[flow?.status] === "bad";
-}
-
-export function flowBadge(flow, size = "") {
-  const status = flow?.status ?? "UNKNOWN";
-  return badge(
-    status === "UNKNOWN" ? "not sampled" : status.toLowerCase(),
-    `${size} ${KINDS[status] ?? "off"}`,
-  );
-}
 
 export function lagOf(backlog) {
   return backlog
@@ -26,10 +13,25 @@ export function lagOf(backlog) {
     : amount(null);
 }
 
+/** Renders the lag, and its parts if there is any. */
+export function lagWithParts(backlog) {
+  if (!backlog?.lag) return lagOf(backlog);
+  const parts = `${count(backlog.unread)} unread, ${count(backlog.pending)} pending`;
+  return [lagOf(backlog), " ", h("small", {}, parts)];
+}
+
+/** Renders the number of dead letters, and their rate while it grows. */
+export function deadLettersOf(flow) {
+  return [
+    h("span", { class: flow?.deadLetters ? "alarm-text" : null }, amount(flow?.deadLetters)),
+    flow?.deadLetterRate > 0 ? [" ", h("small", {}, "+", rate(flow.deadLetterRate))] : null,
+  ];
+}
+
 /** Renders the age of the oldest unacknowledged message. */
 export function oldestOf(backlog) {
   if (!backlog) return amount(null);
-  if (backlog.lag + backlog.pending === 0) return h("span", { class: "muted" }, "none");
+  if (backlog.lag === 0) return h("span", { class: "muted" }, "none");
   if (!backlog.oldestUnackedAgeMs) return amount(null);
   return h("span", { class: "number" }, duration(backlog.oldestUnackedAgeMs));
 }
@@ -48,6 +50,7 @@ const COLUMNS = {
   Shard: (row) => row.shardIndex,
   Owner: (row) => row.owner ?? "",
   Lag: (row) => row.backlog?.lag ?? -1,
+  Unread: (row) => row.backlog?.unread ?? -1,
   Pending: (row) => row.backlog?.pending ?? -1,
   Length: (row) => row.backlog?.length ?? -1,
   Oldest: (row) => row.backlog?.oldestUnackedAgeMs ?? -1,
@@ -115,6 +118,7 @@ export class ShardTable {
           ],
           owner === null ? h("span", { class: "muted" }, "none") : namedChip(this.tags, owner),
           lagOf(backlog),
+          amount(backlog?.unread),
           amount(backlog?.pending),
           amount(backlog?.length),
           oldestOf(backlog),

@@ -309,7 +309,10 @@ export class ShardMap {
             )
           : null,
         shard.sample?.backlog
-          ? row("Lag", `${lagText(shard.sample.backlog)}, and ${count(shard.sample.backlog.pending)} pending`)
+          ? row(
+              "Lag",
+              `${lagText(shard.sample.backlog)}, of which ${count(shard.sample.backlog.pending)} pending`,
+            )
           : null,
         shard.isReplayed
           ? row("Replaying", "removed, and read again until the group has finished it")

@@ -1,15 +1,15 @@
 // A paginated browser for the messages of one or all shards, with the filters of `rsc tail`.
 
-import { h, button, replace, setText, table } from "./dom.js";
+import { h, button, replace, table } from "./dom.js";
 import { get, monitoringPath } from "./api.js";
-import { plural, time } from "./format.js";
+import { parseDuration, plural, time } from "./format.js";
+import { indentJson } from "./json.js";
 import { compareIds, idMillis } from "./model.js";
 
 const LIMIT = 20;
 const FOLLOW_MS = 1_000;
 /** Following keeps this many of the newest messages on the page. */
 const FOLLOW_LIMIT = 200;
-const UNIT_MS = { s: 1_000, m: 60_000, h: 3_600_000, d: 86_400_000 };
 const PREVIEW_LENGTH = 400;
 
 function text(part) {
@@ -17,23 +17,39 @@ function text(part) {
   return `base64 ${part.base64}`;
 }
 
-function value(part) {
-  const full = text(part);
-  const element = h(
-    "span",
-    { class: typeof part === "string" ? "" : "bytes" },
-    full.length > PREVIEW_LENGTH ? `${full.slice(0, PREVIEW_LENGTH)}…` : full,
-  );
-  if (full.length <= PREVIEW_LENGTH) return element;
+/** Renders the start of a text, with a button that shows the rest. */
+function shortened(full, className) {
+  const isLong = full.length > PREVIEW_LENGTH;
+  const element = h("span", { class: className }, isLong ? `${full.slice(0, PREVIEW_LENGTH)}…` : full);
+  if (!isLong) return element;
   const more = button(
     `all ${full.length} characters`,
     () => {
-      setText(element, full);
+      replace(element, full);
       more.remove();
     },
     { class: "small" },
   );
   return [element, " ", more];
+}
+
+/** Renders a field's value. JSON is indented, with a button that shows it as it is stored. */
+function value(part) {
+  if (typeof part !== "string") return shortened(text(part), "bytes");
+  const indented = indentJson(part);
+  if (indented === null || indented === part) return shortened(part, "");
+  const content = h("span", {}, shortened(indented, "json"));
+  let isRaw = false;
+  const toggle = button(
+    "raw",
+    () => {
+      isRaw = !isRaw;
+      replace(toggle, isRaw ? "formatted" : "raw");
+      replace(content, shortened(isRaw ? part : indented, "json"));
+    },
+    { class: "small" },
+  );
+  return [content, " ", toggle];
 }
 
 export function messageCells(message) {
@@ -58,8 +74,8 @@ export function messageCells(message) {
 
 /** Converts an age such as `10m`, or a time, to milliseconds. The API checks any other text. */
 function bound(input) {
-  const age = /^(\d+)([smhd])$/.exec(input);
-  if (age) return String(Math.max(0, Date.now() - age[1] * UNIT_MS[age[2]]));
+  const age = parseDuration(input);
+  if (age !== null) return String(Math.max(0, Date.now() - age));
   return /^\d{4}-\d\d-\d\d/.test(input) && Date.parse(input) >= 0 ? String(Date.parse(input)) : input;
 }
 

@@ -21,14 +21,13 @@ function describeWait(wait) {
   const group = [h("span", { class: "name" }, wait.consumerGroup), wait.coordinated ? "" : " (unmanaged)"];
   const undelivered = [amount(wait.undelivered, { atLeast: wait.undeliveredIsAtLeast }), " undelivered"];
   const pending = [wait.pendingIsAtMost ? "≤ " : "", amount(wait.pending), " pending"];
-  if (wait.pendingDeleted)
-    pending.push(", ", amount(wait.pendingDeleted), " for deleted messages");
+  if (wait.pendingDeleted) pending.push(", ", amount(wait.pendingDeleted), " for deleted messages");
   return [group, ": ", BLOCKERS[wait.reason] || wait.reason, " · ", undelivered, ", ", pending];
 }
 
 export class Migrations {
-  constructor(group, tags, { canWrite, onRollback }) {
-    Object.assign(this, { group, tags, canWrite, onRollback, stalled: [] });
+  constructor(group, tags, { canWrite, onRollback, onRemoveGroup }) {
+    Object.assign(this, { group, tags, canWrite, onRollback, onRemoveGroup, stalled: [] });
     this.element = h("div", { class: "migrations" }, h("p", { class: "placeholder" }, "Loading…"));
   }
 
@@ -232,8 +231,18 @@ export class Migrations {
   /** Renders advice for a backlog that may need operator action. */
   hint(row, wait) {
     if (wait.reason === "GROUP_MISSING" || wait.reason === "WRONG_TYPE") return null;
-    const removal = `run XGROUP DESTROY ${row.streamKey} ${wait.consumerGroup}${row.numbers.length > 1 ? " (repeat for each of these shards)" : ""}`;
-    if (!wait.coordinated) return h("small", {}, `Let its consumers finish. If it has none, ${removal}`);
+    if (!wait.coordinated) {
+      const remove = button("Remove from Redis", () => this.onRemoveGroup(wait.consumerGroup), {
+        class: "small",
+        "data-key": `remove-${row.shardIndex}-${wait.consumerGroup}`,
+      });
+      return h(
+        "small",
+        {},
+        "Let its consumers finish, or remove it if it has none. ",
+        this.canWrite ? remove : null,
+      );
+    }
     if (wait.paused) return h("small", {}, "Paused in this group: the drain continues after a resume.");
     if (this.isStalled(row, wait))
       return h(
@@ -253,7 +262,7 @@ export class Migrations {
           { class: "alarm-text" },
           "No consumers: start one, or delete the group ",
           h("a", { href: `#/group/${path(this.group.stream, wait.consumerGroup)}` }, wait.consumerGroup),
-          ` and ${removal}`,
+          " and remove it from Redis",
         )
       : null;
   }

@@ -2,11 +2,12 @@
 
 import { h, badge, button, fact, replace, setAttribute, setText, table } from "./dom.js";
 import { get, getAll, monitoringPath, path } from "./api.js";
-import { amount, count, duration, plural, tick, unknown } from "./format.js";
+import { amount, count, duration, plural, rate, tick, unknown } from "./format.js";
 import { storeNow } from "./clock.js";
-import { flowBadge, isDegraded, lagOf, oldestOf, sampleAge } from "./lag.js";
-import { stateKind } from "./history.js";
-import { controlBadges } from "./controls.js";
+import { deadLettersOf, lagOf, lagWithParts, oldestOf, sampleAge } from "./lag.js";
+import { isBroken, statusOf, statusRank } from "./status.js";
+import { createStream } from "./create.js";
+import { canWrite } from "./login.js";
 import { PollStatus } from "./live.js";
 
 const PAGE_SIZE = 25;
@@ -16,19 +17,14 @@ const GROUPS_MS = 3_000;
 const MAX_PROBLEMS = 2;
 
 export class OverviewPage {
-  constructor() {
+  constructor({ session }) {
     this.title = "Groups";
     this.page = 0;
     /** Migration blockers by group name. */
     this.blockers = new Map();
     this.missing = [];
     this.instance = h("div", { class: "instance" });
-    this.verdict = h(
-      "p",
-      { class: "verdict", hidden: true },
-      h("strong", { role: "status" }),
-      h("span", { class: "muted" }),
-    );
+    this.verdict = h("div", { class: "verdict", hidden: true }, h("strong", { role: "status" }), h("div"));
     this.errorBox = h("div");
     this.list = h("div");
     this.pager = h("div", { class: "pager" });
@@ -43,10 +39,16 @@ export class OverviewPage {
         },
       },
     });
+    const create = button("Create stream", () => createStream({ session, onDone: () => this.event() }));
     this.element = h(
       "div",
       { class: "overview" },
-      h("div", { class: "page-head" }, h("h1", {}, "Groups"), this.search),
+      h(
+        "div",
+        { class: "page-head" },
+        h("h1", {}, "Groups"),
+        h("div", { class: "tools" }, this.search, canWrite(session) ? create : null),
+      ),
       this.verdict,
       this.errorBox,
       this.list,
@@ -179,10 +181,12 @@ export class OverviewPage {
     const columns = [
       "Group",
       "Status",
-      ...["Lag", "Pending", "Oldest", "Shards", "Members", "Sampled"].map((name) => ({
-        name,
-        class: "right",
-      })),
+      ...["Published", "Acknowledged", "Lag", "Oldest", "Dead letters", "Shards", "Members", "Sampled"].map(
+        (name) => ({
+          name,
+          class: "right",
+        }),
+      ),
     ];
     replace(
       this.list,
@@ -192,7 +196,7 @@ export class OverviewPage {
             columns,
             this.shown.map((group) => ({
               key: name(group),
-              class: group.healthy && !isDegraded(group.flow) ? "" : "broken",
+              class: isBroken(group) ? "broken" : "",
               cells: this.cells(group),
             })),
             { class: "cards groups" },
@@ -200,7 +204,9 @@ export class OverviewPage {
         : h(
             "p",
             { class: "placeholder" },
-            wanted ? "No groups match the filter." : "No groups yet. Create one with rsc create STREAM.",
+            wanted
+              ? "No groups match the filter."
+              : "No groups yet. Create a stream here, or with rsc create STREAM.",
           ),
     );
     const changePage = (by) => () => {
@@ -262,23 +268,17 @@ export class OverviewPage {
         h("span", { class: "name" }, group.consumerGroup),
         h("small", {}, " of ", group.streamPrefix),
       ),
-      group.healthy
-        ? [
-            flowBadge(flow),
-            " ",
-            badge(group.state, stateKind(group.state)),
-            " ",
-            controlBadges(group),
-            group.activeMigration ? badge("resize running", "busy") : null,
-            group.metadataSyncInProgress ? badge("metadata correction", "bad") : null,
-            problems(flow),
-            warning(group),
-            this.blocker(group),
-          ]
-        : [badge(group.errorCode || "UNHEALTHY", "bad"), h("p", { class: "error" }, group.message)],
-      lagOf(flow?.total),
-      amount(flow?.total?.pending),
+      [
+        statusOf(group),
+        group.healthy
+          ? [problems(flow), warning(group), this.blocker(group)]
+          : h("p", { class: "error" }, group.message),
+      ],
+      rate(flow?.publishRate),
+      rate(flow?.ackRate),
+      lagWithParts(flow?.total),
       oldestOf(flow?.total),
+      deadLettersOf(flow),
       group.healthy
         ? [
             amount(group.shardCount),
@@ -302,7 +302,7 @@ export class OverviewPage {
     if (blocker) return h("p", { class: "error" }, describeBlocker(blocker));
     const lag = group.flow?.total?.lag;
     // A degraded group already shows its problems.
-    if (!lag || group.liveMembers > 0 || isDegraded(group.flow)) return null;
+    if (!lag || group.liveMembers > 0 || isBroken(group)) return null;
     return h(
       "p",
       { class: "message" },
@@ -310,14 +310,10 @@ export class OverviewPage {
     );
   }
 
-  /** Order: unhealthy, degraded, needing attention, behind, changing, without members, stable. */
+  /** Sorts by status, except that a group that blocks a resize or is corrected follows the broken ones. */
   sortRank(group) {
-    if (!group.healthy) return 0;
-    if (isDegraded(group.flow)) return 1;
-    if (this.blockers.has(name(group)) || group.metadataSyncInProgress || group.warnings?.length) return 2;
-    if (group.flow?.status === "BEHIND") return 3;
-    if (group.state === "RECONCILING" || group.state === "ASSIGNING" || group.activeMigration) return 4;
-    return group.liveMembers === 0 ? 5 : 6;
+    const needsAttention = this.blockers.has(name(group)) || group.metadataSyncInProgress;
+    return needsAttention && !isBroken(group) ? statusRank({ status: "STALE" }) + 0.5 : statusRank(group);
   }
 
   /** Answers "is anything behind or stuck?". Never says no without current samples. */
@@ -336,7 +332,19 @@ export class OverviewPage {
       },
       { items: this.missing, kind: "bad", one: "has no metadata", many: "have no metadata" },
       { items: withStatus("STALE"), kind: "bad", one: "has a stale sample", many: "have stale samples" },
+      {
+        items: groups.filter(hasLostMessages),
+        kind: "bad",
+        one: "lost messages to trimming",
+        many: "lost messages to trimming",
+      },
       { items: withStatus("BEHIND"), kind: "busy", one: "is behind", many: "are behind" },
+      {
+        items: groups.filter((group) => group.flow?.deadLetters),
+        kind: "busy",
+        one: "has dead letters",
+        many: "have dead letters",
+      },
       { items: withStatus("UNKNOWN"), kind: null, one: "is not sampled", many: "are not sampled" },
     ].filter(({ items }) => items.length);
 
@@ -353,7 +361,7 @@ export class OverviewPage {
     }
     setAttribute(this.verdict, "data-kind", kind);
     setText(this.verdict.firstChild, text);
-    replace(this.verdict.lastChild, totalLag(groups, this.receivedAt));
+    replace(this.verdict.lastChild, totals(groups, this.receivedAt));
     this.verdict.hidden = !groups.length && !this.missing.length;
   }
 
@@ -427,39 +435,60 @@ function describeBlocker(blocker) {
   const rollBack = blocker.canRollBack ? ", roll back," : "";
   return (
     `No consumers, so the resize is blocked by ${messages} in removed shards. ` +
-    `Start a consumer${rollBack} or delete the group and run XGROUP DESTROY on these shards.`
+    `Start a consumer${rollBack} or delete the group and remove it from Redis.`
   );
 }
 
-/** Renders the sum of all sampled lags, with the age of the oldest sample. */
-function totalLag(groups, receivedAt) {
-  const flows = groups.map((group) => group.flow).filter((flow) => flow?.total);
-  if (!flows.length) return null;
+/** Renders the sums over all sampled groups, with the age of the oldest sample. */
+function totals(groups, receivedAt) {
+  const sampled = groups.filter((group) => group.flow?.total);
+  if (!sampled.length) return null;
+  const flows = sampled.map((group) => group.flow);
+  // The groups of a stream all see the same messages.
+  const onePerStream = [...new Map(sampled.map((group) => [group.streamPrefix, group.flow])).values()];
   const total = {
     lag: flows.reduce((sum, flow) => sum + flow.total.lag, 0),
     lagIsEstimate: flows.some((flow) => flow.total.lagIsEstimate),
   };
+  const dead = { deadLetters: sumOf(flows, "deadLetters"), deadLetterRate: sumOf(flows, "deadLetterRate") };
   const oldest = flows.reduce((oldest, flow) => (flow.sampleAgeMs > oldest.sampleAgeMs ? flow : oldest));
-  return ["Total lag ", lagOf(total), ", sampled ", sampleAge(oldest, receivedAt)];
+  return h(
+    "dl",
+    { class: "facts" },
+    fact("Published", rate(sumOf(onePerStream, "publishRate"))),
+    fact("Acknowledged", rate(sumOf(flows, "ackRate"))),
+    fact("Total lag", lagOf(total)),
+    fact("Dead letters", deadLettersOf(dead)),
+    fact("Sampled", sampleAge(oldest, receivedAt)),
+  );
 }
 
+/** Adds up the known values of a field. Returns null if there are none. */
+function sumOf(flows, field) {
+  const known = flows.map((flow) => flow[field]).filter(Number.isFinite);
+  return known.length ? known.reduce((sum, value) => sum + value) : null;
+}
+
+function hasLostMessages({ flow }) {
+  return flow?.problems.some(({ kind }) => kind === "TRIMMED");
+}
+
+/** Renders the first problems. A loss of messages is never left out. */
 function problems(flow) {
+  const loss = flow?.problems.find(({ kind }) => kind === "TRIMMED");
   return flow?.problems
-    .slice(0, MAX_PROBLEMS)
+    .filter((problem, at) => at < MAX_PROBLEMS || problem === loss)
     .map(({ message, hint }) => h("p", { class: "error" }, `${message}. Hint: ${hint}.`));
 }
 
 /** Only groups that are behind sort by backlog, so that the other rows stay in place. */
 function backlog({ flow }) {
-  return flow?.total && flow.status !== "OK" ? flow.total.lag + flow.total.pending : 0;
+  return flow?.total && flow.status !== "OK" ? flow.total.lag : 0;
 }
 
 function warning({ warnings = [] }) {
   if (!warnings.length) return null;
-  return [
-    badge("needs attention", "bad"),
-    h("p", { class: "error" }, "A consumer is misbehaving. Open the group for details."),
-  ];
+  return h("p", { class: "error" }, "A consumer is misbehaving. Open the group for details.");
 }
 
 /** Links a metadata key to its group, unless extra colons make the names ambiguous. */

@@ -2,54 +2,77 @@
 
 import { h, badge, button, escapeInvisible, isolated, replace, table } from "./dom.js";
 import { get, path, post, remove } from "./api.js";
-import { count, duration, plural, shards } from "./format.js";
-import { checkField, field, textField } from "./dialog.js";
-import { confirmPlan } from "./actions.js";
+import { amount, bytes, count, duration, isKnown, plural, rate, shards } from "./format.js";
+import { checkField, durationField, textField } from "./dialog.js";
+import { confirmPlan, removeFromRedis } from "./actions.js";
+import { createGroup, createStream } from "./create.js";
 import { switchMode } from "./ordering.js";
 import { canWrite } from "./login.js";
 
 const PAGE_SIZE = 50;
+const POLL_MS = 3_000;
 const HOUR_MS = 3_600_000;
 const CAUSES = {
   PENDING: "has not acknowledged",
   UNDELIVERED: "has not read",
   GROUP_MISSING: "is missing in Redis and would start at",
 };
-const cause = ({ reason, oldestId, seekTo }) =>
-  seekTo ? `is seeking to ${seekTo}` : `${CAUSES[reason] ?? "needs"} message ${oldestId}`;
+const cause = ({ reason, oldestId, overdueMs, seekTo }) =>
+  seekTo
+    ? `is seeking to ${seekTo}`
+    : `${CAUSES[reason] ?? "needs"} message ${oldestId}, which left the window ${duration(overdueMs)} ago`;
 
 export class StreamsPage {
   constructor({ session }) {
     this.title = "Streams";
     this.session = session;
     this.list = h("div");
-    this.element = h("div", {}, h("div", { class: "page-head" }, h("h1", {}, "Streams")), this.list);
+    const create = button("Create stream", () => createStream({ session, onDone: () => this.refresh() }));
+    this.element = h(
+      "div",
+      {},
+      h("div", { class: "page-head" }, h("h1", {}, "Streams"), canWrite(session) ? create : null),
+      this.list,
+    );
     this.pages = [""];
   }
 
-  async start() {
-    try {
-      this.show(
-        await get(
-          `monitoring/streams?${new URLSearchParams({ limit: PAGE_SIZE, after: this.pages.at(-1) })}`,
-        ),
-      );
-    } catch (error) {
-      replace(this.list, h("p", { class: "error", role: "alert" }, error.message));
-    }
+  start() {
+    this.refresh();
+  }
+
+  async refresh() {
+    const after = this.pages.at(-1);
+    this.dueAt = Infinity;
+    const list = await get(`monitoring/streams?${new URLSearchParams({ limit: PAGE_SIZE, after })}`).catch(
+      (error) => error,
+    );
+    this.dueAt = performance.now() + POLL_MS;
+    const renderKey = JSON.stringify([after, list, list.message]);
+    if (after !== this.pages.at(-1) || renderKey === this.renderKey) return;
+    this.renderKey = renderKey;
+    if (list instanceof Error) replace(this.list, h("p", { class: "error", role: "alert" }, list.message));
+    else this.show(list);
   }
 
   show({ streams, next }) {
     const turn = (pages) => {
       this.pages = pages;
-      this.start();
+      this.refresh();
     };
     replace(
       this.list,
       streams.length
         ? table(
             "Streams",
-            ["Stream", "Shards", "Mode", "Groups", "Retention", "Actions"],
+            [
+              "Stream",
+              ...["Messages", "Size", "Published", "Shards"].map((name) => ({ name, class: "right" })),
+              "Mode",
+              "Groups",
+              "Retention",
+              "Actions",
+            ],
             streams.map((stream) => this.row(stream)),
             { class: "cards streams" },
           )
@@ -71,42 +94,71 @@ export class StreamsPage {
     );
   }
 
-  row({ streamPrefix: stream, shardCount, ordered, consumerGroups, retentionWindowMs: windowMs, deleting }) {
-    const context = { stream, windowMs, ordered, session: this.session, onDone: () => this.start() };
-    const status = h("div", { "aria-live": "polite" });
-    const explain = () =>
-      get(`streams/${path(stream)}/retention`)
-        .then(showRetention, (error) => h("p", { class: "error" }, error.message))
-        .then((content) => replace(status, content));
+  row(summary) {
+    const { streamPrefix: stream, ordered, retentionWindowMs: windowMs } = summary;
+    const context = { stream, windowMs, ordered, session: this.session, onDone: () => this.refresh() };
+    const action = (text, open, kind = "") =>
+      button(text, () => open(context), { class: `small ${kind}`, "data-key": `${text}-${stream}` });
     return [
-      [h("strong", { class: "name" }, stream), deleting ? [" ", badge("deleting", "busy")] : null],
-      count(shardCount),
+      [h("strong", { class: "name" }, stream), summary.deleting ? [" ", badge("deleting", "busy")] : null],
+      amount(summary.length, { reason: "not sampled" }),
+      isKnown(summary.memoryBytes)
+        ? h("span", { class: "number rate" }, bytes(summary.memoryBytes))
+        : amount(null),
+      rate(summary.publishRate),
+      count(summary.shardCount),
       ordered === null ? "unknown" : ordered ? "ordered" : "unordered",
-      consumerGroups.map((name, at) => [
+      summary.consumerGroups.map((name, at) => [
         at ? ", " : "",
-        h("a", { class: "name", href: `#/group/${path(stream, name)}` }, name),
+        h(
+          "a",
+          { class: "name", href: `#/group/${path(stream, name)}`, "data-key": `group-${stream}/${name}` },
+          name,
+        ),
       ]),
       windowMs === null
         ? "off"
-        : [duration(windowMs), " ", button("Status", explain, { class: "small" }), status],
+        : [duration(windowMs), summary.retentionHeldBy.map((holder) => heldBack(holder, context))],
       canWrite(this.session)
-        ? [
-            button("Set retention", () => setRetention(context), { class: "small" }),
-            " ",
-            ordered === null
-              ? null
-              : [button("Switch mode", () => switchMode(context), { class: "small" }), " "],
-            button("Delete stream", () => removeStream(context), { class: "small danger-text" }),
-          ]
+        ? h(
+            "div",
+            { class: "tools" },
+            action("Add group", createGroup),
+            action("Set retention", setRetention),
+            ordered === null ? null : action("Switch mode", switchMode),
+            action("Delete stream", removeStream, "danger-text"),
+          )
         : null,
     ];
   }
 
   stop() {}
 
-  tick() {}
+  /** Called once per second while the tab is visible. */
+  tick() {
+    if (performance.now() >= this.dueAt) this.refresh();
+  }
 
   event() {}
+}
+
+function describeHolder(holder) {
+  return [
+    holder.unmanaged ? "The deleted or unmanaged group " : "Group ",
+    isolated(holder.consumerGroup),
+    ` holds back ${shards(holder.shards.map((item) => item.shardIndex))}: it ${cause(holder)}.`,
+  ];
+}
+
+/** Renders a group that holds back retention, with a way to remove it if it has no page of its own. */
+function heldBack(holder, { stream, session, onDone }) {
+  if (!holder.unmanaged) return h("small", {}, describeHolder(holder));
+  const group = { stream, name: holder.consumerGroup };
+  const remove = button("Remove from Redis", () => removeFromRedis({ group, session, onDone }), {
+    class: "small",
+    "data-key": `remove-${stream}/${group.name}/${holder.reason}`,
+  });
+  return h("p", { class: "error" }, describeHolder(holder), " ", canWrite(session) ? remove : null);
 }
 
 function showRetention(result) {
@@ -117,29 +169,15 @@ function showRetention(result) {
       {},
       `${result.trimmableIsAtLeast ? "At least " : ""}${plural(result.trimmable, "message")} can be trimmed now.`,
     ),
-    result.heldBy.map((holder) =>
-      h(
-        "p",
-        {},
-        "Group ",
-        isolated(holder.consumerGroup),
-        ` holds back ${shards(holder.shards.map((item) => item.shardIndex))}: it ${cause(holder)}.`,
-      ),
-    ),
+    result.heldBy.map((holder) => h("p", {}, describeHolder(holder))),
   ];
 }
 
 function setRetention({ stream, windowMs, session, onDone }) {
-  const hours = field(
+  const hours = durationField(
     "Replay window in hours",
-    (id) =>
-      h("input", {
-        id,
-        type: "number",
-        min: 0,
-        step: "any",
-        value: windowMs === null ? "" : windowMs / HOUR_MS,
-      }),
+    windowMs,
+    HOUR_MS,
     "Leave empty to turn retention off.",
   );
   confirmPlan({
@@ -153,7 +191,7 @@ function setRetention({ stream, windowMs, session, onDone }) {
     send: (body) =>
       post(`streams/${path(stream)}/retention`, {
         ...body,
-        windowMs: hours.input.value === "" ? null : Math.round(hours.input.value * HOUR_MS),
+        windowMs: hours.value(),
       }),
   });
 }

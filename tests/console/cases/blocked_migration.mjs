@@ -9,7 +9,7 @@ export default async function ({ page, url, ask, until }) {
   await call(url, "POST", "streams/orders/scale", { targetShardCount: 1, requestedBy: "test", reason: "less traffic" });
   await page.goto(`${url}/console#/group/orders/billing`);
   const waits = async (group) => (await page.locator(".migrations li").filter({ has: page.locator(".name", { hasText: group }) }).allInnerTexts()).join();
-  await until("the other group is reported", async () => (await waits("forgotten")).includes("No consumers: start one, or delete the group forgotten and run XGROUP DESTROY orders:1 forgotten"));
+  await until("the other group is reported", async () => (await waits("forgotten")).includes("No consumers: start one, or delete the group forgotten and remove it from Redis"));
   await until("this group gets no hint", async () => (await waits("billing")).includes("1 undelivered") && !(await waits("billing")).includes("No consumers"));
   // The overview lists the blocking group first, out of alphabetical order.
   await page.goto(`${url}/console#/`);

@@ -24,9 +24,9 @@ export default async function ({ page, url, until, ask }) {
 
   await fill("Settings", { "Lease in seconds": "45" });
   await confirm("Configure");
-  await shows(".group-head", /Lease\s+45 s/i);
+  await shows(".coordination", /Lease\s+45 s/i);
 
-  await fill("Pause", { Shards: "1", "Duration in minutes": "10" });
+  await fill("Pause", { Shards: "1", "Duration in minutes": "10m" });
   await confirm("Pause");
   await paused(1);
   await shows(".group-head", /partly paused/i);

@@ -10,14 +10,17 @@ export default async function ({ page, url, ask, until }) {
   await page.goto(`${url}/console`);
   const verdict = page.locator(".verdict");
   const says = (pattern) => until(`the verdict is ${pattern}`, async () => pattern.test(await verdict.innerText()));
-  await says(/^Nothing is behind or stuck\s*Total lag 0, sampled \d+ s ago/);
+  await says(/^Nothing is behind or stuck\s*Published.*Total lag\s+0\s.*Sampled\s+\d+ s ago/s);
 
   await ask("backlog");
-  await says(/^1 group is degraded\s*Total lag 14,093/);
+  await says(/^1 group is degraded\s*Published.*Total lag\s+14,093/s);
   const first = page.locator(".groups tbody tr").first();
   assert.match(await first.innerText(), /orders[\s\S]*degraded[\s\S]*shards 1-2 of member "worker-a": no progress[\s\S]*restart it[\s\S]*14,093/);
+  assert.equal(await first.locator(".badge").count(), 1);
   await first.locator("a").click();
-  await until("the actor is one click away", async () => /Actor\s+\w+/.test(await page.locator(".group-head").innerText()));
+  await until("the actor is one click away", async () => /Actor\s+\w+/.test(await page.locator(".coordination").innerText()));
+  assert.deepEqual(await page.locator(".group-head .badge").allInnerTexts(), ["degraded"]);
+  assert.match(await page.locator(".group-head").innerText(), /^degraded\s+Published.*Acknowledged.*Lag\s+14,093 14,093 unread, 0 pending/s);
   await until("the map marks the shard", async () => /no progress\s+hot: 14,090/.test(await page.locator('#shard-1[data-flow="degraded"]').innerText()));
   assert.equal(await page.locator("#shard-0[data-flow]").count(), 0);
 

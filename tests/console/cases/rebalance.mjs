@@ -35,7 +35,7 @@ export default async function ({ page, url, until }) {
   const reason = page.locator('.reasons li[data-reason="DRAINING"]');
   await until("the member and in-flight count are shown", async () => /worker-a/.test(await reason.innerText()) && /in flight\s+21/.test(await reason.innerText()));
   assert.match(await reason.innerText(), /fenced in/);
-  await until("the header shows the rebalance", async () => (await page.locator(".group-head").innerText()).includes("RECONCILING"));
+  await until("the header shows the rebalance", async () => (await page.locator(".group-head").innerText()).includes("rebalancing"));
 
   a.finish();
   await a.beat();

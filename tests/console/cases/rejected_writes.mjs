@@ -27,5 +27,5 @@ export default async function ({ page, url, ask, until }) {
   await page.reload();
   await expectPersistedState();
   await ask("accept");
-  await until("the group recovers", async () => (await page.locator(".group-head").innerText()).includes("STABLE") && (await page.locator(".group-page .error").count()) === 0);
+  await until("the group recovers", async () => (await page.locator(".group-head .badge.bad").count()) === 0 && (await page.locator(".group-page .error").count()) === 0);
 }

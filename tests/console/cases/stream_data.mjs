@@ -37,9 +37,8 @@ export default async function ({ page, url, until, ask }) {
 
   await page.getByRole("link", { name: "Streams" }).click();
   await click("Set retention");
-  await page.getByLabel("Replay window in hours").fill("2");
+  await page.getByLabel("Replay window in hours").fill("120m");
   await confirm("holds back", "Apply");
-  await click("Status");
   await page.locator(".streams").getByText("has not read message 1-0").waitFor();
   await click("Delete stream");
   await page.getByLabel("Type the stream name").fill("orders");

@@ -9,7 +9,7 @@ export default async function ({ page, url, until }) {
   await settle(url, [a]);
   await page.goto(`${url}/console#/group/orders/billing`);
   await page.locator(".cells .cell").first().waitFor();
-  // Serve a stale STABLE summary to check that the header follows the newer assignments.
+  // Serve a stale STABLE summary to check that the state follows the newer assignments.
   const summary = await call(url, "GET", "monitoring/streams/orders/groups/billing");
   await page.route(/monitoring\/streams\/orders\/groups\/billing$/, (route) => route.fulfill({ json: summary }));
   a.inFlight = 3;
@@ -21,7 +21,7 @@ export default async function ({ page, url, until }) {
     const text = await reasonText();
     return text.includes("stubborn") && /shards \d/.test(text) && text.includes("in flight 6") && /for \d+ s/.test(text) && /fenced in \d+ s/.test(text);
   });
-  assert.match(await page.locator(".group-head").innerText(), /RECONCILING/);
+  assert.match(await page.locator(".coordination").innerText(), /RECONCILING/);
   // Fencing happens after 20 s, followed by a hold for the 8 s lease.
   const [, fenced, free] = /fenced in (\d+) s free in at most (\d+) s/.exec(await reasonText());
   assert.ok(Math.abs(free - fenced - 8) <= 1, `${fenced} ${free}`);

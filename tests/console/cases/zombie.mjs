@@ -13,7 +13,7 @@ export default async function ({ page, url, until }) {
   const other = startHeartbeats([new Member(url, "worker-b")], 200);
   await page.goto(`${url}/console`);
   const first = page.locator(".groups tbody tr").first();
-  await until("it comes first", async () => /billing[\s\S]*STABLE[\s\S]*needs attention/i.test(await first.innerText()));
+  await until("it comes first", async () => /billing[\s\S]*needs attention/i.test(await first.innerText()));
   const lines = await page.evaluate(() => Object.assign(document.querySelector(".groups tbody .number"), { textContent: "12,345,678,901" }).getClientRects().length);
   assert.equal(lines, 1, "numbers must not wrap");
   await first.locator("a").click();

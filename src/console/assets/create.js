@@ -1,0 +1,77 @@
+// Dialogs that create a stream or add a group to one.
+
+import { h, isolated } from "./dom.js";
+import { adminPath, path, post } from "./api.js";
+import { checkField, Dialog, field, positionField, textField } from "./dialog.js";
+import { auditFields, showWarnings } from "./actions.js";
+
+function nameField(label, properties, hint) {
+  return textField(label, "", { spellcheck: "false", ...properties }, hint);
+}
+
+/** Opens a dialog whose `send` returns the new group and the response. It leads to the group's page. */
+function open({ session, onDone }, { title, text, fields, send }) {
+  const audit = auditFields(session, { needsReason: false });
+  const run = async (dialog) => {
+    const { group, response } = await send(audit.body());
+    dialog.close();
+    if (!response.warnings?.length) {
+      location.hash = `#/group/${path(group.stream, group.name)}`;
+      return;
+    }
+    // Navigating would close the warnings.
+    onDone();
+    showWarnings(response.warnings);
+  };
+  new Dialog(
+    title,
+    [h("p", {}, text), fields.map((item) => item.element), audit.fields],
+    [{ text: "Create", run }],
+  );
+}
+
+export function createStream(context) {
+  const stream = nameField("Stream name", { required: true });
+  const name = nameField("First group", {}, "Leave empty to name it after the stream.");
+  const shards = field(
+    "Shards",
+    (id) => h("input", { id, type: "number", min: 1, step: 1, inputmode: "numeric" }),
+    "At most this many consumers of a group read at once. Leave empty for the coordinator's default.",
+  );
+  const ordered = checkField("Keep the order of each key's messages across resizes");
+  ordered.input.checked = true;
+  open(context, {
+    title: "Create a stream",
+    text: "Producers and consumers can use the stream as soon as it is created.",
+    fields: [stream, name, shards, ordered],
+    send: async (audit) => {
+      const streamName = stream.input.value.trim();
+      const group = { stream: streamName, name: name.input.value.trim() || streamName };
+      const response = await post(`streams/${path(group.stream)}`, {
+        consumerGroups: [group.name],
+        initialShardCount: shards.input.value === "" ? null : Number(shards.input.value),
+        ordered: ordered.input.checked,
+        ...audit,
+      });
+      return { group, response };
+    },
+  });
+}
+
+export function createGroup({ stream, ...context }) {
+  const name = nameField("Group name", { required: true });
+  const start = positionField(
+    "Start position",
+    {},
+    "Leave empty to read all messages, or to continue where a deleted group of this name stopped.",
+  );
+  open(context, {
+    title: ["Add a group to ", isolated(stream)],
+    text: "Each group receives every message. Retention keeps a message until all groups have acknowledged it.",
+    fields: [name, start],
+    send: async (audit) => {
+      const group = { stream, name: name.input.value.trim() };
+      return { group, response: await post(adminPath(group), { startPosition: start.value(), ...audit }) };
+    },
+  });
+}
