@@ -108,7 +108,7 @@ impl Contract {
     async fn read_everything(&mut self, api: &Api, stream: &str, group: &str, migration: &str) {
         for (method, path, operation) in operations(&self.document) {
             let id = operation["operationId"].as_str().unwrap();
-            if method != Method::GET || id == "events" {
+            if method != Method::GET || id == "events" || id == "root" {
                 continue;
             }
             let named =

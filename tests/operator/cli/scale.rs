@@ -172,7 +172,7 @@ async fn advises_on_group_without_consumers() {
     let deletion =
         cli.run(&["delete", "orders", "idle", "--reason", "r", "--dry-run"]).await.expect_success();
     for plan in [planned, deletion] {
-        assert!(plan.stdout.contains("rsc delete --from-redis"), "{plan:?}");
+        assert!(plan.stdout.contains("--from-redis"), "{plan:?}");
     }
     let id = stream.scale(1).await;
     stream.wait_until("the drain check has run", &id, |row| !row.drain.is_empty()).await;

@@ -1,31 +1,15 @@
 //! Remembers what held back each stream's retention in the latest pass (protocol: "Retention").
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
-use moka::future::Cache;
 use parking_lot::Mutex;
-use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::streams::RetentionHolder;
 
-/// A large message is then read again, because another program may have deleted it.
-const LARGE_MESSAGE_TTL: Duration = Duration::from_secs(15 * 60);
-const MAX_LARGE_MESSAGES: u64 = 100_000;
-
-/// The groups and messages that hold back retention.
+/// The groups that hold back retention.
+#[derive(Default)]
 pub(crate) struct HeldRetention {
     /// By stream prefix. A stream that is not held back has no entry.
     holders: Mutex<BTreeMap<String, Vec<RetentionHolder>>>,
-    /// By shard key, a message that is too expensive to find again in every pass.
-    pub(super) large_messages: Cache<String, EntryId>,
-}
-
-impl Default for HeldRetention {
-    fn default() -> Self {
-        let large_messages =
-            Cache::builder().max_capacity(MAX_LARGE_MESSAGES).time_to_live(LARGE_MESSAGE_TTL);
-        HeldRetention { holders: Mutex::default(), large_messages: large_messages.build() }
-    }
 }
 
 impl HeldRetention {

@@ -41,7 +41,7 @@ impl DataOperations {
     /// `STREAM_NOT_FOUND`.
     pub async fn retention(&self, prefix: &str) -> Result<RetentionResponse> {
         let stream = Stream::load_existing(&self.catalog, prefix).await?;
-        preview(self, prefix, &stream, stream.settings.retention_window_ms).await
+        preview(&self.storage, prefix, &stream, stream.settings.retention_window_ms).await
     }
 
     /// Returns, by stream prefix and group, for how many milliseconds the oldest message that the group
@@ -84,7 +84,7 @@ async fn preview_and_store(
 ) -> Result<(Option<u64>, RetentionResponse)> {
     let RetentionRequest { window_ms, requested_by, reason, dry_run } = request;
     let stream = load_changeable(&data.catalog, prefix).await?;
-    let response = RetentionResponse { dry_run, ..preview(data, prefix, &stream, window_ms).await? };
+    let response = RetentionResponse { dry_run, ..preview(&data.storage, prefix, &stream, window_ms).await? };
     if dry_run {
         return Ok((stream.settings.retention_window_ms, response));
     }
@@ -128,7 +128,7 @@ async fn store(
 
 /// Reports what a window would trim now.
 async fn preview(
-    data: &DataOperations,
+    storage: &Storage,
     prefix: &str,
     stream: &Stream,
     window_ms: Option<u64>,
@@ -137,7 +137,7 @@ async fn preview(
     let Some(window_ms) = window_ms else { return Ok(response) };
     let shards = trimmed_shards(stream).iter().map(|shard| (shard, None)).collect();
     let mut holders = BTreeMap::new();
-    for (shard, trim) in trim_shards(data, prefix, stream, window_ms, shards).await? {
+    for (shard, trim) in trim_shards(storage, prefix, stream, window_ms, shards).await? {
         response.trimmable += trim.count;
         response.trimmable_is_at_least |= trim.more;
         holders.extend(trim.holder.map(|holder| (shard, holder)));
@@ -236,7 +236,7 @@ async fn trim_batch(
     let deadlines = stream_lock::shard_deadlines(&data.storage, prefix, &token, &batch).await?;
     let shards = deadlines.into_iter().map(|(shard, deadline)| (shard, Some(deadline))).collect();
     let mut is_finished = unfinished.len() <= SHARDS_PER_BATCH;
-    for (shard, trim) in trim_shards(data, prefix, &stream, window_ms, shards).await? {
+    for (shard, trim) in trim_shards(&data.storage, prefix, &stream, window_ms, shards).await? {
         metrics::trimmed(trim.count);
         is_finished &= !trim.more;
         progress.record(shard, trim);
@@ -264,14 +264,14 @@ fn trimmed_shards(stream: &Stream) -> ShardSet {
 
 /// Runs the trim script once per shard. A shard without a deadline is only counted.
 async fn trim_shards(
-    data: &DataOperations,
+    storage: &Storage,
     prefix: &str,
     stream: &Stream,
     window_ms: u64,
     shards: Vec<(u32, Option<Timestamp>)>,
 ) -> Result<BTreeMap<u32, Trim>> {
     let trims = shards.into_iter().map(|(shard, not_after)| async move {
-        let trim = trim_shard(data, prefix, stream, window_ms, shard, not_after).await?;
+        let trim = trim_shard(storage, prefix, stream, window_ms, shard, not_after).await?;
         report_progress();
         Ok((shard, trim))
     });
@@ -280,7 +280,7 @@ async fn trim_shards(
 
 /// Trims one shard, and deletes it if a scale-in has left that to retention and it is now empty.
 async fn trim_shard(
-    data: &DataOperations,
+    storage: &Storage,
     prefix: &str,
     stream: &Stream,
     window_ms: u64,
@@ -296,24 +296,20 @@ async fn trim_shard(
     if let Some(holder) = stream.readable_groups().find_map(seeking) {
         return Ok(Trim { holder: Some(holder), ..Trim::default() });
     }
-    let storage = &data.storage;
-    let key = shard_key(prefix, shard);
+    // The length of a shard that no group reads.
     let mut unused_length = None;
     if !stream.keys.is_in_use(shard) {
-        unused_length = length_if_owned(storage, prefix, stream, shard).await?;
-        if unused_length.is_none() {
-            return Ok(Trim::default());
+        match managed_keys::view(storage, prefix, shard).await.map_err(failed("inspect shards", prefix))? {
+            ShardView::Stream(view) if stream.keys.owns(shard, &view) => unused_length = Some(view.length),
+            _ => return Ok(Trim::default()),
         }
     }
     let required = possible_readers(stream, shard);
     let retired = stream.keys.retired(shard);
     let drained_at = retired.map(|retired| retired.managed_until);
-    let large_message = data.held.large_messages.get(&key).await;
-    let trim = storage.store.trim(&key, window_ms, &required, drained_at, not_after, large_message).await;
+    let trim =
+        storage.store.trim(&shard_key(prefix, shard), window_ms, &required, drained_at, not_after).await;
     let trim = trim.map_err(failed("trim shards with XTRIM", prefix))?;
-    if let Some(id) = trim.large_message {
-        data.held.large_messages.insert(key, id).await;
-    }
     if let Some(not_after) = not_after
         && retired.is_some_and(|retired| retired.retire == Some(Retire::Delete))
         && required.is_empty()
@@ -323,27 +319,6 @@ async fn trim_shard(
         deleted.map_err(failed("delete a removed shard", prefix))?;
     }
     Ok(trim)
-}
-
-/// Returns the length of a shard that no group reads, or `None` if its key is not the stream's.
-async fn length_if_owned(
-    storage: &Storage,
-    prefix: &str,
-    stream: &Stream,
-    shard: u32,
-) -> Result<Option<u64>> {
-    let failed = failed("inspect shards", prefix);
-    let key = shard_key(prefix, shard);
-    // The names usually settle it. The view copies the first and the last message.
-    let names = storage.store.consumer_groups(&key).await.map_err(&failed)?;
-    if names.iter().any(|name| stream.keys.has_group(name)) {
-        let (_, length) = storage.store.time_and_length(&key).await.map_err(&failed)?;
-        return Ok(Some(length));
-    }
-    Ok(match managed_keys::view(storage, prefix, shard).await.map_err(&failed)? {
-        ShardView::Stream(view) if stream.keys.owns(shard, &view) => Some(view.length),
-        _ => None,
-    })
 }
 
 /// Returns the names of the groups that must have acknowledged a message before it is trimmed.

@@ -61,9 +61,6 @@ pub trait StreamData: Send + Sync + 'static {
     /// Nothing is trimmed if one of the `required` groups is missing, or after `not_after` on the
     /// shard server's clock. Without `not_after`, the messages are only counted. A shard without
     /// consumer groups loses only messages from before `drained_at`.
-    ///
-    /// `large_message` is an earlier [`Trim::large_message`]. It is assumed to exist, which avoids
-    /// reading it again and can only keep messages.
     async fn trim(
         &self,
         _key: &str,
@@ -71,14 +68,8 @@ pub trait StreamData: Send + Sync + 'static {
         _required: &[String],
         _drained_at: Option<Timestamp>,
         _not_after: Option<Timestamp>,
-        _large_message: Option<EntryId>,
     ) -> Result<Trim, StoreError> {
         Ok(Trim::default())
-    }
-
-    /// Returns the names of the consumer groups on `key`, or none if it is not a stream.
-    async fn consumer_groups(&self, _key: &str) -> Result<Vec<String>, StoreError> {
-        Ok(Vec::new())
     }
 
     /// Removes a consumer group from `key`, if it has one of this name. Returns `false`, and keeps
@@ -282,8 +273,6 @@ pub struct Trim {
     pub more: bool,
     /// The group that needs the oldest message outside the window.
     pub holder: Option<TrimHolder>,
-    /// That message, if it has 256 KiB or more and had to be read.
-    pub large_message: Option<EntryId>,
 }
 
 /// A Redis consumer group that keeps a shard from being trimmed up to the window.

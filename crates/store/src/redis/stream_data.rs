@@ -7,7 +7,7 @@ use rsc_protocol::Timestamp;
 use rsc_protocol::keys::{fence_key, shard_key};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::ShardLayout;
-use rsc_redis::{ServerError, SettingNameStyle};
+use rsc_redis::{ConnectionRole, ServerError, SettingNameStyle};
 
 use super::RedisStore;
 use super::fences::layout_arguments;
@@ -95,14 +95,13 @@ impl StreamData for RedisStore {
         required: &[String],
         drained_at: Option<Timestamp>,
         not_after: Option<Timestamp>,
-        large_message: Option<EntryId>,
     ) -> Result<Trim, StoreError> {
         let not_after = not_after.map(|time| time.as_millis().to_string()).unwrap_or_default();
         let drained_at = drained_at.map_or(0, Timestamp::as_millis).max(0).to_string();
-        let large_message = large_message.map(|id| id.to_string()).unwrap_or_default();
-        let arguments = [&[window_ms.to_string(), not_after, drained_at, large_message], required].concat();
-        let [count, more, holder, large_message] =
-            row(self.run_bulk(&SCRIPTS.trim, &[key], &arguments).await?)?;
+        let times = [window_ms.to_string(), not_after, drained_at];
+        let arguments: Vec<&[u8]> = times.iter().chain(required).map(String::as_bytes).collect();
+        let reply = self.run_with_note(ConnectionRole::Bulk, &SCRIPTS.trim, &[key], &arguments).await?;
+        let [count, more, holder] = row(reply)?;
         let holder = optional(holder, |holder| {
             let [group, reason, id, overdue_ms] = row(holder)?;
             Ok(TrimHolder {
@@ -112,12 +111,7 @@ impl StreamData for RedisStore {
                 overdue_ms: number(overdue_ms)?,
             })
         })?;
-        let large_message = optional(large_message, parse_id)?;
-        Ok(Trim { count: number(count)?, more: number(more)? != 0, holder, large_message })
-    }
-
-    async fn consumer_groups(&self, key: &str) -> Result<Vec<String>, StoreError> {
-        list(self.run_bulk::<&str>(&SCRIPTS.group_names, &[key], &[]).await?)?.into_iter().map(text).collect()
+        Ok(Trim { count: number(count)?, more: number(more)? != 0, holder })
     }
 
     async fn destroy_group(&self, key: &str, name: &str, not_after: Timestamp) -> Result<bool, StoreError> {

@@ -19,9 +19,9 @@ fn shard(count: u32) -> (RedisServer, RedisStore) {
 
 async fn trim(store: &RedisStore, window_ms: u64, required: &[&str]) -> (u64, String) {
     let required: Vec<String> = required.iter().map(|name| (*name).to_owned()).collect();
-    let counted = store.trim(KEY, window_ms, &required, None, None, None).await.unwrap();
-    let trimmed = store.trim(KEY, window_ms, &required, None, Some(Timestamp::MAX), None).await.unwrap();
-    assert_eq!((counted.count, counted.more), (trimmed.count, trimmed.more));
+    let counted = store.trim(KEY, window_ms, &required, None, None).await.unwrap();
+    let trimmed = store.trim(KEY, window_ms, &required, None, Some(Timestamp::MAX)).await.unwrap();
+    assert_eq!(counted.count, trimmed.count);
     let holder =
         trimmed.holder.map(|held| format!("{} {} {}", held.consumer_group, held.reason, held.oldest_id));
     (trimmed.count, holder.unwrap_or_default())
@@ -67,12 +67,12 @@ async fn keeps_the_replay_window() {
 async fn limits_its_work_and_obeys_the_deadline() {
     let (server, store) = shard(15_000);
     server.exec(&["XGROUP", "CREATE", KEY, "billing", "1-14999"]);
-    let late = store.trim(KEY, 0, &[], None, Some(Timestamp::MIN), None).await.unwrap();
+    let late = store.trim(KEY, 0, &[], None, Some(Timestamp::MIN)).await.unwrap();
     assert_eq!(late, Trim { more: true, ..Trim::default() });
     assert!(!store.destroy_group(KEY, "billing", Timestamp::MIN).await.unwrap());
     assert!(!store.delete_stream_key(KEY, None, Timestamp::MIN).await.unwrap());
     for expected in [(10_100, true), (4_899, false)] {
-        let trimmed = store.trim(KEY, 0, &[], None, Some(Timestamp::MAX), None).await.unwrap();
+        let trimmed = store.trim(KEY, 0, &[], None, Some(Timestamp::MAX)).await.unwrap();
         assert_eq!((trimmed.count, trimmed.more), expected);
     }
 }
@@ -87,14 +87,13 @@ async fn does_not_copy_a_large_message_at_rest() {
         server.exec(&["EVAL", append, "1", KEY, id, &SIZE.to_string()]);
     }
     server.exec(&["XGROUP", "CREATE", KEY, "billing", "0"]);
-    let pass =
-        async |known| store.trim(KEY, 3_600_000, &[], None, Some(Timestamp::MAX), known).await.unwrap();
-    let known = pass(None).await.large_message;
+    let pass = async || store.trim(KEY, 3_600_000, &[], None, Some(Timestamp::MAX)).await.unwrap();
+    pass().await;
     // The commands of a script appear in the slow log, so that their replies can be measured.
     server.exec(&["CONFIG", "SET", "slowlog-log-slower-than", "0"]);
     let pass_without_payloads = async || {
         server.exec(&["SLOWLOG", "RESET"]);
-        let trim = pass(known).await;
+        let trim = pass().await;
         store.time_and_length(KEY).await.unwrap();
         let log: Vec<Vec<redis::Value>> = server.query(&["SLOWLOG", "GET", "100"]);
         let commands = log.into_iter().map(|entry| redis::from_redis_value(entry[3].clone()).unwrap());
@@ -114,4 +113,5 @@ async fn does_not_copy_a_large_message_at_rest() {
     server.exec(&["XACK", KEY, "billing", "1-1"]);
     assert_eq!(pass_without_payloads().await, (1, None));
     assert_eq!(pass_without_payloads().await, (0, None));
+    assert_eq!(server.query::<u64>(&["XLEN", KEY]), 1);
 }

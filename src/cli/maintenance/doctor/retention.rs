@@ -53,7 +53,7 @@ async fn unmanaged_holders(
     }
     let mut holders = BTreeMap::new();
     for shard in shards.iter() {
-        let counted = redis.store.trim(&shard_key(prefix, shard), window_ms, &[], None, None, None).await?;
+        let counted = redis.store.trim(&shard_key(prefix, shard), window_ms, &[], None, None).await?;
         let Some(holder) = counted.holder else { continue };
         let is_managed = groups.iter().any(|group| group.key.consumer_group() == holder.consumer_group);
         if !is_managed && holder.overdue_ms > TOLERATED_MS {

@@ -205,7 +205,7 @@ mod tests {
                 // Optional, or required only in some configurations.
                 let optional = ["CLIENT", "COMMAND", "INFO", "ROLE", "MEMORY", "SCRIPT", "UNLINK"];
                 !optional.contains(word)
-                    && !["CLUSTER", "ASKING", "WAIT", "XTRIM", "XDEL", "HSTRLEN"].contains(word)
+                    && !["CLUSTER", "ASKING", "WAIT", "XTRIM", "XDEL", "XLEN", "HSTRLEN"].contains(word)
             })
             .collect();
         assert_eq!(documented, BTreeSet::from(REQUIRED_COMMANDS));
