@@ -16,7 +16,7 @@ export function lagOf(backlog) {
 /** Renders the lag, and its parts if there is any. */
 export function lagWithParts(backlog) {
   if (!backlog?.lag) return lagOf(backlog);
-  const parts = `${count(backlog.unread)} unread, ${count(backlog.pending)} pending`;
+  const parts = `(${count(backlog.unread)}\u{a0}unread, ${count(backlog.pending)}\u{a0}pending)`;
   return [lagOf(backlog), " ", h("small", {}, parts)];
 }
 

@@ -20,7 +20,7 @@ export default async function ({ page, url, ask, until }) {
   await first.locator("a").click();
   await until("the actor is one click away", async () => /Actor\s+\w+/.test(await page.locator(".coordination").innerText()));
   assert.deepEqual(await page.locator(".group-head .badge").allInnerTexts(), ["degraded"]);
-  assert.match(await page.locator(".group-head").innerText(), /^degraded\s+Published.*Acknowledged.*Lag\s+14,093 14,093 unread, 0 pending/s);
+  assert.match(await page.locator(".group-head").innerText(), /^degraded\s+Published.*Acknowledged.*Lag\s+14,093 \(14,093\sunread, 0\spending/s);
   await until("the map marks the shard", async () => /no progress\s+hot: 14,090/.test(await page.locator('#shard-1[data-flow="degraded"]').innerText()));
   assert.equal(await page.locator("#shard-0[data-flow]").count(), 0);
 
