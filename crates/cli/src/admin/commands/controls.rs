@@ -91,7 +91,8 @@ pub struct ResumeArguments {
 pub struct SeekArguments {
     /// First message to deliver: earliest, latest, an age such as 5m, a time such as
     /// 2026-01-31T12:00:00Z, or an ID; needs --reason
-    #[arg(long, value_name = "POSITION", required_unless_present = "cancel", requires = "reason", value_parser = parse_position)]
+    #[arg(long, value_name = "POSITION", value_parser = parse_position)]
+    #[arg(required_unless_present = "cancel", requires = "reason")]
     to: Option<Position>,
     #[command(flatten)]
     only: ShardArguments,

@@ -324,8 +324,8 @@ impl<'r> Blockers<'r> {
         for (group, keys) in &self.unmanaged {
             lines.push(format!(
                 "  consumer group {group:?} is unmanaged: let its consumers finish, or give up its \
-                 backlog on {keys} with rsc delete --from-redis. To keep the backlog of a group that was deleted, roll \
-                 the resize back and create the group again"
+                 backlog on {keys} with rsc delete --from-redis. To keep the backlog of a group that was \
+                 deleted, roll the resize back and create the group again"
             ));
         }
         if !self.wrong_type.is_empty() {
