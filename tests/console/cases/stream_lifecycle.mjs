@@ -58,6 +58,7 @@ export default async function ({ page, url, until, ask }) {
   await page.getByRole("link", { name: "mail" }).click();
   await click("Delete group");
   await fill({ Reason: "retired" });
+  await dialog.getByLabel("Type the group name").fill("mail");
   await dialog.getByLabel("Also remove it from Redis").check();
   await click("Show plan");
   await dialog.getByText("would be removed from shards 0, 1").waitFor();
