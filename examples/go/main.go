@@ -24,13 +24,27 @@ func setting(name, fallback string) string {
 	return fallback
 }
 
+// Returns the Authorization header that the application and its sidecars send.
+func authorization() string {
+	if secret := os.Getenv("RSC_SIDECAR_SECRET"); secret != "" {
+		return "Bearer " + secret
+	}
+	return ""
+}
+
 func publish(messages ...message) error {
 	body, err := json.Marshal(messages)
 	if err != nil {
 		return err
 	}
 	url := setting("PUBLISH_URL", "http://127.0.0.1:9000/publish")
-	response, err := http.Post(url, "application/json", bytes.NewReader(body))
+	request, err := http.NewRequest(http.MethodPost, url, bytes.NewReader(body))
+	if err != nil {
+		return err
+	}
+	request.Header.Set("Content-Type", "application/json")
+	request.Header.Set("Authorization", authorization())
+	response, err := http.DefaultClient.Do(request)
 	if err != nil {
 		return err
 	}
@@ -43,6 +57,14 @@ func publish(messages ...message) error {
 }
 
 func handle(response http.ResponseWriter, request *http.Request) {
+	if request.Header.Get("Origin") != "" {
+		http.Error(response, "web pages may not post here", http.StatusForbidden)
+		return
+	}
+	if request.Header.Get("Authorization") != authorization() {
+		http.Error(response, "wrong secret", http.StatusUnauthorized)
+		return
+	}
 	var order message
 	if err := json.NewDecoder(request.Body).Decode(&order); err != nil {
 		http.Error(response, err.Error(), http.StatusBadRequest)

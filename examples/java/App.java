@@ -9,6 +9,7 @@ import java.net.URI;
 import java.net.http.HttpClient;
 import java.net.http.HttpRequest;
 import java.net.http.HttpResponse;
+import java.util.Objects;
 import java.util.concurrent.Executors;
 import java.util.regex.Pattern;
 
@@ -16,6 +17,8 @@ public class App {
     static final int PORT = Integer.parseInt(System.getenv().getOrDefault("PORT", "3000"));
     static final URI PUBLISH_URL =
         URI.create(System.getenv().getOrDefault("PUBLISH_URL", "http://127.0.0.1:9000/publish"));
+    static final String SECRET = System.getenv().getOrDefault("RSC_SIDECAR_SECRET", "");
+    static final String AUTHORIZATION = SECRET.isEmpty() ? "" : "Bearer " + SECRET;
     static final HttpClient CLIENT = HttpClient.newBuilder().version(HttpClient.Version.HTTP_1_1).build();
     // The JDK has no JSON parser. Use Jackson or Gson instead of this pattern.
     static final String STRING = "(\"(?:[^\"\\\\]|\\\\.)*+\")";
@@ -24,6 +27,7 @@ public class App {
     static void publish(String messages) throws IOException, InterruptedException {
         var request = HttpRequest.newBuilder(PUBLISH_URL)
             .header("Content-Type", "application/json")
+            .header("Authorization", AUTHORIZATION)
             .POST(HttpRequest.BodyPublishers.ofString(messages));
         var response = CLIENT.send(request.build(), HttpResponse.BodyHandlers.ofString());
         if (response.statusCode() != 200) {
@@ -32,6 +36,15 @@ public class App {
     }
 
     static void handle(HttpExchange exchange) throws IOException {
+        var headers = exchange.getRequestHeaders();
+        if (headers.containsKey("Origin")) {
+            respond(exchange, 403, "web pages may not post here");
+            return;
+        }
+        if (!AUTHORIZATION.equals(Objects.toString(headers.getFirst("Authorization"), ""))) {
+            respond(exchange, 401, "wrong secret");
+            return;
+        }
         var order = ID_AND_KEY.matcher(new String(exchange.getRequestBody().readAllBytes(), UTF_8));
         if (!order.lookingAt()) {
             respond(exchange, 422, "the order has no customer"); // no retry can fix this

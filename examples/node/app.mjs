@@ -14,6 +14,7 @@ async function publish(messages) {
 }
 
 async function handle(request) {
+  if ("origin" in request.headers) return [403, "web pages may not post here"];
   if (request.headers.authorization !== credentials.authorization) return [401, "wrong secret"];
   const order = await json(request);
   if (!order.key) return [422, "the order has no customer"]; // no retry can fix this
