@@ -19,4 +19,5 @@ mod resources;
 mod sigterm;
 mod state_dir;
 mod stop;
+mod suspension;
 mod topologies;

@@ -115,6 +115,12 @@ impl Member {
     /// Leaves the group until [`resume`](Self::resume) is called.
     pub(crate) fn suspend(&self, suspension: Suspension) {
         let previous = self.suspension.lock().replace(suspension.clone());
+        if suspension.cancels_handlers {
+            // The heartbeat loop cancels only the drains that start from now on.
+            for session in self.all_sessions() {
+                session.lease.cancel();
+            }
+        }
         if previous.is_none() {
             let reason = suspension.reason;
             tracing::error!(member = self.id(), reason, "consumer suspended; releasing all shards");
