@@ -133,6 +133,9 @@ async fn other_addresses_need_the_secret() {
     assert!(exit_code == Some(2) && stderr.contains("RSC_SIDECAR_SECRET"), "{stderr}");
 
     let mut command = command(&fixture, "127.0.0.1:0", &[]);
+    let (exit_code, stderr) = finish(spawn(command.env("RSC_SIDECAR_SECRET", "open/sesame"))).await;
+    assert!(exit_code == Some(2) && stderr.contains("openssl rand -hex 32"), "{stderr}");
+
     command.env("RSC_SIDECAR_SECRET", "open-sesame\n");
     let _process = fixture.spawn_observed(command);
     let address = address(&fixture, "listening on http://").await;

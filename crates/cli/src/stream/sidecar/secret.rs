@@ -17,8 +17,13 @@ impl Secret {
         let value = std::env::var_os(SECRET_ENV).unwrap_or_default();
         let value = value.to_string_lossy();
         let secret = value.trim();
-        if !secret.bytes().all(|byte| byte.is_ascii_graphic()) {
-            return Err(UsageError::new(format!("{SECRET_ENV} must be printable ASCII without spaces")));
+        // JSON, HTML and URLs leave these characters unescaped, so a response that echoes the secret
+        // can be redacted.
+        if !secret.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._~-".contains(&byte)) {
+            return Err(UsageError::new(format!(
+                "{SECRET_ENV} may contain only A-Z, a-z, 0-9, '.', '_', '~' and '-'; \
+                 generate one with `openssl rand -hex 32`"
+            )));
         }
         Ok((!secret.is_empty()).then(|| Secret(secret.to_owned())))
     }
