@@ -93,6 +93,7 @@ services:
     environment: &sidecar-environment
       <<: *client-environment
       RSC_SIDECAR_SECRET: &sidecar-secret ${RSC_SIDECAR_SECRET:-a-secret-of-the-demonstration}
+    stop_grace_period: 20s
 
   app:
     image: ${NODE_IMAGE:-docker.io/library/node:22-slim}

@@ -17,8 +17,9 @@ spec:
       labels:
         app.kubernetes.io/name: billing
     spec:
-      # --drain-timeout (30 s), 10 s to leave the group, and 20 s for the other containers.
-      terminationGracePeriodSeconds: 60
+      # --drain-timeout (30 s), 10 s to leave the group, 10 s for the application, and 20 s for the
+      # producer's running requests.
+      terminationGracePeriodSeconds: 70
       automountServiceAccountToken: false
       enableServiceLinks: false
       initContainers:
