@@ -48,39 +48,47 @@ wrk.body = '{"id":"1767225600000-0","key":"1234","shard":3,"deliveries":1,"fenci
 pub(crate) fn run(program: &Program, messages: u64) -> Result<()> {
     let deployment = Deployment::start(Server::Coordinators(&program.rsc, 1))?;
     let port = *deployment.ports.first().context("no coordinator is running")?;
-    let bench = Bench { rsc: &program.rsc, port, redis: deployment.redis.url() };
-    tokio::runtime::Runtime::new()?.block_on(bench.run(messages))
+    let benchmark = Benchmark { rsc: &program.rsc, port, redis: deployment.redis.url() };
+    tokio::runtime::Runtime::new()?.block_on(benchmark.run(messages))
 }
 
-struct Bench<'a> {
+struct Benchmark<'a> {
     rsc: &'a Path,
     /// The coordinator's port.
     port: u16,
     redis: String,
 }
 
-impl Bench<'_> {
+impl Benchmark<'_> {
     async fn run(&self, messages: u64) -> Result<()> {
         let possible = f64::from(CONCURRENCY) / SLOW_HANDLER.as_secs_f64();
         let slow = self.measure_rate("slow", &Application::start(SLOW_HANDLER).await?, SLOW_MESSAGES).await?;
         let application = Application::start(Duration::ZERO).await?;
         let empty = self.measure_rate("empty", &application, messages).await?;
         let plain = application.measure_with_wrk()?;
-        let mut takeover = Duration::ZERO;
+        let mut idle_takeover = Duration::ZERO;
+        let mut busy_takeover = Duration::ZERO;
         for round in 0..TAKEOVERS {
-            takeover = takeover.max(self.measure_takeover(&format!("takeover{round}")).await?);
+            idle_takeover = idle_takeover.max(self.measure_idle_takeover(&format!("idle{round}")).await?);
+            busy_takeover = busy_takeover.max(self.measure_busy_takeover(&format!("busy{round}")).await?);
         }
         println!("| Handler | Sidecar | Compared with | Ratio |");
         println!("| --- | ---: | ---: | ---: |");
         println!("| {SLOW_HANDLER:?} | {slow:.0}/s | {possible:.0}/s possible | {:.2} |", slow / possible);
         println!("| Empty | {empty:.0}/s | {plain:.0}/s from wrk | {:.2} |", empty / plain);
-        println!("\nSlowest of {TAKEOVERS} takeovers after kill -9: {takeover:.0?}");
+        println!("\n| Application | Slowest of {TAKEOVERS} takeovers after kill -9 |");
+        println!("| --- | ---: |");
+        println!("| Idle | {idle_takeover:.0?} |");
+        println!("| Under load | {busy_takeover:.0?} |");
         ensure!(
             slow / possible >= MIN_SHARE_OF_POSSIBLE,
             "below {MIN_SHARE_OF_POSSIBLE} of the possible rate"
         );
         ensure!(empty / plain >= MIN_SHARE_OF_WRK, "below {MIN_SHARE_OF_WRK} of the rate of wrk");
-        ensure!(takeover <= MAX_TAKEOVER, "a takeover took longer than {MAX_TAKEOVER:?}");
+        ensure!(
+            idle_takeover.max(busy_takeover) <= MAX_TAKEOVER,
+            "a takeover took longer than {MAX_TAKEOVER:?}"
+        );
         Ok(())
     }
 
@@ -96,11 +104,11 @@ impl Bench<'_> {
         Ok((last.handled - first.handled) as f64 / started.elapsed().as_secs_f64())
     }
 
-    /// Kills one of two applications, and returns the time until the other has handled every key.
+    /// Kills one of two idle applications, and returns the time until the other has handled every key.
     ///
     /// The messages are published once the shards have moved. Otherwise a refused request would tell the
     /// sidecar of the crash, which is faster than its probe.
-    async fn measure_takeover(&self, stream: &str) -> Result<Duration> {
+    async fn measure_idle_takeover(&self, stream: &str) -> Result<Duration> {
         let producer = self.create(stream).await?;
         let victim = Application::start(Duration::ZERO).await?;
         let survivor = Application::start(Duration::ZERO).await?;
@@ -111,6 +119,21 @@ impl Bench<'_> {
         drop(victim);
         wait_for_owners(&mut admin, stream, 1).await?;
         publish(&producer, 0..TAKEOVER_KEYS).await?;
+        survivor.wait_for(|progress| progress.keys == TAKEOVER_KEYS).await?;
+        Ok(killed_at.elapsed())
+    }
+
+    /// Like [`Self::measure_idle_takeover`], but both applications are working through a backlog.
+    async fn measure_busy_takeover(&self, stream: &str) -> Result<Duration> {
+        let producer = self.create(stream).await?;
+        let victim = Application::start(SLOW_HANDLER).await?;
+        let survivor = Application::start(SLOW_HANDLER).await?;
+        let _sidecars = [self.start_sidecar(stream, &victim)?, self.start_sidecar(stream, &survivor)?];
+        wait_for_owners(&mut self.admin().await?, stream, 2).await?;
+        publish(&producer, (0..SLOW_MESSAGES).map(|number| number % TAKEOVER_KEYS)).await?;
+        victim.wait_for(|progress| progress.handled >= TAKEOVER_KEYS).await?;
+        let killed_at = Instant::now();
+        drop(victim);
         survivor.wait_for(|progress| progress.keys == TAKEOVER_KEYS).await?;
         Ok(killed_at.elapsed())
     }
