@@ -83,8 +83,9 @@ async fn publishes_in_order_and_returns_each_outcome() {
 
     let response = post(&publish, JSON, &format!("[{MESSAGE},{MESSAGE}]")).await;
     let outcomes = response.json();
-    assert!(response.status == 503 && outcomes[0]["id"].is_string(), "{outcomes}");
+    assert!(response.status == 424 && outcomes[0]["id"].is_string(), "{outcomes}");
     assert_eq!((&outcomes[1]["retryable"], &outcomes[1]["mayBePublished"]), (&json!(true), &json!(false)));
+    assert_eq!(post(&publish, JSON, &format!("[{MESSAGE},{MESSAGE}]")).await.status, 503);
 
     let status = Api::new(&address(&fixture, "status on http://").await);
     status.get("/livez").await.success();

@@ -180,9 +180,7 @@ async fn respond(
     let producer = state.producer.clone();
     let publishing = tokio::spawn(async move { (producer.publish_batch(messages).await, reservation) });
     let (results, reservation) = publishing.await.map_err(actix_web::error::ErrorInternalServerError)?;
-    // A caller that checks only the status must not miss a failure.
-    let status =
-        if results.iter().all(Result::is_ok) { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    let status = response_status(&results);
     let outcomes: Vec<Outcome> = results.into_iter().map(Outcome::from).collect();
     let body = reservation.into_body(serde_json::to_vec(&outcomes)?);
     let mut response = HttpResponse::build(status).content_type("application/json").body(body);
@@ -190,6 +188,18 @@ async fn respond(
         response.head_mut().set_connection_type(ConnectionType::Close);
     }
     Ok(response)
+}
+
+/// Returns 200 only if every message was published, for callers that check nothing else.
+fn response_status(results: &[Result<Published, PublishError>]) -> StatusCode {
+    if results.iter().all(Result::is_ok) {
+        StatusCode::OK
+    } else if results.iter().all(|result| result.as_ref().is_err_and(|error| !error.may_be_published())) {
+        StatusCode::SERVICE_UNAVAILABLE
+    } else {
+        // Many HTTP clients repeat a request after a 503, which would duplicate messages here.
+        StatusCode::FAILED_DEPENDENCY
+    }
 }
 
 /// Checks a request and reads all of its messages.
