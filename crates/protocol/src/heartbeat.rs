@@ -164,8 +164,9 @@ pub enum HeartbeatError {
     /// A name is invalid.
     #[error(transparent)]
     Name(#[from] NameError),
-    /// A shard appears twice in `ownedShards` and `revokingShards` combined.
-    #[error("shard {0} appears more than once in ownedShards and revokingShards")]
+    /// A shard appears twice. The coordinator drops one entry of a shard that is in both lists before
+    /// it validates a request.
+    #[error("shard {0} appears more than once in ownedShards or in revokingShards")]
     DuplicateShard(u32),
     /// A shard index exceeds [`MAX_SHARD_INDEX`].
     #[error("shardIndex {0} is out of range: at most {MAX_SHARD_INDEX}")]

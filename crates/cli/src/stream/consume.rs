@@ -249,7 +249,7 @@ pub fn run(arguments: &ConsumeArguments) -> anyhow::Result<ExitCode> {
 async fn consume(arguments: &ConsumeArguments) -> anyhow::Result<ExitCode> {
     let mut signals = Signals::listen().context("failed to install signal handlers")?;
     let application = arguments.forward.as_deref().map(Application::new).transpose()?;
-    let status = arguments.status.serve()?;
+    let readiness = arguments.status.serve()?;
     let log = tokio::select! {
         log = DeliveryLog::open(arguments.log.as_deref()) => Arc::new(log?),
         () = signals.next() => return Ok(ExitCode::SUCCESS),
@@ -280,10 +280,10 @@ async fn consume(arguments: &ConsumeArguments) -> anyhow::Result<ExitCode> {
         () = signals.next() => return Ok(ExitCode::SUCCESS),
     };
     let checked = consumer.clone();
-    status.set_check(move || check_membership(&checked));
+    readiness.set_check(move || check_membership(&checked));
     let ended: anyhow::Result<()> = tokio::select! {
         () = signals.next() => Ok(()),
-        never = handler.follow_application(&consumer) => match never {},
+        never = handler.suspend_while_unreachable(&consumer) => match never {},
         () = handler.count_reached.notified() => Ok(()),
         // The error is reported after the summary.
         _ = log.failed() => Ok(()),
@@ -398,9 +398,9 @@ impl Handler {
     }
 
     /// Keeps `consumer` in its group only while the application, if there is one, accepts connections.
-    async fn follow_application(&self, consumer: &Consumer) -> Infallible {
+    async fn suspend_while_unreachable(&self, consumer: &Consumer) -> Infallible {
         match &self.application {
-            Some(application) => application.follow(consumer).await,
+            Some(application) => application.suspend_while_unreachable(consumer).await,
             None => std::future::pending().await,
         }
     }

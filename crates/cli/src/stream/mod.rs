@@ -1,4 +1,4 @@
-//! `rsc consume` and `rsc produce`, which expose the client library for demos and tests.
+//! `rsc consume` and `rsc produce`, which run the client library as an HTTP sidecar or from a shell.
 
 pub mod consume;
 pub(crate) mod delivery_log;

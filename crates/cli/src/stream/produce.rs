@@ -28,8 +28,10 @@ use crate::process::signals::Signals;
 
 /// Publish messages to a stream.
 ///
-/// Reads one message per line from standard input, as a key and a value separated by a tab, or
-/// generates messages with --count. Each message has the fields key, sequence, sent_at (Unix
+/// With --listen, publishes the messages that your application posts to /publish as JSON.
+///
+/// Otherwise, reads one message per line from standard input, as a key and a value separated by a
+/// tab, or generates messages with --count. Each message has the fields key, sequence, sent_at (Unix
 /// microseconds), and either value (standard input) or data (generated). A message is sent again if
 /// its reply is lost, but never published twice. Failed messages are reported. SIGTERM or SIGINT
 /// finishes the messages in flight and exits; a second signal exits immediately.

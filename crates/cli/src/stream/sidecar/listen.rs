@@ -2,7 +2,6 @@
 
 use std::net::{SocketAddr, TcpListener};
 use std::process::ExitCode;
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use actix_web::http::header::{self, HeaderMap};
@@ -16,10 +15,12 @@ use serde_json::json;
 use url::{Host, Url};
 
 use super::budget::{Budget, Exhausted, Reservation};
+use super::counter::Counter;
 use super::messages::Messages;
 use super::secret::{SECRET_ENV, Secret};
-use super::status::Status;
-use super::{socket, trace_context};
+use super::socket;
+use super::status::Readiness;
+use super::trace_context::{self, TraceContext};
 use crate::args::UsageError;
 use crate::process::log_writer::print_line;
 use crate::process::signals::Signals;
@@ -62,16 +63,16 @@ impl Listener {
         self,
         producer: &Producer,
         publish_time: Duration,
-        status: &Status,
+        readiness: &Readiness,
         mut signals: Signals,
     ) -> anyhow::Result<ExitCode> {
         let address = self.socket.local_addr()?;
-        let connections = Arc::new(());
+        let connections = Counter::default();
         let state = Data::new(State {
             producer: producer.clone(),
             secret: self.secret,
             budget: Budget::default(),
-            connections: Arc::downgrade(&connections),
+            connections: connections.clone(),
         });
         let server =
             HttpServer::new(move || App::new().app_data(state.clone()).default_service(web::to(respond)))
@@ -80,7 +81,7 @@ impl Listener {
                 .keep_alive(IDLE_TIMEOUT)
                 .client_disconnect_timeout(CLOSE_TIMEOUT)
                 .on_connect(move |_, data| {
-                    data.insert(Arc::clone(&connections));
+                    data.insert(connections.increment());
                 })
                 .shutdown_timeout(BODY_TIMEOUT.saturating_add(publish_time).as_secs().saturating_add(1))
                 .disable_signals()
@@ -97,7 +98,7 @@ impl Listener {
                 anyhow::bail!("the HTTP server stopped")
             }
         };
-        status.set_check(|| Err("shutting down".to_owned()));
+        readiness.set_check(|| Err("shutting down".to_owned()));
         let drain = async {
             handle.stop(true).await;
             producer.close().await;
@@ -113,21 +114,24 @@ struct State {
     producer: Producer,
     secret: Option<Secret>,
     budget: Budget,
-    /// Each open connection holds a strong reference, and so does the server.
-    connections: Weak<()>,
+    /// The open connections.
+    connections: Counter,
 }
 
 /// The reason why nothing of a request was published.
-struct Rejection(StatusCode, String);
+struct Rejection {
+    status: StatusCode,
+    message: String,
+}
 
 impl Rejection {
     fn new(status: StatusCode, message: impl Into<String>) -> Self {
-        Rejection(status, message.into())
+        Rejection { status, message: message.into() }
     }
 
     /// The response closes the connection, so that only accepted callers can keep one.
     fn into_response(self) -> HttpResponse {
-        let Rejection(status, message) = self;
+        let Rejection { status, message } = self;
         tracing::debug!(%status, reason = message, "request rejected");
         let mut response = HttpResponse::build(status);
         match status {
@@ -184,7 +188,7 @@ async fn respond(
     let outcomes: Vec<Outcome> = results.into_iter().map(Outcome::from).collect();
     let body = reservation.into_body(serde_json::to_vec(&outcomes)?);
     let mut response = HttpResponse::build(status).content_type("application/json").body(body);
-    if state.connections.strong_count() > MAX_KEPT_CONNECTIONS {
+    if state.connections.get() > MAX_KEPT_CONNECTIONS {
         response.head_mut().set_connection_type(ConnectionType::Close);
     }
     Ok(response)
@@ -220,7 +224,7 @@ async fn receive(
     let messages = Messages::parse(&body).map_err(|error| Rejection::new(StatusCode::BAD_REQUEST, error))?;
     reservation.grow(messages.overhead())?;
     let context = trace_context::validate(text(headers, "traceparent"), text(headers, "tracestate"));
-    let Some((parent, tracestate)) = context else {
+    let Some(TraceContext { parent, state: tracestate }) = context else {
         return Ok((messages.list, reservation));
     };
     reservation.grow(messages.list.len() * tracestate.map_or(0, str::len))?;
@@ -230,7 +234,7 @@ async fn receive(
 
 /// Rejects web pages, and callers without the secret.
 fn check_caller(headers: &HeaderMap, secret: Option<&Secret>) -> Result<(), Rejection> {
-    // A browser adds `Origin` to every `POST`, and no page of ours could have sent it.
+    // Browsers add `Origin` to every POST, so this rejects all web pages.
     if headers.contains_key(header::ORIGIN) || headers.contains_key("sec-fetch-site") {
         let message = "requests from web pages are rejected: send no Origin or Sec-Fetch-Site header";
         return Err(Rejection::new(StatusCode::FORBIDDEN, message));
@@ -240,7 +244,7 @@ fn check_caller(headers: &HeaderMap, secret: Option<&Secret>) -> Result<(), Reje
             let message = format!("send Authorization: Bearer with the value of {SECRET_ENV}");
             Err(Rejection::new(StatusCode::UNAUTHORIZED, message))
         }
-        None if !text(headers, "host").is_none_or(cannot_be_rebound) => {
+        None if text(headers, "host").is_some_and(allows_dns_rebinding) => {
             let message = "without a secret, the Host header must be localhost or an IP address";
             Err(Rejection::new(StatusCode::FORBIDDEN, message))
         }
@@ -248,11 +252,10 @@ fn check_caller(headers: &HeaderMap, secret: Option<&Secret>) -> Result<(), Reje
     }
 }
 
-/// Returns whether a `Host` header has no name that a web page's DNS server could point at us.
-fn cannot_be_rebound(host: &str) -> bool {
-    Url::parse(&format!("http://{host}")).is_ok_and(|url| {
-        matches!(url.host(), Some(Host::Domain("localhost") | Host::Ipv4(_) | Host::Ipv6(_)))
-    })
+/// Returns whether a `Host` header may be a name that a web page's DNS server points at us.
+fn allows_dns_rebinding(host: &str) -> bool {
+    let Ok(url) = Url::parse(&format!("http://{host}")) else { return true };
+    !matches!(url.host(), Some(Host::Domain("localhost") | Host::Ipv4(_) | Host::Ipv6(_)))
 }
 
 fn check_head(request: &HttpRequest) -> Result<(), Rejection> {

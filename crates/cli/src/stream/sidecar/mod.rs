@@ -3,6 +3,7 @@
 //! `docs/reference/sidecar.openapi.json` describes the requests and responses.
 
 mod budget;
+mod counter;
 pub(crate) mod forward;
 pub(crate) mod listen;
 mod messages;

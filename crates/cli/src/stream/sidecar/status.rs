@@ -37,9 +37,9 @@ type Check = Box<dyn Fn() -> Result<(), String> + Send + Sync>;
 
 /// Decides the response to `/readyz`. Clones share the decision.
 #[derive(Clone)]
-pub(crate) struct Status(Arc<RwLock<Check>>);
+pub(crate) struct Readiness(Arc<RwLock<Check>>);
 
-impl Status {
+impl Readiness {
     /// Replaces the check, which is called for each request and must not block.
     pub(crate) fn set_check(&self, check: impl Fn() -> Result<(), String> + Send + Sync + 'static) {
         *self.0.write() = Box::new(check);
@@ -50,13 +50,13 @@ impl StatusArguments {
     /// Serves until the process exits, if the flag was given.
     ///
     /// Call this before starting a client, because it installs the metrics recorder.
-    pub(crate) fn serve(&self) -> anyhow::Result<Status> {
-        let status = Status(Arc::new(RwLock::new(Box::new(|| Err("starting".to_owned())))));
-        let Some(address) = self.status_listen else { return Ok(status) };
+    pub(crate) fn serve(&self) -> anyhow::Result<Readiness> {
+        let readiness = Readiness(Arc::new(RwLock::new(Box::new(|| Err("starting".to_owned())))));
+        let Some(address) = self.status_listen else { return Ok(readiness) };
         let socket = socket::bind("--status-listen", address)?;
         let address = socket.local_addr()?;
         let recorder = Data::new(install_recorder()?);
-        let shared = Data::new(status.clone());
+        let shared = Data::new(readiness.clone());
         let application = move || {
             App::new()
                 .app_data(recorder.clone())
@@ -74,7 +74,7 @@ impl StatusArguments {
             .listen(socket)?;
         tokio::spawn(server.run());
         print_line(&format!("status on http://{address}"));
-        Ok(status)
+        Ok(readiness)
     }
 }
 
@@ -95,8 +95,8 @@ async fn livez() -> HttpResponse {
     HttpResponse::Ok().json(json!({ "status": "UP" }))
 }
 
-async fn readyz(status: Data<Status>) -> HttpResponse {
-    let result = (status.0.read())();
+async fn readyz(readiness: Data<Readiness>) -> HttpResponse {
+    let result = (readiness.0.read())();
     match result {
         Ok(()) => livez().await,
         Err(reason) => HttpResponse::ServiceUnavailable().json(json!({ "status": "DOWN", "reason": reason })),

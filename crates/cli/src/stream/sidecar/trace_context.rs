@@ -4,12 +4,17 @@
 /// whose headers are too long.
 const MAX_TRACESTATE_BYTES: usize = 512;
 
+/// The values of the `traceparent` and `tracestate` headers.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct TraceContext<'a> {
+    pub(super) parent: &'a str,
+    pub(super) state: Option<&'a str>,
+}
+
 /// Returns the `traceparent` if it is valid, and with it the `tracestate` if that is valid too.
-pub(super) fn validate<'a>(
-    parent: Option<&'a str>,
-    state: Option<&'a str>,
-) -> Option<(&'a str, Option<&'a str>)> {
-    Some((parent.filter(|parent| is_traceparent(parent))?, state.filter(|state| is_tracestate(state))))
+pub(super) fn validate<'a>(parent: Option<&'a str>, state: Option<&'a str>) -> Option<TraceContext<'a>> {
+    let parent = parent.filter(|parent| is_traceparent(parent))?;
+    Some(TraceContext { parent, state: state.filter(|state| is_tracestate(state)) })
 }
 
 fn is_traceparent(text: &str) -> bool {
@@ -33,9 +38,16 @@ mod tests {
     #[test]
     fn drops_an_invalid_trace_context() {
         let valid = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
-        assert_eq!(validate(Some(valid), Some("a=b")), Some((valid, Some("a=b"))));
+        assert_eq!(
+            validate(Some(valid), Some("a=b")),
+            Some(TraceContext { parent: valid, state: Some("a=b") })
+        );
         for state in ["a=b\r\nx-admin: 1", "a=\u{e9}", &"a".repeat(513)] {
-            assert_eq!(validate(Some(valid), Some(state)), Some((valid, None)), "{state}");
+            assert_eq!(
+                validate(Some(valid), Some(state)),
+                Some(TraceContext { parent: valid, state: None }),
+                "{state}"
+            );
         }
         for parent in [
             String::new(),

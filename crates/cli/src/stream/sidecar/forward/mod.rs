@@ -5,7 +5,6 @@ mod response;
 
 use std::convert::Infallible;
 use std::io;
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -17,6 +16,7 @@ use tokio::time::{sleep, timeout};
 use url::Url;
 
 use self::request::Body;
+use super::counter::Counter;
 use super::secret::Secret;
 use super::trace_context;
 use crate::args::UsageError;
@@ -26,7 +26,7 @@ pub(crate) const WAITING: &str = "waiting for the application";
 
 /// The interval at which an application without running requests is checked.
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
-/// Long enough for two repeated SYN packets, which a busy application with a full backlog causes.
+/// Allows two SYN retransmissions, which occur when the application's accept queue is full.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Far below any server's keep-alive timeout. A request that crosses the server's closing of an idle
 /// connection could not be told from one that crashed its handler.
@@ -39,8 +39,8 @@ pub(crate) struct Application {
     /// The host and port. Unlike the URL, they are safe to log.
     address: String,
     secret: Option<Secret>,
-    /// Each running request holds a clone.
-    running: Arc<()>,
+    /// The running requests.
+    running: Counter,
     /// The reason for which a request last failed to connect.
     connect_error: watch::Sender<String>,
 }
@@ -63,7 +63,7 @@ impl Application {
             address: format!("{}:{}", url.host_str().unwrap_or_default(), url.port().unwrap_or(80)),
             url,
             secret: Secret::from_env()?,
-            running: Arc::default(),
+            running: Counter::default(),
             connect_error: watch::Sender::default(),
         })
     }
@@ -73,12 +73,12 @@ impl Application {
     /// # Errors
     /// See [`response::interpret`]. A message that could not be sent is [`struct@Declined`].
     pub(crate) async fn deliver(&self, message: &Message) -> Result<(), BoxError> {
-        let _running = Arc::clone(&self.running);
+        let _running = self.running.increment();
         let secret = self.secret.as_ref().map(Secret::expose);
         let mut request = self.client.post(self.url.clone()).header(CONTENT_TYPE, "application/json");
-        if let Some((parent, state)) = trace_context::validate(message.traceparent(), message.tracestate()) {
-            request = request.header("traceparent", parent);
-            if let Some(state) = state {
+        if let Some(context) = trace_context::validate(message.traceparent(), message.tracestate()) {
+            request = request.header("traceparent", context.parent);
+            if let Some(state) = context.state {
                 request = request.header("tracestate", state);
             }
         }
@@ -98,7 +98,7 @@ impl Application {
     /// Keeps `consumer` in its group only while the application accepts connections.
     ///
     /// The consumer must start suspended.
-    pub(crate) async fn follow(&self, consumer: &Consumer) -> Infallible {
+    pub(crate) async fn suspend_while_unreachable(&self, consumer: &Consumer) -> Infallible {
         let address = &self.address;
         tracing::info!(address, "{WAITING}");
         loop {
@@ -129,7 +129,7 @@ impl Application {
         loop {
             sleep(PROBE_INTERVAL).await;
             // A running request would notice a crash, and probes would fill a busy server's backlog.
-            if Arc::strong_count(&self.running) == 1
+            if self.running.get() == 0
                 && let Err(error) = self.probe().await
             {
                 return error;
