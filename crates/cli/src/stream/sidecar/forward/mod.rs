@@ -5,6 +5,7 @@ mod response;
 
 use std::convert::Infallible;
 use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -41,6 +42,8 @@ pub(crate) struct Application {
     secret: Option<Secret>,
     /// The running requests.
     running: Counter,
+    /// The number of responses so far.
+    responses: AtomicU64,
     /// The reason for which a request last failed to connect.
     connect_error: watch::Sender<String>,
 }
@@ -64,6 +67,7 @@ impl Application {
             url,
             secret: Secret::from_env()?,
             running: Counter::default(),
+            responses: AtomicU64::new(0),
             connect_error: watch::Sender::default(),
         })
     }
@@ -85,10 +89,18 @@ impl Application {
         if let Some(secret) = secret {
             request = request.bearer_auth(secret);
         }
+        let responses_before = self.responses.load(Ordering::Relaxed);
         match request.body(serde_json::to_vec(&Body::new(message))?).send().await {
-            Ok(response) => response::interpret(response, secret).await,
+            Ok(response) => {
+                self.responses.fetch_add(1, Ordering::Relaxed);
+                response::interpret(response, secret).await
+            }
             Err(error) if error.is_connect() => {
-                self.connect_error.send_replace(root_cause(error));
+                // A full backlog also causes a timeout, but such an application answers other requests.
+                let is_busy = error.is_timeout() && self.responses.load(Ordering::Relaxed) > responses_before;
+                if !is_busy {
+                    self.connect_error.send_replace(root_cause(error));
+                }
                 Err(Declined.into())
             }
             Err(error) => Err(format!("no response from the application: {}", root_cause(error)).into()),
@@ -157,5 +169,8 @@ fn parse_url(text: &str) -> Result<Url, UsageError> {
 
 /// Describes a failed request without its URL.
 fn root_cause(error: reqwest::Error) -> String {
+    if error.is_timeout() {
+        return io::ErrorKind::TimedOut.to_string();
+    }
     anyhow::Error::new(error.without_url()).root_cause().to_string()
 }
