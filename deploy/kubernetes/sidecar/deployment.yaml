@@ -80,7 +80,7 @@ spec:
             httpGet:
               path: /livez
               port: consumer-status
-          # Holds up a rollout whose application does not start. Remove it if the pod also serves
+          # Stops a rollout whose application does not start. Remove it if the pod also serves
           # requests that must continue while the coordinators are unreachable.
           readinessProbe:
             httpGet:

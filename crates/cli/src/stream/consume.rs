@@ -314,7 +314,7 @@ async fn consume(arguments: &ConsumeArguments) -> anyhow::Result<ExitCode> {
 
 /// Fails while the consumer has no lease.
 ///
-/// A failing message does not count: it must not take the application out of service, or hold up the
+/// A failing message does not count: it must not make the application unready, or delay the
 /// rollout of its fix.
 fn check_membership(consumer: &Consumer) -> Result<(), String> {
     let health = consumer.member_health();
