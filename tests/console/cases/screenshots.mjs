@@ -65,6 +65,8 @@ export default async function ({ page, url, ask, browser, until }) {
   await dialog.getByRole("button", { name: /^Change to/ }).click();
   await page.locator('.migration.active').waitFor();
   await until("the drain status is shown", async () => (await page.locator(".migration.active tbody tr").count()) >= 1);
+  // The change may have warnings that its plan did not have.
+  await page.keyboard.press("Escape");
   await page.locator(".migrations").scrollIntoViewIfNeeded();
   await page.locator("#messages-shard").fill("3");
   await page.getByRole("button", { name: "Show", exact: true }).click();
