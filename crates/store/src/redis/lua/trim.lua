@@ -72,7 +72,7 @@ local function earliest_need(from)
   return earliest
 end
 
--- No group needs a message before `oldest`. Nobody needs `oldest` either if a dangling entry led to it.
+-- No group needs a message before `oldest`. After a dangling entry, `oldest` may be unneeded too.
 local oldest, holder = false, false
 for _ = 0, MAX_DANGLING_RUNS + 1 do
   local need = earliest_need(oldest or '0-0')
