@@ -110,7 +110,8 @@ error_codes! {
     ///
     /// Stop the consumers, or repeat the request with `"force": true`. A crashed member counts as
     /// active until its lease expires. Deleting a stream's data also gets this error if an
-    /// unmanaged consumer group may still be reading it.
+    /// unmanaged consumer group may still be reading it. So does skipping a message whose consumer
+    /// does not support that: pause its shard first.
     GroupHasActiveMembers = ("GROUP_HAS_ACTIVE_MEMBERS", 409, Reread),
     /// The stream is being resized.
     ///

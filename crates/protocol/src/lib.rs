@@ -24,6 +24,7 @@ pub mod names;
 #[cfg(feature = "openapi")]
 mod openapi;
 pub mod ordering;
+pub mod pending;
 pub mod resize;
 pub mod routing;
 mod shard_set;

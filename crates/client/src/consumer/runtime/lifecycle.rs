@@ -14,7 +14,7 @@ use super::member::{Command, Member};
 use crate::consumer::lease::Phase;
 use crate::consumer::shard::reader::{Outcome, Reader};
 use crate::consumer::shard::session::ShardSession;
-use crate::consumer::shard::{acks, claims};
+use crate::consumer::shard::{acks, claims, reports};
 
 /// How long `on_assigned` may keep running after its member has terminated.
 const CALLBACK_GRACE: Duration = Duration::from_secs(2);
@@ -66,6 +66,7 @@ async fn consume(member: &Member, session: &ShardSession) {
     let outcome = tokio::select! {
         outcome = Reader::new(session, &member.arrivals).run() => outcome,
         never = claims::remove_idle_consumers(session) => match never {},
+        never = reports::run(session) => match never {},
     };
     if member.is_stopping() {
         member.stop_outcomes.lock().insert(session.lease.index, outcome);

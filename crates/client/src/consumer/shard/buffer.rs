@@ -19,7 +19,9 @@ use std::time::Duration;
 
 use foldhash::HashMap;
 use foldhash::quality::RandomState;
+use rsc_protocol::envelope;
 use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::pending::{KeyReport, KeyState, MAX_REPORTED_KEYS, shorten_error, shorten_key};
 
 use super::key_queue::{Disposition, KeyQueue, Status};
 use super::slot::{FailedMessage, Ledger, Parked, Slot};
@@ -27,6 +29,10 @@ use crate::state::{Admission, Watermarks};
 
 /// A queue with parked messages needs about as much memory as this many of them.
 const QUEUE_WEIGHT: usize = 10;
+/// A key that is not blocked is reported if it has at least this many messages.
+const MIN_BUSY_LENGTH: usize = 10;
+/// The places in a report that go to the longest queues. The others go to the oldest blocked keys.
+const LONGEST_QUEUES: usize = 5;
 
 /// The hash of a partition key, or `None` for messages that are processed in shard order.
 ///
@@ -49,6 +55,15 @@ struct Rank {
 enum Arrival {
     Loaded(Slot),
     Parked(Parked),
+}
+
+/// The result of [`Buffer::remove`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Removal {
+    Removed,
+    /// The message stays, because its handler may be running.
+    HandedOut,
+    Absent,
 }
 
 /// The parked messages to fetch next, from [`Buffer::plan_fetch`].
@@ -479,6 +494,86 @@ impl Buffer {
     /// Returns the oldest message that has failed and blocks its queue.
     pub(super) fn oldest_failure(&self) -> Option<FailedMessage> {
         self.queues.values().filter_map(KeyQueue::failed).min_by_key(|failed| failed.id)
+    }
+
+    /// Returns the queue that has a message or that it waits for. Searches all queues.
+    pub(super) fn queue_of(&self, id: EntryId) -> Option<QueueId> {
+        if let Some(index) = self.waiting_position(id) {
+            return Some(self.waiting[index].0);
+        }
+        self.queues.iter().find(|(_, queue)| queue.position(id).is_some()).map(|(queue_id, _)| *queue_id)
+    }
+
+    fn waiting_position(&self, id: EntryId) -> Option<usize> {
+        self.waiting.binary_search_by_key(&id, |(_, arrival)| arrival.id()).ok()
+    }
+
+    /// Removes a message wherever it waits. If it was the first of its key, the next one needs no delay.
+    pub(super) fn remove(&mut self, queue_id: QueueId, id: EntryId) -> Removal {
+        if let Some(index) = self.waiting_position(id) {
+            match self.waiting.remove(index) {
+                Some((_, Arrival::Loaded(slot))) => self.ledger.remove(&slot),
+                _ => self.ledger.parked -= 1,
+            }
+            self.admit();
+            return Removal::Removed;
+        }
+        let Some(queue) = self.queues.get(&queue_id) else { return Removal::Absent };
+        let Some(position) = queue.position(id) else { return Removal::Absent };
+        if queue.is_handed_out(position) {
+            return Removal::HandedOut;
+        }
+        if position == 0 {
+            self.ready.retain(|Reverse((_, other))| *other != queue_id);
+            self.delayed.retain(|Reverse((_, other))| *other != queue_id);
+        }
+        if queue.len() == 1 && queue.is_listed {
+            // A new queue of the same key would be listed twice.
+            self.to_fetch.retain(|other| *other != queue_id);
+        }
+        self.update_queue(queue_id, |queue, _, ledger| queue.remove(position, ledger));
+        self.admit();
+        Removal::Removed
+    }
+
+    /// Returns the first message of each key that has failed or waits for another attempt.
+    pub(super) fn retried(&self) -> impl Iterator<Item = (EntryId, QueueId)> {
+        let is_retried = |queue: &KeyQueue| queue.status == Status::Delayed || queue.failed().is_some();
+        let queues = self.queues.iter().filter(move |(_, queue)| is_retried(queue));
+        queues.filter_map(|(queue_id, queue)| Some((queue.first()?.0, *queue_id)))
+    }
+
+    /// Returns the number of blocked keys, and the oldest of them with the longest queues.
+    ///
+    /// A handler blocks its key if it started by `slow_since`.
+    pub(super) fn report(&self, slow_since: Duration) -> (usize, Vec<KeyReport>) {
+        let mut rows = Vec::new();
+        for (queue_id, queue) in &self.queues {
+            let Some((id, attempts)) = queue.first() else { continue };
+            let state = queue.state(slow_since);
+            // A message without a key delays all later ones.
+            let length = queue.len() + if queue_id.is_none() { self.waiting.len() } else { 0 };
+            if state != KeyState::Busy || length >= MIN_BUSY_LENGTH {
+                rows.push((state, id, attempts, length, queue));
+            }
+        }
+        let blocked = rows.iter().filter(|(state, ..)| *state != KeyState::Busy).count();
+        rows.sort_unstable_by_key(|(state, id, ..)| (*state, *id));
+        let oldest = blocked.min(MAX_REPORTED_KEYS - LONGEST_QUEUES);
+        rows[oldest..].sort_by_key(|(.., length, _)| Reverse(*length));
+        let reports = rows.into_iter().take(MAX_REPORTED_KEYS).map(|(state, id, attempts, length, queue)| {
+            let key = queue.slots.front().and_then(|slot| slot.entry.reserved(envelope::KEY));
+            let last_error = queue.failed().map(|failed| shorten_error(&failed.failure.error).to_owned());
+            KeyReport {
+                id,
+                state,
+                key: key.map(shorten_key),
+                attempts,
+                last_error,
+                queue_length: length as u64,
+            }
+        });
+        (blocked, reports.collect())
     }
 
     /// Removes all messages. Returns the attempts of those whose delivery count in Redis is too high.

@@ -1,4 +1,3 @@
-use rsc_protocol::envelope;
 use rsc_protocol::hash::key_hash;
 use rsc_protocol::ordering::{HeldKey, KeyWatermark};
 
@@ -79,6 +78,43 @@ impl Shard {
 fn holding_a(epoch: u64) -> Watermarks {
     let held_keys = vec![HeldKey { key_hash: key_hash(b"a"), epoch: 1 }];
     Watermarks::new(Some(1), Some(KeyWatermark { epoch, held_keys }))
+}
+
+#[test]
+fn removes_a_message_wherever_it_waits_but_not_from_a_batch() {
+    let mut shard = Shard::new("aaaa-b", Watermarks::default());
+    let remove = |shard: &mut Shard, milliseconds| {
+        let id = EntryId { milliseconds, sequence: 0 };
+        let queue_id = shard.buffer.queue_of(id).unwrap();
+        shard.buffer.remove(queue_id, id)
+    };
+    assert_eq!(remove(&mut shard, 0), Removal::Removed);
+    let batch = shard.take(2, &[1, 2]);
+    assert_eq!(remove(&mut shard, 2), Removal::HandedOut);
+    shard.settle(&batch[0], Disposition::Retry(DELAY));
+    shard.settle(&batch[1], Disposition::Retry(DELAY));
+    assert_eq!(remove(&mut shard, 2), Removal::Removed);
+    shard.take(1, &[]);
+    // Only the message without a key kept the other key waiting.
+    assert_eq!(remove(&mut shard, 4), Removal::Removed);
+    shard.handle(&[5], Disposition::Ack);
+    assert_eq!(remove(&mut shard, 1), Removal::Removed);
+    assert_eq!(shard.buffer.next_retry(), None);
+    shard.handle(&[3], Disposition::Ack);
+    assert_eq!((shard.buffer.parked_weight(), shard.buffer.bytes()), (0, 0));
+}
+
+#[test]
+fn reports_the_longest_queue_among_many_blocked_keys() {
+    let blocked = "ABCDEFGHIJKLMNOPQRSTUVWXYZ";
+    let mut shard = Shard::new(blocked, Watermarks::default());
+    shard.handle(&Vec::from_iter(0..26), Disposition::Retry(DELAY));
+    let busy = Shard::new(&format!("{blocked}{}", "a".repeat(12)), Watermarks::default());
+    shard.messages = busy.messages;
+    (26..38).for_each(|number| shard.push(number));
+    let (count, keys) = shard.buffer.report(Duration::ZERO);
+    assert_eq!((count, keys.len(), keys[0].state), (26, MAX_REPORTED_KEYS, KeyState::Delayed));
+    assert!(keys.iter().any(|key| key.state == KeyState::Busy && key.queue_length == 12));
 }
 
 #[test]

@@ -124,12 +124,21 @@ pub(super) async fn look_up(
     session: &ShardSession,
     ids: &[EntryId],
 ) -> Result<Vec<PendingEntry>, CommandError> {
+    let mut rows = pending_rows(session, ids).await?;
+    rows.retain(|row| session.may_claim(row.id));
+    Ok(rows)
+}
+
+/// Returns the rows of those `ids` that are pending.
+pub(super) async fn pending_rows(
+    session: &ShardSession,
+    ids: &[EntryId],
+) -> Result<Vec<PendingEntry>, CommandError> {
     let queries: Vec<Cmd> = ids.iter().map(|id| pending_query(session, *id)).collect();
     let mut rows = Vec::new();
     for reply in pipeline(session, ConnectionRole::Default, &queries).await {
         rows.extend(entries::parse_pending(reply?).map_err(CommandError::Unknown)?);
     }
-    rows.retain(|row| session.may_claim(row.id));
     Ok(rows)
 }
 

@@ -50,6 +50,10 @@ impl Owner {
     pub(super) fn new() -> Self {
         Owner { id: format!("{:016x}", rand::random::<u64>()), is_fenced: AtomicBool::new(true) }
     }
+
+    pub(super) fn is_fenced(&self) -> bool {
+        self.is_fenced.load(Ordering::Relaxed)
+    }
 }
 
 /// Records the session as the shard's owner. This must succeed before it reads or claims.
@@ -65,7 +69,7 @@ pub(super) async fn take_over(session: &ShardSession) -> Result<(), CommandError
 
 /// Sends a command that Redis runs only while no other session has taken over the shard.
 pub(super) async fn send(session: &ShardSession, command: &Cmd) -> Result<(), CommandError> {
-    if !session.owner.is_fenced.load(Ordering::Relaxed) {
+    if !session.owner.is_fenced() {
         return claims::send(session, command).await.map(drop);
     }
     match run_as_owner(session, Some(command)).await {

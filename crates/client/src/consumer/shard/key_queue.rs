@@ -4,9 +4,13 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::pending::KeyState;
 
 use super::slot::{FailedMessage, Ledger, Parked, Pool, Slot};
 use crate::state::{Admission, Watermarks};
+
+/// The window of a key that has finished no message since it was blocked.
+const RETRY_WINDOW: usize = 1;
 
 /// The next step for a message that was handed out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,7 +51,7 @@ pub(super) struct KeyQueue {
     pub(super) parked: VecDeque<Parked>,
     /// One element for each message handed out from the front of `slots`; `None` until settled.
     taken: VecDeque<Option<Disposition>>,
-    /// How many messages fetching may bring into memory. It restarts at 1 when the key is blocked and
+    /// How many messages fetching may bring into memory. It restarts when the key is blocked and
     /// grows with each finished message, so that a key that is soon blocked again wastes few fetches.
     window: usize,
 }
@@ -91,7 +95,7 @@ impl KeyQueue {
     /// Marks the key as blocked, and parks every message that is not handed out.
     pub(super) fn block(&mut self, ledger: &mut Ledger) {
         self.is_blocked = true;
-        self.window = 1;
+        self.window = RETRY_WINDOW;
         while self.slots.len() > self.taken.len()
             && let Some(slot) = self.slots.pop_back()
         {
@@ -208,13 +212,62 @@ impl KeyQueue {
         true
     }
 
+    /// Returns the position of a message in the queue.
+    pub(super) fn position(&self, id: EntryId) -> Option<usize> {
+        let loaded = self.slots.iter().position(|slot| slot.entry.position == id);
+        let parked = || self.parked.binary_search_by_key(&id, |parked| parked.id).ok();
+        loaded.or_else(|| Some(self.slots.len() + parked()?))
+    }
+
+    /// Returns whether the message at `position` is with the application, alone or in a batch.
+    pub(super) fn is_handed_out(&self, position: usize) -> bool {
+        position < self.taken.len()
+    }
+
+    /// Removes the message at `position`, which must not be handed out.
+    pub(super) fn remove(&mut self, position: usize, ledger: &mut Ledger) {
+        if let Some(slot) = self.slots.remove(position) {
+            ledger.remove(&slot);
+        } else if self.parked.remove(position - self.slots.len()).is_some() {
+            ledger.parked -= 1;
+        }
+        if position == 0 {
+            self.status = Status::Fetching;
+            self.record_progress();
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.slots.len() + self.parked.len()
+    }
+
+    /// Returns the ID and the attempts of the first message.
+    pub(super) fn first(&self) -> Option<(EntryId, u64)> {
+        match self.slots.front() {
+            Some(slot) => Some((slot.entry.position, slot.attempts)),
+            None => self.parked.front().map(|parked| (parked.id, parked.attempts())),
+        }
+    }
+
+    /// Returns why the first message is not finished. A handler counts if it started by `slow_since`.
+    pub(super) fn state(&self, slow_since: Duration) -> KeyState {
+        match self.status {
+            Status::Running { since, .. } if since <= slow_since => KeyState::Running,
+            _ if self.failed().is_some() => KeyState::Failing,
+            Status::Held => KeyState::Held,
+            Status::Delayed => KeyState::Delayed,
+            _ if self.is_retrying() => KeyState::Delayed,
+            Status::Fetching | Status::Ready | Status::Running { .. } => KeyState::Busy,
+        }
+    }
+
     fn record_progress(&mut self) {
         self.window = self.window.saturating_add(1);
         self.check_caught_up();
     }
 
     fn check_caught_up(&mut self) {
-        if self.is_blocked && self.parked.is_empty() && self.window > 1 {
+        if self.is_blocked && self.parked.is_empty() && !self.is_retrying() {
             self.is_blocked = false;
             self.parked.shrink_to_fit();
         }
@@ -222,7 +275,7 @@ impl KeyQueue {
 
     /// Returns whether no message has finished since the key was blocked.
     pub(super) fn is_retrying(&self) -> bool {
-        self.is_blocked && self.window == 1
+        self.is_blocked && self.window == RETRY_WINDOW
     }
 
     /// Returns whether messages are parked although the key is not blocked.

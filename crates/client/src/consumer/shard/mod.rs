@@ -2,7 +2,8 @@
 //!
 //! Each shard has a [`session`], which a [`reader`] fills and [`acks`] empties. Its [`buffer`]
 //! decides which messages may be processed next, and parks the others for the [`fetcher`]. All sessions
-//! share one [`budget`], one [`ready`] queue and the [`arrivals`] watcher.
+//! share one [`budget`], one [`ready`] queue and the [`arrivals`] watcher. [`reports`] tells
+//! operators about blocked keys.
 
 pub(crate) mod acks;
 pub(crate) mod arrivals;
@@ -16,5 +17,7 @@ pub(crate) mod key_queue;
 pub(crate) mod reader;
 pub(crate) mod ready;
 mod redelivery;
+mod removals;
+pub(crate) mod reports;
 pub(crate) mod session;
 pub(crate) mod slot;

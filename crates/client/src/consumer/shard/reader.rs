@@ -13,7 +13,7 @@ use super::claims::{self, PendingScan};
 use super::redelivery::Redelivery;
 use super::session::ShardSession;
 use super::slot::Slot;
-use super::{epochs, fence, fetcher};
+use super::{epochs, fence, fetcher, reports};
 use crate::consumer::context::Context;
 use crate::consumer::entries;
 use crate::consumer::lease::Phase;
@@ -153,6 +153,7 @@ impl<'a> Reader<'a> {
         }
         if !self.has_taken_over {
             fence::take_over(session).await?;
+            reports::start(session).await?;
             self.has_taken_over = true;
             return Ok(());
         }

@@ -1,5 +1,6 @@
 //! The state of one shard, shared by its reader, its fetcher, its ack task and the receivers.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Once, Weak};
 use std::time::Duration;
@@ -7,14 +8,16 @@ use std::time::Duration;
 use foldhash::{HashMap, HashSet};
 use parking_lot::Mutex;
 use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::pending::{MAX_REPORTED_KEYS, ShardReport};
 use rsc_protocol::{AssignedShard, envelope};
 use tokio::sync::{Notify, watch};
 
 use super::budget::Budget;
-use super::buffer::{Buffer, FetchPlan, QueueId};
+use super::buffer::{Buffer, FetchPlan, QueueId, Removal};
 use super::fence::Owner;
 use super::key_queue::Disposition;
 use super::ready::{BatchLimits, ReadyQueue};
+use super::removals::{Cause, Removals};
 use super::slot::{FailedMessage, Slot};
 use crate::consumer::context::Context;
 use crate::consumer::entries::Entry;
@@ -28,6 +31,8 @@ const INITIAL_MESSAGE_SIZE: usize = 1 << 20;
 const MAX_TRACKED_FAILURES: usize = 10_000;
 /// A handler that has run this long blocks its key, if the key's backlog keeps other keys waiting.
 const STUCK_AFTER: Duration = Duration::from_secs(2);
+/// How many retried messages, besides the oldest, are checked per second for being still pending.
+const CHECKS_PER_ROUND: usize = 256;
 /// The set of IDs gives up unused memory only if it has room for more than this many.
 const MIN_SHRINK_CAPACITY: usize = 1 << 16;
 
@@ -51,6 +56,7 @@ struct State {
     tracked_ids: HashSet<EntryId>,
     /// The earliest redelivery time of each message that was left pending.
     retry_at: HashMap<EntryId, Duration>,
+    removals: Removals,
     /// The size of recent messages, in bytes. It rises immediately and falls gradually.
     message_size: usize,
     progress: Progress,
@@ -108,6 +114,7 @@ impl ShardSession {
             finished: Vec::new(),
             tracked_ids: HashSet::default(),
             retry_at: HashMap::default(),
+            removals: Removals::default(),
             message_size: INITIAL_MESSAGE_SIZE,
             progress,
         };
@@ -251,7 +258,7 @@ impl ShardSession {
             state.message_size = largest.max(state.message_size / 8);
             for slot in slots {
                 let entry = Arc::clone(&slot.entry);
-                if !state.tracked_ids.insert(entry.position) {
+                if state.removals.was_skipped(entry.position) || !state.tracked_ids.insert(entry.position) {
                     continue;
                 }
                 state.retry_at.remove(&entry.position);
@@ -405,7 +412,11 @@ impl ShardSession {
             state.progress.running -= 1;
             state.progress.handled_at = now;
             let finished_before = state.finished.len();
+            state.removals.record_result(&slot, disposition);
             state.buffer.settle(queue, slot, disposition, now, &mut state.finished);
+            for (id, cause) in state.removals.take_deferred(queue) {
+                state.remove(queue, id, cause);
+            }
             for index in finished_before..state.finished.len() {
                 if let (id, Disposition::LeavePending) = state.finished[index] {
                     state.back_off(id, now, self.context.options.redeliver_after);
@@ -477,6 +488,73 @@ impl ShardSession {
         self.state.lock().buffer.take_slow(deadline)
     }
 
+    /// Returns whether the session knows of a message that an operator could want to remove.
+    pub(super) fn has_unfinished(&self) -> bool {
+        let state = self.state.lock();
+        let now = self.context.clock.now();
+        !state.tracked_ids.is_empty()
+            || !state.removals.is_empty()
+            || state.retry_at.values().any(|until| now < *until)
+    }
+
+    /// Returns the blocked and the busiest keys.
+    pub(super) fn report(&self) -> ShardReport {
+        let state = self.state.lock();
+        let (blocked, mut keys) = state.buffer.report(self.context.clock.now().saturating_sub(STUCK_AFTER));
+        let left_pending =
+            state.removals.left_pending().filter(|row| !keys.iter().any(|key| key.id == row.id));
+        let left_pending: Vec<_> = left_pending.cloned().collect();
+        let blocked_keys = (blocked + left_pending.len()) as u64;
+        keys.splice(..0, left_pending);
+        ShardReport { member_id: self.lease.member.member_id.clone(), blocked_keys, keys }
+    }
+
+    /// Returns some of the messages that wait for a retry: the oldest, and other ones in each `round`.
+    ///
+    /// Each has its queue, unless it was left pending.
+    pub(super) fn retried_messages(&self, round: usize) -> BTreeMap<EntryId, Option<QueueId>> {
+        let state = self.state.lock();
+        let mut retried: Vec<_> = state.buffer.retried().map(|(id, queue)| (id, Some(queue))).collect();
+        let left_pending: Vec<_> = state.removals.left_pending().map(|row| (row.id, None)).collect();
+        drop(state);
+        retried.sort_unstable();
+        let (oldest, others) = retried.split_at(retried.len().min(MAX_REPORTED_KEYS));
+        let pages = others.len().div_ceil(CHECKS_PER_ROUND).max(1);
+        let page = others.chunks(CHECKS_PER_ROUND).nth(round % pages).unwrap_or_default();
+        left_pending.iter().chain(oldest).chain(page).copied().collect()
+    }
+
+    /// Lets go of [retried messages](Self::retried_messages) that are no longer pending.
+    pub(super) fn forget(&self, messages: BTreeMap<EntryId, Option<QueueId>>) {
+        self.update(|state| {
+            for (id, queue) in messages {
+                state.removals.forget_failure(id);
+                if let Some(queue) = queue {
+                    state.remove(queue, id, Cause::NotPending);
+                }
+            }
+        });
+    }
+
+    /// Acknowledges skipped messages. One that is handed out is acknowledged after its attempt.
+    pub(super) fn skip(&self, ids: impl Iterator<Item = EntryId>) {
+        let now = self.context.clock.now();
+        self.update(|state| {
+            state.removals.expire(now);
+            for id in ids {
+                if state.removals.record_skip(id, now) {
+                    tracing::warn!(stream = self.key(), %id, "message skipped by an operator");
+                }
+                if state.tracked_ids.insert(id) {
+                    state.finished.push((id, Disposition::Ack));
+                } else if let Some(queue) = state.buffer.queue_of(id) {
+                    state.remove(queue, id, Cause::Skipped);
+                }
+                self.wake_acks.notify_one();
+            }
+        });
+    }
+
     /// See [`Buffer::oldest_failure`].
     pub(crate) fn oldest_failure(&self) -> Option<FailedMessage> {
         self.state.lock().buffer.oldest_failure()
@@ -486,6 +564,17 @@ impl ShardSession {
 impl State {
     fn in_flight(&self) -> usize {
         self.tracked_ids.len() - self.buffer.parked()
+    }
+
+    /// Takes a message out of the buffer, now or when its attempt has ended.
+    fn remove(&mut self, queue: QueueId, id: EntryId, cause: Cause) {
+        match (self.buffer.remove(queue, id), cause) {
+            (Removal::Removed, Cause::Skipped) => self.finished.push((id, Disposition::Ack)),
+            // If Redis has lost the delivery instead, an acknowledgement could finish the next one.
+            (Removal::Removed, Cause::NotPending) => drop(self.tracked_ids.remove(&id)),
+            (Removal::HandedOut, _) => self.removals.defer(queue, id, cause),
+            (Removal::Absent, _) => {}
+        }
     }
 
     /// Delays the redelivery of a message that is left pending.

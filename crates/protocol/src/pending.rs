@@ -1,0 +1,248 @@
+//! Blocked keys, and skipping their messages (protocol: "Blocked keys").
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::monitoring::{EntryId, FieldText};
+
+/// Followed by the group, the field of a shard's fence that has the owner's [`ShardReport`].
+pub const REPORT_FIELD_PREFIX: &str = "report:";
+/// Followed by the group, the field of a shard's fence that lists the skipped messages.
+pub const SKIP_FIELD_PREFIX: &str = "skip:";
+/// Defines the Lua function `pending_skips`, which reads that list.
+pub const SKIPS_LUA: &str = include_str!("skips.lua");
+
+/// The most keys in a [`ShardReport`].
+pub const MAX_REPORTED_KEYS: usize = 20;
+/// The most bytes in the JSON of a [`ShardReport`]. A longer one is ignored.
+pub const MAX_REPORT_BYTES: usize = 16 * 1_024;
+/// The length in bytes to which a reported key is cut.
+pub const MAX_KEY_BYTES: usize = 256;
+/// The length in bytes to which a reported error is cut.
+pub const MAX_ERROR_BYTES: usize = 512;
+
+/// What the owner of a shard knows about its blocked and busiest keys.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ShardReport {
+    /// The owner. By reporting, it promises to acknowledge skipped messages.
+    pub member_id: String,
+    /// The number of keys that are not merely [busy](KeyState::Busy), including unlisted ones.
+    #[serde(default)]
+    pub blocked_keys: u64,
+    /// The most important keys, in that order.
+    #[serde(default)]
+    pub keys: Vec<KeyReport>,
+}
+
+/// A key and its first unfinished message.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct KeyReport {
+    /// The message.
+    pub id: EntryId,
+    /// Why the message is not finished.
+    pub state: KeyState,
+    /// The key. If it is omitted, the coordinator reads it from the message.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<FieldText>,
+    /// The number of attempts that have ended.
+    pub attempts: u64,
+    /// The error of the last attempt that failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_error: Option<String>,
+    /// The message, and those that the owner has read and that wait for it.
+    pub queue_length: u64,
+}
+
+/// Why a key's first message is not finished. The states are in order of importance.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub enum KeyState {
+    /// Its last attempt failed.
+    Failing,
+    /// Its handler has been running for at least two seconds.
+    Running,
+    /// It waits for another attempt, although none has failed in this consumer.
+    Delayed,
+    /// It waits for the key's older messages in another shard, after a resize.
+    Held,
+    /// Nothing blocks the key, but it has a long queue.
+    Busy,
+    /// The shard has no owner that reports on it.
+    #[serde(other)]
+    Unknown,
+}
+
+impl ShardReport {
+    /// Applies the limits on the number of keys and on their texts.
+    pub fn truncate(&mut self) {
+        self.keys.truncate(MAX_REPORTED_KEYS);
+        for row in &mut self.keys {
+            if let Some(FieldText(key)) = &mut row.key {
+                *key = shorten_key(key).0;
+            }
+            if let Some(error) = &mut row.last_error {
+                *error = shorten_error(error).to_owned();
+            }
+        }
+    }
+
+    /// Returns the JSON to store, without the last keys if it would exceed [`MAX_REPORT_BYTES`].
+    #[must_use]
+    pub fn encode(mut self) -> String {
+        self.truncate();
+        loop {
+            let json = serde_json::to_string(&self).unwrap_or_default();
+            if json.len() <= MAX_REPORT_BYTES || self.keys.pop().is_none() {
+                return json;
+            }
+        }
+    }
+
+    /// Parses a stored report and applies the limits. Returns `None` if it is invalid.
+    #[must_use]
+    pub fn decode(json: &[u8]) -> Option<Self> {
+        let mut report: Self = serde_json::from_slice(json).ok()?;
+        report.truncate();
+        Some(report)
+    }
+}
+
+/// Cuts a key to [`MAX_KEY_BYTES`]. Text stays text.
+#[must_use]
+pub fn shorten_key(key: &[u8]) -> FieldText {
+    FieldText(match str::from_utf8(key) {
+        Ok(text) => shorten(text, MAX_KEY_BYTES).into(),
+        Err(_) => key.iter().take(MAX_KEY_BYTES).copied().collect(),
+    })
+}
+
+/// Cuts an error to [`MAX_ERROR_BYTES`].
+#[must_use]
+pub fn shorten_error(error: &str) -> &str {
+    shorten(error, MAX_ERROR_BYTES)
+}
+
+fn shorten(text: &str, max_bytes: usize) -> &str {
+    (0..=max_bytes).rev().find_map(|end| text.get(..end)).unwrap_or_default()
+}
+
+/// Parses a list of skipped messages into the ID of each one's dead letter.
+///
+/// That is [`EntryId::MIN`] if the message had been deleted. Invalid entries are left out.
+#[must_use]
+pub fn parse_skips(list: &str) -> BTreeMap<EntryId, EntryId> {
+    let parse = |skip: &str| {
+        let (id, dead_letter) = skip.split_once('=')?;
+        Some((id.parse().ok()?, dead_letter.parse().ok()?))
+    };
+    list.split(' ').filter_map(parse).collect()
+}
+
+/// Response of `GET …/pending`.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct PendingResponse {
+    /// Messages that were delivered and are not acknowledged, in all shards.
+    pub pending: u64,
+    /// The number of blocked keys that owners report, including those missing from `keys`.
+    pub blocked_keys: u64,
+    /// Up to 100 keys: the blocked ones by state and age, then the busiest ones.
+    pub keys: Vec<PendingKey>,
+}
+
+/// A key and its first unfinished message.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct PendingKey {
+    /// The first 256 bytes of the message's `rsc-key`. `null` if it has none, was deleted, or has
+    /// not been read yet because other listed messages are large.
+    pub key: Option<FieldText>,
+    /// The message's shard.
+    pub shard_index: u32,
+    /// The message's ID in that shard.
+    pub id: EntryId,
+    /// Why the message is not finished.
+    pub state: KeyState,
+    /// Milliseconds since the time in the ID.
+    pub age_ms: u64,
+    /// The attempts that have ended, or Redis's delivery count if the state is `UNKNOWN`.
+    pub attempts: u64,
+    /// The first 512 bytes of the last error.
+    pub last_error: Option<String>,
+    /// The message, and those that the owner has read and that wait for it. `null` if unknown.
+    pub queue_length: Option<u64>,
+    /// The member that owns the shard.
+    pub owner: Option<String>,
+    /// Whether the message has been skipped, and only its acknowledgement is missing.
+    pub is_skipped: bool,
+}
+
+/// Body of `POST …/skip`.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct SkipRequest {
+    /// The message's shard. IDs are unique only within a shard.
+    pub shard_index: u32,
+    /// The message, which must be pending.
+    pub id: EntryId,
+    /// The requester, for the audit log and the dead letter. Must not be blank.
+    pub requested_by: String,
+    /// The reason, for the audit log. Must not be blank.
+    pub reason: String,
+    /// Check the request, and change nothing.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// Response of `POST …/skip`. It has no message data, because it is audited and needs only `WRITE`.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct SkipResponse {
+    /// Whether the skip is only proposed.
+    pub dry_run: bool,
+    /// The message's shard.
+    pub shard_index: u32,
+    /// The message.
+    pub id: EntryId,
+    /// The member that owned the shard when the request arrived.
+    pub owner: Option<String>,
+    /// Whether that member reported that the message's handler has been running for a while.
+    pub is_running: bool,
+    /// The group's default dead-letter stream, or `null` if the message had been trimmed or deleted,
+    /// so that there is nothing to keep.
+    pub dead_letter_key: Option<String>,
+    /// The dead letter's ID in that stream. `null` in a dry run.
+    pub dead_letter_id: Option<EntryId>,
+    /// Whether the message is acknowledged. Otherwise the shard's current or next owner acknowledges
+    /// it once no handler is running for it.
+    pub is_acknowledged: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn report_fits_its_limit_whatever_the_texts() {
+        let row = KeyReport {
+            id: EntryId::MAX,
+            state: KeyState::Failing,
+            key: Some(FieldText("€".repeat(1_000).into())),
+            attempts: 1,
+            last_error: Some("\u{1}".repeat(100_000)),
+            queue_length: 1,
+        };
+        let json = ShardReport { keys: vec![row; 1_000], ..ShardReport::default() }.encode();
+        assert!(json.len() <= MAX_REPORT_BYTES);
+        let report = ShardReport::decode(json.as_bytes()).unwrap();
+        assert_eq!(report.keys[0].key, Some(FieldText("€".repeat(85).into())));
+    }
+}
