@@ -20,7 +20,7 @@ from .errors import ClosedError, ConfigError, Declined
 R = TypeVar("R")
 
 Callbacks: TypeAlias = dict[str, Callable[[Any], object]]
-NativeHealth: TypeAlias = tuple[bool, str, float, list[tuple[str, int | None, int, bool]]]
+NativeHealth: TypeAlias = tuple[bool, str, float, list[tuple[str, int | None, int, bool, int, bool]]]
 
 logger = logging.getLogger("rsc.consumer")
 
@@ -57,7 +57,12 @@ class ShardHealth:
     lag: int | None
     """The number of undelivered messages, if known. Before Redis 7, any backlog counts as 1."""
     in_flight: int
+    """The number of messages read but not yet acknowledged, without the parked ones."""
     is_stalled: bool
+    parked: int
+    """The number of messages that wait in Redis for their turn, mostly behind a blocked key."""
+    is_at_parked_limit: bool
+    """Whether the shard is not read because the consumer has reached its limit on parked messages."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -181,7 +181,11 @@ impl Consumer {
 
     fn health(&self) -> Result<Operation, Failure> {
         let receiver = self.lifecycle.get()?.client();
-        let fields_of = |shard: ShardHealth| (shard.stream_key, shard.lag, shard.in_flight, shard.is_stalled);
+        let fields_of = |shard: ShardHealth| {
+            let ShardHealth { stream_key, lag, in_flight, is_stalled, parked, is_at_parked_limit, .. } =
+                shard;
+            (stream_key, lag, in_flight, is_stalled, parked, is_at_parked_limit)
+        };
         Ok(Operation::spawn(self.lifecycle.process, async move {
             let Some(receiver) = receiver else { return Ok(None) };
             let health = receiver.consumer().health().await;
