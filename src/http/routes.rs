@@ -57,6 +57,8 @@ pub(super) fn table() -> Vec<Route> {
         Route::new("dead_letters", &monitored("/dead-letters"), Access::Messages)
             .query(&["deadLetterKey", "after", "limit"])
             .get(streams::dead_letters),
+        Route::new("pending", &monitored("/pending"), Access::Messages).get(stream_reads::pending),
+        data("skip", &group("/skip")).post(streams::skip),
         monitoring("streams", "/streams").filtered().query(&["after", "limit"]).get(streams::list),
         data("scale_stream", &format!("{STREAM}/scale")).post(resizes::scale_stream),
         data("repair_shards", &format!("{STREAM}/repair")).post(lag::repair),

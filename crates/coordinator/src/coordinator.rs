@@ -102,6 +102,7 @@ impl Coordinator {
             tasks: tasks.clone(),
             routing: Arc::clone(&routing),
             retention_changed: Notify::new(),
+            skip_copy: tokio::sync::Mutex::default(),
             held: HeldRetention::default(),
         });
         let groups = Arc::new(GroupAdmin {

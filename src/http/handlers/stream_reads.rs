@@ -48,6 +48,14 @@ pub(crate) async fn messages(
     Ok(json_response(HttpResponse::Ok(), &page))
 }
 
+/// `GET …/pending`.
+pub(crate) async fn pending(
+    GroupPath(group): GroupPath,
+    state: Data<AppState>,
+) -> Result<HttpResponse, ApiError> {
+    Ok(json_response(HttpResponse::Ok(), &state.coordinator.reader().pending(&group).await?))
+}
+
 /// `GET …/history`.
 pub(crate) async fn history(
     request: HttpRequest,

@@ -3,6 +3,7 @@
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
 use rsc_coordinator::DeadLetterAction;
+use rsc_protocol::pending::SkipRequest;
 use rsc_protocol::streams::{DeadLetterRequest, DeleteStreamRequest, RetentionRequest};
 use serde_json::json;
 
@@ -66,6 +67,20 @@ pub(crate) async fn delete(
 ) -> Result<HttpResponse, ApiError> {
     let response = state.coordinator.data().delete_stream(&prefix, request).await?;
     record_change(&http, &response, ());
+    Ok(json_response(HttpResponse::Ok(), &response))
+}
+
+/// `POST …/skip`.
+pub(crate) async fn skip(
+    http: HttpRequest,
+    GroupPath(group): GroupPath,
+    state: Data<AppState>,
+    JsonBody(request): JsonBody<SkipRequest>,
+) -> Result<HttpResponse, ApiError> {
+    // The audit entry of a failed request also names the message.
+    record_change(&http, json!({"shardIndex": request.shard_index, "id": request.id}), ());
+    let response = state.coordinator.data().skip(&group, request).await?;
+    record_change(&http, (), &response);
     Ok(json_response(HttpResponse::Ok(), &response))
 }
 

@@ -37,6 +37,7 @@ const DRY_RUN_ACTIONS: &[&str] = &[
     "resume",
     "seek",
     "cancel_seek",
+    "skip",
     "skip_wait",
     "set_retention",
     "delete_stream",

@@ -18,6 +18,7 @@ use rsc_protocol::instance::{Compatibility, GroupList, Health};
 use rsc_protocol::lag::{GroupLag, LagList, RepairRequest, RepairResponse};
 use rsc_protocol::monitoring::{HistoryResponse, MessagesResponse, OffsetsResponse};
 use rsc_protocol::ordering::{OrderStatus, SkipWaitRequest, SkipWaitResponse};
+use rsc_protocol::pending::{PendingResponse, SkipRequest, SkipResponse};
 use rsc_protocol::resize::{
     MigrationResponse, MigrationsResponse, RollbackRequest, ScalePlan, ScaleRequest, ScaleResponse,
 };
@@ -180,6 +181,13 @@ fn operation_doc(id: &str) -> Option<OperationDoc> {
             schema::<RetentionRequest>,
             200,
             schema::<RetentionResponse>,
+        ),
+        "pending" => read("List a group's blocked and busiest keys", schema::<PendingResponse>),
+        "skip" => mutation(
+            "Dead-letter a pending message, so that its key continues",
+            schema::<SkipRequest>,
+            200,
+            schema::<SkipResponse>,
         ),
         "dead_letters" => read("List a group's dead letters, oldest first", schema::<DeadLetterList>),
         "redrive_dead_letters" => mutation(

@@ -17,6 +17,7 @@ mod regrant;
 mod resizes;
 mod resources;
 mod sigterm;
+mod skip;
 mod state_dir;
 mod stop;
 mod suspension;

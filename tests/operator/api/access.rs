@@ -84,6 +84,7 @@ async fn enforces_roles() {
         (Method::POST, format!("{path}/migrations/x/rollback")),
         (Method::POST, format!("{path}/settings")),
         (Method::POST, format!("{path}/pause")),
+        (Method::POST, format!("{path}/skip")),
         (Method::POST, format!("{path}/skip-wait")),
         (Method::POST, format!("{path}/resume")),
         (Method::POST, format!("{path}/seek")),
@@ -153,7 +154,11 @@ async fn payloads_require_messages_role() {
     let daemon = Daemon::memory().secure(&config).start();
     let api = daemon.api();
     as_user(&api, Method::POST, "/coord/v1/streams/s", "ops", Some(&create())).await.success();
-    for path in ["streams/s/groups/s/shards/0/messages", "streams/s/groups/s/dead-letters"] {
+    for path in [
+        "streams/s/groups/s/shards/0/messages",
+        "streams/s/groups/s/dead-letters",
+        "streams/s/groups/s/pending",
+    ] {
         let path = format!("/coord/v1/monitoring/{path}");
         for user in ["prom", "reader", "ops"] {
             let response = as_user(&api, Method::GET, &path, user, None).await;

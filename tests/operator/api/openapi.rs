@@ -205,6 +205,12 @@ async fn responses_match_schemas() {
     api.create_stream("s", 1).await;
     let path = format!("{root}/s/groups/s");
     redis.exec(&["XADD", "s:0", "*", "a", "b"]);
+    redis.exec(&["XADD", "s:0", "9000000000000-0", "rsc-key", "k"]);
+    redis.exec(&["XCLAIM", "s:0", "s", "gone", "0", "9000000000000-0", "FORCE", "JUSTID"]);
+    contract.check_as("pending", 200, &api.get("/coord/v1/monitoring/streams/s/groups/s/pending").await);
+    let skip = json!({"shardIndex": 0, "id": "9000000000000-0", "requestedBy": "test", "reason": "test"});
+    contract.check_as("skip", 200, &api.post(&format!("{path}/skip"), &skip).await);
+    redis.exec(&["DEL", "s:s:dlq"]);
     let mut scale = scale_body(2);
     scale["deprecatedAfter"] = json!("2100-01-01T00:00:00Z");
     let scaled = contract.check_as("scale_group", 202, &api.post(&format!("{path}/scale"), &scale).await);

@@ -102,6 +102,19 @@ async fn exercise_all_commands(api: &Api, redis: &RedisServer) {
     for member in &mut memberships[1].1 {
         member.leave().await;
     }
+    redis.exec(&["XADD", "orders:0", "9000000000000-0", "n", "3"]);
+    redis.exec(&[
+        "XCLAIM",
+        "orders:0",
+        stream.groups[1].consumer_group(),
+        "gone",
+        "0",
+        "9000000000000-0",
+        "FORCE",
+    ]);
+    api.get(&format!("{}/pending", monitoring_path(&stream.groups[1]))).await.success();
+    let skip = json!({"requestedBy": "test", "reason": "test", "shardIndex": 0, "id": "9000000000000-0"});
+    api.post(&format!("{mail}/skip"), &skip).await.success();
     let seek = json!({"requestedBy": "test", "reason": "test", "to": "earliest"});
     api.post(&format!("{mail}/seek"), &seek).await.success();
     wait_until("the cursor is moved", async || redis.call_count("xgroup|setid") > 0).await;

@@ -15,8 +15,8 @@ use clap::Subcommand;
 use api::client::Client;
 use args::CommonArguments;
 use commands::{
-    change, controls, create, dlq, explain, health, history, lag, login, migrations, ordering, scale, status,
-    streams, tail, watch,
+    change, controls, create, dlq, explain, health, history, lag, login, migrations, ordering, pending,
+    scale, status, streams, tail, watch,
 };
 use error::{CommandError, CommandResult, EXIT_CODES, Exit};
 use output::format::escaped;
@@ -47,6 +47,7 @@ pub enum AdminCommand {
     Watch(watch::WatchArguments),
     Explain(explain::ExplainArguments),
     Lag(lag::LagArguments),
+    Pending(pending::PendingArguments),
     /// Parsed as `rsc repair shards`.
     #[command(skip)]
     RepairShards(RepairShardsArguments),
@@ -58,6 +59,7 @@ pub enum AdminCommand {
     Delete(change::DeleteArguments),
     Scale(scale::ScaleArguments),
     Rollback(change::RollbackArguments),
+    Skip(pending::SkipArguments),
     SkipWait(ordering::SkipWaitArguments),
     Evict(change::EvictArguments),
     Health(health::HealthArguments),
@@ -125,6 +127,8 @@ async fn execute(command: &AdminCommand) -> CommandResult {
         AdminCommand::Delete(arguments) => call(&arguments.common, arguments, change::delete).await,
         AdminCommand::Scale(arguments) => call(&arguments.common, arguments, scale::scale).await,
         AdminCommand::Rollback(arguments) => call(&arguments.common, arguments, change::roll_back).await,
+        AdminCommand::Pending(arguments) => call(&arguments.common, arguments, pending::pending).await,
+        AdminCommand::Skip(arguments) => call(&arguments.common, arguments, pending::skip).await,
         AdminCommand::SkipWait(arguments) => call(&arguments.common, arguments, ordering::skip_wait).await,
         AdminCommand::Evict(arguments) => call(&arguments.common, arguments, change::evict).await,
         AdminCommand::Health(arguments) => call(&arguments.common, arguments, health::health).await,

@@ -1,6 +1,6 @@
 //! Operations on a stream's messages and shard keys (protocol: "Stream data").
 //!
-//! Each change runs under the stream mutex, which keeps the stream's groups and shards fixed.
+//! Each change but a skip runs under the stream mutex, which keeps the stream's groups and shards fixed.
 
 mod dead_letters;
 mod deletion;
@@ -10,6 +10,7 @@ mod pending;
 mod removal;
 mod repair;
 mod retention;
+mod skip;
 mod stream;
 pub(crate) mod worker;
 
@@ -19,7 +20,7 @@ use rsc_actors::Actors;
 use rsc_actors::runtime::Runtime;
 use rsc_actors::storage::Storage;
 use rsc_actors::storage::catalog::Catalog;
-use tokio::sync::Notify;
+use tokio::sync::{Mutex, Notify};
 
 use self::held::HeldRetention;
 use crate::admin::task::AdminTasks;
@@ -41,4 +42,6 @@ pub struct DataOperations {
     /// Wakes the worker that applies retention.
     pub(crate) retention_changed: Notify,
     pub(crate) held: HeldRetention,
+    /// Held while a skip has a whole message in memory.
+    pub(crate) skip_copy: Mutex<()>,
 }

@@ -6,6 +6,7 @@ mod last_reads;
 pub(crate) mod list;
 pub(crate) mod lookup;
 mod ordering;
+mod pending;
 pub(crate) mod routing;
 pub(crate) mod streams;
 pub(crate) mod views;

@@ -17,10 +17,12 @@ use rsc_protocol::monitoring::{
     EntryId, HistoryResponse, Message, MessagesResponse, OffsetsResponse, SortOrder,
 };
 use rsc_protocol::ordering::OrderStatus;
+use rsc_protocol::pending::PendingResponse;
 use rsc_protocol::{ErrorCode, GroupKey, MetadataVersion};
 use rsc_store::{HistoryPage, MessagePage, MessageRange, ShardView, StoreError};
 use tokio::sync::Semaphore;
 
+use super::pending::{self, MessageKeys};
 use super::{ordering, views};
 use crate::metrics;
 use crate::stream::groups::{load_group, load_stream_groups};
@@ -48,6 +50,8 @@ pub struct StreamReader {
     permits: Semaphore,
     views: Cache<GroupVersion, Arc<BTreeMap<u32, ShardView>>>,
     waits: Cache<GroupVersion, Arc<OrderStatus>>,
+    pending: Cache<GroupVersion, Arc<PendingResponse>>,
+    message_keys: MessageKeys,
     messages: Cache<(String, u32, MessageRange), Arc<MessagePage>>,
     histories: Cache<(GroupKey, Option<EntryId>, usize), Arc<HistoryPage>>,
 }
@@ -80,6 +84,8 @@ impl StreamReader {
             permits: Semaphore::new(MAX_CONCURRENT_READS),
             views: group_cache(),
             waits: group_cache(),
+            pending: group_cache(),
+            message_keys: MessageKeys::new(),
             messages,
             histories,
         }
@@ -143,6 +149,19 @@ impl StreamReader {
             replaying: group.ordering.as_ref().map(|state| state.replaying.clone()).unwrap_or_default(),
             ..status
         })
+    }
+
+    /// Returns a group's blocked and busiest keys (protocol: "Blocked keys").
+    ///
+    /// # Errors
+    /// Same as [`Queries::metadata`](crate::Queries::metadata), plus
+    /// `COORDINATOR_OVERLOADED`.
+    pub async fn pending(&self, key: &GroupKey) -> Result<PendingResponse> {
+        self.storage.require_messages("list pending messages")?;
+        let group = load_group(&self.catalog, key).await?;
+        let fetch = self.limited("pending", key, pending::list(&self.storage, &self.message_keys, &group));
+        let found = self.pending.try_get_with((key.clone(), group.metadata_version), fetch).await;
+        found.map(Arc::unwrap_or_clone).map_err(Arc::unwrap_or_clone)
     }
 
     /// Reads messages from one shard.

@@ -318,6 +318,8 @@ impl StreamAdmin for FaultyStore {
 
 impl Cursors for FaultyStore {}
 
+impl rsc_store::PendingMessages for FaultyStore {}
+
 impl rsc_store::Fences for FaultyStore {}
 
 #[async_trait]

@@ -73,10 +73,14 @@ impl Group {
     /// Returns the running seek, unless a client may still read one of its shards.
     #[must_use]
     pub fn ready_seek(&self) -> Option<&Seek> {
-        self.controls.seek.as_ref().filter(|seek| {
-            let is_free = || self.grants_from.is_none() && self.shards_in_use(&seek.shards()).is_empty();
-            !self.is_correcting() && (seek.moved_at.is_some() || is_free())
-        })
+        let has_moved = |seek: &Seek| seek.moved_at.is_some() && !self.is_correcting();
+        self.controls.seek.as_ref().filter(|seek| has_moved(seek) || self.are_free(&seek.shards()))
+    }
+
+    /// Returns whether it is certain that no client is reading any of `shards`.
+    #[must_use]
+    pub fn are_free(&self, shards: &ShardSet) -> bool {
+        !self.is_correcting() && self.grants_from.is_none() && self.shards_in_use(shards).is_empty()
     }
 
     /// Returns the lowest schema version whose rules cover this group.

@@ -204,6 +204,14 @@ pub struct MessageRange {
     pub limit: usize,
 }
 
+impl MessageRange {
+    /// The range that has only the message `id`.
+    #[must_use]
+    pub fn only(id: EntryId) -> Self {
+        MessageRange { lowest: id, highest: id, newest_first: false, limit: 1 }
+    }
+}
+
 /// One page of messages.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MessagePage {

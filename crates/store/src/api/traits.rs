@@ -14,6 +14,7 @@ use rsc_protocol::{GroupKey, Timestamp};
 use crate::api::cursors::Cursors;
 use crate::api::drain::{DrainStatus, ShardDeletion};
 use crate::api::fences::Fences;
+use crate::api::pending::PendingMessages;
 use crate::api::stream_data::StreamData;
 use crate::api::stream_reads::StreamReads;
 use crate::api::types::{
@@ -23,12 +24,29 @@ use crate::api::types::{
 
 /// A complete storage backend for the coordinator.
 pub trait GroupStore:
-    MetadataStore + GroupIndex + StreamAdmin + StreamData + StreamReads + Cursors + Fences + HealthCheck
+    MetadataStore
+    + GroupIndex
+    + StreamAdmin
+    + StreamData
+    + StreamReads
+    + Cursors
+    + Fences
+    + PendingMessages
+    + HealthCheck
 {
 }
 
-impl<T: MetadataStore + GroupIndex + StreamAdmin + StreamData + StreamReads + Cursors + Fences + HealthCheck>
-    GroupStore for T
+impl<
+    T: MetadataStore
+        + GroupIndex
+        + StreamAdmin
+        + StreamData
+        + StreamReads
+        + Cursors
+        + Fences
+        + PendingMessages
+        + HealthCheck,
+> GroupStore for T
 {
 }
 

@@ -12,12 +12,15 @@ use super::MemoryStore;
 use super::keyspace::Content;
 use crate::api::cursors::Cursors;
 use crate::api::fences::Fences;
+use crate::api::pending::PendingMessages;
 use crate::api::stream_reads::{HistoryPage, MessagePage, MessageRange, ShardView, StreamReads};
 use crate::api::types::StoreError;
 
 impl Cursors for MemoryStore {}
 
 impl Fences for MemoryStore {}
+
+impl PendingMessages for MemoryStore {}
 
 #[async_trait]
 impl StreamReads for MemoryStore {

@@ -14,6 +14,7 @@ mod cursors;
 mod fences;
 mod idle;
 mod large;
+mod pending;
 mod preflight;
 mod provision;
 mod reply;

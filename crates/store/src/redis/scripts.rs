@@ -5,6 +5,7 @@
 use std::sync::LazyLock;
 
 use rsc_protocol::ordering::{PUBLISH_LUA, RAISE_FENCE_LUA};
+use rsc_protocol::pending::SKIPS_LUA;
 
 #[derive(Debug)]
 pub(super) struct Script {
@@ -65,6 +66,8 @@ scripts! {
     delete_shard: lua!("common", "drain", "large", "delete_shard"),
     fence: [RAISE_FENCE_LUA, lua!("drain", "envelope", "fence")].concat().leak(),
     scan: lua!("drain", "envelope", "scan"),
+    pending: [SKIPS_LUA, lua!("drain", "pending")].concat().leak(),
+    skip: [SKIPS_LUA, lua!("skip")].concat().leak(),
     publish: PUBLISH_LUA,
     shard_time: lua!("common", "shard_time"),
     view: lua!("common", "drain", "large", "measure", "view"),

@@ -13,6 +13,7 @@ pub(crate) mod login;
 pub(crate) mod migrations;
 mod mutation;
 pub(crate) mod ordering;
+pub(crate) mod pending;
 pub(crate) mod scale;
 pub(crate) mod status;
 pub(crate) mod streams;

@@ -58,7 +58,7 @@ pub(crate) fn state(text: &str) -> Field {
         "STABLE" | "ACTIVE" | "OWNED" | "yes" | "DONE" | "OK" => Tone::Good,
         "EMPTY" | "NO_CONSUMERS" | "COMPLETED" | "ROLLED_BACK" | "EXPIRED" | "LEFT" | "PLANNED" => Tone::Dim,
         "FENCED" | "no" | "FAILED" | "UNKNOWN" | "UNANSWERED" | "UNOWNED" | "REFUSED" => Tone::Bad,
-        "UNHEALTHY" | "DEGRADED" | "STALE" => Tone::Bad,
+        "UNHEALTHY" | "DEGRADED" | "STALE" | "FAILING" => Tone::Bad,
         _ => Tone::Waiting,
     };
     Field { text: escaped(text), tone }

@@ -12,11 +12,24 @@
 local MAX_DANGLING_RUNS = 2000
 
 local shard, fence, group = KEYS[1], KEYS[2], ARGV[1]
+
+-- Returns the fence's names and values, without the large ones that are about blocked keys.
+local function read_fence()
+  local all, fields = redis.call('HGETALL', fence), {}
+  for i = 1, #all, 2 do
+    if not string.match(all[i], '^report:') and not string.match(all[i], '^skip:') then
+      table.insert(fields, all[i])
+      table.insert(fields, all[i + 1])
+    end
+  end
+  return fields
+end
+
 if ARGV[6] and redis.call('TYPE', shard).ok == 'none' then
   redis.call('XGROUP', 'CREATE', shard, ARGV[6], '0', 'MKSTREAM')
 end
 if redis.call('TYPE', shard).ok ~= 'stream' then
-  return { 0, redis.call('HGETALL', fence), false, false, 0 }
+  return { 0, read_fence(), false, false, 0 }
 end
 
 local function first_message(start, stop)
@@ -35,7 +48,7 @@ end
 
 -- Stores the shard's last ID for the fence's epoch, and drops the epochs that have no messages left.
 local function record_boundary()
-  local fields = to_table(redis.call('HGETALL', fence))
+  local fields = to_table(read_fence())
   local name = 'after:' .. fields.epoch
   if fields[name] then
     return
@@ -68,7 +81,7 @@ if ARGV[3] then
   record_boundary()
 end
 
-local fields = redis.call('HGETALL', fence)
+local fields = read_fence()
 if group == '' then
   return { 1, fields, false, false, 0 }
 end

@@ -1,0 +1,145 @@
+//! Lists a group's blocked and busiest keys (protocol: "Blocked keys").
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use moka::future::Cache;
+use rsc_actors::storage::Storage;
+use rsc_core::Group;
+use rsc_protocol::monitoring::{EntryId, FieldText};
+use rsc_protocol::pending::{KeyReport, KeyState, PendingKey, PendingResponse, shorten_key};
+use rsc_protocol::{GroupKey, envelope};
+use rsc_store::{MessageRange, ShardPending, StoreError};
+
+/// Number of shards read concurrently.
+const MAX_IN_FLIGHT: usize = 16;
+const MAX_ROWS: usize = 100;
+/// The rows that are kept for the busiest keys, however many keys are blocked.
+const MIN_BUSY_ROWS: usize = 10;
+/// A request reads no more keys after this many bytes of messages. The next one continues.
+const MAX_READ_BYTES: u64 = 8 << 20;
+const MAX_CACHED_KEYS: u64 = 10_000;
+const KEY_CACHE_TTL: Duration = Duration::from_secs(600);
+
+/// The keys of recently listed messages, by stream, shard and ID.
+///
+/// Redis copies a whole message to return one field, and a blocked message is listed again and again.
+pub(super) struct MessageKeys(Cache<(String, u32, EntryId), Option<FieldText>>);
+
+impl MessageKeys {
+    pub(super) fn new() -> Self {
+        MessageKeys(Cache::builder().max_capacity(MAX_CACHED_KEYS).time_to_live(KEY_CACHE_TTL).build())
+    }
+
+    /// Adds the keys that the owners have not reported.
+    async fn fill_in(
+        &self,
+        storage: &Storage,
+        prefix: &str,
+        rows: &mut [PendingKey],
+    ) -> Result<(), StoreError> {
+        let mut read_bytes = 0;
+        for row in rows.iter_mut().filter(|row| row.key.is_none()) {
+            let place = (prefix.to_owned(), row.shard_index, row.id);
+            if let Some(key) = self.0.get(&place).await {
+                row.key = key;
+            } else if read_bytes < MAX_READ_BYTES {
+                let page =
+                    storage.store.messages(prefix, row.shard_index, &MessageRange::only(row.id)).await?;
+                let Some(message) = page.messages.first() else { continue };
+                let sizes = message.fields.iter().map(|(name, value)| (name.len() + value.len()) as u64);
+                read_bytes += sizes.sum::<u64>() + message.omitted_bytes.unwrap_or(0);
+                let field = message.fields.iter().rfind(|(name, _)| name == envelope::KEY.as_bytes());
+                row.key = field.map(|(_, key)| shorten_key(key));
+                self.0.insert(place, row.key.clone()).await;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Combines the reports and the pending entries of the shards that `group` reads.
+pub(super) async fn list(
+    storage: &Storage,
+    message_keys: &MessageKeys,
+    group: &Group,
+) -> Result<PendingResponse, StoreError> {
+    let owners = group.owners();
+    let owner_of = |shard| owners.get(&shard).map(|owner| (*owner).to_owned());
+    let shards: Vec<(u32, Option<String>)> =
+        group.read_set().iter().map(|shard| (shard, owner_of(shard))).collect();
+    let mut shards = stream::iter(shards)
+        .map(|(shard, owner)| list_shard(storage, &group.key, shard, owner))
+        .buffer_unordered(MAX_IN_FLIGHT);
+    let mut all = PendingResponse::default();
+    while let Some(shard) = shards.try_next().await? {
+        all.pending = all.pending.saturating_add(shard.pending);
+        all.blocked_keys = all.blocked_keys.saturating_add(shard.blocked_keys);
+        all.keys.extend(shard.keys);
+        keep_most_important(&mut all.keys);
+    }
+    message_keys.fill_in(storage, group.key.stream_prefix(), &mut all.keys).await?;
+    Ok(all)
+}
+
+fn keep_most_important(rows: &mut Vec<PendingKey>) {
+    rows.sort_by_key(|row| {
+        let is_busy = row.state == KeyState::Busy;
+        (is_busy, row.state, Reverse(row.queue_length.filter(|_| is_busy)), row.id, row.shard_index)
+    });
+    let mut busy = rows.split_off(rows.partition_point(|row| row.state != KeyState::Busy));
+    rows.truncate(MAX_ROWS - busy.len().min(MIN_BUSY_ROWS));
+    busy.truncate(MAX_ROWS - rows.len());
+    rows.append(&mut busy);
+}
+
+async fn list_shard(
+    storage: &Storage,
+    group: &GroupKey,
+    shard: u32,
+    owner: Option<String>,
+) -> Result<PendingResponse, StoreError> {
+    let ShardPending { now_ms, count, mut entries, report, skips } =
+        storage.store.pending(group, shard, &[]).await?;
+    let report = report.unwrap_or_default();
+    let is_current = owner.as_ref() == Some(&report.member_id);
+    let reported: BTreeMap<EntryId, KeyReport> = report.keys.into_iter().map(|row| (row.id, row)).collect();
+    let unchecked: Vec<EntryId> = reported.keys().filter(|id| !entries.contains_key(id)).copied().collect();
+    if !unchecked.is_empty() {
+        entries.extend(storage.store.pending(group, shard, &unchecked).await?.entries);
+    }
+
+    // A former owner's report still has the last error.
+    let from_redis = |id: EntryId, attempts: u64| PendingKey {
+        key: reported.get(&id).and_then(|row| row.key.clone()),
+        shard_index: shard,
+        id,
+        state: KeyState::Unknown,
+        age_ms: now_ms.saturating_sub(id.milliseconds),
+        attempts,
+        last_error: reported.get(&id).and_then(|row| row.last_error.clone()),
+        queue_length: None,
+        owner: owner.clone(),
+        is_skipped: skips.contains_key(&id),
+    };
+    if !is_current {
+        let keys = entries.iter().map(|(id, entry)| from_redis(*id, entry.deliveries)).collect();
+        return Ok(PendingResponse { pending: count, blocked_keys: 0, keys });
+    }
+    // A busy key has usually moved on to another message since the report.
+    let is_valid = |row: &&KeyReport| row.state == KeyState::Busy || entries.contains_key(&row.id);
+    let keys: Vec<PendingKey> = reported
+        .values()
+        .filter(is_valid)
+        .map(|row| PendingKey {
+            state: row.state,
+            queue_length: Some(row.queue_length),
+            ..from_redis(row.id, row.attempts)
+        })
+        .collect();
+    let finished = (reported.len() - keys.len()) as u64;
+    let blocked_keys = report.blocked_keys.saturating_sub(finished).min(count);
+    Ok(PendingResponse { pending: count, blocked_keys, keys })
+}

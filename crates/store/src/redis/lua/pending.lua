@@ -1,0 +1,35 @@
+-- Reads a group's pending entries, with its report and its skips (protocol: "Blocked keys"). It
+-- writes nothing and copies no payload.
+-- KEYS: 1 shard stream, 2 its fence
+-- ARGV: 1 group, 2 the size limit of a report, then IDs. Without IDs, it reads the oldest entries.
+-- Returns { time in ms, number of pending entries, entries, report or nil, skips }. Each entry is
+-- { ID, idle time in ms or nil, delivery count }.
+local OLDEST_ENTRIES = 10
+
+local shard, fence, group = KEYS[1], KEYS[2], ARGV[1]
+local summary = redis.pcall('XPENDING', shard, group)
+if summary.err and not string.find(summary.err, 'NOGROUP') and not string.find(summary.err, 'WRONGTYPE') then
+  return summary
+end
+if summary.err or summary[1] == 0 then
+  return { time_ms(), 0, {}, false, '' }
+end
+
+local entries = {}
+local function add_entries(first, last, count)
+  for _, row in ipairs(redis.call('XPENDING', shard, group, first, last, count)) do
+    entries[#entries + 1] = { row[1], row[3] >= 0 and row[3], math.min(math.max(row[4], 0), 2 ^ 53) }
+  end
+end
+if not ARGV[3] then
+  add_entries('-', '+', OLDEST_ENTRIES)
+end
+for i = 3, #ARGV do
+  add_entries(ARGV[i], ARGV[i], 1)
+end
+
+-- A damaged fence has neither field.
+local fields = redis.pcall('HMGET', fence, 'report:' .. group, 'skip:' .. group)
+local report = fields[1] and #fields[1] <= tonumber(ARGV[2]) and fields[1] or false
+local skips = pending_skips(shard, group, fields[2])
+return { time_ms(), summary[1], entries, report, table.concat(skips, ' ') }

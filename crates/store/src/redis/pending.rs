@@ -1,0 +1,84 @@
+//! Runs `pending.lua` and `skip.lua`, and stores dead letters (protocol: "Blocked keys").
+
+use async_trait::async_trait;
+use rsc_protocol::GroupKey;
+use rsc_protocol::keys::{fence_key, shard_key};
+use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::pending::{MAX_REPORT_BYTES, ShardReport, parse_skips};
+use rsc_redis::ConnectionRole;
+use tokio::time::Instant;
+
+use super::RedisStore;
+use super::reply::{bytes, list, number, optional, parse_id, row, text, unexpected};
+use super::scripts::SCRIPTS;
+use crate::api::pending::{PendingEntry, PendingMessages, ShardPending, SkipOutcome, SkipStep};
+use crate::api::stream_data::NewMessage;
+use crate::api::types::StoreError;
+
+#[async_trait]
+impl PendingMessages for RedisStore {
+    async fn pending(
+        &self,
+        group: &GroupKey,
+        shard: u32,
+        ids: &[EntryId],
+    ) -> Result<ShardPending, StoreError> {
+        let prefix = group.stream_prefix();
+        let (key, fence) = (shard_key(prefix, shard), fence_key(prefix, shard));
+        let mut arguments = vec![group.consumer_group().to_owned(), MAX_REPORT_BYTES.to_string()];
+        arguments.extend(ids.iter().map(EntryId::to_string));
+        let reply = self.run_bulk(&SCRIPTS.pending, &[&key, &fence], &arguments).await?;
+        let [now, count, entries, report, skips] = row(reply)?;
+        let parse_entry = |entry| {
+            let [id, idle, deliveries] = row(entry)?;
+            let entry = PendingEntry { idle_ms: optional(idle, number)?, deliveries: number(deliveries)? };
+            Ok((parse_id(id)?, entry))
+        };
+        Ok(ShardPending {
+            now_ms: number(now)?,
+            count: number(count)?,
+            entries: list(entries)?.into_iter().map(parse_entry).collect::<Result<_, StoreError>>()?,
+            report: optional(report, bytes)?.and_then(|json| ShardReport::decode(&json)),
+            skips: parse_skips(&text(skips)?),
+        })
+    }
+
+    async fn add_dead_letter(&self, key: &str, fields: NewMessage) -> Result<EntryId, StoreError> {
+        let mut command = redis::cmd("XADD");
+        command.arg(key).arg("*");
+        for (name, value) in fields {
+            command.arg(name).arg(value);
+        }
+        let deadline = Instant::now() + self.command_timeout;
+        let reply = self.client.command(ConnectionRole::Bulk, key, &command, deadline).await;
+        parse_id(reply.map_err(|failure| failure.with_key(key).into_error())?)
+    }
+
+    async fn skip(
+        &self,
+        group: &GroupKey,
+        shard: u32,
+        id: EntryId,
+        step: SkipStep,
+    ) -> Result<SkipOutcome, StoreError> {
+        let prefix = group.stream_prefix();
+        let (key, fence) = (shard_key(prefix, shard), fence_key(prefix, shard));
+        let (name, value, condition) = match step {
+            SkipStep::Record { dead_letter, replaces } => {
+                ("RECORD", dead_letter.to_string(), replaces.map(|id| id.to_string()))
+            }
+            SkipStep::Acknowledge(PendingEntry { idle_ms, deliveries }) => {
+                ("ACKNOWLEDGE", deliveries.to_string(), idle_ms.map(|idle| idle.to_string()))
+            }
+        };
+        let (id, condition) = (id.to_string(), condition.unwrap_or_default());
+        let arguments = [group.consumer_group(), &id, name, &value, &condition];
+        match text(self.run_bulk(&SCRIPTS.skip, &[&key, &fence], &arguments).await?)?.as_str() {
+            "done" => Ok(SkipOutcome::Done),
+            "not_pending" => Ok(SkipOutcome::NotPending),
+            "changed" => Ok(SkipOutcome::Changed),
+            "full" => Ok(SkipOutcome::Full),
+            other => Err(unexpected(&format!("unknown skip status {other:?}"))),
+        }
+    }
+}

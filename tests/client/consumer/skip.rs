@@ -1,0 +1,227 @@
+//! An operator sees a blocked key with `rsc pending`, and removes its message with `rsc skip`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rsc_client::consumer::{BoxError, Declined, FailureMode, Message};
+use rsc_protocol::ErrorCode;
+use rsc_protocol::monitoring::FieldText;
+use rsc_protocol::pending::{KeyState, PendingKey, PendingResponse, SkipResponse};
+use rsc_testkit::{Cli, Daemon, Member, RedisServer, Response, wait_until};
+use serde_json::json;
+use tokio::sync::Semaphore;
+
+use crate::support::{
+    add_keyed, consumer_builder, failing_handler, gated_handler, ms, number, pending_entries,
+    recording_handler, setup, wait_until_acked,
+};
+
+const HOUR: Duration = Duration::from_secs(3_600);
+const FENCE: &str = "orders:fence:{orders:0}";
+
+async fn pending(daemon: &Daemon) -> PendingResponse {
+    daemon.api().get("/coord/v1/monitoring/streams/orders/groups/g/pending").await.parse()
+}
+
+async fn wait_for_row(daemon: &Daemon, matches: impl Fn(&PendingKey) -> bool) -> PendingKey {
+    let mut row = None;
+    wait_until("the key is listed", async || {
+        row = pending(daemon).await.keys.into_iter().find(&matches);
+        row.is_some()
+    })
+    .await;
+    row.unwrap()
+}
+
+async fn skip(daemon: &Daemon, id: &str) -> Response {
+    let body = json!({"shardIndex": 0, "id": id, "requestedBy": "ada", "reason": "test"});
+    daemon.api().post("/coord/v1/streams/orders/groups/g/skip", &body).await
+}
+
+/// Runs `rsc`, which must succeed, and returns its output.
+async fn rsc(daemon: &Daemon, command: &str) -> String {
+    let run = Cli::for_daemon(daemon).run(&Vec::from_iter(command.split(' '))).await;
+    assert_eq!(run.code, 0, "{command}: {run:?}");
+    run.stdout
+}
+
+fn dead_letters(redis: &RedisServer) -> Vec<String> {
+    let letters: Vec<(String, Vec<String>)> = redis.query(&["XRANGE", "orders:g:dlq", "-", "+"]);
+    letters.into_iter().map(|(_, fields)| fields.join(" ")).collect()
+}
+
+/// Delivers every message of shard 0 to a consumer that no longer exists.
+fn abandon_messages(redis: &RedisServer) {
+    let read = "redis.call('XREADGROUP', 'GROUP', 'g', 'gone', 'STREAMS', KEYS[1], '>')";
+    redis.exec(&["EVAL", read, "1", "orders:0"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn operator_finds_skips_and_redrives_a_failing_message() {
+    let (redis, daemon, _stream, log) = setup(1).await;
+    let ids = add_keyed(&redis, ["secret", "secret", "secret", "secret", "other"]).await;
+    let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(HOUR).redeliver_after(HOUR);
+    let consumer = builder.start(failing_handler(&log, 0)).await.unwrap();
+    let row =
+        wait_for_row(&daemon, |row| row.state == KeyState::Failing && row.queue_length == Some(4)).await;
+    assert_eq!((row.id.to_string(), row.attempts), (ids[0].clone(), 1));
+    let table = rsc(&daemon, "pending orders g").await;
+    assert!(["secret", "FAILING", "out of stock"].iter().all(|text| table.contains(text)), "{table}");
+    let message = format!("orders g --shard 0 --id {}", ids[0]);
+    assert!(rsc(&daemon, &format!("pending {message}")).await.contains("number=0"));
+
+    rsc(&daemon, &format!("skip {message} --reason r --dry-run")).await;
+    assert!(dead_letters(&redis).is_empty());
+    // Skipping a queued message does not end the delay of the first one.
+    assert!(skip(&daemon, &ids[2]).await.parse::<SkipResponse>().is_acknowledged);
+    assert_eq!(log.numbers(), [0, 4]);
+    rsc(&daemon, &format!("skip {message} --reason r --requested-by ada")).await;
+    wait_until_acked(&redis, 1).await;
+    assert_eq!(log.numbers(), [0, 4, 1, 3]);
+    skip(&daemon, &ids[0]).await.expect_error(ErrorCode::NotFound);
+    let header = format!("rsc-stream orders:0 rsc-id {} rsc-deliveries 1 rsc-group g", ids[0]);
+    let expected = format!("{header} rsc-error skipped by ada: out of stock rsc-key secret number 0");
+    assert_eq!(dead_letters(&redis)[1..], [expected]);
+
+    let audit = daemon.api().get("/coord/v1/monitoring/audit").await.success().to_string();
+    assert!(audit.contains(&ids[0]), "{audit}");
+    for text in [audit, daemon.log()] {
+        assert!(!text.contains("secret\"") && !text.contains("out of stock"), "{text}");
+    }
+
+    consumer.stop().await;
+    let _fixed = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
+    rsc(&daemon, "dlq redrive orders g --all --reason r").await;
+    log.wait_for_messages(6).await;
+    assert_eq!(log.numbers()[4..], [2, 0]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn manual_xack_ends_a_long_delay() {
+    let (redis, daemon, _stream, log) = setup(1).await;
+    let ids = add_keyed(&redis, ["failed", "declined", "failed", "declined"]).await;
+    let handled = log.clone();
+    let handler = move |message: Message| {
+        handled.record_delivery(&message);
+        std::future::ready(match number(&message) {
+            0 => Err(BoxError::from("out of stock")),
+            1 => Err(Declined::after(HOUR).into()),
+            _ => Ok(()),
+        })
+    };
+    let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(HOUR).redeliver_after(HOUR);
+    let _consumer = builder.start(handler).await.unwrap();
+    log.wait_for_messages(2).await;
+    redis.exec(&["XACK", "orders:0", "g", &ids[0], &ids[1]]);
+    wait_until_acked(&redis, 1).await;
+    assert_eq!(log.numbers().len(), 4);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn skipped_message_stays_pending_while_its_handler_runs() {
+    let (redis, daemon, _stream, log) = setup(1).await;
+    let ids = add_keyed(&redis, ["a", "a"]).await;
+    let gate = Arc::new(Semaphore::new(0));
+    let builder = consumer_builder(&daemon, &redis, &log, "a").concurrency(2);
+    let _consumer = builder.start(gated_handler(&log, &gate)).await.unwrap();
+    wait_for_row(&daemon, |row| row.state == KeyState::Running).await;
+
+    // Of two concurrent requests, either one is refused or both name the same dead letter.
+    let (first, second) = tokio::join!(skip(&daemon, &ids[0]), skip(&daemon, &ids[0]));
+    let accepted = if first.status.is_success() { first } else { second };
+    assert!(!accepted.parse::<SkipResponse>().is_acknowledged);
+    assert_eq!(dead_letters(&redis).len(), 1);
+    wait_for_row(&daemon, |row| row.is_skipped).await;
+    assert_eq!((pending_entries(&redis, 0).await.len(), log.numbers()), (2, vec![0]));
+
+    // Every attempt now fails at once.
+    gate.close();
+    log.wait_for_messages(2).await;
+    assert_eq!(log.numbers()[..2], [0, 1]);
+    wait_until("the skip is acknowledged", async || pending_entries(&redis, 0).await.len() == 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lists_and_skips_a_message_that_was_left_pending() {
+    let (redis, daemon, _stream, log) = setup(1).await;
+    let ids = add_keyed(&redis, ["a", "a"]).await;
+    let builder = consumer_builder(&daemon, &redis, &log, "a").failure_mode(FailureMode::LeavePending);
+    let _consumer = builder.redeliver_after(HOUR).start(failing_handler(&log, 0)).await.unwrap();
+    wait_for_row(&daemon, |row| row.last_error.as_deref() == Some("out of stock")).await;
+    skip(&daemon, &ids[0]).await.success();
+    wait_until_acked(&redis, 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn next_owner_follows_a_skip_but_not_one_from_before_a_replay() {
+    let (redis, daemon, _stream, log) = setup(1).await;
+    let ids = add_keyed(&redis, ["a", "a"]).await;
+    redis.exec(&["XREADGROUP", "GROUP", "g", "gone", "COUNT", "1", "STREAMS", "orders:0", ">"]);
+    redis.exec(&["HSET", FENCE, "skip:g", &format!("{}=1-1 {}=1-2", ids[0], ids[1])]);
+    let _consumer =
+        consumer_builder(&daemon, &redis, &log, "a").start(recording_handler(&log)).await.unwrap();
+    log.wait_for_messages(1).await;
+    wait_until_acked(&redis, 1).await;
+    assert_eq!(log.numbers(), [1]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn skip_unblocks_a_scale_in() {
+    let (redis, daemon, stream, log) = setup(2).await;
+    let id: String = redis.query(&["XADD", "orders:1", "*", "rsc-key", "a", "number", "0"]);
+    let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(ms(20)).redeliver_after(ms(20));
+    let _consumer = builder.start(failing_handler(&log, 0)).await.unwrap();
+    stream.scale(1).await;
+    wait_for_row(&daemon, |row| row.state == KeyState::Failing).await;
+    rsc(&daemon, &format!("skip orders g --shard 1 --id {id} --reason r")).await;
+    let ordering = "/coord/v1/monitoring/streams/orders/groups/g/ordering";
+    wait_until("the wait ends", async || {
+        daemon.api().get(ordering).await.success()["waitingFor"] == json!([])
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn refuses_while_another_kind_of_client_owns_the_shard() {
+    let (redis, daemon, stream, _) = setup(1).await;
+    let ids = add_keyed(&redis, ["a"]).await;
+    abandon_messages(&redis);
+    let mut member = Member::new(&daemon.api(), stream.group(), "other");
+    member.heartbeat().await;
+    // Neither an oversized report nor an invalid list of skips has any effect.
+    let report = json!({"memberId": "other", "padding": "x".repeat(1 << 20)}).to_string();
+    redis.exec(&[
+        "HSET",
+        FENCE,
+        "report:g",
+        &report,
+        "skip:g",
+        &"99999999999999999999999-0=1-1 ".repeat(9_999),
+    ]);
+    let row = wait_for_row(&daemon, |row| row.owner.is_some()).await;
+    assert_eq!((row.state, row.key), (KeyState::Unknown, Some(FieldText("a".into()))));
+    let message = skip(&daemon, &ids[0]).await.expect_error(ErrorCode::GroupHasActiveMembers);
+    assert!(message.contains("rsc pause") && dead_letters(&redis).is_empty(), "{message}");
+
+    member.leave().await;
+    assert!(skip(&daemon, &ids[0]).await.parse::<SkipResponse>().is_acknowledged);
+    assert!(pending_entries(&redis, 0).await.is_empty());
+}
+
+#[tokio::test]
+async fn keeps_all_of_a_large_message_and_needs_nothing_of_a_deleted_one() {
+    let (redis, daemon, _stream, _) = setup(1).await;
+    redis.exec(&["XADD", "orders:0", "1-1", "payload", &"x".repeat(5 << 20)]);
+    redis.exec(&["XADD", "orders:0", "1-2", "payload", "x"]);
+    abandon_messages(&redis);
+    redis.exec(&["XDEL", "orders:0", "1-2"]);
+    redis.exec(&["CONFIG", "SET", "maxmemory", "1"]);
+    assert!(skip(&daemon, "1-1").await.expect_error(ErrorCode::RedisUnavailable).contains("Redis is full"));
+    assert_eq!(skip(&daemon, "1-2").await.parse::<SkipResponse>().dead_letter_key, None);
+    assert_eq!(pending_entries(&redis, 0).await.len(), 1);
+
+    redis.exec(&["CONFIG", "SET", "maxmemory", "0"]);
+    skip(&daemon, "1-1").await.success();
+    assert!(pending_entries(&redis, 0).await.is_empty());
+    assert!(dead_letters(&redis)[0].len() > 5 << 20);
+}
