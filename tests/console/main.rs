@@ -133,6 +133,13 @@ async fn creates_shows_and_removes_streams_and_groups() {
 }
 
 #[tokio::test]
+async fn skips_and_redrives_a_blocked_message() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).long_lease().start();
+    run("skip", &daemon.url(), async |command| redis.exec(&Vec::from_iter(command.split(' ')))).await;
+}
+
+#[tokio::test]
 async fn shows_owner_of_removed_shard() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();

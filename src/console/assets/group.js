@@ -17,6 +17,7 @@ import { statusOf } from "./status.js";
 import { PollStatus } from "./live.js";
 import { Messages } from "./messages.js";
 import { DeadLetters } from "./dead-letters.js";
+import { PendingKeys } from "./pending.js";
 import { canWrite } from "./login.js";
 import * as actions from "./actions.js";
 import * as controls from "./controls.js";
@@ -66,6 +67,7 @@ export class GroupPage {
       onRemoveGroup: (name) => actions.removeFromRedis({ ...this.context(), group: { stream, name } }),
       onRollback: (migration) => actions.rollBack({ ...this.context(), migration }),
     });
+    this.pending = new PendingKeys(this.group, session);
     this.charts = new Charts();
     this.polling = new PollStatus();
     this.memberNote = h("span", { class: "muted" });
@@ -125,6 +127,7 @@ export class GroupPage {
         panel("Shards", this.map.element, null, { class: "panel shards" }),
         panel("Status", [this.reasons.element, this.orderWait.element], null, { class: "panel why" }),
       ),
+      panel("Blocked and busy keys", this.pending.element),
       h(
         "div",
         { class: "watch" },
@@ -251,6 +254,7 @@ export class GroupPage {
       flow.problems,
     );
     this.orderWait.update(ordering);
+    this.pending.refresh({ signal });
     this.charts.update(flow);
     this.shardTable.update(flow);
     this.members.update(this.model, { reasons: assignments.reasons });
