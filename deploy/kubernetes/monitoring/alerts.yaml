@@ -190,7 +190,7 @@ spec:
             severity: critical
           annotations:
             summary: Messages of {{ $labels.stream }}/{{ $labels.group }} are not flowing ({{ $labels.kind }})
-            description: Run rsc lag to see the shard, member and remedy.
+            description: Run rsc lag to see the shard, member and remedy, and rsc pending to see a failing message (runbook bad-message.md).
             runbook_url: docs/runbooks/messages-not-flowing.md
         - alert: RscUnreadMessagesTrimmed
           expr: max without (instance) (rsc_group_flow_problem{kind="TRIMMED"}) == 1
