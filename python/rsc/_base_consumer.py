@@ -20,7 +20,9 @@ from .errors import ClosedError, ConfigError, Declined
 R = TypeVar("R")
 
 Callbacks: TypeAlias = dict[str, Callable[[Any], object]]
-NativeHealth: TypeAlias = tuple[bool, str, float, list[tuple[str, int | None, int, bool, int, bool]]]
+NativeHealth: TypeAlias = tuple[
+    bool, str, float, list[tuple[str, int | None, int, bool, int, bool]]
+]
 
 logger = logging.getLogger("rsc.consumer")
 

@@ -249,7 +249,7 @@ impl Skip {
             self.shard
         );
         CoordinatorError::new(ErrorCode::GroupHasActiveMembers, message).with_hint(format!(
-            "unless it has just started, run rsc pause {} --shards {}, skip again and resume",
+            "unless it has just started, run rsc pause {} --shard {}, skip again and resume",
             shell_arguments(&self.group),
             self.shard
         ))
