@@ -64,7 +64,7 @@ class ShardHealth:
     parked: int
     """The number of messages that wait in Redis for their turn, mostly behind a blocked key."""
     is_at_parked_limit: bool
-    """Whether the shard is not read because the consumer has reached its limit on parked messages."""
+    """Whether the shard is not read because the consumer may park no more messages."""
 
 
 @dataclass(frozen=True, slots=True)
