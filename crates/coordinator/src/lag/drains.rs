@@ -48,10 +48,11 @@ pub(super) fn find(
     previous: Option<&Sample>,
     timeout: Duration,
 ) -> Vec<StalledDrain> {
+    let earlier_drains = previous.map_or(&[][..], |previous| previous.drains.as_slice());
     let drain = |name: &str, is_coordinated, heads: Vec<(u32, Instant)>| {
         let idle_for = sample.at - heads.iter().map(|(_, since)| *since).max()?;
         // Keeping the earlier time avoids the jitter of converting it again.
-        let earlier = previous.and_then(|it| it.drains.iter().find(|drain| drain.consumer_group == name));
+        let earlier = earlier_drains.iter().find(|drain| drain.consumer_group == name);
         let since =
             earlier.map(|drain| drain.since).or(sample.redis_time.map(|now| now.plus(-millis(idle_for))))?;
         let shards = heads.iter().map(|(shard, _)| *shard).collect();

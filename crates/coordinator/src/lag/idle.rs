@@ -138,7 +138,7 @@ impl Sampler {
             {
                 return Some(false);
             }
-            // Without messages, dead letters can only be removed.
+            // An idle group adds no dead letters, so only a nonzero count can change.
             if sample.dead_letters > Some(0)
                 && store.dead_letter_count(key).await.ok()? != sample.dead_letters
             {
@@ -151,7 +151,7 @@ impl Sampler {
     /// Records that the samples of `keys` still hold at `at`.
     fn renew<'k>(&self, keys: impl IntoIterator<Item = &'k GroupKey>, at: Instant) {
         for key in keys {
-            // A sample that is being read elsewhere is renewed in the next round.
+            // Skips a sample whose `Arc` is shared; the next round renews it.
             if let Some(mut entry) = self.groups.get_mut(key)
                 && let Some(sample) = entry.sample.as_mut().and_then(Arc::get_mut)
             {

@@ -45,7 +45,7 @@ pub struct Sampler {
 /// The groups of each stream, by its prefix.
 pub(super) type Streams = BTreeMap<String, Vec<GroupKey>>;
 
-/// What was read from Redis for one group's sample.
+/// The values read from Redis for one group's sample.
 pub(super) struct Readings<'r> {
     pub(super) at: Instant,
     pub(super) shards: &'r BTreeMap<u32, ShardSample>,
@@ -340,7 +340,7 @@ impl Sample {
         let Readings { at, shards: samples, wait, dead_letters, .. } = readings;
         let earlier = previous.map_or(&[][..], |previous| &previous.shards);
         let report_period = settings.stall_timeout * TRIMMED_REPORT_TIMEOUTS;
-        let idle = idle_shards(&group, &wait, previous);
+        let exempt = shards_exempt_from_stall(&group, &wait, previous);
         let mut shards = Vec::with_capacity(group.known.len());
         for (index, sample) in samples.iter().filter(|(index, _)| group.known.contains(**index)) {
             let position = earlier.binary_search_by_key(index, |(index, _)| *index).ok();
@@ -352,7 +352,7 @@ impl Sample {
                 state.backdate(before, at - previous.at);
             }
             state.trimmed.take_if(|trimmed| at - trimmed.at > report_period);
-            if idle.contains(*index)
+            if exempt.contains(*index)
                 && let Some(head) = &mut state.head
             {
                 // The stall timeout starts when the pause or the wait ends. A seek has its own timeout.
@@ -438,20 +438,20 @@ impl Sample {
 }
 
 /// Returns the shards that are not expected to make progress.
-fn idle_shards(group: &SampledGroup, wait: &Wait, previous: Option<&Sample>) -> ShardSet {
+fn shards_exempt_from_stall(group: &SampledGroup, wait: &Wait, previous: Option<&Sample>) -> ShardSet {
     // A paused shard is expected to make progress only if unpaused shards or a scale-in wait for it.
     let is_awaited = group.seek.is_none() && !wait.delayed.minus(&group.paused).is_empty();
-    let mut idle = if is_awaited { group.paused.minus(&wait.blocking) } else { group.paused.clone() };
+    let mut exempt = if is_awaited { group.paused.minus(&wait.blocking) } else { group.paused.clone() };
     if group.seek.is_none() {
-        idle = idle.minus(&group.removed);
+        exempt = exempt.minus(&group.removed);
     }
-    idle.extend(wait.delayed.iter().filter(|shard| group.owner(*shard).is_some()));
+    exempt.extend(wait.delayed.iter().filter(|shard| group.owner(*shard).is_some()));
     if let Some(previous) = previous {
         // The timeout of such a shard kept running during its pause, so restart it on a resume.
         let resumed = previous.group.paused.minus(&group.paused);
-        idle.extend(resumed.iter());
+        exempt.extend(resumed.iter());
     }
-    idle
+    exempt
 }
 
 /// Logs the first problem of each new kind, and the recovery.

@@ -24,7 +24,7 @@ pub(super) struct ShardState {
     pub(super) head: Option<Box<Head>>,
     pub(super) trimmed: Option<Box<Trimmed>>,
     pub(super) cursor: EntryId,
-    /// What happened since the previous sample. `None` if the samples do not show it.
+    /// The messages published and acknowledged since the previous sample, if the samples show them.
     pub(super) throughput: Option<Throughput>,
     first_id: Option<EntryId>,
     /// The last known [`GroupSample::skipped`].
@@ -116,7 +116,7 @@ impl ShardState {
             backlog: Some(backlog),
             fault: None,
             throughput: previous
-                .map_or(Some(Throughput::default()), |it| it.throughput(stream, &backlog, lost)),
+                .map_or(Some(Throughput::default()), |previous| previous.throughput(stream, &backlog, lost)),
             first_id: stream.first_id,
             head: head.map(Box::new),
             trimmed,
@@ -144,8 +144,8 @@ impl ShardState {
     /// Starts the stall timeout when the oldest message was published, if the shard had no backlog
     /// `gap` ago and nothing has been acknowledged since. An idle shard is sampled rarely.
     pub(super) fn backdate(&mut self, previous: &ShardState, gap: Duration) {
-        let has_acked =
-            self.cursor != previous.cursor && self.throughput.is_none_or(|it| it.acknowledged > 0);
+        let has_acked = self.cursor != previous.cursor
+            && self.throughput.is_none_or(|throughput| throughput.acknowledged > 0);
         if let (Some(head), Some(backlog)) = (&mut self.head, self.backlog)
             && previous.head.is_none()
             && previous.fault.is_none()
@@ -233,7 +233,8 @@ fn count_trimmed(
     }
     // Without counters, a message was trimmed if it was next in line and is gone undelivered.
     let expected = previous.head.as_ref().and_then(|head| head.next_id);
-    let unread = previous.backlog.filter(|backlog| !backlog.lag_is_estimate).map_or(0, |it| it.unread);
+    let unread =
+        previous.backlog.filter(|backlog| !backlog.lag_is_estimate).map_or(0, |backlog| backlog.unread);
     let decrease = unread.saturating_sub(group.unread);
     if group.unread > 0 && group.next_id.is_none() {
         // The next message was not read, because it may be large.

@@ -76,7 +76,7 @@ pub struct GroupSample {
     pub trimmed_pending: u64,
 }
 
-/// What `XLEN` and `XINFO GROUPS` report about a shard. Neither reads a message.
+/// A shard's counters from `XLEN` and `XINFO GROUPS`. Neither reads a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardCounters {
     /// Number of messages.

@@ -12,33 +12,33 @@ use super::reply::{row, text};
 use super::scripts::Script;
 use crate::api::types::StoreError;
 
-const MAX_NOTES: usize = 10_000;
-/// The size of a very long shard does not show every removal, so a note must end by itself.
-const NOTE_TTL: Duration = Duration::from_secs(3_600);
+const MAX_CACHED_SHARDS: usize = 10_000;
+/// The size of a very long shard does not show every removal, so cached IDs must expire.
+const CACHE_TTL: Duration = Duration::from_secs(3_600);
 
-/// The note of `large.lua` for each shard key, and when the shard first got one.
+/// The large-message cache of `large.lua` for each shard key, and when it was created.
 #[derive(Debug, Default)]
-pub(super) struct Notes(Mutex<HashMap<String, (Instant, String)>>);
+pub(super) struct LargeMessageCache(Mutex<HashMap<String, (Instant, String)>>);
 
-impl Notes {
+impl LargeMessageCache {
     fn get(&self, key: &str) -> String {
-        let mut notes = self.0.lock();
-        if notes.get(key).is_some_and(|(since, _)| since.elapsed() > NOTE_TTL) {
-            notes.remove(key);
+        let mut shards = self.0.lock();
+        if shards.get(key).is_some_and(|(since, _)| since.elapsed() > CACHE_TTL) {
+            shards.remove(key);
         }
-        notes.get(key).map(|(_, note)| note.clone()).unwrap_or_default()
+        shards.get(key).map(|(_, cached)| cached.clone()).unwrap_or_default()
     }
 
-    fn set(&self, key: &str, note: String) {
-        let mut notes = self.0.lock();
-        if note.is_empty() {
-            notes.remove(key);
-        } else if let Some((_, stored)) = notes.get_mut(key) {
-            *stored = note;
+    fn set(&self, key: &str, cached: String) {
+        let mut shards = self.0.lock();
+        if cached.is_empty() {
+            shards.remove(key);
+        } else if let Some((_, stored)) = shards.get_mut(key) {
+            *stored = cached;
         } else {
-            notes.retain(|_, (since, _)| since.elapsed() <= NOTE_TTL);
-            if notes.len() < MAX_NOTES {
-                notes.insert(key.to_owned(), (Instant::now(), note));
+            shards.retain(|_, (since, _)| since.elapsed() <= CACHE_TTL);
+            if shards.len() < MAX_CACHED_SHARDS {
+                shards.insert(key.to_owned(), (Instant::now(), cached));
             }
         }
     }
@@ -46,7 +46,7 @@ impl Notes {
 
 impl RedisStore {
     /// Runs a script that includes `large.lua` on the shard `keys[0]`.
-    pub(super) async fn run_with_note(
+    pub(super) async fn run_with_cache(
         &self,
         role: ConnectionRole,
         script: &'static Script,
@@ -57,10 +57,10 @@ impl RedisStore {
         let before = self.large_messages.get(shard);
         let arguments = [arguments, &[before.as_bytes()]].concat();
         let reply = self.run_on(role, script, keys, &arguments).await.map_err(CommandError::into_error)?;
-        let [reply, note] = row(reply)?;
-        let note = text(note)?;
-        if note != before {
-            self.large_messages.set(shard, note);
+        let [reply, cached] = row(reply)?;
+        let cached = text(cached)?;
+        if cached != before {
+            self.large_messages.set(shard, cached);
         }
         Ok(reply)
     }

@@ -76,7 +76,7 @@ pub(super) async fn provision(
         }
         // This includes existing groups, because raising a new shard's fence creates one.
         if matches!(mode, Mode::Create) {
-            count_reads(client, provisioned, consumer_group, deadline).await;
+            init_entries_read(client, provisioned, consumer_group, deadline).await;
         }
         // A full Redis replies `OOM` even if the group exists. `XPENDING` succeeds only if it does.
         let exists = |key: &str| {
@@ -96,11 +96,11 @@ pub(super) async fn provision(
     Ok(())
 }
 
-/// Runs `count_reads.lua` on `keys`. A failure is ignored, because only the report of a loss needs it.
-async fn count_reads(client: &RedisClient, keys: Vec<String>, consumer_group: &str, deadline: Instant) {
+/// Runs `init_entries_read.lua` on `keys`. A failure is ignored, because only the report of a loss needs it.
+async fn init_entries_read(client: &RedisClient, keys: Vec<String>, consumer_group: &str, deadline: Instant) {
     let command = |key: String| {
         let mut command = redis::cmd("EVAL");
-        command.arg(include_str!("lua/count_reads.lua")).arg(1).arg(&key).arg(consumer_group);
+        command.arg(include_str!("lua/init_entries_read.lua")).arg(1).arg(&key).arg(consumer_group);
         (key, command)
     };
     let commands: Vec<_> = keys.into_iter().map(command).collect();

@@ -43,7 +43,7 @@ impl RedisStore {
     ) -> Result<(ShardSample, Vec<String>), StoreError> {
         let until = until.map(|id| id.to_string()).unwrap_or_default();
         let arguments: Vec<&[u8]> = [&until].into_iter().chain(groups).map(String::as_bytes).collect();
-        let reply = self.run_with_note(ConnectionRole::Bulk, &SCRIPTS.sample, keys, &arguments).await?;
+        let reply = self.run_with_cache(ConnectionRole::Bulk, &SCRIPTS.sample, keys, &arguments).await?;
         let mut items = list(reply)?.into_iter();
         let mut next = || items.next().ok_or_else(|| unexpected("truncated shard sample"));
         match text(next()?)?.as_str() {

@@ -179,7 +179,7 @@ async fn run_check(
     let mut arguments: Vec<&[u8]> = vec![count.as_bytes()];
     arguments.extend(coordinated.iter().map(String::as_bytes));
     arguments.extend(cursors.iter().map(Vec::as_slice));
-    parse_reply(store.run_with_note(ConnectionRole::Default, script, keys, &arguments).await?)
+    parse_reply(store.run_with_cache(ConnectionRole::Default, script, keys, &arguments).await?)
 }
 
 fn parse_reply(value: Value) -> Result<DrainReply, StoreError> {

@@ -100,7 +100,7 @@ impl StreamData for RedisStore {
         let drained_at = drained_at.map_or(0, Timestamp::as_millis).max(0).to_string();
         let times = [window_ms.to_string(), not_after, drained_at];
         let arguments: Vec<&[u8]> = times.iter().chain(required).map(String::as_bytes).collect();
-        let reply = self.run_with_note(ConnectionRole::Bulk, &SCRIPTS.trim, &[key], &arguments).await?;
+        let reply = self.run_with_cache(ConnectionRole::Bulk, &SCRIPTS.trim, &[key], &arguments).await?;
         let [count, more, holder] = row(reply)?;
         let holder = optional(holder, |holder| {
             let [group, reason, id, overdue_ms] = row(holder)?;

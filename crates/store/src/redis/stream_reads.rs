@@ -62,7 +62,7 @@ impl StreamReads for RedisStore {
                 let with_backlog = if check_backlog.contains(shard) { "1" } else { "0" };
                 let arguments = [consumer_group.as_bytes(), with_backlog.as_bytes()];
                 let reply =
-                    self.run_with_note(ConnectionRole::Bulk, &SCRIPTS.view, &[&key], &arguments).await?;
+                    self.run_with_cache(ConnectionRole::Bulk, &SCRIPTS.view, &[&key], &arguments).await?;
                 Ok((shard, parse_shard_view(reply)?))
             })
             .buffer_unordered(MAX_IN_FLIGHT)

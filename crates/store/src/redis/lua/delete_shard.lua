@@ -1,16 +1,16 @@
 -- Deletes a shard's stream if it is drained. The deadline prevents a delayed call from deleting a
 -- recreated stream.
 -- KEYS: 1 shard stream, 2 its fence, which is deleted with it
--- ARGV: see parse_drain_args, without cursors; then the deadline in ms of server time, and the note
--- of large.lua
+-- ARGV: see parse_drain_args, without cursors; then the deadline in ms of server time, and the
+-- large-message cache
 local not_after = tonumber(table.remove(ARGV))
 if time_ms() > not_after then
-  return with_note({ 'too_late' })
+  return with_cache({ 'too_late' })
 end
 local coordinated = parse_drain_args()
 local status = check_drained(KEYS[1], coordinated, {}, ATOMIC_BUDGET)
 if status[1] ~= 'drained' then
-  return with_note(status)
+  return with_cache(status)
 end
 local failure = unlink(KEYS[1]) or unlink(KEYS[2])
 return failure or { status, '' }

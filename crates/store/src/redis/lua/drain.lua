@@ -51,7 +51,7 @@ end
 
 -- Redis cannot list IDs without copying the payloads, which takes long for a large message. With
 -- `large.lua`, a script notes such messages by their ID and does not read them again.
-local spares_large = false
+local skips_known_large = false
 local known_large = {}
 local found_large = {}
 local LARGE_BYTES = 1048576
@@ -59,7 +59,7 @@ local LARGE_BYTES = 1048576
 local KNOWN_LARGE_BYTES = MAX_COUNT_BYTES / 4
 
 -- Returns a message's size in bytes, and notes it if it is large.
-local function weigh(message)
+local function record_if_large(message)
   if message.is_known_large then
     return KNOWN_LARGE_BYTES
   end
@@ -71,7 +71,7 @@ local function weigh(message)
   local weight = bytes + #message[2] * 64
   if weight >= LARGE_BYTES then
     found_large[message[1]] = weight
-    if spares_large then
+    if skips_known_large then
       known_large[message[1]] = true
     end
   end
@@ -118,7 +118,7 @@ local function read_range(key, start, stop, count)
     end
     for _, message in ipairs(batch) do
       messages[#messages + 1] = message
-      bytes = bytes + weigh(message)
+      bytes = bytes + record_if_large(message)
     end
     start = large and after(large[1])
   end

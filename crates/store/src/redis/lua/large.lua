@@ -2,7 +2,7 @@
 -- most once (protocol: "Lag and message flow"). Follows drain.lua.
 --
 -- The script's last argument is the note from the previous call, or ''. The script ends with
--- `return with_note(reply)`. A note is "peak margin ID...": its IDs count as existing until the
+-- `return with_cache(reply)`. A note is "peak margin ID...": its IDs count as existing until the
 -- shard's size falls by more than the margin below its peak, which suggests that one was removed.
 
 local MAX_KNOWN_LARGE = 32
@@ -27,7 +27,7 @@ local function shard_size()
   return shard_memory() or stream_length(KEYS[1])
 end
 
-spares_large = true
+skips_known_large = true
 local noted_ids = {}
 local noted_peak, noted_margin, noted_list = string.match(table.remove(ARGV), '^(%d+) (%d+) (.*)$')
 if noted_peak and shard_size() >= noted_peak - noted_margin then
@@ -39,7 +39,7 @@ else
   noted_peak, noted_margin = 0, math.huge
 end
 
-local function with_note(reply)
+local function with_cache(reply)
   local margin = tonumber(noted_margin)
   for id, bytes in pairs(found_large) do
     noted_ids[#noted_ids + 1] = id

@@ -17,10 +17,10 @@ local SMALL_MESSAGE_BYTES = 16384
 local key = KEYS[1]
 local kind = redis.call('TYPE', key).ok
 if kind == 'none' then
-  return with_note({ 'absent' })
+  return with_cache({ 'absent' })
 end
 if kind ~= 'stream' then
-  return with_note({ 'wrong_type', kind })
+  return with_cache({ 'wrong_type', kind })
 end
 
 local length = stream_length(key)
@@ -51,8 +51,8 @@ else
   added = stream['entries-added']
   if length > 0 then
     first_id, last_id = stream['first-entry'][1], stream['last-entry'][1]
-    weigh(stream['first-entry'])
-    weigh(stream['last-entry'])
+    record_if_large(stream['first-entry'])
+    record_if_large(stream['last-entry'])
   end
 end
 
@@ -78,7 +78,7 @@ local function last_until(stop)
   local large = known_large_in('-', stop, true)
   local start = large and after(large[1]) or '-'
   local message = redis.call('XREVRANGE', key, stop, start, 'COUNT', 1)[1] or large
-  weigh(message)
+  record_if_large(message)
   return message[1]
 end
 

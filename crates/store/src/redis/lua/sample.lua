@@ -77,6 +77,6 @@ for _, group in ipairs(all_groups) do
 end
 local has_deletions = has_large_messages or (stream['max-deleted-entry-id'] or '0-0') ~= '0-0'
 local epoch = KEYS[2] and (redis.call('HMGET', KEYS[2], 'epoch')[1] or '0')
-return with_note({ 'stream', time_ms(), length, shard_memory(), has_large_messages and 1 or 0,
+return with_cache({ 'stream', time_ms(), length, shard_memory(), has_large_messages and 1 or 0,
   first_id or false, stream['last-generated-id'] or false, added or false, has_deletions and 1 or 0,
   epoch or false, rows, math.floor(cost), deferred })

@@ -19,10 +19,10 @@ local key = KEYS[1]
 local not_after = tonumber(ARGV[2])
 local now = time_ms()
 if not_after and now > not_after then
-  return with_note({ 0, 1, false })
+  return with_cache({ 0, 1, false })
 end
 if redis.call('TYPE', key).ok ~= 'stream' then
-  return with_note({ 0, 0, false })
+  return with_cache({ 0, 0, false })
 end
 if not not_after then
   -- A no-op that fails if trimming would be rejected.
@@ -37,7 +37,7 @@ for i, info in ipairs(redis.call('XINFO', 'GROUPS', key)) do
 end
 local window_start_ms = now - tonumber(ARGV[1])
 if window_start_ms <= 0 then
-  return with_note({ 0, 0, false })
+  return with_cache({ 0, 0, false })
 end
 local limit_ms = window_start_ms
 if #groups == 0 then
@@ -93,14 +93,14 @@ if oldest and position(oldest) < position(keep) then
   keep = oldest
 end
 if keep == '0-0' then
-  return with_note({ 0, 0, holder })
+  return with_cache({ 0, 0, holder })
 end
 
 -- A noted message may be gone. Counting it would make the trim by length remove one that must stay.
 known_large = {}
 if not not_after then
   local count, more = count_after(key, '0-0', '(' .. keep, MAX_MESSAGES)
-  return with_note({ count, more, holder })
+  return with_cache({ count, more, holder })
 end
 
 -- `~` removes only whole nodes. The rest is counted and trimmed by length, because an exact MINID
@@ -115,4 +115,4 @@ for id in pairs(found_large) do
     found_large[id] = nil
   end
 end
-return with_note({ trimmed, more, holder })
+return with_cache({ trimmed, more, holder })

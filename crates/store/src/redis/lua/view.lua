@@ -19,5 +19,5 @@ end
 if has_large_messages then
   first_id, last_id = read_range(key, '-', '+', 1)[1][1], last_until('+')
 end
-return with_note({ 'stream', length, first_id or false, last_id or false,
+return with_cache({ 'stream', length, first_id or false, last_id or false,
   stream['last-generated-id'] or last_id, added or false, shard_memory(), groups, blockers })
