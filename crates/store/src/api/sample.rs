@@ -65,7 +65,8 @@ pub struct GroupSample {
     pub pending: u64,
     /// The first message after the cursor. May be unknown with large messages.
     pub next_id: Option<EntryId>,
-    /// The oldest pending message that still exists. With large messages, it may have been deleted.
+    /// The oldest pending message that still exists. If the shard's memory use suggests large
+    /// messages, it may have been deleted.
     pub oldest_pending_id: Option<EntryId>,
     /// Whether the stream has no message at or before the cursor.
     pub is_at_start: bool,

@@ -75,6 +75,7 @@ pub struct RedisStore {
     command_info_denied: AtomicBool,
     history_xrange_denied: AtomicBool,
     hstrlen_denied: AtomicBool,
+    has_warned_about_xlen: AtomicBool,
     uses_sentinel: bool,
     _io_runtime: IoRuntime,
 }
@@ -105,6 +106,7 @@ impl RedisStore {
             command_info_denied: AtomicBool::new(false),
             history_xrange_denied: AtomicBool::new(false),
             hstrlen_denied: AtomicBool::new(false),
+            has_warned_about_xlen: AtomicBool::new(false),
             uses_sentinel: sentinels.is_some(),
             _io_runtime: io_runtime,
         })

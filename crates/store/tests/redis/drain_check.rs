@@ -342,3 +342,26 @@ async fn fails_on_replica_or_unavailable_server() {
     let error = shard.store.check_drained("orders", &shards, &[]).await.unwrap_err();
     assert!(matches!(error, StoreError::Unavailable(_)), "{error:?}");
 }
+
+#[tokio::test]
+async fn a_deleted_large_message_stops_blocking_at_once() {
+    let shard = Shard::provisioned().await;
+    // Behind so many messages, `MEMORY USAGE` does not show the size of another one.
+    let fill = "for i = 1, 3000 do redis.call('XADD', KEYS[1], i .. '-0', 'a', 'b') end";
+    shard.ok("CONFIG SET stream-node-max-entries 2");
+    shard.server.exec(&["EVAL", fill, "1", KEY]);
+    shard.ok(&format!("XGROUP SETID {KEY} billing $"));
+    let many_fields = vec!["a"; 20_000].join(" ");
+    let one_field = format!("a {}", "x".repeat(2 << 20));
+    for (id, fields) in [(4_000, many_fields), (5_000, one_field)] {
+        shard.ok(&format!("XADD {KEY} {id}-0 {fields}"));
+        assert_eq!(shard.blocker().await.reason, Undelivered);
+        // Another message restores the length.
+        shard.delete(id..=id);
+        shard.add(id + 1..=id + 1);
+        shard.ok(&format!("XGROUP SETID {KEY} billing {}-0", id - 1));
+        assert_eq!(shard.blocker().await.undelivered, 1);
+        shard.ok(&format!("XGROUP SETID {KEY} billing $"));
+        shard.assert_drained(0).await;
+    }
+}

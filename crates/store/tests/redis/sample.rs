@@ -166,3 +166,38 @@ async fn reads_a_large_message_only_once_until_it_is_deleted() {
     run(&server, "XDEL orders:0 1-0 20000-0 30000-0");
     assert_eq!(measure().await, (0, true));
 }
+
+#[tokio::test]
+async fn a_cached_large_message_does_not_make_a_deleted_one_the_oldest() {
+    let server = start();
+    server.exec(&["XADD", "orders:0", "1-0", "a", &"x".repeat(2 << 20)]);
+    add(&server, 2, 2, 1, 1);
+    run(&server, "XREADGROUP GROUP billing a STREAMS orders:0 >");
+    run(&server, "XACK orders:0 billing 1-0 3-0");
+    run(&server, "XDEL orders:0 2-0");
+    let store = store(server.url());
+    for is_cached in [false, true] {
+        let sample = store.sample_shard("orders", 0, &[], Default::default()).await.unwrap();
+        let ShardSample::Stream(sample) = sample else { panic!("{sample:?}") };
+        assert_eq!(sample.has_large_messages, is_cached);
+        assert_eq!(sample.groups["billing"].oldest_pending_id, None);
+    }
+}
+
+#[tokio::test]
+async fn an_unchanged_shard_is_not_copied_again_without_xlen() {
+    let server = start();
+    add_large(&server, 1);
+    run(&server, "ACL SETUSER default -xlen");
+    let store = store(server.url());
+    let length = async || match store.sample_shard("orders", 0, &[], Default::default()).await.unwrap() {
+        ShardSample::Stream(sample) => sample.length,
+        other => panic!("{other:?}"),
+    };
+    assert_eq!(length().await, 1);
+    run(&server, "CONFIG RESETSTAT");
+    assert_eq!(length().await, 1);
+    assert!(copy_time(&server) < COPY_MICROSECONDS, "{} µs", copy_time(&server));
+    add(&server, 1, 2, 1, 1);
+    assert_eq!(length().await, 2);
+}

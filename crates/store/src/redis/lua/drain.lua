@@ -50,15 +50,18 @@ local function unlink(key)
 end
 
 -- Redis cannot list IDs without copying the payloads, which takes long for a large message. With
--- `large.lua`, a script notes such messages by their ID and does not read them again.
+-- `large.lua`, a script keeps such IDs in the large-message cache and does not read them again.
 local skips_known_large = false
+-- The state of each known large message, by ID: 'present', 'likely' if the shard has changed since
+-- the message was read, or 'doubtful' if the message must be read again before it counts.
 local known_large = {}
+-- The size of each large message that this call has read, or false if it turned out to be gone.
 local found_large = {}
 local LARGE_BYTES = 1048576
--- What a known large message counts for, so that a count passes only a few of them.
+-- A known large message counts for this much, so that a count passes only a few of them.
 local KNOWN_LARGE_BYTES = MAX_COUNT_BYTES / 4
 
--- Returns a message's size in bytes, and notes it if it is large.
+-- Records a message in the large-message cache if it is large. Returns its size in bytes.
 local function record_if_large(message)
   if message.is_known_large then
     return KNOWN_LARGE_BYTES
@@ -68,14 +71,27 @@ local function record_if_large(message)
     bytes = bytes + #text
   end
   -- Many small fields are as slow to copy as a large one.
-  local weight = bytes + #message[2] * 64
-  if weight >= LARGE_BYTES then
-    found_large[message[1]] = weight
+  if bytes + #message[2] * 64 >= LARGE_BYTES then
+    found_large[message[1]] = bytes
     if skips_known_large then
-      known_large[message[1]] = true
+      known_large[message[1]] = 'present'
     end
   end
   return bytes
+end
+
+-- Returns whether a known large message counts as existing. Reads it again if that is doubtful.
+local function confirm_large(key, id)
+  if known_large[id] == 'doubtful' then
+    known_large[id] = nil
+    found_large[id] = false
+    local message = redis.call('XRANGE', key, id, id)[1]
+    if message then
+      record_if_large(message)
+    end
+    return message ~= nil
+  end
+  return true
 end
 
 -- Converts an ID or a range bound to a string that sorts like it.
@@ -113,7 +129,7 @@ local function read_range(key, start, stop, count)
     if not large or large[1] ~= start then
       batch = redis.call('XRANGE', key, start, large and '(' .. large[1] or stop, 'COUNT', count - #messages)
     end
-    if large and #messages + #batch < count then
+    if large and #messages + #batch < count and confirm_large(key, large[1]) then
       batch[#batch + 1] = large
     end
     for _, message in ipairs(batch) do
@@ -217,6 +233,12 @@ end
 -- resume from if the budget ran out before a blocker was found. Each row is:
 -- { group, reason, undelivered, is lower bound, pending, is upper bound, dangling, oldest ID }
 local function find_blockers(key, coordinated, cursors, budget)
+  -- The result must be exact, so a message that only likely exists is not enough to block.
+  for id, state in pairs(known_large) do
+    if state == 'likely' then
+      known_large[id] = 'doubtful'
+    end
+  end
   local rows = {}
   local next_cursors = {}
   local total_dangling = 0

@@ -11,12 +11,15 @@ local function field(list, name)
   end
 end
 
-local shard, name = KEYS[1], ARGV[1]
-if redis.call('XLEN', shard) > 0 or field(redis.call('XINFO', 'STREAM', shard), 'entries-added') ~= 0 then
-  return
-end
+local shard = KEYS[1]
+local name = ARGV[1]
 for _, group in ipairs(redis.call('XINFO', 'GROUPS', shard)) do
-  if field(group, 'name') == name and field(group, 'last-delivered-id') == '0-0' then
-    redis.call('XGROUP', 'SETID', shard, name, '0', 'ENTRIESREAD', '0')
+  -- No lag at the start means that the shard is empty, so XINFO STREAM has no message to copy.
+  local is_empty = field(group, 'last-delivered-id') == '0-0' and field(group, 'lag') == 0
+  if field(group, 'name') == name and is_empty then
+    if field(redis.call('XINFO', 'STREAM', shard), 'entries-added') == 0 then
+      -- The permission is optional.
+      redis.pcall('XGROUP', 'SETID', shard, name, '0', 'ENTRIESREAD', '0')
+    end
   end
 end

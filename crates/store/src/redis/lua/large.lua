@@ -1,53 +1,119 @@
--- Carries the IDs of a shard's large messages from one call to the next, so that each is copied at
--- most once (protocol: "Lag and message flow"). Follows drain.lua.
+-- The large-message cache. It carries the IDs of a shard's large messages from one call to the next,
+-- so that they are rarely copied (protocol: "Lag and message flow"). Follows drain.lua.
 --
--- The script's last argument is the note from the previous call, or ''. The script ends with
--- `return with_cache(reply)`. A note is "peak margin ID...": its IDs count as existing until the
--- shard's size falls by more than the margin below its peak, which suggests that one was removed.
+-- The script's last argument is the cache from the previous call, or ''. The script ends with
+-- `return with_cache(reply)`. The cache is "peak margin length digest ENTRY...". It is dropped when
+-- the shard's size falls by more than the margin below its peak, which suggests a removal. Each entry
+-- is "ID:length:digest", with the shard's length and digest from when the message was last read.
 
 local MAX_KNOWN_LARGE = 32
 -- MEMORY USAGE adds up this many nodes of the stream, and extrapolates the rest.
 local MEMORY_SAMPLES = 1000
 
-local memory_bytes
--- Returns the shard's memory use, or false: the command is optional.
-local function shard_memory()
-  if memory_bytes == nil then
-    local usage = redis.pcall('MEMORY', 'USAGE', KEYS[1], 'SAMPLES', MEMORY_SAMPLES)
-    memory_bytes = type(usage) == 'number' and usage
+local cache = {}
+cache.peak, cache.margin, cache.length, cache.digest, cache.entries =
+  string.match(table.remove(ARGV), '^(%d+) (%d+) (%d+) (%x+) (.*)$')
+
+-- Returns a function that calls `read` only once. `read` must not return nil.
+local function once(read)
+  local value
+  return function()
+    if value == nil then
+      value = read()
+    end
+    return value
   end
-  return memory_bytes
 end
+
+-- Returns the shard's memory use, or false: the command is optional.
+local shard_memory = once(function()
+  local usage = redis.pcall('MEMORY', 'USAGE', KEYS[1], 'SAMPLES', MEMORY_SAMPLES)
+  return type(usage) == 'number' and usage
+end)
+
+-- Returns the reply of XLEN, or false: the command is optional.
+local exact_length = once(function()
+  local length = redis.pcall('XLEN', KEYS[1])
+  return type(length) == 'number' and length
+end)
+
+-- Returns a hash of the shard's memory use and of its groups' cursors and lags. The cursors reveal
+-- a deletion that a new message of the same size has made up for.
+local shard_digest = once(function()
+  local facts = { tostring(shard_memory()) }
+  for _, info in ipairs(redis.call('XINFO', 'GROUPS', KEYS[1])) do
+    local group = to_table(info)
+    facts[#facts + 1] = group['last-delivered-id'] .. '/' .. tostring(group.lag)
+  end
+  return redis.sha1hex(table.concat(facts, ' '))
+end)
+
+-- Returns the shard's length. Without XLEN, only XINFO STREAM has it, which copies the first and
+-- the last message. The cached length is then used for as long as the shard looks unchanged.
+local shard_length = once(function()
+  if exact_length() then
+    return exact_length()
+  end
+  if cache.digest and shard_memory() and cache.digest == shard_digest() then
+    return tonumber(cache.length)
+  end
+  local stream = to_table(redis.call('XINFO', 'STREAM', KEYS[1]))
+  if stream.length > 0 then
+    record_if_large(stream['first-entry'])
+    record_if_large(stream['last-entry'])
+  end
+  return stream.length
+end)
 
 -- Returns the shard's memory use, or else its length.
 local function shard_size()
-  if redis.call('TYPE', KEYS[1]).ok ~= 'stream' then
-    return 0
+  return shard_memory() or shard_length()
+end
+
+-- Returns the state in `known_large` of a message that was last read at this length and digest.
+local function state_since(length, digest)
+  if shard_length() < length then
+    return 'doubtful'
   end
-  return shard_memory() or stream_length(KEYS[1])
+  local is_unchanged = exact_length() == length and shard_digest() == digest
+  return is_unchanged and 'present' or 'likely'
 end
 
 skips_known_large = true
-local noted_ids = {}
-local noted_peak, noted_margin, noted_list = string.match(table.remove(ARGV), '^(%d+) (%d+) (.*)$')
-if noted_peak and shard_size() >= noted_peak - noted_margin then
-  for id in string.gmatch(noted_list, '%S+') do
-    noted_ids[#noted_ids + 1] = id
-    known_large[id] = true
+local cached_entries = {}
+if cache.peak and redis.call('TYPE', KEYS[1]).ok == 'stream' and shard_size() >= cache.peak - cache.margin then
+  for text, id, length, digest in string.gmatch(cache.entries, '(([%d-]+):(%d+):(%x+))') do
+    cached_entries[#cached_entries + 1] = { id = id, text = text }
+    local state = state_since(tonumber(length), digest)
+    known_large[id] = known_large[id] or state
   end
 else
-  noted_peak, noted_margin = 0, math.huge
+  cache = { peak = 0, margin = math.huge }
 end
 
+-- Returns the script's reply together with the cache for the next call.
 local function with_cache(reply)
-  local margin = tonumber(noted_margin)
-  for id, bytes in pairs(found_large) do
-    noted_ids[#noted_ids + 1] = id
-    margin = math.min(margin, shard_memory() and math.floor(bytes / 2) or 0)
-  end
-  if #noted_ids == 0 then
+  if #cached_entries == 0 and not next(found_large) then
     return { reply, '' }
   end
-  local ids = table.concat(noted_ids, ' ', math.max(#noted_ids - MAX_KNOWN_LARGE + 1, 1))
-  return { reply, string.format('%.0f %.0f %s', math.max(tonumber(noted_peak), shard_size()), margin, ids) }
+  local length = shard_length()
+  local margin = tonumber(cache.margin)
+  local entries = {}
+  for _, entry in ipairs(cached_entries) do
+    if found_large[entry.id] == nil then
+      entries[#entries + 1] = entry.text
+    end
+  end
+  for id, bytes in pairs(found_large) do
+    if bytes then
+      entries[#entries + 1] = string.format('%s:%.0f:%s', id, length, shard_digest())
+      margin = math.min(margin, shard_memory() and math.floor(bytes / 2) or 0)
+    end
+  end
+  if #entries == 0 then
+    return { reply, '' }
+  end
+  local peak = math.max(tonumber(cache.peak), shard_size())
+  local newest = table.concat(entries, ' ', math.max(#entries - MAX_KNOWN_LARGE + 1, 1))
+  return { reply, string.format('%.0f %.0f %.0f %s %s', peak, margin, length, shard_digest(), newest) }
 end

@@ -23,13 +23,15 @@ if kind ~= 'stream' then
   return with_cache({ 'wrong_type', kind })
 end
 
-local length = stream_length(key)
+local length = shard_length()
 local all_groups = {}
 for i, info in ipairs(redis.call('XINFO', 'GROUPS', key)) do
   all_groups[i] = to_table(info)
 end
-local has_large_messages = length > 0
-  and (#noted_ids > 0 or (shard_memory() or 0) > SMALL_SHARD_BYTES + length * SMALL_MESSAGE_BYTES)
+-- Unlike the large-message cache, the memory use does not show which messages are large.
+local uses_much_memory = length > 0
+  and (shard_memory() or 0) > SMALL_SHARD_BYTES + length * SMALL_MESSAGE_BYTES
+local has_large_messages = uses_much_memory or (length > 0 and next(known_large) ~= nil)
 
 -- Returns the messages ever added according to a group's counters, or nil.
 local function added_by(group)

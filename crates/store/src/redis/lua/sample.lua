@@ -22,7 +22,7 @@ local function limit_unread(cursor, last, unread, is_estimate)
 end
 
 local function oldest_pending_id(name)
-  if has_large_messages then
+  if uses_much_memory then
     -- Only reading the message would show whether it still exists.
     return redis.call('XPENDING', key, name, '-', '+', 1)[1][1]
   end
