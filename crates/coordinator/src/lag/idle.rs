@@ -1,7 +1,8 @@
 //! Watches many idle streams at little cost (protocol: "Lag and message flow", ADR 0034).
 //!
 //! Their counters are read in turn, and a stream is sampled only if they changed. One instance does
-//! this for all, and lists the streams that are not idle in Redis.
+//! this for all, and lists the streams that are not idle in Redis. A peer can miss a listing, so it
+//! also checks each stream itself, but far less often.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::sampler::{Sample, Sampler, Streams};
 use super::shard::ShardState;
+use crate::LagSettings;
 
 /// Up to this many idle shards are sampled like any other.
 const FEW_SHARDS: usize = 256;
@@ -22,6 +24,8 @@ const FEW_SHARDS: usize = 256;
 const MAX_SHARED_STREAMS: usize = 2_000;
 /// The list expires after this many sample intervals, so that another instance takes over.
 const SHARED_INTERVALS: u32 = 3;
+/// A peer of the watching instance checks each idle stream within this many stall timeouts.
+const PEER_CHECK_TIMEOUTS: u32 = 10;
 
 /// The work of one round, by stream prefix.
 pub(super) struct Plan {
@@ -44,9 +48,64 @@ struct ActiveStreams {
 /// An idle stream. Sorts by the time of its last check.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct IdleStream<'s> {
-    checked_at: Instant,
+    verified_at: Instant,
     shard_count: usize,
     prefix: &'s String,
+}
+
+/// The pace at which an instance checks the idle streams.
+struct Schedule {
+    /// The time between rounds.
+    interval: Duration,
+    /// Each stream is checked within this time.
+    period: Duration,
+    /// No stream is checked again sooner than this.
+    min_gap: Duration,
+}
+
+impl Schedule {
+    /// Checks each stream before its sample is stale.
+    fn of_watcher(settings: &LagSettings) -> Self {
+        let interval = settings.sample_interval;
+        let period = (settings.stall_timeout * 2 / 3).max(interval);
+        Schedule { interval, period, min_gap: Duration::ZERO }
+    }
+
+    /// Adds little to the watcher's load, even if one stream is larger than a round's share.
+    fn of_peer(settings: &LagSettings) -> Self {
+        let interval = settings.sample_interval;
+        let period = settings.stall_timeout.max(interval) * PEER_CHECK_TIMEOUTS;
+        Schedule { interval, period, min_gap: period / 2 }
+    }
+
+    /// Removes and returns the streams to check in this round: an equal share, which keeps the load
+    /// even, and all that are overdue.
+    fn take_due(&self, idle: &mut Vec<IdleStream<'_>>, now: Instant) -> Vec<String> {
+        let shard_count: usize = idle.iter().map(|stream| stream.shard_count).sum();
+        let share = (shard_count as f64 * self.interval.div_duration_f64(self.period)).ceil() as usize;
+        let mut due_streams = 0;
+        let mut due_shards = 0;
+        idle.sort_unstable();
+        for stream in idle.iter() {
+            let age = now.saturating_duration_since(stream.verified_at);
+            let is_overdue = age >= self.period + self.interval / 2;
+            if age < self.min_gap || (due_shards >= share && !is_overdue) {
+                break;
+            }
+            due_streams += 1;
+            due_shards += stream.shard_count;
+        }
+        idle.drain(..due_streams).map(|stream| stream.prefix.clone()).collect()
+    }
+}
+
+/// The reason to believe that an idle stream has not changed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Evidence {
+    /// This instance has read its counters.
+    Counters,
+    /// The watching instance does not list it as active.
+    Unlisted,
 }
 
 impl Sampler {
@@ -59,28 +118,18 @@ impl Sampler {
             plan.active.extend(idle.iter().map(|stream| stream.prefix.clone()));
             return plan;
         }
-        if let Some(listed) = self.active_streams_of_peer().await {
-            for IdleStream { prefix, .. } in idle {
-                match listed.contains(prefix) {
-                    true => plan.active.push(prefix.clone()),
-                    false => self.renew(streams.get(prefix).into_iter().flatten(), Instant::now()),
-                }
-            }
+        let Some(listed) = self.active_streams_of_peer().await else {
+            plan.is_watching = true;
+            plan.idle = Schedule::of_watcher(&self.settings).take_due(&mut idle, Instant::now());
             return plan;
-        }
-        plan.is_watching = true;
-        // Equal shares keep the load even, and each stream is checked before its sample is stale.
-        let interval = self.settings.sample_interval;
-        let period = (self.settings.stall_timeout * 2 / 3).max(interval);
-        let share = (shard_count as f64 * interval.div_duration_f64(period)).ceil() as usize;
-        let mut taken = 0;
-        idle.sort_unstable();
-        for stream in idle {
-            if taken >= share && stream.checked_at.elapsed() < period + interval / 2 {
-                break;
-            }
-            taken += stream.shard_count;
-            plan.idle.push(stream.prefix.clone());
+        };
+        let (changed, mut unlisted): (Vec<_>, Vec<_>) =
+            idle.into_iter().partition(|stream| listed.contains(stream.prefix));
+        plan.active.extend(changed.iter().map(|stream| stream.prefix.clone()));
+        let now = Instant::now();
+        plan.idle = Schedule::of_peer(&self.settings).take_due(&mut unlisted, now);
+        for stream in unlisted {
+            self.renew(streams.get(stream.prefix).into_iter().flatten(), now, Evidence::Unlisted);
         }
         plan
     }
@@ -91,9 +140,9 @@ impl Sampler {
         let mut idle = Vec::new();
         for (prefix, keys) in streams {
             let samples = self.idle_samples(keys).unwrap_or_default();
-            match samples.iter().min_by_key(|sample| sample.at) {
+            match samples.iter().min_by_key(|sample| sample.verified_at) {
                 Some(oldest) => idle.push(IdleStream {
-                    checked_at: oldest.at,
+                    verified_at: oldest.verified_at,
                     shard_count: oldest.shards.len().max(1),
                     prefix,
                 }),
@@ -117,7 +166,7 @@ impl Sampler {
         let at = Instant::now();
         let is_unchanged = self.is_unchanged(prefix, keys).await == Some(true);
         if is_unchanged {
-            self.renew(keys, at);
+            self.renew(keys, at, Evidence::Counters);
         }
         is_unchanged
     }
@@ -138,8 +187,7 @@ impl Sampler {
             {
                 return Some(false);
             }
-            // An idle group adds no dead letters, so only a nonzero count can change.
-            if sample.dead_letters > Some(0)
+            if may_have_other_dead_letters(sample)
                 && store.dead_letter_count(key).await.ok()? != sample.dead_letters
             {
                 return Some(false);
@@ -149,15 +197,13 @@ impl Sampler {
     }
 
     /// Records that the samples of `keys` still hold at `at`.
-    fn renew<'k>(&self, keys: impl IntoIterator<Item = &'k GroupKey>, at: Instant) {
+    fn renew<'k>(&self, keys: impl IntoIterator<Item = &'k GroupKey>, at: Instant, evidence: Evidence) {
         for key in keys {
             // Skips a sample whose `Arc` is shared; the next round renews it.
             if let Some(mut entry) = self.groups.get_mut(key)
                 && let Some(sample) = entry.sample.as_mut().and_then(Arc::get_mut)
             {
-                sample.redis_time = sample.redis_time.map(|time| time.plus(millis(at - sample.at)));
-                sample.at = at;
-                sample.waiting_since = at;
+                renew_sample(sample, at, evidence);
             }
         }
     }
@@ -185,6 +231,21 @@ impl Sampler {
     }
 }
 
+fn renew_sample(sample: &mut Sample, at: Instant, evidence: Evidence) {
+    sample.redis_time = sample.redis_time.map(|time| time.plus(millis(at - sample.at)));
+    sample.at = at;
+    sample.waiting_since = at;
+    if evidence == Evidence::Counters {
+        sample.verified_at = at;
+    }
+}
+
+/// Returns whether an idle group's dead letters have to be counted again.
+fn may_have_other_dead_letters(sample: &Sample) -> bool {
+    // An idle group adds no dead letters, so only a nonzero count can change.
+    sample.dead_letters != Some(0) || sample.dead_letters_are_outdated
+}
+
 /// Returns whether a group has nothing to do, and has not changed for `quiet_period`.
 fn is_idle(sample: &Sample, quiet_period: Duration) -> bool {
     sample.shards.iter().all(|(_, state)| state.head.is_none())
@@ -205,4 +266,97 @@ fn is_at_rest(state: &ShardState, counters: Option<&ShardCounters>, name: &str) 
     shard.length == backlog.length
         && group
             .is_some_and(|group| group.cursor == state.cursor && group.pending == 0 && is_read(group.unread))
+}
+
+#[cfg(test)]
+mod tests {
+    use rsc_protocol::Timestamp;
+    use rsc_protocol::monitoring::EntryId;
+    use rsc_store::{GroupSample, ShardSample, StreamSample};
+
+    use super::*;
+    use crate::lag::ordering::Wait;
+    use crate::lag::sampler::{Readings, SampledGroup};
+
+    /// Returns the number of checks in ten minutes, and the longest time that a stream went unchecked.
+    fn simulate(schedule: &Schedule, stream_count: usize) -> (usize, Duration) {
+        let started = Instant::now();
+        let prefixes: Vec<String> = (0..stream_count).map(|number| number.to_string()).collect();
+        let mut idle: Vec<_> = prefixes
+            .iter()
+            .map(|prefix| IdleStream { verified_at: started, shard_count: 300, prefix })
+            .collect();
+        let mut checks = 0;
+        let mut longest = Duration::ZERO;
+        for round in 1..=120_u32 {
+            let now = started + schedule.interval * round;
+            longest = idle.iter().map(|stream| now - stream.verified_at).fold(longest, Duration::max);
+            let due = schedule.take_due(&mut idle, now);
+            checks += due.len();
+            for prefix in prefixes.iter().filter(|prefix| due.contains(prefix)) {
+                idle.push(IdleStream { verified_at: now, shard_count: 300, prefix });
+            }
+        }
+        (checks, longest)
+    }
+
+    #[test]
+    fn a_peer_checks_every_stream_at_a_fraction_of_the_cost() {
+        let settings = LagSettings::default();
+        for stream_count in [1, 4, 200] {
+            let (watcher_checks, watcher_gap) = simulate(&Schedule::of_watcher(&settings), stream_count);
+            let (peer_checks, peer_gap) = simulate(&Schedule::of_peer(&settings), stream_count);
+            assert!(watcher_gap <= Duration::from_secs(25), "{stream_count}: {watcher_gap:?}");
+            assert!(peer_gap <= Duration::from_secs(305), "{stream_count}: {peer_gap:?}");
+            assert!(peer_checks * 7 <= watcher_checks, "{stream_count}: {peer_checks} of {watcher_checks}");
+        }
+    }
+
+    /// Samples one shard whose `unread` messages were published 45 s ago.
+    fn sample(previous: Option<&Sample>, at: Instant, unread: u64, dead_letters: Option<u64>) -> Sample {
+        let next_id = (unread > 0).then_some(EntryId { milliseconds: 55_000, sequence: 0 });
+        let stream = StreamSample {
+            now: Timestamp::from_millis(100_000),
+            length: unread,
+            memory_bytes: None,
+            has_large_messages: false,
+            first_id: next_id,
+            last_generated_id: next_id,
+            entries_added: Some(unread),
+            has_deletions: false,
+            fence_epoch: None,
+            groups: [("g".to_owned(), GroupSample { unread, next_id, ..GroupSample::default() })].into(),
+            cost: 1,
+        };
+        let shards = std::collections::BTreeMap::from([(0, ShardSample::Stream(stream))]);
+        let readings =
+            Readings { at, shards: &shards, coordinated: &[], wait: Wait::default(), dead_letters };
+        let key = GroupKey::new("orders", "g").unwrap();
+        let group = Arc::new(SampledGroup::owned_by("m", 1));
+        Sample::next(previous, &key, group, readings, &LagSettings::default())
+    }
+
+    #[test]
+    fn a_stall_counts_from_the_last_own_check() {
+        let started = Instant::now();
+        for (evidence, is_stalled) in [(Evidence::Unlisted, true), (Evidence::Counters, false)] {
+            let mut idle = sample(None, started, 0, None);
+            renew_sample(&mut idle, started + Duration::from_secs(55), evidence);
+            let next = sample(Some(&idle), started + Duration::from_secs(60), 1, None);
+            assert_ne!(next.problems.is_empty(), is_stalled, "{:?}", next.problems);
+        }
+    }
+
+    #[test]
+    fn a_failed_dead_letter_count_keeps_the_last_one_and_is_repeated() {
+        let now = Instant::now();
+        assert!(may_have_other_dead_letters(&sample(None, now, 0, None)));
+        for count in [0, 7] {
+            let counted = sample(None, now, 0, Some(count));
+            assert_eq!(may_have_other_dead_letters(&counted), count > 0);
+            let failed = sample(Some(&counted), now, 0, None);
+            assert_eq!(failed.dead_letters, Some(count));
+            assert!(may_have_other_dead_letters(&failed));
+        }
+    }
 }

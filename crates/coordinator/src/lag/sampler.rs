@@ -88,7 +88,10 @@ impl Entry {
 
 pub(super) struct Sample {
     pub(super) group: Arc<SampledGroup>,
+    /// When the figures were last known to hold, which another instance may have vouched for.
     pub(super) at: Instant,
+    /// When this instance last read the shards or their counters itself.
+    pub(super) verified_at: Instant,
     pub(super) redis_time: Option<Timestamp>,
     /// In index order.
     pub(super) shards: Vec<(u32, ShardState)>,
@@ -99,7 +102,10 @@ pub(super) struct Sample {
     pub(super) wait: Wait,
     /// When a sample first showed shards that block the group, or else `at`.
     pub(super) waiting_since: Instant,
+    /// The last count that could be read.
     pub(super) dead_letters: Option<u64>,
+    /// Whether this sample failed to read `dead_letters`.
+    pub(super) dead_letters_are_outdated: bool,
     pub(super) rates: Rates,
     /// When a sample last differed from the one before it.
     pub(super) changed_at: Option<Instant>,
@@ -349,7 +355,7 @@ impl Sample {
             if let (Some(previous), Some(before)) = (previous, before)
                 && previous.group.revision == group.revision
             {
-                state.backdate(before, at - previous.at);
+                state.backdate(before, at - previous.verified_at);
             }
             state.trimmed.take_if(|trimmed| at - trimmed.at > report_period);
             if exempt.contains(*index)
@@ -389,6 +395,7 @@ impl Sample {
         let mut sample = Sample {
             group,
             at,
+            verified_at: at,
             redis_time,
             shards,
             total,
@@ -396,7 +403,9 @@ impl Sample {
             seeking_since,
             wait,
             waiting_since,
-            dead_letters,
+            // Dropping the count after a failed read would resolve its alert.
+            dead_letters: dead_letters.or(previous.and_then(|previous| previous.dead_letters)),
+            dead_letters_are_outdated: dead_letters.is_none(),
             rates: Rates::default(),
             changed_at: None,
             unmanaged,
