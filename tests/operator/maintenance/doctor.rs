@@ -241,7 +241,7 @@ async fn reports_conflicting_timeouts() {
 /// The required permissions listed in docs/operations/redis.md.
 const PERMISSIONS: &str = "+evalsha +eval +script|load +time +type +get +set +del +pttl +pexpire +persist +hgetall +hmget +hset \
     +hdel +xadd +xrevrange +smembers +sismember +sadd +srem +xgroup|create +xinfo|groups +xinfo|stream +xrange +xpending +xack \
-    +unlink";
+    +unlink +xlen";
 
 async fn user(redis: &RedisServer, rules: &str) -> Tool {
     let rules: Vec<&str> = rules.split_whitespace().collect();
@@ -266,6 +266,9 @@ async fn denied_server_queries_are_unknown() {
     report.expect("acl.optional", "info", "CLIENT|SETNAME, MEMORY|USAGE");
     report.expect("records", "ok", "1 group");
     report.expect("shards", "ok", "2 shards");
+
+    redis.command::<()>(&["ACL", "SETUSER", "anna", "-xlen"]).await;
+    anna.doctor().await.expect("acl.xlen", "warning", "dead letters are not counted");
 }
 
 #[tokio::test]

@@ -30,6 +30,7 @@ const IDS: [&str; 51] = [
     "writes",
     "acl",
     "acl.optional",
+    "acl.xlen",
     "index",
     "index.type",
     "index.ttl",

@@ -134,7 +134,8 @@ async fn denied_commands(
     Ok(denied.into_iter().flat_map(|denied| denied.commands).collect())
 }
 
-/// Suggests an ACL selector that grants the commands on these shards only.
+/// Suggests an ACL selector that grants the commands on these shards only. It includes the
+/// optional `XLEN`, so that the next run does not warn about it.
 fn report_denied_commands(redis: &RedisContext, prefix: &str, commands: &[String], report: &mut Report) {
     let grants: Vec<String> = commands.iter().map(|command| format!("+{}", command.to_lowercase())).collect();
     let keys = format!("~{prefix}:*");
@@ -146,7 +147,7 @@ fn report_denied_commands(redis: &RedisContext, prefix: &str, commands: &[String
         format!(
             "ACL SETUSER {} {} (omit the parentheses before Redis 7); see docs/operations/redis.md",
             shell_quote(redis.config.redis.user().unwrap_or("default")),
-            shell_quote(&format!("({keys} {grants})"))
+            shell_quote(&format!("({keys} {grants} +xlen)"))
         ),
     );
 }

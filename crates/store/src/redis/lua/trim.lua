@@ -96,7 +96,7 @@ if keep == '0-0' then
   return with_cache({ 0, 0, holder })
 end
 
--- A noted message may be gone. Counting it would make the trim by length remove one that must stay.
+-- A cached message may be gone. Counting it would make the trim by length remove one that must stay.
 known_large = {}
 if not not_after then
   local count, more = count_after(key, '0-0', '(' .. keep, MAX_MESSAGES)
@@ -112,7 +112,7 @@ if rest > 0 then
 end
 for id in pairs(found_large) do
   if position(id) < position(keep) then
-    found_large[id] = nil
+    found_large[id] = false
   end
 end
 return with_cache({ trimmed, more, holder })
