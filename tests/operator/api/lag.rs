@@ -344,7 +344,7 @@ async fn dead_letters_and_stream_size_show_in_every_view() {
     let is_flowing = |lag: &GroupLag| {
         [lag.publish_rate, lag.ack_rate, lag.dead_letter_rate]
             .iter()
-            .all(|it| it.is_some_and(|it| it.0 > 0.0))
+            .all(|rate| rate.is_some_and(|rate| rate.0 > 0.0))
     };
     assert_eq!(sample(&api, stream.group(), is_flowing).await.dead_letters, Some(500));
 
