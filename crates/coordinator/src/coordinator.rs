@@ -13,7 +13,7 @@ use rsc_store::GroupStore;
 use tokio::sync::{Notify, mpsc};
 
 use crate::admin::task::AdminTasks;
-use crate::data::held::HeldRetention;
+use crate::data::retention_holders::HeldRetention;
 use crate::data::{self, DataOperations};
 use crate::groups::GroupAdmin;
 use crate::health::Health;

@@ -4,12 +4,12 @@
 
 mod dead_letters;
 mod deletion;
-pub(crate) mod held;
 mod list;
 mod pending;
 mod removal;
 mod repair;
 mod retention;
+pub(crate) mod retention_holders;
 mod skip;
 mod stream;
 pub(crate) mod worker;
@@ -22,7 +22,7 @@ use rsc_actors::storage::Storage;
 use rsc_actors::storage::catalog::Catalog;
 use tokio::sync::{Mutex, Notify};
 
-use self::held::HeldRetention;
+use self::retention_holders::HeldRetention;
 use crate::admin::task::AdminTasks;
 use crate::query::routing::Routing;
 use crate::stream::stream_lock::StreamLocks;

@@ -72,7 +72,8 @@ local function earliest_need(from)
   return earliest
 end
 
--- No group needs a message before `oldest`. After a dangling entry, `oldest` may be unneeded too.
+-- Advance `oldest` to the first existing message that a group needs. A pending entry whose message
+-- was deleted needs nothing, so repeat until a group needs `oldest` itself.
 local oldest, holder = false, false
 for _ = 0, MAX_DANGLING_RUNS + 1 do
   local need = earliest_need(oldest or '0-0')
