@@ -7,6 +7,8 @@ import { checkField, Dialog, field, textField } from "./dialog.js";
 import { chip } from "./map.js";
 import { migrationTitle, SWITCHES } from "./model.js";
 
+const REMOVAL_NOTE = "Removing it gives up its position and backlog on every shard, not only the removed ones.";
+
 const REQUESTER_KEY = "rsc-requested-by";
 const MAX_MEMBERS = 20;
 
@@ -184,12 +186,14 @@ function blockers(rows) {
           ? [
               "The resize would stall: ",
               isolated(row.consumerGroup),
-              ` has no consumers and ${backlog}. Start a consumer, or delete the group and remove it from Redis.`,
+              ` has no consumers and ${backlog}. Start a consumer, or delete the group and remove it from Redis. `,
+              REMOVAL_NOTE,
             ]
           : [
               "The resize would wait for the unmanaged group ",
               isolated(row.consumerGroup),
-              ` to read the ${backlog}. If it has no consumers, remove it with rsc delete --from-redis.`,
+              ` to read the ${backlog}. If it has no consumers, remove it with rsc delete --from-redis. `,
+              REMOVAL_NOTE,
             ],
       );
     }),

@@ -10,7 +10,13 @@ async fn if_not_exists_succeeds_and_reports_differences() {
         ("orders --group billing --shards 2 --lease 5s", "created stream", &[][..]),
         ("orders --group billing --shards 2 --lease 5s", "stream orders already exists", &[]),
         ("orders", "stream orders already exists", &[]),
-        ("orders --group mail --shards 3", "already exists", &["2 shards, not 3", "no group \"mail\""]),
+        ("orders --group billing --group sms --dry-run", "would create groups: sms", &[]),
+        (
+            "orders --group billing --group sms --shards 3",
+            "exists: created groups: sms",
+            &["2 shards, not 3"],
+        ),
+        ("orders sms", "orders/sms already exists", &[]),
         ("orders mail", "created group", &[]),
         (
             "orders billing --lease 6s --ordered false",

@@ -66,7 +66,7 @@ async fn reports_backlog_of_unmanaged_group() {
     // Repeating the command waits for the same migration.
     let waited = cli.run(&["scale", "orders", "2", "--reason", "r", "--wait", "--timeout", "2s"]).await;
     assert_eq!(waited.code, 1, "{waited:?}");
-    assert!(waited.stderr.contains("on orders:2 with rsc delete --from-redis"), "{waited:?}");
+    assert!(waited.stderr.contains("on every shard with rsc delete --from-redis"), "{waited:?}");
     assert!(waited.stderr.contains("it depends on unmanaged consumer groups"), "{waited:?}");
     for text in [&explained, &of_shard, &waited.stderr] {
         for part in parts {
@@ -182,7 +182,7 @@ async fn advises_on_group_without_consumers() {
         "it needs operator action",
         "consumer group \"idle\" has no consumers: start one, or roll back:",
         &format!("  rsc rollback orders idle {id} --reason TEXT"),
-        "gives up its backlog on orders:1:",
+        "on every shard, not only on orders:1:",
         "  rsc delete orders idle --from-redis --force --reason TEXT",
     ] {
         assert!(waited.stderr.contains(part), "{part} is missing in {waited:?}");

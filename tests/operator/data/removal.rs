@@ -81,3 +81,17 @@ async fn a_rejected_removal_changes_nothing() {
     fixture.expect("delete orders mail --from-redis --reason r", 5, &["XGROUP DESTROY", "permission"]).await;
     fixture.expect("settings orders mail", 0, &[]).await;
 }
+
+#[tokio::test]
+async fn doctor_does_not_take_a_group_with_corrupt_metadata_for_unmanaged() {
+    let mut fixture = Fixture::new().await;
+    fixture.fill("orders:0", 5);
+    fixture.exec("XGROUP SETID orders:0 mail $");
+    fixture.expect("retention orders --window 1h --reason r", 0, &[]).await;
+    fixture.daemon.terminate();
+    fixture.daemon.wait_for_exit();
+    fixture.exec("SET redis-stream:coord:{orders:billing}:metadata corrupt");
+    let report = Tool::on(&fixture.redis).doctor().await;
+    assert_eq!(report.level("metadata.type"), Some("error"), "{report:#?}");
+    assert_eq!(report.level("retention"), None, "{report:#?}");
+}

@@ -175,10 +175,11 @@ async fn maintenance_user_runs_every_maintenance_command() {
 
     let tool = Tool::at(&format!("redis://maintenance:MAINTENANCE_PASSWORD@127.0.0.1:{}", redis.port()));
     let report = tool.doctor().await;
-    assert!(
-        report.findings.iter().all(|finding| !["error", "unknown"].contains(&&*finding.level)),
-        "{report:#?}"
-    );
+    for finding in &report.findings {
+        // The user may not run `CONFIG GET`, which reveals passwords.
+        let needs_config = finding.message.to_lowercase().contains("config");
+        assert!(finding.level != "error" && (finding.level != "unknown" || needs_config), "{finding:#?}");
+    }
     let file = directory.path().join("backup");
     let file = file.to_str().unwrap();
     tool.run(&["backup", "--history", file]).await.expect_success();

@@ -40,8 +40,8 @@ pub(crate) async fn of_kept_group(storage: &Storage, key: &GroupKey, is_resizing
         (true, true) => "retention and the running resize wait for its backlog",
     };
     Some(format!(
-        "the Redis consumer group stays, and {effect}; to remove it, run \
-         rsc delete {} {} --from-redis --reason TEXT",
+        "the Redis consumer group stays, and {effect}; to give up its position and backlog on every \
+         shard, run rsc delete {} {} --from-redis --reason TEXT",
         shell_quote(key.stream_prefix()),
         shell_quote(key.consumer_group())
     ))

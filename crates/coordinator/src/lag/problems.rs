@@ -229,7 +229,8 @@ fn stalled_scale_in(key: &GroupKey, sample: &Sample, drain: &StalledDrain) -> Fl
         None if *is_coordinated => (format!("group {name:?}, which has no consumer,"), "start a consumer"),
         None => (
             format!("unmanaged consumer group {name:?}"),
-            "check its consumers; if nothing reads it any more, remove it with rsc delete --from-redis",
+            "check its consumers; if nothing reads it any more, give up its position and backlog on every \
+             shard with rsc delete --from-redis",
         ),
     };
     FlowProblem {

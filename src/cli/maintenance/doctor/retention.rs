@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use humantime::format_duration;
-use rsc_core::{Group, ShardSet};
+use rsc_core::ShardSet;
 use rsc_protocol::keys::shard_key;
-use rsc_protocol::shell_quote;
+use rsc_protocol::{GroupKey, shell_quote};
 use rsc_store::{StoreError, StreamData};
 
 use super::groups::Inventory;
@@ -27,9 +27,12 @@ pub(super) async fn check(
     let Ok(streams) = budget.run(redis.store.all_stream_settings()).await else { return };
     for (prefix, settings) in streams {
         let Some(window_ms) = settings.retention_window_ms else { continue };
-        let groups: Vec<&Group> =
-            found.groups.iter().filter(|group| group.key.stream_prefix() == prefix).collect();
-        match budget.run(unmanaged_holders(redis, &prefix, window_ms, &groups)).await {
+        // A group that could not be read would look unmanaged.
+        if let Some(reason) = found.incomplete_reason() {
+            report.unknown("retention", prefix, reason);
+            continue;
+        }
+        match budget.run(unmanaged_holders(redis, &prefix, window_ms, found)).await {
             Ok(holders) => {
                 for (name, overdue_ms) in holders {
                     report_holder(&prefix, &name, overdue_ms, report);
@@ -40,28 +43,34 @@ pub(super) async fn check(
     }
 }
 
-/// Returns for how many milliseconds each holder that is not among `groups` has held back a shard.
+/// Returns for how many milliseconds each holder without metadata has held back a shard.
 async fn unmanaged_holders(
     redis: &RedisContext,
     prefix: &str,
     window_ms: u64,
-    groups: &[&Group],
+    found: &Inventory,
 ) -> Result<BTreeMap<String, u64>, StoreError> {
     let mut shards = ShardSet::new();
-    for group in groups {
+    for group in found.groups.iter().filter(|group| group.key.stream_prefix() == prefix) {
         shards.extend(group.read_set().iter());
     }
     let mut holders = BTreeMap::new();
     for shard in shards.iter() {
         let counted = redis.store.trim(&shard_key(prefix, shard), window_ms, &[], None, None).await?;
         let Some(holder) = counted.holder else { continue };
-        let is_managed = groups.iter().any(|group| group.key.consumer_group() == holder.consumer_group);
-        if !is_managed && holder.overdue_ms > TOLERATED_MS {
+        if holder.overdue_ms > TOLERATED_MS && !may_be_managed(redis, found, prefix, &holder.consumer_group) {
             let longest = holders.entry(holder.consumer_group).or_default();
             *longest = holder.overdue_ms.max(*longest);
         }
     }
     Ok(holders)
+}
+
+/// Returns whether the group has a metadata key, even a corrupt one, or whether that is unknown.
+fn may_be_managed(redis: &RedisContext, found: &Inventory, prefix: &str, name: &str) -> bool {
+    let Ok(group) = GroupKey::new(prefix, name) else { return false };
+    found.groups.iter().any(|valid| valid.key == group)
+        || found.keys.as_ref().is_none_or(|keys| keys.contains(&redis.keys.metadata(&group)))
 }
 
 fn report_holder(prefix: &str, name: &str, overdue_ms: u64, report: &mut Report) {

@@ -5,7 +5,7 @@ use reqwest::Method;
 use rsc_protocol::admin::{CreateStreamResponse, GroupResponse};
 use rsc_protocol::controls::{ControlsResponse, Position};
 use rsc_protocol::{ErrorCode, pluralize};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::controls::{TimingArguments, format_millis};
 use super::mutation::{Mutation, Outcome, print_warnings};
@@ -42,7 +42,7 @@ pub struct CreateArguments {
     start: Option<Position>,
     #[command(flatten)]
     timing: TimingArguments,
-    /// Succeed without a change if it exists, and warn if it differs from these options
+    /// Create only what is missing, and warn if the rest differs from these options
     #[arg(long)]
     if_not_exists: bool,
     /// Reason for the audit log
@@ -55,8 +55,14 @@ pub struct CreateArguments {
 }
 
 impl CreateArguments {
-    fn named_groups(&self) -> impl Iterator<Item = &String> {
-        self.group.iter().chain(&self.groups)
+    /// Returns the fields of a request that apply to each new group.
+    fn group_settings(&self) -> Value {
+        json!({
+            "reason": self.reason,
+            "startPosition": self.start,
+            "memberLeaseTtlMs": self.timing.lease,
+            "rebalanceTimeoutMs": self.timing.rebalance_timeout,
+        })
     }
 }
 
@@ -66,13 +72,13 @@ pub(crate) async fn create(client: &Client, screen: &Screen, arguments: &CreateA
     }
     // Looking first keeps a repeated command out of the audit log.
     if let Some(existing) = find_existing(client, arguments).await? {
-        return report_existing(client, screen, arguments, &existing).await;
+        return complete_existing(client, screen, arguments, &existing).await;
     }
     match send(client, screen, arguments).await {
         // Someone else may have been faster.
         Err(conflict) if conflict.exit == Exit::Conflict => {
             let existing = find_existing(client, arguments).await?.ok_or(conflict)?;
-            report_existing(client, screen, arguments, &existing).await
+            complete_existing(client, screen, arguments, &existing).await
         }
         result => result,
     }
@@ -80,14 +86,9 @@ pub(crate) async fn create(client: &Client, screen: &Screen, arguments: &CreateA
 
 async fn send(client: &Client, screen: &Screen, arguments: &CreateArguments) -> CommandResult {
     let stream = arguments.stream.as_str();
-    let mut body = json!({
-        "reason": arguments.reason,
-        "initialShardCount": arguments.shards,
-        "ordered": arguments.ordered,
-        "startPosition": arguments.start,
-        "memberLeaseTtlMs": arguments.timing.lease,
-        "rebalanceTimeoutMs": arguments.timing.rebalance_timeout,
-    });
+    let mut body = arguments.group_settings();
+    body["initialShardCount"] = json!(arguments.shards);
+    body["ordered"] = json!(arguments.ordered);
     if let Some(group) = &arguments.group {
         let mutation = Mutation { method: Method::POST, path: &["streams", stream, "groups", group], body };
         return mutation.send(client, screen, &arguments.change, describe_new_group).await;
@@ -148,7 +149,30 @@ async fn find_group(client: &Client, stream: &str, group: &str) -> CommandResult
     }
 }
 
-async fn report_existing(
+/// Adds a group to the existing stream. Returns `false` if the stream has it already.
+async fn add_missing_group(client: &Client, arguments: &CreateArguments, name: &str) -> CommandResult<bool> {
+    let stream = arguments.stream.as_str();
+    if find_group(client, stream, name).await?.is_some() {
+        return Ok(false);
+    }
+    let path = ["streams", stream, "groups", name];
+    let mutation = Mutation { method: Method::POST, path: &path, body: arguments.group_settings() };
+    let body = mutation.full_body(client, &arguments.change, arguments.change.dry_run)?;
+    match client.mutate::<GroupResponse>(Method::POST, &path, &body).await {
+        Ok(response) => {
+            print_warnings(&response.value.warnings);
+            Ok(true)
+        }
+        // Someone else may have been faster.
+        Err(conflict) if conflict.exit == Exit::Conflict => {
+            find_group(client, stream, name).await?.map(|_| false).ok_or(conflict)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Adds the groups that an existing stream lacks, and reports how the rest differs from the options.
+async fn complete_existing(
     client: &Client,
     screen: &Screen,
     arguments: &CreateArguments,
@@ -156,12 +180,17 @@ async fn report_existing(
 ) -> CommandResult {
     let stream = &arguments.stream;
     let mut warnings = stream_differences(arguments, existing);
-    let mut names: Vec<&String> = arguments.named_groups().collect();
-    if names.is_empty() {
-        names.push(&existing.consumer_group);
-    }
-    for name in names {
+    if arguments.groups.is_empty() {
+        let name = arguments.group.as_ref().unwrap_or(&existing.consumer_group);
         warnings.extend(group_differences(client, arguments, name).await?);
+    }
+    let mut created = Vec::new();
+    for name in &arguments.groups {
+        if add_missing_group(client, arguments, name).await? {
+            created.push(name.as_str());
+        } else {
+            warnings.extend(group_differences(client, arguments, name).await?);
+        }
     }
     if screen.is_json() {
         let result = json!({
@@ -169,6 +198,8 @@ async fn report_existing(
             "shardCount": existing.shard_count,
             "ordered": existing.ordered,
             "alreadyExists": true,
+            "createdGroups": created,
+            "dryRun": arguments.change.dry_run,
             "warnings": warnings,
         });
         screen.json(&result.to_string())?;
@@ -177,7 +208,14 @@ async fn report_existing(
             Some(group) => format!("group {stream}/{group}"),
             None => format!("stream {stream}"),
         };
-        screen.print(&escaped(&format!("{subject} already exists: nothing was changed")))?;
+        let change = if created.is_empty() {
+            "nothing was changed".to_owned()
+        } else if arguments.change.dry_run {
+            format!("dry run, would create groups: {}", created.join(", "))
+        } else {
+            format!("created groups: {}", created.join(", "))
+        };
+        screen.print(&escaped(&format!("{subject} already exists: {change}")))?;
     }
     print_warnings(&warnings);
     Ok(())
@@ -204,15 +242,7 @@ async fn group_differences(
     name: &str,
 ) -> CommandResult<Vec<String>> {
     let stream = arguments.stream.as_str();
-    let actual =
-        match client.fetch::<ControlsResponse>(&["streams", stream, "groups", name, "settings"]).await {
-            Ok(actual) => actual,
-            Err(error) if error.exit == Exit::NotFound => {
-                let command = shell_command("create", &[stream, name], "");
-                return Ok(vec![format!("the stream has no group {name:?}; to add it, run {command}")]);
-            }
-            Err(error) => return Err(error),
-        };
+    let actual = client.fetch::<ControlsResponse>(&["streams", stream, "groups", name, "settings"]).await?;
     let mut differences = Vec::new();
     for (setting, requested_ms, actual_ms) in [
         ("lease", arguments.timing.lease, actual.member_lease_ttl_ms),

@@ -305,7 +305,8 @@ impl<'r> Blockers<'r> {
                 lines.push(format!("  {}", shell_command("rollback", &names, "--reason TEXT")));
             }
             lines.push(format!(
-                "  if {group:?} is no longer needed, delete it, which gives up its backlog on {keys}:"
+                "  if {group:?} is no longer needed, delete it, which gives up its position and backlog \
+                 on every shard, not only on {keys}:"
             ));
             let names = [row.stream_prefix.as_str(), group];
             lines
@@ -323,9 +324,9 @@ impl<'r> Blockers<'r> {
         }
         for (group, keys) in &self.unmanaged {
             lines.push(format!(
-                "  consumer group {group:?} is unmanaged: let its consumers finish, or give up its \
-                 backlog on {keys} with rsc delete --from-redis. To keep the backlog of a group that was \
-                 deleted, roll the resize back and create the group again"
+                "  consumer group {group:?} is unmanaged: let its consumers finish {keys}, or give up its \
+                 position and backlog on every shard with rsc delete --from-redis. To keep the backlog of \
+                 a group that was deleted, roll the resize back and create the group again"
             ));
         }
         if !self.wrong_type.is_empty() {
@@ -350,12 +351,14 @@ fn describe_predicted_blocker(row: &UnreadGroup) -> String {
     if row.coordinated {
         format!(
             "the resize would stall: consumer group {group:?} has no consumers and {backlog}; \
-             start a consumer, or delete the group with rsc delete --from-redis --force"
+             start a consumer, or give up the group's position and backlog on every shard with \
+             rsc delete --from-redis --force"
         )
     } else {
         format!(
             "the resize would wait for unmanaged consumer group {group:?} to read the \
-             {backlog}; if it has no consumers, remove it with rsc delete --from-redis"
+             {backlog}; if it has no consumers, give up its position and backlog on every shard with \
+             rsc delete --from-redis"
         )
     }
 }

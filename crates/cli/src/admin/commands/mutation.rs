@@ -95,7 +95,13 @@ impl Mutation<'_> {
         Ok(parts.join(" - "))
     }
 
-    fn full_body(&self, client: &Client, change: &ChangeArguments, dry_run: bool) -> CommandResult<Value> {
+    /// Returns the body with `requestedBy` and `dryRun`.
+    pub(super) fn full_body(
+        &self,
+        client: &Client,
+        change: &ChangeArguments,
+        dry_run: bool,
+    ) -> CommandResult<Value> {
         let mut body = self.body.clone();
         body["requestedBy"] = change.requested_by(client.user())?.into();
         // On some routes, version 0.2.0 rejects the field even if it is false.
