@@ -12,7 +12,7 @@ use rsc_actors::runtime::timeout::report_progress;
 use rsc_actors::storage::Storage;
 use rsc_actors::{Request, Response};
 use rsc_protocol::admin::{DeleteGroupRequest, GroupRemoval, GroupResponse};
-use rsc_protocol::keys::shard_key;
+use rsc_protocol::keys::{fence_key, shard_key};
 use rsc_protocol::{ErrorCode, GroupKey, ShardSet, Timestamp};
 use rsc_store::{MutexToken, StreamView};
 
@@ -108,7 +108,7 @@ fn shards_with_group(
 /// Fails if Redis would deny the removal, by removing a consumer group that does not exist.
 async fn check_permission(storage: &Storage, prefix: &str, shards: &ShardSet) -> Result<()> {
     let Some(shard) = shards.last() else { return Ok(()) };
-    destroy_on(storage, &shard_key(prefix, shard), &uuid::Uuid::new_v4().to_string(), Timestamp::MAX).await
+    destroy_on(storage, prefix, shard, &uuid::Uuid::new_v4().to_string(), Timestamp::MAX).await
 }
 
 /// Removes the consumer group from `shards` while `token` certainly holds the stream mutex.
@@ -118,16 +118,23 @@ async fn destroy(storage: &Storage, group: &GroupKey, shards: Vec<u32>, token: &
         let batch: ShardSet = batch.iter().copied().collect();
         let deadlines = stream_lock::shard_deadlines(storage, prefix, token, &batch).await?;
         let removals = deadlines.into_iter().map(|(shard, not_after)| async move {
-            destroy_on(storage, &shard_key(prefix, shard), group.consumer_group(), not_after).await
+            destroy_on(storage, prefix, shard, group.consumer_group(), not_after).await
         });
         stream::iter(removals).buffer_unordered(MAX_IN_FLIGHT).try_collect::<()>().await?;
     }
     Ok(())
 }
 
-async fn destroy_on(storage: &Storage, key: &str, name: &str, not_after: Timestamp) -> Result<()> {
-    let in_time = storage.store.destroy_group(key, name, not_after).await;
-    let in_time = in_time.map_err(failed("remove a consumer group with XGROUP DESTROY", key))?;
+async fn destroy_on(
+    storage: &Storage,
+    prefix: &str,
+    shard: u32,
+    name: &str,
+    not_after: Timestamp,
+) -> Result<()> {
+    let key = shard_key(prefix, shard);
+    let in_time = storage.store.destroy_group(&key, &fence_key(prefix, shard), name, not_after).await;
+    let in_time = in_time.map_err(failed("remove a consumer group with XGROUP DESTROY", &key))?;
     report_progress();
     if in_time { Ok(()) } else { Err(CoordinatorError::store_timeout()) }
 }

@@ -72,11 +72,12 @@ pub trait StreamData: Send + Sync + 'static {
         Ok(Trim::default())
     }
 
-    /// Removes a consumer group from `key`, if it has one of this name. Returns `false`, and keeps
-    /// it, after `not_after` on the key's server's clock.
+    /// Removes a consumer group from `key`, if it has one of this name, and its fields from `fence`.
+    /// Returns `false`, and keeps them, after `not_after` on the key's server's clock.
     async fn destroy_group(
         &self,
         _key: &str,
+        _fence: &str,
         _name: &str,
         _not_after: Timestamp,
     ) -> Result<bool, StoreError> {

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use async_trait::async_trait;
-use rsc_protocol::keys::shard_key;
+use rsc_protocol::keys::{fence_key, shard_key};
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_redis::{CommandError, ConnectionRole};
 
@@ -60,6 +60,7 @@ impl Cursors for RedisStore {
         not_after: Timestamp,
     ) -> Result<bool, StoreError> {
         let key = shard_key(group.stream_prefix(), shard);
+        let fence = fence_key(group.stream_prefix(), shard);
         let arguments = [
             group.consumer_group().to_owned(),
             not_after.as_millis().to_string(),
@@ -68,7 +69,7 @@ impl Cursors for RedisStore {
             to.settle_until.to_string(),
         ];
         loop {
-            let reply = self.run(&SCRIPTS.move_cursor, &[&key], &arguments).await;
+            let reply = self.run(&SCRIPTS.move_cursor, &[&key, &fence], &arguments).await;
             match text(reply.map_err(CommandError::into_error)?)?.as_str() {
                 "more" => {}
                 status => return Ok(status == "moved"),

@@ -61,7 +61,7 @@ scripts! {
     unlock: lua!("common", "unlock"),
     extend_lock: lua!("common", "extend_lock"),
     count_range: lua!("count_range"),
-    move_cursor: lua!("move_cursor"),
+    move_cursor: [SKIPS_LUA, lua!("move_cursor")].concat().leak(),
     check_drained: lua!("common", "drain", "large", "check_drained"),
     delete_shard: lua!("common", "drain", "large", "delete_shard"),
     fence: [RAISE_FENCE_LUA, lua!("drain", "envelope", "fence")].concat().leak(),

@@ -114,9 +114,15 @@ impl StreamData for RedisStore {
         Ok(Trim { count: number(count)?, more: number(more)? != 0, holder })
     }
 
-    async fn destroy_group(&self, key: &str, name: &str, not_after: Timestamp) -> Result<bool, StoreError> {
+    async fn destroy_group(
+        &self,
+        key: &str,
+        fence: &str,
+        name: &str,
+        not_after: Timestamp,
+    ) -> Result<bool, StoreError> {
         let arguments = [name.to_owned(), not_after.as_millis().to_string()];
-        Ok(number(self.run_bulk(&SCRIPTS.destroy_group, &[key], &arguments).await?)? != 0)
+        Ok(number(self.run_bulk(&SCRIPTS.destroy_group, &[key, fence], &arguments).await?)? != 0)
     }
 
     async fn delete_stream_key(

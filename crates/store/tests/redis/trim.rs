@@ -7,6 +7,7 @@ use rsc_testkit::RedisServer;
 use crate::support::stores::store;
 
 const KEY: &str = "orders:0";
+const FENCE: &str = "orders:fence:{orders:0}";
 
 /// Starts a server whose shard has the messages `1-1` to `1-{count}`.
 fn shard(count: u32) -> (RedisServer, RedisStore) {
@@ -69,7 +70,7 @@ async fn limits_its_work_and_obeys_the_deadline() {
     server.exec(&["XGROUP", "CREATE", KEY, "billing", "1-14999"]);
     let late = store.trim(KEY, 0, &[], None, Some(Timestamp::MIN)).await.unwrap();
     assert_eq!(late, Trim { more: true, ..Trim::default() });
-    assert!(!store.destroy_group(KEY, "billing", Timestamp::MIN).await.unwrap());
+    assert!(!store.destroy_group(KEY, FENCE, "billing", Timestamp::MIN).await.unwrap());
     assert!(!store.delete_stream_key(KEY, None, Timestamp::MIN).await.unwrap());
     for expected in [(10_100, true), (4_899, false)] {
         let trimmed = store.trim(KEY, 0, &[], None, Some(Timestamp::MAX)).await.unwrap();
@@ -114,4 +115,15 @@ async fn does_not_copy_a_large_message_at_rest() {
     assert_eq!(pass_without_payloads().await, (1, None));
     assert_eq!(pass_without_payloads().await, (0, None));
     assert_eq!(server.query::<u64>(&["XLEN", KEY]), 1);
+}
+
+#[tokio::test]
+async fn destroying_a_group_removes_only_its_fields_from_the_fence() {
+    let (server, store) = shard(1);
+    server.exec(&["XGROUP", "CREATE", KEY, "billing", "0"]);
+    for field in ["owner:billing", "report:billing", "skip:billing", "skip:mail"] {
+        server.exec(&["HSET", FENCE, field, "x"]);
+    }
+    assert!(store.destroy_group(KEY, FENCE, "billing", Timestamp::MAX).await.unwrap());
+    assert_eq!(server.query::<Vec<String>>(&["HKEYS", FENCE]), ["skip:mail"]);
 }

@@ -1,6 +1,6 @@
 -- Removes a consumer group from a shard. The deadline prevents a delayed call from removing a
 -- recreated group.
--- KEYS: 1 shard stream
+-- KEYS: 1 shard stream, 2 its fence
 -- ARGV: 1 group, 2 deadline in ms of server time
 -- Returns 0 if the deadline has passed, otherwise 1.
 if redis_time_ms() > tonumber(ARGV[2]) then
@@ -11,4 +11,7 @@ if redis.call('TYPE', KEYS[1]).ok == 'stream' then
   allow_oom(KEYS[1])
   redis.call('XGROUP', 'DESTROY', KEYS[1], ARGV[1])
 end
+-- A group of the same name must not inherit skips, and a report has message data. A former owner stays
+-- fenced, because an empty field does not name it. The fence may be damaged or denied.
+redis.pcall('HDEL', KEYS[2], 'owner:' .. ARGV[1], 'report:' .. ARGV[1], 'skip:' .. ARGV[1])
 return 1

@@ -1,6 +1,7 @@
 -- Sets a consumer group's cursor and removes some of its pending entries. The deadline prevents a
 -- delayed call from moving the cursor after the shard was granted again.
--- KEYS: 1 shard stream
+-- Follows skips.lua.
+-- KEYS: 1 shard stream, 2 its fence
 -- ARGV: 1 group, 2 deadline in ms of server time, 3 cursor, 4 entries read or '', 5 highest pending
 -- ID to remove
 -- Returns 'too_late', 'more' if pending entries may remain, or 'moved'.
@@ -24,5 +25,12 @@ for i, entry in ipairs(redis.call('XPENDING', key, group, '-', ARGV[5], BATCH_SI
 end
 if #ids > 0 then
   redis.call('XACK', key, group, unpack(ids))
+end
+-- A skip that outlived its pending entry would drop the message when it is replayed. The fence may be
+-- damaged or denied.
+local stored = redis.pcall('HMGET', KEYS[2], 'skip:' .. group)[1]
+if stored then
+  local skips = pending_skips(key, group, stored)
+  redis.call('HSET', KEYS[2], 'skip:' .. group, table.concat(skips, ' '))
 end
 return #ids == BATCH_SIZE and 'more' or 'moved'
