@@ -192,7 +192,7 @@ groups:
   - name: rsc-flow
     rules:
       - alert: RscMessagesNotFlowing
-        expr: max without (instance) (rsc_group_flow_problem{kind!~"TRIMMED|SAMPLE_STALE"}) == 1
+        expr: max without (instance) (rsc_group_flow_problem{kind!~"MESSAGE_STUCK|TRIMMED|SAMPLE_STALE"}) == 1
         for: 1m
         labels:
           severity: critical
@@ -200,6 +200,15 @@ groups:
           summary: Messages of {{ $labels.stream }}/{{ $labels.group }} are not flowing ({{ $labels.kind }})
           description: Run rsc lag to see the shard, member and remedy, and rsc pending to see a failing message (runbook bad-message.md).
           runbook_url: docs/runbooks/messages-not-flowing.md
+      - alert: RscMessageStuck
+        expr: max without (instance) (rsc_group_flow_problem{kind="MESSAGE_STUCK"}) == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: A message of {{ $labels.stream }}/{{ $labels.group }} is stuck
+          description: Run rsc pending to see the message, its key and its last error.
+          runbook_url: docs/runbooks/bad-message.md
       - alert: RscUnreadMessagesTrimmed
         expr: max without (instance) (rsc_group_flow_problem{kind="TRIMMED"}) == 1
         labels:

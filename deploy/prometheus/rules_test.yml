@@ -216,6 +216,17 @@ tests:
         eval_time: 3m15s
         exp_samples:
           - { labels: '{alertname="RscMessagesNotFlowing"}', value: 1 }
+  # RscMessageStuck
+  - interval: 5s
+    input_series:
+      - { series: 'rsc_group_flow_problem{instance="a",stream="orders",group="billing",kind="MESSAGE_STUCK"}', values: '_x24 1+0x60' }
+    alert_rule_test:
+      - { alertname: RscMessageStuck, eval_time: 2m45s, exp_alerts: [] }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing", alertname!="RscDown"})
+        eval_time: 3m15s
+        exp_samples:
+          - { labels: '{alertname="RscMessageStuck"}', value: 1 }
   # RscUnreadMessagesTrimmed: one instance that saw it is enough
   - interval: 5s
     input_series:
