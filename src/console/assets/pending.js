@@ -20,6 +20,8 @@ const STATES = {
   UNKNOWN: ["unknown", "", "No consumer reports on this shard. These are its oldest pending messages."],
   SKIPPED: ["skipped", "busy", "The key continues when no handler is running for the message."],
 };
+/** In these states nothing is wrong with the message, so skipping it is not offered. */
+const NOT_AT_FAULT = ["BUSY", "HELD"];
 
 function stateBadge(row) {
   const [text, kind, title] = STATES[row.isSkipped ? "SKIPPED" : row.state] ?? STATES.UNKNOWN;
@@ -103,7 +105,9 @@ export class PendingKeys {
       count(row.attempts),
       amount(row.queueLength),
       row.lastError === null ? null : h("span", { class: "last-error" }, row.lastError),
-      button("Skip", () => this.skip(row), { class: "small danger-text", "data-key": `skip-${name}` }),
+      NOT_AT_FAULT.includes(row.state)
+        ? null
+        : button("Skip", () => this.skip(row), { class: "small danger-text", "data-key": `skip-${name}` }),
     ];
   }
 
@@ -122,10 +126,17 @@ export class PendingKeys {
     this.detail.scrollIntoView({ block: "nearest" });
   }
 
-  skip({ shardIndex, id }) {
+  skip(row) {
+    const { shardIndex, id } = row;
     confirmPlan({
       title: `Skip message ${id} in shard ${shardIndex}`,
-      text: "The message becomes a dead letter of this group, and the later messages of its key continue without it.",
+      text: [
+        "The message becomes a dead letter of this group, and the later messages of its key continue without it.",
+        h("br", {}),
+        ["Key: ", keyText(row.key), h("br", {})],
+        ["State: ", stateBadge(row), h("br", {})],
+        row.lastError === null ? null : ["Last error: ", h("span", { class: "last-error" }, row.lastError)],
+      ],
       fields: [],
       action: "Skip message",
       session: this.session,

@@ -26,6 +26,7 @@ export default async function ({ page, url, ask }) {
   await click("1-0");
   await page.locator(".pending-keys").getByText("invalid").waitFor();
   await click("Skip");
+  assert.match(await page.locator("dialog").innerText(), /<b>ada<\/b>[^]*State:[^]*<i>no-stock<\/i>/);
   await confirm("would be dead-lettered", "Skip message");
   await page.getByText("No key is blocked or busy.").waitFor();
   await click("List");
