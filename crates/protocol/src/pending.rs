@@ -22,12 +22,16 @@ pub const MAX_KEY_BYTES: usize = 256;
 /// The length in bytes to which a reported error is cut.
 pub const MAX_ERROR_BYTES: usize = 512;
 
-/// What the owner of a shard knows about its blocked and busiest keys.
+/// A shard's blocked and busiest keys, as its owner reports them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ShardReport {
     /// The owner. By reporting, it promises to acknowledge skipped messages.
     pub member_id: String,
+    /// The `instanceId` of its heartbeats, if they have one. The promise does not bind a later process
+    /// with the same member ID.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub instance_id: Option<String>,
     /// The number of keys that are not merely [busy](KeyState::Busy), including unlisted ones.
     #[serde(default)]
     pub blocked_keys: u64,
@@ -77,6 +81,12 @@ pub enum KeyState {
 }
 
 impl ShardReport {
+    /// Returns whether this incarnation of a member wrote the report.
+    #[must_use]
+    pub fn is_from(&self, member_id: &str, instance_id: Option<&str>) -> bool {
+        self.member_id == member_id && self.instance_id.as_deref() == instance_id
+    }
+
     /// Applies the limits on the number of keys and on their texts.
     pub fn truncate(&mut self) {
         self.keys.truncate(MAX_REPORTED_KEYS);

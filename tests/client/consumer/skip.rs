@@ -203,6 +203,10 @@ async fn refuses_while_another_kind_of_client_owns_the_shard() {
     let message = skip(&daemon, &ids[0]).await.expect_error(ErrorCode::GroupHasActiveMembers);
     assert!(message.contains("rsc pause") && dead_letters(&redis).is_empty(), "{message}");
 
+    // Nor has the report of an earlier process with the same member ID.
+    redis.exec(&["HSET", FENCE, "report:g", r#"{"memberId": "other", "instanceId": "earlier"}"#]);
+    skip(&daemon, &ids[0]).await.expect_error(ErrorCode::GroupHasActiveMembers);
+
     member.leave().await;
     assert!(skip(&daemon, &ids[0]).await.parse::<SkipResponse>().is_acknowledged);
     assert!(pending_entries(&redis, 0).await.is_empty());
@@ -224,4 +228,56 @@ async fn keeps_all_of_a_large_message_and_needs_nothing_of_a_deleted_one() {
     skip(&daemon, "1-1").await.success();
     assert!(pending_entries(&redis, 0).await.is_empty());
     assert!(dead_letters(&redis)[0].len() > 5 << 20);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn skips_on_a_paused_shard() {
+    let (redis, daemon, _stream, log) = setup(1).await;
+    let ids = add_keyed(&redis, ["a", "a"]).await;
+    let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(HOUR).redeliver_after(HOUR);
+    let _consumer = builder.start(failing_handler(&log, 0)).await.unwrap();
+    wait_for_row(&daemon, |row| row.state == KeyState::Failing).await;
+    rsc(&daemon, "pause orders g --reason r").await;
+    wait_for_row(&daemon, |row| row.owner.is_none()).await;
+    assert!(skip(&daemon, &ids[0]).await.parse::<SkipResponse>().is_acknowledged);
+    rsc(&daemon, "resume orders g --reason r").await;
+    wait_until_acked(&redis, 1).await;
+    assert_eq!(log.numbers(), [0, 1]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn seek_replays_a_skipped_message_which_can_be_skipped_again() {
+    let (redis, daemon, _stream, log) = setup(1).await;
+    let ids = add_keyed(&redis, ["a", "a"]).await;
+    abandon_messages(&redis);
+    redis.exec(&["HSET", FENCE, "skip:g", &format!("{}=1-1", ids[0])]);
+    rsc(&daemon, "seek orders g --to earliest --reason r").await;
+    // A client that does not follow skips makes the message pending again.
+    abandon_messages(&redis);
+    let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(ms(20)).redeliver_after(ms(20));
+    let _consumer = builder.start(failing_handler(&log, 0)).await.unwrap();
+    wait_for_row(&daemon, |row| row.state == KeyState::Failing).await;
+    skip(&daemon, &ids[0]).await.success();
+    wait_until_acked(&redis, 1).await;
+    assert_eq!(log.numbers().last(), Some(&1));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn skips_the_message_that_fails_a_batch_handler() {
+    let (redis, daemon, _stream, log) = setup(1).await;
+    let ids = add_keyed(&redis, ["a"; 3]).await;
+    let applied = log.clone();
+    let handler = move |batch: Vec<Message>| {
+        let is_faulty = batch.iter().any(|message| number(message) == 0);
+        if !is_faulty {
+            batch.iter().for_each(|message| applied.record_delivery(message));
+        }
+        std::future::ready(if is_faulty { Err("out of stock") } else { Ok(()) })
+    };
+    let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(ms(20)).redeliver_after(ms(20));
+    let _consumer = builder.start_batched(10, handler).await.unwrap();
+    wait_for_row(&daemon, |row| row.state == KeyState::Failing).await;
+    skip(&daemon, &ids[0]).await.success();
+    wait_until_acked(&redis, 1).await;
+    assert_eq!((log.numbers(), dead_letters(&redis).len()), (vec![1, 2], 1));
 }

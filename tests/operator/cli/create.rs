@@ -26,7 +26,7 @@ async fn if_not_exists_succeeds_and_reports_differences() {
     ] {
         let run = cli.run(&Vec::from_iter(format!("create {arguments} --if-not-exists").split(' '))).await;
         assert!(run.code == 0 && run.stdout.contains(result), "{arguments}: {run:?}");
-        if !result.starts_with("created") {
+        if !result.contains("create") {
             assert_eq!(run.stderr.lines().count(), warnings.len(), "{arguments}: {run:?}");
         }
         assert!(warnings.iter().all(|warning| run.stderr.contains(warning)), "{arguments}: {run:?}");

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rsc_protocol::{AssignedShard, FencingToken, HeartbeatResponse};
 use tokio::sync::watch;
 
@@ -17,6 +18,8 @@ const DEFAULT_DURATION_MS: u64 = 13_500;
 /// The member's lease, which covers all of its shards.
 pub(crate) struct MemberLease {
     pub(crate) member_id: String,
+    /// The `instanceId` that the heartbeats have. `None` until the heartbeat loop starts.
+    pub(crate) instance_id: Mutex<Option<String>>,
     pub(crate) clock: Clock,
     expires_at_micros: AtomicU64,
     duration_ms: AtomicU64,
@@ -29,6 +32,7 @@ impl MemberLease {
     pub(crate) fn new(member_id: String, clock: Clock) -> Self {
         MemberLease {
             member_id,
+            instance_id: Mutex::default(),
             clock,
             expires_at_micros: 0.into(),
             duration_ms: DEFAULT_DURATION_MS.into(),

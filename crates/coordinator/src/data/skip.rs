@@ -83,7 +83,9 @@ impl Skip {
         let entry = found.entries.get(&self.id).ok_or_else(|| self.not_pending())?;
         let owner = group.owners().get(&self.shard).map(|owner| (*owner).to_owned());
         let report = found.report.unwrap_or_default();
-        if let Some(owner) = owner.as_ref().filter(|owner| **owner != report.member_id) {
+        if let Some(owner) = &owner
+            && !report.is_from(owner, group.instance_id_of(owner))
+        {
             return Err(self.unsupported_by(owner));
         }
         let reported = report.keys.iter().find(|row| row.id == self.id);

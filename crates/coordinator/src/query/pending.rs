@@ -8,9 +8,9 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use moka::future::Cache;
 use rsc_actors::storage::Storage;
 use rsc_core::Group;
+use rsc_protocol::envelope;
 use rsc_protocol::monitoring::{EntryId, FieldText};
 use rsc_protocol::pending::{KeyReport, KeyState, PendingKey, PendingResponse, shorten_key};
-use rsc_protocol::{GroupKey, envelope};
 use rsc_store::{MessageRange, ShardPending, StoreError};
 
 /// Number of shards read concurrently.
@@ -18,6 +18,8 @@ const MAX_IN_FLIGHT: usize = 16;
 const MAX_ROWS: usize = 100;
 /// The rows that are kept for the busiest keys, however many keys are blocked.
 const MIN_BUSY_ROWS: usize = 10;
+/// The rows that are kept for running handlers, however many keys are failing.
+const MIN_RUNNING_ROWS: usize = 10;
 /// A request reads no more keys after this many bytes of messages. The next one continues.
 const MAX_READ_BYTES: u64 = 8 << 20;
 const MAX_CACHED_KEYS: u64 = 10_000;
@@ -71,7 +73,7 @@ pub(super) async fn list(
     let shards: Vec<(u32, Option<String>)> =
         group.read_set().iter().map(|shard| (shard, owner_of(shard))).collect();
     let mut shards = stream::iter(shards)
-        .map(|(shard, owner)| list_shard(storage, &group.key, shard, owner))
+        .map(|(shard, owner)| list_shard(storage, group, shard, owner))
         .buffer_unordered(MAX_IN_FLIGHT);
     let mut all = PendingResponse::default();
     while let Some(shard) = shards.try_next().await? {
@@ -90,25 +92,30 @@ fn keep_most_important(rows: &mut Vec<PendingKey>) {
         (is_busy, row.state, Reverse(row.queue_length.filter(|_| is_busy)), row.id, row.shard_index)
     });
     let mut busy = rows.split_off(rows.partition_point(|row| row.state != KeyState::Busy));
-    rows.truncate(MAX_ROWS - busy.len().min(MIN_BUSY_ROWS));
+    let max_blocked = MAX_ROWS - busy.len().min(MIN_BUSY_ROWS);
+    let running = rows.iter().filter(|row| row.state == KeyState::Running).count();
+    let failing = rows.partition_point(|row| row.state == KeyState::Failing);
+    let kept_failing = failing.min(max_blocked - running.min(MIN_RUNNING_ROWS));
+    rows.drain(kept_failing..failing);
+    rows.truncate(max_blocked);
     busy.truncate(MAX_ROWS - rows.len());
     rows.append(&mut busy);
 }
 
 async fn list_shard(
     storage: &Storage,
-    group: &GroupKey,
+    group: &Group,
     shard: u32,
     owner: Option<String>,
 ) -> Result<PendingResponse, StoreError> {
     let ShardPending { now_ms, count, mut entries, report, skips } =
-        storage.store.pending(group, shard, &[]).await?;
+        storage.store.pending(&group.key, shard, &[]).await?;
     let report = report.unwrap_or_default();
-    let is_current = owner.as_ref() == Some(&report.member_id);
+    let is_current = owner.as_deref().is_some_and(|owner| report.is_from(owner, group.instance_id_of(owner)));
     let reported: BTreeMap<EntryId, KeyReport> = report.keys.into_iter().map(|row| (row.id, row)).collect();
     let unchecked: Vec<EntryId> = reported.keys().filter(|id| !entries.contains_key(id)).copied().collect();
     if !unchecked.is_empty() {
-        entries.extend(storage.store.pending(group, shard, &unchecked).await?.entries);
+        entries.extend(storage.store.pending(&group.key, shard, &unchecked).await?.entries);
     }
 
     // A former owner's report still has the last error.

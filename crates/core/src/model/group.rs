@@ -201,6 +201,12 @@ impl Group {
             .collect()
     }
 
+    /// Returns the `instanceId` of a member's accepted incarnation, if it has one.
+    #[must_use]
+    pub fn instance_id_of(&self, member_id: &str) -> Option<&str> {
+        self.members.get(member_id)?.instance_id.as_deref()
+    }
+
     /// Returns whether a hold blocks new grants of `shard` at `now`.
     #[must_use]
     pub fn is_on_hold(&self, shard: u32, now: Timestamp) -> bool {

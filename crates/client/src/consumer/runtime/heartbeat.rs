@@ -379,7 +379,9 @@ impl<'a> HeartbeatLoop<'a> {
     }
 }
 
+/// Returns the state in which an incarnation starts, and records its ID for the shards' reports.
 fn initial_state(member: &Member, incarnation: &Incarnation) -> ConsumerState {
+    *member.lease.instance_id.lock() = Some(incarnation.instance_id.clone());
     let options = &member.context.options;
     let identity = Identity {
         member_id: member.id().to_owned(),

@@ -19,11 +19,11 @@ use std::time::Duration;
 
 use foldhash::HashMap;
 use foldhash::quality::RandomState;
-use rsc_protocol::envelope;
 use rsc_protocol::monitoring::EntryId;
-use rsc_protocol::pending::{KeyReport, KeyState, MAX_REPORTED_KEYS, shorten_error, shorten_key};
+use rsc_protocol::pending::{KeyReport, KeyState};
 
 use super::key_queue::{Disposition, KeyQueue, Status};
+use super::report_rows::{self, Candidate, Source};
 use super::slot::{FailedMessage, Ledger, Parked, Slot};
 use crate::state::{Admission, Watermarks};
 
@@ -31,8 +31,6 @@ use crate::state::{Admission, Watermarks};
 const QUEUE_WEIGHT: usize = 10;
 /// A key that is not blocked is reported if it has at least this many messages.
 const MIN_BUSY_LENGTH: usize = 10;
-/// The places in a report that go to the longest queues. The others go to the oldest blocked keys.
-const LONGEST_QUEUES: usize = 5;
 
 /// The hash of a partition key, or `None` for messages that are processed in shard order.
 ///
@@ -496,7 +494,7 @@ impl Buffer {
         self.queues.values().filter_map(KeyQueue::failed).min_by_key(|failed| failed.id)
     }
 
-    /// Returns the queue that has a message or that it waits for. Searches all queues.
+    /// Returns the queue that holds `id`, or that `id` is waiting to enter. Searches all queues.
     pub(super) fn queue_of(&self, id: EntryId) -> Option<QueueId> {
         if let Some(index) = self.waiting_position(id) {
             return Some(self.waiting[index].0);
@@ -543,37 +541,33 @@ impl Buffer {
         queues.filter_map(|(queue_id, queue)| Some((queue.first()?.0, *queue_id)))
     }
 
-    /// Returns the number of blocked keys, and the oldest of them with the longest queues.
+    /// Returns the number of blocked keys, and rows for the most urgent of them plus the longest
+    /// remaining queues.
     ///
-    /// A handler blocks its key if it started by `slow_since`.
-    pub(super) fn report(&self, slow_since: Duration) -> (usize, Vec<KeyReport>) {
-        let mut rows = Vec::new();
+    /// A handler blocks its key if it started by `slow_since`. `left_pending` competes for the same rows.
+    pub(super) fn report<'a>(
+        &'a self,
+        slow_since: Duration,
+        left_pending: impl IntoIterator<Item = &'a KeyReport>,
+    ) -> (usize, Vec<KeyReport>) {
+        let mut candidates = Vec::new();
         for (queue_id, queue) in &self.queues {
             let Some((id, attempts)) = queue.first() else { continue };
             let state = queue.state(slow_since);
             // A message without a key delays all later ones.
             let length = queue.len() + if queue_id.is_none() { self.waiting.len() } else { 0 };
             if state != KeyState::Busy || length >= MIN_BUSY_LENGTH {
-                rows.push((state, id, attempts, length, queue));
+                let source = Source::Queue(queue);
+                candidates.push(Candidate { id, state, attempts, queue_length: length as u64, source });
             }
         }
-        let blocked = rows.iter().filter(|(state, ..)| *state != KeyState::Busy).count();
-        rows.sort_unstable_by_key(|(state, id, ..)| (*state, *id));
-        let oldest = blocked.min(MAX_REPORTED_KEYS - LONGEST_QUEUES);
-        rows[oldest..].sort_by_key(|(.., length, _)| Reverse(*length));
-        let reports = rows.into_iter().take(MAX_REPORTED_KEYS).map(|(state, id, attempts, length, queue)| {
-            let key = queue.slots.front().and_then(|slot| slot.entry.reserved(envelope::KEY));
-            let last_error = queue.failed().map(|failed| shorten_error(&failed.failure.error).to_owned());
-            KeyReport {
-                id,
-                state,
-                key: key.map(shorten_key),
-                attempts,
-                last_error,
-                queue_length: length as u64,
+        for row in left_pending {
+            // The message may be in the buffer again, for its next attempt.
+            if candidates.iter().all(|candidate| candidate.id != row.id) {
+                candidates.push(Candidate::left_pending(row));
             }
-        });
-        (blocked, reports.collect())
+        }
+        report_rows::select(candidates)
     }
 
     /// Removes all messages. Returns the attempts of those whose delivery count in Redis is too high.

@@ -1,5 +1,7 @@
+use rsc_protocol::envelope;
 use rsc_protocol::hash::key_hash;
 use rsc_protocol::ordering::{HeldKey, KeyWatermark};
+use rsc_protocol::pending::MAX_REPORTED_KEYS;
 
 use super::*;
 use crate::consumer::entries;
@@ -112,9 +114,29 @@ fn reports_the_longest_queue_among_many_blocked_keys() {
     let busy = Shard::new(&format!("{blocked}{}", "a".repeat(12)), Watermarks::default());
     shard.messages = busy.messages;
     (26..38).for_each(|number| shard.push(number));
-    let (count, keys) = shard.buffer.report(Duration::ZERO);
+    let (count, keys) = shard.buffer.report(Duration::ZERO, []);
     assert_eq!((count, keys.len(), keys[0].state), (26, MAX_REPORTED_KEYS, KeyState::Delayed));
     assert!(keys.iter().any(|key| key.state == KeyState::Busy && key.queue_length == 12));
+}
+
+#[test]
+fn failures_do_not_hide_a_running_handler_or_a_long_queue() {
+    let mut shard = Shard::new("a", Watermarks::default());
+    shard.take(1, &[0]);
+    shard.messages = Shard::new(&format!("a{}", "b".repeat(12)), Watermarks::default()).messages;
+    (1..13).for_each(|number| shard.push(number));
+    let failure = |milliseconds| KeyReport {
+        id: EntryId { milliseconds, sequence: 0 },
+        state: KeyState::Failing,
+        key: None,
+        attempts: 1,
+        last_error: None,
+        queue_length: 1,
+    };
+    let left_pending: Vec<KeyReport> = (100..120).map(failure).collect();
+    let (blocked, rows) = shard.buffer.report(Duration::ZERO, &left_pending);
+    assert_eq!((blocked, rows.len(), rows[0].state), (21, MAX_REPORTED_KEYS, KeyState::Running));
+    assert!(rows.iter().any(|row| row.state == KeyState::Busy));
 }
 
 #[test]

@@ -11,7 +11,7 @@ use ::redis::Value;
 use futures_util::future::join;
 use rsc_protocol::keys::fence_key;
 use rsc_protocol::monitoring::EntryId;
-use rsc_protocol::pending::{REPORT_FIELD_PREFIX, SKIP_FIELD_PREFIX, SKIPS_LUA, ShardReport, parse_skips};
+use rsc_protocol::pending::{REPORT_FIELD_PREFIX, SKIP_FIELD_PREFIX, SKIPS_LUA, parse_skips};
 use rsc_redis::CommandError;
 use tokio::time::sleep;
 
@@ -41,7 +41,7 @@ return skips";
 /// This precedes the first claim, so that a skipped message cannot crash another owner. It also
 /// precedes the first read, after which a skip from before a seek would match a replayed message.
 pub(super) async fn start(session: &ShardSession) -> Result<(), CommandError> {
-    let (applied, _) = join(apply_skips(session), store(session, &empty_report(session))).await;
+    let (applied, _) = join(apply_skips(session), store(session, &session.empty_report().encode())).await;
     match applied {
         // The fence is denied or damaged, which must not stop the shard.
         Err(CommandError::Rejected(error)) if error.is_command_unavailable() || error.code == "WRONGTYPE" => {
@@ -53,7 +53,7 @@ pub(super) async fn start(session: &ShardSession) -> Result<(), CommandError> {
 
 /// Runs beside the shard's reader, which reports any trouble with Redis.
 pub(crate) async fn run(session: &ShardSession) -> Infallible {
-    let empty = empty_report(session);
+    let empty = session.empty_report().encode();
     let mut stored = empty.clone();
     let mut rounds = 0_usize;
     loop {
@@ -94,10 +94,6 @@ async fn forget_acknowledged(session: &ShardSession, round: usize) -> Result<(),
     }
     session.forget(messages);
     Ok(())
-}
-
-fn empty_report(session: &ShardSession) -> String {
-    ShardReport { member_id: session.lease.member.member_id.clone(), ..ShardReport::default() }.encode()
 }
 
 /// Stores a report, unless the session cannot run scripts and so could not follow a skip.

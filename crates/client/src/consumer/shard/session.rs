@@ -16,8 +16,9 @@ use super::budget::Budget;
 use super::buffer::{Buffer, FetchPlan, QueueId, Removal};
 use super::fence::Owner;
 use super::key_queue::Disposition;
+use super::left_pending::LeftPending;
 use super::ready::{BatchLimits, ReadyQueue};
-use super::removals::{Cause, Removals};
+use super::skips::{Cause, Skips};
 use super::slot::{FailedMessage, Slot};
 use crate::consumer::context::Context;
 use crate::consumer::entries::Entry;
@@ -56,7 +57,8 @@ struct State {
     tracked_ids: HashSet<EntryId>,
     /// The earliest redelivery time of each message that was left pending.
     retry_at: HashMap<EntryId, Duration>,
-    removals: Removals,
+    skips: Skips,
+    left_pending: LeftPending,
     /// The size of recent messages, in bytes. It rises immediately and falls gradually.
     message_size: usize,
     progress: Progress,
@@ -114,7 +116,8 @@ impl ShardSession {
             finished: Vec::new(),
             tracked_ids: HashSet::default(),
             retry_at: HashMap::default(),
-            removals: Removals::default(),
+            skips: Skips::default(),
+            left_pending: LeftPending::default(),
             message_size: INITIAL_MESSAGE_SIZE,
             progress,
         };
@@ -258,7 +261,7 @@ impl ShardSession {
             state.message_size = largest.max(state.message_size / 8);
             for slot in slots {
                 let entry = Arc::clone(&slot.entry);
-                if state.removals.was_skipped(entry.position) || !state.tracked_ids.insert(entry.position) {
+                if state.skips.was_skipped(entry.position) || !state.tracked_ids.insert(entry.position) {
                     continue;
                 }
                 state.retry_at.remove(&entry.position);
@@ -412,9 +415,9 @@ impl ShardSession {
             state.progress.running -= 1;
             state.progress.handled_at = now;
             let finished_before = state.finished.len();
-            state.removals.record_result(&slot, disposition);
+            state.left_pending.record_result(&slot, disposition);
             state.buffer.settle(queue, slot, disposition, now, &mut state.finished);
-            for (id, cause) in state.removals.take_deferred(queue) {
+            for (id, cause) in state.skips.take_deferred(queue) {
                 state.remove(queue, id, cause);
             }
             for index in finished_before..state.finished.len() {
@@ -493,20 +496,30 @@ impl ShardSession {
         let state = self.state.lock();
         let now = self.context.clock.now();
         !state.tracked_ids.is_empty()
-            || !state.removals.is_empty()
+            || !state.skips.is_empty()
+            || !state.left_pending.is_empty()
             || state.retry_at.values().any(|until| now < *until)
     }
 
     /// Returns the blocked and the busiest keys.
     pub(super) fn report(&self) -> ShardReport {
         let state = self.state.lock();
-        let (blocked, mut keys) = state.buffer.report(self.context.clock.now().saturating_sub(STUCK_AFTER));
-        let left_pending =
-            state.removals.left_pending().filter(|row| !keys.iter().any(|key| key.id == row.id));
-        let left_pending: Vec<_> = left_pending.cloned().collect();
-        let blocked_keys = (blocked + left_pending.len()) as u64;
-        keys.splice(..0, left_pending);
-        ShardReport { member_id: self.lease.member.member_id.clone(), blocked_keys, keys }
+        let slow_since = self.context.clock.now().saturating_sub(STUCK_AFTER);
+        let (blocked, keys) = state.buffer.report(slow_since, state.left_pending.rows());
+        // Only the oldest of the messages that were left pending have a row.
+        let with_row = state.left_pending.rows().filter(|row| state.retry_at.contains_key(&row.id)).count();
+        let blocked_keys = (blocked + state.retry_at.len() - with_row) as u64;
+        ShardReport { blocked_keys, keys, ..self.empty_report() }
+    }
+
+    /// Returns a report that only identifies its author.
+    pub(super) fn empty_report(&self) -> ShardReport {
+        let member = &self.lease.member;
+        ShardReport {
+            member_id: member.member_id.clone(),
+            instance_id: member.instance_id.lock().clone(),
+            ..ShardReport::default()
+        }
     }
 
     /// Returns some of the messages that wait for a retry: the oldest, and other ones in each `round`.
@@ -515,7 +528,7 @@ impl ShardSession {
     pub(super) fn retried_messages(&self, round: usize) -> BTreeMap<EntryId, Option<QueueId>> {
         let state = self.state.lock();
         let mut retried: Vec<_> = state.buffer.retried().map(|(id, queue)| (id, Some(queue))).collect();
-        let left_pending: Vec<_> = state.removals.left_pending().map(|row| (row.id, None)).collect();
+        let left_pending: Vec<_> = state.left_pending.rows().map(|row| (row.id, None)).collect();
         drop(state);
         retried.sort_unstable();
         let (oldest, others) = retried.split_at(retried.len().min(MAX_REPORTED_KEYS));
@@ -528,7 +541,7 @@ impl ShardSession {
     pub(super) fn forget(&self, messages: BTreeMap<EntryId, Option<QueueId>>) {
         self.update(|state| {
             for (id, queue) in messages {
-                state.removals.forget_failure(id);
+                state.forget_failure(id);
                 if let Some(queue) = queue {
                     state.remove(queue, id, Cause::NotPending);
                 }
@@ -540,9 +553,10 @@ impl ShardSession {
     pub(super) fn skip(&self, ids: impl Iterator<Item = EntryId>) {
         let now = self.context.clock.now();
         self.update(|state| {
-            state.removals.expire(now);
+            state.skips.expire(now);
             for id in ids {
-                if state.removals.record_skip(id, now) {
+                state.forget_failure(id);
+                if state.skips.record_skip(id, now) {
                     tracing::warn!(stream = self.key(), %id, "message skipped by an operator");
                 }
                 if state.tracked_ids.insert(id) {
@@ -566,13 +580,20 @@ impl State {
         self.tracked_ids.len() - self.buffer.parked()
     }
 
+    /// Stops reporting and redelivering a message that was left pending.
+    fn forget_failure(&mut self, id: EntryId) {
+        self.left_pending.forget(id);
+        self.retry_at.remove(&id);
+    }
+
     /// Takes a message out of the buffer, now or when its attempt has ended.
     fn remove(&mut self, queue: QueueId, id: EntryId, cause: Cause) {
         match (self.buffer.remove(queue, id), cause) {
             (Removal::Removed, Cause::Skipped) => self.finished.push((id, Disposition::Ack)),
-            // If Redis has lost the delivery instead, an acknowledgement could finish the next one.
+            // Do not acknowledge: if a failover lost the delivery, Redis delivers the message again, and
+            // an `XACK` would drop it.
             (Removal::Removed, Cause::NotPending) => drop(self.tracked_ids.remove(&id)),
-            (Removal::HandedOut, _) => self.removals.defer(queue, id, cause),
+            (Removal::HandedOut, _) => self.skips.defer(queue, id, cause),
             (Removal::Absent, _) => {}
         }
     }

@@ -1,0 +1,53 @@
+//! Remembers the errors of messages that were left pending, which the buffer does not have.
+
+use std::collections::BTreeMap;
+
+use rsc_protocol::envelope;
+use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::pending::{KeyReport, KeyState, MAX_REPORTED_KEYS, shorten_error, shorten_key};
+
+use super::key_queue::Disposition;
+use super::slot::Slot;
+
+/// A report row for each of the oldest messages that failed and were left pending.
+#[derive(Debug, Default)]
+pub(super) struct LeftPending {
+    rows: BTreeMap<EntryId, KeyReport>,
+}
+
+impl LeftPending {
+    pub(super) fn is_empty(&self) -> bool {
+        self.rows.is_empty()
+    }
+
+    /// Keeps the error of a message that is left pending, until it is acknowledged.
+    pub(super) fn record_result(&mut self, slot: &Slot, disposition: Disposition) {
+        let id = slot.entry.position;
+        match (disposition, &slot.failure) {
+            (Disposition::Ack, _) => self.forget(id),
+            (Disposition::LeavePending, Some(failure)) => {
+                let report = KeyReport {
+                    id,
+                    state: KeyState::Failing,
+                    key: slot.entry.reserved(envelope::KEY).map(shorten_key),
+                    attempts: slot.attempts,
+                    last_error: Some(shorten_error(&failure.error).to_owned()),
+                    queue_length: 1,
+                };
+                self.rows.insert(id, report);
+                if self.rows.len() > MAX_REPORTED_KEYS {
+                    self.rows.pop_last();
+                }
+            }
+            _ => {}
+        }
+    }
+
+    pub(super) fn forget(&mut self, id: EntryId) {
+        self.rows.remove(&id);
+    }
+
+    pub(super) fn rows(&self) -> impl Iterator<Item = &KeyReport> {
+        self.rows.values()
+    }
+}
