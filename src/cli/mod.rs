@@ -50,8 +50,8 @@ pub(crate) enum Command {
     /// Hash a password from standard input for security.users
     HashPassword,
     // Variants without a doc comment take their help text from the argument struct.
-    Consume(ConsumeArguments),
-    Produce(ProduceArguments),
+    Consume(Box<ConsumeArguments>),
+    Produce(Box<ProduceArguments>),
     /// Diagnose configuration and Redis problems
     Doctor(DoctorArguments),
     /// Repair missing shards or the group index
