@@ -192,6 +192,24 @@ async fn reports_trimming_to_the_group_that_had_not_read() {
 }
 
 #[tokio::test]
+async fn deleting_an_unread_message_in_the_middle_is_not_trimming() {
+    let redis = RedisServer::start();
+    let daemon = daemon(&redis).start();
+    let api = daemon.api();
+    let stream = consumed_stream(&api, &["billing"]).await;
+    sample(&api, stream.group(), |lag| lag.total.is_some()).await;
+    let script = "for i = 1, 50 do redis.call('XADD', KEYS[1], i .. '-0', 'n', i) end
+                  redis.call('XDEL', KEYS[1], '25-0')";
+    redis.exec(&["EVAL", script, "1", "orders:0"]);
+    let lag = sample(&api, stream.group(), |lag| lag.total.is_some_and(|total| total.lag == 49)).await;
+    assert!(lag.problems.iter().all(|problem| problem.kind != Kind::Trimmed), "{lag:?}");
+
+    run(&redis, "XTRIM orders:0 MINID 11-0").await;
+    let message = problem(&api, stream.group(), Kind::Trimmed).await.message;
+    assert!(message.ends_with("trimming removed at least 10 unread messages"), "{message}");
+}
+
+#[tokio::test]
 async fn reports_trimming_of_pending_messages() {
     let redis = RedisServer::start();
     let daemon = daemon(&redis).start();

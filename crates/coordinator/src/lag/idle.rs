@@ -323,7 +323,7 @@ mod tests {
             first_id: next_id,
             last_generated_id: next_id,
             entries_added: Some(unread),
-            has_deletions: false,
+            max_deleted_id: None,
             fence_epoch: None,
             groups: [("g".to_owned(), GroupSample { unread, next_id, ..GroupSample::default() })].into(),
             cost: 1,

@@ -208,6 +208,11 @@ fn count_trimmed(
     // Messages from before the group existed may have been trimmed before it existed.
     let is_in_lifetime =
         |id: EntryId| (unix_millis(created_at)..=unix_millis(stream.now)).contains(&id.milliseconds);
+    // The counters of Redis do not tell trimming from `XDEL`, which is deliberate.
+    let deleted = stream.max_deleted_id.unwrap_or(EntryId::MIN);
+    let may_have_deletions = stream.has_large_messages || deleted > EntryId::MIN;
+    let has_deletion_in_middle = stream.first_id.is_some_and(|first| deleted > first);
+    let skipped = group.skipped.filter(|_| !(group.is_at_start && has_deletion_in_middle));
     let removed = removed_id(stream, group);
     let has_new_gap = removed > group.cursor
         && is_in_lifetime(removed)
@@ -220,16 +225,16 @@ fn count_trimmed(
         let is_new = stream.now.since(created_at) < NEW_GROUP_MS;
         let is_relevant = match group.is_at_start {
             true => has_read || first.is_some_and(is_in_lifetime),
-            false => is_new && !stream.has_deletions,
+            false => is_new && !may_have_deletions,
         };
-        return match group.skipped {
+        return match skipped {
             Some(skipped) if is_relevant => skipped,
             _ => u64::from(has_new_gap),
         };
     };
-    if let (Some(before), Some(now)) = (previous.skipped, group.skipped) {
-        // `XDEL` is deliberate, but is indistinguishable from trimming at the start of the stream.
-        return if group.is_at_start || !stream.has_deletions { now.saturating_sub(before) } else { 0 };
+    if let (Some(before), Some(now)) = (previous.skipped, skipped) {
+        // At the start of the stream, any removal counts as trimming.
+        return if group.is_at_start || !may_have_deletions { now.saturating_sub(before) } else { 0 };
     }
     // Without counters, a message was trimmed if it was next in line and is gone undelivered.
     let expected = previous.head.as_ref().and_then(|head| head.next_id);

@@ -70,7 +70,7 @@ fn sample_waiting<const N: usize>(
                 first_id: Some(id(1)),
                 last_generated_id: Some(id(1_000)),
                 entries_added: None,
-                has_deletions: false,
+                max_deleted_id: None,
                 fence_epoch: None,
                 groups: [("g".to_owned(), group)].into(),
                 cost: 1,

@@ -42,8 +42,8 @@ pub struct StreamSample {
     pub last_generated_id: Option<EntryId>,
     /// Number of messages ever added. `None` before Redis 7. With large messages, a lower bound or `None`.
     pub entries_added: Option<u64>,
-    /// Whether `XDEL` may have removed a message. Before Redis 7, only set with large messages.
-    pub has_deletions: bool,
+    /// The highest ID that `XDEL` has removed, or `0-0`. `None` before Redis 7, and with large messages.
+    pub max_deleted_id: Option<EntryId>,
     /// The epoch of the shard's fence, or 0 without one. `None` if it was not or could not be read.
     pub fence_epoch: Option<u64>,
     /// The requested groups that exist on the stream.

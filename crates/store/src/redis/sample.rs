@@ -59,7 +59,7 @@ impl RedisStore {
             first_id: optional(next()?, parse_id)?,
             last_generated_id: optional(next()?, parse_id)?,
             entries_added: optional(next()?, number)?,
-            has_deletions: number(next()?)? != 0,
+            max_deleted_id: optional(next()?, parse_id)?,
             fence_epoch: optional(next()?, text)?.and_then(|epoch| epoch.parse().ok()),
             groups: list(next()?)?.into_iter().map(parse_group).collect::<Result<_, _>>()?,
             cost: number(next()?)?,

@@ -2,7 +2,7 @@
 -- KEYS: 1 shard stream, optionally 2 its fence
 -- ARGV: 1 the last ID that counts as unread, or '', then the groups to measure, or none for all
 -- Returns { 'stream', time, length, memory, has large messages, first ID, last generated ID, entries
--- added, has deletions, fence epoch, rows, cost, deferred groups }. Each row is: { name, cursor,
+-- added, max deleted ID, fence epoch, rows, cost, deferred groups }. Each row is: { name, cursor,
 -- unread, is estimate, pending, next ID, oldest pending ID, is at start, skipped, trimmed pending }
 
 -- The search for the oldest pending message skips at most this many runs of dangling entries.
@@ -75,8 +75,7 @@ for _, group in ipairs(all_groups) do
     end
   end
 end
-local has_deletions = has_large_messages or (stream['max-deleted-entry-id'] or '0-0') ~= '0-0'
 local epoch = KEYS[2] and (redis.call('HMGET', KEYS[2], 'epoch')[1] or '0')
 return with_cache({ 'stream', time_ms(), length, shard_memory(), has_large_messages and 1 or 0,
-  first_id or false, stream['last-generated-id'] or false, added or false, has_deletions and 1 or 0,
-  epoch or false, rows, math.floor(cost), deferred })
+  first_id or false, stream['last-generated-id'] or false, added or false,
+  stream['max-deleted-entry-id'] or false, epoch or false, rows, math.floor(cost), deferred })
