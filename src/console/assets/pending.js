@@ -105,7 +105,7 @@ export class PendingKeys {
       count(row.attempts),
       amount(row.queueLength),
       row.lastError === null ? null : h("span", { class: "last-error" }, row.lastError),
-      NOT_AT_FAULT.includes(row.state)
+      row.isSkipped || NOT_AT_FAULT.includes(row.state)
         ? null
         : button("Skip", () => this.skip(row), { class: "small danger-text", "data-key": `skip-${name}` }),
     ];

@@ -94,7 +94,7 @@ pub(crate) async fn pending(client: &Client, screen: &Screen, arguments: &Pendin
         "to see the first message: {}",
         shell_command("pending", &[stream, group], &flags)
     ))?;
-    if matches!(first.state, KeyState::Busy | KeyState::Held) {
+    if first.is_skipped || matches!(first.state, KeyState::Busy | KeyState::Held) {
         return Ok(());
     }
     let skip = shell_command("skip", &[stream, group], &format!("{flags} --reason TEXT"));
