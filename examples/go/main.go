@@ -13,6 +13,7 @@ import (
 
 type message struct {
 	ID     string            `json:"id,omitempty"`
+	Shard  int               `json:"shard,omitempty"`
 	Key    string            `json:"key"`
 	Fields map[string]string `json:"fields"`
 }
@@ -74,7 +75,8 @@ func handle(response http.ResponseWriter, request *http.Request) {
 		http.Error(response, "the order has no customer", http.StatusUnprocessableEntity)
 		return
 	}
-	if err := publish(message{Key: order.Key, Fields: map[string]string{"order": order.ID}}); err != nil {
+	reference := fmt.Sprintf("%d/%s", order.Shard, order.ID) // an ID is unique only within its shard
+	if err := publish(message{Key: order.Key, Fields: map[string]string{"order": reference}}); err != nil {
 		http.Error(response, err.Error(), http.StatusInternalServerError)
 		return
 	}

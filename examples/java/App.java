@@ -22,7 +22,8 @@ public class App {
     static final HttpClient CLIENT = HttpClient.newBuilder().version(HttpClient.Version.HTTP_1_1).build();
     // The JDK has no JSON parser. Use Jackson or Gson instead of this pattern.
     static final String STRING = "(\"(?:[^\"\\\\]|\\\\.)*+\")";
-    static final Pattern ID_AND_KEY = Pattern.compile("\\{\"id\":" + STRING + ",\"key\":" + STRING);
+    static final Pattern ID_KEY_AND_SHARD =
+        Pattern.compile("\\{\"id\":\"([0-9-]+)\",\"key\":" + STRING + ",\"shard\":([0-9]+)");
 
     static void publish(String messages) throws IOException, InterruptedException {
         var request = HttpRequest.newBuilder(PUBLISH_URL)
@@ -45,13 +46,14 @@ public class App {
             respond(exchange, 401, "wrong secret");
             return;
         }
-        var order = ID_AND_KEY.matcher(new String(exchange.getRequestBody().readAllBytes(), UTF_8));
+        var order = ID_KEY_AND_SHARD.matcher(new String(exchange.getRequestBody().readAllBytes(), UTF_8));
         if (!order.lookingAt()) {
             respond(exchange, 422, "the order has no customer"); // no retry can fix this
             return;
         }
         try {
-            publish("[{\"key\":%s,\"fields\":{\"order\":%s}}]".formatted(order.group(2), order.group(1)));
+            var reference = order.group(3) + "/" + order.group(1); // an ID is unique only within its shard
+            publish("[{\"key\":%s,\"fields\":{\"order\":\"%s\"}}]".formatted(order.group(2), reference));
         } catch (IOException | InterruptedException error) {
             respond(exchange, 500, error.toString());
             return;

@@ -18,7 +18,8 @@ async function handle(request) {
   if (request.headers.authorization !== credentials.authorization) return [401, "wrong secret"];
   const order = await json(request);
   if (!order.key) return [422, "the order has no customer"]; // no retry can fix this
-  await publish([{ key: order.key, fields: { order: order.id } }]);
+  const reference = `${order.shard}/${order.id}`; // an ID is unique only within its shard
+  await publish([{ key: order.key, fields: { order: reference } }]);
   return [204]; // acknowledges the message
 }
 

@@ -52,7 +52,8 @@ async fn check(application: &mut Command) {
             fixture.redis.command(&["XRANGE", key, "-", "+"]).await;
         entries.iter().map(|(_, fields)| fields[field].clone()).collect()
     };
-    assert_eq!(read("invoices:0", "order").await, ids);
+    let references: Vec<String> = ids.iter().map(|id| format!("0/{id}")).collect();
+    assert_eq!(read("invoices:0", "order").await, references);
     assert_eq!(read("invoices:0", "rsc-key").await, [KEY; 3]);
     assert_eq!(read("orders:g:dlq", "rsc-error").await, ["HTTP 422: the order has no customer"]);
 }
