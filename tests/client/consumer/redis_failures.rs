@@ -175,7 +175,7 @@ async fn releases_shards_while_only_it_cannot_use_redis() {
         set_fault(true);
         wait_until("b owns both shards", async || b.owned_shards().len() == 2).await;
         assert!(started.elapsed() < ms(2 * LEASE_MS), "released after {:?}", started.elapsed());
-        assert!(a.health().await.to_string().contains("left the group: redis"), "{}", a.health().await);
+        assert!(a.health().await.to_string().contains("not in the group: redis"), "{}", a.health().await);
         set_fault(false);
         wait_until("a rejoins", is_balanced).await;
     }

@@ -140,7 +140,7 @@ pub(super) fn member(member: &Member) -> MemberHealth {
         lease_remaining: if reason_to_stay_out.is_some() { Duration::ZERO } else { member.lease.remaining() },
         since_heartbeat: status.last_success_at.map(|at| now.saturating_sub(at)),
         last_error: reason_to_stay_out
-            .map(|reason| format!("left the group: {reason}"))
+            .map(|reason| format!("not in the group: {reason}"))
             .or(status.last_error),
         is_terminated: member.is_terminated(),
     }

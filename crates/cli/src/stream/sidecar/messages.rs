@@ -1,5 +1,6 @@
 //! Parses the body of `POST /publish`, and rejects every message that the producer would reject.
 
+use std::collections::HashSet;
 use std::fmt;
 
 use base64::Engine;
@@ -101,10 +102,14 @@ impl Unchecked {
         if !(1..=MAX_PUBLISH_FIELDS).contains(&fields) {
             return Err(field_count_error());
         }
-        if let Some((name, _)) =
-            text.iter().chain(&binary).find(|(name, _)| envelope::is_reserved(name.as_bytes()))
-        {
-            return Err(format!("the field name {name:?} is reserved"));
+        let mut names = HashSet::new();
+        for (name, _) in text.iter().chain(&binary) {
+            if envelope::is_reserved(name.as_bytes()) {
+                return Err(format!("the field name {name:?} is reserved"));
+            }
+            if !names.insert(name) {
+                return Err(format!("the field name {name:?} appears twice"));
+            }
         }
         for (name, value) in text {
             message = message.field(name, value);

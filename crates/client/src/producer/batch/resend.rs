@@ -24,7 +24,7 @@ const MAX_SENDS: u32 = 3;
 /// Why a batch cannot have a receipt. None of its messages was written.
 #[derive(Debug, Error)]
 pub(super) enum ReceiptUnavailable {
-    #[error("{}; allow +evalsha +eval on the shards, and +get +set on their receipts", .0.message)]
+    #[error("{}; receipts need +get +set on STREAM:receipt:*, as well as +evalsha +eval", .0.message)]
     Denied(Box<ServerError>),
     #[error(transparent)]
     Rejected(Box<ServerError>),
