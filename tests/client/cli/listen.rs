@@ -105,6 +105,7 @@ async fn rejected_request_publishes_nothing() {
         (r#"{"fields":{"n":"1"}}"#, "[1]: a message needs either key or keyBase64"),
         (r#"{"key":"k","fields":{}}"#, "1 to 3900 fields"),
         (r#"{"key":"k","binaryFields":{"rsc-epoch":""}}"#, "reserved"),
+        (r#"{"key":"k","fields":{"n":"1"},"binaryFields":{"n":""}}"#, "appears twice"),
         (r#"{"key":"k","binaryFields":{"raw":"*"}}"#, "base64"),
         (r#"["k",null,{"n":"1"},null]"#, "expected an object"),
         (&format!("{MESSAGE}]["), "trailing characters"),

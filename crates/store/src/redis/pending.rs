@@ -24,7 +24,8 @@ impl PendingMessages for RedisStore {
         ids: &[EntryId],
     ) -> Result<ShardPending, StoreError> {
         let prefix = group.stream_prefix();
-        let (key, fence) = (shard_key(prefix, shard), fence_key(prefix, shard));
+        let key = shard_key(prefix, shard);
+        let fence = fence_key(prefix, shard);
         let mut arguments = vec![group.consumer_group().to_owned(), MAX_REPORT_BYTES.to_string()];
         arguments.extend(ids.iter().map(EntryId::to_string));
         let reply = self.run_bulk(&SCRIPTS.pending, &[&key, &fence], &arguments).await?;
@@ -62,7 +63,8 @@ impl PendingMessages for RedisStore {
         step: SkipStep,
     ) -> Result<SkipOutcome, StoreError> {
         let prefix = group.stream_prefix();
-        let (key, fence) = (shard_key(prefix, shard), fence_key(prefix, shard));
+        let key = shard_key(prefix, shard);
+        let fence = fence_key(prefix, shard);
         let (name, value, condition) = match step {
             SkipStep::Record { dead_letter, replaces } => {
                 ("RECORD", dead_letter.to_string(), replaces.map(|id| id.to_string()))
@@ -71,7 +73,8 @@ impl PendingMessages for RedisStore {
                 ("ACKNOWLEDGE", deliveries.to_string(), idle_ms.map(|idle| idle.to_string()))
             }
         };
-        let (id, condition) = (id.to_string(), condition.unwrap_or_default());
+        let id = id.to_string();
+        let condition = condition.unwrap_or_default();
         let arguments = [group.consumer_group(), &id, name, &value, &condition];
         match text(self.run_bulk(&SCRIPTS.skip, &[&key, &fence], &arguments).await?)?.as_str() {
             "done" => Ok(SkipOutcome::Done),
