@@ -97,8 +97,10 @@ async fn publishes_in_order_and_returns_each_outcome() {
 async fn rejected_request_publishes_nothing() {
     let fixture = Fixture::new(1).await;
     let (_process, address) = start(&fixture, &[]).await;
-    let with_fields =
-        |count: usize| format!(r#"{{"key":"k","fields":{{{}}}}}"#, vec![r#""a":"""#; count].join(","));
+    let with_fields = |count: usize| {
+        let fields: Vec<String> = (0..count).map(|name| format!(r#""{name}":"""#)).collect();
+        format!(r#"{{"key":"k","fields":{{{}}}}}"#, fields.join(","))
+    };
     for (second, expected) in [
         (r#"{"key":"k","fields":{"n":1}}"#, "[1].fields.n: invalid type"),
         (r#"{"key":"k","feilds":{"n":"1"}}"#, "unknown field `feilds`"),
