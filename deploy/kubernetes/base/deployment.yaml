@@ -28,7 +28,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: rsc
-          image: redis-stream-coordinator:0.2.0
+          image: redis-stream-coordinator:0.3.0
           args: [serve]
           ports:
             - name: http

@@ -25,7 +25,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: billing
-          image: redis-stream-coordinator:0.2.0
+          image: redis-stream-coordinator:0.3.0
           args:
             - consume
             - orders

@@ -25,7 +25,7 @@ spec:
       initContainers:
         - name: producer
           restartPolicy: Always
-          image: redis-stream-coordinator:0.2.0
+          image: redis-stream-coordinator:0.3.0
           args:
             - produce
             - invoices
@@ -63,7 +63,7 @@ spec:
           image: registry.example.org/billing
       containers:
         - name: consumer
-          image: redis-stream-coordinator:0.2.0
+          image: redis-stream-coordinator:0.3.0
           args:
             - consume
             - orders
