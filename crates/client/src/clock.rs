@@ -5,7 +5,7 @@ use std::time::Duration;
 /// Upper bound on configured durations, so that adding one to an instant cannot overflow.
 pub(crate) const MAX_DURATION: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
-/// A monotonic clock that keeps running while a Linux machine is suspended.
+/// A monotonic clock that keeps running while a Linux or macOS machine is suspended.
 ///
 /// [`std::time::Instant`] stops during suspend, which would make an expired lease appear valid.
 #[derive(Clone, Copy, Debug)]
@@ -24,14 +24,19 @@ impl Clock {
     }
 }
 
-#[cfg(target_os = "linux")]
+#[cfg(any(target_os = "linux", target_os = "macos"))]
 fn monotonic_now() -> Duration {
-    let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
+    #[cfg(target_os = "linux")]
+    let clock = rustix::time::ClockId::Boottime;
+    // On macOS, this clock advances during sleep, and the one behind `Instant` does not.
+    #[cfg(target_os = "macos")]
+    let clock = rustix::time::ClockId::Monotonic;
+    let time = rustix::time::clock_gettime(clock);
     let seconds = u64::try_from(time.tv_sec).unwrap_or_default();
     Duration::new(seconds, u32::try_from(time.tv_nsec).unwrap_or_default())
 }
 
-#[cfg(not(target_os = "linux"))]
+#[cfg(not(any(target_os = "linux", target_os = "macos")))]
 fn monotonic_now() -> Duration {
     static ORIGIN: std::sync::OnceLock<std::time::Instant> = std::sync::OnceLock::new();
     ORIGIN.get_or_init(std::time::Instant::now).elapsed()
