@@ -30,8 +30,10 @@ use crate::services::connections::ConnectionTable;
 /// the response.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The kernel closes a connection whose peer accepts no data for this long.
+#[cfg(target_os = "linux")]
 const SEND_TIMEOUT: Duration = Duration::from_secs(15);
 /// Limits the unsent data per socket. The kernel would take megabytes, charged to our container.
+#[cfg(target_os = "linux")]
 const MAX_UNSENT_BYTES: u32 = 64 << 10;
 const BACKLOG: i32 = 2_048;
 /// File descriptors that are kept for Redis connections and files, up to a quarter of the limit.
@@ -96,7 +98,9 @@ fn bind(address: SocketAddr) -> std::io::Result<std::net::TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_reuse_address(true)?;
     socket.set_tcp_nodelay(true)?;
+    #[cfg(target_os = "linux")]
     socket.set_tcp_user_timeout(Some(SEND_TIMEOUT))?;
+    #[cfg(target_os = "linux")]
     socket.set_tcp_notsent_lowat(MAX_UNSENT_BYTES)?;
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;

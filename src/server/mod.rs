@@ -50,8 +50,12 @@ pub(crate) fn run(config: Config) -> anyhow::Result<ExitCode> {
 /// Raises the soft limit to the hard limit. Each member holds a connection, and 1,024 is a common
 /// default.
 fn raise_open_file_limit() {
+    /// macOS reports no hard limit, but only guarantees this many descriptors (`OPEN_MAX`).
+    const MACOS_LIMIT: u64 = 10_240;
+
     let limit = getrlimit(Resource::Nofile);
-    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
+    let raised = limit.maximum.or(limit.current.map(|current| current.max(MACOS_LIMIT)));
+    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: raised, ..limit }) {
         tracing::warn!(%error, limit = limit.current, "failed to raise the open file limit");
     }
 }
