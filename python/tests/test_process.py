@@ -2,6 +2,7 @@
 
 import fcntl
 import signal
+import sys
 
 import pytest
 from servers import Servers
@@ -153,6 +154,7 @@ def test_inherited_objects_raise_after_fork(servers: Servers, stream: Stream) ->
     assert len({line for line in lines if line.startswith("member ")}) == 3 and len(lines) == 19
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="state_dir needs Linux")
 def test_state_dir_is_resumed_only_after_forked_children_exit(
     servers: Servers, stream: Stream
 ) -> None:

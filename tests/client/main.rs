@@ -7,10 +7,12 @@
     clippy::unwrap_used,
     reason = "test helpers may panic"
 )]
+#![cfg_attr(not(target_os = "linux"), allow(dead_code, unused_imports, reason = "some tests need Linux"))]
 
 mod cli;
 mod consumer;
 mod credentials;
+#[cfg(target_os = "linux")]
 mod delivery;
 mod examples;
 mod metrics;

@@ -103,6 +103,7 @@ fn ping(address: &str) -> RedisResult<()> {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs a second loopback address")]
 fn cluster_announces_unreachable_ports() {
     let settings = ClusterSettings { announced: Announced::Ports, ..Default::default() };
     let cluster = RedisCluster::start_with(settings);
@@ -170,6 +171,7 @@ fn failover_can_lose_acknowledged_writes() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 fn drop_kills_all_processes() {
     let redis = RedisSentinel::start_with(SentinelSettings { replicas: 1, ..Default::default() });
     let mut pids: Vec<u32> = redis.servers().map(|index| redis.server(index).pid()).collect();

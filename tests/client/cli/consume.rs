@@ -215,6 +215,7 @@ async fn exits_1_on_duplicate_member_id() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "writes to /dev/full")]
 async fn stops_when_log_write_fails() {
     let fixture = Fixture::new(1).await;
     add_messages(&fixture.redis, 1, 0..100).await;

@@ -126,6 +126,7 @@ const MAX_STOP_TIME: Duration = Duration::from_secs(20);
 pub(crate) const PAGE: usize = 4_096;
 
 /// Creates a pipe with one page of free space.
+#[cfg(target_os = "linux")]
 pub(crate) fn nearly_full() -> (PipeReader, PipeWriter) {
     let (reader, mut writer) = std::io::pipe().unwrap();
     let size = rustix::pipe::fcntl_getpipe_size(&writer).unwrap();
@@ -134,6 +135,7 @@ pub(crate) fn nearly_full() -> (PipeReader, PipeWriter) {
 }
 
 /// Waits until the pipe has fewer than `left` bytes free.
+#[cfg(target_os = "linux")]
 pub(crate) async fn wait_until_nearly_full(reader: &PipeReader, left: u64) {
     let size = rustix::pipe::fcntl_getpipe_size(reader).unwrap() as u64;
     let is_full = async || rustix::io::ioctl_fionread(reader.as_fd()).unwrap() > size - left;

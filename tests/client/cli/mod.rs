@@ -1,6 +1,8 @@
 //! Tests of `rsc consume` and `rsc produce`.
 
+#[cfg(target_os = "linux")]
 mod blocked_log;
+#[cfg(target_os = "linux")]
 mod blocked_stderr;
 mod connection;
 mod consume;
@@ -8,4 +10,5 @@ pub(crate) mod fixture;
 mod listen;
 mod produce;
 mod redis_login;
+#[cfg(target_os = "linux")]
 mod restart;

@@ -172,6 +172,7 @@ async fn limits_rate_and_stops_on_signal() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 async fn second_signal_aborts_batch() {
     let fixture = Fixture::new(4).await;
     let arguments =

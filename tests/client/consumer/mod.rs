@@ -16,8 +16,10 @@ mod redis_failures;
 mod regrant;
 mod resizes;
 mod resources;
+#[cfg(target_os = "linux")]
 mod sigterm;
 mod skip;
+#[cfg(target_os = "linux")]
 mod state_dir;
 mod stop;
 mod suspension;

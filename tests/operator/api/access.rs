@@ -431,6 +431,7 @@ async fn rejects_malformed_authorization() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 async fn counts_password_checks_of_reset_connections() {
     let daemon = Daemon::memory().secure(&users("rate-limit.failed-logins-per-minute = 2")).start();
     let api = daemon.api();

@@ -44,6 +44,7 @@ async fn closes_connections_with_an_unfinished_head() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 async fn bounds_memory_of_stalled_connections() {
     let body = format!(
         "POST {HEARTBEAT} HTTP/1.1\r\nhost: localhost\r\ncontent-length: 1048576\r\n\r\n{}",

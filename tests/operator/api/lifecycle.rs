@@ -303,6 +303,7 @@ async fn fails_to_start_if_address_is_in_use() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 fn raises_open_file_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 

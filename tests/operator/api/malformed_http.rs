@@ -140,6 +140,7 @@ async fn run_connections(address: &str, seed: u64) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 async fn survives_malformed_http() {
     let daemon = Daemon::memory().start();
     let seed = seed();

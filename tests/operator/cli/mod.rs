@@ -15,6 +15,7 @@ mod paused_drain;
 mod scale;
 pub(crate) mod stalls;
 pub(crate) mod status;
+#[cfg(target_os = "linux")]
 pub(crate) mod terminal;
 mod waiting_resize;
 pub(crate) mod warnings;

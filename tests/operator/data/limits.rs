@@ -57,6 +57,7 @@ async fn shortens_a_message_that_exceeds_a_page_but_redrives_all_of_it() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 async fn unread_pages_share_a_memory_limit() {
     let fixture = Fixture::new().await;
     // Binary data is cheap to encode, even in a debug build.

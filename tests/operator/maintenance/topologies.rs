@@ -216,6 +216,7 @@ async fn reports_problems_per_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs a second loopback address")]
 async fn unreachable_announced_addresses_can_be_mapped() {
     let settings = ClusterSettings { announced: Announced::Ports, ..ClusterSettings::default() };
     let cluster = RedisCluster::start_with(settings);

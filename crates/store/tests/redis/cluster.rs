@@ -245,6 +245,7 @@ async fn hung_master_yields_unknown_outcome_without_resend() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs a second loopback address")]
 async fn maps_announced_addresses_or_reports_them() {
     // The fixtures need settings that Redis 6.2 lacks.
     let server = RedisServer::start();
