@@ -91,8 +91,8 @@ export function switchMode({ stream, ordered, session, onDone }) {
   confirmPlan({
     title: ["Key order of ", isolated(stream)],
     text: ordered
-      ? "Producers publish with plain XADD, and a resize can reorder the messages of a key."
-      : "Each key keeps its order when the shard count changes. Producers publish through a script.",
+      ? "A resize can reorder the messages of a key."
+      : "Each key keeps its order when the shard count changes.",
     fields: [],
     action: ordered ? "Make unordered" : "Make ordered",
     session,

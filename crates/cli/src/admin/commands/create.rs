@@ -32,7 +32,7 @@ pub struct CreateArguments {
     /// Shard count [default: the stream's count, or the coordinator's default]
     #[arg(long, value_name = "N")]
     shards: Option<i64>,
-    /// Whether a resize keeps the order of each key's messages; false publishes with plain XADD
+    /// Whether a resize keeps the order of each key's messages
     /// [default: the stream's mode, or true]
     #[arg(long, value_name = "BOOL")]
     ordered: Option<bool>,
