@@ -93,15 +93,15 @@ async fn tutorial_commands_succeed() {
     let (cli, redis_url) = (Cli::for_daemon(&daemon), redis.url());
     let page = read("docs/getting-started.md");
     let (_, steps) = page.split_once("## Send and receive").unwrap();
-    let (steps, _) = steps.split_once("## Diagnose").unwrap();
+    let (steps, _) = steps.split_once("## Share the work").unwrap();
     let mut output = String::new();
     for command in steps.lines().filter_map(|line| line.strip_prefix("rsc ")) {
         let mut arguments: Vec<&str> = command.split_whitespace().collect();
         if matches!(arguments[0], "produce" | "consume") {
             arguments.extend(["--redis-url", &redis_url]);
         }
-        output += &cli.run(&arguments).await.expect_success().stdout;
+        output += &cli.run(&arguments).await.expect_success().stderr;
     }
-    assert_eq!(output.matches(r#""event":"handled""#).count(), 100, "{output}");
+    assert!(output.contains("handled 100 messages"), "{output}");
     assert!(redis.exists("payments:7"), "{output}");
 }
