@@ -1,4 +1,4 @@
-"""Runs the consumer from the documentation and the accounts example."""
+"""Runs the clients from the documentation and the accounts example."""
 
 import importlib
 import random
@@ -8,29 +8,36 @@ from collections import Counter
 from collections.abc import Callable
 
 import pytest
-from servers import ROOT, Servers, free_port, http, is_listening, wait_until
+from servers import ROOT, RSC, Servers, free_port, http, is_listening, wait_until
 from support import SHORT_LEASE, Program, Stream
 
 EXAMPLE = ROOT / "python/examples/accounts"
 
 
-@pytest.mark.parametrize("page", ["README.md", "python/README.md", "docs/guides/python.md"])
-def test_documented_consumer(
-    servers: Servers, new_stream: Callable[..., Stream], page: str
-) -> None:
-    stream = new_stream(group="billing")
-    source = (ROOT / page).read_text().split("```python\n")[1].split("```")[0]
+def snippet(page: str, index: int, stream: Stream) -> str:
+    """Returns one of a page's Python examples, changed to use `stream`."""
+    source = (ROOT / page).read_text().split("```python\n")[1 + index].split("```")[0]
     assert len(source.splitlines()) <= 10
     source = source.replace("http://127.0.0.1:8080", stream.urls["coordinator"])
     source = source.replace("redis://127.0.0.1:6379", stream.urls["redis"])
-    source = source.replace('"orders"', repr(stream.name))
-    program = Program(*servers.spawn(sys.executable, "-u", "-c", source))
-    with stream.producer() as producer:
-        producer.publish("customer-7", {"amount": "12"})
-    program.wait_for("b'customer-7' 12")
-    program.process.send_signal(signal.SIGTERM)
-    program.finish()
-    assert stream.is_consumed()
+    return source.replace('"orders"', repr(stream.name))
+
+
+@pytest.mark.parametrize("page", ["README.md", "python/README.md", "docs/guides/python.md"])
+def test_documented_consumer_handles_each_documented_producer(
+    servers: Servers, new_stream: Callable[..., Stream], page: str
+) -> None:
+    stream = new_stream(group="billing")
+    consumer = Program(*servers.spawn(sys.executable, "-u", "-c", snippet(page, 0, stream)))
+
+    Program(*servers.spawn(sys.executable, "-c", snippet("README.md", 1, stream))).finish()
+    consumer.wait_for("b'customer-7' {'amount': b'12'}")
+    urls = ["--coordinator", stream.urls["coordinator"], "--redis-url", stream.urls["redis"]]
+    Program(*servers.spawn(RSC, "produce", stream.name, "--count", "1", *urls)).finish()
+    wait_until(stream.is_consumed)
+
+    consumer.process.send_signal(signal.SIGTERM)
+    consumer.finish()
 
 
 def test_balances_survive_a_kill_and_a_resize(
