@@ -14,7 +14,7 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import TypeVar
 
 from . import _native
@@ -26,7 +26,11 @@ _SIGNAL_INTERVAL = 0.25
 
 
 class _State:
+    """What belongs to one process. A forked child has none of its parent's threads."""
+
     def __init__(self) -> None:
+        self.pid = os.getpid()
+        self.children: dict[int, _State] = {}
         self.waiters: dict[int, Callable[[], object]] = {}
         self.start_lock = threading.RLock()
         self.log_lock = threading.RLock()
@@ -34,19 +38,30 @@ class _State:
         self.is_exiting = False
 
 
-_state = _State()
-os.register_at_fork(after_in_child=lambda: _State.__init__(_state))
+_newest = _State()
 
 
-def start() -> None:
-    """Starts this process's threads, unless they are running."""
-    with _state.start_lock:
-        if _state.is_started:
-            return
-        completed, logs = _native.wakeup_sockets()
-        for name, fd, action in ("rsc-wakeup", completed, _wake), ("rsc-log", logs, _log):
-            spawn(name, _listen, fd, action)
-        _state.is_started = True
+def _state() -> _State:
+    """Compares process IDs, because servers written in C fork without running Python's hooks."""
+    global _newest
+    state = _newest
+    if state.pid != (pid := os.getpid()):
+        # Threads that race get the same state. A lock could have been inherited while it was held.
+        state = _newest = state.children.setdefault(pid, _State())
+    return state
+
+
+@contextlib.contextmanager
+def starting() -> Iterator[None]:
+    """Starts this process's threads if necessary, and lets one client start at a time."""
+    state = _state()
+    with state.start_lock:
+        if not state.is_started:
+            completed, logs = _native.wakeup_sockets()
+            for name, fd, action in ("rsc-wakeup", completed, _wake), ("rsc-log", logs, _log):
+                spawn(name, _listen, fd, action)
+            state.is_started = True
+        yield
 
 
 def spawn(name: str, target: Callable[..., None], *args: object) -> threading.Thread:
@@ -69,8 +84,9 @@ def _listen(fd: int, action: Callable[[], None]) -> None:
 
 
 def _wake() -> None:
+    waiters = _state().waiters
     for operation_id in _native.take_completed():
-        if wake := _state.waiters.pop(operation_id, None):
+        if wake := waiters.pop(operation_id, None):
             # The waiter's event loop may be closed.
             with contextlib.suppress(RuntimeError):
                 wake()
@@ -84,15 +100,16 @@ def wait(operation: _native.Operation[object], timeout: float = float("inf")) ->
     interval = 0.001 if sys.is_finalizing() else _SIGNAL_INTERVAL
     deadline, done = time.monotonic() + timeout, threading.Lock()
     done.acquire()
+    waiters = _state().waiters
     try:
-        _state.waiters[operation.id] = done.release
+        waiters[operation.id] = done.release
         while not operation.is_done():
             if (remaining := deadline - time.monotonic()) <= 0:
                 return False
             done.acquire(timeout=min(remaining, interval))
         return True
     finally:
-        _state.waiters.pop(operation.id, None)
+        waiters.pop(operation.id, None)
 
 
 async def wait_async(operation: _native.Operation[object], timeout: float | None = None) -> bool:
@@ -101,13 +118,14 @@ async def wait_async(operation: _native.Operation[object], timeout: float | None
         return True
     loop, done = asyncio.get_running_loop(), asyncio.Event()
     timer = None if timeout is None else loop.call_later(timeout, done.set)
+    waiters = _state().waiters
     try:
-        _state.waiters[operation.id] = lambda: loop.call_soon_threadsafe(done.set)
+        waiters[operation.id] = lambda: loop.call_soon_threadsafe(done.set)
         if not operation.is_done():
             await done.wait()
         return operation.is_done()
     finally:
-        _state.waiters.pop(operation.id, None)
+        waiters.pop(operation.id, None)
         if timer:
             timer.cancel()
 
@@ -133,12 +151,13 @@ async def result_async(operation: _native.Operation[T]) -> T:
 
 
 def _log() -> None:
-    with _state.log_lock:
+    state = _state()
+    with state.log_lock:
         events, dropped = _native.take_logs()
         if dropped:
             events.append(("rsc", logging.WARNING, [("message", f"dropped {dropped} log records")]))
         for name, level, pairs in events:
-            if _state.is_exiting:
+            if state.is_exiting:
                 return
             if (logger := logging.getLogger(name)).isEnabledFor(level):
                 fields = dict(pairs)
@@ -162,9 +181,10 @@ def flush_logs(*, is_exiting: bool = False) -> None:
     After `is_exiting`, nothing more is logged. The interpreter aborts if a daemon thread holds the
     lock of `sys.stderr` during finalization.
     """
-    if _state.log_lock.acquire(timeout=1):
+    state = _state()
+    if state.log_lock.acquire(timeout=1):
         try:
             _log()
         finally:
-            _state.log_lock.release()
-    _state.is_exiting |= is_exiting
+            state.log_lock.release()
+    state.is_exiting |= is_exiting

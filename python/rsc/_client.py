@@ -3,7 +3,6 @@
 import asyncio
 import atexit
 import contextlib
-import threading
 import time
 import weakref
 from collections.abc import Iterator
@@ -27,7 +26,6 @@ class Client(Generic[N]):
         self._kind: type[N] = kind
         self._settings = settings
         self._native: N | None = None
-        self._lock = threading.RLock()
         self._is_stopping = False
         self._is_closed = False
 
@@ -44,9 +42,8 @@ class Client(Generic[N]):
             raise self._closed_error()
         if native is not None and is_running:
             return native
-        with self._lock:
+        with _bridge.starting():
             if self._native is None or self._native is native:
-                _bridge.start()
                 self._native = self._kind(self._settings)
                 _started[id(self)] = self
                 # Garbage collection stops the client gracefully, in the background.

@@ -15,6 +15,8 @@ from ._base_consumer import BaseConsumer
 
 _consumers: list[BaseConsumer[Any]] = []
 _installed: dict[int, "_Handler"] = {}
+# The process that `_consumers` belong to.
+_pid = os.getpid()
 
 
 @contextlib.contextmanager
@@ -31,6 +33,7 @@ def stop_on_signals(*consumers: BaseConsumer[Any]) -> Iterator[None]:
     if not consumers or threading.current_thread() is not threading.main_thread():
         yield
         return
+    _forget_inherited()
     _consumers.extend(consumers)
     try:
         for number in {signal.SIGINT, signal.SIGTERM} - _installed.keys():
@@ -39,7 +42,7 @@ def stop_on_signals(*consumers: BaseConsumer[Any]) -> Iterator[None]:
         yield
     finally:
         for consumer in consumers:
-            # A forked child has already cleared the list.
+            # A forked child may have cleared the list.
             with contextlib.suppress(ValueError):
                 _consumers.remove(consumer)
         if not _consumers:
@@ -54,11 +57,13 @@ class _Handler:
         return signal.getsignal(number) is self
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
+        was_active = self.is_active(number)
+        _forget_inherited()
         if _installed.get(number) is not self or not _consumers:
-            # The application had replaced this handler, and has put it back after the block ended.
+            # This is a forked child, or the application has put this handler back after the block.
             if callable(self.previous):
                 self.previous(number, frame)
-            elif self.is_active(number):
+            elif was_active:
                 signal.signal(number, self.previous)
                 signal.raise_signal(number)
             return
@@ -86,9 +91,15 @@ def _restore() -> None:
             signal.signal(number, handler.previous)
 
 
-def _reset_in_child() -> None:
-    _consumers.clear()
-    _restore()
+def _forget_inherited() -> None:
+    """In a forked child, forgets the parent's consumers and restores the previous handlers."""
+    global _pid
+    if _pid != os.getpid():
+        _pid = os.getpid()
+        _consumers.clear()
+        _restore()
 
 
-os.register_at_fork(after_in_child=_reset_in_child)
+# Where Python knows of the fork, do not wait for a signal: a child that is blocked in C code runs
+# no Python handler, and could not be terminated.
+os.register_at_fork(after_in_child=_forget_inherited)

@@ -49,6 +49,25 @@ PRELUDE = """
         signal.signal(signal.SIGINT, signal.default_int_handler)
 """
 DRAINING = "revoked=[0]"
+# Servers written in C call `fork` with the GIL held, and run none of Python's hooks.
+FORKS = {"python": "os.fork", "c": "ctypes.PyDLL(None).fork"}
+
+
+def fork_prelude(kind: str) -> str:
+    return f"""
+        import ctypes, gc, logging, warnings
+        logging.disable()
+        warnings.simplefilter("ignore", DeprecationWarning)
+
+        def forked():
+            # Python's hook repairs the GIL. Without it, no other thread may be waiting for the GIL.
+            time.sleep(0.1)
+            if pid := {FORKS[kind]}():
+                print("status", os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
+            else:
+                signal.alarm(20)
+            return not pid
+    """
 
 
 @pytest.mark.parametrize("api", PROGRAMS)
@@ -109,20 +128,16 @@ def test_signal_stops_all_consumers_and_reaches_the_application(
     assert Program.start(servers, stream, source).finish() == "application\n"
 
 
-def test_inherited_objects_raise_after_fork(servers: Servers, stream: Stream) -> None:
+@pytest.mark.parametrize("fork", FORKS)
+def test_inherited_objects_raise_after_fork(servers: Servers, stream: Stream, fork: str) -> None:
     stream.publish("a")
     source = """
-        import gc, logging, warnings
-        logging.disable()
-        warnings.simplefilter("ignore", DeprecationWarning)
-
-        def forked():
-            if pid := os.fork():
-                assert os.waitpid(pid, 0)[1] == 0
-            return not pid
+        unused = rsc.Producer(STREAM, **URLS)
 
         def use_new_clients():
-            with rsc.Producer(STREAM, **URLS) as producer, rsc.Consumer(*ARGS, **URLS) as consumer:
+            # Unlike a blocking call, this one never returns if its wakeup is lost.
+            asyncio.run(rsc.AsyncProducer(STREAM, **URLS).publish("b", {"n": "1"}))
+            with unused as producer, rsc.Consumer(*ARGS, **URLS) as consumer:
                 producer.publish("b", {"n": "1"})
                 print("member", consumer.member_id)
             sys.exit()
@@ -149,9 +164,29 @@ def test_inherited_objects_raise_after_fork(servers: Servers, stream: Stream) ->
             delivery.ack()
             producer.publish("a", {"n": "1"})
     """
-    lines = Program.start(servers, stream, source).finish().splitlines()
+    lines = Program.start(servers, stream, fork_prelude(fork) + source).finish().splitlines()
+    assert lines.count("status 0") == 3
     assert sum("cannot be used after fork" in line for line in lines) == 16
-    assert len({line for line in lines if line.startswith("member ")}) == 3 and len(lines) == 19
+    assert len({line for line in lines if line.startswith("member ")}) == 3 and len(lines) == 22
+    # Redis would drop a message whose producer ID and sequence number it has seen.
+    assert stream.redis.xlen(f"{stream.name}:0") == 8
+
+
+def test_child_of_a_c_fork_does_not_handle_signals_for_the_parent(
+    servers: Servers, stream: Stream
+) -> None:
+    source = """
+        with rsc.Consumer(*ARGS, **URLS) as consumer, rsc.stop_on_signals(consumer):
+            if forked():
+                signal.raise_signal(signal.SIGTERM)
+                sys.exit("ignored")
+            if forked():
+                with rsc.Consumer(*ARGS, **URLS) as own, rsc.stop_on_signals(own):
+                    signal.raise_signal(signal.SIGTERM)
+                    sys.exit(next(own, None))
+    """
+    output = Program.start(servers, stream, fork_prelude("c") + source).finish()
+    assert output == "status -15\nstatus 0\n"
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="state_dir needs Linux")
