@@ -7,9 +7,10 @@ asyncio. All four use the Rust client, whose heartbeats do not need the GIL.
 from ._async_consumer import AsyncConsumer
 from ._base_consumer import ConsumerHealth, ShardHealth, StopReport
 from ._consumer import Consumer
+from ._fields import Fields
 from ._message import Delivery, Message, Shard
 from ._native import VERSION as __version__
-from ._producer import AsyncProducer, Fields, Producer, ProducerHealth, Published
+from ._producer import AsyncProducer, Producer, ProducerHealth, Published
 from ._settings import Credentials, RedisSettings
 from ._signals import stop_on_signals
 from .errors import (

@@ -1,20 +1,17 @@
 """The synchronous and asyncio producers."""
 
 import contextlib
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Any, Self, TypeAlias
+from typing import Self, TypeAlias
 
 from . import _bridge, _native
 from . import _checks as check
 from ._checks import Duration, Path
 from ._client import Client
+from ._fields import Data, Fields, encode_message
 from ._settings import Credentials, RedisSettings, Urls, connection
 from .errors import BatchPublishError, ConfigError, ForkError, ProducerClosedError, PublishError
-
-Data: TypeAlias = str | bytes | bytearray | memoryview
-Fields: TypeAlias = Mapping[Any, Data] | Sequence[tuple[Data, Data]] | Iterator[tuple[Data, Data]]
-"""A message's field names and values. Strings are stored as UTF-8."""
 
 _Outcomes: TypeAlias = list[tuple[int, str, str] | PublishError]
 
@@ -111,7 +108,7 @@ class BaseProducer(Client[_native.Producer]):
         traceparent: str | None,
         tracestate: str | None,
     ) -> _native.Operation[_Outcomes]:
-        encoded = [_encode_message(message) for message in messages]
+        encoded = [encode_message(message) for message in messages]
         check.optional_text("traceparent", traceparent)
         check.optional_text("tracestate", tracestate)
         return self._open().publish(encoded, traceparent, tracestate)
@@ -220,34 +217,6 @@ class AsyncProducer(BaseProducer):
     async def __aexit__(self, *_: object) -> None:
         with contextlib.suppress(ForkError):
             await self.close()
-
-
-def _encode(name: str, value: object) -> bytes:
-    if isinstance(value, str):
-        # The inverse of how `Message.fields` decodes names.
-        return value.encode("utf-8", "surrogateescape")
-    if not isinstance(value, bytes | bytearray | memoryview):
-        raise check.wrong_type(name, "str or bytes", value)
-    return bytes(value)
-
-
-def _pair(name: str, value: object) -> tuple[object, object]:
-    if not isinstance(value, tuple | list) or len(value) != 2:
-        raise check.wrong_type(name, "a pair", value)
-    return value[0], value[1]
-
-
-def _encode_message(message: object) -> tuple[bytes, list[tuple[bytes, bytes]]]:
-    key, fields = _pair("each message", message)
-    pairs: Iterable[tuple[object, object]]
-    if isinstance(fields, Mapping):
-        pairs = fields.items()
-    elif isinstance(fields, Iterable) and not isinstance(fields, str | bytes):
-        pairs = (_pair("each field", field) for field in fields)
-    else:
-        raise check.wrong_type("fields", "a mapping or pairs", fields)
-    encoded = [(_encode("a field name", n), _encode(f"field {n!r}", value)) for n, value in pairs]
-    return _encode("key", key), encoded
 
 
 def _single(outcomes: _Outcomes) -> Published:
