@@ -1,16 +1,40 @@
 """Converts the keys and fields that an application passes to bytes."""
 
+import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, TypeAlias
 
 from . import _checks as check
+from .errors import InvalidMessageError
 
 Data: TypeAlias = str | bytes | bytearray | memoryview
-Fields: TypeAlias = Mapping[Any, Data] | Sequence[tuple[Data, Data]] | Iterator[tuple[Data, Data]]
-"""A message's field names and values. Strings are stored as UTF-8."""
+Value: TypeAlias = Data | Mapping[Any, Any] | list[Any] | tuple[Any, ...] | float
+Fields: TypeAlias = Mapping[Any, Value] | Sequence[tuple[Data, Value]] | Iterator[tuple[Data, Value]]
+"""A message's field names and values.
+
+Strings are stored as UTF-8. Mappings, lists, tuples, numbers and booleans are stored as JSON.
+"""
+
+_to_json = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
 
 
-def _encode(name: str, value: object) -> bytes:
+def encode_message(message: object) -> tuple[bytes, list[tuple[bytes, bytes]]]:
+    key, fields = _pair("each message", message)
+    return encode("key", key), encode_fields(fields)
+
+
+def encode_fields(fields: object) -> list[tuple[bytes, bytes]]:
+    pairs: Iterable[tuple[object, object]]
+    if isinstance(fields, Mapping):
+        pairs = fields.items()
+    elif isinstance(fields, Iterable) and not isinstance(fields, str | bytes):
+        pairs = (_pair("each field", field) for field in fields)
+    else:
+        raise check.wrong_type("fields", "a mapping or pairs", fields)
+    return [(encode("a field name", name), _encode_value(name, value)) for name, value in pairs]
+
+
+def encode(name: str, value: object) -> bytes:
     if isinstance(value, str):
         # The inverse of how `Message.fields` decodes names.
         return value.encode("utf-8", "surrogateescape")
@@ -19,20 +43,24 @@ def _encode(name: str, value: object) -> bytes:
     return bytes(value)
 
 
+def _encode_value(name: object, value: object) -> bytes:
+    if isinstance(value, Data):
+        return encode("a field value", value)
+    if isinstance(value, Mapping):
+        value = dict(value)
+    # `None` is more often a missing value than an intended `null`.
+    if not isinstance(value, dict | list | tuple | int | float):
+        expected = "str, bytes, a mapping, a list, a number or bool"
+        raise check.wrong_type(f"field {name!r}", expected, value)
+    try:
+        # This turns a lone surrogate into its JSON escape.
+        return _to_json(value).encode(errors="backslashreplace")
+    except (TypeError, ValueError, RecursionError) as error:
+        kind = TypeError if isinstance(error, TypeError) else InvalidMessageError
+        raise kind(f"failed to encode field {name!r} as JSON: {error}") from error
+
+
 def _pair(name: str, value: object) -> tuple[object, object]:
     if not isinstance(value, tuple | list) or len(value) != 2:
         raise check.wrong_type(name, "a pair", value)
     return value[0], value[1]
-
-
-def encode_message(message: object) -> tuple[bytes, list[tuple[bytes, bytes]]]:
-    key, fields = _pair("each message", message)
-    pairs: Iterable[tuple[object, object]]
-    if isinstance(fields, Mapping):
-        pairs = fields.items()
-    elif isinstance(fields, Iterable) and not isinstance(fields, str | bytes):
-        pairs = (_pair("each field", field) for field in fields)
-    else:
-        raise check.wrong_type("fields", "a mapping or pairs", fields)
-    encoded = [(_encode("a field name", n), _encode(f"field {n!r}", value)) for n, value in pairs]
-    return _encode("key", key), encoded

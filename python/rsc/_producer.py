@@ -135,6 +135,9 @@ class Producer(BaseProducer):
     ) -> Published:
         """Publishes one message, optionally with a W3C trace context.
 
+        A field value that is a mapping, list, tuple, number or `bool` is stored as JSON, which
+        `Message.json` reads. `str` and `bytes` are stored as they are.
+
         Raises:
             PublishError: See its `is_retryable` and `may_be_published`.
         """

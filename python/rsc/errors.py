@@ -73,7 +73,7 @@ class StreamFullError(PublishError):
 
 
 class InvalidMessageError(PublishError, ValueError):
-    """The message is too large, has no fields or uses a reserved field name."""
+    """The message is too large, has no fields, uses a reserved field name or has invalid JSON."""
 
 
 class ProducerClosedError(PublishError, ClosedError):

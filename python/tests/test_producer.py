@@ -17,7 +17,7 @@ URLS: dict[str, Any] = {"coordinator": "http://127.0.0.1:1", "redis": "redis://1
 
 
 def test_round_trips_text_and_binary_data(stream: Stream) -> None:
-    fields: rsc.Fields = [("text", "é"), (b"\xff", memoryview(b"\xfe")), ("json", b'{"a": 1}')]
+    fields: rsc.Fields = [("text", "é"), (b"\xff", memoryview(b"\xfe")), ("json", {"a": 1})]
     with stream.producer() as producer, stream.consumer() as consumer:
         published = producer.publish(b"\x00\xff", fields, traceparent=PARENT, tracestate="a=b")
         assert producer.health().shard_count == 1
@@ -35,7 +35,7 @@ def test_round_trips_text_and_binary_data(stream: Stream) -> None:
 
 def test_raises_typed_publish_errors(stream: Stream) -> None:
     with stream.producer(capacity=1, max_message_size=100) as producer:
-        for fields in {}, {"rsc-key": "x"}, {"n": "x" * 101}:
+        for fields in {}, {"rsc-key": "x"}, {"n": "x" * 101}, {"n": [math.nan]}:
             with pytest.raises(rsc.InvalidMessageError) as invalid:
                 producer.publish("a", fields)
             assert not invalid.value.is_retryable
@@ -113,7 +113,7 @@ def test_names_the_invalid_setting(name: str, value: object, error: type[Excepti
     [
         (1, {"n": "0"}),
         (None, {"n": "0"}),
-        ("a", {"n": 0}),
+        ("a", {"n": None}),
         ("a", {0: "0"}),
         ("a", "n0"),
         ("a", ["n0"]),

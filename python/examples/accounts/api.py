@@ -28,7 +28,7 @@ class Event(BaseModel):
 
 @app.post("/accounts/{account}/events", status_code=202)
 async def add_event(account: str, event: Event) -> rsc.Published:
-    fields = {"account": account, "id": event.id, "cents": str(event.cents)}
+    fields: rsc.Fields = {"account": account, "id": event.id, "cents": event.cents}
     try:
         return await producer.publish(account, fields)
     except rsc.PublishError as error:
