@@ -12,7 +12,7 @@ from . import _checks as check
 from . import _native
 from ._checks import Duration, Path
 from ._client import Client
-from ._message import Delivery, Message, Shard, caller, describe, fail
+from ._message import Delivery, Message, Shard, caller, describe, fail, pulled, received
 from ._overdue import OverdueHandlers
 from ._settings import Credentials, RedisSettings, Urls, connection
 from .errors import ClosedError, ConfigError, Declined
@@ -265,7 +265,7 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
         return max(check.seconds("timeout", timeout), self._min_timeout)
 
     def _deliver(self, batches: list[_native.Batch], owner: int) -> list[Delivery]:
-        deliveries = [Delivery(batch, owner) for batch in batches]
+        deliveries = [pulled(batch, owner) for batch in batches]
         self._deliveries.update((id(delivery), delivery) for delivery in deliveries)
         return deliveries
 
@@ -289,7 +289,8 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
         # The caller cannot settle these while it waits.
         for reference in self._deliveries.valuerefs():
             delivery = reference()
-            if delivery and delivery._owner == caller() and not delivery._is_settled:
+            if delivery and delivery._owner == caller() and not delivery.outcome:
+                assert delivery._batch
                 delivery._batch.release()
         return None if self._is_abandoned or current.get(None) is self._native else self._native
 
@@ -322,7 +323,7 @@ def check_result(result: object, *, is_async: bool) -> None:
 
 def argument_of(call: _native.Call) -> Message | Shard:
     argument = call.argument()
-    return Shard(*argument) if isinstance(argument, tuple) else Message(argument)
+    return Shard(*argument) if isinstance(argument, tuple) else received(argument)
 
 
 def fail_call(call: _native.Call, error: BaseException) -> None:

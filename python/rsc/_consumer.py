@@ -12,7 +12,7 @@ from . import _bridge, _native
 from . import _checks as check
 from ._base_consumer import BaseConsumer, ConsumerHealth, StopReport
 from ._checks import Duration
-from ._message import Delivery, Message, caller
+from ._message import Delivery, Message, caller, received
 from ._signals import stop_on_signals
 from .errors import ClosedError, Error, ForkError
 
@@ -186,7 +186,7 @@ class Consumer(BaseConsumer[None]):
                     raw = batch.messages()
                     worker.batch = batch
                     try:
-                        argument = list(map(Message, raw)) if limit else Message(raw[0])
+                        argument = list(map(received, raw)) if limit else received(raw[0])
                         result = handler(argument)
                         if result is not None:
                             base.check_result(result, is_async=False)

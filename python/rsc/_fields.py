@@ -9,7 +9,9 @@ from .errors import InvalidMessageError
 
 Data: TypeAlias = str | bytes | bytearray | memoryview
 Value: TypeAlias = Data | Mapping[Any, Any] | list[Any] | tuple[Any, ...] | float
-Fields: TypeAlias = Mapping[Any, Value] | Sequence[tuple[Data, Value]] | Iterator[tuple[Data, Value]]
+Fields: TypeAlias = (
+    Mapping[Any, Value] | Sequence[tuple[Data, Value]] | Iterator[tuple[Data, Value]]
+)
 """A message's field names and values.
 
 Strings are stored as UTF-8. Mappings, lists, tuples, numbers and booleans are stored as JSON.

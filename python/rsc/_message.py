@@ -2,15 +2,23 @@
 
 import asyncio
 import contextlib
+import itertools
 import json
 import threading
+import time
 import traceback
 from dataclasses import dataclass
-from typing import Any, Self
+from typing import Any, Literal, Self, TypeAlias
 
 from . import _checks as check
 from . import _native
+from ._checks import Duration
+from ._fields import Data, Fields, encode, encode_fields
 from .errors import Declined, DecodeError, ForkError, Permanent, ShardLostError
+
+Outcome: TypeAlias = Literal["ack", "fail", "release"]
+
+_sequence = itertools.count()
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,14 +31,118 @@ class Shard:
     member_id: str
 
 
+@dataclass(frozen=True, slots=True)
+class _Constructed:
+    """Takes the place of `_native.Message` in a message that the application has constructed."""
+
+    _id: str
+    _key: bytes | None
+    _fields: dict[str, bytes]
+    _shard: int
+    _stream_key: str
+    _member_id: str
+    _delivery_count: int
+    _last_error: str | None
+    _trace_context: tuple[str | None, str | None]
+    _fencing_token: int | None
+    _is_current: bool
+    _lease_remaining: float
+
+    def id(self) -> str:
+        return self._id
+
+    def key(self) -> bytes | None:
+        return self._key
+
+    def fields(self) -> dict[str, bytes]:
+        return self._fields
+
+    def shard(self) -> int:
+        return self._shard
+
+    def stream_key(self) -> str:
+        return self._stream_key
+
+    def member_id(self) -> str:
+        return self._member_id
+
+    def delivery_count(self) -> int:
+        return self._delivery_count
+
+    def last_error(self) -> str | None:
+        return self._last_error
+
+    def trace_context(self) -> tuple[str | None, str | None]:
+        return self._trace_context
+
+    def fencing_token(self) -> int | None:
+        return self._fencing_token
+
+    def is_current(self) -> bool:
+        return self._is_current
+
+    def lease_remaining(self) -> float:
+        return self._lease_remaining
+
+
 class Message:
     """A stream entry. Its `repr` omits the fields, which may be sensitive."""
 
     __slots__ = ("_fields", "_raw")
 
-    def __init__(self, raw: _native.Message) -> None:
-        self._raw = raw
-        self._fields: dict[str, bytes] | None = None
+    _raw: _native.Message | _Constructed
+    _fields: dict[str, bytes] | None
+
+    def __init__(
+        self,
+        key: Data | None,
+        fields: Fields,
+        *,
+        id: str | None = None,
+        shard: int = 0,
+        stream_key: str | None = None,
+        member_id: str = "test",
+        delivery_count: int = 1,
+        last_error: str | None = None,
+        traceparent: str | None = None,
+        tracestate: str | None = None,
+        fencing_token: int | None = 1,
+        is_current: bool = True,
+        lease_remaining: Duration = 15,
+    ) -> None:
+        """Constructs a message for a unit test. It needs no consumer or server.
+
+        `key` and `fields` are as in `Producer.publish`. The other arguments set the property of
+        the same name. By default, the ID is unique and the stream key is `test:{shard}`.
+
+        Raises:
+            TypeError, ConfigError, InvalidMessageError: An argument is invalid.
+        """
+        if id is None:
+            id = f"{time.time_ns() // 1_000_000}-{next(_sequence)}"
+        if stream_key is None:
+            stream_key = f"test:{shard}"
+        self._fields = None
+        self._raw = _Constructed(
+            _id=check.text("id", id),
+            _key=None if key is None else encode("key", key),
+            _fields={
+                name.decode(errors="surrogateescape"): value
+                for name, value in encode_fields(fields)
+            },
+            _shard=check.count("shard", shard, low=0),
+            _stream_key=check.text("stream_key", stream_key),
+            _member_id=check.text("member_id", member_id),
+            _delivery_count=check.count("delivery_count", delivery_count),
+            _last_error=check.optional_text("last_error", last_error),
+            _trace_context=(
+                check.optional_text("traceparent", traceparent),
+                check.optional_text("tracestate", tracestate),
+            ),
+            _fencing_token=check.optional_count("fencing_token", fencing_token, low=0),
+            _is_current=check.instance("is_current", is_current, bool),
+            _lease_remaining=check.seconds("lease_remaining", lease_remaining),
+        )
 
     @property
     def id(self) -> str:
@@ -140,15 +252,20 @@ class Delivery(Message):
     Call `ack`, `fail` or `release` once, from any thread. None of them blocks. Alternatively, use a
     `with` block, which settles the delivery like a handler call. If an unsettled delivery is
     garbage collected, that counts as a failure.
+
+    A unit test can construct one like a `Message`, and check its `outcome` afterwards.
     """
 
-    __slots__ = ("__weakref__", "_batch", "_is_settled", "_owner")
+    # `None` if the application has constructed the delivery.
+    _batch: _native.Batch | None = None
+    _outcome: Outcome | None = None
+    # The task or thread that is expected to settle the delivery.
+    _owner = 0
 
-    def __init__(self, batch: _native.Batch, owner: int) -> None:
-        super().__init__(batch.messages()[0])
-        self._batch = batch
-        self._is_settled = False
-        self._owner = owner
+    @property
+    def outcome(self) -> Outcome | None:
+        """The method that has settled the delivery, if any. A `with` block acks or fails it."""
+        return self._outcome
 
     def ack(self) -> None:
         """Marks the message as processed. The acknowledgement is sent in the background.
@@ -156,7 +273,9 @@ class Delivery(Message):
         Raises:
             ShardLostError: The message is no longer current, and is delivered again.
         """
-        if not self._take().ack():
+        batch = self._settle("ack")
+        is_accepted = batch.ack() if batch else self.is_current
+        if not is_accepted:
             reason = f"the consumer no longer owns {self.stream_key}"
             raise ShardLostError(f"message {self.id} was not acknowledged: {reason}")
 
@@ -164,16 +283,18 @@ class Delivery(Message):
         """Has the message retried or dead-lettered, as if a handler had raised `error`."""
         if not isinstance(error, BaseException | str):
             raise check.wrong_type("error", "an exception or str", error)
-        fail(self._take(), error)
+        if batch := self._settle("fail"):
+            fail(batch, error)
 
     def release(self) -> None:
         """Puts the message back without counting the delivery."""
-        self._take().release()
+        if batch := self._settle("release"):
+            batch.release()
 
-    def _take(self) -> _native.Batch:
-        if self._is_settled:
+    def _settle(self, outcome: Outcome) -> _native.Batch | None:
+        if self._outcome:
             raise RuntimeError(f"message {self.id} in {self.stream_key} is already settled")
-        self._is_settled = True
+        self._outcome = outcome
         return self._batch
 
     def __enter__(self) -> Self:
@@ -181,15 +302,33 @@ class Delivery(Message):
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        if self._is_settled:
+        if self._outcome:
             return
-        with contextlib.suppress(ForkError):
+        with contextlib.suppress(ForkError, ShardLostError):
             if error is None:
-                self._take().ack()
+                self.ack()
             elif isinstance(error, Exception):
                 self.fail(error)
-            else:
-                self._take().cancel()
+            elif batch := self._settle("fail"):
+                batch.cancel()
+
+
+def received(raw: _native.Message) -> Message:
+    """Wraps a consumer's message. It skips `__init__`, so that nothing is checked or copied."""
+    message = object.__new__(Message)
+    message._raw = raw
+    message._fields = None
+    return message
+
+
+def pulled(batch: _native.Batch, owner: int) -> Delivery:
+    """Like `received`, for a batch of one message."""
+    delivery = object.__new__(Delivery)
+    delivery._raw = batch.messages()[0]
+    delivery._fields = None
+    delivery._batch = batch
+    delivery._owner = owner
+    return delivery
 
 
 def caller() -> int:
