@@ -16,7 +16,7 @@ use crate::admin::output::screen::Screen;
 
 /// Give up key order for one resize of a waiting group.
 ///
-/// After a resize, a group finishes all older messages before it starts newer ones. This ends that
+/// After a resize, a group holds back newer messages until older ones are finished. This ends that
 /// wait. No message is lost, but a key's newer messages can be processed before its older ones.
 #[derive(Args, Clone, Debug)]
 pub struct SkipWaitArguments {
