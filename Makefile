@@ -2,7 +2,7 @@ SHELL := bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := dev
 .PHONY: help dev test verify check lint fix docs redis properties simulate chaos delivery soak \
-  fuzz bench container-test kubernetes-test
+  fuzz bench container-test kubernetes-test release-test check-macos
 
 CARGO ?= cargo
 
@@ -27,6 +27,7 @@ check: test
 	scripts/install-tools all
 	scripts/check-rules
 	scripts/check-dependencies
+	scripts/check-workflows
 	$(MAKE) --no-print-directory lint
 	scripts/test slow
 	scripts/python verify
@@ -98,3 +99,9 @@ container-test: ## Build and test the container image; needs podman and root
 
 kubernetes-test: ## Validate the Kubernetes manifests
 	scripts/check-kubernetes
+
+release-test: redis ## Install and test the output of scripts/release, without Rust
+	scripts/release-test
+
+check-macos: ## Run clippy for macOS from Linux; needs micromamba
+	scripts/check-macos
