@@ -27,11 +27,16 @@ pub(crate) struct Entry {
 
 impl Entry {
     /// Keeps the text of `id`, which is cheaper than formatting it again. Fails if it is not an ID.
-    pub(crate) fn new(id: String, mut fields: Vec<Field>) -> Result<Self, RedisClientError> {
+    pub(crate) fn new(id: String, fields: Vec<Field>) -> Result<Self, RedisClientError> {
         let position = parse_id(&id)?;
+        Ok(Entry::from_parts(id, position, fields))
+    }
+
+    /// Separates the envelope from the application's fields. `id` is the text of `position`.
+    pub(crate) fn from_parts(id: String, position: EntryId, mut fields: Vec<Field>) -> Self {
         let data: usize = fields.iter().map(|(name, value)| name.len() + value.len() + FIELD_OVERHEAD).sum();
         let envelope = fields.extract_if(.., |(name, _)| envelope::is_reserved(name)).collect();
-        Ok(Entry { id, position, envelope, fields, size: data + ENTRY_OVERHEAD })
+        Entry { id, position, envelope, fields, size: data + ENTRY_OVERHEAD }
     }
 
     /// Returns the epoch of the layout that routed the message, or 0 if it has none.

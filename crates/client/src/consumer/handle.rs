@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
+use rsc_protocol::keys::shard_key;
 use rsc_protocol::{FencingToken, Status};
 use rsc_redis::IoRuntime;
 use thiserror::Error;
@@ -369,6 +370,26 @@ pub struct Shard {
 }
 
 impl Shard {
+    /// Creates a shard, to test a callback without a consumer. Its member ID is `test`.
+    ///
+    /// ```
+    /// use rsc_client::FencingToken;
+    /// use rsc_client::consumer::Shard;
+    ///
+    /// let shard = Shard::new("orders", 3, FencingToken(1));
+    /// assert_eq!(shard.stream_key(), "orders:3");
+    /// ```
+    #[must_use]
+    pub fn new(stream_prefix: &str, index: u32, fencing_token: impl Into<Option<FencingToken>>) -> Self {
+        Shard {
+            index,
+            stream_key: shard_key(stream_prefix, index),
+            fencing_token: fencing_token.into(),
+            member_id: "test".to_owned(),
+            consumer: None,
+        }
+    }
+
     /// Returns the shard index.
     #[must_use]
     pub fn index(&self) -> u32 {

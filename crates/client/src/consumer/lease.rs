@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use rsc_protocol::{AssignedShard, FencingToken, HeartbeatResponse};
 use tokio::sync::watch;
 
-use crate::clock::Clock;
+use crate::clock::{Clock, MAX_DURATION};
 
 /// The lease duration assumed until the coordinator provides one.
 const DEFAULT_DURATION_MS: u64 = 13_500;
@@ -39,6 +39,14 @@ impl MemberLease {
             rebalance_timeout_ms: u64::MAX.into(),
             awaited_epoch: watch::Sender::new(0),
         }
+    }
+
+    /// Creates a lease that needs no heartbeats, for a message that a test builds.
+    pub(crate) fn unexpiring(member_id: String) -> Self {
+        let lease = MemberLease::new(member_id, Clock::new());
+        lease.duration_ms.store(MAX_DURATION.as_secs() * 1_000, Ordering::Relaxed);
+        lease.set_expiry(Some(MAX_DURATION));
+        lease
     }
 
     /// Records the group's timing from a response. Zero means that the response has no value.

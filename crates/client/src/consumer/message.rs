@@ -94,6 +94,8 @@ pub enum DecodeError {
 }
 
 /// A stream entry delivered to a handler.
+///
+/// In a unit test, create one with [`Message::builder`].
 #[derive(Clone)]
 pub struct Message {
     pub(super) lease: Arc<ShardLease>,

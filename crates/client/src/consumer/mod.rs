@@ -23,6 +23,7 @@
 //!
 //! [`start_batched`](ConsumerBuilder::start_batched) passes batches to the handler, and
 //! [`subscribe`](ConsumerBuilder::subscribe) lets the application pull messages itself.
+//! [`Message::builder`] creates messages for the unit tests of a handler.
 //!
 //! # Guarantees
 //!
@@ -41,7 +42,7 @@
 
 // From the bottom up: `options`, `entries`, `lease`, `message`, `metrics` and `context` are data;
 // `identity_file` and `incarnation` keep the IDs; `shard` does the Redis I/O; `runtime` runs the tasks;
-// `health`, `handle` and `builder` are the API.
+// `health`, `handle`, `builder` and `message_builder` are the API.
 mod builder;
 mod context;
 mod entries;
@@ -51,6 +52,7 @@ mod identity_file;
 mod incarnation;
 mod lease;
 mod message;
+mod message_builder;
 mod metrics;
 mod options;
 mod runtime;
@@ -60,6 +62,7 @@ pub use self::builder::ConsumerBuilder;
 pub use self::handle::{Consumer, MemberRejected, Receiver, Shard, StopReport};
 pub use self::health::{FailingMessage, Health, MemberHealth, ShardHealth};
 pub use self::message::{BoxError, Declined, DecodeError, Message, Permanent};
+pub use self::message_builder::MessageBuilder;
 pub use self::options::{AckMode, FailureMode, Order};
 pub use self::runtime::callbacks::Interrupted;
 pub use self::runtime::delivery::{Delivery, ShardLost};
