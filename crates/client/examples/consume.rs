@@ -1,16 +1,11 @@
 //! A consumer that prints the messages it receives. Ctrl-C releases its shards and exits.
 //!
-//! Start Redis and a coordinator, create a stream, then run the example:
-//!
 //! ```text
-//! redis-server --port 6379 &
-//! rsc serve --insecure &
-//! curl http://127.0.0.1:8080/coord/v1/streams/orders -H 'content-type: application/json' \
-//!   -d '{"initialShardCount": 4, "consumerGroups": ["billing"], "requestedBy": "me"}'
 //! cargo run -p redis-stream-coordinator-client --example consume -- orders billing
 //! ```
 //!
-//! Arguments: `[STREAM] [GROUP] [COORDINATOR_URL] [REDIS_URL]`.
+//! Arguments: `[STREAM] [GROUP] [COORDINATOR_URL] [REDIS_URL]`. `README.md` shows how to create the
+//! stream and publish the messages.
 #![expect(clippy::print_stdout, reason = "the example prints its results")]
 
 use rsc_client::consumer::{BoxError, Consumer, Message, Shard};

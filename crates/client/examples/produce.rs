@@ -4,10 +4,8 @@
 //! cargo run -p redis-stream-coordinator-client --example produce -- orders
 //! ```
 //!
-//! Setup and arguments are the same as for the `consume` example, without the group.
+//! Arguments: `[STREAM] [COORDINATOR_URL] [REDIS_URL]`. `README.md` shows how to create the stream.
 #![expect(clippy::print_stdout, reason = "the example prints its results")]
-
-use std::time::Duration;
 
 use rsc_client::producer::{Message, Producer};
 
@@ -29,7 +27,6 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             Err(error) if error.may_be_published() => println!("{key}: outcome unknown: {error}"),
             Err(error) => println!("{key}: {error}"),
         }
-        tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let batch = (0..10_u32).map(|number| Message::new("customer-7").field("number", number.to_string()));
     let published = producer.publish_batch(batch.collect()).await;

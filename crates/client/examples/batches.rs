@@ -1,0 +1,41 @@
+//! A consumer that handles up to 25 messages per call, as for a bulk insert. Ctrl-C stops it.
+//!
+//! ```text
+//! cargo run -p redis-stream-coordinator-client --example batches -- orders billing
+//! ```
+//!
+//! Arguments: `[STREAM] [GROUP] [COORDINATOR_URL] [REDIS_URL]`. `README.md` shows how to create the
+//! stream and publish the messages.
+#![expect(clippy::print_stdout, reason = "the example prints its results")]
+
+use rsc_client::consumer::{BoxError, Consumer, Message};
+
+/// `Ok` acknowledges the whole batch. After an error, each message comes again in a batch of its own,
+/// so that only the faulty ones are retried.
+async fn insert(batch: Vec<Message>) -> Result<(), BoxError> {
+    let mut rows: Vec<u64> = Vec::new();
+    for message in &batch {
+        rows.push(message.json("number")?);
+    }
+    println!("inserted {rows:?}");
+    Ok(())
+}
+
+#[tokio::main]
+async fn main() -> Result<(), BoxError> {
+    let mut arguments = std::env::args().skip(1);
+    let mut argument = |default: &str| arguments.next().unwrap_or_else(|| default.to_owned());
+    let stream = argument("orders");
+    let group = argument("billing");
+    let coordinator = argument("http://127.0.0.1:8080");
+    let redis = argument("redis://127.0.0.1:6379");
+    let consumer = Consumer::builder()
+        .coordinator(coordinator)
+        .redis(redis)
+        .stream(stream)
+        .group(group)
+        .start_batched(25, insert)
+        .await?;
+    consumer.run_until_signal().await?;
+    Ok(())
+}

@@ -1,0 +1,45 @@
+//! A consumer that moves messages it cannot handle to the dead-letter stream. Ctrl-C stops it.
+//!
+//! Order 13 is dead-lettered at once, and order 42 after three attempts. The later orders of their
+//! keys then continue. `rsc dlq list orders billing` shows both with their errors.
+//!
+//! ```text
+//! cargo run -p redis-stream-coordinator-client --example dead_letters -- orders billing
+//! ```
+//!
+//! Arguments: `[STREAM] [GROUP] [COORDINATOR_URL] [REDIS_URL]`. `README.md` shows how to create the
+//! stream and publish the messages.
+#![expect(clippy::print_stdout, reason = "the example prints its results")]
+
+use rsc_client::consumer::{BoxError, Consumer, Message, Permanent};
+
+async fn charge(message: Message) -> Result<(), BoxError> {
+    // No retry can fix a malformed message.
+    let number: u64 = message.json("number").map_err(Permanent::new)?;
+    println!("order {number}, attempt {}", message.delivery_count());
+    match number {
+        13 => Err(Permanent::new("the customer does not exist").into()),
+        42 => Err("the payment timed out".into()),
+        _ => Ok(()),
+    }
+}
+
+#[tokio::main]
+async fn main() -> Result<(), BoxError> {
+    let mut arguments = std::env::args().skip(1);
+    let mut argument = |default: &str| arguments.next().unwrap_or_else(|| default.to_owned());
+    let stream = argument("orders");
+    let group = argument("billing");
+    let coordinator = argument("http://127.0.0.1:8080");
+    let redis = argument("redis://127.0.0.1:6379");
+    let consumer = Consumer::builder()
+        .coordinator(coordinator)
+        .redis(redis)
+        .stream(stream)
+        .group(group)
+        .max_deliveries(3)
+        .start(charge)
+        .await?;
+    consumer.run_until_signal().await?;
+    Ok(())
+}

@@ -1,0 +1,48 @@
+//! A consumer that pulls messages in its own loop and settles each one. Ctrl-C stops it.
+//!
+//! ```text
+//! cargo run -p redis-stream-coordinator-client --example pull -- orders billing
+//! ```
+//!
+//! Arguments: `[STREAM] [GROUP] [COORDINATOR_URL] [REDIS_URL]`. `README.md` shows how to create the
+//! stream and publish the messages.
+#![expect(clippy::print_stdout, reason = "the example prints its results")]
+
+use rsc_client::consumer::{BoxError, Consumer};
+
+#[tokio::main]
+async fn main() -> Result<(), BoxError> {
+    let mut arguments = std::env::args().skip(1);
+    let mut argument = |default: &str| arguments.next().unwrap_or_else(|| default.to_owned());
+    let stream = argument("orders");
+    let group = argument("billing");
+    let coordinator = argument("http://127.0.0.1:8080");
+    let redis = argument("redis://127.0.0.1:6379");
+    let receiver = Consumer::builder()
+        .coordinator(coordinator)
+        .redis(redis)
+        .stream(stream)
+        .group(group)
+        .subscribe()
+        .await?;
+    let consumer = receiver.consumer().clone();
+    let stopping = tokio::spawn(async move { consumer.run_until_signal().await });
+
+    // `receive` returns at most one message per key, and `None` when the consumer stops.
+    while let Some(batch) = receiver.receive(100).await {
+        for delivery in batch {
+            match delivery.json::<u64>("number") {
+                Ok(number) => {
+                    println!("pulled {number}");
+                    // This fails only if the shard was lost. Its next owner repeats the message.
+                    if let Err(lost) = delivery.ack() {
+                        println!("{lost}");
+                    }
+                }
+                Err(error) => delivery.fail(error),
+            }
+        }
+    }
+    stopping.await??;
+    Ok(())
+}
