@@ -93,8 +93,8 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
         stream: str,
         group: str,
         *,
-        coordinator: Urls,
-        redis: str | RedisSettings,
+        coordinator: Urls | None = None,
+        redis: str | RedisSettings | None = None,
         credentials: Credentials | None = None,
         coordinator_ca_file: Path | None = None,
         member_id: str | None = None,
@@ -132,8 +132,11 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
         Args:
             stream: The stream prefix, such as `orders`.
             group: The consumer group.
-            coordinator: The URL of each coordinator instance.
-            redis: A URL, or the settings for Cluster, Sentinel or custom TLS.
+            coordinator: The URL of each coordinator instance. Default: `RSC_COORDINATOR`, with
+                `RSC_COORDINATOR_CA_FILE`, and `RSC_TOKEN` or `RSC_USER` and `RSC_PASSWORD`.
+            redis: A URL, or the settings for Cluster, Sentinel or custom TLS. Default:
+                `RSC_REDIS_URL`, with `RSC_REDIS_CA_FILE`, `RSC_REDIS_USERNAME`, and
+                `RSC_REDIS_PASSWORD` or `RSC_REDIS_PASSWORD_FILE`.
             credentials: Credentials for the coordinator.
             coordinator_ca_file: PEM file of CAs trusted for `https://`. Default: the system roots.
             member_id: Unique among running consumers. Default: the host name and a random suffix.

@@ -41,8 +41,8 @@ class BaseProducer(Client[_native.Producer]):
         self,
         stream: str,
         *,
-        coordinator: Urls,
-        redis: str | RedisSettings,
+        coordinator: Urls | None = None,
+        redis: str | RedisSettings | None = None,
         credentials: Credentials | None = None,
         coordinator_ca_file: Path | None = None,
         group: str | None = None,
@@ -61,8 +61,11 @@ class BaseProducer(Client[_native.Producer]):
 
         Args:
             stream: The stream prefix, such as `orders`.
-            coordinator: The URL of each coordinator instance.
-            redis: A URL, or the settings for Cluster, Sentinel or custom TLS.
+            coordinator: The URL of each coordinator instance. Default: `RSC_COORDINATOR`, with
+                `RSC_COORDINATOR_CA_FILE`, and `RSC_TOKEN` or `RSC_USER` and `RSC_PASSWORD`.
+            redis: A URL, or the settings for Cluster, Sentinel or custom TLS. Default:
+                `RSC_REDIS_URL`, with `RSC_REDIS_CA_FILE`, `RSC_REDIS_USERNAME`, and
+                `RSC_REDIS_PASSWORD` or `RSC_REDIS_PASSWORD_FILE`.
             credentials: Credentials for the coordinator.
             coordinator_ca_file: PEM file of CAs trusted for `https://`. Default: the system roots.
             group: A group to fetch routing through, which only other implementations require.

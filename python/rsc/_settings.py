@@ -1,5 +1,6 @@
 """Connection settings. Their `repr` omits URLs and passwords."""
 
+import os
 from collections.abc import Mapping
 from typing import Literal, Self, TypeAlias
 
@@ -112,16 +113,57 @@ class RedisSettings:
         return f"RedisSettings(..., mode={self._mode!r})"
 
 
+def _variable(name: str) -> str | None:
+    return os.environ.get(name) or None
+
+
+def _required_variable(name: str, argument: str) -> str:
+    value = _variable(name)
+    if value is None:
+        raise ConfigError(f"pass {argument}, or set {name}")
+    return value
+
+
+def _credentials_from_environment() -> Credentials | None:
+    if token := _variable("RSC_TOKEN"):
+        return Credentials.token(token)
+    if user := _variable("RSC_USER"):
+        return Credentials.login(user, _required_variable("RSC_PASSWORD", "credentials"))
+    return None
+
+
+def _redis_from_environment() -> RedisSettings:
+    return RedisSettings(
+        _required_variable("RSC_REDIS_URL", "redis"),
+        username=_variable("RSC_REDIS_USERNAME"),
+        password=_variable("RSC_REDIS_PASSWORD"),
+        password_file=_variable("RSC_REDIS_PASSWORD_FILE"),
+        ca_file=_variable("RSC_REDIS_CA_FILE"),
+    )
+
+
 def connection(
     stream: str,
-    coordinator: Urls,
-    redis: str | RedisSettings,
+    coordinator: Urls | None,
+    redis: str | RedisSettings | None,
     credentials: Credentials | None,
     coordinator_ca_file: Path | None,
     command_timeout: Duration | None,
     request_timeout: Duration | None,
 ) -> dict[str, object]:
-    """Checks the settings that consumers and producers share."""
+    """Checks the settings that consumers and producers share.
+
+    Secrets are read from the environment only together with the address that they belong to, so
+    that they are never sent to a server that the caller named.
+    """
+    if coordinator is None:
+        coordinator = _required_variable("RSC_COORDINATOR", "coordinator").split(",")
+        if credentials is None:
+            credentials = _credentials_from_environment()
+        if coordinator_ca_file is None:
+            coordinator_ca_file = _variable("RSC_COORDINATOR_CA_FILE")
+    if redis is None:
+        redis = _redis_from_environment()
     if not isinstance(redis, str | RedisSettings):
         raise check.wrong_type("redis", "a URL or RedisSettings", redis)
     if not isinstance(credentials, Credentials | None):

@@ -84,7 +84,7 @@ def test_concurrent_publishes_keep_their_order_when_some_are_cancelled(stream: S
     [
         ("coordinator", 8080, TypeError),
         ("coordinator", [b"http://a"], TypeError),
-        ("redis", None, TypeError),
+        ("redis", 6379, TypeError),
         ("credentials", ("user", "secret"), TypeError),
         ("concurrency", "4", TypeError),
         ("concurrency", True, TypeError),
@@ -122,6 +122,26 @@ def test_names_the_invalid_setting(name: str, value: object, error: type[Excepti
 def test_rejects_messages_of_the_wrong_type(key: Any, fields: Any) -> None:
     with pytest.raises(TypeError, match="must be"):
         rsc.Producer("orders", **URLS).publish(key, fields)
+
+
+def test_reads_secrets_from_the_environment_only_with_their_address(
+    stream: Stream, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("RSC_COORDINATOR", raising=False)
+    with pytest.raises(rsc.ConfigError, match="pass coordinator, or set RSC_COORDINATOR"):
+        rsc.Producer(stream.name)
+    monkeypatch.setenv("RSC_COORDINATOR", f"{URLS['coordinator']},{stream.urls['coordinator']}")
+    monkeypatch.setenv("RSC_REDIS_URL", stream.urls["redis"])
+    with rsc.Producer(stream.name) as producer:
+        producer.publish("a", {"n": "0"})
+
+    monkeypatch.setenv("RSC_USER", "app")
+    monkeypatch.setenv("RSC_REDIS_USERNAME", "app")
+    monkeypatch.setenv("RSC_REDIS_PASSWORD", "wrong")
+    with pytest.raises(rsc.ConfigError, match="RSC_PASSWORD"):
+        rsc.Producer(stream.name)
+    with stream.producer() as producer:
+        producer.publish("a", {"n": "1"})
 
 
 def test_accepts_huge_limits(stream: Stream) -> None:

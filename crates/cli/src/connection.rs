@@ -15,6 +15,13 @@ pub(crate) fn password_from_env() -> Option<String> {
     std::env::var(PASSWORD_ENV).ok().filter(|password| !password.is_empty())
 }
 
+/// Returns the user in `RSC_USER`, unless it is unset or empty.
+///
+/// clap does not read this variable, because every other source of credentials overrides it.
+pub(crate) fn user_from_env() -> Option<String> {
+    std::env::var("RSC_USER").ok().filter(|user| !user.is_empty())
+}
+
 /// Coordinator connection flags.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct CoordinatorArguments {
@@ -41,13 +48,19 @@ pub struct ConnectionArguments {
     #[command(flatten)]
     pub(crate) coordinator: CoordinatorArguments,
     /// Log in as this user, with the password in RSC_PASSWORD, and renew the token automatically
+    /// [default: RSC_USER, unless there is a token]
     #[arg(long, value_name = "NAME", conflicts_with = "token_file")]
     user: Option<String>,
     /// File with a bearer token; it is read again every minute and when the token is rejected
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
     /// Redis URL, such as redis://user:password@host:6379/0; repeat for several nodes
-    #[arg(long = "redis-url", value_name = "URL", default_value = "redis://127.0.0.1:6379")]
+    #[arg(
+        long = "redis-url",
+        value_name = "URL",
+        env = "RSC_REDIS_URL",
+        default_value = "redis://127.0.0.1:6379"
+    )]
     redis_urls: Vec<String>,
     /// Redis deployment mode
     #[arg(long, value_name = "MODE", default_value = "standalone", value_parser = ["standalone", "cluster", "sentinel"])]
@@ -65,7 +78,7 @@ pub struct ConnectionArguments {
     #[arg(long)]
     redis_tls_insecure: bool,
     /// PEM file of CAs trusted for rediss:// [default: system roots]
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", env = "RSC_REDIS_CA_FILE")]
     redis_ca_file: Option<PathBuf>,
     /// PEM file with the client certificate for rediss://
     #[arg(long, value_name = "FILE", requires = "redis_key_file")]
@@ -95,6 +108,12 @@ pub enum TlsFlagError {
 /// Returns whether an argument was given as a flag rather than taken from `variable`.
 fn is_from_flag(value: Option<impl AsRef<OsStr>>, variable: &str) -> bool {
     value.is_some_and(|value| std::env::var_os(variable).as_deref() != Some(value.as_ref()))
+}
+
+/// Returns the credentials of `user`, who was named by the flag or variable `source`.
+fn login(source: &str, user: &str) -> Result<Credentials, UsageError> {
+    let missing = || UsageError::new(format!("{source} needs a password: set {PASSWORD_ENV}"));
+    Ok(Credentials::login(user, password_from_env().ok_or_else(missing)?))
 }
 
 impl CoordinatorArguments {
@@ -128,20 +147,21 @@ impl ConnectionArguments {
         self.coordinator.check()
     }
 
-    /// Returns the credentials for the coordinator. The flags override `RSC_TOKEN`.
+    /// Returns the credentials for the coordinator. The flags override `RSC_TOKEN`, which overrides
+    /// `RSC_USER`.
     pub(crate) fn credentials(&self) -> Result<Credentials, UsageError> {
         let token = self.coordinator.token.as_deref();
         if self.coordinator.has_token_flag() && (self.user.is_some() || self.token_file.is_some()) {
             return Err(UsageError::new("--token cannot be used with --user or --token-file".to_owned()));
         }
         Ok(match (&self.user, &self.token_file, token) {
-            (Some(user), ..) => {
-                let missing = || UsageError::new(format!("--user needs a password: set {PASSWORD_ENV}"));
-                Credentials::login(user, password_from_env().ok_or_else(missing)?)
-            }
+            (Some(user), ..) => login("--user", user)?,
             (None, Some(path), _) => Credentials::token_file(path),
             (None, None, Some(token)) => Credentials::token(token),
-            (None, None, None) => Credentials::default(),
+            (None, None, None) => match user_from_env() {
+                Some(user) => login("RSC_USER", &user)?,
+                None => Credentials::default(),
+            },
         })
     }
 

@@ -13,8 +13,8 @@ use crate::connection::CoordinatorArguments;
 pub(crate) struct ServerArguments {
     #[command(flatten)]
     pub(super) coordinator: CoordinatorArguments,
-    /// User name; the password is read from RSC_PASSWORD or prompted for [default: the logged-in
-    /// user]
+    /// User name; the password is read from RSC_PASSWORD or prompted for [default: RSC_USER, or
+    /// the logged-in user]
     #[arg(long, value_name = "NAME")]
     pub(super) user: Option<String>,
 }
