@@ -36,6 +36,7 @@ fn main() -> ExitCode {
             server::run(loaded.config)
         }),
         Command::Dev(arguments) => finish(cli::dev::run(arguments)),
+        Command::Init(arguments) => finish(cli::init::run(&arguments)),
         Command::Config { command: ConfigCommand::Check(arguments) } => {
             with_configuration(arguments.sources(), |loaded| {
                 server::bootstrap::check(&loaded.config)?;

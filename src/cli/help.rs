@@ -3,7 +3,7 @@
 use clap::Command;
 
 const SECTIONS: [(&str, &[&str]); 7] = [
-    ("Run a coordinator", &["dev", "serve", "config"]),
+    ("Run a coordinator", &["dev", "init", "serve", "config"]),
     (
         "Inspect groups",
         &[

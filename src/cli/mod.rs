@@ -1,11 +1,12 @@
 //! The `rsc` command line (protocol: "Configuration").
 //!
-//! Each module imports only from those before it: `args`, `help`, `dev`, `maintenance`.
+//! Each module imports only from those before it: `args`, `help`, `dev`, `init`, `maintenance`.
 //! The commands that need none of the server's code are in [`rsc_cli`].
 
 pub(crate) mod args;
 pub(crate) mod dev;
 mod help;
+pub(crate) mod init;
 pub(crate) mod maintenance;
 
 use std::path::{Path, PathBuf};
@@ -20,6 +21,7 @@ use rsc_cli::stream::produce::ProduceArguments;
 
 use crate::cli::args::ConfigArguments;
 use crate::cli::dev::DevArguments;
+use crate::cli::init::InitArguments;
 use crate::cli::maintenance::backup::BackupArguments;
 use crate::cli::maintenance::doctor::DoctorArguments;
 use crate::cli::maintenance::repair::RepairIndexArguments;
@@ -50,6 +52,7 @@ pub(crate) enum Command {
     /// Hash a password from standard input for security.users
     HashPassword,
     // Variants without a doc comment take their help text from the argument struct.
+    Init(InitArguments),
     Consume(Box<ConsumeArguments>),
     Produce(Box<ProduceArguments>),
     /// Diagnose configuration and Redis problems

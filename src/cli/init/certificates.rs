@@ -1,0 +1,32 @@
+//! Generates a server certificate and the CA that clients trust for it.
+
+use rcgen::{
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
+    KeyUsagePurpose,
+};
+
+/// PEM documents. The CA's key is discarded, so the CA vouches for this certificate only.
+pub(super) struct ServerCertificate {
+    pub(super) ca: String,
+    pub(super) certificate: String,
+    pub(super) key: String,
+}
+
+/// Generates a certificate for `hosts`, which are names or IP addresses.
+///
+/// It does not expire in practice, because nothing would renew it.
+pub(super) fn generate(service: &str, hosts: Vec<String>) -> Result<ServerCertificate, rcgen::Error> {
+    let mut ca = CertificateParams::default();
+    ca.distinguished_name.push(DnType::CommonName, format!("rsc {service} CA"));
+    ca.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    ca.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+    let ca = CertifiedIssuer::self_signed(ca, KeyPair::generate()?)?;
+
+    let mut server = CertificateParams::new(hosts)?;
+    server.distinguished_name.push(DnType::CommonName, format!("rsc {service}"));
+    server.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+    server.use_authority_key_identifier_extension = true;
+    let key = KeyPair::generate()?;
+    let certificate = server.signed_by(&key, &ca)?;
+    Ok(ServerCertificate { ca: ca.pem(), certificate: certificate.pem(), key: key.serialize_pem() })
+}
