@@ -4,6 +4,7 @@ mod deploy;
 mod docs;
 mod kubernetes;
 mod layers;
+mod production;
 mod release;
 
 use std::collections::BTreeSet;

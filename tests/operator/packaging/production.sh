@@ -1,0 +1,136 @@
+#!/usr/bin/env bash
+# Runs the steps of docs/production.md on free ports, and checks the deployment that they leave.
+# Usage: HOME=EMPTY_DIRECTORY production.sh REDIS_PORT FIRST_PORT SECOND_PORT
+set -eu
+redis_port=$1
+first_port=$2
+second_port=$3
+
+trap 'kill -9 $(jobs -p) 2>/dev/null || true' EXIT
+
+fail() {
+  echo "FAILED: $*" >&2
+  exit 1
+}
+
+# Runs the shell blocks under the heading of step $1.
+step() {
+  local commands
+  commands=$(sed -n "/^## $1\. /,/^## /p" docs/production.md | sed -n '/^```sh$/,/^```$/p' |
+    sed -e '/^```/d' -e 's/0\.0\.0\.0/127.0.0.1/' -e "s/:6380/:$redis_port/" \
+      -e "s/:8443/:$first_port/" -e "s/:8444/:$second_port/")
+  [ -n "$commands" ] || fail "step $1 has no commands"
+  eval "$commands"
+}
+
+# Succeeds if the output of a command matches the pattern $1, whatever its exit code.
+prints() {
+  local pattern=$1
+  shift
+  output=$("$@" 2>&1) || true
+  grep -Eq -- "$pattern" <<<"$output"
+}
+
+expect() {
+  prints "$@" || fail "$*: $output"
+}
+
+eventually() {
+  local deadline=$((SECONDS + 30))
+  until prints "$@"; do
+    [ $SECONDS -lt $deadline ] || fail "$*: $output"
+    sleep 0.1
+  done
+}
+
+# Runs a command with the environment file of $1.
+as() (
+  set -a
+  . ~/rsc/"$1".env
+  shift
+  "$@"
+)
+
+redis() {
+  redis-cli -h localhost -p "$redis_port" --tls --cacert ~/rsc/redis-ca.crt "$@"
+}
+
+admin() {
+  as operator redis --user admin "$@"
+}
+
+get() {
+  curl -sS --cacert ~/rsc/coordinator-ca.crt -w ' status %{http_code}' "https://localhost:$1" "${@:2}"
+}
+
+# Publishes $1 messages, and waits until they have been acknowledged and trimmed.
+publish_and_drain() {
+  as app rsc produce orders --count "$1"
+  eventually '^0$' admin EVAL "local length = 0
+    for shard = 0, 5 do length = length + redis.call('XLEN', 'orders:' .. shard) end
+    return length" 0
+}
+
+# A consumer keeps its shards for a while without any coordinator, but needs one to get a shard back.
+expect_new_grants() {
+  as operator rsc pause orders billing --reason test --yes
+  eventually PAUSED as operator rsc assignments orders billing
+  as operator rsc resume orders billing --reason test --yes
+  publish_and_drain 60
+}
+
+# The only change of configuration: retention runs every second instead of every ten.
+export RSC_COORDINATION__INDEX_REFRESH_INTERVAL=1s
+
+step 2
+[ -z "$(find ~/rsc -type f ! -perm 600 ! -name '*.crt')" ] || fail "a secret is readable by others"
+before=$(cat ~/rsc/*)
+expect 'already exists' step 2
+[ "$before" = "$(cat ~/rsc/*)" ] || fail "a second rsc init changed a file"
+
+step 3
+eventually PONG admin PING
+expect NOAUTH redis PING
+REDISCLI_AUTH=$(as app printenv RSC_REDIS_PASSWORD) \
+  expect NOPERM redis --user rsc-app HSET redis-stream:coord:probe field value
+admin ACL LOG RESET
+
+step 4
+second_coordinator=$!
+for port in "$first_port" "$second_port"; do
+  eventually 'status 200' get "$port/readyz"
+  expect 'status 401' get "$port/metrics"
+  expect 'status 401' get "$port/coord/v1/streams/orders/producer-routing"
+  expect 'status 200' get "$port/metrics" --user "prometheus:$(cat ~/rsc/prometheus.password)"
+done
+
+step 5
+expect 'window of 1day' rsc retention orders
+
+step 6
+expect 'denied|403|FORBIDDEN' rsc create payments
+# A flag overrides RSC_USER.
+expect 'token .*rejected' rsc groups --token wrong
+
+eventually bad as operator rsc dlq list orders billing
+as operator step 7
+expect 'error: 0, warning: 0, unknown: 0' rsc doctor --config ~/rsc/rsc.toml
+
+dead_letter=$(admin XRANGE orders:billing:dlq - + | head -n 1)
+as operator rsc dlq redrive orders billing --all --reason test --yes
+eventually '^[0-9]+-[0-9]+$' admin XRANGE orders:billing:dlq "($dead_letter" +
+
+as operator rsc retention orders --window 0s --reason test --yes
+as operator rsc scale orders 6 --reason test --yes
+publish_and_drain 60
+expect '^[1-9][0-9]*-[0-9]+$' admin XINFO STREAM orders:5
+
+# A group uses one coordinator at a time, so lose each of them once.
+kill -9 "$second_coordinator"
+expect_new_grants
+rsc serve --config ~/rsc/rsc.toml --listen "127.0.0.1:$second_port" &
+eventually 'status 200' get "$second_port/readyz"
+kill -9 "$(jobs -p %2)"
+expect_new_grants
+
+[ -z "$(admin ACL LOG)" ] || fail "Redis denied a command: $(admin ACL LOG)"
