@@ -18,7 +18,10 @@ class ConfigError(Error, ValueError):
 
 
 class StartError(Error):
-    """Redis rejects the settings, such as the password or mode, or lacks a required command."""
+    """Redis rejects the settings, such as the password or mode, or lacks a required command.
+
+    `rsc.testing` raises it for a server that does not start.
+    """
 
 
 class RejectedError(Error):

@@ -9,18 +9,17 @@ import argparse
 import asyncio
 import statistics
 import sys
-import tempfile
 import time
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import redis
-from servers import deployment, http
+from servers import REDIS_SERVER, RSC, http
 from support import AUDIT, Stream
 
 import rsc
+from rsc.testing import Deployment
 
 SHARDS, KEYS, BATCH, PAYLOAD = 12, 5_000, 128, b"x" * 100
 
@@ -112,8 +111,8 @@ def main() -> None:
     parser.add_argument("--messages", type=int, default=200_000)
     parser.add_argument("--rounds", type=int, default=3)
     arguments = parser.parse_args()
-    with tempfile.TemporaryDirectory() as directory, deployment(Path(directory)) as urls:
-        rates = measure(Stream(*urls, shards=SHARDS), arguments.messages, arguments.rounds)
+    with Deployment(rsc=RSC, redis_server=REDIS_SERVER) as deployment:
+        rates = measure(Stream(deployment, shards=SHARDS), arguments.messages, arguments.rounds)
     parser_name = "hiredis" if redis.utils.HIREDIS_AVAILABLE else "its Python parser"
     print(f"{arguments.messages:,} messages; redis-py {redis.__version__} with {parser_name}\n")
     print("| Consumer | Messages per second | Of the loop | Target |\n| --- | ---: | ---: | ---: |")

@@ -1,10 +1,11 @@
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
-from servers import Servers, deployment
+from servers import REDIS_SERVER, RSC, Servers
 from support import Stream
+
+from rsc.testing import Deployment
 
 CONFIG = """
 [coordination]
@@ -24,17 +25,22 @@ publish-margin = "1s"
 
 
 @pytest.fixture(scope="session")
-def urls(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, str]]:
-    with deployment(tmp_path_factory.mktemp("deployment"), CONFIG) as urls:
-        yield urls
+def deployment() -> Iterator[Deployment]:
+    with Deployment(CONFIG, rsc=RSC, redis_server=REDIS_SERVER) as deployment:
+        yield deployment
 
 
 @pytest.fixture
-def new_stream(urls: tuple[str, str]) -> Iterator[Callable[..., Stream]]:
+def urls(deployment: Deployment) -> tuple[str, str]:
+    return deployment.coordinator_url, deployment.redis_url
+
+
+@pytest.fixture
+def new_stream(deployment: Deployment) -> Iterator[Callable[..., Stream]]:
     streams: list[Stream] = []
 
     def create(**options: Any) -> Stream:
-        streams.append(Stream(*urls, **options))
+        streams.append(Stream(deployment, **options))
         return streams[-1]
 
     yield create
@@ -48,8 +54,8 @@ def stream(new_stream: Callable[..., Stream]) -> Stream:
 
 
 @pytest.fixture
-def servers(tmp_path: Path) -> Iterator[Servers]:
-    with Servers(tmp_path) as servers:
+def servers() -> Iterator[Servers]:
+    with Servers() as servers:
         yield servers
 
 

@@ -1,27 +1,24 @@
 """Real Redis servers and coordinators on loopback, for the tests and the benchmark."""
 
-import contextlib
 import json
 import os
 import random
-import re
 import socket
-import subprocess
 import time
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar
 
 from redis import Redis
+
+from rsc._processes import Processes
 
 T = TypeVar("T")
 
 ROOT = Path(__file__).resolve().parents[2]
 RSC = os.environ.get("RSC_TEST_BINARY", str(ROOT / "target/debug/rsc"))
 REDIS_SERVER = os.environ.get("RSC_TEST_REDIS_SERVER", "redis-server")
-# The environment without the variables that configure `rsc`.
-ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("RSC_")}
 
 
 def wait_until(condition: Callable[[], T | None], timeout: float = 45) -> T:
@@ -52,29 +49,8 @@ def http(url: str, body: object = None, method: str | None = None) -> Any:
         return json.load(response)
 
 
-class Servers(contextlib.ExitStack):
-    """Starts processes, and kills them on exit. Their output goes to files in `directory`."""
-
-    def __init__(self, directory: Path) -> None:
-        super().__init__()
-        self.directory = directory
-        self._count = 0
-
-    def spawn(self, *command: str, **environment: str) -> tuple[subprocess.Popen[bytes], Path]:
-        self._count += 1
-        log = self.directory / f"{self._count}.log"
-        with log.open("wb") as output:
-            process = subprocess.Popen(
-                command,
-                cwd=self.directory,
-                env=ENVIRONMENT | environment,
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=subprocess.STDOUT,
-            )
-        self.callback(process.wait)
-        self.callback(process.kill)
-        return process, log
+class Servers(Processes):
+    """Also starts the servers that `rsc.testing` does not: with TLS, Sentinel or Cluster."""
 
     def redis(self, config: str = "", *arguments: str) -> int:
         """Starts a server and returns its port, which `config` can refer to as `{port}`."""
@@ -92,22 +68,4 @@ class Servers(contextlib.ExitStack):
 
     def coordinator(self, config: str, *arguments: str) -> str:
         """Starts a coordinator and returns its `host:port`."""
-        file = self.directory / f"rsc-{self._count}.toml"
-        file.write_text(config)
-        process, log = self.spawn(
-            RSC, "serve", "--listen", "127.0.0.1:0", "--config", str(file), *arguments
-        )
-
-        def address() -> re.Match[str] | None:
-            assert process.poll() is None, log.read_text()
-            return re.search(r': listening .*addr="?([\d.:]+)\b.*\n', log.read_text())
-
-        return wait_until(address)[1]
-
-
-@contextlib.contextmanager
-def deployment(directory: Path, config: str = "") -> Iterator[tuple[str, str]]:
-    """Runs Redis and a coordinator without authentication, and gives their URLs."""
-    with Servers(directory) as servers:
-        url = f"redis://127.0.0.1:{servers.redis()}"
-        yield f"http://{servers.coordinator(config, '--insecure', '--redis-url', url)}", url
+        return self.start_coordinator(RSC, config, *arguments)

@@ -17,6 +17,7 @@ import redis
 from servers import Servers, http, wait_until
 
 import rsc
+from rsc import testing
 
 T = TypeVar("T")
 
@@ -28,18 +29,18 @@ class Stream:
 
     def __init__(
         self,
-        coordinator: str,
-        redis_url: str,
+        deployment: testing.Deployment,
         shards: int = 1,
         lease: int = 120,
         name: str = "",
         group: str = "g",
     ) -> None:
         self.name = name or f"s{uuid.uuid4().hex[:8]}"
-        self.urls: dict[str, Any] = {"coordinator": coordinator, "redis": redis_url}
-        self.redis: Any = redis.Redis.from_url(redis_url)
-        self.api = f"{coordinator}/coord/v1/streams/{self.name}"
+        self.urls = deployment.urls
+        self.redis: Any = redis.Redis.from_url(deployment.redis_url)
+        self.api = f"{deployment.coordinator_url}/coord/v1/streams/{self.name}"
         self.group = group
+        self._testing = testing.Stream(deployment, self.name, group)
         timing = {"memberLeaseTtlMs": lease * 1000, "rebalanceTimeoutMs": 120_000}
         http(self.api, {"initialShardCount": shards, "consumerGroups": [group], **timing, **AUDIT})
 
@@ -70,11 +71,7 @@ class Stream:
 
     def is_consumed(self) -> bool:
         """Returns whether every message has been delivered and acknowledged."""
-        return all(
-            not group["pending"]
-            and group["last-delivered-id"] == self.redis.xinfo_stream(key)["last-generated-id"]
-            for key, group in self._groups()
-        )
+        return self._testing.is_consumed()
 
     def dead_letters(self) -> list[dict[bytes, bytes]]:
         return [fields for _, fields in self.redis.xrange(f"{self.name}:{self.group}:dlq")]

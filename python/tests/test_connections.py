@@ -10,10 +10,11 @@ from typing import Any
 
 import pytest
 from redis import ResponseError
-from servers import ENVIRONMENT, RSC, Servers, free_port, wait_until
+from servers import RSC, Servers, free_port, wait_until
 from support import number
 
 import rsc
+from rsc._processes import environment
 
 
 def create_stream(coordinator: str, *arguments: str) -> None:
@@ -28,7 +29,9 @@ def create_stream(coordinator: str, *arguments: str) -> None:
         "--coordinator",
         coordinator,
     ]
-    subprocess.run([*command, *arguments], env=ENVIRONMENT | {"RSC_PASSWORD": "secret"}, check=True)
+    subprocess.run(
+        [*command, *arguments], env=environment() | {"RSC_PASSWORD": "secret"}, check=True
+    )
 
 
 def exchange(producer: rsc.Producer, consumer: rsc.Consumer) -> None:

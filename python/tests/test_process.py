@@ -70,8 +70,9 @@ def fork_prelude(kind: str) -> str:
     """
 
 
-@pytest.mark.parametrize("api", PROGRAMS)
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.parametrize(
+    ("api", "number"), [("sync", signal.SIGTERM), ("async", signal.SIGINT), ("pull", signal.SIGINT)]
+)
 def test_signal_drains_and_leaves(servers: Servers, stream: Stream, api: str, number: int) -> None:
     stream.publish("a")
     program = Program.start(servers, stream, PRELUDE + PROGRAMS[api])

@@ -1,0 +1,305 @@
+"""A private Redis and coordinator for integration tests.
+
+With pytest, use the fixture `rsc_deployment`, which needs no import. Elsewhere, use
+`with Deployment() as deployment`. A unit test needs neither: it can construct an `rsc.Message`.
+"""
+
+import asyncio
+import contextlib
+import inspect
+import json
+import time
+import urllib.error
+import urllib.request
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, Self, TypeVar
+from urllib.parse import quote
+
+from . import _bridge, _resp
+from . import _checks as check
+from ._async_consumer import AsyncConsumer
+from ._base_consumer import BaseConsumer
+from ._checks import Duration, Path
+from ._client import Client
+from ._consumer import Consumer
+from ._fields import Data, Fields
+from ._message import Message
+from ._processes import Processes, find_program
+from ._producer import AsyncProducer, Producer, Published
+from .errors import RejectedError
+
+__all__ = ["Deployment", "Stream"]
+
+# Where pytest loads no plugins by itself, `-p rsc.testing` provides the fixture.
+pytest_plugins = ["pytest_rsc"]
+
+_C = TypeVar("_C", bound=Client[Any])
+
+_POLL_INTERVAL = 0.01
+_REQUEST_TIMEOUT = 30
+# How long closing a deployment waits for the handlers that a test has left running.
+_STOP_TIMEOUT = 2
+
+# The fields of a dead letter that the application has not published.
+_METADATA = b"""
+    rsc-stream rsc-id rsc-deliveries rsc-group rsc-error rsc-key rsc-traceparent rsc-tracestate
+""".split()
+
+# One script, because a handler may publish to a shard that has already been checked.
+_IS_CONSUMED = """
+local function to_table(list)
+    local result = {}
+    for i = 1, #list, 2 do result[list[i]] = list[i + 1] end
+    return result
+end
+local function is_consumed(key)
+    local last_id = to_table(redis.call('XINFO', 'STREAM', key))['last-generated-id']
+    for _, fields in ipairs(redis.call('XINFO', 'GROUPS', key)) do
+        local group = to_table(fields)
+        if group.name == ARGV[2] then
+            return group.pending == 0 and group['last-delivered-id'] == last_id
+        end
+    end
+    return last_id == '0-0'
+end
+for _, key in ipairs(redis.call('KEYS', '*')) do
+    if key:match('^(.*):%d+$') == ARGV[1] and not is_consumed(key) then return 0 end
+end
+return 1
+"""
+
+
+class Deployment:
+    """An empty Redis and a coordinator without authentication, on free loopback ports.
+
+    They end with `close`, or when this process ends for any reason.
+    """
+
+    coordinator_url: str
+    redis_url: str
+
+    def __init__(
+        self, config: str = "", *, rsc: Path | None = None, redis_server: Path | None = None
+    ) -> None:
+        """Starts both servers, and waits until they are ready.
+
+        Args:
+            config: The coordinator's configuration, as TOML.
+            rsc: The `rsc` program. Default: the one beside the interpreter or on `PATH`.
+            redis_server: Likewise for `redis-server`, or else `valkey-server`.
+
+        Raises:
+            StartError: A program is missing or has failed. The error includes its output.
+        """
+        check.text("config", config)
+        rsc = check.optional_path("rsc", rsc) or find_program(
+            "rsc", hint="install the wheel with the rsc command, or add its directory to PATH"
+        )
+        redis_server = check.optional_path("redis_server", redis_server) or find_program(
+            "redis-server",
+            "valkey-server",
+            hint="install Redis with `brew install redis` or `apt install redis-server`",
+        )
+        self._clients: list[Client[Any]] = []
+        with contextlib.ExitStack() as stack:
+            processes = stack.enter_context(Processes())
+            self.redis_url = f"redis://127.0.0.1:{processes.start_redis(redis_server)}"
+            arguments = "--insecure", "--redis-url", self.redis_url
+            self.coordinator_url = f"http://{processes.start_coordinator(rsc, config, *arguments)}"
+            stack.callback(self._stop_clients)
+            self._cleanup = stack.pop_all()
+
+    @property
+    def urls(self) -> dict[str, Any]:
+        """The arguments `coordinator` and `redis` of a consumer or producer."""
+        return {"coordinator": self.coordinator_url, "redis": self.redis_url}
+
+    def create_stream(self, name: str, group: str | None = None, *, shards: int = 4) -> "Stream":
+        """Creates a stream with one group, which by default is named after the stream.
+
+        Raises:
+            RejectedError: The stream exists, or a name is invalid.
+        """
+        stream = Stream(self, name, name if group is None else group)
+        body = {
+            "initialShardCount": check.count("shards", shards),
+            "consumerGroups": [stream.group],
+        }
+        self._post(f"streams/{quote(name, safe='')}", body)
+        return stream
+
+    def close(self) -> None:
+        """Stops the clients that its streams have created, then the servers. All data is lost."""
+        self._cleanup.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _post(self, path: str, body: dict[str, Any]) -> None:
+        data = json.dumps({**body, "requestedBy": "rsc.testing", "reason": "test"}).encode()
+        url = f"{self.coordinator_url}/coord/v1/{path}"
+        request = urllib.request.Request(url, data, {"Content-Type": "application/json"})
+        without_proxies = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        try:
+            without_proxies.open(request, timeout=_REQUEST_TIMEOUT).close()
+        except urllib.error.HTTPError as error:
+            with error:
+                raise RejectedError(f"failed to create {path}: {error.read().decode()}") from None
+
+    def _stop_clients(self) -> None:
+        for client in self._clients:
+            client._is_closed = True
+            client._stop()
+        deadline = time.monotonic() + _STOP_TIMEOUT
+        for client in self._clients:
+            if client._native:
+                _bridge.wait(client._native.stopped(), deadline - time.monotonic())
+        _bridge.flush_logs()
+
+
+class Stream:
+    """A stream and one of its groups, from `Deployment.create_stream`.
+
+    `options` are those of the client's constructor. Clients are stopped with the deployment.
+    """
+
+    def __init__(self, deployment: Deployment, name: str, group: str) -> None:
+        self.name = check.text("name", name)
+        self.group = check.text("group", group)
+        self._deployment = deployment
+        self._producer = self.producer()
+
+    def add_group(self, group: str) -> "Stream":
+        """Creates another group, and returns the stream as that group sees it."""
+        stream = Stream(self._deployment, self.name, group)
+        path = f"streams/{quote(self.name, safe='')}/groups/{quote(group, safe='')}"
+        self._deployment._post(path, {})
+        return stream
+
+    def producer(self, **options: Any) -> Producer:
+        """Returns a new producer for the stream."""
+        return self._client(Producer, self.name, **options)
+
+    def async_producer(self, **options: Any) -> AsyncProducer:
+        """Like `producer`, for asyncio."""
+        return self._client(AsyncProducer, self.name, **options)
+
+    def consumer(self, **options: Any) -> Consumer:
+        """Returns a new consumer for the group. Its first retry follows after only 10 ms."""
+        return self._client(Consumer, self.name, self.group, **{"retry_delay": 0.01, **options})
+
+    def async_consumer(self, **options: Any) -> AsyncConsumer:
+        """Like `consumer`, for asyncio."""
+        options = {"retry_delay": 0.01, **options}
+        return self._client(AsyncConsumer, self.name, self.group, **options)
+
+    def publish(self, key: Data, fields: Fields) -> Published:
+        """Publishes one message. See `Producer.publish`."""
+        return self._producer.publish(key, fields)
+
+    def consume(
+        self,
+        handler: Callable[[Any], None],
+        *,
+        max_messages: int | None = None,
+        timeout: Duration = 10,
+        **options: Any,
+    ) -> None:
+        """Runs a new consumer until `is_consumed`. With `max_messages`, `handler` gets batches.
+
+        Raises:
+            TimeoutError: Messages are left after `timeout` seconds. The log shows the failures.
+        """
+        if inspect.iscoroutinefunction(handler):
+            raise TypeError("handler is an async function; use async_consume")
+        with ThreadPoolExecutor() as pool, self.consumer(**options) as consumer:
+            consumed = pool.submit(self._stop_when_consumed, consumer, timeout)
+            if max_messages is None:
+                consumer.run(handler, handle_signals=False)
+            else:
+                consumer.run_batches(handler, max_messages, handle_signals=False)
+            consumed.result()
+
+    async def async_consume(
+        self,
+        handler: Callable[[Any], Awaitable[None]],
+        *,
+        max_messages: int | None = None,
+        timeout: Duration = 10,
+        **options: Any,
+    ) -> None:
+        """Like `consume`, on the running event loop."""
+        async with self.async_consumer(**options) as consumer:
+            loop = asyncio.get_running_loop()
+            consumed = loop.run_in_executor(None, self._stop_when_consumed, consumer, timeout)
+            if max_messages is None:
+                await consumer.run(handler, handle_signals=False)
+            else:
+                await consumer.run_batches(handler, max_messages, handle_signals=False)
+            await consumed
+
+    def is_consumed(self) -> bool:
+        """Returns whether the group has acknowledged or dead-lettered every message."""
+        url = self._deployment.redis_url
+        return bool(_resp.call(url, "EVAL", _IS_CONSUMED, "0", self.name, self.group))
+
+    def wait_until_consumed(self, timeout: Duration = 10) -> None:
+        """Blocks until `is_consumed`, for consumers that run in another thread or process.
+
+        Raises:
+            TimeoutError: Messages are left after `timeout` seconds.
+        """
+        self._wait(timeout, lambda: False)
+
+    def dead_letters(self) -> list[Message]:
+        """Returns the messages in the group's default dead-letter stream, oldest first.
+
+        Each has its original ID, key and fields, its `delivery_count` and its `last_error`.
+        """
+        key = f"{self.name}:{self.group}:dlq"
+        entries = _resp.call(self._deployment.redis_url, "XRANGE", key, "-", "+")
+        return [_dead_letter(entry) for _, entry in entries]
+
+    def _client(self, kind: Callable[..., _C], *names: str, **options: Any) -> _C:
+        client = kind(*names, **(self._deployment.urls | options))
+        self._deployment._clients.append(client)
+        return client
+
+    def _stop_when_consumed(self, consumer: BaseConsumer[Any], timeout: Duration) -> None:
+        try:
+            self._wait(timeout, lambda: consumer._is_stopping)
+        finally:
+            consumer.stop()
+
+    def _wait(self, timeout: Duration, is_cancelled: Callable[[], bool]) -> None:
+        seconds = check.seconds("timeout", timeout)
+        deadline = time.monotonic() + seconds
+        while not is_cancelled() and not self.is_consumed():
+            if time.monotonic() > deadline:
+                error = TimeoutError(
+                    f"group {self.group} has not consumed stream {self.name} after {seconds:g} s"
+                )
+                error.add_note(
+                    "hint: a failing message is retried until max_deliveries; see the log"
+                )
+                raise error
+            time.sleep(_POLL_INTERVAL)
+
+
+def _dead_letter(entry: list[bytes]) -> Message:
+    """Decodes the format under "Message envelope" in the protocol."""
+    fields = dict(zip(entry[::2], entry[1::2], strict=True))
+    stream_key = fields[b"rsc-stream"].decode()
+    return Message(
+        fields.get(b"rsc-key"),
+        {name: value for name, value in fields.items() if name not in _METADATA},
+        id=fields[b"rsc-id"].decode(),
+        shard=int(stream_key.rpartition(":")[2]),
+        stream_key=stream_key,
+        delivery_count=max(int(fields[b"rsc-deliveries"]), 1),
+        last_error=fields.get(b"rsc-error", b"").decode(errors="replace") or None,
+    )

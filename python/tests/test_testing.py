@@ -1,0 +1,79 @@
+"""`rsc.testing` and its pytest fixture."""
+
+import asyncio
+import os
+import socket
+import sys
+from pathlib import Path
+
+import pytest
+from servers import REDIS_SERVER, ROOT, RSC, Servers, is_listening, wait_until
+from support import Program
+
+import rsc
+from rsc.testing import Deployment
+
+KILLED_TEST = """
+def test_is_killed(rsc_deployment):
+    import os
+    print("\\nurls", rsc_deployment.coordinator_url, rsc_deployment.redis_url, flush=True)
+    os.kill(os.getpid(), 9)
+"""
+
+
+def test_runs_the_guide_and_cleans_up_after_a_kill(servers: Servers) -> None:
+    guide = (ROOT / "docs/guides/testing.md").read_text()
+    snippets = [block.split("```")[0] for block in guide.split("```python\n")[1:]]
+    (servers.directory / "test_guide.py").write_text("".join([*snippets, KILLED_TEST]))
+    (programs := servers.directory / "bin").mkdir()
+    (programs / "rsc").symlink_to(RSC)
+    (temporary := servers.directory / "tmp").mkdir()
+    variables = {"PATH": f"{programs}:{os.environ['PATH']}", "TMPDIR": str(temporary)}
+    command = sys.executable, "-m", "pytest", "-sv", "-Werror"
+    output = Program(*servers.spawn(*command, **variables)).finish(-9)
+    assert output.count("PASSED") == 3 and "ERROR" not in output, output
+    ports = [int(url.rpartition(":")[2]) for url in output.split("\nurls ")[1].split()]
+    wait_until(lambda: not any(map(is_listening, ports)) and not list(temporary.glob("rsc-*")))
+
+
+def test_package_and_plugin_do_not_import_each_other(servers: Servers) -> None:
+    for module, other in ("rsc.testing", "pytest"), ("pytest_rsc", "rsc"):
+        source = f"import sys, {module}; assert {other!r} not in sys.modules"
+        Program(*servers.spawn(sys.executable, "-c", source)).finish()
+
+
+def test_consumes_each_group_separately(deployment: Deployment) -> None:
+    billing = deployment.create_stream("separate", "billing")
+    audit = billing.add_group("audit")
+    with pytest.raises(rsc.RejectedError, match="streams/separate"):
+        deployment.create_stream("separate")
+    for n in range(3):
+        billing.publish(str(n), {"n": n})
+    seen: list[int] = []
+
+    async def handle(messages: list[rsc.Message]) -> None:
+        seen.extend(message.json("n") for message in messages)
+
+    asyncio.run(billing.async_consume(handle, max_messages=10))
+    assert sorted(seen) == [0, 1, 2]
+    billing.wait_until_consumed(0)
+    with pytest.raises(TimeoutError, match="group audit"):
+        audit.consume(lambda message: message.json("missing"), timeout=0.3)
+
+
+def test_explains_a_failed_start(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    with pytest.raises(rsc.StartError, match="no-such-key"):
+        Deployment("no-such-key = 1", rsc=RSC, redis_server=REDIS_SERVER)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(rsc.StartError, match="cannot find redis-server or valkey-server"):
+        Deployment(rsc=RSC)
+
+
+def test_tries_another_port_if_it_is_taken(
+    servers: Servers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        probes = [socket.create_server(("127.0.0.1", 0)), taken.dup()]
+        free = probes[0].getsockname()[1]
+        monkeypatch.setattr(socket, "create_server", lambda _: probes.pop())
+        assert servers.start_redis(REDIS_SERVER) == free
