@@ -8,14 +8,20 @@ use std::time::{Duration, Instant};
 /// merely because a lease expired.
 pub const DEADLINE: Duration = Duration::from_secs(55);
 
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Polls less often as a wait goes on, because most polls are requests that use the CPU.
+fn poll_interval(started: Instant) -> Duration {
+    (started.elapsed() / 10).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)
+}
 
 /// Polls `condition` until it holds. Panics after [`DEADLINE`].
 pub async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let started = Instant::now();
     while !condition().await {
         assert!(started.elapsed() < DEADLINE, "timed out waiting until {description}");
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(poll_interval(started)).await;
     }
 }
 
@@ -34,6 +40,6 @@ pub fn wait_for<T>(description: &str, mut poll: impl FnMut() -> Result<T, String
                 assert!(started.elapsed() < DEADLINE, "timed out waiting until {description}: {error}")
             }
         }
-        std::thread::sleep(POLL_INTERVAL);
+        std::thread::sleep(poll_interval(started));
     }
 }

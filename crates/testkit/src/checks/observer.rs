@@ -173,7 +173,7 @@ async fn observe(
         }
         observed.reads += 1;
         before = Some(now);
-        tokio::time::sleep(Duration::from_millis(5)).await;
+        tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let stored = observed.replay.version;
     assert!(
