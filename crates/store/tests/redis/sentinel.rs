@@ -84,6 +84,8 @@ async fn follows_failovers() {
         stored_revision(&redis, third) == revision.get()
     })
     .await;
+    // The sentinels would take ten seconds to demote the old master.
+    redis.server(second).exec(&["REPLICAOF", "127.0.0.1", &redis.server(third).port().to_string()]);
     redis.wait_until_healthy();
 
     // Fail over manually with all servers up.
