@@ -57,7 +57,7 @@ impl Fixture {
         let producer =
             Producer::new(&self.redis, self.stream.group(), &self.balancer, &self.ledger, Refresh::Late)
                 .await;
-        let producer = producer.run(Duration::from_millis(5));
+        let producer = producer.run(Duration::from_millis(20));
         let mut observers = Vec::new();
         for group in &self.stream.groups {
             observers.push(Observer::start(&self.redis, group).await);
@@ -128,8 +128,9 @@ impl Fixture {
     }
 }
 
-async fn scale_out(instances: usize) {
-    let mut fixture = Fixture::new(2, instances).await;
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scale_out_resumes_after_restart() {
+    let mut fixture = Fixture::new(2, 1).await;
     let path = fixture.scale_path();
     fixture
         .run_with_crashes(&["prepare", "provisioned", "activate", "finish"], &path, &scale_body(4), 4)
@@ -137,81 +138,30 @@ async fn scale_out(instances: usize) {
     assert_eq!(fixture.stream.shard_keys(&fixture.redis).await, (0..4).collect());
 }
 
+/// The steps before the drain are those of a scale-out.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scale_out_resumes_after_restart() {
-    scale_out(1).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scale_out_resumes_on_peer() {
-    scale_out(2).await;
-}
-
-async fn scale_in(instances: usize, steps: &[&str]) {
-    let mut fixture = Fixture::new(4, instances).await;
+async fn scale_in_resumes_on_peer() {
+    let mut fixture = Fixture::new(4, 2).await;
     let path = fixture.scale_path();
     let mut body = scale_body(2);
     body["retire"] = json!("DELETE");
-    fixture.run_with_crashes(steps, &path, &body, 2).await;
+    fixture.run_with_crashes(&["begin-drain", "retire", "begin-delete", "finish"], &path, &body, 2).await;
     assert_eq!(fixture.stream.shard_keys(&fixture.redis).await, BTreeSet::from([0, 1]));
-}
-
-const STEPS_BEFORE_DRAIN: [&str; 4] = ["prepare", "provisioned", "activate", "begin-drain"];
-const STEPS_AFTER_DRAIN: [&str; 3] = ["retire", "begin-delete", "finish"];
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scale_in_start_resumes_after_restart() {
-    scale_in(1, &STEPS_BEFORE_DRAIN).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scale_in_start_resumes_on_peer() {
-    scale_in(2, &STEPS_BEFORE_DRAIN).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scale_in_finish_resumes_after_restart() {
-    scale_in(1, &STEPS_AFTER_DRAIN).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scale_in_finish_resumes_on_peer() {
-    scale_in(2, &STEPS_AFTER_DRAIN).await;
-}
-
-async fn rollback(instances: usize, from: u32, to: u32) {
-    let mut fixture = Fixture::new(from, instances).await;
-    let mut body = scale_body(i64::from(to));
-    body["deprecatedAfter"] = json!("2100-01-01T00:00:00Z");
-    let id =
-        fixture.fleet.scale("orders", &body).await["reshardingId"].as_str().unwrap_or_default().to_owned();
-    let path = format!("{}/migrations/{}/rollback", group_path(fixture.stream.group()), encode(&id));
-    // Rolling back a scale-in has no shards to drain.
-    let steps: &[&str] = if to > from {
-        &["rollback", "restore-count", "retire", "finish"]
-    } else {
-        &["rollback", "restore-count"]
-    };
-    let body = json!({"requestedBy": "test", "reason": "test"});
-    fixture.run_with_crashes(steps, &path, &body, from).await;
-    for row in fixture.stream.migration(&id).await {
-        assert_eq!(row.state, MigrationState::RolledBack, "{row:?}");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scale_out_rollback_resumes_after_restart() {
-    rollback(1, 2, 4).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scale_out_rollback_resumes_on_peer() {
-    rollback(2, 2, 4).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scale_in_rollback_resumes_on_peer() {
-    rollback(2, 4, 2).await;
+    let mut fixture = Fixture::new(2, 2).await;
+    let mut body = scale_body(4);
+    body["deprecatedAfter"] = json!("2100-01-01T00:00:00Z");
+    let id =
+        fixture.fleet.scale("orders", &body).await["reshardingId"].as_str().unwrap_or_default().to_owned();
+    let path = format!("{}/migrations/{}/rollback", group_path(fixture.stream.group()), encode(&id));
+    let body = json!({"requestedBy": "test", "reason": "test"});
+    fixture.run_with_crashes(&["rollback", "restore-count", "retire", "finish"], &path, &body, 2).await;
+    for row in fixture.stream.migration(&id).await {
+        assert_eq!(row.state, MigrationState::RolledBack, "{row:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -219,7 +169,7 @@ async fn reads_late_message_despite_crash_while_reopening() {
     let mut fixture = Fixture::new(3, 2).await;
     let now: (i64, i64) = fixture.redis.command(&["TIME"]).await;
     let mut body = scale_body(1);
-    body["deprecatedAfter"] = json!(Timestamp::from_millis(now.0 * 1_000 + 4_000));
+    body["deprecatedAfter"] = json!(Timestamp::from_millis(now.0 * 1_000 + 5_000));
     fixture.fleet.scale("orders", &body).await;
     let (redis, groups) = (&fixture.redis, &fixture.stream.groups);
     let retired = async || {

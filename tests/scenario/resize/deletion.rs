@@ -12,7 +12,7 @@ use rsc_testkit::{
 use serde_json::json;
 
 fn configure(daemon: DaemonBuilder) -> DaemonBuilder {
-    daemon.lease(3_000, 6_000).short_routing_ttl()
+    daemon.lease(10_000, 20_000).short_routing_ttl()
 }
 
 /// Creates a stream with three shards and a coordinator behind a fault proxy.

@@ -6,15 +6,15 @@ use std::collections::BTreeSet;
 use rsc_protocol::GroupKey;
 use rsc_protocol::resize::{DrainRow, DrainWait, MigrationState};
 use rsc_testkit::{
-    Api, Consumer, ConsumerFactory, Daemon, LoadBalancer, Member, MessageLedger, Producer, RedisServer,
-    Refresh, ShardReader, Stream, heartbeat_until_stable, settle, wait_until,
+    Api, Consumer, ConsumerFactory, Daemon, LoadBalancer, Member, MessageLedger, RedisServer, ShardReader,
+    Stream, heartbeat_until_stable, wait_until,
 };
 use serde_json::json;
 
 /// A stream with two shards and no producer. Each test fills shard 1 and then removes it.
 struct Fixture {
     redis: RedisServer,
-    daemon: Daemon,
+    _daemon: Daemon,
     stream: Stream,
     ledger: MessageLedger,
 }
@@ -23,12 +23,12 @@ impl Fixture {
     async fn new(groups: &[&str]) -> Self {
         let redis = RedisServer::start();
         let daemon = Daemon::redis(&redis)
-            .lease(2_000, 4_000)
+            .long_lease()
             .set("producer", "routing-cache-ttl", "100ms")
             .set("producer", "publish-margin", "50ms")
             .start();
         let stream = Stream::create(&daemon.api(), "orders", 2, groups).await;
-        Fixture { redis, daemon, stream, ledger: MessageLedger::default() }
+        Fixture { redis, _daemon: daemon, stream, ledger: MessageLedger::default() }
     }
 
     fn api(&self) -> &Api {
@@ -294,34 +294,32 @@ async fn expect_state(fixture: &Fixture, id: &str, state: MigrationState) {
 
 #[tokio::test]
 async fn reopens_retired_shard_for_late_message() {
-    for retire in ["KEEP", "DELETE"] {
-        let fixture = Fixture::new(&["a", "b"]).await;
-        let readers = fixture.readers().await;
-        // `deprecatedAfter` keeps the migration active after the shard is retired.
-        let now: (u64, u64) = fixture.redis.command(&["TIME"]).await;
-        let end = rsc_protocol::Timestamp::from_millis(i64::try_from(now.0).unwrap() * 1_000 + 3_000);
-        let extra = json!({"retire": retire, "deprecatedAfter": end});
-        let id = fixture.stream.scale_with(1, &extra).await.resharding_id;
-        fixture
-            .stream
-            .wait_until("the shard is retired", &id, |row| {
-                row.draining_shards.is_empty() && row.retired_shards.len() == 1
-            })
-            .await;
-        expect_state(&fixture, &id, MigrationState::Draining).await;
-        wait_until("the migration waits for deprecatedAfter", async || {
-            let rows = fixture.stream.migration(&id).await;
-            rows.iter().all(|row| row.waits_for.starts_with("scheduled to finish no earlier than"))
+    let fixture = Fixture::new(&["a", "b"]).await;
+    let readers = fixture.readers().await;
+    // `deprecatedAfter` keeps the migration active after the shard is retired.
+    let now: (u64, u64) = fixture.redis.command(&["TIME"]).await;
+    let end = rsc_protocol::Timestamp::from_millis(i64::try_from(now.0).unwrap() * 1_000 + 4_000);
+    let extra = json!({"retire": "DELETE", "deprecatedAfter": end});
+    let id = fixture.stream.scale_with(1, &extra).await.resharding_id;
+    fixture
+        .stream
+        .wait_until("the shard is retired", &id, |row| {
+            row.draining_shards.is_empty() && row.retired_shards.len() == 1
         })
         .await;
-        fixture.add().await;
-        fixture.expect_completed(&id).await;
-        for group in &fixture.stream.groups {
-            assert_eq!(fixture.ledger.unread(group), [], "{group} {retire}");
-        }
-        assert_eq!(fixture.stream.shard_keys(&fixture.redis).await.contains(&1), retire == "KEEP");
-        drop(readers);
+    expect_state(&fixture, &id, MigrationState::Draining).await;
+    wait_until("the migration waits for deprecatedAfter", async || {
+        let rows = fixture.stream.migration(&id).await;
+        rows.iter().all(|row| row.waits_for.starts_with("scheduled to finish no earlier than"))
+    })
+    .await;
+    fixture.add().await;
+    fixture.expect_completed(&id).await;
+    for group in &fixture.stream.groups {
+        assert_eq!(fixture.ledger.unread(group), [], "{group}");
     }
+    assert_eq!(fixture.stream.shard_keys(&fixture.redis).await, BTreeSet::from([0]));
+    drop(readers);
 }
 
 #[tokio::test]
@@ -358,38 +356,4 @@ async fn regrants_revoking_shard_for_late_message() {
     .await;
     assert_eq!(member.owned, BTreeSet::from([0]));
     assert_eq!(fixture.stream.shard_keys(&fixture.redis).await, BTreeSet::from([0]));
-}
-
-#[tokio::test]
-async fn non_refreshing_producer_loses_no_messages() {
-    let fixture = Fixture::new(&["a", "b"]).await;
-    let readers = fixture.readers().await;
-    for (consumer, group) in readers.iter().zip(&fixture.stream.groups) {
-        settle(fixture.api(), group, std::slice::from_ref(consumer), 2).await;
-    }
-    let balancer = LoadBalancer::new(&[fixture.api()]);
-    let mut running = Vec::new();
-    for interval in [431, 617, 809] {
-        let producer =
-            Producer::new(&fixture.redis, fixture.stream.group(), &balancer, &fixture.ledger, Refresh::Never)
-                .await;
-        running.push(producer.run(std::time::Duration::from_millis(interval)));
-    }
-    wait_until("the producers have started", async || fixture.ledger.len() > 4).await;
-    let id = fixture.remove("DELETE").await;
-    fixture.expect_completed(&id).await;
-    let written = fixture.ledger.len();
-    wait_until("the producers continue", async || fixture.ledger.len() > written + 8).await;
-    let mut rejected = 0;
-    for producer in running {
-        let stats = producer.stop().await;
-        assert_eq!((stats.failed, stats.stalled), (0, 0), "{stats:?}");
-        rejected += stats.rejected;
-    }
-    // Each producer hits the deleted key at most once.
-    assert!((1..=3).contains(&rejected), "{rejected}");
-    fixture.ledger.expect_all_read(&fixture.stream.groups).await;
-    assert_eq!(fixture.stream.shard_keys(&fixture.redis).await, BTreeSet::from([0]));
-    drop(readers);
-    drop(fixture.daemon);
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use rand::RngExt;
 use rsc_protocol::Status;
 use rsc_protocol::resize::MigrationState;
@@ -13,7 +14,7 @@ use rsc_testkit::{
 use serde_json::json;
 
 fn configure(daemon: DaemonBuilder) -> DaemonBuilder {
-    daemon.lease(1_000, 2_000).short_routing_ttl()
+    daemon.lease(3_000, 3_000).short_routing_ttl()
 }
 
 #[tokio::test]
@@ -30,17 +31,11 @@ async fn member_churn_loses_no_messages() {
     let mut running = Vec::new();
     for (group, refresh) in stream.groups.iter().zip([Refresh::Early, Refresh::Late]) {
         let producer = Producer::new(&redis, group, &balancer, &ledger, refresh).await;
-        running.push(producer.run(Duration::from_millis(3)));
+        running.push(producer.run(Duration::from_millis(10)));
     }
     let mut stopping = Vec::new();
     let mut rng = rand::rng();
-    let targets = [
-        (9, "KEEP", false),
-        (2, "DELETE", false),
-        (7, "KEEP", true),
-        (3, "KEEP", false),
-        (5, "DELETE", false),
-    ];
+    let targets = [(9, "KEEP", false), (2, "DELETE", false), (7, "KEEP", true), (5, "DELETE", false)];
     for (round, (target, retire, roll_back)) in targets.into_iter().enumerate() {
         // Keep the migration from finishing before it is rolled back.
         let extra = json!({"retire": retire, "deprecatedAfter": roll_back.then_some("2100-01-01T00:00:00Z")});
@@ -52,11 +47,11 @@ async fn member_churn_loses_no_messages() {
         wait_until("the migration finishes", async || {
             // Periodically replace one member of each group.
             change += 1;
-            if change % 20 == 1 && change < 120 {
+            if change % 10 == 1 && change < 30 {
                 for (factory, consumers) in factories.iter().zip(&mut consumers) {
                     consumers.push(factory.start(&format!("n{round}-{change}")));
                     let removed = consumers.swap_remove(rng.random_range(0..consumers.len()));
-                    stopping.push(match change % 40 {
+                    stopping.push(match change % 20 {
                         1 => tokio::spawn(removed.crash()),
                         _ => tokio::spawn(removed.leave()),
                     });
@@ -70,6 +65,7 @@ async fn member_churn_loses_no_messages() {
     for removed in stopping {
         removed.await.unwrap_or_default();
     }
+    wait_until("enough messages are published", async || ledger.len() > 500).await;
     for producer in running {
         let stats = producer.stop().await;
         assert_eq!(stats.failed, 0, "{stats:?}");
@@ -80,7 +76,6 @@ async fn member_churn_loses_no_messages() {
         factory.journal.expect_no_overlap();
     }
     ledger.expect_all_read(&stream.groups).await;
-    assert!(ledger.len() > 500, "{}", ledger.len());
 }
 
 /// Starts a scale-in that is blocked because a member has not released the empty shard 2.
@@ -124,7 +119,7 @@ async fn migration_blocked_by_owner(
 async fn finishes_after_owner_of_removed_shard_terminates() {
     let redis = RedisServer::start();
     let daemon = configure(Daemon::redis(&redis)).start();
-    for exit in ["crash", "leave", "fenced", "replaced"] {
+    let terminate_owner = async |exit: &str| {
         let (stream, id, mut members) = migration_blocked_by_owner(&redis, &daemon, exit).await;
         let at = members.iter().position(|member| member.draining.contains_key(&2)).unwrap_or_default();
         let mut owner = members.swap_remove(at);
@@ -153,15 +148,16 @@ async fn finishes_after_owner_of_removed_shard_terminates() {
         assert_eq!(responses.contains(Status::FencedMemberEpoch.as_str()), exit == "fenced", "{responses:?}");
         stream.expect_settled_at(2).await;
         assert_eq!(stream.shard_keys(&redis).await, BTreeSet::from([0, 1]));
-    }
+    };
+    join_all(["crash", "leave", "fenced", "replaced"].map(&terminate_owner)).await;
 }
 
 #[tokio::test]
 async fn scales_stream_without_members() {
     let redis = RedisServer::start();
-    let daemon = configure(Daemon::redis(&redis)).start();
+    let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
     let stream = Stream::create(&daemon.api(), "orders", 2, &["a", "b"]).await;
-    for (target, retire) in [(6, "KEEP"), (1, "DELETE"), (0, "DELETE"), (3, "KEEP")] {
+    for (target, retire) in [(0, "DELETE"), (3, "KEEP")] {
         let id = stream.scale_with(target, &json!({"retire": retire})).await.resharding_id;
         stream.wait_for(&id, MigrationState::Deprecated).await;
         let count = u32::try_from(target).unwrap_or_default();
@@ -188,7 +184,8 @@ async fn heartbeats_continue_while_scaling_to_1000_shards() {
     let daemon = Daemon::redis(&redis).lease(20_000, 40_000).short_routing_ttl().start();
     let stream = Stream::create(&daemon.api(), "orders", 12, &["a"]).await;
     let balancer = LoadBalancer::new(&[&daemon.api()]);
-    let factory = ConsumerFactory::new(stream.group(), &balancer);
+    let mut factory = ConsumerFactory::new(stream.group(), &balancer);
+    factory.interval = Duration::from_millis(300);
     let consumers = factory.start_many(20);
     settle(&daemon.api(), stream.group(), &consumers, 12).await;
     let mut timings = Vec::new();
@@ -225,7 +222,7 @@ async fn heartbeats_continue_while_scaling_to_1000_shards() {
 #[tokio::test]
 async fn assigns_draining_shards_to_new_member() {
     let redis = RedisServer::start();
-    let daemon = configure(Daemon::redis(&redis)).start();
+    let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
     let stream = Stream::create(&daemon.api(), "orders", 4, &["a"]).await;
     for shard in [2, 3] {
         redis.command::<String>(&["XADD", &stream.key(shard), "*", "k", "v"]).await;

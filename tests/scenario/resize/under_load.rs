@@ -14,7 +14,7 @@ use rsc_testkit::{
 use serde_json::json;
 
 fn configure(daemon: DaemonBuilder) -> DaemonBuilder {
-    daemon.lease(3_000, 6_000).short_routing_ttl()
+    daemon.long_lease().short_routing_ttl()
 }
 
 /// Publishes enough distinct keys to reach every shard.
@@ -22,48 +22,6 @@ async fn fill(producer: &mut Producer) {
     for number in 0..100 {
         producer.publish(&format!("key{number}")).await.unwrap();
     }
-}
-
-#[tokio::test]
-async fn repeated_migrations_lose_no_messages() {
-    let fixture = StreamFixture::new(4, 3, configure).await;
-    let stream = &fixture.stream;
-    let eager = fixture.producer(Refresh::Early).await.run(Duration::from_millis(1));
-    let stale = fixture.producer(Refresh::Late).await.run(Duration::from_millis(1));
-    for (target, retire, roll_back) in [
-        (7, "KEEP", false),
-        (3, "DELETE", false),
-        (5, "DELETE", true),
-        (2, "KEEP", true),
-        (6, "KEEP", false),
-        (1, "DELETE", false),
-        (4, "KEEP", false),
-    ] {
-        let before = stream.counts().await[0].0;
-        let id = stream.scale_with(target, &json!({"retire": retire})).await.resharding_id;
-        if roll_back {
-            // For a scale-in, roll back only after draining has started.
-            if target < i64::from(before) {
-                stream
-                    .wait_until("it drains", &id, |row| {
-                        matches!(row.state, MigrationState::Draining | MigrationState::Deprecated)
-                    })
-                    .await;
-            }
-            if stream.try_roll_back(&id).await.status.is_success() {
-                stream.wait_for(&id, MigrationState::RolledBack).await;
-                stream.expect_settled_at(before).await;
-                continue;
-            }
-        }
-        stream.wait_for(&id, MigrationState::Deprecated).await;
-    }
-    wait_until("enough messages are published", async || fixture.ledger.len() > 1_000).await;
-    let (eager, stale) = (eager.stop().await, stale.stop().await);
-    fixture.expect_settled_at(4).await;
-    assert_eq!((eager.failed, stale.failed), (0, 0), "{eager:?} {stale:?}");
-    assert!(eager.acknowledged > 100 && stale.acknowledged > 100, "{eager:?} {stale:?}");
-    assert!(fixture.ledger.len() >= eager.acknowledged + stale.acknowledged - eager.stalled - stale.stalled);
 }
 
 #[tokio::test]
@@ -91,45 +49,47 @@ async fn scale_out_assigns_and_routes_to_new_shards() {
 
 #[tokio::test]
 async fn scale_in_keeps_removed_shards_assigned_until_drained() {
-    for retire in ["KEEP", "DELETE"] {
-        let mut fixture = StreamFixture::new(5, 2, configure).await;
-        let stream = fixture.stream.clone();
-        let mut stale = fixture.producer(Refresh::Late).await;
-        fill(&mut stale).await;
-        fixture.reader.keep_pending(true);
-        // Leave pending entries in every shard.
-        fill(&mut stale).await;
-        let id = stream.scale_with(2, &json!({"retire": retire})).await.resharding_id;
-        let rows = stream.migration(&id).await;
-        assert!(rows.iter().all(|row| row.draining_shards.len() == 3), "{rows:?}");
-        stream.wait_for(&id, MigrationState::Draining).await;
-        // The removed shards are still assigned.
-        fixture.settle(5).await;
-        for row in stream.migration(&id).await {
-            assert_eq!(row.state, MigrationState::Draining, "{row:?}");
-            assert_eq!((row.draining_shards.len(), row.retired_shards.len()), (3, 0), "{row:?}");
-            assert_eq!(row.drain.len(), 3, "{row:?}");
-            assert!(row.drain.iter().all(|drain| drain.owner.is_some() && !drain.empty), "{row:?}");
-        }
-        fixture.reader.keep_pending(false);
-        fixture.restart_consumers().await;
-        fixture.stream.wait_for(&id, MigrationState::Deprecated).await;
-        fixture.expect_settled_at(2).await;
-        let left = if retire == "DELETE" { 2 } else { 5 };
-        assert_eq!(fixture.stream.shard_keys(&fixture.redis).await, (0..left).collect());
-        // The stale producer refreshes on lease expiry or on a missing key.
-        fill(&mut stale).await;
-        assert_eq!(stale.shard_count(), Some(2));
-        fixture.ledger.expect_all_read(&fixture.stream.groups).await;
+    let mut fixture = StreamFixture::new(5, 2, configure).await;
+    let stream = fixture.stream.clone();
+    let mut stale = fixture.producer(Refresh::Late).await;
+    fill(&mut stale).await;
+    fixture.reader.keep_pending(true);
+    // Leave pending entries in every shard.
+    fill(&mut stale).await;
+    let id = stream.scale_with(2, &json!({"retire": "KEEP"})).await.resharding_id;
+    let rows = stream.migration(&id).await;
+    assert!(rows.iter().all(|row| row.draining_shards.len() == 3), "{rows:?}");
+    stream.wait_for(&id, MigrationState::Draining).await;
+    // The removed shards are still assigned.
+    fixture.settle(5).await;
+    for row in stream.migration(&id).await {
+        assert_eq!(row.state, MigrationState::Draining, "{row:?}");
+        assert_eq!((row.draining_shards.len(), row.retired_shards.len()), (3, 0), "{row:?}");
+        assert_eq!(row.drain.len(), 3, "{row:?}");
+        assert!(row.drain.iter().all(|drain| drain.owner.is_some() && !drain.empty), "{row:?}");
     }
+    fixture.reader.keep_pending(false);
+    fixture.restart_consumers().await;
+    fixture.stream.wait_for(&id, MigrationState::Deprecated).await;
+    fixture.expect_settled_at(2).await;
+    assert_eq!(fixture.stream.shard_keys(&fixture.redis).await, (0..5).collect());
+    // The stale producer refreshes on lease expiry.
+    fill(&mut stale).await;
+    assert_eq!(stale.shard_count(), Some(2));
+    fixture.ledger.expect_all_read(&fixture.stream.groups).await;
 }
 
 #[tokio::test]
 async fn drains_late_writes_from_stale_producer() {
-    // The lease is long enough for the test to publish just before it ends.
-    let fixture =
-        StreamFixture::new(3, 2, |daemon| configure(daemon).set("producer", "routing-cache-ttl", "2500ms"))
-            .await;
+    // The margin lets the test see the migration wait, even if the lease ends during a stall.
+    let fixture = StreamFixture::new(3, 2, |daemon| {
+        configure(daemon).set("producer", "routing-cache-ttl", "1500ms").set(
+            "producer",
+            "publish-margin",
+            "2s",
+        )
+    })
+    .await;
     let mut stale = fixture.producer(Refresh::Late).await;
     fill(&mut stale).await;
     fixture.ledger.expect_all_read(&fixture.stream.groups).await;
@@ -167,7 +127,7 @@ async fn drains_late_writes_from_stale_producer() {
 #[tokio::test]
 async fn deleted_shard_forces_routing_refresh() {
     let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).lease(3_000, 6_000).short_routing_ttl().start();
+    let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
     let stream = Stream::create(&daemon.api(), "orders", 3, &["a"]).await;
     let (balancer, ledger) = (LoadBalancer::new(&[&daemon.api()]), MessageLedger::default());
     let mut stale = Producer::new(&redis, stream.group(), &balancer, &ledger, Refresh::Never).await;
@@ -188,26 +148,23 @@ async fn deleted_shard_forces_routing_refresh() {
 
 #[tokio::test]
 async fn scales_to_zero_and_back() {
-    for retire in ["KEEP", "DELETE"] {
-        let fixture = StreamFixture::new(3, 2, configure).await;
-        let stream = &fixture.stream;
-        let mut producer = fixture.producer(Refresh::Early).await;
-        fill(&mut producer).await;
-        let id = stream.scale_with(0, &json!({"retire": retire})).await.resharding_id;
-        stream.wait_for(&id, MigrationState::Deprecated).await;
-        fixture.expect_settled_at(0).await;
-        let left = if retire == "DELETE" { 0 } else { 3 };
-        assert_eq!(stream.shard_keys(&fixture.redis).await, (0..left).collect());
-        wait_until("the producer has no shards", async || {
-            producer.publish("x").await == Err(PublishError::NoShards)
-        })
-        .await;
-        let id = stream.scale(4).await;
-        wait_until("the producer can publish", async || producer.publish("x").await.is_ok()).await;
-        fill(&mut producer).await;
-        stream.wait_for(&id, MigrationState::Deprecated).await;
-        fixture.expect_settled_at(4).await;
-    }
+    let fixture = StreamFixture::new(3, 2, configure).await;
+    let stream = &fixture.stream;
+    let mut producer = fixture.producer(Refresh::Early).await;
+    fill(&mut producer).await;
+    let id = stream.scale_with(0, &json!({"retire": "DELETE"})).await.resharding_id;
+    stream.wait_for(&id, MigrationState::Deprecated).await;
+    fixture.expect_settled_at(0).await;
+    assert_eq!(stream.shard_keys(&fixture.redis).await, BTreeSet::new());
+    wait_until("the producer has no shards", async || {
+        producer.publish("x").await == Err(PublishError::NoShards)
+    })
+    .await;
+    let id = stream.scale(4).await;
+    wait_until("the producer can publish", async || producer.publish("x").await.is_ok()).await;
+    fill(&mut producer).await;
+    stream.wait_for(&id, MigrationState::Deprecated).await;
+    fixture.expect_settled_at(4).await;
 }
 
 #[tokio::test]

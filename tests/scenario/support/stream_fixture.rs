@@ -48,7 +48,7 @@ impl StreamFixture {
         for (factory, consumers) in &mut self.factories {
             for consumer in std::mem::take(consumers) {
                 let name = consumer.id().to_owned();
-                consumer.crash().await;
+                consumer.leave().await;
                 consumers.push(factory.start(&name));
             }
         }
