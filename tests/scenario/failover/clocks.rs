@@ -85,7 +85,6 @@ async fn coordinator_clock_skew_does_not_affect_deadlines() {
     assert_eq!((hours[1] - hours[0]).rem_euclid(24), 12, "{hours:?}");
 
     wait_for_expiry_enabled(&apis, &group).await;
-    tokio::time::sleep(LEASE.mul_f64(1.5)).await;
     let before = apis[0].group(&group).await;
     take_consumer(&mut consumers, "m2").crash().await;
     let end = lease_end(&redis, &group, "m2").await;

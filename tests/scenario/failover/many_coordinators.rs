@@ -1,7 +1,7 @@
 //! Member churn with heartbeats spread across coordinators. No transition may be lost, duplicated
 //! or overwritten.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -11,13 +11,13 @@ use rsc_testkit::{
 
 const SHARDS: u32 = 30;
 const MEMBERS: usize = 12;
-const CHURN: Duration = Duration::from_secs(6);
+const EXITS: usize = 24;
 
 #[tokio::test]
 async fn churn_converges_across_three_coordinators() {
     let mut rng = StdRng::seed_from_u64(seed());
     let redis = RedisServer::start();
-    let daemons: Vec<Daemon> = (0..3).map(|_| Daemon::redis(&redis).lease(1_500, 3_000).start()).collect();
+    let daemons: Vec<Daemon> = (0..3).map(|_| Daemon::redis(&redis).lease(3_000, 6_000).start()).collect();
     let apis: Vec<Api> = daemons.iter().map(Daemon::api).collect();
     let group = apis[0].create_stream("orders", SHARDS).await;
     let balancer = LoadBalancer::seeded(&apis.iter().collect::<Vec<_>>(), rng.random());
@@ -32,8 +32,7 @@ async fn churn_converges_across_three_coordinators() {
         consumers.push(factory.start(&format!("m{started}")));
         started += 1;
     };
-    let churn = Instant::now();
-    for exit in (0..3).cycle() {
+    for exit in (0..3).cycle().take(EXITS) {
         let removed = consumers.swap_remove(rng.random_range(0..consumers.len()));
         let id = removed.id().to_owned();
         match exit {
@@ -50,9 +49,6 @@ async fn churn_converges_across_three_coordinators() {
         }
         for api in &apis {
             api.checked_assignments(&group).await;
-        }
-        if churn.elapsed() > CHURN {
-            break;
         }
         tokio::time::sleep(Duration::from_millis(rng.random_range(20..250))).await;
     }

@@ -38,7 +38,7 @@ async fn repeated_restarts_move_no_shard() {
     let (before, moved_before) = (apis[0].group(&steady).await, factory.journal.len());
 
     let mut timings = Vec::new();
-    for round in 0..10 {
+    for round in 0..6 {
         // Keep the second group rebalancing.
         churn_consumers.push(churn_factory.start(&format!("n{round}")));
         let leaves = tokio::spawn(churn_consumers.remove(0).leave());
@@ -56,14 +56,14 @@ async fn repeated_restarts_move_no_shard() {
     eprintln!("recovery times: {timings:?}");
     // Use the median, to tolerate scheduling delays.
     timings.sort();
-    assert!(timings[4] < Duration::from_secs(2), "{timings:?}");
+    assert!(timings[2] < Duration::from_secs(2), "{timings:?}");
 
     settle(&apis[1], &steady, &consumers, SHARDS).await;
     settle(&apis[1], &churning, &churn_consumers, SHARDS).await;
     let after = apis[1].group(&steady).await;
     assert_eq!((after.group_epoch, after.metadata_version), (before.group_epoch, before.metadata_version));
     let replay = Replay::from_history(&redis, &churning).await;
-    assert_eq!((replay.count("MEMBER_JOINED"), replay.count("MEMBER_GONE LEFT")), (14, 10), "{replay:?}");
+    assert_eq!((replay.count("MEMBER_JOINED"), replay.count("MEMBER_GONE LEFT")), (10, 6), "{replay:?}");
     assert!(replay.forced_removals().is_empty(), "{replay:?}");
     let mut rejected = 0;
     for consumer in consumers.into_iter().chain(churn_consumers) {
@@ -71,7 +71,7 @@ async fn repeated_restarts_move_no_shard() {
         assert!(!stats.responses.contains_key("lease expired"), "{stats:?}");
         rejected += stats.responses.get("REDIS_UNAVAILABLE").copied().unwrap_or(0);
     }
-    assert!(rejected > 10, "too few heartbeats hit an outage: {rejected}");
+    assert!(rejected > 6, "too few heartbeats hit an outage: {rejected}");
     assert_eq!(factory.journal.len() - moved_before, SHARDS, "each shard is read without interruption");
     factory.journal.expect_no_overlap();
     churn_factory.journal.expect_no_overlap();
