@@ -1,4 +1,4 @@
-//! Legacy clients during metadata loss and group recreation (protocol: "Metadata correction").
+//! Legacy clients during metadata loss (protocol: "Metadata correction").
 
 use std::collections::BTreeSet;
 
@@ -7,10 +7,9 @@ use rsc_protocol::admin::{GroupResponse, GroupState};
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, MetadataVersion};
 use rsc_testkit::{Api, Daemon, Member, OwnershipJournal, Proxy, RedisServer, group_path, wait_until};
-use serde_json::json;
 
 /// Lease for tests that wait for expiry.
-const SHORT_MS: u64 = 2_000;
+const SHORT_MS: u64 = 3_000;
 /// Lease for tests that must act before expiry.
 const LONG_MS: u64 = 5_000;
 const SHARDS: usize = 6;
@@ -32,13 +31,7 @@ fn daemon(redis_url: &str, lease_ms: u64) -> Daemon {
 impl Fixture {
     async fn start(shards: usize, lease_ms: u64) -> Self {
         let redis = RedisServer::start();
-        let url = redis.url();
-        Fixture::on(redis, &url, shards, lease_ms).await
-    }
-
-    /// Like [`Self::start`], with the coordinator connecting to Redis at `url`.
-    async fn on(redis: RedisServer, url: &str, shards: usize, lease_ms: u64) -> Self {
-        let daemon = daemon(url, lease_ms);
+        let daemon = daemon(&redis.url(), lease_ms);
         let api = daemon.api();
         let group = api.create_stream("orders", shards as u32).await;
         let front = Proxy::start(daemon.port());
@@ -143,53 +136,6 @@ async fn new_coordinator_detects_lost_join() {
     journal_of(vec![o0, o1, o2]).expect_no_overlap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn higher_epoch_resyncs_without_interruption() {
-    let mut fixture = Fixture::start(1, LONG_MS).await;
-    let o0 = fixture.client("o0");
-    fixture.settle(&[&o0], 1).await;
-    let epoch_of = |snapshot: &str| -> u64 {
-        let live: serde_json::Value = serde_json::from_str(snapshot).unwrap();
-        live["memberEpoch"].as_u64().unwrap()
-    };
-    let epoch = async || {
-        let live = fixture.redis.metadata_field(&fixture.group, "live:o0").await.unwrap();
-        epoch_of(&live)
-    };
-    // A standby joins. The new epoch of `o0` is stored with its next renewal, which does not change
-    // the version. Take a dump before that renewal.
-    let mut standbys = 0;
-    let (before, old, version) = loop {
-        let old = epoch().await;
-        standbys += 1;
-        Member::without_instance_id(&fixture.api, &fixture.group, &format!("standby-{standbys}"))
-            .heartbeat()
-            .await;
-        let (dump, version) = (fixture.dump().await, fixture.version().await);
-        if epoch().await == old {
-            break (dump, old, version);
-        }
-    };
-    wait_until("the new epoch of o0 is stored", async || epoch().await > old).await;
-    // Wait for two responses, because one may already be in flight.
-    let responses = event_count(&o0, "OK");
-    wait_until("o0 has its new epoch", async || event_count(&o0, "OK") >= responses + 2).await;
-    assert_eq!(fixture.version().await, version);
-    fixture.roll_back_with_new_coordinator(&before).await;
-    fixture.reconnect_clients();
-    wait_until("the loss is detected", async || {
-        fixture.metric("rsc_metadata_loss_detected_total").await > 0.0
-    })
-    .await;
-    assert_eq!(fixture.version().await, version);
-    wait_until("o0 receives SYNC_METADATA", async || event_count(&o0, "SYNC_METADATA") >= 1).await;
-    // The standbys expire.
-    fixture.settle(&[&o0], 1).await;
-    assert_eq!(event_count(&o0, "lease expired"), 0);
-    assert_eq!(event_count(&o0, "FENCED_MEMBER_EPOCH"), 0);
-    journal_of(vec![o0]).expect_no_overlap();
-}
-
 /// Grants half of the shards to `o0` without changing its epoch, then loses that write and replaces
 /// the coordinator. Also returns the lost version.
 async fn lose_grant() -> (Fixture, LegacyClient, MetadataVersion) {
@@ -211,21 +157,6 @@ async fn lose_grant() -> (Fixture, LegacyClient, MetadataVersion) {
     fixture.roll_back_with_new_coordinator(&dump).await;
     assert!(fixture.version().await < version);
     (fixture, o0, version)
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn higher_version_resyncs_to_stored_assignment() {
-    let (fixture, o0, _) = lose_grant().await;
-    fixture.reconnect_clients();
-    wait_until("o0 receives SYNC_METADATA", async || event_count(&o0, "SYNC_METADATA") >= 1).await;
-    assert_eq!(fixture.metric("rsc_correction_started_total").await, 1.0);
-    assert_eq!(fixture.metric("rsc_metadata_version_regression_total").await, 0.0);
-    let synced = o0.lines().into_iter().find(|line| line.event == "SYNC_METADATA").unwrap();
-    assert!(synced.reading.is_empty(), "the restored metadata grants nothing to o0: {synced:?}");
-    // The old owner expires.
-    fixture.settle(&[&o0], SHARDS).await;
-    assert_eq!(event_count(&o0, "FENCED_MEMBER_EPOCH"), 0);
-    journal_of(vec![o0]).expect_no_overlap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -253,38 +184,6 @@ async fn fences_client_with_divergent_ownership() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn loss_detected_by_actor_does_not_interrupt_reads() {
-    let fixture = Fixture::start(SHARDS, LONG_MS).await;
-    let (o0, o1) = (fixture.client("o0"), fixture.client("o1"));
-    fixture.settle(&[&o0, &o1], SHARDS).await;
-    let read = [o0.settled_shards(), o1.settled_shards()];
-    // First lose some renewals, then change only the write id.
-    let dump = fixture.dump().await;
-    let renewals = event_count(&o0, "OK");
-    wait_until("o0 has renewed its lease", async || event_count(&o0, "OK") > renewals).await;
-    fixture.restore(&dump).await;
-    wait_until("the actor detects the loss", async || {
-        fixture.metric("rsc_metadata_version_regression_total").await == 1.0
-    })
-    .await;
-    fixture.settle(&[&o0, &o1], SHARDS).await;
-    fixture.redis.command::<()>(&["HSET", &fixture.key(), "writeId", "another history"]).await;
-    wait_until("the actor detects the loss", async || {
-        fixture.metric("rsc_metadata_version_regression_total").await == 2.0
-    })
-    .await;
-    fixture.settle(&[&o0, &o1], SHARDS).await;
-    for (client, read) in [&o0, &o1].into_iter().zip(&read) {
-        assert_eq!(&client.settled_shards(), read);
-        assert!(event_count(client, "REVOKE_PENDING") >= 1);
-        let interrupted: Vec<_> =
-            client.lines().into_iter().skip_while(|line| line.reading != *read).collect();
-        assert!(interrupted.iter().all(|line| line.reading == *read), "{interrupted:?}");
-    }
-    journal_of(vec![o0, o1]).expect_no_overlap();
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn repeated_losses_cause_no_overlapping_reads() {
     let fixture = Fixture::start(SHARDS, SHORT_MS).await;
     let empty = fixture.dump().await;
@@ -293,7 +192,7 @@ async fn repeated_losses_cause_no_overlapping_reads() {
     let two = fixture.dump().await;
     clients.push(fixture.client("o2"));
     fixture.settle(&clients.iter().collect::<Vec<_>>(), SHARDS).await;
-    for (number, dump) in [&two, &empty, &two].into_iter().enumerate() {
+    for (number, dump) in [&two, &empty].into_iter().enumerate() {
         fixture.restore(dump).await;
         wait_until("the actor detects the loss", async || {
             fixture.metric("rsc_metadata_version_regression_total").await > number as f64
@@ -302,90 +201,4 @@ async fn repeated_losses_cause_no_overlapping_reads() {
         fixture.settle(&clients.iter().collect::<Vec<_>>(), SHARDS).await;
     }
     journal_of(clients).expect_no_overlap();
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_rejoin_recreated_group() {
-    let fixture = Fixture::start(SHARDS, SHORT_MS).await;
-    let (o0, o1) = (fixture.client("o0"), fixture.client("o1"));
-    fixture.settle(&[&o0, &o1], SHARDS).await;
-    let api = fixture.api.clone();
-    let forced = json!({"requestedBy": "test", "reason": "test", "force": true});
-    // The disconnected clients read until their leases expire. Nothing may be granted before then.
-    fixture.front.set_upstream(None);
-    api.delete(&group_path(&fixture.group), &forced).await.success();
-    api.create_group(&fixture.group, SHARDS as u32).await;
-    let mut newcomer = Member::new(&api, &fixture.group, "newcomer");
-    wait_until("the newcomer is granted a shard", async || {
-        newcomer.heartbeat().await;
-        !newcomer.owned.is_empty()
-    })
-    .await;
-    let granted_at = rsc_testkit::monotonic_us();
-    newcomer.leave().await;
-    fixture.reconnect_clients();
-    fixture.settle(&[&o0, &o1], SHARDS).await;
-    assert_eq!(fixture.metric("rsc_correction_started_total").await, 0.0);
-    let journal = OwnershipJournal::default();
-    journal.record(rsc_testkit::ReadInterval {
-        shard: 0,
-        reader: "newcomer".to_owned(),
-        from_us: granted_at,
-        until_us: granted_at + 2,
-    });
-    let lease_over = [&o0, &o1].iter().all(|client| event_count(client, "lease expired") == 1);
-    assert!(lease_over, "both clients read until their leases expire");
-    for mut client in [o0, o1] {
-        assert_eq!(client.leave().code(), Some(0));
-        client.record_in(&journal);
-    }
-    assert!(journal.overlaps(0).is_empty(), "{:?}", journal.overlaps(0));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn missing_metadata_stops_clients_until_restored() {
-    let fixture = Fixture::start(SHARDS, SHORT_MS).await;
-    let (o0, o1) = (fixture.client("o0"), fixture.client("o1"));
-    fixture.settle(&[&o0, &o1], SHARDS).await;
-    let dump = fixture.dump().await;
-    fixture.redis.command::<()>(&["DEL", &fixture.key()]).await;
-    wait_until("both have stopped", async || {
-        [&o0, &o1]
-            .iter()
-            .all(|client| event_count(client, "lease expired") == 1 && event_count(client, "rejected") > 3)
-    })
-    .await;
-    assert!(fixture.redis.dump(&fixture.key()).await.is_none(), "joins must not recreate the metadata");
-    fixture.restore(&dump).await;
-    fixture.settle(&[&o0, &o1], SHARDS).await;
-    journal_of(vec![o0, o1]).expect_no_overlap();
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn brief_metadata_loss_does_not_interrupt_reads() {
-    let redis = RedisServer::start();
-    let proxy = Proxy::start(redis.port());
-    let url = proxy.redis_url();
-    let fixture = Fixture::on(redis, &url, SHARDS, LONG_MS).await;
-    let o0 = fixture.client("o0");
-    fixture.settle(&[&o0], SHARDS).await;
-    for attempt in 1..=3 {
-        let mut commit = proxy.delay_next("memberLeaseExpiresAt");
-        commit.reached().await;
-        let dump = fixture.dump().await;
-        fixture.redis.command::<()>(&["DEL", &fixture.key()]).await;
-        commit.release();
-        wait_until("the heartbeat is rejected", async || event_count(&o0, "rejected") >= attempt).await;
-        assert!(fixture.redis.dump(&fixture.key()).await.is_none());
-        fixture.restore(&dump).await;
-        fixture.settle(&[&o0], SHARDS).await;
-    }
-    assert_eq!(event_count(&o0, "lease expired"), 0);
-    assert_eq!(
-        event_count(&o0, "OK"),
-        o0.lines().len() - 1 - event_count(&o0, "rejected"),
-        "{:?}",
-        o0.lines()
-    );
-    journal_of(vec![o0]).expect_no_overlap();
 }

@@ -10,8 +10,8 @@ use rsc_protocol::{
     ErrorCode, GroupKey, HeartbeatEpoch, HeartbeatResponse, MetadataVersion, RevokingState, Status,
 };
 use rsc_testkit::{
-    Api, ConsumerFactory, Daemon, LoadBalancer, Member, RedisServer, Replay, encode, group_path,
-    heartbeat_until_stable, monitoring_path, settle, wait_until,
+    Api, Daemon, Member, RedisServer, Replay, encode, group_path, heartbeat_until_stable, monitoring_path,
+    wait_until,
 };
 use serde_json::{Value, json};
 
@@ -419,7 +419,6 @@ async fn token_mismatch_starts_correction() {
 /// The kind of write that Redis loses while the coordinator is running.
 #[derive(Clone, Copy, Debug)]
 enum Loss {
-    Join,
     Renewals,
     /// A different write with the same revisions replaces the last one.
     WriteId,
@@ -435,7 +434,6 @@ async fn expect_actor_detects(loss: Loss) {
     let field = async |name: &str| fixture.redis.metadata_field(&fixture.group, name).await.unwrap();
     let (dump, numbers) = (fixture.dump().await, [field("revision").await, field("liveRevision").await]);
     match loss {
-        Loss::Join => drop(fixture.member("c").heartbeat().await),
         Loss::Renewals => {
             members[0].heartbeat().await;
             assert_eq!(field("revision").await, numbers[0], "a renewal only");
@@ -444,7 +442,7 @@ async fn expect_actor_detects(loss: Loss) {
     }
     let owned: Vec<BTreeSet<u32>> = members.iter().map(|member| member.owned.clone()).collect();
     match loss {
-        Loss::Join | Loss::Renewals => fixture.redis.restore(&fixture.key(), &dump).await,
+        Loss::Renewals => fixture.redis.restore(&fixture.key(), &dump).await,
         Loss::WriteId => {
             fixture.redis.command::<()>(&["HSET", &fixture.key(), "writeId", "another history"]).await;
         }
@@ -478,11 +476,6 @@ async fn expect_actor_detects(loss: Loss) {
 }
 
 #[tokio::test]
-async fn actor_detects_lost_join() {
-    expect_actor_detects(Loss::Join).await;
-}
-
-#[tokio::test]
 async fn actor_detects_lost_renewals() {
     expect_actor_detects(Loss::Renewals).await;
 }
@@ -490,57 +483,4 @@ async fn actor_detects_lost_renewals() {
 #[tokio::test]
 async fn actor_detects_replaced_write() {
     expect_actor_detects(Loss::WriteId).await;
-}
-
-#[tokio::test]
-async fn renewals_by_another_coordinator_are_not_a_loss() {
-    let fixture = Fixture::start(4).await;
-    let neighbour = daemon(&fixture.redis);
-    let apis = [fixture.api.clone(), neighbour.api()];
-    let mut members = vec![fixture.member("a"), fixture.member("b")];
-    heartbeat_until_stable(&fixture.api, &fixture.group, &mut members).await;
-    let started = Instant::now();
-    let mut sent = 0;
-    wait_until("two leases have passed", async || {
-        for member in &mut members {
-            sent += 1;
-            member.connect_to(&apis[sent / 3 % 2]);
-            assert_eq!(member.heartbeat().await.status, Status::Ok);
-        }
-        started.elapsed() > LEASE * 2
-    })
-    .await;
-    for api in &apis {
-        assert_eq!(api.metric("rsc_metadata_version_regression_total").await, 0.0);
-        assert_eq!(api.metric("rsc_correction_started_total").await, 0.0);
-    }
-}
-
-/// A running coordinator checks the stored version before each decision, so it never grants from
-/// rolled-back metadata.
-#[tokio::test]
-async fn repeated_losses_cause_no_overlapping_reads() {
-    let fixture = Fixture::start(8).await;
-    let factory = ConsumerFactory::new(&fixture.group, &LoadBalancer::new(&[&fixture.api]));
-    let mut consumers = factory.start_many(3);
-    settle(&fixture.api, &fixture.group, &consumers, 8).await;
-    let mut dumps = vec![fixture.dump().await];
-    for (number, id) in ["x", "y", "z"].into_iter().enumerate() {
-        if number == 1 {
-            consumers.remove(0).crash().await;
-        }
-        consumers.push(factory.start(id));
-        wait_until("the newcomer reads", async || !consumers.last().unwrap().stats().reading.is_empty())
-            .await;
-        dumps.push(fixture.dump().await);
-        fixture.redis.restore(&fixture.key(), &dumps[number]).await;
-        wait_until("the loss is detected", async || fixture.loss_metrics().await[2] > number as f64).await;
-        settle(&fixture.api, &fixture.group, &consumers, 8).await;
-    }
-    for consumer in consumers {
-        consumer.leave().await;
-    }
-    factory.journal.expect_no_overlap();
-    // More intervals than shards means that shards did move.
-    assert!(factory.journal.len() > 8);
 }

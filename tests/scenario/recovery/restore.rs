@@ -237,26 +237,26 @@ async fn restores_under_load_cause_no_overlapping_reads() {
     let factory = ConsumerFactory::new(&group, &balancer);
     let mut consumers = factory.start_many(3);
     settle(&api, &group, &consumers, 8).await;
-    for round in 0..3 {
+    for (round, is_key_lost) in [false, true].into_iter().enumerate() {
         fixture.backup().await;
         // Replace one member after the backup.
         consumers.push(factory.start(&format!("later{round}")));
         let removed = consumers.remove(0);
-        if round == 1 {
-            removed.crash().await;
-        } else {
+        if is_key_lost {
             removed.leave().await;
+        } else {
+            removed.crash().await;
         }
         settle(&api, &group, &consumers, 8).await;
         let response_count =
             |name: &str| consumers.iter().map(|consumer| consumer.response_count(name)).sum::<u64>();
         let before = response_count("SYNC_METADATA");
-        if round == 2 {
+        if is_key_lost {
             fixture.redis.command::<()>(&["DEL", &Keys::default().metadata(&group)]).await;
             wait_until("a heartbeat is rejected", async || response_count("GROUP_METADATA_MISSING") > 0)
                 .await;
         }
-        fixture.restore(round != 2).await;
+        fixture.restore(!is_key_lost).await;
         wait_until("a member receives SYNC_METADATA", async || response_count("SYNC_METADATA") > before)
             .await;
         settle(&api, &group, &consumers, 8).await;

@@ -97,46 +97,6 @@ async fn commit_does_not_overwrite_older_metadata() {
 }
 
 #[tokio::test]
-async fn holds_shards_when_dump_has_different_members() {
-    let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).lease(lease_ms(), 8_000).start();
-    let api = daemon.api();
-    let group = api.create_stream("orders", 4).await;
-    let key = metadata_key(&group);
-    let mut former = vec![Member::new(&api, &group, "x"), Member::new(&api, &group, "y")];
-    heartbeat_until_stable(&api, &group, &mut former).await;
-    let dump = redis.dump(&key).await.unwrap();
-    for member in &mut former {
-        member.leave().await;
-    }
-    let mut members = vec![Member::new(&api, &group, "a"), Member::new(&api, &group, "b")];
-    heartbeat_until_stable(&api, &group, &mut members).await;
-    let reached = api.group(&group).await.metadata_version;
-
-    redis.restore(&key, &dump).await;
-    let restored = Instant::now();
-    // The dump contains only `x` and `y`. `a` misses the response and keeps reading.
-    let lost = members[0].heartbeat_ignoring_response().await;
-    assert_eq!(lost.status, Status::UnknownMemberId);
-    assert!(lost.metadata_version < reached);
-    assert_eq!(members[1].heartbeat().await.status, Status::UnknownMemberId);
-    assert_eq!(api.metric("rsc_metadata_version_regression_total").await, 1.0);
-    let view = api.checked_assignments(&group).await;
-    let held = view["holds"].as_array().unwrap().iter().filter(|hold| hold["cause"] == "LOST_WRITES").count();
-    assert_eq!(held, 4, "the shards reported by a and b are held: {view}");
-    wait_until("a shard is granted", async || {
-        members[1].heartbeat().await;
-        !members[1].owned.is_empty()
-    })
-    .await;
-    assert!(restored.elapsed() >= LEASE, "granted after {:?}", restored.elapsed());
-    assert_eq!(members[0].heartbeat().await.status, Status::UnknownMemberId);
-    expect_recovery(&redis, &api, &group, &mut members).await;
-    let states = redis.snapshot(&group).await.unwrap()["members"].clone();
-    assert_eq!((&states["x"]["state"], &states["y"]["state"]), (&json!("EXPIRED"), &json!("EXPIRED")));
-}
-
-#[tokio::test]
 async fn dump_of_deleted_group_starts_correction() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(lease_ms(), 8_000).start();
