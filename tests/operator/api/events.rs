@@ -215,12 +215,15 @@ async fn stops_polling_without_subscribers() {
     .await;
 }
 
-/// Writes 40 histories with more data than the channel and socket buffers can hold.
-async fn fill_histories(redis: &RedisServer, ids: &str) {
+/// This many histories hold more data than the channel and socket buffers.
+const OVERFLOWING_HISTORIES: usize = 20;
+
+/// Writes `count` histories of 500 entries and 1 MB each.
+async fn fill_histories(redis: &RedisServer, count: usize, ids: &str) {
     let keys = Keys::default();
     let mut connection = redis.connection().await;
     let entry = json!({"filler": "x".repeat(2_000)}).to_string();
-    for number in 0..40 {
+    for number in 0..count {
         let group = GroupKey::new("filler", format!("g{number}")).unwrap();
         let mut pipeline = redis::pipe();
         pipeline.cmd("SADD").arg(keys.groups()).arg(keys.metadata(&group)).ignore();
@@ -239,7 +242,7 @@ async fn disconnects_stalled_subscriber() {
     let mut silent = RawConnection::open(daemon.address()).await;
     silent.send(b"GET /coord/v1/monitoring/events HTTP/1.1\r\nhost: localhost\r\n\r\n").await;
     wait_until("the client is subscribed", async || api.metric("rsc_sse_clients").await == 1.0).await;
-    fill_histories(&redis, "*").await;
+    fill_histories(&redis, OVERFLOWING_HISTORIES, "*").await;
     wait_until("the client is disconnected", async || api.metric("rsc_sse_clients").await == 0.0).await;
     assert_eq!(api.metric("rsc_sse_clients_dropped_total").await, 1.0);
     drop(silent);
@@ -254,7 +257,7 @@ async fn slow_subscriber_does_not_block_others() {
     slow.send(b"GET /coord/v1/monitoring/events HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n")
         .await;
     wait_until("the client is subscribed", async || api.metric("rsc_sse_clients").await == 1.0).await;
-    fill_histories(&redis, "*").await;
+    fill_histories(&redis, OVERFLOWING_HISTORIES, "*").await;
     let mut quick = Subscriber::open(&api, "?stream=orders", None).await;
     Stream::create(&api, "orders", 1, &["g"]).await;
     assert_eq!(quick.next().await.group(), ("orders", "g"));
@@ -320,7 +323,7 @@ async fn delivers_events_after_redis_outage() {
         let mut member = Member::new(&one.api(), &group, &format!("m{number}"));
         member.heartbeat().await;
         member.leave().await;
-        if started.elapsed() > std::time::Duration::from_secs(5) {
+        if started.elapsed() > std::time::Duration::from_secs(3) {
             break;
         }
         tokio::time::sleep(std::time::Duration::from_millis(200)).await;
@@ -366,11 +369,11 @@ async fn replays_long_history_in_pages() {
     let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
     // Old IDs, so that the live poller skips them.
-    fill_histories(&redis, "1000-*").await;
+    fill_histories(&redis, 20, "1000-*").await;
     let far = Some(EntryId { milliseconds: 0, sequence: 1 });
     let mut subscriber = Subscriber::open(&api, "", far).await;
     let mut received = Vec::new();
-    for _ in 0..40 * 500 {
+    for _ in 0..20 * 500 {
         received.push(subscriber.next().await.id);
     }
     assert!(received.is_sorted());

@@ -1,6 +1,6 @@
 //! Checks `/openapi.json` and `/docs` against the server's actual behaviour.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use reqwest::{Method, StatusCode};
 use rsc_protocol::audit::AuditOutcome;
@@ -19,12 +19,12 @@ async fn document(api: &Api) -> Value {
 }
 
 /// Returns the method, path and OpenAPI object of every operation.
-fn operations(document: &Value) -> Vec<(Method, String, Value)> {
+fn operations(document: &Value) -> Vec<(Method, String, &Value)> {
     let mut found = Vec::new();
     for (path, methods) in document["paths"].as_object().unwrap() {
         for (method, operation) in methods.as_object().unwrap() {
             let method = Method::from_bytes(method.to_uppercase().as_bytes()).unwrap();
-            found.push((method, path.clone(), operation.clone()));
+            found.push((method, path.clone(), operation));
         }
     }
     found
@@ -35,6 +35,8 @@ struct Contract {
     document: Value,
     /// The (operation ID, response key) pairs checked so far.
     seen: BTreeSet<(String, String)>,
+    /// Validators by the text of their schema. Building one is slow.
+    validators: BTreeMap<String, jsonschema::Validator>,
 }
 
 fn deny_unknown_fields(schema: &mut Value) {
@@ -54,7 +56,7 @@ impl Contract {
     async fn of(api: &Api) -> Self {
         let mut document = document(api).await;
         deny_unknown_fields(&mut document["components"]["schemas"]);
-        Contract { document, seen: BTreeSet::new() }
+        Contract { document, seen: BTreeSet::new(), validators: BTreeMap::new() }
     }
 
     /// Returns the documented response for a status and marks it as covered.
@@ -74,10 +76,12 @@ impl Contract {
     }
 
     /// Returns the schema violations in `value`.
-    fn errors(&self, schema: &Value, value: &Value) -> Vec<String> {
-        let mut schema = schema.clone();
-        schema["components"] = self.document["components"].clone();
-        let validator = jsonschema::options().should_validate_formats(true).build(&schema).unwrap();
+    fn errors(&mut self, schema: &Value, value: &Value) -> Vec<String> {
+        let validator = self.validators.entry(schema.to_string()).or_insert_with(|| {
+            let mut schema = schema.clone();
+            schema["components"] = self.document["components"].clone();
+            jsonschema::options().should_validate_formats(true).build(&schema).unwrap()
+        });
         validator.iter_errors(value).map(|error| format!("{}: {error}", error.instance_path())).collect()
     }
 
@@ -106,7 +110,7 @@ impl Contract {
 
     /// Checks every `GET` operation for the given group and migration.
     async fn read_everything(&mut self, api: &Api, stream: &str, group: &str, migration: &str) {
-        for (method, path, operation) in operations(&self.document) {
+        for (method, path, operation) in operations(&self.document.clone()) {
             let id = operation["operationId"].as_str().unwrap();
             if method != Method::GET || id == "events" || id == "root" {
                 continue;
@@ -342,9 +346,9 @@ async fn responses_match_schemas() {
 #[tokio::test]
 async fn schemas_accept_all_enum_values() {
     let daemon = Daemon::memory().start();
-    let contract = Contract::of(&daemon.api()).await;
+    let mut contract = Contract::of(&daemon.api()).await;
     let named = |name: &str| json!({"$ref": format!("#/components/schemas/{name}")});
-    let expect = |name: &str, value: Value| {
+    let mut expect = |name: &str, value: Value| {
         let errors = contract.errors(&named(name), &value);
         assert!(errors.is_empty(), "{value}: {errors:?}");
     };

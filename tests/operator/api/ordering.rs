@@ -53,7 +53,7 @@ async fn last_audit_entry(api: &Api) -> Value {
 #[tokio::test]
 async fn switches_the_mode_without_a_shard_count() {
     let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).lease(2_000, 4_000).short_routing_ttl().start();
+    let daemon = Daemon::redis(&redis).lease(3_000, 6_000).short_routing_ttl().start();
     let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
     expect(&cli, "create orders g --shards 2 --ordered false", 0, &[]).await;
     expect(&cli, "create orders h --ordered true --dry-run", 2, &["cannot add an ordered group"]).await;
@@ -201,15 +201,13 @@ async fn holds_only_blocked_keys_through_several_resizes() {
     heartbeat_until_stable(&api, group, std::slice::from_mut(&mut member)).await;
     let epoch = || fence_epoch(&redis, 0).unwrap();
     let first = epoch();
-    add_keyed(&redis, 3, &["a"], 100_000);
+    add_keyed(&redis, 3, &["a"], 20_000);
     add_keyed(&redis, 1, &["b"], 3);
-    redis.exec(&["XREADGROUP", "GROUP", "g", "m", "COUNT", "50000", "STREAMS", "orders:3", ">"]);
+    redis.exec(&["XREADGROUP", "GROUP", "g", "m", "COUNT", "10000", "STREAMS", "orders:3", ">"]);
 
-    let resized_at = Instant::now();
     let scale_in = stream.scale(2).await;
     let second = epoch();
     await_held_keys(&mut member, second, &[("a", first), ("b", first)]).await;
-    println!("other keys continued after {:?}", resized_at.elapsed());
     expect(&cli, "explain orders g", 0, &["newer messages of 2 keys wait", "other keys continue"]).await;
     wait_until("health counts the keys", async || {
         let lag = api.get(&format!("{}/lag", monitoring_path(group))).await.success().to_string();

@@ -4,9 +4,11 @@ use std::io::{Read, Write};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use reqwest::StatusCode;
-use rsc_protocol::ErrorCode;
+use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_testkit::{Api, Daemon, RedisServer, join_request, monitoring_path, wait_until};
+use serde_json::Value;
 
 /// Asserts that `rsc serve` fails to start, and returns its error line.
 fn startup_error(arguments: &[&str], variables: &[(&str, &str)]) -> String {
@@ -255,22 +257,68 @@ async fn degrades_and_recovers_from_runtime_errors() {
     assert_eq!(api.heartbeat(&group, &join_request("q")).await.status, rsc_protocol::Status::Ok);
 }
 
+fn start_as_user(redis: &RedisServer) -> Daemon {
+    Daemon::redis(redis)
+        .set("redis", "username", "u")
+        .set("redis", "password", "hunter2")
+        .long_lease()
+        .start()
+}
+
+/// Starts a healthy coordinator whose Redis user `u` has every permission.
+async fn healthy_coordinator() -> (RedisServer, Daemon, GroupKey) {
+    let redis = RedisServer::start();
+    command(&redis, &["ACL", "SETUSER", "u", "on", ">hunter2", "~*", "&*", "+@all"]).await;
+    let daemon = start_as_user(&redis);
+    let group = daemon.api().create_stream("orders", 2).await;
+    wait_for_health(&daemon.api(), "UP").await;
+    (redis, daemon, group)
+}
+
+/// Returns the first health report that has `status`.
+async fn wait_for_health(api: &Api, status: &str) -> Value {
+    let mut health = Value::Null;
+    wait_until(&format!("health is {status}"), async || {
+        health = api.get("/coord/v1/monitoring/health").await.success();
+        health["status"] == status
+    })
+    .await;
+    health
+}
+
+/// Waits until the health report's reason contains all `parts`, and returns the reason.
+async fn wait_for_reason(api: &Api, parts: &[&str]) -> String {
+    let mut reason = String::new();
+    wait_until(&format!("health reports {parts:?}"), async || {
+        let health = wait_for_health(api, "DEGRADED").await;
+        health["reason"].as_str().unwrap().clone_into(&mut reason);
+        parts.iter().all(|part| reason.contains(part))
+    })
+    .await;
+    reason
+}
+
+/// Asserts that health reports `parts` after the ACL rules `revoked`, and recovers after `granted`.
+async fn expect_permission_tracked(revoked: &[&str], granted: &[&str], parts: Vec<&str>) {
+    let (redis, daemon, _) = healthy_coordinator().await;
+    let api = daemon.api();
+    command(&redis, &[&["ACL", "SETUSER", "u"], revoked].concat()).await;
+    let reason = wait_for_reason(&api, &parts).await;
+    assert!(!reason.contains("log"), "{reason}");
+    if revoked != ["-time"] {
+        api.get("/readyz").await.success();
+    }
+    command(&redis, &[&["ACL", "SETUSER", "u"], granted].concat()).await;
+    wait_for_health(&api, "UP").await;
+    // The probes leave no keys behind.
+    assert!(redis.command::<Vec<String>>(&["KEYS", "*rights*"]).await.is_empty());
+    assert!(!daemon.log().contains("Redis rejects required commands"));
+}
+
 /// The health check probes permissions itself, without waiting for a request to fail.
 #[tokio::test]
 async fn health_tracks_revoked_permissions() {
-    let redis = RedisServer::start();
-    command(&redis, &["ACL", "SETUSER", "u", "on", ">hunter2", "~*", "&*", "+@all"]).await;
-    let start = || {
-        let daemon = Daemon::redis(&redis).set("redis", "username", "u").set("redis", "password", "hunter2");
-        daemon.long_lease().start()
-    };
-    let daemon = start();
-    let api = daemon.api();
-    let group = api.create_stream("orders", 2).await;
-    let health = async || api.get("/coord/v1/monitoring/health").await.success();
-    let is_up = async || health().await["status"] == "UP";
-    assert!(is_up().await, "{}", health().await);
-    for (revoked, granted, parts) in [
+    let cases = [
         (
             &["-sadd"][..],
             &["+sadd"][..],
@@ -311,39 +359,28 @@ async fn health_tracks_revoked_permissions() {
             &["~*"],
             vec!["may not run EVALSHA, HSET, DEL on key redis-stream:coord:{orders:orders}:tombstone"],
         ),
-    ] {
-        command(&redis, &[&["ACL", "SETUSER", "u"], revoked].concat()).await;
-        wait_until("health is degraded", async || health().await["status"] == "DEGRADED").await;
-        let output = health().await;
-        let reason = output["reason"].as_str().unwrap();
-        assert!(parts.iter().all(|part| reason.contains(part)), "{parts:?}: {output}");
-        assert!(!reason.contains("log"), "{reason}");
-        if revoked != ["-time"] {
-            api.get("/readyz").await.success();
-        }
-        command(&redis, &[&["ACL", "SETUSER", "u"], granted].concat()).await;
-        wait_until("health recovers", is_up).await;
-    }
-    // Granting the permission clears a write error without another write.
+    ];
+    // Each case waits for two cached checks to expire, so they run side by side.
+    join_all(cases.map(|(revoked, granted, parts)| expect_permission_tracked(revoked, granted, parts))).await;
+}
+
+#[tokio::test]
+async fn granted_permission_clears_write_error_without_another_write() {
+    let (redis, daemon, group) = healthy_coordinator().await;
+    let api = daemon.api();
     command(&redis, &["ACL", "SETUSER", "u", "-hset"]).await;
     api.try_heartbeat(&group, &join_request("m")).await.expect_error(ErrorCode::RedisUnavailable);
-    wait_until("health reports the permission", async || {
-        health().await["reason"].as_str().is_some_and(|reason| reason.contains("may not run HSET"))
-    })
-    .await;
+    wait_for_reason(&api, &["may not run HSET"]).await;
     command(&redis, &["ACL", "SETUSER", "u", "+hset"]).await;
-    wait_until("health recovers", is_up).await;
-    // The probes leave no keys behind.
-    assert!(redis.command::<Vec<String>>(&["KEYS", "*rights*"]).await.is_empty());
-
-    // A missing permission on shards only causes a warning at startup.
-    command(&redis, &["ACL", "SETUSER", "u", "-xgroup"]).await;
-    let second = start();
-    wait_until("the warning is logged", async || {
-        second.log().contains("may not run XGROUP|CREATE on key orders:0")
-    })
-    .await;
+    wait_for_health(&api, "UP").await;
     assert!(!daemon.log().contains("Redis rejects required commands"));
+}
+
+#[tokio::test]
+async fn missing_shard_permission_only_warns_at_startup() {
+    let (redis, _first, _) = healthy_coordinator().await;
+    command(&redis, &["ACL", "SETUSER", "u", "-xgroup"]).await;
+    start_as_user(&redis).wait_for_log("may not run XGROUP|CREATE on key orders:0").await;
 }
 
 #[tokio::test]

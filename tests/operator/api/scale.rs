@@ -39,6 +39,11 @@ fn roll_back_body() -> Value {
     json!({"requestedBy": "test", "reason": "no longer needed"})
 }
 
+/// Starts a migration that cannot finish during the test, and returns its id.
+async fn start_unfinished_scale(stream: &Stream, target: i64) -> String {
+    stream.scale_with(target, &json!({"deprecatedAfter": "2100-01-01T00:00:00Z"})).await.resharding_id
+}
+
 /// Starts a server whose 60 s routing TTL keeps migrations from advancing during a test.
 fn slow(redis: &RedisServer) -> Daemon {
     Daemon::redis(redis).long_lease().set("producer", "routing-cache-ttl", "60s").start()
@@ -285,7 +290,7 @@ async fn rejects_rollback_of_finished_migration() {
         stream.expect_settled_at(u32::try_from(target).unwrap()).await;
     }
     // Repeating a finished rollback succeeds without effect.
-    let id = stream.scale(6).await;
+    let id = start_unfinished_scale(&stream, 6).await;
     stream.roll_back(&id).await;
     stream.wait_for(&id, MigrationState::RolledBack).await;
     let again = stream.roll_back(&id).await;
@@ -368,7 +373,7 @@ async fn dry_run_predicts_result_without_writing() {
         assert_eq!(left, (0..kept.max(left.len() as u32)).collect());
     }
     // The plan reports a conflict with a running migration.
-    let id = stream.scale(6).await;
+    let id = start_unfinished_scale(&stream, 6).await;
     let rejected = stream.plan(7).await.refusals;
     assert!(rejected.len() == 1 && rejected[0].contains(&id), "{rejected:?}");
 }

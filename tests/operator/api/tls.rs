@@ -62,15 +62,16 @@ async fn serves_and_reloads_certificate() {
     let mut bytes = Vec::new();
     let _reset = clear.read_to_end(&mut bytes).await;
     assert!(!bytes.starts_with(b"HTTP"), "{bytes:?}");
+    // The files are read every five seconds, so a second daemon covers the failed reload meanwhile.
+    let broken_directory = tempfile::tempdir().unwrap();
+    let kept = write(broken_directory.path());
+    let broken = self::daemon(broken_directory.path());
+    std::fs::write(broken_directory.path().join("cert.pem"), "half a file").unwrap();
     let second = write(directory.path());
     wait_until("the new certificate is served", async || get_livez(&daemon, &second).await.is_ok()).await;
     assert!(get_livez(&daemon, &first).await.is_err());
-    std::fs::write(directory.path().join("cert.pem"), "half a file").unwrap();
-    wait_until("the reload error is logged", async || {
-        daemon.log().contains("failed to reload TLS certificate")
-    })
-    .await;
-    assert!(get_livez(&daemon, &second).await.is_ok());
+    broken.wait_for_log("failed to reload TLS certificate").await;
+    assert!(get_livez(&broken, &kept).await.is_ok());
 }
 
 #[tokio::test]

@@ -115,7 +115,10 @@ async fn exports_request_transaction_and_redis_spans() {
 
 #[actix_web::test]
 async fn tolerates_unreachable_collector() {
-    let mut daemon = Daemon::memory().set("telemetry", "otlp-endpoint", "http://127.0.0.1:9").start();
+    let mut daemon = Daemon::memory()
+        .env("OTEL_BSP_SCHEDULE_DELAY", "100")
+        .set("telemetry", "otlp-endpoint", "http://127.0.0.1:9")
+        .start();
     let api = daemon.api();
     let group = api.create_stream("orders", 2).await;
     Member::new(&api, &group, "m").heartbeat().await;

@@ -108,6 +108,8 @@ fn wait_until_closed(port: u16) {
 fn assert_shows_handoff(output: &str) {
     for name in ["consumer-a", "consumer-b", "consumer-c"] {
         assert!(output.contains(&format!("{name} is joining")), "{name} in:\n{output}");
+    }
+    for name in ["consumer-a", "consumer-b"] {
         assert!(output.contains(&format!("{name} left gracefully")), "{name} in:\n{output}");
     }
     for step in ["consumer-a is draining", "consumer-a released", "consumer-b took over from consumer-a"] {
@@ -122,10 +124,14 @@ fn assert_shows_handoff(output: &str) {
 }
 
 #[test]
-fn runs_and_stops_private_redis() {
-    let mut demo = Demo::start(&["--seconds", "12"], None);
+fn shows_handoff_and_crash_then_stops_private_redis() {
+    let mut demo = Demo::start(&[], None);
     let port = demo.redis_port();
     assert!(TcpStream::connect(("127.0.0.1", port)).is_ok());
+    demo.until("consumer-c crashed");
+    demo.until("  x");
+    demo.until("took over from consumer-c");
+    demo.signal(Signal::INT);
     let (status, output) = demo.finish();
     assert!(output.contains("store        redis-server, private"), "{output}");
     assert_shows_handoff(&output);
@@ -163,16 +169,8 @@ fn publishes_keyed_json_and_follows_a_resize() {
 }
 
 #[test]
-fn reassigns_crashed_consumer_after_lease() {
-    let mut demo = Demo::start(&[], None);
-    demo.until("consumer-c crashed");
-    demo.until("  x");
-    demo.until("took over from consumer-c");
-}
-
-#[test]
 fn shuts_down_gracefully_on_signal() {
-    for signal in [Signal::INT, Signal::TERM, Signal::HUP] {
+    for signal in [Signal::TERM, Signal::HUP] {
         let mut demo = Demo::start(&[], None);
         let port = demo.redis_port();
         demo.until("consumer-a started reading");

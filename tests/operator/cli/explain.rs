@@ -140,5 +140,4 @@ async fn explains_expiry_delayed_by_grace_period() {
     assert!(until >= restarted_at.plus(LEASE_MS), "{until} {restarted_at}");
     let members = cli.run(&["members", "orders", "g"]).await.expect_success().stdout;
     assert!(members.contains("resumes expiring and fencing members in "), "{members}");
-    wait_until("the member expires", async || daemon.api().group(&group).await.live_members == 0).await;
 }

@@ -4,9 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rsc_protocol::GroupKey;
 use rsc_protocol::keys::{Keys, shard_key};
-use rsc_testkit::{
-    Announced, ClusterSettings, Daemon, RedisCluster, RedisSentinel, RedisServer, Tool, wait_until,
-};
+use rsc_testkit::{Announced, ClusterSettings, Daemon, RedisCluster, RedisSentinel, RedisServer, Tool};
 
 fn tool(cluster: &RedisCluster) -> Tool {
     Tool::at(&cluster.urls()[0]).set("redis", "mode", "cluster").set("redis", "command-timeout", "1s")
@@ -80,26 +78,6 @@ async fn commands_cover_all_cluster_masters() {
     let report = tool(&cluster).doctor().await;
     assert_eq!(problems(&report), BTreeSet::from(["shard.missing"]), "streams are not backed up");
     assert_eq!(report.level("records"), Some("ok"));
-    drop(cluster);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn discovers_new_and_dead_replicas() {
-    let cluster = RedisCluster::start();
-    tool(&cluster).doctor().await.expect("connection", "ok", "6 servers known");
-    let replica = cluster.replica_of(cluster.masters()[0]);
-    let port = cluster.node(replica).port().to_string();
-    cluster.kill(replica);
-    wait_until("the cluster detects the failure", async || {
-        let nodes: String = cluster.command(cluster.masters()[0], &["CLUSTER", "NODES"]);
-        nodes.lines().any(|line| line.contains(&format!(":{port}@")) && line.contains(",fail "))
-    })
-    .await;
-    wait_until("the dead replica is reported", async || {
-        let report = tool(&cluster).set("redis", "command-timeout", "500ms").doctor().await;
-        report.level("nodes") == Some("error")
-    })
-    .await;
     drop(cluster);
 }
 

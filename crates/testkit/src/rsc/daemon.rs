@@ -40,6 +40,12 @@ impl DaemonBuilder {
         self
     }
 
+    /// Sets an environment variable that is not a configuration key.
+    pub fn env(mut self, name: &str, value: &str) -> Self {
+        self.environment.push((name.to_owned(), value.to_owned()));
+        self
+    }
+
     /// Timing for tests that wait for leases: heartbeat 200 ms, lease 1 s, rebalance timeout 2 s.
     pub fn fast(self) -> Self {
         self.set("coordination", "heartbeat-interval", "200ms")
