@@ -28,7 +28,8 @@ fn with_long_redis_timeout(daemon: DaemonBuilder) -> DaemonBuilder {
 #[tokio::test]
 async fn starts_without_redis_and_recovers() {
     let port = rsc_testkit::free_port();
-    let daemon = Daemon::builder(&["--redis-url", &format!("redis://127.0.0.1:{port}")]).fast().start();
+    let daemon =
+        Daemon::builder(&["--redis-url", &format!("redis://127.0.0.1:{port}")]).lease(6_000, 12_000).start();
     let api = daemon.api();
     assert_eq!(api.get("/livez").await.success()["status"], "UP");
     api.get("/readyz").await.expect_error(ErrorCode::RedisUnavailable);
@@ -95,7 +96,7 @@ async fn stays_live_but_not_ready_while_redis_hangs() {
 #[tokio::test]
 async fn readiness_follows_redis_restart() {
     let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).fast().start();
+    let daemon = Daemon::redis(&redis).lease(6_000, 12_000).start();
     let api = daemon.api();
     wait_until_ready(&api).await;
     redis.kill();

@@ -161,7 +161,7 @@ async fn reports_invariant_violations() {
 #[tokio::test]
 async fn health_reports_corrupt_and_missing_groups() {
     let redis = RedisServer::start();
-    let mut daemon = Daemon::redis(&redis).fast().set("server", "instance-id", "named").start();
+    let mut daemon = Daemon::redis(&redis).long_lease().set("server", "instance-id", "named").start();
     let api = daemon.api();
     let health = async || api.get("/coord/v1/monitoring/health").await.success();
     let up = health().await;

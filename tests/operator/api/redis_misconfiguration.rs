@@ -116,7 +116,7 @@ async fn startup_reports_key_missing_from_acl() {
     command(&redis, &[&["ACL", "SETUSER", "u", "reset", "on", ">hunter2", "+@all"], &keys[..]].concat())
         .await;
     let daemon = Daemon::redis(&redis).set("redis", "username", "u").set("redis", "password", "hunter2");
-    let daemon = daemon.fast().start();
+    let daemon = daemon.long_lease().start();
     daemon.api().create_stream("orders", 1).await;
     let health = daemon.api().get("/coord/v1/monitoring/health").await.success();
     assert_eq!(health["status"], "UP", "{health}");
@@ -455,7 +455,7 @@ async fn warns_about_writable_replica() {
     })
     .await;
     for (redis, is_replica) in [(&replica, true), (&master, false)] {
-        let daemon = Daemon::redis(redis).fast().start();
+        let daemon = Daemon::redis(redis).long_lease().start();
         assert_eq!(daemon.log().contains("a writable replica"), is_replica, "{}", daemon.log());
     }
     let report = rsc_testkit::Tool::on(&replica).doctor().await;

@@ -83,7 +83,7 @@ async fn etag_is_consistent_across_instances() {
 #[tokio::test]
 async fn never_returns_304_while_redis_is_unavailable() {
     let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).fast().start();
+    let daemon = Daemon::redis(&redis).lease(6_000, 12_000).start();
     let api = daemon.api();
     let group = api.create_stream("orders", 3).await;
     let tag = routing(&api, &group, &[]).await.header("etag").to_owned();

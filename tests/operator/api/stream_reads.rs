@@ -147,7 +147,7 @@ async fn offsets_include_shards_missing_from_metadata() {
 async fn offsets_report_late_writes_to_removed_shards() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis)
-        .fast()
+        .long_lease()
         .set("producer", "routing-cache-ttl", "100ms")
         .set("producer", "publish-margin", "100ms")
         .start();

@@ -6,7 +6,7 @@ use rsc_testkit::{Cli, Daemon, Proxy, RedisServer, wait_until};
 async fn reports_readiness_and_liveness() {
     let redis = RedisServer::start();
     let proxy = Proxy::start(redis.port());
-    let builder = Daemon::builder(&["--redis-url", &proxy.redis_url()]).fast();
+    let builder = Daemon::builder(&["--redis-url", &proxy.redis_url()]).long_lease();
     let daemon = tokio::task::spawn_blocking(|| builder.start()).await.unwrap();
     let cli = Cli::for_daemon(&daemon);
     wait_until("it is ready", async || cli.run(&["health"]).await.code == 0).await;

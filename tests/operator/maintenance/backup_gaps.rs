@@ -125,7 +125,7 @@ async fn restore_enforces_live_revision_limit() {
     tool.run(&["restore", &file("good")]).await.expect_success();
     assert_eq!(stored().await, END - 1);
     // A coordinator can serve the restored group.
-    let daemon = Daemon::redis(&redis).fast().start();
+    let daemon = Daemon::redis(&redis).long_lease().start();
     let mut member = Member::new(&daemon.api(), &group, "m");
     assert_eq!(member.heartbeat().await.status, Status::Ok);
     // Background maintenance may have written again.

@@ -118,7 +118,7 @@ async fn lost_index_is_rebuilt_from_the_keys() {
     assert!(calls > 20, "{scans}");
 
     // A coordinator that starts now finds them.
-    let daemon = Daemon::redis(&redis).fast().start();
+    let daemon = Daemon::redis(&redis).long_lease().start();
     for group in &groups {
         daemon.api().group(group).await;
     }
@@ -143,7 +143,7 @@ async fn other_prefixes_are_left_alone() {
 #[tokio::test]
 async fn keeps_entry_of_lost_group_unless_remove_missing() {
     let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).fast().start();
+    let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
     let (lost, deleted_group) = (api.create_stream("lost", 1).await, api.create_stream("gone", 1).await);
     deleted(&api, &deleted_group).await;
@@ -161,7 +161,7 @@ async fn keeps_entry_of_lost_group_unless_remove_missing() {
     assert_eq!(index(&redis).await.len(), 3);
     assert_eq!(set(repair(&tool, &[]).await), plan);
     assert_eq!(index(&redis).await, BTreeSet::from([key_of(&lost), "no key at all".to_owned()]));
-    let daemon = Daemon::redis(&redis).fast().start();
+    let daemon = Daemon::redis(&redis).long_lease().start();
     let missing = daemon.api().try_heartbeat(&lost, &join_request("m")).await;
     missing.expect_error(ErrorCode::GroupMetadataMissing);
 
@@ -219,7 +219,7 @@ async fn scan_stops_at_time_limit() {
 #[tokio::test]
 async fn repairs_while_coordinator_runs() {
     let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).fast().start();
+    let daemon = Daemon::redis(&redis).long_lease().start();
     let group = daemon.api().create_stream("orders", 1).await;
     for _ in 0..5 {
         run(&redis, &["DEL", &Keys::default().groups()]).await;

@@ -89,7 +89,7 @@ async fn rejects_edited_backup() {
 #[tokio::test]
 async fn misconfigured_redis_exits_with_2() {
     let redis = RedisServer::start();
-    Daemon::redis(&redis).fast().start().api().create_stream("orders", 1).await;
+    Daemon::redis(&redis).long_lease().start().api().create_stream("orders", 1).await;
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("b");
     let file = file.to_str().unwrap();
