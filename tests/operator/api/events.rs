@@ -215,15 +215,15 @@ async fn stops_polling_without_subscribers() {
     .await;
 }
 
-/// This many histories hold more data than the channel and socket buffers.
-const OVERFLOWING_HISTORIES: usize = 20;
+/// Together, these histories hold more data than the channel and socket buffers.
+const FILLER_HISTORIES: usize = 20;
 
-/// Writes `count` histories of 500 entries and 1 MB each.
-async fn fill_histories(redis: &RedisServer, count: usize, ids: &str) {
+/// Writes [`FILLER_HISTORIES`] histories of 500 entries and 1 MB each.
+async fn fill_histories(redis: &RedisServer, ids: &str) {
     let keys = Keys::default();
     let mut connection = redis.connection().await;
     let entry = json!({"filler": "x".repeat(2_000)}).to_string();
-    for number in 0..count {
+    for number in 0..FILLER_HISTORIES {
         let group = GroupKey::new("filler", format!("g{number}")).unwrap();
         let mut pipeline = redis::pipe();
         pipeline.cmd("SADD").arg(keys.groups()).arg(keys.metadata(&group)).ignore();
@@ -235,38 +235,25 @@ async fn fill_histories(redis: &RedisServer, count: usize, ids: &str) {
 }
 
 #[tokio::test]
-async fn disconnects_stalled_subscriber() {
+async fn disconnects_slow_and_stalled_subscribers_without_blocking_others() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
-    let mut silent = RawConnection::open(daemon.address()).await;
-    silent.send(b"GET /coord/v1/monitoring/events HTTP/1.1\r\nhost: localhost\r\n\r\n").await;
-    wait_until("the client is subscribed", async || api.metric("rsc_sse_clients").await == 1.0).await;
-    fill_histories(&redis, OVERFLOWING_HISTORIES, "*").await;
-    wait_until("the client is disconnected", async || api.metric("rsc_sse_clients").await == 0.0).await;
-    assert_eq!(api.metric("rsc_sse_clients_dropped_total").await, 1.0);
-    drop(silent);
-}
-
-#[tokio::test]
-async fn slow_subscriber_does_not_block_others() {
-    let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).long_lease().start();
-    let api = daemon.api();
+    let mut stalled = RawConnection::open(daemon.address()).await;
+    stalled.send(b"GET /coord/v1/monitoring/events HTTP/1.1\r\nhost: localhost\r\n\r\n").await;
     let mut slow = RawConnection::open(daemon.address()).await;
     slow.send(b"GET /coord/v1/monitoring/events HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n")
         .await;
-    wait_until("the client is subscribed", async || api.metric("rsc_sse_clients").await == 1.0).await;
-    fill_histories(&redis, OVERFLOWING_HISTORIES, "*").await;
+    wait_until("the clients are subscribed", async || api.metric("rsc_sse_clients").await == 2.0).await;
+    fill_histories(&redis, "*").await;
     let mut quick = Subscriber::open(&api, "?stream=orders", None).await;
     Stream::create(&api, "orders", 1, &["g"]).await;
     assert_eq!(quick.next().await.group(), ("orders", "g"));
     // The slow client reads what was buffered and is then disconnected.
     slow.discard_until_closed().await;
-    wait_until("the disconnect is counted", async || {
-        api.metric("rsc_sse_clients_dropped_total").await == 1.0
-    })
-    .await;
+    // The stalled client never reads.
+    wait_until("only the quick client is left", async || api.metric("rsc_sse_clients").await == 1.0).await;
+    assert_eq!(api.metric("rsc_sse_clients_dropped_total").await, 2.0);
 }
 
 #[tokio::test]
@@ -369,11 +356,11 @@ async fn replays_long_history_in_pages() {
     let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
     // Old IDs, so that the live poller skips them.
-    fill_histories(&redis, 20, "1000-*").await;
+    fill_histories(&redis, "1000-*").await;
     let far = Some(EntryId { milliseconds: 0, sequence: 1 });
     let mut subscriber = Subscriber::open(&api, "", far).await;
     let mut received = Vec::new();
-    for _ in 0..20 * 500 {
+    for _ in 0..FILLER_HISTORIES * 500 {
         received.push(subscriber.next().await.id);
     }
     assert!(received.is_sorted());
