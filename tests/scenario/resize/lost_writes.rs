@@ -17,7 +17,7 @@ use serde_json::json;
 type Dumps = BTreeMap<GroupKey, Vec<u8>>;
 
 fn configure(daemon: DaemonBuilder) -> DaemonBuilder {
-    // A short lease keeps metadata corrections short.
+    // A metadata correction lasts one lease.
     daemon.lease(3_000, 6_000).short_routing_ttl()
 }
 
@@ -103,7 +103,9 @@ async fn one_group_loses(from: u32, to: u32, retire: &str, dumped: Stage, lost: 
     }
     wait_until("the producers have started", async || fixture.ledger.len() > 40).await;
     let mut dumps = fixture.dump().await;
-    fixture.reader.keep_pending(lost == Stage::Draining);
+    if lost == Stage::Draining {
+        fixture.leave_messages_pending().await;
+    }
     let id = fixture.stream.scale_with(i64::from(to), &json!({"retire": retire})).await.resharding_id;
     for stage in [Stage::Active, Stage::Draining, Stage::Finished] {
         match stage {

@@ -54,7 +54,7 @@ async fn roll_back_at(stage: Stage, from: u32, to: u32, retire: &str) {
     }
     wait_until("the producers have started", async || fixture.ledger.len() > 50).await;
     if stage == Stage::Draining {
-        fixture.reader.keep_pending(true);
+        fixture.leave_messages_pending().await;
     }
     let extra = json!({"retire": retire, "deprecatedAfter": "2100-01-01T00:00:00Z"});
     let id = fixture.stream.scale_with(i64::from(to), &extra).await.resharding_id;

@@ -2,7 +2,7 @@
 
 use rsc_testkit::{
     Consumer, ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, MessageLedger, Producer, RedisServer,
-    Refresh, ShardReader, Stream, settle,
+    Refresh, ShardReader, Stream, settle, wait_until,
 };
 
 /// A stream with groups `a` and `b`, one coordinator, and consumers that read messages.
@@ -41,6 +41,13 @@ impl StreamFixture {
 
     pub(crate) async fn producer(&self, refresh: Refresh) -> Producer {
         Producer::new(&self.redis, self.stream.group(), &self.balancer, &self.ledger, refresh).await
+    }
+
+    /// Stops acknowledging, and waits until the running producers have written to every shard.
+    pub(crate) async fn leave_messages_pending(&self) {
+        self.reader.keep_pending(true);
+        let before = self.ledger.len();
+        wait_until("more messages are published", async || self.ledger.len() > before + 60).await;
     }
 
     /// Restarts every consumer, which makes it claim the pending entries of its shards.
