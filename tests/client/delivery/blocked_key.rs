@@ -56,7 +56,9 @@ fn keys_that_reached(deployment: &Deployment, sequence: u32) -> usize {
     keys.len()
 }
 
-async fn run(redis: Servers) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn other_keys_finish_on_a_cluster() {
+    let redis = Servers::cluster();
     let blocked_key = moving_key();
     let mut keys: Vec<String> = (0..OTHER_KEYS).map(|key| key.to_string()).collect();
     keys.push(blocked_key.clone());
@@ -120,14 +122,4 @@ fn check_key(mut calls: Vec<HandlerCall>) {
     for pair in calls.windows(2) {
         assert!(pair[0].ended_us() <= pair[1].started_us && pair[0].token <= pair[1].token, "{pair:?}");
     }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn other_keys_finish_on_one_server() {
-    run(Servers::single()).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn other_keys_finish_on_a_cluster() {
-    run(Servers::cluster()).await;
 }

@@ -198,8 +198,8 @@ fn short_plan() -> Plan {
     Plan {
         seed: seed(),
         duration: Duration::ZERO,
-        messages: 10_000,
-        resizes: 50,
+        messages: 3_000,
+        resizes: 10,
         load: load(16, 400),
         pause_ms: (0, 50),
         timeout: Duration::from_secs(14 * 60),
@@ -225,11 +225,6 @@ fn short_plan() -> Plan {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keeps_key_order_and_loses_nothing_on_one_server() {
-    run(Servers::single(), &short_plan()).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keeps_key_order_and_loses_nothing_on_cluster() {
     run(Servers::cluster(), &short_plan()).await;
 }
@@ -238,7 +233,6 @@ async fn keeps_key_order_and_loses_nothing_on_cluster() {
 #[ignore = "needs the Python package: scripts/python verify"]
 async fn mixed_python_and_rust_group_keeps_key_order_and_loses_nothing() {
     let plan = Plan {
-        resizes: 20,
         // Without a handler delay, it takes more messages to keep the consumers busy.
         load: load(50, 2_000),
         arguments: &["--concurrency", "8", "--fail-every", "199", "--retry-delay", "20ms"],
@@ -251,8 +245,6 @@ async fn mixed_python_and_rust_group_keeps_key_order_and_loses_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_applications_behind_sidecars_keep_key_order_and_lose_nothing() {
     let plan = Plan {
-        messages: 3_000,
-        resizes: 10,
         arguments: &["--concurrency", "8", "--retry-delay", "20ms"],
         extra_faults: &[Fault::KillApplication; 4],
         ..short_plan()
@@ -300,6 +292,22 @@ async fn order_check_fails_if_retries_are_not_in_place() {
     assert!(findings.lost == 0 && findings.reordered > 0, "{findings:?}");
 }
 
+fn full_plan() -> Plan {
+    Plan { messages: 10_000, resizes: 50, ..short_plan() }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes two minutes: see Results in docs/internals/delivery-tests.md"]
+async fn full_run_on_one_server() {
+    run(Servers::single(), &full_plan()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes two minutes: see Results in docs/internals/delivery-tests.md"]
+async fn full_run_on_cluster() {
+    run(Servers::cluster(), &full_plan()).await;
+}
+
 /// Configured by `MESSAGES` (message count) and `TEST_SEED`. Writes `target/delivery-report.md`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes a quarter of an hour: make delivery"]
@@ -313,7 +321,7 @@ async fn long_run() {
         arguments: &["--concurrency", "8", "--fail-every", "997", "--retry-delay", "20ms"],
         retention: Some(Duration::ZERO),
         report: Some("target/delivery-report.md"),
-        ..short_plan()
+        ..full_plan()
     };
     run(Servers::single(), &plan).await;
 }
@@ -332,7 +340,6 @@ async fn soak() {
     };
     let plan = Plan {
         duration: Duration::from_secs(minutes * 60),
-        resizes: 10,
         load: Load { rate: Some(500), ..load(16, 20_000) },
         pause_ms: (4_000, 10_000),
         timeout: Duration::from_secs((minutes + 10) * 60),

@@ -68,6 +68,8 @@ pub(crate) struct FaultInjector {
     /// The faults that each round has in addition to [`ROUND`].
     extra: &'static [Fault],
     round: Vec<Fault>,
+    /// The kills after which the consumer kept its member ID.
+    restarts: usize,
     pub(crate) faults: FaultCounts,
 }
 
@@ -78,6 +80,7 @@ impl FaultInjector {
             lease,
             extra,
             round: Vec::new(),
+            restarts: 0,
             faults: FaultCounts::default(),
         }
     }
@@ -86,7 +89,10 @@ impl FaultInjector {
     pub(crate) fn is_complete(&self) -> bool {
         let FaultCounts { joins, leaves, kills, coordinator_kills, pauses, outages, disconnects, .. } =
             self.faults;
-        [joins, leaves, kills, coordinator_kills, pauses, outages, disconnects].iter().all(|count| *count > 0)
+        let replacements = kills - self.restarts;
+        let counts =
+            [joins, leaves, self.restarts, replacements, coordinator_kills, pauses, outages, disconnects];
+        counts.iter().all(|count| *count > 0)
             && self.faults.failovers + self.faults.application_kills >= self.extra.len()
     }
 
@@ -122,6 +128,7 @@ impl FaultInjector {
             Fault::KillAndRestart => {
                 let name = deployment.consumers.kill(victim).await;
                 deployment.consumers.start_as(&name);
+                self.restarts += 1;
                 self.faults.kills += 1;
             }
             Fault::KillAndReplace => {
