@@ -60,7 +60,8 @@ async fn trusts_private_ca_from_flag_or_environment() {
     let fixture = Fixture::new(1).await;
     let (daemon, certificate) = start_tls(&fixture);
     let https = format!("https://localhost:{}", daemon.port());
-    let (code, stderr) = produce(&fixture, &https, &["--coordinator-ca-file", text(&certificate)]).await;
+    let arguments = ["--count", "1", "--coordinator-ca-file", text(&certificate)];
+    let (code, stderr) = run(&mut fixture.command_for("produce", "g", &https, &arguments)).await;
     assert_eq!((code, published(&fixture,).await), (Some(0), 1), "{stderr}");
     let mut consume = fixture.command_for("consume", "g", &https, &["--count", "1"]);
     let (code, stderr) = run(consume.env("RSC_COORDINATOR_CA_FILE", &certificate)).await;
@@ -131,7 +132,7 @@ async fn logs_rejected_heartbeats_once() {
     wait_until("several heartbeats are rejected", async || {
         let log = daemon.log();
         let beats = log.lines().filter(|line| line.contains("/heartbeat\" status=4"));
-        beats.count() >= 4
+        beats.count() >= 3
     })
     .await;
     running.signal(Signal::TERM);

@@ -155,11 +155,12 @@ async fn fail_every_causes_redeliveries() {
 }
 
 #[tokio::test]
-async fn warns_about_handler_that_runs_for_30_seconds() {
+async fn warns_about_slow_handler() {
     let fixture = Fixture::new(1).await;
     let id = add_message(&fixture.redis, 0, 0).await;
-    let _running = fixture.spawn_observed(fixture.command("consume", &["--handler-delay", "10m"]));
-    let expected = format!("its key is blocked stream=\"orders:0\" id={id} threshold_ms=30000");
+    let arguments = ["--handler-delay", "10m", "--stalled-after", "300ms"];
+    let _running = fixture.spawn_observed(fixture.command("consume", &arguments));
+    let expected = format!("its key is blocked stream=\"orders:0\" id={id} threshold_ms=300");
     wait_until("the warning is logged", async || fixture.stderr().contains(&expected)).await;
 }
 

@@ -146,19 +146,15 @@ async fn expect_replay(redis: &RedisServer, daemon: &Daemon, group: &str) {
 }
 
 #[tokio::test]
-async fn seek_replays_all_layouts_in_order() {
-    let (redis, daemon, stream) = history().await;
-    let body = json!({ "to": "earliest", "requestedBy": "test", "reason": "replay" });
-    daemon.api().post(&format!("{}/seek", group_path(stream.group())), &body).await.success();
-    expect_replay(&redis, &daemon, "g").await;
-}
-
-#[tokio::test]
-async fn later_group_reads_all_layouts_in_order() {
+async fn later_group_and_seek_read_all_layouts_in_order() {
     let (redis, daemon, stream) = history().await;
     let late = daemon.api().create_group(&GroupKey::new("orders", "late").unwrap(), 3).await;
     assert_eq!(late.warnings, [""; 0]);
     expect_replay(&redis, &daemon, "late").await;
+
+    let body = json!({ "to": "earliest", "requestedBy": "test", "reason": "replay" });
+    daemon.api().post(&format!("{}/seek", group_path(stream.group())), &body).await.success();
+    expect_replay(&redis, &daemon, "g").await;
 
     // The fences also order the messages of a stream that has lost all its groups.
     for group in [stream.group(), &GroupKey::new("orders", "late").unwrap()] {

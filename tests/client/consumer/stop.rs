@@ -118,6 +118,10 @@ fn hanging(
 
 #[tokio::test]
 async fn hung_callback_still_yields_exactly_one_final_event() {
+    tokio::join!(stop_while_on_assigned_hangs(), stop_while_on_revoked_hangs());
+}
+
+async fn stop_while_on_assigned_hangs() {
     let (redis, daemon, _stream, log) = setup(1).await;
     let reported = Arc::default();
     let builder =
@@ -128,7 +132,9 @@ async fn hung_callback_still_yields_exactly_one_final_event() {
     // The shard cannot be released cleanly before `on_assigned` has returned.
     assert_report(&[], &[0], &[], &report);
     assert_eq!(*reported.lock().unwrap(), ["assigned 0", "lost 0"]);
+}
 
+async fn stop_while_on_revoked_hangs() {
     let (redis, daemon, _stream, log) = setup(1).await;
     let reported = Arc::default();
     let builder =

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use redis::streams::StreamRangeReply;
 use rsc_client::StartError;
 use rsc_client::producer::{Message, Producer, ProducerBuilder, PublishError, Published};
@@ -176,9 +177,8 @@ async fn publishes_until_routing_expires_without_coordinator() {
     assert!(last < until + Duration::from_millis(500), "{:?} too late", last - until);
     let there = count(&redis, 4).await;
     assert_eq!(there, usize::try_from(number).unwrap());
-    for _ in 0..3 {
-        assert!(publish(&producer, number).await.is_err());
-    }
+    let outcomes = join_all([(); 3].map(|()| publish(&producer, number))).await;
+    assert!(outcomes.iter().all(Result::is_err), "{outcomes:?}");
     assert_eq!(count(&redis, 4).await, there);
     let health = producer.health();
     assert!(!health.can_route() && health.valid_for.is_zero() && health.last_refresh_error.is_some());
