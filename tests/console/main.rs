@@ -1,5 +1,5 @@
-//! Browser tests of the console. Each starts a coordinator and runs a Playwright script from
-//! `cases/` in Chromium.
+//! Browser tests of the console. Each case starts a coordinator and runs a Playwright script from
+//! `cases/` in Chromium. Starting Chromium is expensive, so a test runs several cases.
 #![allow(
     clippy::expect_used,
     clippy::panic,
@@ -15,8 +15,8 @@ use std::time::Duration;
 use rsc_protocol::GroupKey;
 use rsc_protocol::keys::Keys;
 use rsc_testkit::{Daemon, Proxy, RedisServer};
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
-use tokio::process::Command;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
+use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
 const CASE_TIMEOUT: Duration = Duration::from_secs(240);
 
@@ -25,259 +25,329 @@ const USERS: &str = "[security]\nauthenticate-member-api = false\nusers = [\n\
      { username = 'eye', password = 'pw-eye', roles = ['READ'] },\n\
      { username = 'ops', password = 'pw-ops', roles = ['WRITE'] },\n]\n";
 
-/// Runs a browser script, passing its `ASK` requests to `handle_request`.
-async fn run(case: &str, url: &str, mut handle_request: impl AsyncFnMut(&str)) {
-    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/console");
-    assert!(
-        directory.join("node_modules/playwright-core").is_dir() && Path::new("/usr/bin/chromium").exists(),
-        "console tests need node, chromium and `npm ci` in tests/console: see scripts/install-tools"
-    );
-    let mut child = Command::new("node")
-        .args(["run.mjs", case, url])
-        .current_dir(directory)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .kill_on_drop(true)
-        .spawn()
-        .expect("failed to start node: see scripts/install-tools");
-    let mut replies = child.stdin.take().unwrap();
-    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-    let run_case = async {
-        while let Some(line) = lines.next_line().await.unwrap() {
-            match line.strip_prefix("ASK ") {
-                Some(request) => {
-                    handle_request(request).await;
-                    replies.write_all(b"done\n").await.unwrap();
+/// A running `run.mjs`.
+struct Browser {
+    process: Child,
+    input: ChildStdin,
+    output: Lines<BufReader<ChildStdout>>,
+}
+
+impl Browser {
+    fn start() -> Self {
+        let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/console");
+        assert!(
+            directory.join("node_modules/playwright-core").is_dir()
+                && Path::new("/usr/bin/chromium").exists(),
+            "console tests need node, chromium and `npm ci` in tests/console: see scripts/install-tools"
+        );
+        let mut process = Command::new("node")
+            .arg("run.mjs")
+            .current_dir(directory)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()
+            .expect("failed to start node: see scripts/install-tools");
+        let input = process.stdin.take().unwrap();
+        let output = BufReader::new(process.stdout.take().unwrap()).lines();
+        Browser { process, input, output }
+    }
+
+    /// Runs a script from `cases/`, passing its `ASK` requests to `handle_request`.
+    async fn run(&mut self, case: &str, url: &str, mut handle_request: impl AsyncFnMut(&str)) {
+        eprintln!("running {case}");
+        let run_case = async {
+            self.input.write_all(format!("{case} {url}\n").as_bytes()).await.unwrap();
+            while let Some(line) = self.output.next_line().await.unwrap() {
+                match line.strip_prefix("ASK ") {
+                    Some(request) => {
+                        handle_request(request).await;
+                        self.input.write_all(b"done\n").await.unwrap();
+                    }
+                    None if line == "PASSED" => return,
+                    None => eprintln!("{line}"),
                 }
-                None => eprintln!("{line}"),
             }
-        }
-        child.wait().await.unwrap()
-    };
-    let status = tokio::time::timeout(CASE_TIMEOUT, run_case).await.expect("browser script timed out");
-    assert!(status.success(), "{case}: {status}; see the output above");
-}
+            panic!("{case} failed; see the output above");
+        };
+        tokio::time::timeout(CASE_TIMEOUT, run_case).await.expect("browser script timed out");
+    }
 
-async fn run_without_requests(case: &str, url: &str) {
-    run(case, url, async |request| panic!("unexpected request from {case}: {request}")).await;
-}
+    async fn run_without_requests(&mut self, case: &str, url: &str) {
+        self.run(case, url, async |request| panic!("unexpected request from {case}: {request}")).await;
+    }
 
-/// Runs a script that may request `XADD <key>` to append a message.
-async fn run_with_xadd(case: &str, url: &str, redis: &RedisServer) {
-    run(case, url, async |request| {
-        let key = request.strip_prefix("XADD ").unwrap_or_else(|| panic!("{request}"));
-        redis.command::<String>(&["XADD", key, "*", "a", "b"]).await;
-    })
-    .await;
+    /// Runs a script that may request `XADD <key>` to append a message.
+    async fn run_with_xadd(&mut self, case: &str, url: &str, redis: &RedisServer) {
+        self.run(case, url, async |request| {
+            let key = request.strip_prefix("XADD ").unwrap_or_else(|| panic!("{request}"));
+            redis.command::<String>(&["XADD", key, "*", "a", "b"]).await;
+        })
+        .await;
+    }
+
+    /// Waits until Chromium has exited and its profile is deleted.
+    async fn stop(mut self) {
+        drop(self.input);
+        assert!(self.process.wait().await.unwrap().success());
+    }
 }
 
 #[tokio::test]
-async fn agrees_with_api_on_shard_returned_to_draining_owner() {
+async fn shows_shard_ownership() {
+    let mut browser = Browser::start();
+    follows_rebalance_without_reload(&mut browser).await;
+    agrees_with_api_on_shard_returned_to_draining_owner(&mut browser).await;
+    stable_group_shows_consistent_values(&mut browser).await;
+    distinguishes_unknown_from_zero(&mut browser).await;
+    stays_responsive_with_large_group(&mut browser).await;
+    browser.stop().await;
+}
+
+#[tokio::test]
+async fn shows_misbehaving_consumers() {
+    let mut browser = Browser::start();
+    follows_stuck_drain_until_fencing(&mut browser).await;
+    warns_about_zombie_in_stable_group(&mut browser).await;
+    browser.stop().await;
+}
+
+#[tokio::test]
+async fn shows_what_blocks_a_group() {
+    let mut browser = Browser::start();
+    leads_from_front_page_to_stuck_shard(&mut browser).await;
+    reports_idle_consumer(&mut browser).await;
+    reports_migration_blocked_by_other_group(&mut browser).await;
+    shows_owner_of_removed_shard(&mut browser).await;
+    browser.stop().await;
+}
+
+#[tokio::test]
+async fn shows_failures() {
+    let mut browser = Browser::start();
+    reports_outages_and_reconnects(&mut browser).await;
+    overview_loads_immediately_and_clears_errors(&mut browser).await;
+    shows_api_and_proxy_errors(&mut browser).await;
+    lists_unhealthy_groups_first(&mut browser).await;
+    reports_rejected_writes(&mut browser).await;
+    browser.stop().await;
+}
+
+#[tokio::test]
+async fn operates_groups() {
+    let mut browser = Browser::start();
+    scales_rolls_back_evicts_and_deletes(&mut browser).await;
+    configures_pauses_and_seeks(&mut browser).await;
+    skips_a_wait_and_switches_the_mode(&mut browser).await;
+    browser.stop().await;
+}
+
+#[tokio::test]
+async fn manages_streams_and_messages() {
+    let mut browser = Browser::start();
+    creates_shows_and_removes_streams_and_groups(&mut browser).await;
+    manages_stream_data(&mut browser).await;
+    skips_and_redrives_a_blocked_message(&mut browser).await;
+    browser.stop().await;
+}
+
+#[tokio::test]
+async fn is_safe_and_accessible() {
+    let mut browser = Browser::start();
+    shows_actions_only_to_writers(&mut browser).await;
+    escapes_markup_in_names(&mut browser).await;
+    supports_keyboard_navigation(&mut browser).await;
+    fits_phone_screen(&mut browser).await;
+    browser.stop().await;
+}
+
+async fn agrees_with_api_on_shard_returned_to_draining_owner(browser: &mut Browser) {
     let daemon = Daemon::memory().long_lease().start();
-    run_without_requests("returned_shard", &daemon.url()).await;
+    browser.run_without_requests("returned_shard", &daemon.url()).await;
 }
 
-#[tokio::test]
-async fn follows_rebalance_without_reload() {
+async fn follows_rebalance_without_reload(browser: &mut Browser) {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
-    run_without_requests("rebalance", &daemon.url()).await;
+    browser.run_without_requests("rebalance", &daemon.url()).await;
 }
 
-#[tokio::test]
-async fn shows_actions_only_to_writers() {
+async fn shows_actions_only_to_writers(browser: &mut Browser) {
     let daemon = Daemon::memory().secure(USERS).long_lease().start();
-    run_without_requests("roles", &daemon.url()).await;
+    browser.run_without_requests("roles", &daemon.url()).await;
 }
 
-#[tokio::test]
-async fn escapes_markup_in_names() {
+async fn escapes_markup_in_names(browser: &mut Browser) {
     let daemon = Daemon::memory().long_lease().start();
-    run_without_requests("markup", &daemon.url()).await;
+    browser.run_without_requests("markup", &daemon.url()).await;
 }
 
-#[tokio::test]
-async fn scales_rolls_back_evicts_and_deletes() {
+async fn scales_rolls_back_evicts_and_deletes(browser: &mut Browser) {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
-    run_without_requests("actions", &daemon.url()).await;
+    browser.run_without_requests("actions", &daemon.url()).await;
 }
 
-#[tokio::test]
-async fn configures_pauses_and_seeks() {
+async fn configures_pauses_and_seeks(browser: &mut Browser) {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
-    run_with_xadd("controls", &daemon.url(), &redis).await;
+    browser.run_with_xadd("controls", &daemon.url(), &redis).await;
 }
 
-#[tokio::test]
-async fn skips_a_wait_and_switches_the_mode() {
+async fn skips_a_wait_and_switches_the_mode(browser: &mut Browser) {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
-    run_with_xadd("key_order", &daemon.url(), &redis).await;
+    browser.run_with_xadd("key_order", &daemon.url(), &redis).await;
 }
 
-#[tokio::test]
-async fn manages_stream_data() {
+async fn manages_stream_data(browser: &mut Browser) {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
-    run("stream_data", &daemon.url(), async |command| redis.exec(&Vec::from_iter(command.split(' ')))).await;
+    browser
+        .run("stream_data", &daemon.url(), async |command| redis.exec(&Vec::from_iter(command.split(' '))))
+        .await;
 }
 
-#[tokio::test]
-async fn creates_shows_and_removes_streams_and_groups() {
+async fn creates_shows_and_removes_streams_and_groups(browser: &mut Browser) {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().set("lag", "sample-interval", "200ms").start();
     let execute = async |command: &str| redis.exec(&Vec::from_iter(command.split(' ')));
-    run("stream_lifecycle", &daemon.url(), execute).await;
+    browser.run("stream_lifecycle", &daemon.url(), execute).await;
 }
 
-#[tokio::test]
-async fn skips_and_redrives_a_blocked_message() {
+async fn skips_and_redrives_a_blocked_message(browser: &mut Browser) {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
-    run("skip", &daemon.url(), async |command| redis.exec(&Vec::from_iter(command.split(' ')))).await;
+    browser.run("skip", &daemon.url(), async |command| redis.exec(&Vec::from_iter(command.split(' ')))).await;
 }
 
-#[tokio::test]
-async fn shows_owner_of_removed_shard() {
+async fn shows_owner_of_removed_shard(browser: &mut Browser) {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
-    run_with_xadd("removed_shard", &daemon.url(), &redis).await;
+    browser.run_with_xadd("removed_shard", &daemon.url(), &redis).await;
 }
 
-#[tokio::test]
-async fn reports_idle_consumer() {
+async fn reports_idle_consumer(browser: &mut Browser) {
     let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).lease(10_000, 20_000).short_routing_ttl();
-    let daemon = daemon.set("lag", "sample-interval", "500ms").set("lag", "stall-timeout", "10s").start();
-    run_with_xadd("idle_consumer", &daemon.url(), &redis).await;
+    let daemon = Daemon::redis(&redis).lease(5_000, 20_000).short_routing_ttl();
+    let daemon = daemon.set("lag", "sample-interval", "500ms").set("lag", "stall-timeout", "3s").start();
+    browser.run_with_xadd("idle_consumer", &daemon.url(), &redis).await;
 }
 
-#[tokio::test]
-async fn reports_migration_blocked_by_other_group() {
+async fn reports_migration_blocked_by_other_group(browser: &mut Browser) {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
-    run_with_xadd("blocked_migration", &daemon.url(), &redis).await;
+    browser.run_with_xadd("blocked_migration", &daemon.url(), &redis).await;
 }
 
-#[tokio::test]
-async fn shows_api_and_proxy_errors() {
+async fn shows_api_and_proxy_errors(browser: &mut Browser) {
     let daemon = Daemon::memory().long_lease().start();
-    run_without_requests("errors", &daemon.url()).await;
+    browser.run_without_requests("errors", &daemon.url()).await;
 }
 
-#[tokio::test]
-async fn supports_keyboard_navigation() {
+async fn supports_keyboard_navigation(browser: &mut Browser) {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
-    run_without_requests("keyboard", &daemon.url()).await;
+    browser.run_without_requests("keyboard", &daemon.url()).await;
 }
 
-#[tokio::test]
-async fn fits_phone_screen() {
+async fn fits_phone_screen(browser: &mut Browser) {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
-    run_without_requests("phone", &daemon.url()).await;
+    browser.run_without_requests("phone", &daemon.url()).await;
 }
 
-#[tokio::test]
-async fn reports_outages_and_reconnects() {
+async fn reports_outages_and_reconnects(browser: &mut Browser) {
     let redis = RedisServer::start();
     let start = || Daemon::redis(&redis).long_lease().start();
     let mut daemon = Some(start());
     let address = Proxy::start(daemon.as_ref().unwrap().port());
-    run("reconnect", &address.http_url(), async |request| match request {
-        "kill" => {
-            daemon.take().unwrap().kill();
-            address.set_upstream(None);
-        }
-        "start" => address.set_upstream(Some(daemon.insert(start()).port())),
-        "pause redis" => redis.pause(),
-        "resume redis" => redis.resume(),
-        other => panic!("{other}"),
-    })
-    .await;
+    browser
+        .run("reconnect", &address.http_url(), async |request| match request {
+            "kill" => {
+                daemon.take().unwrap().kill();
+                address.set_upstream(None);
+            }
+            "start" => address.set_upstream(Some(daemon.insert(start()).port())),
+            "pause redis" => redis.pause(),
+            "resume redis" => redis.resume(),
+            other => panic!("{other}"),
+        })
+        .await;
 }
 
-#[tokio::test]
-async fn overview_loads_immediately_and_clears_errors() {
+async fn overview_loads_immediately_and_clears_errors(browser: &mut Browser) {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
-    run_without_requests("overview", &daemon.url()).await;
+    browser.run_without_requests("overview", &daemon.url()).await;
 }
 
-#[tokio::test]
-async fn leads_from_front_page_to_stuck_shard() {
+async fn leads_from_front_page_to_stuck_shard(browser: &mut Browser) {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(600_000, 600_000).set("lag", "sample-interval", "200ms");
     let daemon = daemon.set("lag", "stall-timeout", "3s").start();
     let backlog = "for i = 1, 14093 do redis.call('XADD', KEYS[i > 3 and 1 or 2], '*', 'a', 'b') end";
-    run("lag", &daemon.url(), async |request| match request {
-        "backlog" => redis.exec(&["EVAL", backlog, "2", "orders:1", "orders:2"]),
-        command => redis.exec(&command.split(' ').collect::<Vec<_>>()),
-    })
-    .await;
+    browser
+        .run("lag", &daemon.url(), async |request| match request {
+            "backlog" => redis.exec(&["EVAL", backlog, "2", "orders:1", "orders:2"]),
+            command => redis.exec(&command.split(' ').collect::<Vec<_>>()),
+        })
+        .await;
 }
 
-#[tokio::test]
-async fn stable_group_shows_consistent_values() {
+async fn stable_group_shows_consistent_values(browser: &mut Browser) {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().set("lag", "sample-interval", "200ms").start();
-    run_without_requests("stable_group", &daemon.url()).await;
+    browser.run_without_requests("stable_group", &daemon.url()).await;
 }
 
-#[tokio::test]
-async fn distinguishes_unknown_from_zero() {
+async fn distinguishes_unknown_from_zero(browser: &mut Browser) {
     let daemon = Daemon::memory().long_lease().start();
-    run_without_requests("unknown_values", &daemon.url()).await;
+    browser.run_without_requests("unknown_values", &daemon.url()).await;
 }
 
-#[tokio::test]
-async fn lists_unhealthy_groups_first() {
+async fn lists_unhealthy_groups_first(browser: &mut Browser) {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let keys = Keys::default();
-    run("unhealthy_groups", &daemon.url(), async |request| {
-        let key = keys.metadata(&GroupKey::new("orders", request).unwrap());
-        match request {
-            "lost" => drop(redis.command::<i64>(&["DEL", &key]).await),
-            "corrupt" => drop(redis.command::<i64>(&["HSET", &key, "aggregate", "{"]).await),
-            other => panic!("{other}"),
-        }
-    })
-    .await;
+    browser
+        .run("unhealthy_groups", &daemon.url(), async |request| {
+            let key = keys.metadata(&GroupKey::new("orders", request).unwrap());
+            match request {
+                "lost" => drop(redis.command::<i64>(&["DEL", &key]).await),
+                "corrupt" => drop(redis.command::<i64>(&["HSET", &key, "aggregate", "{"]).await),
+                other => panic!("{other}"),
+            }
+        })
+        .await;
 }
 
-#[tokio::test]
-async fn reports_rejected_writes() {
+async fn reports_rejected_writes(browser: &mut Browser) {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
-    run("rejected_writes", &daemon.url(), async |request| {
-        let replicas = if request == "reject" { "1" } else { "0" };
-        redis.command::<()>(&["CONFIG", "SET", "min-replicas-to-write", replicas]).await;
-    })
-    .await;
+    browser
+        .run("rejected_writes", &daemon.url(), async |request| {
+            let replicas = if request == "reject" { "1" } else { "0" };
+            redis.command::<()>(&["CONFIG", "SET", "min-replicas-to-write", replicas]).await;
+        })
+        .await;
 }
 
-#[tokio::test]
-async fn follows_stuck_drain_until_fencing() {
+async fn follows_stuck_drain_until_fencing(browser: &mut Browser) {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(8_000, 20_000).start();
-    run_without_requests("stuck_drain", &daemon.url()).await;
+    browser.run_without_requests("stuck_drain", &daemon.url()).await;
 }
 
-#[tokio::test]
-async fn warns_about_zombie_in_stable_group() {
+async fn warns_about_zombie_in_stable_group(browser: &mut Browser) {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(4_000, 20_000).start();
-    run_without_requests("zombie", &daemon.url()).await;
+    browser.run_without_requests("zombie", &daemon.url()).await;
 }
 
-#[tokio::test]
-async fn stays_responsive_with_large_group() {
+async fn stays_responsive_with_large_group(browser: &mut Browser) {
     let daemon = Daemon::memory().long_lease().start();
-    run_without_requests("large_group", &daemon.url()).await;
+    browser.run_without_requests("large_group", &daemon.url()).await;
 }
 
 /// Regenerates the screenshots in `docs/images`:
@@ -294,16 +364,19 @@ async fn pictures_for_the_documentation() {
         .set("producer", "routing-cache-ttl", "3s")
         .set("producer", "publish-margin", "1s")
         .start();
-    run("screenshots", &daemon.url(), async |request| match request {
-        "traffic" => generate_traffic(&redis, true).await,
-        "lag" => generate_traffic(&redis, false).await,
-        "lose invoices" => {
-            let key = Keys::default().metadata(&GroupKey::new("invoices", "archive").unwrap());
-            redis.command::<i64>(&["DEL", &key]).await;
-        }
-        other => panic!("{other}"),
-    })
-    .await;
+    let mut browser = Browser::start();
+    browser
+        .run("screenshots", &daemon.url(), async |request| match request {
+            "traffic" => generate_traffic(&redis, true).await,
+            "lag" => generate_traffic(&redis, false).await,
+            "lose invoices" => {
+                let key = Keys::default().metadata(&GroupKey::new("invoices", "archive").unwrap());
+                redis.command::<i64>(&["DEL", &key]).await;
+            }
+            other => panic!("{other}"),
+        })
+        .await;
+    browser.stop().await;
 }
 
 /// Starts continuous traffic, or adds a one-off backlog to the shards that will be removed.

@@ -1,16 +1,16 @@
-// `node run.mjs CASE URL` runs one case against a running coordinator.
+// Runs cases in one browser until the input ends or a case fails. Each line of input is `CASE URL`,
+// with the URL of a running coordinator, and is answered with `PASSED`.
 // To request an action from the Rust harness, a case prints `ASK …` and waits for a line of input.
 
 import assert from "node:assert/strict";
 import { createInterface } from "node:readline";
 import { Browser, until } from "./lib/browser.mjs";
 
-const [name, url] = process.argv.slice(2);
-const replies = createInterface({ input: process.stdin })[Symbol.asyncIterator]();
+const input = createInterface({ input: process.stdin })[Symbol.asyncIterator]();
 
 async function ask(request) {
   process.stdout.write(`ASK ${request}\n`);
-  const { value, done } = await replies.next();
+  const { value, done } = await input.next();
   if (done) throw new Error(`no reply to ${request}`);
   return value;
 }
@@ -19,10 +19,15 @@ const browser = await Browser.start();
 let code = 0;
 let page;
 try {
-  const { default: run, options } = await import(`./cases/${name}.mjs`);
-  page = await browser.page(options);
-  await run({ page, url, ask, browser, until });
-  assert.deepEqual(browser.errors, [], "browser errors");
+  for await (const line of input) {
+    const [name, url] = line.split(" ");
+    const { default: run, options } = await import(`./cases/${name}.mjs`);
+    await browser.reset();
+    page = await browser.page(options);
+    await run({ page, url, ask, browser, until });
+    assert.deepEqual(browser.errors, [], "browser errors");
+    process.stdout.write("PASSED\n");
+  }
 } catch (error) {
   code = 1;
   console.error(error.stack, "\n", browser.errors);

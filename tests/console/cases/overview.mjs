@@ -18,13 +18,16 @@ export default async function ({ page, url, until }) {
   await page.clock.resume();
 
   const error = page.locator("main .error");
+  const skipToNextPoll = () => page.clock.fastForward(5_000);
   for (const [where, pattern] of [["", /monitoring\/(groups|health)$/], ["#/audit", /monitoring\/audit/]]) {
     await page.goto(`${url}/console${where}`);
     await page.locator("main table").waitFor();
     const before = await page.locator("main tbody tr").count();
     await page.route(pattern, (route) => route.abort());
+    await skipToNextPoll();
     await until("the error is shown", async () => (await error.allInnerTexts()).join() === "the coordinator is unreachable");
     await page.unroute(pattern);
+    await skipToNextPoll();
     await until("the error clears", async () => (await error.count()) === 0);
     assert.equal(await page.locator("main tbody tr").count(), before);
   }

@@ -1,12 +1,12 @@
 // Launches Chromium and collects page errors.
 
-import { mkdtemp, readFile, rm } from "node:fs/promises";
-import { tmpdir } from "node:os";
+import { readFile } from "node:fs/promises";
 import path from "node:path";
 import { chromium } from "playwright-core";
 
 /** Timeout for each wait, generous for slow machines. */
 export const DEADLINE = 30_000;
+const MAX_POLL_INTERVAL = 200;
 
 const FLAGS = [
   "--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking",
@@ -16,17 +16,20 @@ const FLAGS = [
 export class Browser {
   static async start() {
     const browser = new Browser();
-    browser.profile = await mkdtemp(path.join(tmpdir(), "rsc-console-"));
-    browser.context = await chromium.launchPersistentContext(browser.profile, {
+    browser.chromium = await chromium.launch({
       executablePath: process.env.RSC_TEST_CHROMIUM ?? "/usr/bin/chromium",
       args: FLAGS,
-      viewport: { width: 1280, height: 900 },
-      locale: "en-GB",
-      timezoneId: "UTC",
       timeout: DEADLINE * 2,
     });
-    browser.errors = [];
     return browser;
+  }
+
+  /** Closes all pages, and forgets their storage and errors. */
+  async reset() {
+    await this.context?.close();
+    // Without a GPU, an animation keeps a core busy.
+    this.context = await this.chromium.newContext({ locale: "en-GB", timezoneId: "UTC", reducedMotion: "reduce" });
+    this.errors = [];
   }
 
   /** Opens a page that records script errors and Content Security Policy violations. */
@@ -60,8 +63,7 @@ export class Browser {
   }
 
   async stop() {
-    await this.context?.close();
-    await rm(this.profile, { recursive: true, force: true, maxRetries: 5 });
+    await this.chromium.close();
   }
 }
 
@@ -69,7 +71,7 @@ export class Browser {
 export async function until(description, condition) {
   const startedAt = Date.now();
   let last;
-  for (;;) {
+  for (let delay = 50; ; delay = Math.min(2 * delay, MAX_POLL_INTERVAL)) {
     try {
       last = await condition();
       if (last) return last;
@@ -77,6 +79,6 @@ export async function until(description, condition) {
       last = error;
     }
     if (Date.now() - startedAt > DEADLINE) throw new Error(`timed out waiting until ${description}; last: ${last?.stack ?? last}`);
-    await new Promise((resolve) => setTimeout(resolve, 50));
+    await new Promise((resolve) => setTimeout(resolve, delay));
   }
 }
