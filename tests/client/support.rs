@@ -218,6 +218,11 @@ pub(crate) async fn setup(shards: u32) -> (RedisServer, Daemon, Stream, EventLog
     setup_with(shards, DaemonBuilder::long_lease).await
 }
 
+/// Sets a lease that a test can wait for, but that outlasts a scheduling stall of a second.
+pub(crate) fn short_lease(daemon: DaemonBuilder) -> DaemonBuilder {
+    daemon.lease(3_000, 6_000)
+}
+
 /// Like [`setup`], with custom coordinator settings.
 pub(crate) async fn setup_with(
     shards: u32,

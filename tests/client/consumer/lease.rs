@@ -1,5 +1,6 @@
 //! A consumer reads only while it has a lease, and keeps the lease through short failures.
 
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -10,12 +11,13 @@ use rsc_testkit::{Daemon, Proxy, RedisServer, Stream, wait_until};
 
 use crate::support::{
     ConsumerEvent, EventLog, Release, ThreadBlocker, add_message, affinity_rank, consumer_builder,
-    consumer_builder_at, ms, pending_entries, recording_handler, setup, setup_with, wait_for_heartbeats,
+    consumer_builder_at, ms, pending_entries, recording_handler, setup, setup_with, short_lease,
+    wait_for_heartbeats,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn partitioned_consumer_stops_before_new_owner_starts() {
-    let (redis, daemon, _stream, log) = setup_with(1, |daemon| daemon.lease(2_000, 2_000)).await;
+    let (redis, daemon, _stream, log) = setup_with(1, short_lease).await;
     let network = Proxy::start(daemon.port());
     let a = consumer_builder_at(network.http_url(), &redis, &log, "a")
         .start(recording_handler(&log))
@@ -80,7 +82,7 @@ async fn blocking_handler_does_not_delay_heartbeats() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn handler_outliving_lease_is_not_acked_and_delays_rejoin() {
-    let (redis, mut daemon, _stream, log) = setup_with(1, |daemon| daemon.lease(1_000, 2_000)).await;
+    let (redis, mut daemon, _stream, log) = setup_with(1, short_lease).await;
     add_message(&redis, 0, 1).await;
     let seen = log.clone();
     let blocker = ThreadBlocker::default();
@@ -120,7 +122,7 @@ async fn handler_outliving_lease_is_not_acked_and_delays_rejoin() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lost_shard_cancels_handler_and_redelivers() {
-    let (redis, daemon, stream, log) = setup_with(1, |daemon| daemon.lease(1_000, 2_000)).await;
+    let (redis, daemon, stream, log) = setup_with(1, short_lease).await;
     add_message(&redis, 0, 1).await;
     let (seen, ended) = (log.clone(), Arc::new(AtomicBool::new(false)));
     let outlived = Arc::clone(&ended);
@@ -158,19 +160,30 @@ async fn lost_shard_cancels_handler_and_redelivers() {
     consumer.stop().await;
 }
 
+/// A log that blocks its thread for this long at the line that announces the drain of shard 0.
+struct PauseAtDrain(Duration);
+
+impl io::Write for PauseAtDrain {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        if String::from_utf8_lossy(line).contains("revoked=[0]") {
+            std::thread::sleep(self.0);
+        }
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 #[tokio::test]
 async fn drain_that_ends_after_lease_expiry_calls_on_lost() {
-    static PAUSE: AtomicBool = AtomicBool::new(false);
-    let (redis, daemon, _stream, log) = setup_with(1, |daemon| daemon.lease(3_000, 20_000)).await;
+    const LEASE_MS: u64 = 6_000;
+    let (redis, daemon, _stream, log) = setup_with(1, |daemon| daemon.lease(LEASE_MS, 20_000)).await;
     // The provider runs on the background thread, where a slow log then acts like a process pause.
     let provider = Credentials::provider(|| async {
-        let writer = || {
-            if PAUSE.swap(false, Ordering::Relaxed) {
-                std::thread::sleep(ms(3_000));
-            }
-            std::io::sink()
-        };
-        let subscriber = tracing_subscriber::fmt().with_writer(writer).finish();
+        let writer = || PauseAtDrain(ms(LEASE_MS + 500));
+        let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(writer).finish();
         std::mem::forget(tracing::subscriber::set_default(subscriber));
         Ok::<_, BoxError>("unused".to_owned())
     });
@@ -178,8 +191,6 @@ async fn drain_that_ends_after_lease_expiry_calls_on_lost() {
     let consumer = consumer.start(recording_handler(&log)).await.unwrap();
     wait_until("the shard is assigned", async || log.shard_events() == ["+0"]).await;
     wait_for_heartbeats(&consumer, 2).await;
-    // The next log line announces the drain.
-    PAUSE.store(true, Ordering::Relaxed);
     consumer.stop().await;
     wait_until("the session ends", async || log.shard_events().len() == 2).await;
     assert_eq!(log.shard_events(), ["+0", "!0"]);

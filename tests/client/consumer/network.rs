@@ -10,7 +10,8 @@ use tokio::sync::Semaphore;
 
 use crate::support::{
     ConsumerEvent, EventLog, add_message, add_messages, consumer_builder, consumer_builder_at, ms,
-    pending_entries, recording_handler, setup, setup_with, wait_for_heartbeats, wait_until_acked,
+    pending_entries, recording_handler, setup, setup_with, short_lease, wait_for_heartbeats,
+    wait_until_acked,
 };
 
 /// A full batch is 480 KiB, three times what the proxy forwards within the command timeout.
@@ -92,7 +93,7 @@ async fn keeps_claimed_messages_in_order_across_disconnect() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn does_not_ack_after_lease_expiry() {
-    let (redis, daemon, _stream, log) = setup_with(1, |daemon| daemon.lease(1_500, 3_000)).await;
+    let (redis, daemon, _stream, log) = setup_with(1, short_lease).await;
     let (network, proxy) = (Proxy::start(daemon.port()), Proxy::start(redis.port()));
     add_message(&redis, 0, 1).await;
     let gate = Arc::new(Semaphore::new(0));
@@ -129,7 +130,7 @@ async fn does_not_ack_after_lease_expiry() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_nothing_after_lease_expiry() {
-    let (redis, daemon, _stream, log) = setup_with(1, |daemon| daemon.lease(1_500, 3_000)).await;
+    let (redis, daemon, _stream, log) = setup_with(1, short_lease).await;
     let network = Proxy::start(daemon.port());
     let consumer = consumer_builder_at(network.http_url(), &redis, &log, "a")
         .block(Duration::from_secs(60))
@@ -153,7 +154,7 @@ async fn reads_nothing_after_lease_expiry() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reassignment_waits_for_on_lost() {
     let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).lease(1_500, 3_000).start();
+    let daemon = short_lease(Daemon::redis(&redis)).start();
     let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
     let network = Proxy::start(daemon.port());
     let (log, gate) = (EventLog::default(), Arc::new(Semaphore::new(0)));

@@ -11,7 +11,7 @@ use rsc_testkit::{RedisServer, wait_until};
 
 use crate::support::{
     EventLog, add_keyed, consumer_builder, ms, number, pending_entries, recording_handler, setup, setup_with,
-    wait_for_heartbeats, wait_until_acked,
+    short_lease, wait_for_heartbeats, wait_until_acked,
 };
 
 /// The first number of the messages whose key is not blocked.
@@ -140,7 +140,7 @@ async fn other_keys_pass_blocked_keys_whose_first_messages_exceed_the_budget() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn crashes_count_no_delivery_for_parked_or_declined_messages() {
-    let (redis, daemon, _stream, log) = setup_with(1, |daemon| daemon.lease(1_000, 2_000)).await;
+    let (redis, daemon, _stream, log) = setup_with(1, short_lease).await;
     add_keyed(&redis, ["a"; 3]).await;
     let builder = |id| consumer_builder(&daemon, &redis, &log, id).max_deliveries(1);
     for id in ["a", "b"] {

@@ -7,7 +7,7 @@ use rsc_testkit::{Proxy, wait_until};
 
 use crate::support::{
     add_keyed, consumer_builder, consumer_builder_at, ms, number, pending_entries, setup, setup_with,
-    wait_until_acked,
+    short_lease, wait_until_acked,
 };
 
 /// Receives until there are `expected.len()` deliveries, and checks their numbers and counts.
@@ -81,7 +81,7 @@ async fn cancelled_receive_loses_and_counts_nothing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ack_fails_after_the_shard_is_lost() {
-    let (redis, daemon, _stream, log) = setup_with(1, |daemon| daemon.lease(2_000, 3_000)).await;
+    let (redis, daemon, _stream, log) = setup_with(1, short_lease).await;
     add_keyed(&redis, ["a"]).await;
     let network = Proxy::start(daemon.port());
     let receiver = consumer_builder_at(network.http_url(), &redis, &log, "a").subscribe().await.unwrap();

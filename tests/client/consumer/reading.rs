@@ -10,7 +10,7 @@ use rsc_testkit::wait_until;
 
 use crate::support::{
     ConsumerEvent, EventLog, add_keyed, add_message, add_messages, consumer_builder, failing_handler,
-    gated_handler, ms, pending_entries, recording_handler, setup, setup_with, wait_until_acked,
+    gated_handler, ms, pending_entries, recording_handler, setup, setup_with, short_lease, wait_until_acked,
 };
 
 /// Returns the delivered message numbers of each shard, in delivery order.
@@ -308,7 +308,7 @@ async fn redeliveries_do_not_starve_new_messages() {
 
 #[tokio::test]
 async fn poison_message_does_not_dead_letter_prefetched_messages() {
-    let (redis, daemon, _stream, log) = setup_with(1, |daemon| daemon.lease(1_000, 2_000)).await;
+    let (redis, daemon, _stream, log) = setup_with(1, short_lease).await;
     add_messages(&redis, 1, 0..20).await;
     let dead = EventLog::default();
     // Each consumer is dropped while handling the first message, with the rest prefetched.

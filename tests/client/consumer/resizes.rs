@@ -14,7 +14,7 @@ use tokio::sync::Semaphore;
 
 use crate::support::{
     EventLog, consumer_builder, failing_handler, gated_handler, ms, pending_entries, recording_handler,
-    setup_with, wait_for_heartbeats,
+    setup_with, short_lease, wait_for_heartbeats,
 };
 
 const KEYS: u64 = 20;
@@ -215,8 +215,7 @@ async fn fencing_token_of_a_key_rises_across_resizes_and_seeks() {
 
 #[tokio::test]
 async fn late_acknowledgement_of_a_former_owner_releases_no_key() {
-    let (redis, daemon, stream, log) =
-        setup_with(1, |daemon| short_routing(daemon).lease(2_000, 4_000)).await;
+    let (redis, daemon, stream, log) = setup_with(1, |daemon| short_lease(short_routing(daemon))).await;
     let producer = start_producer(&daemon, &redis).await;
     let proxy = Proxy::start(redis.port());
     let first_gate = Arc::new(Semaphore::new(0));
@@ -274,7 +273,7 @@ async fn producer_that_outlives_its_stream_follows_the_new_shard_count() {
 #[tokio::test]
 async fn shard_removed_before_the_switch_to_ordered_is_read_first() {
     let redis = RedisServer::start();
-    let daemon = short_routing(Daemon::redis(&redis)).lease(2_000, 4_000).start();
+    let daemon = short_lease(short_routing(Daemon::redis(&redis))).start();
     let api = daemon.api();
     let body =
         json!({ "initialShardCount": 3, "ordered": false, "consumerGroups": ["g"], "requestedBy": "test" });

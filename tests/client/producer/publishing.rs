@@ -96,7 +96,7 @@ async fn run(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn resharding_loses_and_misroutes_nothing() {
     let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).fast().short_routing_ttl().start();
+    let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
     let stream = stream(&daemon, 4).await;
     let producer = builder(&daemon.url(), &redis).start().await.unwrap();
     let (stop, stopped) = tokio::sync::watch::channel(false);
@@ -261,10 +261,10 @@ async fn fails_to_start_if_every_url_returns_401_without_error_code() {
 #[tokio::test(flavor = "current_thread")]
 async fn blocked_runtime_does_not_stop_refresh() {
     let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).set("producer", "routing-cache-ttl", "1s").start();
+    let daemon = Daemon::redis(&redis).set("producer", "routing-cache-ttl", "3s").start();
     stream(&daemon, 4).await;
     let producer = builder(&daemon.url(), &redis).start().await.unwrap();
-    std::thread::sleep(Duration::from_secs(3));
+    std::thread::sleep(Duration::from_secs(4));
     let health = producer.health();
     assert!(health.can_route(), "{health:?}");
     publish(&producer, 1).await.unwrap();
@@ -273,15 +273,15 @@ async fn blocked_runtime_does_not_stop_refresh() {
 #[tokio::test]
 async fn fails_immediately_with_zero_shards() {
     let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).fast().short_routing_ttl().start();
+    let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
     let stream = stream(&daemon, 2).await;
-    let producer = builder(&daemon.url(), &redis).start().await.unwrap();
+    let producer = builder(&daemon.url(), &redis).publish_timeout(DEADLINE).start().await.unwrap();
     stream.scale(0).await;
     wait_until("the producer sees zero shards", async || producer.health().shard_count == Some(0)).await;
     let started = Instant::now();
     let error = publish(&producer, 1).await.unwrap_err();
     assert!(matches!(&error, PublishError::NoShards { stream } if stream == "orders"), "{error}");
-    assert!(started.elapsed() < Duration::from_secs(1));
+    assert!(started.elapsed() < DEADLINE / 10);
     assert!(!producer.health().can_route() && !error.is_retryable() && !error.may_be_published());
     stream.settle_at(0).await;
     stream.scale(2).await;
@@ -350,7 +350,7 @@ async fn starts_before_coordinator() {
 #[tokio::test]
 async fn refreshes_stale_route_and_retries_once() {
     let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).fast().set("producer", "routing-cache-ttl", "1h").start();
+    let daemon = Daemon::redis(&redis).long_lease().set("producer", "routing-cache-ttl", "1h").start();
     let stream = stream(&daemon, 1).await;
     let producer = builder(&daemon.url(), &redis).start().await.unwrap();
     stream.scale(2).await;

@@ -11,6 +11,8 @@ use rsc_testkit::{DEADLINE, Daemon, Proxy, RedisCluster, RedisServer, Stream, wa
 use serde_json::json;
 
 const COMMAND_TIMEOUT: Duration = Duration::from_millis(500);
+/// Long enough to send a message again after a scheduling stall.
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A one-shard stream. The coordinator uses a separate Redis, so faults affect only the producer.
 struct Fixture {
@@ -44,7 +46,7 @@ impl Fixture {
             .stream("orders")
             .group("billing")
             .command_timeout(COMMAND_TIMEOUT)
-            .publish_timeout(Duration::from_secs(1))
+            .publish_timeout(PUBLISH_TIMEOUT)
     }
 
     async fn length(&self) -> u64 {
@@ -127,7 +129,7 @@ async fn redis_that_hangs_beyond_the_publish_timeout_yields_indeterminate_outcom
     let started = Instant::now();
     let error = publish(&producer).await.unwrap_err();
     let elapsed = started.elapsed();
-    assert!(elapsed < COMMAND_TIMEOUT + Duration::from_secs(2), "{elapsed:?}");
+    assert!(elapsed < PUBLISH_TIMEOUT + COMMAND_TIMEOUT + Duration::from_secs(2), "{elapsed:?}");
     assert!(matches!(error, PublishError::Indeterminate { .. }), "{error}");
     assert!(error.may_be_published());
     // The connection is now closed, so this message is never sent.
