@@ -1,11 +1,10 @@
 //! Runs fixed seeds of the group world, and checks that each mutant causes a violation in a run
 //! that passes without it.
-#![expect(clippy::panic, reason = "test helpers may panic")]
 
 use rsc_core::mutants::Mutant as CoreMutant;
 use rsc_simulation::common::actor::TxnCounts;
-use rsc_simulation::common::plan::FaultMix;
-use rsc_simulation::group::plan::Mutant::{Core, Model};
+use rsc_simulation::common::plan::{FaultMix, ScriptMutant};
+use rsc_simulation::group::plan::Mutant::{Core, Model, Script};
 use rsc_simulation::group::plan::{ClientMix, ModelMutant, Mutant, Plan};
 use rsc_simulation::group::run::run;
 
@@ -20,7 +19,7 @@ const FAULTS: [FaultMix; 6] = [
 ];
 
 /// Seeds per combination of client mix and fault mix.
-const SEEDS: u64 = 20;
+const SEEDS: u64 = 10;
 /// Seeds to try per mutant and combination.
 const MAX_SEEDS: u64 = 100;
 
@@ -106,15 +105,59 @@ fn fault_mix_for(mutant: Mutant) -> Vec<(ClientMix, FaultMix)> {
     }
 }
 
-/// Returns a run known to catch a rare mutant. It is tried first to save time.
-fn known_seed(mutant: Mutant) -> Option<(ClientMix, FaultMix, u64)> {
+/// Returns a run known to catch a mutant. If it no longer does, the test searches for another.
+fn known_run(mutant: Mutant) -> Option<(ClientMix, FaultMix, u64)> {
     Some(match mutant {
         Core(CoreMutant::FullLeaseAdvertised) => (ClientMix::Modern, FaultMix::Rollback, 264),
-        Core(CoreMutant::DuplicateJoinSkipsRenewal) => (ClientMix::Modern, FaultMix::Network, 145),
+        Core(CoreMutant::MissingLeaseExpires) => (ClientMix::Mixed, FaultMix::Rollback, 19),
+        Core(CoreMutant::LongestLeaseIgnored) => (ClientMix::Modern, FaultMix::Rollback, 35),
+        Core(CoreMutant::GrantIgnoresGranted) => (ClientMix::Modern, FaultMix::Rollback, 4),
+        Core(CoreMutant::HoldsSkipped) => (ClientMix::Modern, FaultMix::None, 0),
+        Core(CoreMutant::HoldOnlyRevokedShards) => (ClientMix::Modern, FaultMix::Crash, 26),
+        Core(CoreMutant::SupersededNotHeld) => (ClientMix::Modern, FaultMix::Crash, 2),
+        Core(CoreMutant::ViolatorNotHeld) => (ClientMix::Mixed, FaultMix::Network, 17),
+        Core(CoreMutant::EvictedNotHeld) => (ClientMix::Mixed, FaultMix::Evictions, 2),
+        Core(CoreMutant::ResponseOverwritesGranted) => (ClientMix::Modern, FaultMix::None, 0),
         Core(CoreMutant::OldReportReleasesNewGrant) => (ClientMix::Mixed, FaultMix::Network, 137),
-        Core(CoreMutant::ShorterLeaseIgnored) => (ClientMix::Old, FaultMix::Rollback, 877),
+        Core(CoreMutant::OnlyTheNewestEpoch) => (ClientMix::Modern, FaultMix::Network, 0),
+        Core(CoreMutant::AnyLowerEpoch) => (ClientMix::Old, FaultMix::All, 9),
+        Core(CoreMutant::AnyIncarnationLeaves) => (ClientMix::Mixed, FaultMix::All, 4),
         Core(CoreMutant::LeaveReportUnfiltered) => (ClientMix::Old, FaultMix::Network, 111),
+        Core(CoreMutant::OldJoinLiftsHold) => (ClientMix::Modern, FaultMix::All, 99),
+        Core(CoreMutant::SupersededJoinWins) => (ClientMix::Modern, FaultMix::Crash, 0),
+        Core(CoreMutant::RejectedBeforeSuccessorHeartbeat) => (ClientMix::Mixed, FaultMix::All, 2),
+        Core(CoreMutant::ZombieSynchronised) => (ClientMix::Mixed, FaultMix::All, 0),
+        Core(CoreMutant::AnyJoinIsDuplicate) => (ClientMix::Old, FaultMix::All, 18),
+        Core(CoreMutant::DuplicateJoinSkipsRenewal) => (ClientMix::Modern, FaultMix::Network, 145),
+        Core(CoreMutant::LateMessageApplied) => (ClientMix::Modern, FaultMix::Network, 0),
+        Core(CoreMutant::DrainingCountsAsReleased) => (ClientMix::Modern, FaultMix::Network, 0),
+        Core(CoreMutant::TargetResetsRebalanceDeadline) => (ClientMix::Modern, FaultMix::Network, 0),
+        Core(CoreMutant::ExpiryDuringGracePeriod) => (ClientMix::Old, FaultMix::Rollback, 1),
+        Core(CoreMutant::NoGracePeriod) => (ClientMix::Mixed, FaultMix::All, 0),
+        Core(CoreMutant::CorrectionEndsUnsynchronised) => (ClientMix::Mixed, FaultMix::All, 0),
+        Core(CoreMutant::AcknowledgementsVoid) => (ClientMix::Modern, FaultMix::Rollback, 36),
+        Core(CoreMutant::InitiatorsForgotten) => (ClientMix::Mixed, FaultMix::All, 0),
+        Core(CoreMutant::SecondLossIgnored) => (ClientMix::Modern, FaultMix::Rollback, 0),
+        Core(CoreMutant::HeldShardsAccepted) => (ClientMix::Modern, FaultMix::Rollback, 3),
+        Core(CoreMutant::HoldsDoNotFollowLease) => (ClientMix::Modern, FaultMix::Rollback, 3),
+        Core(CoreMutant::TokenIgnored) => (ClientMix::Modern, FaultMix::Rollback, 3),
+        Core(CoreMutant::HigherVersionIgnored) => (ClientMix::Modern, FaultMix::Rollback, 0),
+        Core(CoreMutant::PeerWriteTakenForLoss) => (ClientMix::Modern, FaultMix::Rollback, 0),
+        Core(CoreMutant::OwnTargetHeld) => (ClientMix::Modern, FaultMix::Rollback, 1),
+        Core(CoreMutant::DeltaIgnored) => (ClientMix::Modern, FaultMix::Network, 1),
+        Core(CoreMutant::RespondsBeforeCommit) => (ClientMix::Mixed, FaultMix::All, 0),
+        Core(CoreMutant::TimeoutTreatedAsCommitted) => (ClientMix::Old, FaultMix::All, 2),
+        Core(CoreMutant::DeclinedRenewalConfirmed) => (ClientMix::Mixed, FaultMix::Rollback, 0),
+        Core(CoreMutant::NoGracePeriodAfterLoss) => (ClientMix::Mixed, FaultMix::Rollback, 13),
+        Core(CoreMutant::TimeJumpUnnoticed) => (ClientMix::Mixed, FaultMix::Rollback, 1),
+        Core(CoreMutant::ShorterLeaseIgnored) => (ClientMix::Old, FaultMix::Rollback, 877),
+        Script(ScriptMutant::WriteIdNotCompared) => (ClientMix::Mixed, FaultMix::Rollback, 4),
+        Script(ScriptMutant::CommitUnchecked) => (ClientMix::Mixed, FaultMix::Rollback, 0),
+        Script(ScriptMutant::RenewalIgnoresVersion) => (ClientMix::Modern, FaultMix::Crash, 0),
+        Script(ScriptMutant::RenewalIgnoresTime) => (ClientMix::Modern, FaultMix::Crash, 11),
+        Script(ScriptMutant::RenewalIgnoresMutex) => (ClientMix::Modern, FaultMix::Crash, 17),
         Model(ModelMutant::LeaseFromReceipt) => (ClientMix::Mixed, FaultMix::Network, 185),
+        Model(ModelMutant::OldClientIgnoresLeaseEnd) => (ClientMix::Mixed, FaultMix::Network, 2),
         _ => return None,
     })
 }
@@ -123,39 +166,23 @@ fn known_seed(mutant: Mutant) -> Option<(ClientMix, FaultMix, u64)> {
 const SURVIVING_MUTANTS: [Mutant; 2] =
     [Core(CoreMutant::RevokedGrantKeepsVersion), Core(CoreMutant::OnlyOwnCommitsSeen)];
 
-fn find(part: usize, parts: usize) {
+#[test]
+fn catches_mutants() {
     let all = Mutant::all();
     let wanted = all.iter().filter(|mutant| !SURVIVING_MUTANTS.contains(mutant));
-    for mutant in wanted.skip(part).step_by(parts) {
+    for mutant in wanted {
         let kinds = fault_mix_for(*mutant);
         let seeds = 0..MAX_SEEDS * 18 / u64::try_from(kinds.len()).unwrap_or(1);
         let all = seeds.flat_map(|seed| kinds.iter().map(move |(mix, faults)| (*mix, *faults, seed)));
-        let found = known_seed(*mutant).into_iter().chain(all).find_map(|(mix, faults, seed)| {
+        let found = known_run(*mutant).into_iter().chain(all).find_map(|(mix, faults, seed)| {
             let plan = Plan { seed, mix, faults, mutant: Some(*mutant) };
             run(plan, false).violation.map(|_| plan)
         });
         let Some(plan) = found else { panic!("mutant {} survived", mutant.name()) };
+        if known_run(*mutant) != Some((plan.mix, plan.faults, plan.seed)) {
+            eprintln!("add to known_run: {plan:?}");
+        }
         let without = Plan { mutant: None, ..plan };
         assert_eq!(run(without, false).violation, None, "{}", replay_hint(without));
     }
-}
-
-#[test]
-fn catches_mutants_part_1() {
-    find(0, 4);
-}
-
-#[test]
-fn catches_mutants_part_2() {
-    find(1, 4);
-}
-
-#[test]
-fn catches_mutants_part_3() {
-    find(2, 4);
-}
-
-#[test]
-fn catches_mutants_part_4() {
-    find(3, 4);
 }

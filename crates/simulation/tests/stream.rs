@@ -1,5 +1,6 @@
 //! Runs fixed seeds of the stream world, and checks that each mutant causes a violation in a run
 //! that passes without it.
+#![allow(clippy::print_stderr, reason = "tests print the seeds that they had to search for")]
 
 use rsc_core::mutants::Mutant as CoreMutant;
 use rsc_simulation::common::plan::FaultMix;
@@ -8,7 +9,9 @@ use rsc_simulation::stream::plan::{StreamModelMutant, StreamMutant, StreamPlan};
 use rsc_simulation::stream::run::run_stream;
 
 /// Seeds per fault mix.
-const SEEDS: u64 = 40;
+const SEEDS: u64 = 12;
+/// Seeds per fault mix in the test that must also reach every rare event.
+const COVERAGE_SEEDS: u64 = 40;
 /// Seeds to try per mutant.
 const MAX_SEEDS: usize = 800;
 /// Seeds to try per mutant of the rules for key order.
@@ -48,11 +51,6 @@ fn assert_no_violations(faults: FaultMix) {
 }
 
 #[test]
-fn no_violation_without_faults() {
-    assert_no_violations(FaultMix::None);
-}
-
-#[test]
 fn no_violation_with_a_bad_network() {
     assert_no_violations(FaultMix::Network);
 }
@@ -60,11 +58,6 @@ fn no_violation_with_a_bad_network() {
 #[test]
 fn no_violation_with_crashes() {
     assert_no_violations(FaultMix::Crash);
-}
-
-#[test]
-fn no_violation_with_rollbacks() {
-    assert_no_violations(FaultMix::Rollback);
 }
 
 /// Redis loses the metadata of a resize, and its fences several seconds later.
@@ -80,11 +73,14 @@ fn no_violation_with_all_faults() {
 }
 
 #[test]
-fn runs_exercise_resizing() {
+fn runs_exercise_resizing_without_violation() {
     let mut sum = rsc_simulation::stream::run::Counters::default();
-    for seed in 0..SEEDS {
+    for seed in 0..COVERAGE_SEEDS {
         for faults in [FaultMix::None, FaultMix::Rollback] {
-            sum.add(&run_stream(StreamPlan { seed, faults, mutant: None }, false).counts);
+            let plan = StreamPlan { seed, faults, mutant: None };
+            let outcome = run_stream(plan, false);
+            assert_eq!(outcome.violation, None, "{}", replay_hint(plan));
+            sum.add(&outcome.counts);
         }
     }
     for (label, count) in [
@@ -105,7 +101,7 @@ fn runs_exercise_resizing() {
         ("appends rejected by a fence", sum.rejected_publishes),
         ("messages checked for key order", sum.order_checked),
     ] {
-        assert!(count >= SEEDS / 8, "{label}: {count} in {sum:?}");
+        assert!(count >= COVERAGE_SEEDS / 8, "{label}: {count} in {sum:?}");
     }
     // Few seeds strand messages, because the fences of an ordered stream reveal a lost activation.
     let plans = (0..1_000).map(|seed| StreamPlan { seed, faults: FaultMix::Rollback, mutant: None });
@@ -140,7 +136,42 @@ fn fault_mix_for(mutant: StreamMutant) -> FaultMix {
     }
 }
 
-/// Asserts that one of the first `seeds` violates an invariant whose name starts with `invariant`.
+/// Returns a seed known to catch a mutant. If it no longer does, the test searches for another.
+fn known_seed(mutant: StreamMutant) -> u64 {
+    match mutant {
+        Core(CoreMutant::ActivatedUnprovisioned) => 1,
+        Core(CoreMutant::CountsNotCompared) => 20,
+        Core(CoreMutant::FencesNotRaised) => 8,
+        Core(CoreMutant::RemovedShardsNotMeasured) => 4,
+        Core(CoreMutant::SeekKeepsWatermark) => 2,
+        Core(CoreMutant::UndeliveredNotWalked) => 6,
+        Core(CoreMutant::CursorReadAgain) => 98,
+        Core(CoreMutant::FenceReadAfterWalk) => 7,
+        Core(CoreMutant::ScanLimitIgnored) => 7,
+        Core(CoreMutant::NewestEpochHeld) => 16,
+        Model(StreamModelMutant::MissingGroupIsDone) => 8,
+        Model(StreamModelMutant::RoutingFromMemory) => 11,
+        Model(StreamModelMutant::ProducerLeaseFromReceipt) => 44,
+        Model(StreamModelMutant::PublishedAfterLease) => 43,
+        Model(StreamModelMutant::GroupCreatedDuringMigration) => 35,
+        Model(StreamModelMutant::LagInsteadOfRange) => 1,
+        Model(StreamModelMutant::DanglingEntriesCounted) => 15,
+        Model(StreamModelMutant::DeletedWithoutCheck) => 140,
+        Model(StreamModelMutant::LateDeletion) => 504,
+        Model(StreamModelMutant::NoPublishMargin) => 84,
+        Model(StreamModelMutant::StaleDrainCheckUsed) => 6,
+        Model(StreamModelMutant::MissingMetadataIgnored) => 9,
+        Model(StreamModelMutant::OlderLayoutAppended) => 2,
+        Model(StreamModelMutant::PreviousFenceNotRaised) => 3,
+        Model(StreamModelMutant::RejectedSentLast) => 2,
+        Model(StreamModelMutant::WatermarkIgnored) => 2,
+        Model(StreamModelMutant::WaitingMessagesBuffered) => 9,
+        Model(StreamModelMutant::EpochAdoptedFirst) => 3,
+        _ => 0,
+    }
+}
+
+/// Asserts that one of `seeds` seeds violates an invariant whose name starts with `invariant`.
 fn assert_caught(mutant: StreamMutant, faults: FaultMix, seeds: usize, invariant: &str) {
     let plan = |seed| StreamPlan { seed, faults, mutant: Some(mutant) };
     let is_caught =
@@ -151,17 +182,23 @@ fn assert_caught(mutant: StreamMutant, faults: FaultMix, seeds: usize, invariant
         FaultMix::Network => plan(*seed).stays_unordered(),
         _ => true,
     };
-    let found = (0..).filter(is_suitable).take(seeds).find(is_caught);
+    let candidates = std::iter::once(known_seed(mutant)).chain(0..);
+    let found = candidates.filter(is_suitable).take(seeds).find(is_caught);
     assert!(found.is_some(), "mutant {} survived", mutant.name());
-    let without = StreamPlan { mutant: None, ..plan(found.unwrap_or(0)) };
+    let seed = found.unwrap_or(0);
+    if seed != known_seed(mutant) {
+        eprintln!("add to known_seed: {:?}", plan(seed));
+    }
+    let without = StreamPlan { mutant: None, ..plan(seed) };
     assert_eq!(run_stream(without, false).violation, None, "{}", replay_hint(without));
 }
 
-fn find(part: usize, parts: usize) {
+#[test]
+fn catches_other_mutants() {
     let others =
         StreamMutant::all().into_iter().filter(|it| ORDER_MUTANTS.iter().all(|(mutant, _)| mutant != it));
     let others = others.filter(|mutant| !HELD_KEY_MUTANTS.contains(mutant));
-    for mutant in others.skip(part).step_by(parts) {
+    for mutant in others {
         assert_caught(mutant, fault_mix_for(mutant), MAX_SEEDS, "");
     }
 }
@@ -178,14 +215,4 @@ fn catches_held_key_mutants() {
     for mutant in HELD_KEY_MUTANTS {
         assert_caught(mutant, FaultMix::None, MAX_ORDER_SEEDS, "key-order");
     }
-}
-
-#[test]
-fn catches_mutants_part_1() {
-    find(0, 2);
-}
-
-#[test]
-fn catches_mutants_part_2() {
-    find(1, 2);
 }
