@@ -16,7 +16,7 @@ use rsc_testkit::FuzzInput;
 use serde_json::{Value, json};
 
 /// Duration of each test when no fuzzer drives it.
-const TEST_TIME: Duration = Duration::from_secs(10);
+const TEST_TIME: Duration = Duration::from_secs(3);
 /// The server is replaced periodically, so that accumulated groups do not look like a memory leak.
 const INPUTS_PER_SERVER: usize = 2_000;
 

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use futures_util::future::{join_all, join3};
 use rsc_protocol::ErrorCode;
 use rsc_protocol::admin::EvictRequest;
 
@@ -159,54 +160,69 @@ fn undone_migration_is_not_in_doubt() {
 
 #[test]
 fn times_out_within_a_third_of_a_lease() {
+    let calls = ["index", "lock_stream", "create", "provision", "commit", "unlock_stream"];
+    // Starting a server blocks the thread, so all of them start before the cases do.
+    let creation_servers = calls.map(|call| (call, RedisServer::start()));
+    let resize_server = RedisServer::start();
+    let deletion_server = RedisServer::start();
     in_system(async {
-        let server = RedisServer::start();
-        let store = FaultyStore::new(server.store());
-        let mut settings = settings("a");
-        settings.timing.member_lease_ttl_ms = 9_000;
-        let coordinator = start(settings, &store);
-        create(&coordinator, &key("other", "g"), 1).await;
-        // Blocking the index read outlasts the stream mutex, so that creation is abandoned.
-        for (call, is_created) in [
-            ("index", false),
-            ("lock_stream", true),
-            ("create", true),
-            ("provision", true),
-            ("commit", true),
-            ("unlock_stream", true),
-        ] {
-            store.block(call);
-            let started = Instant::now();
-            let response = coordinator.groups().create(&orders(), group_request(Some(1))).await;
-            assert!(started.elapsed() < Duration::from_secs(3), "{call}: {:?}", started.elapsed());
-            let error = response.expect_err("the request times out");
-            assert_eq!((error.code, error.in_doubt().is_some()), (ErrorCode::RedisUnavailable, true));
-            store.unblock(call);
-            if !is_created {
-                continue;
-            }
-            eventually("the creation completes", async || {
-                coordinator.queries().metadata(&orders()).await.is_ok_and(|group| !group.provisioning_pending)
-            })
+        let creations = creation_servers.iter().map(|(call, server)| creation_times_out(server, call));
+        join3(join_all(creations), resize_times_out(&resize_server), deletion_times_out(&deletion_server))
             .await;
-            eventually("the group is deleted", async || {
-                coordinator.groups().delete(&orders(), delete_request(true)).await.is_ok()
-            })
-            .await;
-        }
-        store.block("commit");
-        let started = Instant::now();
-        let scaled = coordinator.resizes().scale("other", None, scale_request(2)).await;
-        assert_in_doubt(scaled, &["a resize of stream other may have started"]);
-        assert!(started.elapsed() < Duration::from_secs(3), "{:?}", started.elapsed());
-        store.unblock("commit");
-        store.block("delete");
-        let started = Instant::now();
-        let deleted = coordinator.groups().delete(&key("other", "g"), delete_request(true)).await;
-        assert_in_doubt(deleted, &["may have been deleted"]);
-        assert!(started.elapsed() < Duration::from_secs(3), "{:?}", started.elapsed());
-        store.unblock("delete");
     });
+}
+
+async fn creation_times_out(server: &RedisServer, blocked_call: &'static str) {
+    let (store, coordinator) = start_with_other_stream(server).await;
+    store.block(blocked_call);
+    let started = Instant::now();
+    let response = coordinator.groups().create(&orders(), group_request(Some(1))).await;
+    assert!(started.elapsed() < Duration::from_secs(3), "{blocked_call}: {:?}", started.elapsed());
+    let error = response.expect_err("the request times out");
+    assert_eq!((error.code, error.in_doubt().is_some()), (ErrorCode::RedisUnavailable, true));
+    store.unblock(blocked_call);
+    // Blocking the index read outlasts the stream mutex, so that creation is abandoned.
+    if blocked_call == "index" {
+        return;
+    }
+    eventually("the creation completes", async || {
+        coordinator.queries().metadata(&orders()).await.is_ok_and(|group| !group.provisioning_pending)
+    })
+    .await;
+    eventually("the group is deleted", async || {
+        coordinator.groups().delete(&orders(), delete_request(true)).await.is_ok()
+    })
+    .await;
+}
+
+async fn resize_times_out(server: &RedisServer) {
+    let (store, coordinator) = start_with_other_stream(server).await;
+    store.block("commit");
+    let started = Instant::now();
+    let scaled = coordinator.resizes().scale("other", None, scale_request(2)).await;
+    assert_in_doubt(scaled, &["a resize of stream other may have started"]);
+    assert!(started.elapsed() < Duration::from_secs(3), "{:?}", started.elapsed());
+    store.unblock("commit");
+}
+
+async fn deletion_times_out(server: &RedisServer) {
+    let (store, coordinator) = start_with_other_stream(server).await;
+    store.block("delete");
+    let started = Instant::now();
+    let deleted = coordinator.groups().delete(&key("other", "g"), delete_request(true)).await;
+    assert_in_doubt(deleted, &["may have been deleted"]);
+    assert!(started.elapsed() < Duration::from_secs(3), "{:?}", started.elapsed());
+    store.unblock("delete");
+}
+
+/// Starts a coordinator with a lease of nine seconds, and creates stream `other`.
+async fn start_with_other_stream(server: &RedisServer) -> (Arc<FaultyStore>, Coordinator) {
+    let store = FaultyStore::new(server.store());
+    let mut settings = settings("a");
+    settings.timing.member_lease_ttl_ms = 9_000;
+    let coordinator = start(settings, &store);
+    create(&coordinator, &key("other", "g"), 1).await;
+    (store, coordinator)
 }
 
 #[test]

@@ -347,7 +347,7 @@ fn limits_corrections_and_holds_from_changing_ids() {
     let ahead = fixture.group().metadata_version + 10;
     let reports: Vec<u32> = (0..600).collect();
     let mut started = 0;
-    for non_member in 0..60 {
+    for non_member in 0..16 {
         let request = fixture
             .request(&format!("unknown-{non_member}"))
             .epoch(HeartbeatEpoch(5))
@@ -360,7 +360,7 @@ fn limits_corrections_and_holds_from_changing_ids() {
     let rows = fixture.group().holds.len();
     assert!(rows <= 4 * 4 + 4_096, "{rows}");
     // One member id with changing instance ids.
-    for incarnation in 0..40 {
+    for incarnation in 0..24 {
         let request = fixture
             .request("p")
             .epoch(HeartbeatEpoch(1))

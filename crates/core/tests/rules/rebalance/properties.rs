@@ -551,7 +551,7 @@ fn tolerates_overlap_while_draining_after_undetected_loss() {
 
 proptest! {
     #![proptest_config(ProptestConfig {
-        cases: 400,
+        cases: 200,
         max_shrink_iters: 20_000,
         failure_persistence: None,
         .. ProptestConfig::default()

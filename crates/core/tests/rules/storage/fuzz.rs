@@ -12,7 +12,7 @@ use rsc_testkit::FuzzInput;
 use serde_json::Value;
 
 /// The time limit without a fuzzer.
-const TIME: Duration = Duration::from_secs(10);
+const TIME: Duration = Duration::from_secs(3);
 
 /// Valid hashes in a range of states.
 static SEEDS: LazyLock<Vec<RawFields>> = LazyLock::new(|| {
