@@ -205,8 +205,10 @@ fn consumers_stop_after_redis_exits() {
 
 #[test]
 fn opens_with_console_url_and_no_logs() {
-    let arguments = ["dev", "--listen", "127.0.0.1:0", "--seconds", "0"];
+    let arguments = ["dev", "--listen", "127.0.0.1:0", "--seconds", "2"];
+    let started = std::time::Instant::now();
     let output = Command::new(env!("CARGO_BIN_EXE_rsc")).args(arguments).output().unwrap();
+    assert!(started.elapsed().as_secs() >= 2, "{output:?}");
     assert_eq!(String::from_utf8_lossy(&output.stderr), "");
     assert!(output.stdout.starts_with(b"console      http://127.0.0.1:"), "{output:?}");
 }

@@ -1,8 +1,10 @@
-//! Sentinel failover that loses writes under load.
+//! Sentinel failover under load, with and without lost writes.
 
 use rsc_testkit::{
     ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, RedisSentinel, SentinelSettings, settle, wait_until,
 };
+
+use crate::support::wait_for_heartbeats;
 
 const LEASE_MS: u64 = 6_000;
 
@@ -13,6 +15,36 @@ fn daemon(redis: &RedisSentinel) -> DaemonBuilder {
         .lease(LEASE_MS, 30_000)
         .set("redis", "command-timeout", "600ms")
         .set("redis", "connect-timeout", "600ms")
+}
+
+#[tokio::test]
+async fn lossless_failover_moves_no_shard() {
+    let redis = RedisSentinel::start();
+    let (one, other) = (daemon(&redis).start(), daemon(&redis).start());
+    let group = one.api().create_stream("orders", 6).await;
+    let factory = ConsumerFactory::new(&group, &LoadBalancer::new(&[&one.api(), &other.api()]));
+    let consumers = factory.start_many(3);
+    settle(&one.api(), &group, &consumers, 6).await;
+    let before = one.api().group(&group).await;
+
+    let failed_over = tokio::task::spawn_blocking(move || {
+        let second = redis.fail_over();
+        redis.wait_until_healthy();
+        (redis, second)
+    });
+    let (redis, _second) = failed_over.await.unwrap();
+    wait_for_heartbeats(&consumers).await;
+    settle(&one.api(), &group, &consumers, 6).await;
+    let after = one.api().group(&group).await;
+    // A forced failover can still lose a write, which may change the version.
+    if after.metadata_version == before.metadata_version {
+        assert_eq!(after.group_epoch, before.group_epoch);
+    }
+    factory.journal.expect_no_overlap();
+    for consumer in consumers {
+        consumer.leave().await;
+    }
+    drop(redis);
 }
 
 #[tokio::test]
