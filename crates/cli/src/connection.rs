@@ -15,13 +15,6 @@ pub(crate) fn password_from_env() -> Option<String> {
     std::env::var(PASSWORD_ENV).ok().filter(|password| !password.is_empty())
 }
 
-/// Returns the user in `RSC_USER`, unless it is unset or empty.
-///
-/// clap does not read this variable, because every other source of credentials overrides it.
-pub(crate) fn user_from_env() -> Option<String> {
-    std::env::var("RSC_USER").ok().filter(|user| !user.is_empty())
-}
-
 /// Coordinator connection flags.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct CoordinatorArguments {
@@ -99,8 +92,8 @@ pub enum TlsFlagError {
     Coordinator,
     /// No Redis URL starts with `rediss://`.
     #[error(
-        "--redis-ca-file, --redis-certificate-file, --redis-key-file and --redis-tls-insecure require a \
-         rediss:// URL"
+        "--redis-ca-file, RSC_REDIS_CA_FILE, --redis-certificate-file, --redis-key-file and \
+         --redis-tls-insecure require a rediss:// URL"
     )]
     Redis,
 }
@@ -120,6 +113,21 @@ impl CoordinatorArguments {
     /// Returns whether the token comes from `--token`. Other flags override only `RSC_TOKEN`.
     pub(crate) fn has_token_flag(&self) -> bool {
         is_from_flag(self.token.as_ref(), "RSC_TOKEN")
+    }
+
+    /// Returns the user in `RSC_USER`, unless it is unset or empty.
+    ///
+    /// If `RSC_COORDINATOR` is set, the user belongs to those coordinators. The password is then
+    /// never sent to another one that `--coordinator` names.
+    pub(crate) fn user_from_env(&self) -> Option<String> {
+        let is_for_other_coordinators = std::env::var("RSC_COORDINATOR").is_ok_and(|listed| {
+            let is_listed = |url: &String| listed.split(',').any(|listed_url| listed_url == url);
+            !self.coordinators.iter().all(is_listed)
+        });
+        if is_for_other_coordinators {
+            return None;
+        }
+        std::env::var("RSC_USER").ok().filter(|user| !user.is_empty())
     }
 
     /// Rejects a CA file without an `https://` URL, because the user evidently expects TLS.
@@ -158,7 +166,7 @@ impl ConnectionArguments {
             (Some(user), ..) => login("--user", user)?,
             (None, Some(path), _) => Credentials::token_file(path),
             (None, None, Some(token)) => Credentials::token(token),
-            (None, None, None) => match user_from_env() {
+            (None, None, None) => match self.coordinator.user_from_env() {
                 Some(user) => login("RSC_USER", &user)?,
                 None => Credentials::default(),
             },

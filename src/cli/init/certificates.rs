@@ -14,8 +14,9 @@ pub(super) struct ServerCertificate {
 
 /// Generates a certificate for `hosts`, which are names or IP addresses.
 ///
-/// It does not expire in practice, because nothing would renew it.
-pub(super) fn generate(service: &str, hosts: Vec<String>) -> Result<ServerCertificate, rcgen::Error> {
+/// It is valid from 1975 to 4096, the defaults of `rcgen`, because nothing would renew it.
+pub(super) fn generate(service: &str, mut hosts: Vec<String>) -> Result<ServerCertificate, rcgen::Error> {
+    hosts.dedup();
     let mut ca = CertificateParams::default();
     ca.distinguished_name.push(DnType::CommonName, format!("rsc {service} CA"));
     ca.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));

@@ -68,6 +68,7 @@ pub(super) fn generate(deployment: &Deployment) -> anyhow::Result<Vec<GeneratedF
         .context("failed to generate the coordinators' certificate")?;
     let redis = certificates::generate("Redis", vec![deployment.redis.server_name()])
         .context("failed to generate the certificate for Redis")?;
+    let operator_environment = coordinator_environment(deployment, "operator", &secrets.operator);
     Ok(vec![
         private("rsc.toml", "configuration of every coordinator", coordinator_config(deployment, &secrets)?),
         public("coordinator.crt", "certificate of the coordinators", coordinator.certificate),
@@ -78,8 +79,9 @@ pub(super) fn generate(deployment: &Deployment) -> anyhow::Result<Vec<GeneratedF
         public("redis.crt", "certificate of Redis", redis.certificate),
         private("redis.key", "its private key", redis.key),
         public("redis-ca.crt", "its CA, for coordinators and applications", redis.ca),
-        private("operator.env", "environment for admin commands", operator_environment(deployment, &secrets)),
+        private("operator.env", "environment for admin commands", operator_environment),
         private("app.env", "environment for producers and consumers", app_environment(deployment, &secrets)),
+        private("redis-admin.password", "password of the user admin in redis.conf", secrets.redis_admin),
         private("prometheus.password", "password of the user prometheus", secrets.prometheus),
     ])
 }
@@ -87,7 +89,9 @@ pub(super) fn generate(deployment: &Deployment) -> anyhow::Result<Vec<GeneratedF
 fn coordinator_config(deployment: &Deployment, secrets: &Secrets) -> anyhow::Result<String> {
     let Deployment { directory, streams, coordinators, redis } = deployment;
     let Secrets { token_key, redis_rsc, .. } = secrets;
-    let listen = coordinators.first().context("no coordinator URL")?.listen_address();
+    // Listen on loopback only if no client uses another address.
+    let remote = coordinators.iter().find(|coordinator| !coordinator.is_loopback());
+    let listen = remote.or(coordinators.first()).context("no coordinator URL")?.listen_address();
     let hash = |password: &str| {
         passwords::hash(password).map_err(|error| anyhow::anyhow!("cannot hash a password: {error}"))
     };
@@ -141,13 +145,17 @@ roles = ["MONITOR"]
 fn redis_config(deployment: &Deployment, users: &RedisUsers) -> String {
     let directory = &deployment.directory;
     let port = deployment.redis.port;
+    let bind = if deployment.redis.is_loopback() { "127.0.0.1 -::1" } else { "* -::*" };
     let RedisUsers { admin, rsc, app } = users;
     format!(
-        "port 0
+        "bind {bind}
+port 0
 tls-port {port}
 tls-cert-file {directory}/redis.crt
 tls-key-file {directory}/redis.key
+tls-ca-cert-file {directory}/redis-ca.crt
 tls-auth-clients no
+tls-replication yes
 
 appendonly yes
 maxmemory-policy noeviction
@@ -178,11 +186,6 @@ RSC_USER={user}
 RSC_PASSWORD={password}
 "
     )
-}
-
-fn operator_environment(deployment: &Deployment, secrets: &Secrets) -> String {
-    let coordinator = coordinator_environment(deployment, "operator", &secrets.operator);
-    format!("{coordinator}# For redis-cli --user admin.\nREDISCLI_AUTH={}\n", secrets.redis_admin)
 }
 
 fn app_environment(deployment: &Deployment, secrets: &Secrets) -> String {

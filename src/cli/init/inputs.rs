@@ -4,6 +4,7 @@
 //! characters that are literal in all three.
 
 use std::fmt;
+use std::net::IpAddr;
 
 use rsc_cli::args::UsageError;
 use url::Url;
@@ -69,10 +70,20 @@ impl Endpoint {
         self.host.trim_matches(['[', ']']).to_owned()
     }
 
-    /// Returns the address that accepts connections on every interface.
+    pub(super) fn is_loopback(&self) -> bool {
+        let name = self.server_name();
+        name == "localhost" || name.parse().is_ok_and(|address: IpAddr| address.is_loopback())
+    }
+
+    /// Returns the address to listen on: every interface, unless the host is a loopback address.
     pub(super) fn listen_address(&self) -> String {
-        let any = if self.host.starts_with('[') { "[::]" } else { "0.0.0.0" };
-        format!("{any}:{}", self.port)
+        let interface = match self.host.as_str() {
+            "localhost" => "127.0.0.1",
+            host if self.is_loopback() => host,
+            host if host.starts_with('[') => "[::]",
+            _ => "0.0.0.0",
+        };
+        format!("{interface}:{}", self.port)
     }
 }
 
@@ -115,6 +126,15 @@ mod tests {
         for stream in ["orders", "shop-*", "red", "eu:orders"] {
             assert!(check_stream(stream).is_ok(), "{stream:?}");
         }
+    }
+
+    #[test]
+    fn listens_on_every_interface_only_for_remote_clients() {
+        let listen = |url| Endpoint::parse("--coordinator", url, "https", 8443).unwrap().listen_address();
+        assert_eq!(listen("https://localhost"), "127.0.0.1:8443");
+        assert_eq!(listen("https://[::1]"), "[::1]:8443");
+        assert_eq!(listen("https://rsc-a"), "0.0.0.0:8443");
+        assert_eq!(listen("https://[fd00::1]"), "[::]:8443");
     }
 
     #[test]

@@ -17,7 +17,7 @@ fail() {
 step() {
   local commands
   commands=$(sed -n "/^## $1\. /,/^## /p" docs/production.md | sed -n '/^```sh$/,/^```$/p' |
-    sed -e '/^```/d' -e 's/0\.0\.0\.0/127.0.0.1/' -e "s/:6380/:$redis_port/" \
+    sed -e '/^```/d' -e "s/:6380/:$redis_port/" \
       -e "s/:8443/:$first_port/" -e "s/:8444/:$second_port/")
   [ -n "$commands" ] || fail "step $1 has no commands"
   eval "$commands"
@@ -56,7 +56,7 @@ redis() {
 }
 
 admin() {
-  as operator redis --user admin "$@"
+  REDISCLI_AUTH=$(cat ~/rsc/redis-admin.password) redis --user admin "$@"
 }
 
 get() {
@@ -109,6 +109,8 @@ expect 'window of 1day' rsc retention orders
 
 step 6
 expect 'denied|403|FORBIDDEN' rsc create payments
+# The password is not sent to a URL that the environment file does not list.
+expect 'rsc login' rsc lag orders billing --coordinator "https://localhost:$first_port/"
 # A flag overrides RSC_USER.
 expect 'token .*rejected' rsc groups --token wrong
 

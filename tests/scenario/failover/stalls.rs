@@ -114,7 +114,8 @@ async fn paused_coordinator_does_not_expire_members_of_peer() {
 #[tokio::test]
 async fn paused_redis_fails_fast_and_expires_no_members() {
     let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).lease(LEASE_MS, 30_000).set("redis", "command-timeout", "200ms").start();
+    let daemon =
+        Daemon::redis(&redis).lease(LEASE_MS, 30_000).set("redis", "command-timeout", "200ms").start();
     let api = daemon.api();
     let group = api.create_stream("orders", 6).await;
     let mut members: Vec<Member> =

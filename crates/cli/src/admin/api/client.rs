@@ -19,7 +19,7 @@ use crate::admin::args::ServerArguments;
 use crate::admin::error::{CommandError, CommandResult, Exit};
 use crate::admin::output::shell::bash_quote;
 use crate::admin::prompt::read_password;
-use crate::connection::{CoordinatorArguments, user_from_env};
+use crate::connection::CoordinatorArguments;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const PAGE_SIZE: usize = 1_000;
@@ -443,7 +443,7 @@ fn url_credentials(url: &Url) -> Option<Credentials> {
 /// Returns the credentials from the first of `--user`, `--token`, `RSC_TOKEN` and `RSC_USER`.
 fn explicit_credentials(arguments: &ServerArguments) -> CommandResult<Option<Credentials>> {
     let token = arguments.coordinator.token.as_deref().filter(|token| !token.is_empty());
-    let default_user = user_from_env().filter(|_| token.is_none());
+    let default_user = arguments.coordinator.user_from_env().filter(|_| token.is_none());
     if let Some(user) = arguments.user.as_ref().or(default_user.as_ref()) {
         if token.is_some() && arguments.coordinator.has_token_flag() {
             return Err(CommandError::usage("--user and --token cannot be used together"));

@@ -20,7 +20,7 @@ use crate::connection::CoordinatorArguments;
 pub struct LoginArguments {
     #[command(flatten)]
     coordinator: CoordinatorArguments,
-    /// User name [default: prompt]
+    /// User name [default: RSC_USER, or prompt]
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
     /// Print the token instead of storing it
@@ -40,7 +40,8 @@ pub struct LogoutArguments {
 pub(crate) async fn log_in(arguments: &LoginArguments) -> CommandResult {
     arguments.coordinator.check().map_err(|error| CommandError::usage(error.to_string()))?;
     let client = Client::for_login(&arguments.coordinator)?;
-    let request = read_credentials(arguments.user.as_deref())?;
+    let user = arguments.user.clone().or_else(|| arguments.coordinator.user_from_env());
+    let request = read_credentials(user.as_deref())?;
     let response = client.log_in(&request).await?;
     let screen = Screen::new(Output::Text);
     if arguments.print {
