@@ -9,6 +9,7 @@ from ._base_consumer import ConsumerHealth, ShardHealth, StopReport
 from ._consumer import Consumer
 from ._fields import Fields
 from ._message import Delivery, Message, Shard
+from ._metrics import METRICS_COLLECTOR
 from ._native import VERSION as __version__
 from ._producer import AsyncProducer, Producer, ProducerHealth, Published
 from ._settings import Credentials, RedisSettings
@@ -53,6 +54,7 @@ __all__ = [
     "ForkError",
     "IndeterminateError",
     "InvalidMessageError",
+    "METRICS_COLLECTOR",
     "Message",
     "Permanent",
     "Producer",

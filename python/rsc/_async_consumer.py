@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any, Self, TypeAlias
 
 from . import _base_consumer as base
-from . import _bridge, _native
+from . import _bridge, _native, _tracing
 from . import _checks as check
 from ._base_consumer import BaseConsumer, ConsumerHealth, StopReport
 from ._checks import Duration
@@ -245,7 +245,8 @@ class AsyncConsumer(BaseConsumer[Result]):
                 worker.batch = batch
                 try:
                     argument = list(map(received, raw)) if limit else received(raw[0])
-                    await _in_own_context(_call(handler, argument))
+                    with _tracing.process_span(self._names, argument):
+                        await _in_own_context(_call(handler, argument))
                 except GeneratorExit:
                     batch.cancel()
                     raise

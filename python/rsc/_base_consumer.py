@@ -268,7 +268,7 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
         return max(check.seconds("timeout", timeout), self._min_timeout)
 
     def _deliver(self, batches: list[_native.Batch], owner: int) -> list[Delivery]:
-        deliveries = [pulled(batch, owner) for batch in batches]
+        deliveries = [pulled(batch, owner, self._names) for batch in batches]
         self._deliveries.update((id(delivery), delivery) for delivery in deliveries)
         return deliveries
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Self
 
 from . import _base_consumer as base
-from . import _bridge, _native
+from . import _bridge, _native, _tracing
 from . import _checks as check
 from ._base_consumer import BaseConsumer, ConsumerHealth, StopReport
 from ._checks import Duration
@@ -187,9 +187,10 @@ class Consumer(BaseConsumer[None]):
                     worker.batch = batch
                     try:
                         argument = list(map(received, raw)) if limit else received(raw[0])
-                        result = handler(argument)
-                        if result is not None:
-                            base.check_result(result, is_async=False)
+                        with _tracing.process_span(self._names, argument):
+                            result = handler(argument)
+                            if result is not None:
+                                base.check_result(result, is_async=False)
                     except BaseException as error:
                         self._on_error(batch, error)
                     else:

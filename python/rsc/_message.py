@@ -8,10 +8,11 @@ import threading
 import time
 import traceback
 from dataclasses import dataclass
+from types import TracebackType
 from typing import Any, Literal, Self, TypeAlias
 
 from . import _checks as check
-from . import _native
+from . import _native, _tracing
 from ._checks import Duration
 from ._fields import Data, Fields, encode, encode_fields
 from .errors import Declined, DecodeError, ForkError, Permanent, ShardLostError
@@ -261,6 +262,9 @@ class Delivery(Message):
     _outcome: Outcome | None = None
     # The task or thread that is expected to settle the delivery.
     _owner = 0
+    # The stream and the group, for the span of a `with` block.
+    _names: tuple[str, str] | None = None
+    _span = _tracing.NO_SPAN
 
     @property
     def outcome(self) -> Outcome | None:
@@ -299,9 +303,20 @@ class Delivery(Message):
 
     def __enter__(self) -> Self:
         self._owner = caller()
+        # A delivery has one span, even if its blocks are nested.
+        if self._names and self._span is _tracing.NO_SPAN:
+            self._span = _tracing.process_span(self._names, self)
+            self._span.__enter__()
         return self
 
-    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        self._span.__exit__(kind, error, trace)
+        self._span = _tracing.NO_SPAN
         if self._outcome:
             return
         with contextlib.suppress(ForkError, ShardLostError):
@@ -321,13 +336,14 @@ def received(raw: _native.Message) -> Message:
     return message
 
 
-def pulled(batch: _native.Batch, owner: int) -> Delivery:
+def pulled(batch: _native.Batch, owner: int, names: tuple[str, str]) -> Delivery:
     """Like `received`, for a batch of one message."""
     delivery = object.__new__(Delivery)
     delivery._raw = batch.messages()[0]
     delivery._fields = None
     delivery._batch = batch
     delivery._owner = owner
+    delivery._names = names
     return delivery
 
 

@@ -14,6 +14,7 @@ __all__ = [
     "Operation",
     "Producer",
     "VERSION",
+    "read_metrics",
     "take_completed",
     "take_logs",
     "wakeup_sockets",
@@ -31,6 +32,9 @@ def take_completed() -> list[int]:
 
 def take_logs() -> tuple[list[tuple[str, int, list[tuple[str, str]]]], int]:
     """Returns the logger, level and fields of each event, and the number of dropped events."""
+
+def read_metrics() -> list[tuple[str, str, list[tuple[str, list[tuple[str, str]], float]]]]:
+    """Returns the name, type and samples of each series. A sample is a suffix, labels and value."""
 
 @final
 class Operation(Generic[_T_co]):

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Self, TypeAlias
 
-from . import _bridge, _native
+from . import _bridge, _native, _tracing
 from . import _checks as check
 from ._checks import Duration, Path
 from ._client import Client
@@ -114,6 +114,8 @@ class BaseProducer(Client[_native.Producer]):
         encoded = [encode_message(message) for message in messages]
         check.optional_text("traceparent", traceparent)
         check.optional_text("tracestate", tracestate)
+        if traceparent is None:
+            traceparent, tracestate = _tracing.current_headers()
         return self._open().publish(encoded, traceparent, tracestate)
 
 
@@ -136,7 +138,7 @@ class Producer(BaseProducer):
         traceparent: str | None = None,
         tracestate: str | None = None,
     ) -> Published:
-        """Publishes one message, optionally with a W3C trace context.
+        """Publishes one message, with the given W3C trace context or that of the current span.
 
         A field value that is a mapping, list, tuple, number or `bool` is stored as JSON, which
         `Message.json` reads. `str` and `bytes` are stored as they are.

@@ -16,6 +16,7 @@ mod consumer;
 mod error;
 mod lifecycle;
 mod logs;
+mod metrics;
 mod operation;
 mod process;
 mod producer;
@@ -33,6 +34,8 @@ mod _native {
     #[pymodule_export]
     use crate::logs::take_logs;
     #[pymodule_export]
+    use crate::metrics::read_metrics;
+    #[pymodule_export]
     use crate::operation::{Operation, take_completed};
     #[pymodule_export]
     use crate::process::wakeup_sockets;
@@ -45,5 +48,6 @@ mod _native {
     #[pymodule_init]
     fn init() {
         crate::logs::install();
+        crate::metrics::install();
     }
 }

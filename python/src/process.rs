@@ -10,6 +10,7 @@ use pyo3::prelude::*;
 use tokio::runtime::{Builder, Handle};
 
 use crate::error::Failure;
+use crate::metrics::Registry;
 use crate::running_keys::RunningKeys;
 
 /// The head of a list with one element per generation of forks. Unlike a mutex, the list cannot be
@@ -23,6 +24,7 @@ pub(crate) struct Process {
     /// The IDs of finished operations.
     pub(crate) completed: Mailbox<Vec<u64>>,
     pub(crate) logs: Mailbox<Logs>,
+    pub(crate) metrics: Registry,
     pub(crate) running_keys: RunningKeys,
     child: OnceLock<Box<Process>>,
 }
@@ -49,6 +51,7 @@ impl Process {
             runtime: runtime.handle().clone(),
             completed: Mailbox::new()?,
             logs: Mailbox::new()?,
+            metrics: Registry::default(),
             running_keys: RunningKeys::default(),
             child: OnceLock::new(),
         });

@@ -53,7 +53,9 @@ const SECTIONS: &[(&str, &[Metric])] = &[
     (
         "## Client library\n\n\
          Applications that use the Rust client export these through their own `metrics` recorder.\n\
-         All of them also have the labels `stream` and `group`. A producer's `group` can be empty.",
+         The Python package adds them to [`prometheus_client`](../guides/python.md#export-metrics).\n\
+         All of them also have the labels `stream` and `group`. A producer's `group` can be empty.\n\
+         In Python, a client's gauges disappear when it stops.",
         CLIENT,
     ),
 ];

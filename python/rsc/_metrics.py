@@ -1,0 +1,43 @@
+"""Exports the Rust client's metrics through `prometheus_client`, if that is installed."""
+
+from typing import TYPE_CHECKING
+
+from . import _native
+
+if TYPE_CHECKING:
+    from prometheus_client import Metric
+
+# The Rust client has no help texts.
+_HELP = "See docs/reference/metrics.md of Redis Stream Coordinator."
+
+
+class MetricsCollector:
+    """Reads the metrics of all consumers and producers of the calling process."""
+
+    def collect(self) -> list["Metric"]:
+        """Returns the current values. `prometheus_client` calls it for each scrape."""
+        from prometheus_client import Metric
+
+        families: dict[str, Metric] = {}
+        for name, kind, samples in _native.read_metrics():
+            if name not in families:
+                families[name] = Metric(name.removesuffix("_total"), _HELP, kind)
+            for suffix, labels, value in samples:
+                families[name].add_sample(name + suffix, dict(labels), value)
+        return list(families.values())
+
+
+METRICS_COLLECTOR = MetricsCollector()
+"""Is registered in `prometheus_client.REGISTRY`, and can be added to other registries."""
+
+
+def _register() -> None:
+    try:
+        from prometheus_client import REGISTRY
+    except ImportError:
+        return
+    REGISTRY.register(METRICS_COLLECTOR)
+
+
+# Registering later could happen in a forked child, which may inherit the registry's lock.
+_register()
