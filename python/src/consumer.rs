@@ -12,7 +12,6 @@ use crate::batch::Received;
 use crate::callbacks::{Call, Calls};
 use crate::error::Failure;
 use crate::lifecycle::{Lifecycle, StopSignal};
-use crate::metrics::MemberSeries;
 use crate::operation::Operation;
 use crate::process::{Local, Process};
 use crate::running_keys::Owner;
@@ -108,8 +107,6 @@ impl Consumer {
         let process = Process::get(py)?;
         let calls = Calls::new(process);
         let handler = (settings.owner(), settings.handler_timeout);
-        let stream = settings.connection.stream.clone();
-        let group = settings.group.clone();
         let forwarded = calls.clone();
         // The builder draws the member ID. On this thread, forked siblings would draw the same one.
         let start = move |stop: StopSignal| async move {
@@ -122,7 +119,6 @@ impl Consumer {
         };
         let lifecycle = Lifecycle::spawn(process, start, |receiver, stop| async move {
             let consumer = receiver.consumer();
-            let _series = MemberSeries::register(&stream, &group, consumer.member_id());
             tokio::select! {
                 () = stop.wait() => {}
                 _ = consumer.terminated() => {}

@@ -10,37 +10,13 @@ use std::sync::atomic::Ordering;
 
 use metrics::atomics::AtomicU64;
 use metrics::{
-    Counter, Gauge, GaugeFn, Histogram, HistogramFn, Key, KeyName, Label, Metadata, Recorder, SharedString,
-    Unit, counter, gauge,
+    Counter, Gauge, GaugeFn, Histogram, HistogramFn, Key, KeyName, Metadata, Recorder, SharedString, Unit,
 };
 use parking_lot::Mutex;
 use pyo3::prelude::*;
+use rsc_client::HISTOGRAM_BUCKETS;
 
 use crate::process::Process;
-
-/// In seconds. They equal the buckets of the sidecar, so that queries can aggregate both.
-const HISTOGRAM_BUCKETS: &[f64] =
-    &[0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 60.0];
-/// The reasons for a failed publish that fire an alert.
-const ALERTING_REASONS: &[&str] = &[
-    "routing_expired",
-    "routing_rejected",
-    "no_shards",
-    "stale_route",
-    "stream_full",
-    "out_of_memory",
-    "reserved_field",
-    "rejected",
-    "unavailable",
-    "unknown",
-];
-const MEMBER_GAUGES: &[&str] = &[
-    "rsc_client_lease_remaining_seconds",
-    "rsc_client_heartbeat_age_seconds",
-    "rsc_client_buffered_bytes",
-    "rsc_client_parked_messages",
-    "rsc_client_retrying_seconds",
-];
 
 type Labels = Vec<(String, String)>;
 /// The suffix of the metric's name, the labels and the value.
@@ -58,45 +34,6 @@ pub(crate) fn install() {
 #[pyfunction]
 pub(crate) fn read_metrics() -> Vec<Series> {
     Process::current().map(|process| process.metrics.read()).unwrap_or_default()
-}
-
-/// Exports a producer's failures from zero, or PromQL's `rate` would miss the first ones.
-pub(crate) fn register_producer(stream: &str, group: &str) {
-    for reason in ALERTING_REASONS {
-        let labels = with(&group_labels(stream, group), "reason", reason);
-        counter!("rsc_client_producer_failed_total", labels).increment(0);
-    }
-}
-
-/// Keeps the series with a consumer's `member` label in the registry until it is dropped.
-pub(crate) struct MemberSeries {
-    _gauges: Vec<Gauge>,
-    _heartbeat_failures: Counter,
-}
-
-impl MemberSeries {
-    /// Also exports the counters that alerts read from zero.
-    pub(crate) fn register(stream: &str, group: &str, member_id: &str) -> Self {
-        let group = group_labels(stream, group);
-        counter!("rsc_client_read_failures_total", group.iter()).increment(0);
-        counter!("rsc_client_acks_expired_total", group.iter()).increment(0);
-        let member = with(&group, "member", member_id);
-        let mut gauges: Vec<Gauge> = MEMBER_GAUGES.iter().map(|name| gauge!(*name, member.iter())).collect();
-        for state in ["owned", "draining"] {
-            gauges.push(gauge!("rsc_client_shards", with(&member, "state", state)));
-        }
-        let heartbeat_failures = counter!("rsc_client_heartbeat_failures_total", member.iter());
-        MemberSeries { _gauges: gauges, _heartbeat_failures: heartbeat_failures }
-    }
-}
-
-/// The labels must be in the client's order to identify the same series.
-fn group_labels(stream: &str, group: &str) -> Vec<Label> {
-    vec![Label::new("stream", stream.to_owned()), Label::new("group", group.to_owned())]
-}
-
-fn with(labels: &[Label], name: &'static str, value: &str) -> Vec<Label> {
-    labels.iter().cloned().chain([Label::new(name, value.to_owned())]).collect()
 }
 
 /// The series of one process. A forked child has its own, so it never waits for the parent's locks.

@@ -70,8 +70,6 @@ impl Producer {
     #[new]
     fn new(py: Python<'_>, settings: Settings) -> PyResult<Self> {
         let process = Process::get(py)?;
-        let group = settings.group.as_deref().unwrap_or_default();
-        crate::metrics::register_producer(&settings.connection.stream, group);
         let start = async move { settings.builder().start().await };
         let start = move |_| async move { start.await.map(Some) };
         let lifecycle = Lifecycle::spawn(process, start, |producer, stop| async move {

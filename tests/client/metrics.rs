@@ -67,8 +67,6 @@ async fn emitted_metrics_match_documentation() {
         value(&handle, "rsc_client_dead_letters_total", &[]) == 2.0
     })
     .await;
-    wait_until("the buffer is reported", async || handle.render().contains("rsc_client_buffered_bytes"))
-        .await;
     for (name, labels, min) in [
         ("rsc_client_messages_read_total", &[][..], 10.0),
         ("rsc_client_messages_handled_total", &["done"], 8.0),
@@ -96,14 +94,11 @@ async fn emitted_metrics_match_documentation() {
     assert!(reported.is_subset(&known), "{:?}", reported.difference(&known).collect::<Vec<_>>());
     let silent: Vec<&String> = known.difference(&reported).collect();
     // This test does not trigger these failures.
-    let error_metrics = [
-        "rsc_client_acks_expired_total",
-        "rsc_client_heartbeat_failures_total",
-        "rsc_client_late_reads_total",
-        "rsc_client_read_failures_total",
-        "rsc_client_messages_deleted_total",
-    ];
+    let error_metrics = ["rsc_client_late_reads_total", "rsc_client_messages_deleted_total"];
     assert!(silent.iter().all(|name| error_metrics.contains(&name.as_str())), "{silent:?}");
     consumer.stop().await;
     producer.close().await;
+    for name in ["rsc_client_lease_remaining_seconds", "rsc_client_producer_routing_valid_seconds"] {
+        assert!(value(&handle, name, &[]).is_nan(), "{name} can fire an alert for a stopped client");
+    }
 }

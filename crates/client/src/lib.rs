@@ -34,3 +34,8 @@ pub use rsc_redis::{
     ConnectionSettings, RedisClientError, RedisMode, RedisUrl, ServerError, SettingNameStyle, SettingsError,
     TlsError, TlsSettings,
 };
+
+/// The upper bounds, in seconds, with which the CLI and the Python package export the client's
+/// histograms. Configure your recorder with them to aggregate across languages.
+pub const HISTOGRAM_BUCKETS: &[f64] =
+    &[0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 60.0];

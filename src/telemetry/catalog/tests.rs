@@ -55,7 +55,7 @@ const SECTIONS: &[(&str, &[Metric])] = &[
          Applications that use the Rust client export these through their own `metrics` recorder.\n\
          The Python package adds them to [`prometheus_client`](../guides/python.md#export-metrics).\n\
          All of them also have the labels `stream` and `group`. A producer's `group` can be empty.\n\
-         In Python, a client's gauges disappear when it stops.",
+         After a client has stopped, its lease, heartbeat and routing gauges are NaN, or absent in Python.",
         CLIENT,
     ),
 ];

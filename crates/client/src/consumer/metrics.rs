@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use metrics::{Counter, Histogram, Label, counter, gauge, histogram};
+use metrics::{Counter, Gauge, Histogram, Label, counter, gauge, histogram};
 use rsc_protocol::GroupKey;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,14 +15,27 @@ pub(crate) enum HandlerOutcome {
     Cancelled,
 }
 
-/// The metrics of one consumer. Series that are updated for every message are looked up once.
+/// The metrics of one consumer.
+///
+/// It holds the handles of three kinds of series: those that are updated for every message, the
+/// counters that alerts need from zero, and those with the label `member`. The Python package exports
+/// a member's series for as long as their handles exist.
 pub(crate) struct Metrics {
     /// Every series has these labels, because one process may consume from several groups.
     group: Vec<Label>,
-    member: Vec<Label>,
     done: Counter,
     handler_seconds: Histogram,
     read: Counter,
+    read_failures: Counter,
+    acks_expired: Counter,
+    heartbeat_failures: Counter,
+    lease_remaining: Gauge,
+    heartbeat_age: Gauge,
+    owned_shards: Gauge,
+    draining_shards: Gauge,
+    buffered_bytes: Gauge,
+    parked: Gauge,
+    retrying: Gauge,
 }
 
 impl Metrics {
@@ -31,34 +44,56 @@ impl Metrics {
             Label::new("stream", group.stream_prefix().to_owned()),
             Label::new("group", group.consumer_group().to_owned()),
         ];
-        Metrics {
-            member: with(&group, "member", member_id),
+        let member = with(&group, "member", member_id);
+        let metrics = Metrics {
             done: counter!("rsc_client_messages_handled_total", with(&group, "outcome", "done")),
             handler_seconds: histogram!("rsc_client_handler_seconds", group.iter()),
             read: counter!("rsc_client_messages_read_total", group.iter()),
+            read_failures: counter!("rsc_client_read_failures_total", group.iter()),
+            acks_expired: counter!("rsc_client_acks_expired_total", group.iter()),
+            heartbeat_failures: counter!("rsc_client_heartbeat_failures_total", member.iter()),
+            lease_remaining: gauge!("rsc_client_lease_remaining_seconds", member.iter()),
+            heartbeat_age: gauge!("rsc_client_heartbeat_age_seconds", member.iter()),
+            owned_shards: gauge!("rsc_client_shards", with(&member, "state", "owned")),
+            draining_shards: gauge!("rsc_client_shards", with(&member, "state", "draining")),
+            buffered_bytes: gauge!("rsc_client_buffered_bytes", member.iter()),
+            parked: gauge!("rsc_client_parked_messages", member.iter()),
+            retrying: gauge!("rsc_client_retrying_seconds", member.iter()),
             group,
-        }
+        };
+        metrics.not_running();
+        metrics
+    }
+
+    /// Resets the gauges. Those that alerts read become NaN, because a recorder cannot remove a
+    /// series, and a lease of zero would fire an alert until the process ends.
+    pub(crate) fn not_running(&self) {
+        self.lease_remaining.set(f64::NAN);
+        self.heartbeat_age.set(f64::NAN);
+        self.shards(0, 0);
+        self.buffer(0, 0, Duration::ZERO);
     }
 
     pub(crate) fn lease(&self, remaining: Duration, heartbeat_age: Option<Duration>) {
-        gauge!("rsc_client_lease_remaining_seconds", self.member.iter()).set(remaining);
+        self.lease_remaining.set(remaining);
         if let Some(age) = heartbeat_age {
-            gauge!("rsc_client_heartbeat_age_seconds", self.member.iter()).set(age);
+            self.heartbeat_age.set(age);
         }
     }
 
-    pub(crate) fn shards(&self, state: &str, count: usize) {
-        gauge!("rsc_client_shards", with(&self.member, "state", state)).set(count as f64);
+    pub(crate) fn shards(&self, owned: usize, draining: usize) {
+        self.owned_shards.set(owned as f64);
+        self.draining_shards.set(draining as f64);
     }
 
     pub(crate) fn buffer(&self, bytes: usize, parked: u64, failing_for: Duration) {
-        gauge!("rsc_client_buffered_bytes", self.member.iter()).set(bytes as f64);
-        gauge!("rsc_client_parked_messages", self.member.iter()).set(parked as f64);
-        gauge!("rsc_client_retrying_seconds", self.member.iter()).set(failing_for);
+        self.buffered_bytes.set(bytes as f64);
+        self.parked.set(parked as f64);
+        self.retrying.set(failing_for);
     }
 
     pub(crate) fn heartbeat_failed(&self) {
-        counter!("rsc_client_heartbeat_failures_total", self.member.iter()).increment(1);
+        self.heartbeat_failures.increment(1);
     }
 
     pub(crate) fn read(&self, messages: usize) {
@@ -66,7 +101,7 @@ impl Metrics {
     }
 
     pub(crate) fn read_failed(&self) {
-        self.count("rsc_client_read_failures_total", 1);
+        self.read_failures.increment(1);
     }
 
     pub(crate) fn late_read(&self) {
@@ -89,7 +124,7 @@ impl Metrics {
     }
 
     pub(crate) fn unacknowledged(&self, messages: usize) {
-        self.count("rsc_client_acks_expired_total", messages);
+        self.acks_expired.increment(messages as u64);
     }
 
     pub(crate) fn dead_letter(&self) {

@@ -154,6 +154,23 @@ impl PublishError {
         }
     }
 
+    /// Every value of [`Self::reason`].
+    pub(super) const REASONS: [&'static str; 13] = [
+        "routing_expired",
+        "routing_rejected",
+        "no_shards",
+        "stale_route",
+        "stream_full",
+        "out_of_memory",
+        "too_large",
+        "no_fields",
+        "reserved_field",
+        "rejected",
+        "unavailable",
+        "unknown",
+        "closed",
+    ];
+
     /// Returns the `reason` label for metrics.
     pub(super) fn reason(&self) -> &'static str {
         match self {

@@ -24,6 +24,10 @@ impl Metrics {
             let [stream, group] = labels.clone();
             counter!("rsc_client_producer_refresh_total", &[stream, group, ("outcome", outcome.to_owned())])
         };
+        // Export these from zero, or PromQL's `rate` would miss the first failures.
+        for reason in PublishError::REASONS {
+            failures(&labels, reason).increment(0);
+        }
         Metrics {
             published: counter!("rsc_client_producer_published_total", &labels),
             without_receipt: counter!("rsc_client_producer_without_receipt_total", &labels),
@@ -38,12 +42,24 @@ impl Metrics {
     }
 
     pub(super) fn failed(&self, error: &PublishError) {
-        let [stream, group] = self.labels.clone();
-        let labels = [stream, group, ("reason", error.reason().to_owned())];
-        counter!("rsc_client_producer_failed_total", &labels).increment(1);
+        debug_assert!(PublishError::REASONS.contains(&error.reason()));
+        failures(&self.labels, error.reason()).increment(1);
+    }
+
+    /// Sets the gauges to NaN, because a recorder cannot remove a series, and their last values
+    /// could fire an alert until the process ends.
+    pub(super) fn closed(&self) {
+        self.age.set(f64::NAN);
+        self.valid_for.set(f64::NAN);
     }
 
     pub(super) fn refreshed(&self, succeeded: bool) {
         if succeeded { &self.refreshed } else { &self.refresh_failed }.increment(1);
     }
+}
+
+fn failures(labels: &[(&'static str, String); 2], reason: &str) -> Counter {
+    let [stream, group] = labels.clone();
+    let labels = [stream, group, ("reason", reason.to_owned())];
+    counter!("rsc_client_producer_failed_total", &labels)
 }

@@ -154,6 +154,7 @@ impl Shared {
     }
 
     pub(super) fn thread_ended(&self) {
+        self.metrics.closed();
         self.state.lock().thread_ended = true;
         self.changed.notify_waiters();
     }

@@ -17,9 +17,6 @@ use super::socket;
 use crate::process::log_writer::print_line;
 
 const MAX_CONNECTIONS: usize = 128;
-/// In seconds, which is the unit of all the client's histograms.
-const BUCKETS: &[f64] =
-    &[0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 60.0];
 /// How often to fold histogram samples into buckets. Without this they pile up between scrapes.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -79,7 +76,7 @@ impl StatusArguments {
 }
 
 fn install_recorder() -> anyhow::Result<PrometheusHandle> {
-    let builder = PrometheusBuilder::new().set_buckets(BUCKETS)?;
+    let builder = PrometheusBuilder::new().set_buckets(rsc_client::HISTOGRAM_BUCKETS)?;
     let recorder = builder.install_recorder().context("failed to install the metrics recorder")?;
     let upkeep = recorder.clone();
     tokio::spawn(async move {

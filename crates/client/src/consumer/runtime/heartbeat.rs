@@ -62,6 +62,10 @@ async fn stay_in_group(
             member.remove_session(&session);
         }
     }
+    // A member whose credentials were rejected did not mean to stop, so its alerts go on.
+    if member.status.lock().fatal_error.is_none() {
+        member.context.metrics.not_running();
+    }
     Termination::Left
 }
 
@@ -372,10 +376,8 @@ impl<'a> HeartbeatLoop<'a> {
         let age = member.status.lock().last_success_at.map(|sent_at| now.saturating_sub(sent_at));
         metrics.lease(member.lease.remaining(), age);
         let sessions = member.all_sessions();
-        for (state, phase) in [("owned", Phase::Reading), ("draining", Phase::Draining)] {
-            let count = sessions.iter().filter(|session| session.lease.phase() == phase).count();
-            metrics.shards(state, count);
-        }
+        let count = |phase: Phase| sessions.iter().filter(|session| session.lease.phase() == phase).count();
+        metrics.shards(count(Phase::Reading), count(Phase::Draining));
     }
 }
 
