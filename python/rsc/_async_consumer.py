@@ -245,7 +245,7 @@ class AsyncConsumer(BaseConsumer[Result]):
                 worker.batch = batch
                 try:
                     argument = list(map(received, raw)) if limit else received(raw[0])
-                    with _tracing.process_span(self._names, argument):
+                    with _tracing.process_span(self._group_name, argument):
                         await _in_own_context(_call(handler, argument))
                 except GeneratorExit:
                     batch.cancel()

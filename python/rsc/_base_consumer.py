@@ -15,6 +15,7 @@ from ._client import Client
 from ._message import Delivery, Message, Shard, caller, describe, fail, pulled, received
 from ._overdue import OverdueHandlers
 from ._settings import Credentials, RedisSettings, Urls, connection
+from ._tracing import GroupName
 from .errors import ClosedError, ConfigError, Declined
 
 R = TypeVar("R")
@@ -219,7 +220,7 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
         if sinks and max_deliveries is None:
             raise ConfigError("dead_letter_stream and on_dead_letter require max_deliveries")
         super().__init__(_native.Consumer, settings)
-        self._names = stream, group
+        self._group_name = GroupName(stream, group)
         self._concurrency = concurrency
         self._overdue = OverdueHandlers(concurrency)
         self._min_timeout = 0.0 if max_deliveries is None else _MIN_COUNTED_TIMEOUT
@@ -248,7 +249,8 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
         self._stop()
 
     def __repr__(self) -> str:
-        return f"<rsc.{type(self).__name__} {self._names[0]!r} {self._names[1]!r}>"
+        name = self._group_name
+        return f"<rsc.{type(self).__name__} {name.stream!r} {name.group!r}>"
 
     def _closed_error(self) -> Exception:
         return ClosedError("the consumer is closed")
@@ -268,7 +270,7 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
         return max(check.seconds("timeout", timeout), self._min_timeout)
 
     def _deliver(self, batches: list[_native.Batch], owner: int) -> list[Delivery]:
-        deliveries = [pulled(batch, owner, self._names) for batch in batches]
+        deliveries = [pulled(batch, owner, self._group_name) for batch in batches]
         self._deliveries.update((id(delivery), delivery) for delivery in deliveries)
         return deliveries
 

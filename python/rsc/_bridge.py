@@ -30,7 +30,9 @@ class _State:
 
     def __init__(self) -> None:
         self.pid = os.getpid()
-        self.children: dict[int, _State] = {}
+        # Empty in this process. A forked child adds its own state to its copy, under its own ID,
+        # because `setdefault` is atomic: threads that race agree on one state without a lock.
+        self.successor_by_pid: dict[int, _State] = {}
         self.waiters: dict[int, Callable[[], object]] = {}
         self.start_lock = threading.RLock()
         self.log_lock = threading.RLock()
@@ -46,8 +48,8 @@ def _state() -> _State:
     global _newest
     state = _newest
     if state.pid != (pid := os.getpid()):
-        # Threads that race get the same state. A lock could have been inherited while it was held.
-        state = _newest = state.children.setdefault(pid, _State())
+        # A lock cannot guard this, because it could have been inherited while it was held.
+        state = _newest = state.successor_by_pid.setdefault(pid, _State())
     return state
 
 

@@ -187,7 +187,7 @@ class Consumer(BaseConsumer[None]):
                     worker.batch = batch
                     try:
                         argument = list(map(received, raw)) if limit else received(raw[0])
-                        with _tracing.process_span(self._names, argument):
+                        with _tracing.process_span(self._group_name, argument):
                             result = handler(argument)
                             if result is not None:
                                 base.check_result(result, is_async=False)

@@ -262,8 +262,8 @@ class Delivery(Message):
     _outcome: Outcome | None = None
     # The task or thread that is expected to settle the delivery.
     _owner = 0
-    # The stream and the group, for the span of a `with` block.
-    _names: tuple[str, str] | None = None
+    # For the span of a `with` block.
+    _group_name: _tracing.GroupName | None = None
     _span = _tracing.NO_SPAN
 
     @property
@@ -304,8 +304,8 @@ class Delivery(Message):
     def __enter__(self) -> Self:
         self._owner = caller()
         # A delivery has one span, even if its blocks are nested.
-        if self._names and self._span is _tracing.NO_SPAN:
-            self._span = _tracing.process_span(self._names, self)
+        if self._group_name and self._span is _tracing.NO_SPAN:
+            self._span = _tracing.process_span(self._group_name, self)
             self._span.__enter__()
         return self
 
@@ -336,14 +336,14 @@ def received(raw: _native.Message) -> Message:
     return message
 
 
-def pulled(batch: _native.Batch, owner: int, names: tuple[str, str]) -> Delivery:
+def pulled(batch: _native.Batch, owner: int, group_name: _tracing.GroupName) -> Delivery:
     """Like `received`, for a batch of one message."""
     delivery = object.__new__(Delivery)
     delivery._raw = batch.messages()[0]
     delivery._fields = None
     delivery._batch = batch
     delivery._owner = owner
-    delivery._names = names
+    delivery._group_name = group_name
     return delivery
 
 

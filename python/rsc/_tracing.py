@@ -10,7 +10,7 @@ import functools
 import logging
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from ._native import VERSION
 from .errors import Declined
@@ -35,6 +35,13 @@ NO_SPAN: AbstractContextManager[None] = contextlib.nullcontext()
 _has_warned = False
 
 
+class GroupName(NamedTuple):
+    """Identifies a consumer group."""
+
+    stream: str
+    group: str
+
+
 def current_headers() -> tuple[str | None, str | None]:
     """Returns the `traceparent` and `tracestate` of the current span, if there is one."""
     headers: dict[str, str] = {}
@@ -47,11 +54,11 @@ def current_headers() -> tuple[str | None, str | None]:
 
 
 def process_span(
-    names: tuple[str, str], handled: "Message | list[Message]"
+    name: GroupName, handled: "Message | list[Message]"
 ) -> AbstractContextManager[None]:
     """Returns a context manager that runs its block in a consumer span, if an SDK is set up.
 
-    `names` holds the stream and the group. A list is a batch, whatever its length.
+    A list is a batch, whatever its length.
     """
     if not _is_installed:
         return NO_SPAN
@@ -60,7 +67,7 @@ def process_span(
         provider = trace.get_tracer_provider()
         if isinstance(provider, (trace.ProxyTracerProvider, trace.NoOpTracerProvider)):
             return NO_SPAN
-        return _activate(_start_span(_tracer(provider), names, handled))
+        return _activate(_start_span(_tracer(provider), name, handled))
     except Exception:
         _log_failure()
         return NO_SPAN
@@ -72,16 +79,15 @@ def _tracer(provider: "trace.TracerProvider") -> "trace.Tracer":
 
 
 def _start_span(
-    tracer: "trace.Tracer", names: tuple[str, str], handled: "Message | list[Message]"
+    tracer: "trace.Tracer", name: GroupName, handled: "Message | list[Message]"
 ) -> "trace.Span":
     """Follows OpenTelemetry's semantic conventions for the messaging operation `process`."""
-    stream, group = names
     attributes: dict[str, str | int] = {
         "messaging.system": "redis",
         "messaging.operation.name": "process",
         "messaging.operation.type": "process",
-        "messaging.destination.name": stream,
-        "messaging.consumer.group.name": group,
+        "messaging.destination.name": name.stream,
+        "messaging.consumer.group.name": name.group,
     }
     messages: list[Message]
     parent: trace.Span
@@ -105,7 +111,7 @@ def _start_span(
     if (surrounding := trace.get_current_span().get_span_context()).is_valid:
         links.append(trace.Link(surrounding))
     return tracer.start_span(
-        f"process {stream}",
+        f"process {name.stream}",
         context=trace.set_span_in_context(parent),
         kind=trace.SpanKind.CONSUMER,
         attributes=attributes,
