@@ -17,6 +17,11 @@ Fields: TypeAlias = (
 Strings are stored as UTF-8. Mappings, lists, tuples, numbers and booleans are stored as JSON.
 """
 
+# See "Message envelope" in the protocol. A test compares these with the Rust client's names.
+RESERVED_NAMES = frozenset(
+    [b"rsc-key", b"rsc-traceparent", b"rsc-tracestate", b"rsc-only-group", b"rsc-epoch"]
+)
+
 _to_json = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
 
 

@@ -14,10 +14,10 @@ from typing import Any, Literal, Self, TypeAlias
 from . import _checks as check
 from . import _native, _tracing
 from ._checks import Duration
-from ._fields import Data, Fields, encode, encode_fields
-from .errors import Declined, DecodeError, ForkError, Permanent, ShardLostError
+from ._fields import RESERVED_NAMES, Data, Fields, encode, encode_fields
+from .errors import Declined, DecodeError, ForkError, InvalidMessageError, Permanent, ShardLostError
 
-Outcome: TypeAlias = Literal["ack", "fail", "release"]
+Outcome: TypeAlias = Literal["ack", "rejected", "fail", "release"]
 
 _sequence = itertools.count()
 
@@ -113,7 +113,8 @@ class Message:
     ) -> None:
         """Constructs a message for a unit test. It needs no consumer or server.
 
-        `key` and `fields` are as in `Producer.publish`. The other arguments set the property of
+        `key` and `fields` are as in `Producer.publish`, but `key` may be `None` and `fields` may
+        be empty, as in an entry from another producer. The other arguments set the property of
         the same name. By default, the ID is unique and the stream key is `test:{shard}`.
 
         Raises:
@@ -123,14 +124,15 @@ class Message:
             id = f"{time.time_ns() // 1_000_000}-{next(_sequence)}"
         if stream_key is None:
             stream_key = f"test:{shard}"
+        pairs = encode_fields(fields)
+        for name, _ in pairs:
+            if name in RESERVED_NAMES:
+                raise InvalidMessageError(f"the field name {name.decode()!r} is reserved")
         self._fields = None
         self._raw = _Constructed(
             _id=check.text("id", id),
             _key=None if key is None else encode("key", key),
-            _fields={
-                name.decode(errors="surrogateescape"): value
-                for name, value in encode_fields(fields)
-            },
+            _fields={name.decode(errors="surrogateescape"): value for name, value in pairs},
             _shard=check.count("shard", shard, low=0),
             _stream_key=check.text("stream_key", stream_key),
             _member_id=check.text("member_id", member_id),
@@ -268,7 +270,10 @@ class Delivery(Message):
 
     @property
     def outcome(self) -> Outcome | None:
-        """The method that has settled the delivery, if any. A `with` block acks or fails it."""
+        """The method that has settled the delivery, if any. A `with` block acks or fails it.
+
+        It is `"rejected"` after an `ack` that did not take effect, as when the shard was lost.
+        """
         return self._outcome
 
     def ack(self) -> None:
@@ -277,11 +282,12 @@ class Delivery(Message):
         Raises:
             ShardLostError: The message is no longer current, and is delivered again.
         """
-        batch = self._settle("ack")
+        batch = self._settle("rejected")
         is_accepted = batch.ack() if batch else self.is_current
         if not is_accepted:
             reason = f"the consumer no longer owns {self.stream_key}"
             raise ShardLostError(f"message {self.id} was not acknowledged: {reason}")
+        self._outcome = "ack"
 
     def fail(self, error: BaseException | str) -> None:
         """Has the message retried or dead-lettered, as if a handler had raised `error`."""

@@ -23,7 +23,7 @@ from ._base_consumer import BaseConsumer
 from ._checks import Duration, Path
 from ._client import Client
 from ._consumer import Consumer
-from ._fields import Data, Fields
+from ._fields import RESERVED_NAMES, Data, Fields
 from ._message import Message
 from ._processes import Processes, find_program
 from ._producer import AsyncProducer, Producer, Published
@@ -42,9 +42,9 @@ _REQUEST_TIMEOUT = 30
 _STOP_TIMEOUT = 2
 
 # The fields of a dead letter that the application has not published.
-_METADATA = b"""
-    rsc-stream rsc-id rsc-deliveries rsc-group rsc-error rsc-key rsc-traceparent rsc-tracestate
-""".split()
+_METADATA = RESERVED_NAMES.union(
+    [b"rsc-stream", b"rsc-id", b"rsc-deliveries", b"rsc-group", b"rsc-error"]
+)
 
 # One script, because a handler may publish to a shard that has already been checked.
 _IS_CONSUMED = """

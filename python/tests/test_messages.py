@@ -1,9 +1,11 @@
 """Messages that an application constructs for its unit tests."""
 
 import contextlib
+import re
 from typing import Any
 
 import pytest
+from servers import ROOT
 
 import rsc
 
@@ -59,5 +61,18 @@ def test_delivery_records_how_it_was_settled() -> None:
     assert [delivery.outcome for delivery in deliveries] == ["ack", "fail", "release", None]
     with pytest.raises(RuntimeError, match="already settled"):
         deliveries[0].ack()
+    lost = rsc.Delivery("a", {"n": 0}, is_current=False)
     with pytest.raises(rsc.ShardLostError):
-        rsc.Delivery("a", {"n": 0}, is_current=False).ack()
+        lost.ack()
+    assert lost.outcome == "rejected"
+
+
+def test_rejects_the_field_names_that_the_protocol_reserves() -> None:
+    envelope = (ROOT / "crates/protocol/src/envelope.rs").read_text()
+    names = re.findall(r'pub const \w+: &str = "(.+)";', envelope)
+    assert names
+    for name in names:
+        with pytest.raises(rsc.InvalidMessageError, match=name):
+            rsc.Message("a", {name: "x"})
+    assert rsc.Message("a", {"rsc-other": "x"}).fields
+    assert rsc.Message("a", {}).fields == {}
