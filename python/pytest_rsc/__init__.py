@@ -4,6 +4,7 @@ pytest loads this module in every project of the environment. It is therefore ou
 package, and imports that only for a test that uses the fixture.
 """
 
+import os
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
@@ -15,8 +16,18 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def rsc_deployment() -> Iterator["Deployment"]:
-    """A private Redis and coordinator for one test. See `rsc.testing.Deployment`."""
+    """A private Redis and coordinator for one test. See `rsc.testing.Deployment`.
+
+    During the test, `RSC_COORDINATOR` and `RSC_REDIS_URL` name these servers, and the other `RSC_*`
+    variables except `RSC_TEST_*` are unset. Clients default to these variables, which could
+    otherwise lead them to production.
+    """
     from rsc.testing import Deployment
 
-    with Deployment() as deployment:
+    with Deployment() as deployment, pytest.MonkeyPatch.context() as patch:
+        for name in list(os.environ):
+            if name.startswith("RSC_") and not name.startswith("RSC_TEST_"):
+                patch.delenv(name)
+        patch.setenv("RSC_COORDINATOR", deployment.coordinator_url)
+        patch.setenv("RSC_REDIS_URL", deployment.redis_url)
         yield deployment

@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 import inspect
 import json
+import os
 import time
 import urllib.error
 import urllib.request
@@ -64,7 +65,8 @@ local function is_consumed(key)
     return last_id == '0-0'
 end
 for _, key in ipairs(redis.call('KEYS', '*')) do
-    if key:match('^(.*):%d+$') == ARGV[1] and not is_consumed(key) then return 0 end
+    local is_shard = key:match('^(.*):%d+$') == ARGV[1] and redis.call('TYPE', key).ok == 'stream'
+    if is_shard and not is_consumed(key) then return 0 end
 end
 return 1
 """
@@ -73,7 +75,8 @@ return 1
 class Deployment:
     """An empty Redis and a coordinator without authentication, on free loopback ports.
 
-    They end with `close`, or when this process ends for any reason.
+    They end with `close`, or once this process and its forks have ended for any reason. They
+    ignore this process's `RSC_*` variables. Only the pytest fixture also changes those.
     """
 
     coordinator_url: str
@@ -101,6 +104,7 @@ class Deployment:
             "valkey-server",
             hint="install Redis with `brew install redis` or `apt install redis-server`",
         )
+        self._pid = os.getpid()
         self._clients: list[Client[Any]] = []
         with contextlib.ExitStack() as stack:
             processes = stack.enter_context(Processes())
@@ -130,8 +134,12 @@ class Deployment:
         return stream
 
     def close(self) -> None:
-        """Stops the clients that its streams have created, then the servers. All data is lost."""
-        self._cleanup.close()
+        """Stops the clients that its streams have created, then the servers. All data is lost.
+
+        In a forked child it does nothing, because the servers belong to the parent.
+        """
+        if os.getpid() == self._pid:
+            self._cleanup.close()
 
     def __enter__(self) -> Self:
         return self

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import os
 import ssl
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
@@ -9,7 +10,7 @@ from http.client import HTTPSConnection
 from typing import Any
 
 import pytest
-from redis import ResponseError
+from redis import Redis, ResponseError
 from servers import RSC, Servers, free_port, wait_until
 from support import number
 
@@ -48,7 +49,7 @@ def connect_and_exchange(**options: Any) -> None:
             exchange(producer, consumer)
 
 
-def test_authentication_and_tls(servers: Servers) -> None:
+def test_authentication_and_tls(servers: Servers, monkeypatch: pytest.MonkeyPatch) -> None:
     def openssl(arguments: str) -> None:
         command = (
             "openssl req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 " + arguments
@@ -118,6 +119,31 @@ def test_authentication_and_tls(servers: Servers) -> None:
         next(consumer)
     with pytest.raises(rsc.StartError, match="check username and password"):
         rsc.Consumer("orders", "g", **options(basic, "wrong")).run(print)
+
+    # No variable names a client certificate.
+    with Redis(
+        "127.0.0.1",
+        port,
+        username="app",
+        password="hunter2",
+        ssl=True,
+        ssl_ca_certs=str(ca),
+        ssl_certfile=str(certificate),
+        ssl_keyfile=str(key),
+    ) as admin:
+        admin.config_set("tls-auth-clients", "no")
+    variables = {
+        "RSC_COORDINATOR": url,
+        "RSC_COORDINATOR_CA_FILE": str(ca),
+        "RSC_USER": "ops",
+        "RSC_PASSWORD": "secret",
+        "RSC_REDIS_URL": f"rediss://127.0.0.1:{port}",
+        "RSC_REDIS_CA_FILE": str(ca),
+        "RSC_REDIS_USERNAME": "app",
+        "RSC_REDIS_PASSWORD": "hunter2",
+    }
+    monkeypatch.setattr(os, "environ", environment() | variables)
+    connect_and_exchange()
 
 
 def test_stops_while_waiting_for_redis(caplog: pytest.LogCaptureFixture) -> None:

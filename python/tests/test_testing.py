@@ -7,11 +7,36 @@ import sys
 from pathlib import Path
 
 import pytest
+from redis import Redis
 from servers import REDIS_SERVER, ROOT, RSC, Servers, is_listening, wait_until
 from support import Program
 
 import rsc
 from rsc.testing import Deployment
+
+ENVIRONMENT_TEST = """
+def test_connects_by_default(rsc_deployment):
+    import os
+    names = {name for name in os.environ if name.startswith("RSC_")}
+    assert names == {"RSC_COORDINATOR", "RSC_REDIS_URL", "RSC_TEST_KEPT"}
+    orders = rsc_deployment.create_stream("orders")
+    with rsc.Producer("orders") as producer:
+        producer.publish("a", {"n": 0})
+    assert not orders.is_consumed()
+
+def test_restores_the_environment():
+    import os
+    assert os.environ["RSC_REDIS_URL"] == "redis://127.0.0.1:1"
+"""
+
+# The clients and the coordinator fail if they read any of the first four.
+INHERITED = {
+    "RSC_COORDINATOR": "http://127.0.0.1:1",
+    "RSC_REDIS_URL": "redis://127.0.0.1:1",
+    "RSC_REDIS_PASSWORD": "production",
+    "RSC_REDIS__MODE": "cluster",
+    "RSC_TEST_KEPT": "1",
+}
 
 KILLED_TEST = """
 def test_is_killed(rsc_deployment):
@@ -24,14 +49,15 @@ def test_is_killed(rsc_deployment):
 def test_runs_the_guide_and_cleans_up_after_a_kill(servers: Servers) -> None:
     guide = (ROOT / "docs/guides/testing.md").read_text()
     snippets = [block.split("```")[0] for block in guide.split("```python\n")[1:]]
-    (servers.directory / "test_guide.py").write_text("".join([*snippets, KILLED_TEST]))
+    source = "".join([*snippets, ENVIRONMENT_TEST, KILLED_TEST])
+    (servers.directory / "test_guide.py").write_text(source)
     (programs := servers.directory / "bin").mkdir()
     (programs / "rsc").symlink_to(RSC)
     (temporary := servers.directory / "tmp").mkdir()
     variables = {"PATH": f"{programs}:{os.environ['PATH']}", "TMPDIR": str(temporary)}
     command = sys.executable, "-m", "pytest", "-sv", "-Werror"
-    output = Program(*servers.spawn(*command, **variables)).finish(-9)
-    assert output.count("PASSED") == 3 and "ERROR" not in output, output
+    output = Program(*servers.spawn(*command, **variables, **INHERITED)).finish(-9)
+    assert output.count("PASSED") == 6 and "ERROR" not in output, output
     ports = [int(url.rpartition(":")[2]) for url in output.split("\nurls ")[1].split()]
     wait_until(lambda: not any(map(is_listening, ports)) and not list(temporary.glob("rsc-*")))
 
@@ -59,6 +85,27 @@ def test_consumes_each_group_separately(deployment: Deployment) -> None:
     billing.wait_until_consumed(0)
     with pytest.raises(TimeoutError, match="group audit"):
         audit.consume(lambda message: message.json("missing"), timeout=0.3)
+
+
+def test_ignores_a_key_that_is_only_named_like_a_shard(deployment: Deployment) -> None:
+    stream = deployment.create_stream("lookalike")
+    with Redis.from_url(deployment.redis_url) as redis:
+        redis.hset("lookalike:42", "status", "paid")
+    assert stream.is_consumed()
+
+
+def test_survives_a_child_that_closes_it(servers: Servers) -> None:
+    source = f"""
+import os, sys
+from rsc.testing import Deployment
+
+with Deployment(rsc={str(RSC)!r}, redis_server={str(REDIS_SERVER)!r}) as deployment:
+    if os.fork() == 0:
+        sys.exit()
+    os.wait()
+    assert deployment.create_stream("orders").is_consumed()
+"""
+    Program(*servers.spawn(sys.executable, "-c", source)).finish()
 
 
 def test_explains_a_failed_start(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
