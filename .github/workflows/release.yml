@@ -26,6 +26,8 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+      - if: github.ref_type == 'tag'
+        run: scripts/check-release-tag "$GITHUB_REF_NAME"
       - uses: actions/setup-python@v5
         with:
           python-version: "3.11"
