@@ -69,7 +69,7 @@ def test_delivery_records_how_it_was_settled() -> None:
 
 def test_rejects_the_field_names_that_the_protocol_reserves() -> None:
     envelope = (ROOT / "crates/protocol/src/envelope.rs").read_text()
-    names = re.findall(r'pub const \w+: &str = "(.+)";', envelope)
+    names = re.findall(r'^pub const \w+: &str = "(.+)";', envelope, re.MULTILINE)
     assert names
     for name in names:
         with pytest.raises(rsc.InvalidMessageError, match=name):
