@@ -1,6 +1,4 @@
-//! Embeds the commit for `rsc --version`, from `RSC_COMMIT`, Git or the `.commit` archive file.
-//!
-//! Debug builds use only `RSC_COMMIT`, so that a new commit does not trigger a rebuild.
+//! Embeds the commit for `rsc --version`, and keeps a static binary from loading system libraries.
 #![allow(clippy::print_stdout, reason = "build scripts send instructions to Cargo on stdout")]
 
 use std::path::Path;
@@ -13,6 +11,25 @@ const SOURCES: [&str; 5] = ["src", "actors", "crates", "Cargo.toml", "Cargo.lock
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
+    embed_commit();
+    if is_static_glibc() {
+        let source = "src/static_name_lookup.c";
+        println!("cargo::rerun-if-changed={source}");
+        // Nothing refers to its constructor, so the linker would leave it out.
+        cc::Build::new().file(source).link_lib_modifier("+whole-archive").compile("static_name_lookup");
+    }
+}
+
+fn is_static_glibc() -> bool {
+    let target = |key: &str| std::env::var(format!("CARGO_CFG_TARGET_{key}")).unwrap_or_default();
+    let is_static = target("FEATURE").split(',').any(|feature| feature == "crt-static");
+    is_static && target("OS") == "linux" && target("ENV") == "gnu"
+}
+
+/// Takes the commit from `RSC_COMMIT`, Git or the `.commit` archive file.
+///
+/// Debug builds use only `RSC_COMMIT`, so that a new commit does not trigger a rebuild.
+fn embed_commit() {
     println!("cargo::rerun-if-env-changed=RSC_COMMIT");
     let explicit = std::env::var("RSC_COMMIT").ok().filter(|commit| !commit.trim().is_empty());
     let is_release = std::env::var("PROFILE").is_ok_and(|profile| profile == "release");
