@@ -17,8 +17,9 @@ dev: ## Run the demo; pass flags with ARGS='--listen 127.0.0.1:9000'
 test: redis ## Run unit tests, a short simulation and the priority scenarios
 	scripts/test fast
 
-# Incremental compilation only slows down a one-off build.
+# Incremental compilation and debug information only slow down a one-off build.
 verify: export CARGO_INCREMENTAL = 0
+verify: export CARGO_PROFILE_DEV_DEBUG = false
 verify: ## Run all tests and checks, as CI does
 	@scripts/unchanged-tree $(MAKE) --no-print-directory check
 
