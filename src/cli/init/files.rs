@@ -160,7 +160,8 @@ tls-replication yes
 appendonly yes
 maxmemory-policy noeviction
 
-user default off
+# Nobody can log in as default. Keep its permissions: Redis loads the append-only file with them.
+user default off ~* &* +@all
 user admin {admin}
 # Only rsc doctor uses +config|get. Remove it if you set masterauth, which it would reveal.
 user rsc +config|get {rsc}

@@ -5,9 +5,9 @@ mod certificates;
 mod files;
 mod inputs;
 
-use std::fs::OpenOptions;
+use std::fs::{DirBuilder, OpenOptions};
 use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -25,7 +25,7 @@ use inputs::Deployment;
 /// refer to each other by absolute path, so use the same directory on every host.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct InitArguments {
-    /// Output directory, such as /etc/rsc; created if missing
+    /// Output directory, such as /etc/rsc; if missing, it is created so that only you can open it
     #[arg(value_name = "DIRECTORY")]
     directory: PathBuf,
     /// Stream that the application may use, or a pattern such as shop-*; may be repeated
@@ -68,8 +68,9 @@ fn write_all(directory: &Path, files: &[GeneratedFile]) -> anyhow::Result<()> {
         let message = format!("{} already exists; nothing was written", existing.display());
         return Err(UsageError::new(message).into());
     }
-    std::fs::create_dir_all(directory)
-        .with_context(|| format!("failed to create {}", directory.display()))?;
+    // Redis makes its data files and a rewritten redis.conf readable by everyone.
+    let created_directory = DirBuilder::new().recursive(true).mode(0o700).create(directory);
+    created_directory.with_context(|| format!("failed to create {}", directory.display()))?;
 
     let mut created = Vec::new();
     let result = files.iter().try_for_each(|file| {

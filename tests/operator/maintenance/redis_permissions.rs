@@ -30,8 +30,10 @@ fn permissions(user: &str) -> String {
 fn server(directory: &tempfile::TempDir) -> RedisServer {
     let path = directory.path().join("users.acl");
     let users = read("deploy/redis/users.acl");
-    assert!(users.contains("user default off\n"), "{users}");
-    std::fs::write(&path, users.replace("user default off\n", "").replace(" off >", " on >")).unwrap();
+    // Without these permissions, Redis drops the writes of scripts when it loads its append-only file.
+    let default_user = "user default off ~* &* +@all\n";
+    assert!(users.contains(default_user), "{users}");
+    std::fs::write(&path, users.replace(default_user, "").replace(" off >", " on >")).unwrap();
     RedisServer::start_with(&["--aclfile", path.to_str().unwrap()])
 }
 

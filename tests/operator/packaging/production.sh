@@ -63,12 +63,16 @@ get() {
   curl -sS --cacert ~/rsc/coordinator-ca.crt -w ' status %{http_code}' "https://localhost:$1" "${@:2}"
 }
 
+count_messages() {
+  admin EVAL "local length = 0
+    for shard = 0, 5 do length = length + redis.call('XLEN', 'orders:' .. shard) end
+    return length" 0
+}
+
 # Publishes $1 messages, and waits until they have been acknowledged and trimmed.
 publish_and_drain() {
   as app rsc produce orders --count "$1"
-  eventually '^0$' admin EVAL "local length = 0
-    for shard = 0, 5 do length = length + redis.call('XLEN', 'orders:' .. shard) end
-    return length" 0
+  eventually '^0$' count_messages
 }
 
 # A consumer keeps its shards for a while without any coordinator, but needs one to get a shard back.
@@ -84,11 +88,13 @@ export RSC_COORDINATION__INDEX_REFRESH_INTERVAL=1s
 
 step 2
 [ -z "$(find ~/rsc -type f ! -perm 600 ! -name '*.crt')" ] || fail "a secret is readable by others"
+[ -n "$(find ~/rsc -prune -perm 700)" ] || fail "others can read the files of Redis"
 before=$(cat ~/rsc/*)
 expect 'already exists' step 2
 [ "$before" = "$(cat ~/rsc/*)" ] || fail "a second rsc init changed a file"
 
 step 3
+redis_server=$!
 eventually PONG admin PING
 expect NOAUTH redis PING
 REDISCLI_AUTH=$(as app printenv RSC_REDIS_PASSWORD) \
@@ -136,3 +142,12 @@ kill -9 "$(jobs -p %2)"
 expect_new_grants
 
 [ -z "$(admin ACL LOG)" ] || fail "Redis denied a command: $(admin ACL LOG)"
+
+# Redis reloads the messages and the metadata from its append-only file.
+as operator rsc retention orders --window 24h --reason test --yes
+as app rsc produce orders --count 60
+admin SHUTDOWN || true
+wait "$redis_server"
+step 3
+eventually '^60$' count_messages
+eventually '^[1-9][0-9]*$' admin HLEN 'redis-stream:coord:{orders:billing}:metadata'
