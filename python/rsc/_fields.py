@@ -22,7 +22,16 @@ RESERVED_NAMES = frozenset(
     [b"rsc-key", b"rsc-traceparent", b"rsc-tracestate", b"rsc-only-group", b"rsc-epoch"]
 )
 
-_to_json = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
+
+def _mapping_as_dict(value: object) -> dict[Any, Any]:
+    if not isinstance(value, Mapping):
+        raise TypeError(f"{type(value).__name__} has no JSON form")
+    return dict(value)
+
+
+_to_json = json.JSONEncoder(
+    ensure_ascii=False, allow_nan=False, separators=(",", ":"), default=_mapping_as_dict
+).encode
 
 
 def encode_message(message: object) -> tuple[bytes, list[tuple[bytes, bytes]]]:
@@ -43,8 +52,11 @@ def encode_fields(fields: object) -> list[tuple[bytes, bytes]]:
 
 def encode(name: str, value: object) -> bytes:
     if isinstance(value, str):
-        # The inverse of how `Message.fields` decodes names.
-        return value.encode("utf-8", "surrogateescape")
+        try:
+            # The inverse of how `Message.fields` decodes names.
+            return value.encode("utf-8", "surrogateescape")
+        except UnicodeEncodeError as error:
+            raise InvalidMessageError(f"{name} is not valid Unicode") from error
     if not isinstance(value, bytes | bytearray | memoryview):
         raise check.wrong_type(name, "str or bytes", value)
     return bytes(value)
@@ -53,10 +65,8 @@ def encode(name: str, value: object) -> bytes:
 def _encode_value(name: object, value: object) -> bytes:
     if isinstance(value, Data):
         return encode("a field value", value)
-    if isinstance(value, Mapping):
-        value = dict(value)
     # `None` is more often a missing value than an intended `null`.
-    if not isinstance(value, dict | list | tuple | int | float):
+    if not isinstance(value, Mapping | list | tuple | int | float):
         expected = "str, bytes, a mapping, a list, a number or bool"
         raise check.wrong_type(f"field {name!r}", expected, value)
     try:

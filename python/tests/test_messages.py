@@ -2,6 +2,7 @@
 
 import contextlib
 import re
+from types import MappingProxyType
 from typing import Any
 
 import pytest
@@ -49,6 +50,10 @@ def test_stores_structured_values_as_json() -> None:
     assert message.text("bool") == "false"
     with pytest.raises(TypeError, match="field 'tags' as JSON"):
         rsc.Message("a", {"tags": [set()]})
+    nested: Any = MappingProxyType({"inner": MappingProxyType({})})
+    assert rsc.Message("a", {"outer": nested}).text("outer") == '{"inner":{}}'
+    with pytest.raises(rsc.InvalidMessageError, match="not valid Unicode"):
+        rsc.Message("a", {"text": "\ud800"})
 
 
 def test_delivery_records_how_it_was_settled() -> None:
