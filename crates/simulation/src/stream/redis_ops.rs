@@ -131,7 +131,9 @@ impl StreamWorld {
         }
         if before.ordering.is_some() != after.ordering.is_some() {
             self.counts.switches += 1;
-            self.restart_order_check(group, after);
+            // A consumer that has not heard of the switch yet can reorder the messages from before it,
+            // even if they have the epoch of an earlier ordered period.
+            self.restart_order_check(group, after.layout().map(|layout| layout.epoch));
         }
         if let (None, Some(seek)) = (&before.controls.seek, &after.controls.seek) {
             self.counts.seeks += 1;
@@ -144,11 +146,12 @@ impl StreamWorld {
         }
     }
 
-    pub(crate) fn restart_order_check(&mut self, group: usize, stored: &Group) {
+    /// Checks the group's messages from `first_epoch` on, or none if it is `None`.
+    pub(crate) fn restart_order_check(&mut self, group: usize, first_epoch: Option<u64>) {
         if self.params.plain_group == Some(group) {
             self.order.disable(group);
         }
-        self.order.restart(group, stored.ordering.as_ref().map(|ordering| ordering.first_epoch));
+        self.order.restart(group, first_epoch);
     }
 
     fn delete(&mut self, shard: u32, coordinated: &[(usize, String)]) -> DrainCheck {

@@ -292,7 +292,7 @@ impl StreamWorld {
         let Some(stored) = self.groups[group].redis.stored.clone() else { return };
         self.groups[group].is_admitted = true;
         self.ledger.add_group(group, &stored.group.read_set().to_set(), &self.streams);
-        self.restart_order_check(group, &stored.group);
+        self.restart_order_check(group, stored.group.ordering.as_ref().map(|ordering| ordering.first_epoch));
     }
 
     fn populate(&mut self) {
