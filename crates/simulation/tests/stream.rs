@@ -67,6 +67,13 @@ fn allows_unread_messages_for_one_ttl_after_the_fences_are_lost() {
     assert_eq!(run_stream(plan, false).violation, None);
 }
 
+/// Redis loses a resize and the later switch to ordered in every group, but no shard fence.
+#[test]
+fn allows_unread_messages_after_the_switch_to_ordered_is_lost() {
+    let plan = StreamPlan { seed: 93_000_540, faults: FaultMix::Rollback, mutant: None };
+    assert_eq!(run_stream(plan, false).violation, None);
+}
+
 #[test]
 fn no_violation_with_all_faults() {
     assert_no_violations(FaultMix::All);

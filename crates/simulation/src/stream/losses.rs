@@ -58,6 +58,10 @@ impl StreamWorld {
         self.groups.iter().map(state).collect()
     }
 
+    pub(super) fn has_ordered_group(&self) -> bool {
+        self.replay_states().iter().any(Option::is_some)
+    }
+
     /// Applies `loss` and tracks the progress that no group stores afterwards.
     pub(super) fn inject_loss(&mut self, loss: impl FnOnce(&mut Self)) {
         let before = self.migration_progress();
@@ -68,6 +72,10 @@ impl StreamWorld {
             if state != replays[group] {
                 self.order.disable(group);
             }
+        }
+        let was_ordered = replays.iter().any(Option::is_some);
+        if was_ordered && !self.has_ordered_group() {
+            self.ledger.has_lost_ordering = true;
         }
         self.losses += 1;
         let after = self.migration_progress();

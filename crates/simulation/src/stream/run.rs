@@ -250,9 +250,12 @@ fn unread_message(
     count: u32,
     is_due: impl Fn(u64, &[usize]) -> bool,
 ) -> Option<String> {
+    // The coordinator compares the shard fences only while a group is ordered.
+    let ignores_fences = world.ledger.has_lost_ordering && !world.has_ordered_group();
     let lost = world.ledger.unacknowledged().find(|(id, message, groups)| {
-        // The shard fences reveal a lost layout, unless they were lost too.
-        let is_hidden = !world.streams.stamps.contains_key(id) || world.counts.lost_fences > 0;
+        // The shard fences reveal a lost layout, unless they were lost too or are ignored.
+        let is_hidden =
+            !world.streams.stamps.contains_key(id) || world.counts.lost_fences > 0 || ignores_fences;
         let is_documented = is_hidden && message.shard >= count && world.ledger.in_lost_activation(message);
         !is_documented && is_due(*id, groups)
     });
