@@ -67,6 +67,13 @@ fn allows_unread_messages_for_one_ttl_after_the_fences_are_lost() {
     assert_eq!(run_stream(plan, false).violation, None);
 }
 
+/// A switch to unordered is rolled back while a group replays messages that have epochs.
+#[test]
+fn allows_any_order_for_messages_from_before_a_switch_to_ordered() {
+    let plan = StreamPlan { seed: 93_001_752, faults: FaultMix::None, mutant: None };
+    assert_eq!(run_stream(plan, false).violation, None);
+}
+
 /// Redis loses a resize and the later switch to ordered in every group, but no shard fence.
 #[test]
 fn allows_unread_messages_after_the_switch_to_ordered_is_lost() {
