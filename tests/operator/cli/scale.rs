@@ -224,7 +224,8 @@ async fn reports_blocker_in_other_group() {
 #[tokio::test]
 async fn does_not_suggest_rollback_during_rollback() {
     let redis = RedisServer::start();
-    let daemon = daemon(&redis);
+    // Once the margin has passed, a new resize would replace the rollback instead of waiting.
+    let daemon = Daemon::redis(&redis).long_lease().set("producer", "publish-margin", "60s").start();
     let stream = Stream::create(&daemon.api(), "orders", 2, &["idle"]).await;
     let cli = Cli::for_daemon(&daemon);
     let later = ["--deprecated-after", "2100-01-01T00:00:00Z"];
