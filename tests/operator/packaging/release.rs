@@ -14,7 +14,7 @@ fn run(command: &mut Command) -> String {
     String::from_utf8(output.stdout).unwrap().trim().to_owned()
 }
 
-/// The compiled `build.rs` and a scratch directory to run it in.
+/// The part of `build.rs` that finds the commit, compiled, and a scratch directory to run it in.
 struct BuildScript {
     directory: TempDir,
     script: PathBuf,
@@ -24,10 +24,11 @@ impl BuildScript {
     fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let script = directory.path().join("build-script");
-        run(Command::new("rustc")
-            .args(["--edition", "2024", "-o"])
-            .arg(&script)
-            .arg(root().join("build.rs")));
+        let module = root().join("src/build/commit.rs");
+        let source = directory.path().join("main.rs");
+        let text = format!("#[path = {module:?}] mod commit; fn main() {{ commit::embed() }}");
+        std::fs::write(&source, text).unwrap();
+        run(Command::new("rustc").args(["--edition", "2024", "-o"]).arg(&script).arg(source));
         BuildScript { directory, script }
     }
 
