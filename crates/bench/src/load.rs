@@ -61,9 +61,12 @@ impl LoadConnection {
     /// Gives each member its own connection, on which it long polls for up to `wait`.
     pub(crate) async fn into_long_polls(self, wait: Duration) -> Result<Vec<Self>> {
         let mut connections = Vec::new();
-        for mut member in self.members {
-            member.long_poll(u64::try_from(wait.as_millis())?);
-            connections.push(Self::open(self.port, self.authorization.as_deref(), vec![member]).await?);
+        for member in self.members {
+            let mut connection = Self::open(self.port, self.authorization.as_deref(), vec![member]).await?;
+            // A coordinator does not keep thousands of connections that have sent no request.
+            connection.send_heartbeat(false).await?;
+            connection.members[0].long_poll(u64::try_from(wait.as_millis())?);
+            connections.push(connection);
         }
         Ok(connections)
     }
