@@ -160,7 +160,7 @@ tls-replication yes
 appendonly yes
 maxmemory-policy noeviction
 
-# Nobody can log in as default. Keep its permissions: Redis loads the append-only file with them.
+# The user default cannot log in. Redis loads the append-only file with its permissions.
 user default off ~* &* +@all
 user admin {admin}
 # Only rsc doctor uses +config|get. Remove it if you set masterauth, which it would reveal.
