@@ -20,7 +20,8 @@ use crate::http::balancer::LoadBalancer;
 use crate::redis::server::RedisServer;
 
 const ROUTING_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a background producer retries one message.
+const ROUTING_RETRY_DELAY: Duration = Duration::from_millis(10);
+/// How long a producer retries one message.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long after the routing lease an `XADD` may complete. It is below the tests' publish margin
 /// of 300 ms; the protocol makes no guarantee for later writes.
@@ -113,9 +114,16 @@ impl Producer {
         until.map_or(Duration::ZERO, |until| until.saturating_duration_since(Instant::now()))
     }
 
-    /// Publishes one message.
+    /// Publishes one message, waiting up to 10 s for valid routing.
+    ///
+    /// A short routing lease can expire before its response arrives, or just before the `XADD`.
     pub async fn publish(&mut self, partition_key: &str) -> Result<MessageRef, PublishError> {
-        let result = self.try_publish(partition_key).await;
+        let deadline = Instant::now() + RETRY_TIMEOUT;
+        let mut result = self.try_publish(partition_key).await;
+        while result == Err(PublishError::NoRouting) && Instant::now() < deadline {
+            tokio::time::sleep(ROUTING_RETRY_DELAY).await;
+            result = self.try_publish(partition_key).await;
+        }
         match &result {
             Ok(_) => self.stats.acknowledged += 1,
             Err(_) => self.stats.failed += 1,

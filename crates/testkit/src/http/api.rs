@@ -1,5 +1,7 @@
 //! A minimal client of the coordinator's HTTP API.
 
+use std::time::Duration;
+
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::header::HeaderMap;
 use reqwest::{Method, StatusCode};
@@ -9,6 +11,24 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::wait::DEADLINE;
+
+const MAX_RETRIES: usize = 20;
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Repeats a request while it gets 503, and returns the last response.
+///
+/// Many tests shorten the coordinator's timeouts to a fraction of a second, which a busy machine can
+/// exceed. Requests that only prepare or inspect a test's state must not fail because of that.
+pub(crate) async fn retry_while_unavailable(send: impl AsyncFn() -> Response) -> Response {
+    for _ in 0..MAX_RETRIES {
+        let response = send().await;
+        if response.status != StatusCode::SERVICE_UNAVAILABLE {
+            return response;
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+    send().await
+}
 
 /// Percent-encodes `name` as one path segment.
 ///
@@ -73,6 +93,11 @@ impl Response {
         self.json()
     }
 
+    /// Asserts the status code.
+    pub(crate) fn expect_status(&self, status: StatusCode) {
+        assert_eq!(self.status, status, "{}", String::from_utf8_lossy(&self.body));
+    }
+
     /// Asserts that this is a well-formed `code` error and returns its message (protocol: "HTTP
     /// API").
     pub fn expect_error(&self, code: ErrorCode) -> String {
@@ -134,6 +159,11 @@ impl Api {
         self.send(self.request(Method::GET, path)).await
     }
 
+    /// Sends a GET request, and repeats it while it gets 503.
+    pub(crate) async fn get_with_retries(&self, path: &str) -> Response {
+        retry_while_unavailable(async || self.get(path).await).await
+    }
+
     /// Sends a POST request with a JSON body.
     pub async fn post(&self, path: &str, body: &Value) -> Response {
         self.send(self.request(Method::POST, path).json(body)).await
@@ -150,34 +180,43 @@ impl Api {
         self.send(self.request(Method::DELETE, path).json(body)).await
     }
 
+    /// Creates a stream or a group, retrying on 503. Returns 409 if such an attempt took effect.
+    pub(crate) async fn create(&self, path: &str, body: &Value) -> Response {
+        let mut response = self.post(path, body).await;
+        if response.status == StatusCode::SERVICE_UNAVAILABLE {
+            response = retry_while_unavailable(async || self.post(path, body).await).await;
+            if response.status == StatusCode::CONFLICT {
+                return response;
+            }
+        }
+        response.expect_status(StatusCode::CREATED);
+        response
+    }
+
     /// Creates a stream and one group with the same name.
     pub async fn create_stream(&self, stream_prefix: &str, shards: u32) -> GroupKey {
         let body = json!({"initialShardCount": shards, "requestedBy": "test"});
-        let response = self.post(&format!("/coord/v1/streams/{}", encode(stream_prefix)), &body).await;
-        response.success();
-        assert_eq!(response.status, StatusCode::CREATED);
+        self.create(&format!("/coord/v1/streams/{}", encode(stream_prefix)), &body).await;
         GroupKey::new(stream_prefix, stream_prefix).unwrap()
     }
 
     /// Creates a group.
     pub async fn create_group(&self, group: &GroupKey, shards: u32) -> GroupResponse {
         let body = json!({"initialShardCount": shards, "requestedBy": "test"});
-        let response = self.post(&group_path(group), &body).await;
-        response.success();
-        assert_eq!(response.status, StatusCode::CREATED);
-        response.parse()
+        let response = self.create(&group_path(group), &body).await;
+        if response.status == StatusCode::CREATED { response.parse() } else { self.group(group).await }
     }
 
     /// Fetches a group's summary.
     pub async fn group(&self, group: &GroupKey) -> GroupResponse {
-        let response = self.get(&group_path(group)).await;
+        let response = self.get_with_retries(&group_path(group)).await;
         response.success();
         response.parse()
     }
 
     /// Fetches the status of the group's actor on this coordinator.
     pub async fn actor_status(&self, group: &GroupKey) -> Value {
-        self.get(&format!("{}/actor", monitoring_path(group))).await.success()
+        self.get_with_retries(&format!("{}/actor", monitoring_path(group))).await.success()
     }
 
     /// Returns whether the group's expiry grace period has ended on this coordinator.
@@ -187,7 +226,7 @@ impl Api {
 
     /// Fetches the group's assignments, asserting that they violate no invariant.
     pub async fn checked_assignments(&self, group: &GroupKey) -> Value {
-        let view = self.get(&format!("{}/assignments", monitoring_path(group))).await.success();
+        let view = self.get_with_retries(&format!("{}/assignments", monitoring_path(group))).await.success();
         assert_eq!(view["invariantViolations"], json!([]), "{view}");
         view
     }
@@ -212,7 +251,7 @@ impl Api {
     /// Sends a heartbeat and asserts HTTP 200.
     pub async fn heartbeat(&self, group: &GroupKey, request: &HeartbeatRequest) -> HeartbeatResponse {
         let response = self.try_heartbeat(group, request).await;
-        assert_eq!(response.status, StatusCode::OK, "{}", String::from_utf8_lossy(&response.body));
+        response.expect_status(StatusCode::OK);
         response.parse()
     }
 }

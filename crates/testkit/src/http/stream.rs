@@ -8,7 +8,7 @@ use rsc_protocol::resize::{MigrationResponse, MigrationState, MigrationsResponse
 use rsc_protocol::{ErrorCode, GroupKey};
 use serde_json::{Value, json};
 
-use crate::http::api::{Api, Response, encode, group_path, monitoring_path};
+use crate::http::api::{Api, Response, encode, group_path, monitoring_path, retry_while_unavailable};
 use crate::redis::server::RedisServer;
 use crate::wait::wait_until;
 
@@ -32,7 +32,7 @@ impl Stream {
     /// Creates a stream with these groups.
     pub async fn create(api: &Api, prefix: &str, shards: u32, groups: &[&str]) -> Self {
         let body = json!({"initialShardCount": shards, "requestedBy": "test", "consumerGroups": groups});
-        api.post(&format!("/coord/v1/streams/{}", encode(prefix)), &body).await.success();
+        api.create(&format!("/coord/v1/streams/{}", encode(prefix)), &body).await;
         let names: BTreeSet<&str> = groups.iter().copied().collect();
         let groups = names.into_iter().map(|name| GroupKey::new(prefix, name).unwrap()).collect();
         Stream { api: api.clone(), prefix: prefix.to_owned(), groups }
@@ -59,26 +59,9 @@ impl Stream {
         for (field, value) in extra.as_object().unwrap() {
             body[field] = value.clone();
         }
-        self.retry_until_accepted(async || self.try_scale(&body).await).await.parse()
-    }
-
-    /// Retries on 503. With short test timeouts, a brief stall can cost the coordinator its stream
-    /// mutex.
-    async fn retry_until_accepted(&self, send: impl AsyncFn() -> Response) -> Response {
-        for _ in 0..20 {
-            let response = send().await;
-            if response.status != StatusCode::SERVICE_UNAVAILABLE {
-                assert_eq!(
-                    response.status,
-                    StatusCode::ACCEPTED,
-                    "{}",
-                    String::from_utf8_lossy(&response.body)
-                );
-                return response;
-            }
-            tokio::time::sleep(std::time::Duration::from_millis(100)).await;
-        }
-        panic!("stream {} stayed unavailable", self.prefix);
+        let response = retry_while_unavailable(async || self.try_scale(&body).await).await;
+        response.expect_status(StatusCode::ACCEPTED);
+        response.parse()
     }
 
     /// Starts a migration to `target` shards and returns its id.
@@ -90,8 +73,8 @@ impl Stream {
     pub async fn plan(&self, target: i64) -> ScalePlan {
         let mut body = scale_body(target);
         body["dryRun"] = json!(true);
-        let response = self.try_scale(&body).await;
-        assert_eq!(response.status, StatusCode::OK, "{}", String::from_utf8_lossy(&response.body));
+        let response = retry_while_unavailable(async || self.try_scale(&body).await).await;
+        response.expect_status(StatusCode::OK);
         response.parse()
     }
 
@@ -103,12 +86,14 @@ impl Stream {
 
     /// Starts rolling back a migration.
     pub async fn roll_back(&self, id: &str) -> MigrationResponse {
-        self.retry_until_accepted(async || self.try_roll_back(id).await).await.parse()
+        let response = retry_while_unavailable(async || self.try_roll_back(id).await).await;
+        response.expect_status(StatusCode::ACCEPTED);
+        response.parse()
     }
 
     /// Lists the migrations of `group`.
     pub async fn migrations_of(&self, group: &GroupKey) -> MigrationsResponse {
-        let response = self.api.get(&format!("{}/migrations", monitoring_path(group))).await;
+        let response = self.api.get_with_retries(&format!("{}/migrations", monitoring_path(group))).await;
         response.success();
         response.parse()
     }
@@ -117,7 +102,8 @@ impl Stream {
     pub async fn migration(&self, id: &str) -> Vec<MigrationResponse> {
         let mut rows = Vec::new();
         for group in &self.groups {
-            let response = self.api.get(&format!("{}/migrations/{}", group_path(group), encode(id))).await;
+            let response =
+                self.api.get_with_retries(&format!("{}/migrations/{}", group_path(group), encode(id))).await;
             if response.status != StatusCode::NOT_FOUND {
                 response.success();
                 rows.push(response.parse());
