@@ -216,6 +216,35 @@ async fn reports_persistence_status() {
 }
 
 #[tokio::test]
+async fn reports_default_user_that_cannot_load_append_only_file() {
+    let redis = healthy().await;
+    let anna = user(&redis, "~* &* +@all").await;
+    let mut connection = redis.connection().await;
+    let mut run = async |command: &str| {
+        let words: Vec<&str> = command.split(' ').collect();
+        redis::Cmd::new().arg(words).exec_async(&mut connection).await.unwrap();
+    };
+    run("AUTH anna pw").await;
+
+    for rules in ["off", "off ~* +@read", "on ~cache:* +@all"] {
+        run(&format!("ACL SETUSER default reset {rules}")).await;
+        let report = anna.doctor().await;
+        report.expect("persistence.acl", "warning", "drop messages and metadata");
+        assert_eq!(report.problems(), ["persistence.acl"], "{rules}");
+    }
+
+    run("ACL SETUSER default reset off ~* &* +@all").await;
+    assert_eq!(anna.doctor().await.level("persistence.acl"), None);
+
+    run("ACL SETUSER default reset off").await;
+    run("ACL SETUSER anna -acl|dryrun").await;
+    anna.doctor().await.expect("persistence.acl", "unknown", "NOPERM");
+
+    run("CONFIG SET appendonly no").await;
+    assert_eq!(anna.doctor().await.level("persistence.acl"), None);
+}
+
+#[tokio::test]
 async fn reports_risky_server_timeouts() {
     let redis = healthy().await;
     for (name, value) in [("timeout", "30"), ("tcp-keepalive", "0"), ("lua-time-limit", "100")] {

@@ -74,6 +74,12 @@ impl ServerError {
         message.contains("unknown command") || message.contains("unknown redis command")
     }
 
+    /// Returns whether the server has the command, but not its subcommand.
+    #[must_use]
+    pub fn is_unknown_subcommand(&self) -> bool {
+        self.message.to_lowercase().contains("unknown subcommand")
+    }
+
     /// Returns whether the command is unsupported, renamed, disabled or denied by an ACL.
     #[must_use]
     pub fn is_command_unavailable(&self) -> bool {

@@ -1,9 +1,10 @@
 //! Checks eviction, persistence and replication.
 
-use rsc_store::NodeRole;
+use redis::Value;
+use rsc_store::{NodeRole, StoreError};
 
 use super::format::addresses;
-use super::query::{Info, Queried, ServerInfo};
+use super::query::{Info, Queried, ServerInfo, rejection_reason};
 use super::report::Report;
 use crate::cli::maintenance::RedisContext;
 
@@ -131,6 +132,45 @@ fn check_persistence(address: &str, info: &Info, save: &Queried<Option<&str>>, r
         ),
     }
     false
+}
+
+/// Checks that the user `default` may write, wherever the append-only file is enabled.
+///
+/// Redis 7 and Valkey replay the file's transactions with that user's permissions, and discard the
+/// denied ones. The writes of a script are such a transaction. Redis 6.2 has neither this defect nor
+/// `ACL DRYRUN`.
+pub(super) async fn default_user(
+    redis: &RedisContext,
+    servers: &[ServerInfo],
+    report: &mut Report,
+) -> Result<(), StoreError> {
+    const ID: &str = "persistence.acl";
+    let key = format!("{}:{{doctor}}:probe", redis.keys.prefix());
+    let mut dry_run = redis::cmd("ACL");
+    dry_run.arg(&["DRYRUN", "default", "XADD", &key, "*", "field", "value"]);
+    for server in servers {
+        let has_append_only_file =
+            server.info.as_ref().is_ok_and(|info| info.get("aof_enabled") == Some("1"));
+        if !has_append_only_file {
+            continue;
+        }
+        match redis.admin.send_to_node(&server.node, &dry_run).await {
+            Ok(Value::Okay) => {}
+            Ok(_denial) => report.warning(
+                ID,
+                server.address(),
+                "the user default may not write, so a restart can drop messages and metadata while \
+                 the server loads its append-only file",
+                "if that user is disabled, change its rule to `user default off ~* &* +@all` before \
+                 the next restart; see docs/operations/redis.md",
+            ),
+            Err(StoreError::Rejected(error)) if error.is_unknown_subcommand() => {}
+            Err(error) => {
+                report.unknown(ID, server.address(), format!("ACL DRYRUN: {}", rejection_reason(error)?));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Compares the connected replicas with `redis.wait-replicas` and `min-replicas-to-write`.

@@ -102,6 +102,8 @@ async fn check_servers(redis: &RedisContext, nodes: &[RedisNode], report: &mut R
     report_if_aborted("commands", commands, redis, report);
     durability::eviction(&servers, report);
     durability::persistence(&servers, report);
+    let default_user = durability::default_user(redis, &servers, report).await;
+    report_if_aborted("persistence.acl", default_user, redis, report);
     durability::replicas(redis, &servers, report);
     timeouts::check_servers(&servers, report);
     timeouts::check_config(redis, report);
