@@ -226,7 +226,7 @@ async fn reports_default_user_that_cannot_load_append_only_file() {
     };
     run("AUTH anna pw").await;
 
-    for rules in ["off", "off ~* +@read", "on ~cache:* +@all"] {
+    for rules in ["off", "off ~* +@stream", "on ~redis-stream:* +@all"] {
         run(&format!("ACL SETUSER default reset {rules}")).await;
         let report = anna.doctor().await;
         report.expect("persistence.acl", "warning", "drop messages and metadata");

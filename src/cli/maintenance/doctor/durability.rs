@@ -1,7 +1,7 @@
 //! Checks eviction, persistence and replication.
 
 use redis::Value;
-use rsc_store::{NodeRole, StoreError};
+use rsc_store::{NodeRole, RedisNode, StoreError};
 
 use super::format::addresses;
 use super::query::{Info, Queried, ServerInfo, rejection_reason};
@@ -137,33 +137,31 @@ fn check_persistence(address: &str, info: &Info, save: &Queried<Option<&str>>, r
 /// Checks that the user `default` may write, wherever the append-only file is enabled.
 ///
 /// Redis 7 and Valkey replay the file's transactions with that user's permissions, and discard the
-/// denied ones. The writes of a script are such a transaction. Redis 6.2 has neither this defect nor
-/// `ACL DRYRUN`.
+/// denied ones. The writes of a script are such a transaction. No command shows whether a server has
+/// this defect, so the finding is only a warning.
 pub(super) async fn default_user(
     redis: &RedisContext,
     servers: &[ServerInfo],
     report: &mut Report,
 ) -> Result<(), StoreError> {
     const ID: &str = "persistence.acl";
-    let key = format!("{}:{{doctor}}:probe", redis.keys.prefix());
-    let mut dry_run = redis::cmd("ACL");
-    dry_run.arg(&["DRYRUN", "default", "XADD", &key, "*", "field", "value"]);
     for server in servers {
         let has_append_only_file =
             server.info.as_ref().is_ok_and(|info| info.get("aof_enabled") == Some("1"));
         if !has_append_only_file {
             continue;
         }
-        match redis.admin.send_to_node(&server.node, &dry_run).await {
-            Ok(Value::Okay) => {}
-            Ok(_denial) => report.warning(
+        match default_user_may_write(redis, &server.node).await {
+            Ok(true) => {}
+            Ok(false) => report.warning(
                 ID,
                 server.address(),
-                "the user default may not write, so a restart can drop messages and metadata while \
-                 the server loads its append-only file",
-                "if that user is disabled, change its rule to `user default off ~* &* +@all` before \
-                 the next restart; see docs/operations/redis.md",
+                "the user default is restricted: some versions of Redis and Valkey then drop messages \
+                 and metadata when they load the append-only file",
+                "before the next restart, set `user default off ~* &* +@all`, and give clients that \
+                 log in as default a user of their own; see docs/operations/redis.md",
             ),
+            // Redis 6.2 has neither `ACL DRYRUN` nor the defect.
             Err(StoreError::Rejected(error)) if error.is_unknown_subcommand() => {}
             Err(error) => {
                 report.unknown(ID, server.address(), format!("ACL DRYRUN: {}", rejection_reason(error)?));
@@ -171,6 +169,22 @@ pub(super) async fn default_user(
         }
     }
     Ok(())
+}
+
+/// Tries a write of metadata and one of a message, without running them.
+async fn default_user_may_write(redis: &RedisContext, node: &RedisNode) -> Result<bool, StoreError> {
+    let metadata_key = format!("{}:{{doctor}}:probe", redis.keys.prefix());
+    let write_metadata = ["HSET", &metadata_key, "field", "value"];
+    let write_message = ["XADD", "any-stream:0", "*", "field", "value"];
+    for write in [write_metadata.as_slice(), write_message.as_slice()] {
+        let mut dry_run = redis::cmd("ACL");
+        dry_run.arg("DRYRUN").arg("default").arg(write);
+        // A denial is a normal reply that gives the reason.
+        if redis.admin.send_to_node(node, &dry_run).await? != Value::Okay {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 /// Compares the connected replicas with `redis.wait-replicas` and `min-replicas-to-write`.
