@@ -51,7 +51,7 @@ async fn starts_without_redis_and_recovers() {
     })
     .await;
     wait_until_ready(&api).await;
-    api.create_stream("orders", 1).await;
+    api.try_create_stream("orders", 1).await.success();
 }
 
 #[tokio::test]

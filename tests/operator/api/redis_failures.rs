@@ -129,7 +129,7 @@ async fn missing_shard_permission_degrades_health_until_granted() {
     assert!(reason.contains("'~fresh:*'"), "{reason}");
     run(&["ACL", "SETUSER", "u", "~fresh:*"]).await;
     wait_until("health recovers", async || health_reason(&api).await.is_empty()).await;
-    api.create_stream("fresh", 1).await;
+    api.try_create_stream("fresh", 1).await.success();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -438,7 +438,9 @@ async fn non_redis_server_fails_startup() {
             let _ = write!(client, "HTTP/1.1 400 Bad Request\r\nContent-Length: {length}\r\n\r\n{body}");
         }
     });
-    let output = startup_error(&["--redis-url", &format!("redis://{address}")], &[]);
+    // The coordinator has a quarter of this time to identify the peer.
+    let timeout = ("RSC_REDIS__CONNECT_TIMEOUT", "5s");
+    let output = startup_error(&["--redis-url", &format!("redis://{address}")], &[timeout]);
     for part in [&address.to_string(), "does not speak the Redis protocol", "redis.urls"] {
         assert!(output.contains(part), "{output}");
     }

@@ -181,7 +181,7 @@ async fn script_flushes_do_not_fail_heartbeats() {
     }
     running.join_all().await;
     // Creation and deletion use different scripts.
-    api.create_stream("invoices", 2).await;
+    api.try_create_stream("invoices", 2).await.success();
     let body = serde_json::json!({"requestedBy": "test", "reason": "test"});
     api.delete("/coord/v1/streams/invoices/groups/invoices", &body).await.success();
     done.store(true, Ordering::SeqCst);

@@ -169,7 +169,7 @@ async fn reads_late_message_despite_crash_while_reopening() {
     let mut fixture = Fixture::new(3, 2).await;
     let now: (i64, i64) = fixture.redis.command(&["TIME"]).await;
     let mut body = scale_body(1);
-    body["deprecatedAfter"] = json!(Timestamp::from_millis(now.0 * 1_000 + 5_000));
+    body["deprecatedAfter"] = json!(Timestamp::from_millis(now.0 * 1_000 + 10_000));
     fixture.fleet.scale("orders", &body).await;
     let (redis, groups) = (&fixture.redis, &fixture.stream.groups);
     let retired = async || {

@@ -298,7 +298,7 @@ async fn reopens_retired_shard_for_late_message() {
     let readers = fixture.readers().await;
     // `deprecatedAfter` keeps the migration active after the shard is retired.
     let now: (u64, u64) = fixture.redis.command(&["TIME"]).await;
-    let end = rsc_protocol::Timestamp::from_millis(i64::try_from(now.0).unwrap() * 1_000 + 4_000);
+    let end = rsc_protocol::Timestamp::from_millis(i64::try_from(now.0).unwrap() * 1_000 + 10_000);
     let extra = json!({"retire": "DELETE", "deprecatedAfter": end});
     let id = fixture.stream.scale_with(1, &extra).await.resharding_id;
     fixture

@@ -6,7 +6,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::header::HeaderMap;
 use reqwest::{Method, StatusCode};
 use rsc_protocol::admin::GroupResponse;
-use rsc_protocol::{ErrorBody, ErrorCode, GroupKey, HeartbeatRequest, HeartbeatResponse};
+use rsc_protocol::{ClientAction, ErrorBody, ErrorCode, GroupKey, HeartbeatRequest, HeartbeatResponse};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
@@ -15,14 +15,14 @@ use crate::wait::DEADLINE;
 const MAX_RETRIES: usize = 20;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Repeats a request while it gets 503, and returns the last response.
+/// Repeats a request while it gets a temporary 503, and returns the last response.
 ///
 /// Many tests shorten the coordinator's timeouts to a fraction of a second, which a busy machine can
 /// exceed. Requests that only prepare or inspect a test's state must not fail because of that.
 pub(crate) async fn retry_while_unavailable(send: impl AsyncFn() -> Response) -> Response {
     for _ in 0..MAX_RETRIES {
         let response = send().await;
-        if response.status != StatusCode::SERVICE_UNAVAILABLE {
+        if !response.is_temporarily_unavailable() {
             return response;
         }
         tokio::time::sleep(RETRY_DELAY).await;
@@ -93,6 +93,12 @@ impl Response {
         self.json()
     }
 
+    /// Returns whether this is a 503 that needs no operator.
+    fn is_temporarily_unavailable(&self) -> bool {
+        self.status == StatusCode::SERVICE_UNAVAILABLE
+            && self.parse::<ErrorBody>().error_code.client_action() == ClientAction::Retry
+    }
+
     /// Asserts the status code.
     pub(crate) fn expect_status(&self, status: StatusCode) {
         assert_eq!(self.status, status, "{}", String::from_utf8_lossy(&self.body));
@@ -159,7 +165,7 @@ impl Api {
         self.send(self.request(Method::GET, path)).await
     }
 
-    /// Sends a GET request, and repeats it while it gets 503.
+    /// Sends a GET request, and repeats it while it gets a temporary 503.
     pub(crate) async fn get_with_retries(&self, path: &str) -> Response {
         retry_while_unavailable(async || self.get(path).await).await
     }
@@ -180,31 +186,58 @@ impl Api {
         self.send(self.request(Method::DELETE, path).json(body)).await
     }
 
-    /// Creates a stream or a group, retrying on 503. Returns 409 if such an attempt took effect.
-    pub(crate) async fn create(&self, path: &str, body: &Value) -> Response {
-        let mut response = self.post(path, body).await;
-        if response.status == StatusCode::SERVICE_UNAVAILABLE {
-            response = retry_while_unavailable(async || self.post(path, body).await).await;
-            if response.status == StatusCode::CONFLICT {
-                return response;
-            }
+    /// Creates a stream with these groups, retrying on a temporary 503.
+    pub(crate) async fn create_groups(&self, stream_prefix: &str, shards: u32, groups: &[GroupKey]) {
+        let names: Vec<&str> = groups.iter().map(GroupKey::consumer_group).collect();
+        let body = json!({"initialShardCount": shards, "requestedBy": "test", "consumerGroups": names});
+        let response = self.post(&format!("/coord/v1/streams/{}", encode(stream_prefix)), &body).await;
+        if !response.is_temporarily_unavailable() {
+            return response.expect_status(StatusCode::CREATED);
         }
-        response.expect_status(StatusCode::CREATED);
-        response
+        // The request may have created any number of the groups.
+        for group in groups {
+            self.create_group_if_missing(group, shards).await;
+        }
     }
 
-    /// Creates a stream and one group with the same name.
-    pub async fn create_stream(&self, stream_prefix: &str, shards: u32) -> GroupKey {
+    async fn create_group_if_missing(&self, group: &GroupKey, shards: u32) {
         let body = json!({"initialShardCount": shards, "requestedBy": "test"});
-        self.create(&format!("/coord/v1/streams/{}", encode(stream_prefix)), &body).await;
-        GroupKey::new(stream_prefix, stream_prefix).unwrap()
+        let response = retry_while_unavailable(async || self.post(&group_path(group), &body).await).await;
+        if response.status == StatusCode::CONFLICT {
+            response.expect_error(ErrorCode::GroupAlreadyExists);
+        } else {
+            response.expect_status(StatusCode::CREATED);
+        }
     }
 
-    /// Creates a group.
+    /// Creates a stream and one group with the same name, retrying on a temporary 503.
+    pub async fn create_stream(&self, stream_prefix: &str, shards: u32) -> GroupKey {
+        let group = GroupKey::new(stream_prefix, stream_prefix).unwrap();
+        let response = self.try_create_stream(stream_prefix, shards).await;
+        if response.is_temporarily_unavailable() {
+            self.create_group_if_missing(&group, shards).await;
+        } else {
+            response.expect_status(StatusCode::CREATED);
+        }
+        group
+    }
+
+    /// Sends one request to create a stream, without checking the response.
+    pub async fn try_create_stream(&self, stream_prefix: &str, shards: u32) -> Response {
+        let body = json!({"initialShardCount": shards, "requestedBy": "test"});
+        self.post(&format!("/coord/v1/streams/{}", encode(stream_prefix)), &body).await
+    }
+
+    /// Creates a group, retrying on a temporary 503.
     pub async fn create_group(&self, group: &GroupKey, shards: u32) -> GroupResponse {
         let body = json!({"initialShardCount": shards, "requestedBy": "test"});
-        let response = self.create(&group_path(group), &body).await;
-        if response.status == StatusCode::CREATED { response.parse() } else { self.group(group).await }
+        let response = self.post(&group_path(group), &body).await;
+        if response.is_temporarily_unavailable() {
+            self.create_group_if_missing(group, shards).await;
+            return self.group(group).await;
+        }
+        response.expect_status(StatusCode::CREATED);
+        response.parse()
     }
 
     /// Fetches a group's summary.

@@ -31,10 +31,10 @@ pub struct Stream {
 impl Stream {
     /// Creates a stream with these groups.
     pub async fn create(api: &Api, prefix: &str, shards: u32, groups: &[&str]) -> Self {
-        let body = json!({"initialShardCount": shards, "requestedBy": "test", "consumerGroups": groups});
-        api.create(&format!("/coord/v1/streams/{}", encode(prefix)), &body).await;
-        let names: BTreeSet<&str> = groups.iter().copied().collect();
-        let groups = names.into_iter().map(|name| GroupKey::new(prefix, name).unwrap()).collect();
+        let mut groups: Vec<GroupKey> =
+            groups.iter().map(|name| GroupKey::new(prefix, *name).unwrap()).collect();
+        api.create_groups(prefix, shards, &groups).await;
+        groups.sort_by(|left, right| left.consumer_group().cmp(right.consumer_group()));
         Stream { api: api.clone(), prefix: prefix.to_owned(), groups }
     }
 
