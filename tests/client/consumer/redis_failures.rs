@@ -153,7 +153,7 @@ async fn drains_backlog_while_redis_is_full() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn releases_shards_while_only_it_cannot_use_redis() {
-    const LEASE_MS: u64 = 4_000;
+    const LEASE_MS: u64 = 8_000;
     let (redis, daemon, _stream, log) = setup_with(2, |daemon| daemon.lease(LEASE_MS, 60_000)).await;
     let set_user =
         |rules: &str| redis.exec(&format!("ACL SETUSER app {rules}").split(' ').collect::<Vec<_>>());
