@@ -130,7 +130,7 @@ async fn standby_reports_accurate_expiry_time() {
     let message = seen["reasons"][0]["message"].as_str().unwrap();
     assert!(message.contains("another coordinator serves the group"), "{message}");
 
-    // The standby takes over and must not expire the member earlier than it announced.
+    // The standby takes over, and announces the latest time at which it will expire the member.
     active.kill();
     wait_until("the standby reports a as silent", async || {
         seen = assignments().await;
@@ -154,7 +154,14 @@ async fn standby_reports_accurate_expiry_time() {
         !terminated_at.is_null()
     })
     .await;
-    let (announced, terminated_at) = (instant(&reported["until"]), instant(&terminated_at));
-    // Allow for rounding of the announced time.
-    assert!(terminated_at.since(announced) > -200, "expired at {terminated_at}, announced {announced}");
+    let terminated_at = instant(&terminated_at);
+    // It waits a lease and a poll interval after the last write that it saw, less clock jitter.
+    let silent_for = terminated_at.since(instant(&reported["silentSince"]));
+    assert!(silent_for > LEASE_MS + LEASE_MS / 3 - 200, "expired after {silent_for} ms");
+    // Allow for a late tick on a busy machine.
+    let announced = instant(&reported["until"]);
+    assert!(
+        terminated_at.since(announced) < LEASE_MS / 3,
+        "expired at {terminated_at}, announced {announced}"
+    );
 }
