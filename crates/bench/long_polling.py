@@ -91,7 +91,7 @@ class Deployment:
 class Consumer:
     """An `rsc consume` process and its event log."""
 
-    def __init__(self, deployment, name, number, flags):
+    def __init__(self, deployment, name, number):
         self.path = os.path.join(deployment.directory.name, f"{name}-{number}")
         self.read = 0
         self.lines = []
@@ -99,7 +99,7 @@ class Consumer:
         self.started = time.time() * 1e6
         self.child = deployment.start(
             deployment.rsc, "consume", "orders", "orders", "--coordinator", deployment.url, "--redis-url", redis,
-            "--member-id", name, "--handler-delay", "20ms", "--batch", "1", "--log", self.path, *flags,
+            "--member-id", name, "--handler-delay", "20ms", "--read-ahead", "1", "--log", self.path,
         )
 
     def events(self):
@@ -126,7 +126,7 @@ class Consumer:
         self.child.wait(TIMEOUT)
 
 
-def measure_handoffs(rsc, rounds, flags):
+def measure_handoffs(rsc, rounds):
     """A second consumer repeatedly joins, takes half of the shards, and leaves."""
     with Deployment(rsc) as deployment:
         deployment.create("orders", SHARDS)
@@ -136,11 +136,11 @@ def measure_handoffs(rsc, rounds, flags):
                 replies = 0
                 while replies < MESSAGES:
                     replies += redis.recv(65_536).count(b"\n") / 2
-        steady = Consumer(deployment, "steady", 0, flags)
+        steady = Consumer(deployment, "steady", 0)
         until("it reads everything", lambda: steady.reads_since(0, SHARDS))
         guests, joins = [], []
         for number in range(rounds):
-            guest = Consumer(deployment, "guest", number, flags)
+            guest = Consumer(deployment, "guest", number)
             guests.append(guest)
             joins.append(until("the guest reads", lambda: guest.reads_since(0, SHARDS // 2)) - guest.started)
             left = time.time() * 1e6
@@ -171,11 +171,10 @@ def main():
     arguments.add_argument("--hand-overs", type=int, default=10)
     args = arguments.parse_args()
     print("| milliseconds, heartbeat interval 3 s | number | median | 90 % | longest |\n| --- | ---: | ---: | ---: | ---: |")
-    for how, flags in (("long polling", []), ("periodic", ["--max-wait", "0s"])):
-        until_assigned, latencies, joins = measure_handoffs(args.rsc, args.hand_overs, flags)
-        row(f"{how}: from `REVOKED` until the next owner reads", until_assigned)
-        row(f"{how}: from `REVOKED` to the next owner's first message", latencies)
-        row(f"{how}: from a consumer's start to messages from all its shards", joins)
+    until_assigned, latencies, joins = measure_handoffs(args.rsc, args.hand_overs)
+    row("from `REVOKED` until the next owner reads", until_assigned)
+    row("from `REVOKED` to the next owner's first message", latencies)
+    row("from a consumer's start to messages from all its shards", joins)
 
 
 if __name__ == "__main__":

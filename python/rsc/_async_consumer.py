@@ -309,14 +309,13 @@ async def _serve_callbacks(native: _native.Consumer, callbacks: base.Callbacks) 
 
 async def _invoke(call: _native.Call, callback: Callable[[Any], object]) -> None:
     if call.is_cancelled():
-        return call.finish(None)
-    task = _spawn(_call(callback, base.argument_of(call)))
+        return call.finish()
+    task = _spawn(_call(callback, base.shard_of(call)))
     try:
         while not task.done() and not call.is_cancelled():
             await asyncio.wait([task], timeout=base.CHECK_INTERVAL)
         if task.done():
             task.result()
-            call.finish(None)
     except Exception as error:
         base.fail_call(call, error)
     except asyncio.CancelledError:
@@ -324,4 +323,4 @@ async def _invoke(call: _native.Call, callback: Callable[[Any], object]) -> None
         raise
     finally:
         task.cancel()
-        call.finish("the callback was cancelled")
+        call.finish()

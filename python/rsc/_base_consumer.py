@@ -12,11 +12,11 @@ from . import _checks as check
 from . import _native
 from ._checks import Duration, Path
 from ._client import Client
-from ._message import Delivery, Message, Shard, caller, describe, fail, pulled, received
+from ._message import Delivery, Shard, caller, fail, pulled
 from ._overdue import OverdueHandlers
 from ._settings import Credentials, RedisSettings, Urls, connection
 from ._tracing import GroupName
-from .errors import ClosedError, ConfigError, Declined
+from .errors import ClosedError, Declined
 
 R = TypeVar("R")
 
@@ -99,7 +99,6 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
         credentials: Credentials | None = None,
         coordinator_ca_file: Path | None = None,
         member_id: str | None = None,
-        member_name: str | None = None,
         state_dir: Path | None = None,
         concurrency: int = 1,
         order: Literal["key", "shard"] = "key",
@@ -108,23 +107,16 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
         on_lost: Callable[[Shard], R] | None = None,
         handler_timeout: Duration | None = None,
         retry_delay: Duration | None = None,
-        redeliver_after: Duration | None = None,
+        max_retry_delay: Duration | None = None,
         failure_mode: Literal["retry-in-place", "leave-pending", "xnack"] = "retry-in-place",
         max_deliveries: int | None = None,
-        dead_letter_stream: str | None = None,
-        on_dead_letter: Callable[[Message], R] | None = None,
         ack_mode: Literal["xack", "xackdel", "auto"] = "xack",
         drain_timeout: Duration | None = None,
         read_ahead: int | None = None,
         max_buffer_bytes: int | None = None,
         max_connections: int | None = None,
         stalled_after: Duration | None = None,
-        block: Duration | None = None,
-        remove_idle_consumers_after: Duration | None = None,
         command_timeout: Duration | None = None,
-        request_timeout: Duration | None = None,
-        retry_backoff: Duration | None = None,
-        max_wait: Duration | None = None,
     ) -> None:
         """Checks the arguments. The consumer joins its group when it is entered or first used.
 
@@ -141,7 +133,6 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
             credentials: Credentials for the coordinator.
             coordinator_ca_file: PEM file of CAs trusted for `https://`. Default: the system roots.
             member_id: Unique among running consumers. Default: the host name and a random suffix.
-            member_name: A display name for monitoring.
             state_dir: A local directory through which a restarted process takes over its shards
                 without waiting for the lease. Linux only.
             concurrency: How many handler calls run at once, up to 1000.
@@ -151,29 +142,21 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
             on_lost: Runs instead of `on_revoked` if the lease expired or the drain timed out.
             handler_timeout: A handler that runs for longer has failed (5 min).
             retry_delay: The first delay after a failure (0.25 s). It doubles with each attempt.
-            redeliver_after: The longest delay after a failure (30 s).
+            max_retry_delay: The longest delay after a failure (30 s).
             failure_mode: Only with `retry-in-place` does a key wait for its failed message.
             max_deliveries: Dead-letters a message after this many failures. Default: never.
-            dead_letter_stream: Replaces the stream `{stream}:{group}:dlq`.
-            on_dead_letter: Stores dead letters instead. The message is acknowledged on return.
             ack_mode: `xackdel` deletes acknowledged messages, and `auto` does so if Redis can.
             drain_timeout: How long handlers may run after a revocation or stop (30 s).
             read_ahead: The limit of buffered messages per shard. Default: 128, growing to 10000.
             max_buffer_bytes: The memory limit for messages (64 MiB).
             max_connections: The limit per Redis node (16).
             stalled_after: The time after which slow or failing work is reported (30 s).
-            block: The interval for checking an idle shard (5 s).
-            remove_idle_consumers_after: When unused Redis consumer names are deleted (10 min).
             command_timeout: The timeout of a Redis command (2 s).
-            request_timeout: The timeout of a heartbeat (2 s).
-            retry_backoff: The first delay after a failed heartbeat (0.5 s).
-            max_wait: The limit for a long-polling heartbeat. Default: the coordinator's.
         """
         callbacks: dict[str, Callable[[Any], object] | None] = {
             "on_assigned": on_assigned,
             "on_revoked": on_revoked,
             "on_lost": on_lost,
-            "on_dead_letter": on_dead_letter,
         }
         self._callbacks = {
             name: callback for name, callback in callbacks.items() if callback is not None
@@ -182,43 +165,31 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
             self._check_callable(name, callback)
         if handler_timeout is None:
             handler_timeout = 300
-        timeouts = command_timeout, request_timeout
         modes = "retry-in-place", "leave-pending", "xnack"
         settings: dict[str, object] = {
             "connection": connection(
-                stream, coordinator, redis, credentials, coordinator_ca_file, *timeouts
+                stream, coordinator, redis, credentials, coordinator_ca_file, command_timeout
             ),
             "group": check.text("group", group),
             "member_id": check.optional_text("member_id", member_id),
-            "member_name": check.optional_text("member_name", member_name),
             "state_dir": check.optional_path("state_dir", state_dir),
             "concurrency": check.count("concurrency", concurrency, high=1000),
             "order": check.choice("order", order, "key", "shard"),
             "callbacks": list(self._callbacks),
             "failure_mode": check.choice("failure_mode", failure_mode, *modes),
             "max_deliveries": check.optional_count("max_deliveries", max_deliveries),
-            "dead_letter_stream": check.optional_text("dead_letter_stream", dead_letter_stream),
             "ack_mode": check.choice("ack_mode", ack_mode, "xack", "xackdel", "auto"),
-            "batch": check.optional_count("read_ahead", read_ahead, high=10_000),
+            "read_ahead": check.optional_count("read_ahead", read_ahead, high=10_000),
             "max_buffer_bytes": check.optional_count("max_buffer_bytes", max_buffer_bytes),
             "max_connections": check.optional_count("max_connections", max_connections, low=2),
             **check.durations(
                 handler_timeout=handler_timeout,
                 retry_delay=retry_delay,
-                redeliver_after=redeliver_after,
+                max_retry_delay=max_retry_delay,
                 drain_timeout=drain_timeout,
                 stalled_after=stalled_after,
-                block=block,
-                remove_idle_consumers_after=remove_idle_consumers_after,
-                retry_backoff=retry_backoff,
-                max_wait=max_wait,
             ),
         }
-        sinks = (dead_letter_stream is not None) + (on_dead_letter is not None)
-        if sinks > 1:
-            raise ConfigError("dead_letter_stream cannot be combined with on_dead_letter")
-        if sinks and max_deliveries is None:
-            raise ConfigError("dead_letter_stream and on_dead_letter require max_deliveries")
         super().__init__(_native.Consumer, settings)
         self._group_name = GroupName(stream, group)
         self._concurrency = concurrency
@@ -326,13 +297,12 @@ def check_result(result: object, *, is_async: bool) -> None:
     raise UnrunnableError(f"a handler or callback returned {type(result).__name__}; {hint}")
 
 
-def argument_of(call: _native.Call) -> Message | Shard:
-    argument = call.argument()
-    return Shard(*argument) if isinstance(argument, tuple) else received(argument)
+def shard_of(call: _native.Call) -> Shard:
+    return Shard(*call.shard)
 
 
 def fail_call(call: _native.Call, error: BaseException) -> None:
     try:
         logger.error("%s raised an exception", call.name, exc_info=error)
     finally:
-        call.finish(describe(error))
+        call.finish()

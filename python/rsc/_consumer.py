@@ -216,8 +216,8 @@ def _invoke(
     base.current.set(native)
     try:
         if not call.is_cancelled():
-            base.check_result(callback(base.argument_of(call)), is_async=False)
+            base.check_result(callback(base.shard_of(call)), is_async=False)
     except BaseException as error:
         base.fail_call(call, error)
     else:
-        call.finish(None)
+        call.finish()

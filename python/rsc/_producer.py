@@ -11,7 +11,7 @@ from ._checks import Duration, Path
 from ._client import Client
 from ._fields import Data, Fields, encode_message
 from ._settings import Credentials, RedisSettings, Urls, connection
-from .errors import BatchPublishError, ConfigError, ForkError, ProducerClosedError, PublishError
+from .errors import BatchPublishError, ForkError, ProducerClosedError, PublishError
 
 _Outcomes: TypeAlias = list[tuple[int, str, str] | PublishError]
 
@@ -48,12 +48,10 @@ class BaseProducer(Client[_native.Producer]):
         group: str | None = None,
         publish_timeout: Duration | None = None,
         command_timeout: Duration | None = None,
-        request_timeout: Duration | None = None,
         max_message_size: int | None = None,
         capacity: int | None = None,
-        trim_max_len: int | None = None,
-        trim_older_than: Duration | None = None,
-        trim_exactly: bool = False,
+        max_len: int | None = None,
+        max_age: Duration | None = None,
     ) -> None:
         """Checks the arguments. The producer connects when it is entered or first used.
 
@@ -71,26 +69,20 @@ class BaseProducer(Client[_native.Producer]):
             group: A group to fetch routing through, which only other implementations require.
             publish_timeout: How long to wait for routing and for Redis to be available (5 s).
             command_timeout: How long to wait for a reply before sending again (2 s).
-            request_timeout: The timeout of a routing request (2 s).
             max_message_size: The limit for a message's names and values, in bytes (512 MiB).
             capacity: Rejects messages while their shard has this many.
-            trim_max_len: Trims each shard to about this length, even if messages are unread.
-            trim_older_than: Trims messages of about this age, even if they are unread.
-            trim_exactly: Trims exactly, which is more expensive for Redis.
+            max_len: Trims each shard to about this length, even if messages are unread.
+            max_age: Trims messages of about this age, even if they are unread.
         """
-        if trim_max_len is not None and trim_older_than is not None:
-            raise ConfigError("trim_max_len cannot be combined with trim_older_than")
-        timeouts = command_timeout, request_timeout
         settings: dict[str, object] = {
             "connection": connection(
-                stream, coordinator, redis, credentials, coordinator_ca_file, *timeouts
+                stream, coordinator, redis, credentials, coordinator_ca_file, command_timeout
             ),
             "group": check.optional_text("group", group),
             "max_message_size": check.optional_count("max_message_size", max_message_size),
             "capacity": check.optional_count("capacity", capacity),
-            "trim_max_len": check.optional_count("trim_max_len", trim_max_len),
-            "trim_exactly": check.instance("trim_exactly", trim_exactly, bool),
-            **check.durations(publish_timeout=publish_timeout, trim_older_than=trim_older_than),
+            "max_len": check.optional_count("max_len", max_len),
+            **check.durations(publish_timeout=publish_timeout, max_age=max_age),
         }
         super().__init__(_native.Producer, settings)
         self._stream = stream

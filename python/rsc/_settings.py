@@ -149,7 +149,6 @@ def connection(
     credentials: Credentials | None,
     coordinator_ca_file: Path | None,
     command_timeout: Duration | None,
-    request_timeout: Duration | None,
 ) -> dict[str, object]:
     """Checks the settings that consumers and producers share.
 
@@ -175,5 +174,5 @@ def connection(
         "redis": {**settings._values, "is_url": isinstance(redis, str)},
         "credentials": credentials._call if credentials else (),
         "coordinator_ca_file": check.optional_path("coordinator_ca_file", coordinator_ca_file),
-        **check.durations(command_timeout=command_timeout, request_timeout=request_timeout),
+        **check.durations(command_timeout=command_timeout),
     }

@@ -32,21 +32,15 @@ struct Settings {
     /// The names of the callbacks that are set.
     callbacks: Vec<String>,
     member_id: Option<String>,
-    member_name: Option<String>,
     state_dir: Option<PathBuf>,
     max_deliveries: Option<u64>,
-    dead_letter_stream: Option<String>,
-    batch: Option<usize>,
+    read_ahead: Option<usize>,
     max_buffer_bytes: Option<usize>,
     max_connections: Option<usize>,
     retry_delay: Option<Duration>,
-    redeliver_after: Option<Duration>,
+    max_retry_delay: Option<Duration>,
     drain_timeout: Option<Duration>,
     stalled_after: Option<Duration>,
-    block: Option<Duration>,
-    remove_idle_consumers_after: Option<Duration>,
-    retry_backoff: Option<Duration>,
-    max_wait: Option<Duration>,
 }
 
 impl Settings {
@@ -66,17 +60,9 @@ impl Settings {
                 "xnack" => FailureMode::Xnack,
                 _ => FailureMode::RetryInPlace,
             });
-        apply!(builder, self, member_id, member_name, state_dir, max_deliveries, batch, max_buffer_bytes);
-        apply!(builder, self, max_connections, retry_delay, redeliver_after, drain_timeout, stalled_after);
-        apply!(builder, self, block, remove_idle_consumers_after, retry_backoff, max_wait);
-        let builder = calls.rebalances(builder, &self.callbacks);
-        match (self.max_deliveries, self.dead_letter_stream) {
-            (Some(max), Some(key)) => builder.dead_letter_stream(max, key),
-            (Some(max), None) if self.callbacks.iter().any(|name| name == "on_dead_letter") => {
-                calls.dead_letters(builder, max, self.concurrency)
-            }
-            _ => builder,
-        }
+        apply!(builder, self, member_id, state_dir, max_deliveries, read_ahead, max_buffer_bytes);
+        apply!(builder, self, max_connections, retry_delay, max_retry_delay, drain_timeout, stalled_after);
+        calls.rebalances(builder, &self.callbacks)
     }
 
     fn owner(&self) -> Owner {

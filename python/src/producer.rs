@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use pyo3::prelude::*;
 use rsc_client::consumer::StopReport;
-use rsc_client::producer::{self, Message, ProducerBuilder, PublishError, Published, Trim};
+use rsc_client::producer::{self, Message, ProducerBuilder, PublishError, Published};
 use tokio::sync::Mutex;
 
 use crate::error::Failure;
@@ -22,19 +22,15 @@ struct Settings {
     publish_timeout: Option<Duration>,
     capacity: Option<u64>,
     max_message_size: Option<usize>,
-    trim_max_len: Option<u64>,
-    trim_older_than: Option<Duration>,
-    trim_exactly: bool,
+    max_len: Option<u64>,
+    max_age: Option<Duration>,
 }
 
 impl Settings {
     fn builder(self) -> ProducerBuilder {
         let mut builder = connect!(producer::Producer::builder(), self.connection, "rsc-producer");
-        apply!(builder, self, group, publish_timeout, capacity, max_message_size);
-        match self.trim_max_len.map(Trim::max_len).or(self.trim_older_than.map(Trim::older_than)) {
-            Some(trim) => builder.trim(if self.trim_exactly { trim.exactly() } else { trim }),
-            None => builder,
-        }
+        apply!(builder, self, group, publish_timeout, max_len, max_age, capacity, max_message_size);
+        builder
     }
 }
 

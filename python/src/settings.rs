@@ -23,11 +23,11 @@ macro_rules! connect {
         let mut builder = $builder
             .stream(connection.stream)
             .credentials(crate::settings::credentials(connection.credentials))
-            .redis_settings(connection.redis.into_settings($client_name));
+            .redis(connection.redis.into_settings($client_name));
         for url in connection.coordinators {
             builder = builder.coordinator(url);
         }
-        crate::settings::apply!(builder, connection, coordinator_ca_file, command_timeout, request_timeout);
+        crate::settings::apply!(builder, connection, coordinator_ca_file, command_timeout);
         builder
     }};
 }
@@ -44,7 +44,6 @@ pub(crate) struct Connection {
     pub(crate) credentials: Vec<String>,
     pub(crate) redis: Redis,
     pub(crate) command_timeout: Option<Duration>,
-    pub(crate) request_timeout: Option<Duration>,
 }
 
 pub(crate) fn credentials(call: Vec<String>) -> Credentials {

@@ -150,21 +150,6 @@ def test_dead_letters_only_the_faulty_messages_of_a_batch(stream: Stream, kind: 
     assert {b"1", b"rsc.errors.Permanent; caused by KeyError: 'amount'"} <= letters[b"8"]
 
 
-def test_retries_the_dead_letter_hook_until_it_succeeds(stream: Stream, kind: str) -> None:
-    stream.publish("a")
-    errors: list[str | None] = []
-
-    def store(message: rsc.Message) -> None:
-        errors.append(message.last_error)
-        assert len(errors) > 1
-
-    options = {"max_deliveries": 1, "redeliver_after": 0.1, "on_dead_letter": as_kind(kind, store)}
-    with running(getattr(stream, kind)(**options), as_kind(kind, lambda it: it.json("missing"))):
-        wait_until(stream.is_consumed)
-    assert len(errors) == 2 and "has no field 'missing'" in str(errors[1])
-    assert not stream.dead_letters()
-
-
 def test_hands_off_only_after_on_revoked(new_stream: Callable[..., Stream], kind: str) -> None:
     stream = new_stream(shards=2)
     events: list[tuple[str, rsc.Shard]] = []

@@ -97,7 +97,6 @@ def test_concurrent_publishes_keep_their_order_when_some_are_cancelled(stream: S
         ("order", "keys", rsc.ConfigError),
         ("on_lost", 1, TypeError),
         ("on_lost", asyncio.sleep, TypeError),
-        ("on_dead_letter", print, rsc.ConfigError),
         ("coordinator", "ftp://a", rsc.ConfigError),
         ("member_id", "", rsc.ConfigError),
         ("member_id", "\ud800", rsc.ConfigError),
@@ -145,11 +144,11 @@ def test_reads_secrets_from_the_environment_only_with_their_address(
 
 
 def test_accepts_huge_limits(stream: Stream) -> None:
-    forever = dict.fromkeys(["command_timeout", "request_timeout"], math.inf)
+    forever = dict.fromkeys(["command_timeout"], math.inf)
     redis = rsc.RedisSettings(stream.urls["redis"], connect_timeout=timedelta.max)
     with stream.producer(redis=redis, publish_timeout=10**400, **forever) as producer:
         producer.publish("a", {"n": "0"})
-    forever |= dict.fromkeys(["handler_timeout", "drain_timeout", "max_wait", "block"], math.inf)
+    forever |= dict.fromkeys(["handler_timeout", "drain_timeout", "max_retry_delay"], math.inf)
     with stream.consumer(redis=redis, max_buffer_bytes=2**63 - 1, **forever) as consumer:
         assert number(consumer.receive(2**63 - 1, timeout=math.inf)[0]) == 0
 

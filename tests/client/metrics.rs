@@ -49,8 +49,8 @@ async fn emitted_metrics_match_documentation() {
     let log = EventLog::default();
     let seen = log.clone();
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
-        .redeliver_after(Duration::from_millis(50))
-        .dead_letter_stream(2, "dead")
+        .max_retry_delay(Duration::from_millis(50))
+        .max_deliveries(2)
         .start(move |message: Message| {
             seen.record_delivery(&message);
             let number: Result<u64, DecodeError> = message.json("number");

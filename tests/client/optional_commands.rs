@@ -5,7 +5,7 @@ use rsc_client::producer::Producer;
 use rsc_testkit::{Daemon, RedisServer, Stream, Tool, wait_until};
 use serde_json::json;
 
-use crate::support::{EventLog, add_message, consumer_builder, ms, recording_handler, wait_until_acked};
+use crate::support::{EventLog, add_message, consumer_builder, recording_handler, wait_until_acked};
 
 /// The commands that are optional for every component (docs/operations/redis.md).
 const OPTIONAL: [&str; 11] =
@@ -17,11 +17,7 @@ async fn exercise(redis: &RedisServer) {
     let (api, log) = (daemon.api(), EventLog::default());
     let stream = Stream::create(&api, "orders", 2, &["g"]).await;
     let start = async |id: &str| -> Consumer {
-        consumer_builder(&daemon, redis, &log, id)
-            .block(ms(200))
-            .start(recording_handler(&log))
-            .await
-            .unwrap()
+        consumer_builder(&daemon, redis, &log, id).start(recording_handler(&log)).await.unwrap()
     };
     let builder = Producer::builder().coordinator(daemon.url()).redis(redis.url());
     let producer = builder.stream("orders").start().await.unwrap();
@@ -82,7 +78,7 @@ async fn consumer_needs_only_four_commands() {
     redis.exec(&rules.split(' ').collect::<Vec<_>>());
     let builder = || {
         let url = format!("redis://app:pw@127.0.0.1:{}", redis.port());
-        consumer_builder(&daemon, &redis, &log, "a").redis(url).block(ms(200))
+        consumer_builder(&daemon, &redis, &log, "a").redis(url)
     };
 
     let consumer = builder().start(recording_handler(&log)).await.unwrap();

@@ -22,7 +22,7 @@ struct Fixture {
 impl Fixture {
     async fn new() -> Fixture {
         let (redis, coordinator_redis) = (RedisServer::start(), RedisServer::start());
-        let daemon = Daemon::redis(&coordinator_redis).long_lease().start();
+        let daemon = Daemon::redis(&coordinator_redis).lease(6_000, 20_000).start();
         Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
         redis.command::<()>(&["XGROUP", "CREATE", "orders:0", "g", "0", "MKSTREAM"]).await;
         Fixture { redis, _coordinator_redis: coordinator_redis, daemon, log: EventLog::default() }
@@ -143,7 +143,7 @@ async fn uses_xnack_if_supported() {
         consumer_builder(&fixture.daemon, redis, log, "a")
             .redis(url)
             .failure_mode(FailureMode::Xnack)
-            .redeliver_after(ms(1_500))
+            .max_retry_delay(ms(1_500))
             .start(failing(log))
     };
     if !redis.has_command("XNACK").await {
@@ -207,8 +207,7 @@ async fn documented_permissions_are_sufficient() {
     redis.command::<()>(&["XGROUP", "CREATECONSUMER", "orders:0", "g", "unused"]).await;
     let consumer = consumer_builder(&fixture.daemon, redis, log, "a")
         .redis(&url)
-        .redeliver_after(ms(200))
-        .remove_idle_consumers_after(ms(1))
+        .max_retry_delay(ms(200))
         .max_deliveries(2)
         .start(failing_handler(log, 7))
         .await

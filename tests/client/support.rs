@@ -77,7 +77,7 @@ impl EventLog {
     }
 }
 
-/// Configures a consumer of `orders:g` that retries quickly and records its callbacks in `log`.
+/// Configures a consumer of `orders:g` that records its callbacks in `log`.
 pub(crate) fn consumer_builder(
     daemon: &Daemon,
     redis: &RedisServer,
@@ -107,7 +107,6 @@ pub(crate) fn consumer_builder_at(
         .stream("orders")
         .group("g")
         .member_id(id)
-        .retry_backoff(Duration::from_millis(50))
         .on_assigned(callback(|shard| ConsumerEvent::Assigned {
             member: shard.member_id().to_owned(),
             shard: shard.index(),

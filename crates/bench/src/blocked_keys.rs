@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use rsc_client::Credentials;
 use rsc_client::consumer::{self, Consumer};
 use rsc_client::producer::{self, Producer};
 use serde_json::{Value, json};
@@ -86,13 +87,14 @@ async fn measure(deployment: &Deployment, has_blocked_keys: bool) -> Result<Rate
         json!({"initialShardCount": SHARDS_BEFORE, "consumerGroups": [GROUP], "requestedBy": "bench"});
     post(format!("/coord/v1/streams/{stream}"), creation).await?;
 
-    let producer = Producer::builder().coordinator(&coordinator).basic_auth("bench", "bench");
+    let producer =
+        Producer::builder().coordinator(&coordinator).credentials(Credentials::basic("bench", "bench"));
     let producer = producer.redis(&redis).stream(stream).start().await?;
     let mut load = Load { producer, has_blocked_keys, published: 0, handled: Arc::default() };
     let handled = Arc::clone(&load.handled);
     let consumer = Consumer::builder()
         .coordinator(&coordinator)
-        .basic_auth("bench", "bench")
+        .credentials(Credentials::basic("bench", "bench"))
         .redis(&redis)
         .stream(stream)
         .group(GROUP)

@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use rsc_client::Credentials;
 use rsc_client::producer::{Message, Producer};
 use rsc_protocol::admin::GroupResponse;
 use rsc_testkit::{ChildGuard, free_port};
@@ -152,7 +153,9 @@ impl Benchmark<'_> {
             json!({"initialShardCount": SHARDS, "consumerGroups": [GROUP], "requestedBy": "bench"});
         let path = format!("/coord/v1/streams/{stream}");
         self.admin().await?.post::<Value>(&path, serde_json::to_vec(&creation)?).await?;
-        let producer = Producer::builder().coordinator(self.coordinator()).basic_auth("bench", "bench");
+        let producer = Producer::builder()
+            .coordinator(self.coordinator())
+            .credentials(Credentials::basic("bench", "bench"));
         Ok(producer.redis(&self.redis).stream(stream).start().await?)
     }
 

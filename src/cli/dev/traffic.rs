@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use rsc_client::consumer::{BoxError, Message};
-use rsc_client::producer::{Producer, Trim};
+use rsc_client::producer::Producer;
 use serde::{Deserialize, Serialize};
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -49,7 +49,7 @@ pub(super) async fn start_producer(endpoints: &Endpoints) -> Result<Producer, rs
         .coordinator(&endpoints.coordinator)
         .redis(&endpoints.redis)
         .stream(STREAM)
-        .trim(Trim::max_len(MAX_MESSAGES_PER_SHARD))
+        .max_len(MAX_MESSAGES_PER_SHARD)
         .start()
         .await
 }

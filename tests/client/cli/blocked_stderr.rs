@@ -17,11 +17,11 @@ const LINE: u64 = 3_500;
 async fn consumer_runs_with_blocked_stderr() {
     let fixture = Fixture::with_lease(2, 3_000).await;
     let (reader, writer) = nearly_full();
-    let arguments = ["--member-id", "a", "--log-filter", "trace", "--block", "100ms"];
+    let arguments = ["--member-id", "a", "--log-filter", "trace", "--max-retry-delay", "100ms"];
     let process = spawn(fixture.command("consume", &arguments).stderr(writer));
     wait_until_nearly_full(&reader, LINE).await;
     fixture.assert_stays_active("a").await;
-    let arguments = ["--member-id", "b", "--block", "100ms"];
+    let arguments = ["--member-id", "b", "--max-retry-delay", "100ms"];
     let _other = spawn(fixture.command("consume", &arguments).stderr(Stdio::null()));
     let api = fixture.daemon.api();
     let assignments = "/coord/v1/monitoring/streams/orders/groups/g/assignments";
@@ -97,7 +97,7 @@ async fn flushes_all_lines_to_slow_reader() {
     let (reader, writer) = std::io::pipe().unwrap();
     let directory = tempfile::tempdir().unwrap();
     let log = directory.path().join("log");
-    let arguments = ["--fail-every", "1", "--failure-mode", "leave-pending", "--redeliver-after", "10m"];
+    let arguments = ["--fail-every", "1", "--failure-mode", "leave-pending", "--max-retry-delay", "10m"];
     let mut slow = spawn(fixture.command("consume", &arguments).arg("--log").arg(&log).stderr(writer));
     wait_until("every message was handled", async || {
         let reported = std::fs::read_to_string(&log).unwrap_or_default();

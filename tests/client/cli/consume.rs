@@ -72,8 +72,7 @@ async fn back_to_back_signals_count_as_one() {
 async fn kill_does_not_dead_letter_prefetched_messages() {
     let fixture = Fixture::with_lease(1, 2_000).await;
     add_messages(&fixture.redis, 1, 0..20).await;
-    let dead_letter_args =
-        ["--max-deliveries", "1", "--dead-letter-stream", "orders-dead", "--member-id", "c"];
+    let dead_letter_args = ["--max-deliveries", "1", "--member-id", "c"];
     let mut consumer = fixture.consume(&[&dead_letter_args[..], &["--handler-delay", "10m"]].concat());
     wait_until("one is being handled, the others are prefetched", async || {
         let pending = pending_entries(&fixture.redis, 0).await;
@@ -91,7 +90,7 @@ async fn kill_does_not_dead_letter_prefetched_messages() {
     consumer.signal(Signal::TERM);
     consumer.wait().await;
     assert_eq!(fixture.events("handled").len(), 19, "only the one in the handler was delivered");
-    assert_eq!(fixture.redis.command::<i64>(&["XLEN", "orders-dead"]).await, 1);
+    assert_eq!(fixture.redis.command::<i64>(&["XLEN", "orders:g:dlq"]).await, 1);
 }
 
 #[tokio::test]
@@ -100,22 +99,21 @@ async fn lost_read_does_not_dead_letter_messages() {
     add_messages(&fixture.redis, 1, 0..20).await;
     let lost = ["XREADGROUP", "GROUP", "g", "lost", "COUNT", "10", "STREAMS", "orders:0", ">"];
     let _: redis::Value = fixture.redis.command(&lost).await;
-    let dead_letter_args = ["--max-deliveries", "1", "--dead-letter-stream", "orders-dead"];
+    let dead_letter_args = ["--max-deliveries", "1"];
     let mut consumer = fixture.consume(&dead_letter_args);
     wait_until("all messages are handled", async || fixture.events("handled").len() == 20).await;
     wait_until("nothing is pending", async || pending_entries(&fixture.redis, 0).await.is_empty()).await;
     consumer.signal(Signal::TERM);
     consumer.wait().await;
     assert!(fixture.events("handled").iter().all(|line| line["deliveries"] == 1), "{:?}", fixture.log());
-    assert_eq!(fixture.redis.command::<i64>(&["XLEN", "orders-dead"]).await, 0);
+    assert_eq!(fixture.redis.command::<i64>(&["XLEN", "orders:g:dlq"]).await, 0);
 }
 
 #[tokio::test]
 async fn count_limit_does_not_dead_letter_declined_messages() {
     let fixture = Fixture::new(4).await;
     add_messages(&fixture.redis, 4, 0..80).await;
-    let dead_letter_args =
-        ["--max-deliveries", "1", "--dead-letter-stream", "orders-dead", "--concurrency", "4"];
+    let dead_letter_args = ["--max-deliveries", "1", "--concurrency", "4"];
     for (count, so_far) in [(5, 5), (10, 15)] {
         let (count, work) = (count.to_string(), ["--handler-delay", "20ms", "--count"]);
         let output = fixture.consume(&[&dead_letter_args[..], &work, &[&count]].concat()).wait().await;
@@ -126,7 +124,7 @@ async fn count_limit_does_not_dead_letter_declined_messages() {
     wait_until("all messages are handled", async || fixture.events("handled").len() == 80).await;
     consumer.signal(Signal::TERM);
     consumer.wait().await;
-    assert_eq!(fixture.redis.command::<i64>(&["XLEN", "orders-dead"]).await, 0);
+    assert_eq!(fixture.redis.command::<i64>(&["XLEN", "orders:g:dlq"]).await, 0);
 }
 
 #[tokio::test]
@@ -146,7 +144,7 @@ async fn exits_3_if_release_is_unconfirmed() {
 async fn fail_every_causes_redeliveries() {
     let fixture = Fixture::new(1).await;
     add_messages(&fixture.redis, 1, 0..20).await;
-    let arguments = ["--count", "20", "--fail-every", "5", "--redeliver-after", "100ms"];
+    let arguments = ["--count", "20", "--fail-every", "5", "--max-retry-delay", "100ms"];
     let output = fixture.consume(&arguments).wait().await;
     assert_eq!(output.status.code(), Some(0), "{output:?}");
     assert_eq!((fixture.events("failed").len(), fixture.events("handled").len()), (4, 20));
@@ -178,23 +176,19 @@ async fn exits_2_on_invalid_arguments() {
         (&["--redis-username", "u", "--redis-password", "p"], "check --redis-username and --redis-password"),
         (&["--redis-username", "u"], "--redis-username: requires --redis-password"),
         (&["--redis-mode", "sentinel"], "--sentinel-master"),
-        (&["--dead-letter-stream", "dead", "--max-deliveries", "0"], "error: --max-deliveries: "),
+        (&["--max-deliveries", "0"], "error: --max-deliveries: "),
         (&["--coordinator", "ftp://user:secret@x"], "error: --coordinator: the URL must start with"),
         (&["--max-buffer-bytes", "0"], "error: --max-buffer-bytes: "),
-        (&["--block", "soon"], "--block"),
+        (&["--retry-delay", "soon"], "--retry-delay"),
         (&["--log-filter", "=="], "--log-filter"),
         (&["--count", "0"], "--count"),
         (&["--redis-ca-file", "/nowhere/ca.pem"], "rediss://"),
         (&["--redis-ca-file", "/nowhere/ca.pem"], "Usage: rsc consume"),
-        (&["--redeliver-after", "0s"], "--redeliver-after: "),
+        (&["--max-retry-delay", "0s"], "--max-retry-delay: "),
         (&["--coordinator-ca-file", "/nowhere/ca.pem"], "https://"),
         (&["--member-id", ""], "--member-id: must not be empty"),
         (&["--coordinator", "http://x:1/coord/v1"], "must not include /coord/v1; use http://x:1\n"),
         (&["--redis-url", "redis://"], "--redis-url: not a redis URL (missing or invalid host); expected"),
-        (
-            &["--dead-letter-stream", "orders:0"],
-            "--dead-letter-stream: must not be empty or name one of the stream's shards",
-        ),
     ] {
         let (exit_code, stderr) = finish(fixture.consume(arguments)).await;
         assert_eq!(exit_code, Some(2), "{arguments:?}: {stderr}");
@@ -245,7 +239,7 @@ async fn logs_missing_group() {
 #[tokio::test]
 async fn logs_deleted_stream_once() {
     let fixture = Fixture::new(1).await;
-    let mut running = fixture.spawn_observed(fixture.command("consume", &["--block", "500ms"]));
+    let mut running = fixture.spawn_observed(fixture.command("consume", &[]));
     let info = async |section: &str, field: &str| {
         let text: String = fixture.redis.command(&["INFO", section]).await;
         text.lines().find(|line| line.starts_with(field)).unwrap_or_default().to_owned()
@@ -310,12 +304,12 @@ async fn exits_3_if_shards_are_abandoned() {
 async fn dead_letter_error_names_key() {
     let fixture = Fixture::new(1).await;
     add_messages(&fixture.redis, 1, 0..1).await;
-    fixture.redis.command::<String>(&["SET", "orders-dead", "x"]).await;
-    let dead = ["--dead-letter-stream", "orders-dead", "--max-deliveries", "1"];
-    let failing = ["--fail-every", "1", "--redeliver-after", "50ms", "--log-filter", "error"];
+    fixture.redis.command::<String>(&["SET", "orders:g:dlq", "x"]).await;
+    let dead = ["--max-deliveries", "1"];
+    let failing = ["--fail-every", "1", "--max-retry-delay", "50ms", "--log-filter", "error"];
     let _running = fixture.spawn_observed(fixture.command("consume", &[&dead[..], &failing].concat()));
     wait_until("the error is logged", async || {
-        fixture.stderr().contains("key orders-dead is not a stream for dead letters (WRONGTYPE); move it")
+        fixture.stderr().contains("key orders:g:dlq is not a stream for dead letters (WRONGTYPE); move it")
     })
     .await;
 }
@@ -325,7 +319,7 @@ async fn handles_the_highest_id_and_escapes_its_output() {
     let fixture = Fixture::new(1).await;
     let (id, key) = (format!("{0}-{0}", u64::MAX), "k\u{9b}2J\u{202e}");
     fixture.redis.exec(&["XADD", "orders:0", &id, "rsc-key", key]);
-    let mut consumer = fixture.consume(&["--member-id", "m\u{202e}", "--block", "50ms"]);
+    let mut consumer = fixture.consume(&["--member-id", "m\u{202e}", "--max-retry-delay", "50ms"]);
     wait_until("the message is handled", async || fixture.events("handled").len() == 1).await;
     let reads = || fixture.redis.call_count("xreadgroup") + fixture.redis.call_count("xread");
     let before = reads();

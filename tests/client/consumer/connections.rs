@@ -52,7 +52,7 @@ async fn busy_consumer_keeps_its_shard_when_connections_are_dropped() {
     add_messages(&redis, 1, 0..10).await;
     let proxy = Proxy::start(redis.port());
     let gate = Arc::new(Semaphore::new(0));
-    let builder = consumer_builder(&daemon, &redis, &log, "a").redis(proxy.redis_url()).batch(1);
+    let builder = consumer_builder(&daemon, &redis, &log, "a").redis(proxy.redis_url()).read_ahead(1);
     let consumer = builder.start(gated_handler(&log, &gate)).await.unwrap();
     wait_until("the buffer is full", async || {
         consumer.health().await.shards.first().is_some_and(|shard| shard.in_flight == 2)
@@ -87,7 +87,7 @@ async fn replaces_dropped_connections_to_one_cluster_node() {
         ..ConnectionSettings::new(&cluster.urls()[0])
     };
     let log = EventLog::default();
-    let builder = consumer_builder(&daemon, node, &log, "a").redis_settings(settings);
+    let builder = consumer_builder(&daemon, node, &log, "a").redis(settings);
     let consumer = builder.start(recording_handler(&log)).await.unwrap();
     add_message(node, 0, 1).await;
     log.wait_for_messages(1).await;

@@ -104,7 +104,7 @@ async fn callbacks_and_handlers_can_call_consumer_methods() {
         };
         let (handled, holder) = (Arc::clone(&stopped), Arc::clone(&held));
         let consumer = consumer_builder(&daemon, &redis, &log, site)
-            .redeliver_after(ms(100))
+            .max_retry_delay(ms(100))
             .on_assigned(callback("assigned"))
             .on_revoked(callback("revoked"))
             .start(move |_message: Message| {
@@ -230,9 +230,8 @@ async fn rejects_invalid_settings() {
     let builder = || consumer_builder(&daemon, &redis, &log, "a");
     for (builder, expected) in [
         (builder().concurrency(0), "concurrency: must be between 1 and 1000"),
-        (builder().batch(0), "batch: must be between 1 and 10000"),
-        (builder().block(Duration::ZERO), "block: must be at least 1 ms"),
-        (builder().dead_letter_stream(0, "dead"), "max_deliveries"),
+        (builder().read_ahead(0), "read_ahead: must be between 1 and 10000"),
+        (builder().max_deliveries(0), "max_deliveries"),
         (builder().max_buffer_bytes(0), "max_buffer_bytes: must be at least 1"),
         (builder().max_connections(1), "max_connections: must be at least 2"),
         (builder().handler_timeout(Duration::ZERO), "handler_timeout: must be at least 1 ms"),
@@ -245,7 +244,7 @@ async fn rejects_invalid_settings() {
         (builder().coordinator("localhost:8080"), "must start with http:// or https://"),
         (builder().redis("localhost"), "not a redis URL"),
         (
-            builder().redis_settings(ConnectionSettings {
+            builder().redis(ConnectionSettings {
                 mode: RedisMode::Cluster,
                 ..ConnectionSettings::new(redis.url())
             }),
@@ -285,7 +284,7 @@ async fn health_reports_lag_and_stalls() {
     let blocked = Arc::new(AtomicBool::new(true));
     let (seen, wait) = (log.clone(), Arc::clone(&blocked));
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
-        .batch(2)
+        .read_ahead(2)
         .stalled_after(ms(300))
         .start(move |message: Message| {
             let (seen, wait) = (seen.clone(), Arc::clone(&wait));
@@ -389,7 +388,7 @@ async fn default_member_ids_are_unique() {
     let start = async || {
         let builder =
             Consumer::builder().coordinator(daemon.url()).redis(redis.url()).stream("orders").group("g");
-        builder.retry_backoff(ms(50)).start(recording_handler(&log)).await.unwrap()
+        builder.start(recording_handler(&log)).await.unwrap()
     };
     let (a, b) = (start().await, start().await);
     assert_ne!(a.member_id(), b.member_id());

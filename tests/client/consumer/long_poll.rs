@@ -41,22 +41,6 @@ async fn handoff_does_not_wait_for_heartbeat_interval() {
 }
 
 #[tokio::test]
-async fn zero_max_wait_disables_long_polling() {
-    let redis = RedisServer::start();
-    let daemon = with_interval(&redis, "200ms").start();
-    Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
-    let log = EventLog::default();
-    let builder = consumer_builder(&daemon, &redis, &log, "a").max_wait(Duration::ZERO);
-    let consumer = builder.start(recording_handler(&log)).await.unwrap();
-    wait_for_heartbeats(&consumer, 5).await;
-    assert_eq!(long_poll_count(&daemon.api()).await, 0);
-    consumer.stop().await;
-    let consumer = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
-    wait_until("long polls complete", async || long_poll_count(&daemon.api()).await > 2).await;
-    consumer.stop().await;
-}
-
-#[tokio::test]
 async fn keeps_shards_behind_proxy_with_short_timeout() {
     let redis = RedisServer::start();
     let daemon =

@@ -14,7 +14,7 @@ use crate::support::{
     wait_until_acked,
 };
 
-/// A full batch is 480 KiB, three times what the proxy forwards within the command timeout.
+/// A full batch is 480 KiB, more than the proxy forwards within the timeout of a read.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shrinks_batches_on_slow_network() {
     let (redis, daemon, _stream, log) = setup(1).await;
@@ -28,9 +28,8 @@ async fn shrinks_batches_on_slow_network() {
     proxy.limit_bandwidth(160 * 1024);
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .redis(proxy.redis_url())
-        .batch(64)
-        .block(ms(200))
-        .command_timeout(ms(900))
+        .read_ahead(64)
+        .command_timeout(ms(500))
         .start(recording_handler(&log))
         .await
         .unwrap();
@@ -64,8 +63,7 @@ async fn keeps_claimed_messages_in_order_across_disconnect() {
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .redis(proxy.redis_url())
         .command_timeout(ms(300))
-        .block(ms(300))
-        .redeliver_after(Duration::from_secs(600))
+        .max_retry_delay(Duration::from_secs(600))
         .start(move |message: Message| {
             let (seen, gated) = (seen.clone(), Arc::clone(&gated));
             async move {
@@ -133,7 +131,6 @@ async fn reads_nothing_after_lease_expiry() {
     let (redis, daemon, _stream, log) = setup_with(1, short_lease).await;
     let network = Proxy::start(daemon.port());
     let consumer = consumer_builder_at(network.http_url(), &redis, &log, "a")
-        .block(Duration::from_secs(60))
         .start(recording_handler(&log))
         .await
         .unwrap();

@@ -64,12 +64,12 @@ async fn failing_message_blocks_only_its_key_and_is_reported() {
 }
 
 #[tokio::test]
-async fn backoff_doubles_up_to_redeliver_after() {
+async fn backoff_doubles_up_to_max_retry_delay() {
     let (redis, daemon, _stream, log) = setup(1).await;
     add_keyed(&redis, ["a"]).await;
     let attempts = Arc::new(Mutex::new(Vec::new()));
     let recorded = Arc::clone(&attempts);
-    let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(ms(25)).redeliver_after(ms(100));
+    let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(ms(25)).max_retry_delay(ms(100));
     let handler = move |message: Message| {
         recorded.lock().unwrap().push((Instant::now(), message.last_error().map(str::to_owned)));
         std::future::ready(Err(format!("attempt {}", message.delivery_count())))
@@ -89,7 +89,7 @@ async fn revocation_ends_backoff_and_next_owner_keeps_order() {
     let (redis, daemon, _stream, log) = setup(1).await;
     add_keyed(&redis, ["a", "a", "b"]).await;
     let hour = Duration::from_secs(3_600);
-    let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(hour).redeliver_after(hour);
+    let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(hour).max_retry_delay(hour);
     let a = builder.drain_timeout(hour).start(failing_handler(&log, 0)).await.unwrap();
     log.wait_for_messages(2).await;
     let stopped = tokio::time::timeout(rsc_testkit::DEADLINE, a.stop()).await.unwrap();

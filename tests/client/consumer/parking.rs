@@ -78,7 +78,7 @@ async fn other_keys_pass_more_blocked_bytes_than_the_shard_may_buffer() {
         add(&redis, "blocked", 0..700, 10_000);
         add(&redis, "other", OTHER..OTHER + 10, 10_000);
         let blocker = Blocker::default();
-        let builder = consumer_builder(&daemon, &redis, &log, "a").concurrency(2).redeliver_after(ms(300));
+        let builder = consumer_builder(&daemon, &redis, &log, "a").concurrency(2).max_retry_delay(ms(300));
         let consumer = builder.start(blocker.handler(block)).await.unwrap();
         blocker.handled.wait_for_messages(10).await;
         wait_until("the blocked messages are parked", async || in_flight(&consumer).await <= 1).await;
@@ -99,7 +99,7 @@ async fn other_keys_pass_a_long_backlog_also_after_a_handoff() {
     let start = async |id, number| {
         add(&redis, "other", number..number + 1, 0);
         let started = Instant::now();
-        let builder = consumer_builder(&daemon, &redis, &log, id).redeliver_after(ms(200));
+        let builder = consumer_builder(&daemon, &redis, &log, id).max_retry_delay(ms(200));
         let consumer = builder.start(blocker.handler(Block::Fail)).await.unwrap();
         wait_until("the other key is handled", async || blocker.handled.numbers().contains(&number)).await;
         eprintln!("{id} passed the backlog in {:?}", started.elapsed());
@@ -127,8 +127,8 @@ async fn other_keys_pass_blocked_keys_whose_first_messages_exceed_the_budget() {
     }
     add(&redis, "other", OTHER..OTHER + 10, 10_000);
     let blocker = Blocker::default();
-    let builder = consumer_builder(&daemon, &redis, &log, "a").max_buffer_bytes(100_000).batch(4);
-    let builder = builder.retry_delay(ms(1)).redeliver_after(ms(20));
+    let builder = consumer_builder(&daemon, &redis, &log, "a").max_buffer_bytes(100_000).read_ahead(4);
+    let builder = builder.retry_delay(ms(1)).max_retry_delay(ms(20));
     let _consumer = builder.start(blocker.handler(Block::Fail)).await.unwrap();
     blocker.handled.wait_for_messages(10).await;
     blocker.unblock();
@@ -162,7 +162,7 @@ async fn key_continues_after_its_parked_messages_were_removed_by_hand() {
     let (redis, daemon, _stream, log) = setup(1).await;
     let ids = add_keyed(&redis, ["blocked"; 6]).await;
     let blocker = Blocker::default();
-    let builder = consumer_builder(&daemon, &redis, &log, "a").redeliver_after(ms(50));
+    let builder = consumer_builder(&daemon, &redis, &log, "a").max_retry_delay(ms(50));
     let consumer = builder.stalled_after(ms(1)).start(blocker.handler(Block::Fail)).await.unwrap();
     let wait_for_failure = async |id: &str| {
         wait_until("the message fails", async || consumer.health().await.to_string().contains(id)).await;
@@ -192,7 +192,7 @@ async fn message_left_pending_behind_many_parked_ones_is_redelivered() {
         std::future::ready(Err("out of stock".into()))
     };
     let builder = consumer_builder(&daemon, &redis, &log, "a").failure_mode(FailureMode::LeavePending);
-    let _consumer = builder.redeliver_after(ms(200)).start(handler).await.unwrap();
+    let _consumer = builder.max_retry_delay(ms(200)).start(handler).await.unwrap();
     log.wait_for_messages(1).await;
     let calls = redis.call_count("xpending");
     log.wait_for_messages(4).await;

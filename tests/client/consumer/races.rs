@@ -9,7 +9,7 @@ use tokio::sync::Semaphore;
 
 use crate::support::{
     EventLog, add_message, add_messages, consumer_builder, gated_handler, ms, pending_entries,
-    recording_handler, setup,
+    recording_handler, setup, setup_with,
 };
 
 /// Longer than any test.
@@ -30,8 +30,7 @@ fn with_short_timeouts(
     consumer_builder(daemon, redis, log, "a")
         .redis(proxy.redis_url())
         .command_timeout(ms(300))
-        .block(ms(100))
-        .redeliver_after(NEVER)
+        .max_retry_delay(NEVER)
 }
 
 /// The scan that recovers the messages must not redeliver a failed message early.
@@ -80,7 +79,7 @@ async fn recovers_own_read_executed_after_scan() {
     let (redis, daemon, _stream, log, proxy) = setup_with_proxy().await;
     let gate = Arc::new(Semaphore::new(0));
     let consumer = with_short_timeouts(&daemon, &redis, &log, &proxy)
-        .batch(1)
+        .read_ahead(1)
         .start(gated_handler(&log, &gate))
         .await
         .unwrap();
@@ -109,8 +108,8 @@ async fn recovers_previous_owners_late_read_in_order() {
     let (redis, daemon, _stream, log, _proxy) = setup_with_proxy().await;
     let gate = Arc::new(Semaphore::new(0));
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
-        .redeliver_after(NEVER)
-        .batch(1)
+        .max_retry_delay(NEVER)
+        .read_ahead(1)
         .start(gated_handler(&log, &gate))
         .await
         .unwrap();
@@ -142,7 +141,9 @@ async fn recovers_previous_owners_late_read_in_order() {
 /// Deleting a consumer name would discard its pending entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keeps_idle_consumer_name_that_becomes_active() {
-    let (redis, daemon, _stream, log, proxy) = setup_with_proxy().await;
+    // A name is removed once it has been idle for a lease.
+    let (redis, daemon, _stream, log) = setup_with(1, |daemon| daemon.lease(6_000, 20_000)).await;
+    let proxy = Proxy::start(redis.port());
     redis.command::<i64>(&["XGROUP", "CREATECONSUMER", "orders:0", "g", "old"]).await;
     add_messages(&redis, 1, 0..2).await;
     let gate = Arc::new(Semaphore::new(0));
@@ -150,8 +151,7 @@ async fn keeps_idle_consumer_name_that_becomes_active() {
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .redis(proxy.redis_url())
         .command_timeout(Duration::from_secs(20))
-        .remove_idle_consumers_after(ms(1))
-        .batch(1)
+        .read_ahead(1)
         .start(gated_handler(&log, &gate))
         .await
         .unwrap();

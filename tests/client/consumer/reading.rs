@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use rsc_client::consumer::{BoxError, DecodeError, FailureMode, Message};
 use rsc_protocol::FencingToken;
@@ -85,7 +84,7 @@ async fn leave_pending_redelivers_failed_messages_without_blocking_others() {
     let seen = log.clone();
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .failure_mode(FailureMode::LeavePending)
-        .redeliver_after(ms(200))
+        .max_retry_delay(ms(200))
         .start_decoded(
             |message: &Message| message.text("number").map(str::to_owned),
             move |number: String, message: Message| {
@@ -154,7 +153,7 @@ async fn does_not_redeliver_message_still_in_handler() {
     add_message(&redis, 0, 1).await;
     let seen = log.clone();
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
-        .redeliver_after(ms(50))
+        .max_retry_delay(ms(50))
         .start(move |message: Message| {
             let seen = seen.clone();
             async move {
@@ -177,32 +176,20 @@ async fn acks_only_after_dead_letter_is_stored() {
     let (redis, daemon, _stream, log) = setup(1).await;
     let id = add_message(&redis, 0, 7).await;
     add_message(&redis, 0, 8).await;
-    let hook_failures = Arc::new(AtomicU64::new(0));
-    let failures = Arc::clone(&hook_failures);
-    let consumer = consumer_builder(&daemon, &redis, &log, "a")
-        .redeliver_after(ms(50))
-        .dead_letters(2, move |message: Message| {
-            assert_eq!(message.text("number").unwrap(), "7");
-            failures.fetch_add(1, Ordering::Relaxed);
-            std::future::ready(Err(BoxError::from("archive unavailable")))
-        })
-        .start(failing_handler(&log, 7))
-        .await
-        .unwrap();
-    wait_until("the hook has failed twice", async || hook_failures.load(Ordering::Relaxed) >= 2).await;
+    redis.exec(&["SET", "orders:g:dlq", "not a stream"]);
+    let builder = |id| consumer_builder(&daemon, &redis, &log, id).max_retry_delay(ms(50)).max_deliveries(2);
+    let appends = redis.call_count("xadd");
+    let consumer = builder("a").start(failing_handler(&log, 7)).await.unwrap();
+    wait_until("storing has failed twice", async || redis.call_count("xadd") >= appends + 2).await;
     assert_eq!(log.numbers().iter().filter(|number| **number == 7).count(), 2, "the delivery limit is 2");
     consumer.stop().await;
-    assert_eq!(pending_entries(&redis, 0).await.len(), 2, "both stay pending while the hook fails");
-    let consumer = consumer_builder(&daemon, &redis, &log, "b")
-        .redeliver_after(ms(50))
-        .dead_letter_stream(2, "orders-dead")
-        .start(failing_handler(&log, 7))
-        .await
-        .unwrap();
+    assert_eq!(pending_entries(&redis, 0).await.len(), 2, "both stay pending while storing fails");
+    redis.exec(&["DEL", "orders:g:dlq"]);
+    let consumer = builder("b").start(failing_handler(&log, 7)).await.unwrap();
     wait_until_acked(&redis, 1).await;
     consumer.stop().await;
     type Entries = Vec<(String, Vec<String>)>;
-    let dead: Entries = redis.command(&["XRANGE", "orders-dead", "-", "+"]).await;
+    let dead: Entries = redis.command(&["XRANGE", "orders:g:dlq", "-", "+"]).await;
     assert_eq!(dead.len(), 1);
     assert_eq!(dead[0].1[..4], ["rsc-stream", "orders:0", "rsc-id", id.as_str()]);
     assert_eq!(dead[0].1[4..6], ["rsc-deliveries", "2"], "deliveries to a handler");
@@ -211,7 +198,7 @@ async fn acks_only_after_dead_letter_is_stored() {
 
 #[tokio::test]
 async fn claims_previous_owners_messages_first_and_removes_its_name() {
-    let (redis, daemon, _stream, log) = setup(1).await;
+    let (redis, daemon, _stream, log) = setup_with(1, short_lease).await;
     add_messages(&redis, 1, 0..300).await;
     for (name, count) in [("dead:1", "120"), ("dead:2", "80")] {
         let read: redis::Value = redis
@@ -221,8 +208,7 @@ async fn claims_previous_owners_messages_first_and_removes_its_name() {
     }
     redis.command::<i64>(&["XGROUP", "CREATECONSUMER", "orders:0", "g", "idle"]).await;
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
-        .batch(16)
-        .remove_idle_consumers_after(ms(1))
+        .read_ahead(16)
         .start(recording_handler(&log))
         .await
         .unwrap();
@@ -257,7 +243,7 @@ async fn busy_shard_does_not_starve_others() {
     }
     let seen = log.clone();
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
-        .batch(8)
+        .read_ahead(8)
         .start(move |message: Message| {
             let seen = seen.clone();
             async move {
@@ -282,9 +268,9 @@ async fn redeliveries_do_not_starve_new_messages() {
     add_messages(&redis, 1, 0..300).await;
     let seen = log.clone();
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
-        .batch(16)
+        .read_ahead(16)
         .failure_mode(FailureMode::LeavePending)
-        .redeliver_after(ms(50))
+        .max_retry_delay(ms(50))
         .start(move |message: Message| {
             let seen = seen.clone();
             async move {
@@ -310,16 +296,13 @@ async fn redeliveries_do_not_starve_new_messages() {
 async fn poison_message_does_not_dead_letter_prefetched_messages() {
     let (redis, daemon, _stream, log) = setup_with(1, short_lease).await;
     add_messages(&redis, 1, 0..20).await;
-    let dead = EventLog::default();
+    let dead_letters = || redis.query::<Vec<(String, Vec<String>)>>(&["XRANGE", "orders:g:dlq", "-", "+"]);
     // Each consumer is dropped while handling the first message, with the rest prefetched.
     for attempt in 0..5 {
-        let (seen, dead_lettered) = (log.clone(), dead.clone());
+        let seen = log.clone();
         let before = log.numbers().len();
         let consumer = consumer_builder(&daemon, &redis, &log, &format!("life-{attempt}"))
-            .dead_letters(3, move |message: Message| {
-                dead_lettered.record_delivery(&message);
-                std::future::ready(Ok::<(), BoxError>(()))
-            })
+            .max_deliveries(3)
             .start(move |message: Message| {
                 let seen = seen.clone();
                 async move {
@@ -333,7 +316,7 @@ async fn poison_message_does_not_dead_letter_prefetched_messages() {
             .await
             .unwrap();
         log.wait_for_messages(before + 1).await;
-        if dead.numbers().is_empty() {
+        if dead_letters().is_empty() {
             drop(consumer);
         } else {
             log.wait_for_messages(before + 19).await;
@@ -342,7 +325,9 @@ async fn poison_message_does_not_dead_letter_prefetched_messages() {
             break;
         }
     }
-    assert_eq!(dead.numbers(), [0]);
+    let numbers: Vec<String> =
+        dead_letters().into_iter().filter_map(|(_, mut fields)| fields.pop()).collect();
+    assert_eq!(numbers, ["0"]);
     let mut handled: Vec<u64> = log.numbers().into_iter().filter(|number| *number > 0).collect();
     handled.sort_unstable();
     assert_eq!(handled, (1..20).collect::<Vec<_>>());
@@ -372,11 +357,8 @@ async fn reports_progress_and_capacity() {
     let (redis, daemon, stream, log) = setup(1).await;
     let (first, second) = (add_message(&redis, 0, 1).await, add_message(&redis, 0, 2).await);
     let gate = Arc::new(tokio::sync::Semaphore::new(1));
-    let consumer = consumer_builder(&daemon, &redis, &log, "a")
-        .member_name("billing of shop 7")
-        .start(gated_handler(&log, &gate))
-        .await
-        .unwrap();
+    let consumer =
+        consumer_builder(&daemon, &redis, &log, "a").start(gated_handler(&log, &gate)).await.unwrap();
     let reported = async || {
         let path = "/coord/v1/monitoring/streams/orders/groups/g/members";
         stream.api.get(path).await.success()["members"][0].clone()
@@ -389,7 +371,7 @@ async fn reports_progress_and_capacity() {
     wait_until("the consumer is reported as busy", async || reported().await["activeConsumerWorkers"] == 1)
         .await;
     let row = reported().await;
-    assert_eq!((&row["memberName"], &row["runtimeMaxConcurrency"]), (&"billing of shop 7".into(), &1.into()));
+    assert_eq!(row["runtimeMaxConcurrency"], 1);
     assert_eq!(row["shardProgress"][0]["pendingCount"], 1, "{row}");
     assert_eq!(row["shardProgress"][0]["streamKey"], "orders:0");
     gate.add_permits(1);

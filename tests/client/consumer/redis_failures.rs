@@ -19,7 +19,7 @@ async fn survives_redis_restart() {
     let _stream = Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
     let log = EventLog::default();
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
-        .redeliver_after(ms(300))
+        .max_retry_delay(ms(300))
         .start(recording_handler(&log))
         .await
         .unwrap();
@@ -42,8 +42,7 @@ async fn survives_hung_redis() {
     let (redis, daemon, _stream, log) = setup_with(1, |daemon| daemon.lease(20_000, 20_000)).await;
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .command_timeout(ms(300))
-        .block(ms(300))
-        .redeliver_after(ms(500))
+        .max_retry_delay(ms(500))
         .start(recording_handler(&log))
         .await
         .unwrap();
@@ -125,8 +124,8 @@ async fn drains_backlog_while_redis_is_full() {
     let daemon = Daemon::redis(&redis).lease(20_000, 20_000).start();
     let start = async |id: &str| {
         consumer_builder(&daemon, &redis, &log, id)
-            .redeliver_after(ms(200))
-            .dead_letter_stream(1, "orders-dead")
+            .max_retry_delay(ms(200))
+            .max_deliveries(1)
             .start(failing_handler(&log, 199))
             .await
             .unwrap()
@@ -144,10 +143,10 @@ async fn drains_backlog_while_redis_is_full() {
     wait_until("the other shard is handed off", async || b.owned_shards().len() == 2).await;
     assert!(!log.shard_events().iter().any(|shard| shard.starts_with('!')), "{:?}", log.shard_events());
 
-    assert!(!redis.exists("orders-dead"));
+    assert!(!redis.exists("orders:g:dlq"));
     redis.exec(&["CONFIG", "SET", "maxmemory", "0"]);
     wait_until_acked(&redis, 2).await;
-    assert!(redis.exists("orders-dead"));
+    assert!(redis.exists("orders:g:dlq"));
     b.stop().await;
 }
 

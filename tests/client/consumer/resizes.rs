@@ -69,7 +69,7 @@ async fn failed_message_is_redelivered_while_its_key_is_held() {
     stream.scale(2).await;
     publish(&daemon, &redis, 1..40).await;
     let builder = consumer_builder(&daemon, &redis, &log, "a").failure_mode(FailureMode::LeavePending);
-    let consumer = builder.redeliver_after(ms(50)).start(failing_handler(&log, 0)).await.unwrap();
+    let consumer = builder.max_retry_delay(ms(50)).start(failing_handler(&log, 0)).await.unwrap();
     let others = || log.deliveries().into_iter().filter(|(number, _)| *number > 0).collect::<Vec<_>>();
     wait_until("the other keys are delivered", async || others().len() >= 38).await;
     log.wait_for_messages(log.numbers().len() + 2).await;

@@ -19,7 +19,7 @@ async fn watches_256_shards_with_three_connections() {
     for shard in 0..256 {
         redis.exec(&["XGROUP", "SETID", &format!("orders:{shard}"), "g", "$"]);
     }
-    let builder = consumer_builder(&daemon, &redis, &log, "a").block(ms(1_000));
+    let builder = consumer_builder(&daemon, &redis, &log, "a");
     let consumer = builder.start(recording_handler(&log)).await.unwrap();
     wait_until("idle shards are no longer polled", async || {
         let health = consumer.health().await;
@@ -31,13 +31,13 @@ async fn watches_256_shards_with_three_connections() {
     assert_eq!(redis.client_ports("rsc-consumer").await.len(), 3);
 }
 
-/// The next periodic read is later than the test's deadline.
+/// The message does not wait for the periodic read, which comes every 5 s.
 #[tokio::test]
 async fn message_wakes_idle_shard() {
     let (redis, daemon, _stream, log) =
         crate::support::setup_with(1, |daemon| daemon.lease(600_000, 600_000)).await;
     let never = Duration::from_secs(600);
-    let builder = consumer_builder(&daemon, &redis, &log, "a").block(never).redeliver_after(never);
+    let builder = consumer_builder(&daemon, &redis, &log, "a").max_retry_delay(never);
     let consumer = builder.start(recording_handler(&log)).await.unwrap();
     for (number, idle) in [(0, 2_600), (1, 300)] {
         // The first wait is longer than the command timeout.
@@ -46,7 +46,9 @@ async fn message_wakes_idle_shard() {
         })
         .await;
         add_message(&redis, 0, number).await;
+        let added_at = std::time::Instant::now();
         wait_until("the message is handled", async || log.numbers().contains(&number)).await;
+        assert!(added_at.elapsed() < ms(2_000), "handled after {:?}", added_at.elapsed());
     }
     assert_eq!(consumer.stop().await.drained, [0]);
 }

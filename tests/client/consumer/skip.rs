@@ -60,7 +60,7 @@ fn abandon_messages(redis: &RedisServer) {
 async fn operator_finds_skips_and_redrives_a_failing_message() {
     let (redis, daemon, _stream, log) = setup(1).await;
     let ids = add_keyed(&redis, ["secret", "secret", "secret", "secret", "other"]).await;
-    let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(HOUR).redeliver_after(HOUR);
+    let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(HOUR).max_retry_delay(HOUR);
     let consumer = builder.start(failing_handler(&log, 0)).await.unwrap();
     let row =
         wait_for_row(&daemon, |row| row.state == KeyState::Failing && row.queue_length == Some(4)).await;
@@ -109,7 +109,7 @@ async fn manual_xack_ends_a_long_delay() {
             _ => Ok(()),
         })
     };
-    let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(HOUR).redeliver_after(HOUR);
+    let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(HOUR).max_retry_delay(HOUR);
     let _consumer = builder.start(handler).await.unwrap();
     log.wait_for_messages(2).await;
     redis.exec(&["XACK", "orders:0", "g", &ids[0], &ids[1]]);
@@ -146,7 +146,7 @@ async fn lists_and_skips_a_message_that_was_left_pending() {
     let (redis, daemon, _stream, log) = setup(1).await;
     let ids = add_keyed(&redis, ["a", "a"]).await;
     let builder = consumer_builder(&daemon, &redis, &log, "a").failure_mode(FailureMode::LeavePending);
-    let _consumer = builder.redeliver_after(HOUR).start(failing_handler(&log, 0)).await.unwrap();
+    let _consumer = builder.max_retry_delay(HOUR).start(failing_handler(&log, 0)).await.unwrap();
     wait_for_row(&daemon, |row| row.last_error.as_deref() == Some("out of stock")).await;
     skip(&daemon, &ids[0]).await.success();
     wait_until_acked(&redis, 1).await;
@@ -169,7 +169,7 @@ async fn next_owner_follows_a_skip_but_not_one_from_before_a_replay() {
 async fn skip_unblocks_a_scale_in() {
     let (redis, daemon, stream, log) = setup(2).await;
     let id: String = redis.query(&["XADD", "orders:1", "*", "rsc-key", "a", "number", "0"]);
-    let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(ms(20)).redeliver_after(ms(20));
+    let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(ms(20)).max_retry_delay(ms(20));
     let _consumer = builder.start(failing_handler(&log, 0)).await.unwrap();
     stream.scale(1).await;
     wait_for_row(&daemon, |row| row.state == KeyState::Failing).await;
@@ -234,7 +234,7 @@ async fn keeps_all_of_a_large_message_and_needs_nothing_of_a_deleted_one() {
 async fn skips_on_a_paused_shard() {
     let (redis, daemon, _stream, log) = setup(1).await;
     let ids = add_keyed(&redis, ["a", "a"]).await;
-    let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(HOUR).redeliver_after(HOUR);
+    let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(HOUR).max_retry_delay(HOUR);
     let _consumer = builder.start(failing_handler(&log, 0)).await.unwrap();
     wait_for_row(&daemon, |row| row.state == KeyState::Failing).await;
     rsc(&daemon, "pause orders g --reason r").await;
@@ -254,7 +254,7 @@ async fn seek_replays_a_skipped_message_which_can_be_skipped_again() {
     rsc(&daemon, "seek orders g --to earliest --reason r").await;
     // A client that does not follow skips makes the message pending again.
     abandon_messages(&redis);
-    let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(ms(20)).redeliver_after(ms(20));
+    let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(ms(20)).max_retry_delay(ms(20));
     let _consumer = builder.start(failing_handler(&log, 0)).await.unwrap();
     wait_for_row(&daemon, |row| row.state == KeyState::Failing).await;
     skip(&daemon, &ids[0]).await.success();
@@ -274,7 +274,7 @@ async fn skips_the_message_that_fails_a_batch_handler() {
         }
         std::future::ready(if is_faulty { Err("out of stock") } else { Ok(()) })
     };
-    let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(ms(20)).redeliver_after(ms(20));
+    let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(ms(20)).max_retry_delay(ms(20));
     let _consumer = builder.start_batched(10, handler).await.unwrap();
     wait_for_row(&daemon, |row| row.state == KeyState::Failing).await;
     skip(&daemon, &ids[0]).await.success();

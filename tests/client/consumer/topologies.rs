@@ -12,12 +12,12 @@ use crate::support::EventLog;
 fn consumer(daemon: &Daemon, redis: ConnectionSettings) -> ConsumerBuilder {
     Consumer::builder()
         .coordinator(daemon.url())
-        .redis_settings(redis)
+        .redis(redis)
         .stream("orders")
         .group("g")
         .member_id("a")
         .concurrency(2)
-        .redeliver_after(std::time::Duration::from_secs(1))
+        .max_retry_delay(std::time::Duration::from_secs(1))
 }
 
 async fn start(builder: ConsumerBuilder, log: &EventLog) -> Consumer {

@@ -13,7 +13,7 @@ use crate::delivery::harness::{Deployment, HandlerCall, Outcome, Servers};
 const SHARD_COUNTS: [u32; 4] = [2, 5, 8, 6];
 const OTHER_KEYS: u32 = 30;
 const MESSAGES_PER_KEY_AND_LAYOUT: u32 = 10;
-const ARGUMENTS: [&str; 4] = ["--concurrency", "4", "--redeliver-after", "300ms"];
+const ARGUMENTS: [&str; 4] = ["--concurrency", "4", "--max-retry-delay", "300ms"];
 
 fn timing(daemon: DaemonBuilder) -> DaemonBuilder {
     daemon

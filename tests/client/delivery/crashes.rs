@@ -281,7 +281,7 @@ async fn order_check_fails_if_unordered_stream_is_resized() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn order_check_fails_if_retries_are_not_in_place() {
-    let arguments = ["--fail-every", "100", "--failure-mode", "leave-pending", "--redeliver-after", "200ms"];
+    let arguments = ["--fail-every", "100", "--failure-mode", "leave-pending", "--max-retry-delay", "200ms"];
     let mut deployment = Deployment::start(1, 2, DaemonBuilder::long_lease, &arguments).await;
     deployment.consumers.start();
     let publisher = deployment.publish(Load { max_messages: 3_000, ..load(50, 3_000) }).await;

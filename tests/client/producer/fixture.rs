@@ -49,7 +49,7 @@ pub(super) async fn builder_with_ttl(
         lines.get_mut().write_all(response.as_bytes()).await.unwrap();
     });
     let builder = Producer::builder().coordinator(url).redis(redis.url()).stream("orders");
-    builder.request_timeout(DEADLINE).command_timeout(DEADLINE).publish_timeout(DEADLINE)
+    builder.command_timeout(DEADLINE).publish_timeout(DEADLINE)
 }
 
 pub(super) async fn start(redis: &RedisServer, layout: Option<ShardLayout>) -> Producer {

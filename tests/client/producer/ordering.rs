@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use redis::streams::StreamRangeReply;
-use rsc_client::producer::{Producer, PublishError, Trim};
+use rsc_client::producer::{Producer, PublishError};
 use rsc_protocol::envelope;
 use rsc_protocol::hash::shard_of;
 use rsc_testkit::{Proxy, wait_until};
@@ -111,7 +111,7 @@ async fn close_waits_for_a_resend_and_skips_cancelled_messages() {
 async fn bad_message_does_not_fail_its_neighbours() {
     let redis = start_redis();
     let wide = |number, fields| (1..fields).fold(message(number), |message, _| message.field("f", "v"));
-    let producer = builder(&redis, Some(SINGLE)).await.trim(Trim::max_len(100)).start().await.unwrap();
+    let producer = builder(&redis, Some(SINGLE)).await.max_len(100).start().await.unwrap();
     let messages = vec![message(0), wide(1, 3_901), message(2).field(envelope::EPOCH, "1"), wide(3, 3_900)];
     let outcomes = producer.publish_batch(messages).await;
     assert!(
@@ -209,22 +209,6 @@ async fn reports_full_shard_and_full_memory_on_both_kinds_of_stream() {
         assert!(matches!(error, PublishError::OutOfMemory { .. }), "{error}");
         let epoch = layout.map(|layout| layout.epoch);
         assert_eq!(stored(&redis, 0), [0, 1].map(|number| ("key".to_owned(), epoch, number)));
-    }
-}
-
-/// Redis 6.2.6 compares the IDs within a node by a 32-bit difference in an exact `MINID` trim.
-#[tokio::test]
-async fn exact_trim_by_age_keeps_newer_messages() {
-    for layout in [None, Some(SINGLE)] {
-        let redis = start_redis();
-        let (seconds, _): (u64, u64) = redis.query(&["TIME"]);
-        for (number, age) in [("0", 30 * 24 * 3_600), ("1", 60)] {
-            redis.exec(&["XADD", "orders:0", &format!("{}000-0", seconds - age), "number", number]);
-        }
-        let trim = Trim::older_than(Duration::from_secs(3_600)).exactly();
-        let producer = builder(&redis, layout).await.trim(trim).start().await.unwrap();
-        publish(&producer, "key", 2).await.unwrap();
-        assert_eq!(numbers(&redis), [1, 2]);
     }
 }
 

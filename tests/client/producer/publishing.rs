@@ -337,11 +337,7 @@ async fn starts_before_coordinator() {
     stream(&daemon, 2).await;
     let proxy = Proxy::start(daemon.port());
     proxy.set_upstream(None);
-    let producer = builder(&format!("http://127.0.0.1:{}", proxy.port()), &redis)
-        .request_timeout(Duration::from_millis(300))
-        .start()
-        .await
-        .unwrap();
+    let producer = builder(&format!("http://127.0.0.1:{}", proxy.port()), &redis).start().await.unwrap();
     assert!(!producer.health().can_route());
     proxy.set_upstream(Some(daemon.port()));
     wait_until("the producer publishes", async || publish(&producer, 1).await.is_ok()).await;

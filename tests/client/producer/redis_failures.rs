@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
-use rsc_client::producer::{Message, Producer, ProducerBuilder, PublishError, Trim};
+use rsc_client::producer::{Message, Producer, ProducerBuilder, PublishError};
 use rsc_client::{ConnectionSettings, RedisMode, StartError};
 use rsc_protocol::hash::shard_of;
 use rsc_protocol::keys::{fence_key, shard_key};
@@ -200,28 +200,23 @@ async fn rejects_messages_beyond_capacity() {
 async fn trims_by_length_and_age() {
     let fixture = Fixture::new(RedisServer::start(), "1h").await;
     let many = || (0..500).map(|_| Message::new("key").field("field", "value")).collect();
-    let all_published = async |trim: Option<Trim>| {
-        let builder = fixture.builder();
-        let builder = match trim {
-            Some(trim) => builder.trim(trim),
-            None => builder,
-        };
+    let all_published = async |builder: ProducerBuilder| {
         let producer = builder.start().await.unwrap();
         let outcomes = producer.publish_batch(many()).await;
         assert!(outcomes.iter().all(Result::is_ok), "{:?}", outcomes.iter().find(|it| it.is_err()));
         fixture.length().await
     };
-    assert_eq!(all_published(None).await, 500);
-    assert_eq!(all_published(Some(Trim::max_len(10).exactly())).await, 10);
-    let about = all_published(Some(Trim::max_len(200))).await;
+    assert_eq!(all_published(fixture.builder()).await, 500);
+    let about = all_published(fixture.builder().max_len(200)).await;
     assert!((200..500).contains(&about), "{about}");
-    let recent = all_published(Some(Trim::older_than(Duration::from_secs(3_600)).exactly())).await;
-    assert_eq!(recent, about + 500);
-    // Only the entry with an old ID is trimmed.
-    fixture.redis.command::<u64>(&["DEL", "orders:0"]).await;
-    fixture.redis.command::<String>(&["XADD", "orders:0", "1000-0", "field", "old"]).await;
-    let left = all_published(Some(Trim::older_than(Duration::from_secs(3_600)).exactly())).await;
-    assert_eq!(left, 500);
+    let by_age = || fixture.builder().max_age(Duration::from_secs(3_600));
+    assert_eq!(all_published(by_age()).await, about + 500);
+    // Redis trims whole nodes of 100 messages.
+    fixture.redis.exec(&["DEL", "orders:0"]);
+    for sequence in 0..100 {
+        fixture.redis.exec(&["XADD", "orders:0", &format!("1000-{sequence}"), "field", "old"]);
+    }
+    assert_eq!(all_published(by_age()).await, 500);
 }
 
 #[tokio::test]
@@ -294,12 +289,13 @@ async fn rejects_invalid_settings() {
     let fixture = Fixture::new(RedisServer::start(), "1h").await;
     let mut cluster = ConnectionSettings::new(fixture.redis.url());
     cluster.mode = RedisMode::Cluster;
-    let error = fixture.builder().redis_settings(cluster).start().await.unwrap_err();
+    let error = fixture.builder().redis(cluster).start().await.unwrap_err();
     assert!(matches!(error, StartError::Redis(_)) && error.to_string().contains("cluster"), "{error}");
-    let wrong: [(ProducerBuilder, &str); 7] = [
-        (fixture.builder().trim(Trim::max_len(0)), "trim"),
-        (fixture.builder().trim(Trim::older_than(Duration::ZERO)), "trim"),
-        (fixture.builder().capacity(1).trim(Trim::max_len(1)), "capacity"),
+    let wrong: [(ProducerBuilder, &str); 8] = [
+        (fixture.builder().max_len(0), "max_len"),
+        (fixture.builder().max_age(Duration::ZERO), "max_age"),
+        (fixture.builder().max_len(1).max_age(Duration::MAX), "max_age"),
+        (fixture.builder().capacity(1).max_len(1), "capacity"),
         (fixture.builder().capacity(0), "capacity"),
         (fixture.builder().command_timeout(Duration::ZERO), "command_timeout"),
         (Producer::builder().redis(fixture.redis.url()).stream("a").group("b"), "coordinator"),
@@ -368,7 +364,7 @@ async fn publish_during_slot_migration(
     let builder = || {
         Producer::builder()
             .coordinator(daemon.url())
-            .redis_settings(settings.clone())
+            .redis(settings.clone())
             .stream(stream)
             .publish_timeout(DEADLINE)
     };

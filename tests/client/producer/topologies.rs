@@ -20,7 +20,7 @@ const SLACK: Duration = Duration::from_secs(4);
 fn builder(daemon: &Daemon, redis: ConnectionSettings) -> ProducerBuilder {
     Producer::builder()
         .coordinator(daemon.url())
-        .redis_settings(redis)
+        .redis(redis)
         .stream("orders")
         .group("billing")
         .command_timeout(COMMAND_TIMEOUT)

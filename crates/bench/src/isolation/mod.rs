@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use rsc_client::Credentials;
 use rsc_client::consumer::{BoxError, Consumer, Message, Shard};
 use rsc_protocol::auth::LoginResponse;
 use rsc_protocol::keys::shard_key;
@@ -163,7 +164,7 @@ async fn consume(
     let observed = Arc::clone(observed);
     let consumer = Consumer::builder()
         .coordinator(format!("http://127.0.0.1:{port}"))
-        .bearer_token(token)
+        .credentials(Credentials::token(token))
         .redis(redis.url())
         .stream(stream)
         .group(stream)

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use redis::aio::MultiplexedConnection;
+use rsc_client::Credentials;
 use rsc_client::consumer::{BoxError, Consumer, Message};
 use rsc_client::producer::Producer;
 use rsc_client::{ConnectionSettings, RedisMode};
@@ -125,8 +126,9 @@ impl Target {
         let routing: ProducerRouting = serde_json::from_slice(routing.body())?;
         let layout = routing.layout.context("the stream is not ordered")?;
         let coordinator = format!("http://127.0.0.1:{port}");
-        let producer = Producer::builder().coordinator(&coordinator).basic_auth("bench", "bench");
-        let producer = producer.redis_settings(redis.clone()).stream(&stream).start().await?;
+        let producer =
+            Producer::builder().coordinator(&coordinator).credentials(Credentials::basic("bench", "bench"));
+        let producer = producer.redis(redis.clone()).stream(&stream).start().await?;
         Ok(Target { stream, layout, redis, loops, coordinator, producer })
     }
 
@@ -196,8 +198,10 @@ impl Target {
             return Ok(Reader::Plain { _loops: loops });
         }
         let recorder = Arc::clone(recorder);
-        let builder = Consumer::builder().coordinator(&self.coordinator).basic_auth("bench", "bench");
-        let builder = builder.redis_settings(self.redis.clone()).stream(&self.stream).group(GROUP);
+        let builder = Consumer::builder()
+            .coordinator(&self.coordinator)
+            .credentials(Credentials::basic("bench", "bench"));
+        let builder = builder.redis(self.redis.clone()).stream(&self.stream).group(GROUP);
         let handler = move |message: Message| {
             recorder.count(message.fields());
             std::future::ready(Ok::<(), BoxError>(()))

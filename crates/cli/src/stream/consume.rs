@@ -29,8 +29,6 @@ use crate::process::signals::Signals;
 
 /// The exit code when shards were abandoned or their release was not confirmed.
 const EXIT_UNCLEAN: u8 = 3;
-/// The delivery limit if only `--dead-letter-stream` is given.
-const DEFAULT_MAX_DELIVERIES: u64 = 5;
 /// The number of requests at the same time if only `--forward` is given.
 const DEFAULT_FORWARD_CONCURRENCY: u32 = 16;
 
@@ -71,9 +69,6 @@ pub struct ConsumeArguments {
     /// the lease [default: none]
     #[arg(long, value_name = "DIRECTORY", conflicts_with = "forward")]
     state_dir: Option<PathBuf>,
-    /// Display name for monitoring [default: none]
-    #[arg(long, value_name = "NAME")]
-    member_name: Option<String>,
     /// Number of messages handled at the same time [default: 16 with --forward, otherwise 1]
     #[arg(long, value_name = "N")]
     concurrency: Option<u32>,
@@ -83,16 +78,13 @@ pub struct ConsumeArguments {
     /// Maximum number of messages read ahead per shard [default: 128, and up to 10000 while all
     /// buffered keys are busy]
     #[arg(long, value_name = "N")]
-    batch: Option<usize>,
+    read_ahead: Option<usize>,
     /// Memory for messages that are read ahead or being handled
     #[arg(long, value_name = "SIZE", default_value = "64MiB")]
     max_buffer_bytes: ByteSize,
     /// Maximum number of connections to each Redis node; a single server needs three
     #[arg(long, value_name = "N", default_value_t = 16)]
     max_connections: usize,
-    /// How long to wait for a message before checking an idle shard again
-    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = humantime::parse_duration)]
-    block: Duration,
     /// Simulated processing time per message
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = humantime::parse_duration)]
     handler_delay: Duration,
@@ -110,7 +102,7 @@ pub struct ConsumeArguments {
     retry_delay: Duration,
     /// Longest delay before a failed message is retried
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = humantime::parse_duration)]
-    redeliver_after: Duration,
+    max_retry_delay: Duration,
     /// How long a handler may keep running after its shard is revoked
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = humantime::parse_duration)]
     drain_timeout: Duration,
@@ -120,29 +112,13 @@ pub struct ConsumeArguments {
     /// Action for failed messages
     #[arg(long, value_enum, default_value_t = FailureModeArg::RetryInPlace)]
     failure_mode: FailureModeArg,
-    /// Maximum duration of a heartbeat long poll; 0s disables it [default: the coordinator's limit]
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
-    max_wait: Option<Duration>,
     /// Time after which a running handler is logged as slow
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = humantime::parse_duration)]
     stalled_after: Duration,
     /// Timeout of a Redis command
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = humantime::parse_duration)]
     command_timeout: Duration,
-    /// Timeout of a heartbeat, capped at a third of the lease
-    #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = humantime::parse_duration)]
-    request_timeout: Duration,
-    /// Delay after the first failed heartbeat
-    #[arg(long, value_name = "DURATION", default_value = "500ms", value_parser = humantime::parse_duration)]
-    retry_backoff: Duration,
-    /// Idle time after which unused Redis consumer names are deleted
-    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = humantime::parse_duration)]
-    remove_idle_consumers_after: Duration,
-    /// Stream for dead letters [default: STREAM:GROUP:dlq]
-    #[arg(long, value_name = "KEY")]
-    dead_letter_stream: Option<String>,
-    /// Dead-letter a message after N failed deliveries [default: 5 with --dead-letter-stream,
-    /// otherwise retry forever]
+    /// Move a message to STREAM:GROUP:dlq after N failed deliveries [default: retry forever]
     #[arg(long, value_name = "N")]
     max_deliveries: Option<u64>,
     /// Exit after handling N messages [default: no limit]
@@ -179,7 +155,7 @@ enum AckModeArg {
 enum FailureModeArg {
     /// Retry with backoff while later messages with the same key wait
     RetryInPlace,
-    /// Continue with later messages and retry after --redeliver-after, out of order
+    /// Continue with later messages and retry after --max-retry-delay, out of order
     LeavePending,
     /// Like leave-pending, but release the message to the group
     Xnack,
@@ -410,7 +386,7 @@ fn builder(arguments: &ConsumeArguments) -> ConsumerBuilder {
     let connection = &arguments.connection;
     let default_concurrency = if arguments.forward.is_some() { DEFAULT_FORWARD_CONCURRENCY } else { 1 };
     let mut builder = Consumer::builder()
-        .redis_settings(connection.redis("rsc-consume"))
+        .redis(connection.redis("rsc-consume"))
         .stream(&arguments.stream)
         .group(&arguments.group)
         .concurrency(arguments.concurrency.unwrap_or(default_concurrency))
@@ -422,14 +398,10 @@ fn builder(arguments: &ConsumeArguments) -> ConsumerBuilder {
         .max_connections(arguments.max_connections)
         .handler_timeout(arguments.handler_timeout)
         .retry_delay(arguments.retry_delay)
-        .block(arguments.block)
-        .redeliver_after(arguments.redeliver_after)
+        .max_retry_delay(arguments.max_retry_delay)
         .drain_timeout(arguments.drain_timeout)
         .stalled_after(arguments.stalled_after)
         .command_timeout(arguments.command_timeout)
-        .request_timeout(arguments.request_timeout)
-        .retry_backoff(arguments.retry_backoff)
-        .remove_idle_consumers_after(arguments.remove_idle_consumers_after)
         .ack_mode(match arguments.ack_mode {
             AckModeArg::Auto => AckMode::Auto,
             AckModeArg::Xack => AckMode::Xack,
@@ -452,20 +424,13 @@ fn builder(arguments: &ConsumeArguments) -> ConsumerBuilder {
     if let Some(path) = &arguments.state_dir {
         builder = builder.state_dir(path);
     }
-    if let Some(name) = &arguments.member_name {
-        builder = builder.member_name(name);
+    if let Some(messages) = arguments.read_ahead {
+        builder = builder.read_ahead(messages);
     }
-    if let Some(duration) = arguments.max_wait {
-        builder = builder.max_wait(duration);
+    if let Some(max_deliveries) = arguments.max_deliveries {
+        builder = builder.max_deliveries(max_deliveries);
     }
-    if let Some(messages) = arguments.batch {
-        builder = builder.batch(messages);
-    }
-    match (&arguments.dead_letter_stream, arguments.max_deliveries) {
-        (Some(key), max) => builder.dead_letter_stream(max.unwrap_or(DEFAULT_MAX_DELIVERIES), key),
-        (None, Some(max)) => builder.max_deliveries(max),
-        (None, None) => builder,
-    }
+    builder
 }
 
 /// Logs each assignment, revocation and loss of a shard.

@@ -35,9 +35,8 @@ pub(crate) fn start_error(error: StartError) -> anyhow::Error {
     let message = match error {
         StartError::InvalidSetting { setting, reason } => {
             let flag = match setting {
-                "bearer_token" => "token",
+                "credentials" => "token",
                 "redis" => "redis-url",
-                "trim" => "max-len",
                 setting => &setting.replace('_', "-"),
             };
             format!("--{flag}: {reason}")

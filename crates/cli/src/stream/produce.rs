@@ -10,7 +10,7 @@ use anyhow::Context;
 use clap::Args;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
-use rsc_client::producer::{Message, Producer, PublishError, Published, Trim};
+use rsc_client::producer::{Message, Producer, PublishError, Published};
 use rsc_protocol::pluralize;
 use serde::Serialize;
 use tokio::time::Instant;
@@ -424,7 +424,7 @@ impl RateLimiter {
 fn builder(arguments: &ProduceArguments) -> rsc_client::producer::ProducerBuilder {
     let connection = &arguments.connection;
     let mut builder = Producer::builder()
-        .redis_settings(connection.redis("rsc-produce"))
+        .redis(connection.redis("rsc-produce"))
         .stream(&arguments.stream)
         .publish_timeout(arguments.publish_timeout)
         .command_timeout(arguments.command_timeout);
@@ -438,7 +438,7 @@ fn builder(arguments: &ProduceArguments) -> rsc_client::producer::ProducerBuilde
         builder = builder.coordinator_ca_file(path);
     }
     if let Some(messages) = arguments.max_len {
-        builder = builder.trim(Trim::max_len(messages));
+        builder = builder.max_len(messages);
     }
     if let Some(messages) = arguments.capacity {
         builder = builder.capacity(messages);

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use rsc_protocol::GroupKey;
-use rsc_protocol::keys::{dead_letter_key, shard_key};
+use rsc_protocol::keys::shard_key;
 use rsc_protocol::names::check_member_id;
 use rsc_redis::{CommandError, ConnectionSettings, RedisClientError};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
-use super::context::{Context, DeadLetterSink, RedisActivity};
+use super::context::{Context, RedisActivity};
 use super::handle::{Callbacks, Consumer, Receiver, Shard};
 use super::identity_file::Role;
 use super::incarnation::Incarnation;
@@ -28,7 +28,7 @@ use crate::transport::coordinator::{CoordinatorClient, CoordinatorSettings};
 use crate::transport::redis::{Capabilities, Redis};
 
 const MAX_CONCURRENCY: u32 = 1_000;
-const MAX_BATCH: usize = 10_000;
+const MAX_READ_AHEAD: usize = 10_000;
 /// The delay between attempts to ask Redis for a required command.
 const DETECTION_RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -44,7 +44,6 @@ pub struct ConsumerBuilder {
     has_member_id: bool,
     state_dir: Option<PathBuf>,
     callbacks: Callbacks,
-    dead_letters: Option<DeadLetterSink>,
 }
 
 impl Consumer {
@@ -57,33 +56,26 @@ impl Consumer {
             group: String::new(),
             options: Options {
                 member_id: random_member_id(),
-                member_name: None,
                 concurrency: 1,
                 order: Order::default(),
-                batch: 128,
-                max_buffered: MAX_BATCH,
+                read_ahead: 128,
+                max_buffered: MAX_READ_AHEAD,
                 max_buffer_bytes: 64 << 20,
                 max_connections: 16,
                 handler_timeout: Duration::from_secs(300),
                 retry_delay: Duration::from_millis(250),
-                block: Duration::from_secs(5),
                 drain_timeout: Duration::from_secs(30),
-                redeliver_after: Duration::from_secs(30),
+                max_retry_delay: Duration::from_secs(30),
                 max_deliveries: None,
                 ack_mode: AckMode::default(),
                 failure_mode: FailureMode::default(),
-                remove_idle_consumers_after: Duration::from_secs(600),
                 stalled_after: Duration::from_secs(30),
                 command_timeout: Duration::from_secs(2),
-                request_timeout: Duration::from_secs(2),
-                retry_backoff: Duration::from_millis(500),
-                max_wait: Duration::MAX,
                 suspended_because: None,
             },
             has_member_id: false,
             state_dir: None,
             callbacks: Callbacks::default(),
-            dead_letters: None,
         }
     }
 }
@@ -104,33 +96,18 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Authenticates with [`Credentials::token`].
-    pub fn bearer_token(self, token: impl Into<String>) -> Self {
-        self.credentials(Credentials::token(token))
-    }
-
-    /// Authenticates with [`Credentials::basic`].
-    pub fn basic_auth(self, username: impl Into<String>, password: impl Into<String>) -> Self {
-        self.credentials(Credentials::basic(username, password))
-    }
-
     /// Sets the PEM file of CAs trusted for `https://` coordinators. Default: the system roots.
     pub fn coordinator_ca_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.coordinator.ca_file = Some(path.into());
         self
     }
 
-    /// Connects to a standalone Redis, such as `redis://user:password@127.0.0.1:6379/0`.
+    /// Sets the Redis to connect to: a URL, such as `redis://user:password@127.0.0.1:6379/0`, or
+    /// [`ConnectionSettings`] for Cluster, Sentinel, a password file or custom TLS.
     ///
     /// Use `rediss://` for TLS.
-    pub fn redis(mut self, url: impl Into<String>) -> Self {
-        self.redis = Some(ConnectionSettings::new(url));
-        self
-    }
-
-    /// Sets the full Redis connection settings, for Cluster, Sentinel, a password file or custom TLS.
-    pub fn redis_settings(mut self, settings: ConnectionSettings) -> Self {
-        self.redis = Some(settings);
+    pub fn redis(mut self, redis: impl Into<ConnectionSettings>) -> Self {
+        self.redis = Some(redis.into());
         self
     }
 
@@ -170,12 +147,6 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Sets a display name for monitoring. Default: none.
-    pub fn member_name(mut self, name: impl Into<String>) -> Self {
-        self.options.member_name = Some(name.into());
-        self
-    }
-
     /// Sets how many handler calls run at the same time, from 1 to 1000. Default: 1.
     ///
     /// It does not affect how many shards the consumer is assigned.
@@ -194,8 +165,8 @@ impl ConsumerBuilder {
     ///
     /// By default a shard reads 128 messages ahead, and up to 10000 while handlers are idle because
     /// all buffered keys are busy. Messages behind a blocked key stay in Redis and do not count.
-    pub fn batch(mut self, messages: usize) -> Self {
-        self.options.batch = messages;
+    pub fn read_ahead(mut self, messages: usize) -> Self {
+        self.options.read_ahead = messages;
         self.options.max_buffered = messages;
         self
     }
@@ -221,18 +192,11 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Sets how long a handler or dead-letter hook may run. Default: 5 min.
+    /// Sets how long a handler may run. Default: 5 min.
     ///
     /// After that it is cancelled, which counts as a failure.
     pub fn handler_timeout(mut self, duration: Duration) -> Self {
         self.options.handler_timeout = duration;
-        self
-    }
-
-    /// Sets how long the consumer waits for a message before it checks an idle shard again.
-    /// Default: 5 s.
-    pub fn block(mut self, duration: Duration) -> Self {
-        self.options.block = duration;
         self
     }
 
@@ -247,7 +211,7 @@ impl ConsumerBuilder {
 
     /// Sets the delay before the first retry of a failed message. Default: 250 ms.
     ///
-    /// It doubles with each attempt, up to [`redeliver_after`](Self::redeliver_after).
+    /// It doubles with each attempt, up to [`max_retry_delay`](Self::max_retry_delay).
     pub fn retry_delay(mut self, duration: Duration) -> Self {
         self.options.retry_delay = duration;
         self
@@ -256,8 +220,8 @@ impl ConsumerBuilder {
     /// Sets the longest delay before a failed message is retried. Default: 30 s.
     ///
     /// [`FailureMode::LeavePending`] and [`FailureMode::Xnack`] always wait this long.
-    pub fn redeliver_after(mut self, duration: Duration) -> Self {
-        self.options.redeliver_after = duration;
+    pub fn max_retry_delay(mut self, duration: Duration) -> Self {
+        self.options.max_retry_delay = duration;
         self
     }
 
@@ -268,27 +232,6 @@ impl ConsumerBuilder {
     /// envelope"). A crash between the write and the acknowledgement duplicates it.
     pub fn max_deliveries(mut self, max_deliveries: u64) -> Self {
         self.options.max_deliveries = Some(max_deliveries);
-        self
-    }
-
-    /// Like [`max_deliveries`](Self::max_deliveries), but passes the message to `hook`.
-    ///
-    /// The message is acknowledged once `hook` succeeds, so the hook should store it durably.
-    pub fn dead_letters<F, R, E>(mut self, max_deliveries: u64, hook: F) -> Self
-    where
-        F: Fn(Message) -> R + Send + Sync + 'static,
-        R: Future<Output = Result<(), E>> + Send + 'static,
-        E: Into<BoxError>,
-    {
-        self.options.max_deliveries = Some(max_deliveries);
-        self.dead_letters = Some(DeadLetterSink::Hook(boxed_handler(hook)));
-        self
-    }
-
-    /// Like [`max_deliveries`](Self::max_deliveries), but moves the message to the stream `key`.
-    pub fn dead_letter_stream(mut self, max_deliveries: u64, key: impl Into<String>) -> Self {
-        self.options.max_deliveries = Some(max_deliveries);
-        self.dead_letters = Some(DeadLetterSink::Stream(key.into()));
         self
     }
 
@@ -339,14 +282,6 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Sets the idle time after which unused Redis consumer names are deleted. Default: 10 min.
-    ///
-    /// A name that still has pending messages is kept.
-    pub fn remove_idle_consumers_after(mut self, duration: Duration) -> Self {
-        self.options.remove_idle_consumers_after = duration;
-        self
-    }
-
     /// Sets the time after which a running handler is logged as slow, and [`Consumer::health`]
     /// reports an idle backlog or a failing message. Default: 30 s.
     pub fn stalled_after(mut self, duration: Duration) -> Self {
@@ -356,35 +291,10 @@ impl ConsumerBuilder {
 
     /// Sets the timeout of a Redis command. Default: 2 s.
     ///
-    /// A command that returns messages gets twice this plus [`block`](Self::block). A connection that
-    /// receives nothing for half a lease is replaced regardless.
+    /// A command that returns messages gets four times as long. A connection that receives nothing
+    /// for half a lease is replaced regardless.
     pub fn command_timeout(mut self, duration: Duration) -> Self {
         self.options.command_timeout = duration;
-        self
-    }
-
-    /// Sets the timeout of a heartbeat, capped at a third of the lease. Default: 2 s.
-    pub fn request_timeout(mut self, duration: Duration) -> Self {
-        self.options.request_timeout = duration;
-        self
-    }
-
-    /// Sets the initial backoff after a failed heartbeat. Default: 500 ms.
-    ///
-    /// The backoff is jittered, doubles up to the heartbeat interval, and shrinks again as the
-    /// lease nears expiry.
-    pub fn retry_backoff(mut self, duration: Duration) -> Self {
-        self.options.retry_backoff = duration;
-        self
-    }
-
-    /// Limits how long a heartbeat may long-poll. Default: the coordinator's limit.
-    ///
-    /// Values below a quarter of the heartbeat interval disable long polling. Keep this below the
-    /// timeout of any proxy in between. Otherwise the consumer discovers that timeout itself, at
-    /// the cost of two failed heartbeats per hour (protocol: "Long polling").
-    pub fn max_wait(mut self, duration: Duration) -> Self {
-        self.options.max_wait = duration;
         self
     }
 
@@ -496,9 +406,6 @@ impl ConsumerBuilder {
         self.options.clamp_durations();
         let (redis, runtime) = Redis::with_runtime(&settings, self.options.command_timeout)?;
         let use_xackdel = self.detect_xackdel(&redis, &group).await?.into();
-        if self.options.max_deliveries.is_some() {
-            self.dead_letters.get_or_insert_with(|| DeadLetterSink::Stream(dead_letter_key(&group)));
-        }
         let incarnation = self.incarnation(&group, runtime.handle()).await?;
         self.options.member_id.clone_from(&incarnation.member_id);
         let context = Context {
@@ -509,7 +416,6 @@ impl ConsumerBuilder {
             metrics: Metrics::new(&group, &self.options.member_id),
             group,
             options: self.options,
-            dead_letters: self.dead_letters,
             use_xackdel,
             last_attempt: Arc::new(Semaphore::new(1)),
             keyless_notice: Once::new(),
@@ -543,16 +449,8 @@ impl ConsumerBuilder {
         if options.max_connections < 2 {
             return Err(StartError::invalid_setting("max_connections", "must be at least 2"));
         }
-        if !(1..=MAX_BATCH).contains(&options.batch) {
-            return Err(StartError::invalid_setting("batch", "must be between 1 and 10000"));
-        }
-        if let Some(DeadLetterSink::Stream(key)) = &self.dead_letters {
-            let index = key.strip_prefix(&format!("{}:", self.stream));
-            if key.is_empty() || index.is_some_and(|index| index.bytes().all(|digit| digit.is_ascii_digit()))
-            {
-                let reason = "must not be empty or name one of the stream's shards";
-                return Err(StartError::invalid_setting("dead_letter_stream", reason));
-            }
+        if !(1..=MAX_READ_AHEAD).contains(&options.read_ahead) {
+            return Err(StartError::invalid_setting("read_ahead", "must be between 1 and 10000"));
         }
         if options.member_id.is_empty() {
             return Err(StartError::invalid_setting("member_id", "must not be empty"));
@@ -565,13 +463,10 @@ impl ConsumerBuilder {
             return Err(StartError::invalid_setting("max_deliveries", "must be at least 1"));
         }
         for (name, duration) in [
-            ("block", options.block),
             ("handler_timeout", options.handler_timeout),
             ("retry_delay", options.retry_delay),
-            ("redeliver_after", options.redeliver_after),
+            ("max_retry_delay", options.max_retry_delay),
             ("command_timeout", options.command_timeout),
-            ("request_timeout", options.request_timeout),
-            ("retry_backoff", options.retry_backoff),
         ] {
             if duration.as_millis() == 0 {
                 return Err(StartError::invalid_setting(name, "must be at least 1 ms"));

@@ -11,11 +11,13 @@ use rsc_redis::{CommandError, ConnectionRole, RedisClientError};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
-use super::message::{Handler, Message};
 use super::metrics::Metrics;
 use super::options::Options;
 use crate::clock::Clock;
 use crate::transport::redis::Redis;
+
+/// A command that returns messages gets this many command timeouts in addition to its own.
+const EXTRA_BULK_TIMEOUTS: u32 = 3;
 
 pub(crate) struct Context {
     pub(crate) clock: Clock,
@@ -26,7 +28,6 @@ pub(crate) struct Context {
     /// messages from those that a previous process left pending.
     pub(crate) consumer_name: String,
     pub(crate) options: Options,
-    pub(crate) dead_letters: Option<DeadLetterSink>,
     /// Whether to acknowledge with `XACKDEL` rather than `XACK`.
     pub(crate) use_xackdel: AtomicBool,
     /// Held while a message that may have crashed a consumer has its last attempt.
@@ -42,13 +43,6 @@ pub(crate) struct Context {
     pub(crate) application: Handle,
 }
 
-/// The destination of messages that cannot be processed.
-#[derive(Clone)]
-pub(crate) enum DeadLetterSink {
-    Hook(Handler<Message>),
-    Stream(String),
-}
-
 impl Context {
     /// Pipelines commands on a shard. Nothing is sent once `send_within` returns zero.
     ///
@@ -61,9 +55,8 @@ impl Context {
         commands: &[Cmd],
         send_within: &(dyn Fn() -> Duration + Send + Sync),
     ) -> Vec<Result<Value, CommandError>> {
-        let Options { command_timeout, block, .. } = self.options;
-        let extra_time =
-            if role == ConnectionRole::Default { Duration::ZERO } else { command_timeout + block };
+        let extra_timeouts = if role == ConnectionRole::Default { 0 } else { EXTRA_BULK_TIMEOUTS };
+        let extra_time = self.options.command_timeout * extra_timeouts;
         self.redis.send_on(role, key, commands, send_within, extra_time).await
     }
 }

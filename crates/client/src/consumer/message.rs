@@ -16,7 +16,7 @@ use crate::clock::MAX_DURATION;
 /// A type-erased handler error.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// A type-erased handler or dead-letter hook that takes a `T`.
+/// A type-erased handler that takes a `T`.
 pub(super) type Handler<T> = Arc<dyn Fn(T) -> BoxFuture<'static, Result<(), BoxError>> + Send + Sync>;
 
 /// A handler error that no retry can fix. The message is dead-lettered immediately.
@@ -144,7 +144,7 @@ impl Message {
     }
 
     /// Returns the error of the previous attempt, if that failed in this consumer and was retried
-    /// in place. In a dead-letter hook, this is the reason for dead-lettering.
+    /// in place.
     #[must_use]
     pub fn last_error(&self) -> Option<&str> {
         self.last_error.as_deref()

@@ -34,7 +34,7 @@ pub enum FailureMode {
     /// Retries with exponential backoff while later messages with the same key wait.
     #[default]
     RetryInPlace,
-    /// Continues with later messages and retries after `redeliver_after`, which gives up ordering.
+    /// Continues with later messages and retries after `max_retry_delay`, which gives up ordering.
     LeavePending,
     /// Like [`LeavePending`](Self::LeavePending), but releases the message to the group with
     /// `XNACK ... FAIL`. Requires Redis 8.8.
@@ -45,29 +45,23 @@ pub enum FailureMode {
 #[derive(Clone, Debug)]
 pub(crate) struct Options {
     pub(crate) member_id: String,
-    pub(crate) member_name: Option<String>,
     pub(crate) concurrency: u32,
     pub(crate) order: Order,
     /// The number of messages that a shard normally reads ahead.
-    pub(crate) batch: usize,
+    pub(crate) read_ahead: usize,
     /// The number of messages that a shard may read ahead while all of its keys are busy.
     pub(crate) max_buffered: usize,
     pub(crate) max_buffer_bytes: usize,
     pub(crate) max_connections: usize,
     pub(crate) handler_timeout: Duration,
     pub(crate) retry_delay: Duration,
-    pub(crate) block: Duration,
     pub(crate) drain_timeout: Duration,
-    pub(crate) redeliver_after: Duration,
+    pub(crate) max_retry_delay: Duration,
     pub(crate) max_deliveries: Option<u64>,
     pub(crate) ack_mode: AckMode,
     pub(crate) failure_mode: FailureMode,
-    pub(crate) remove_idle_consumers_after: Duration,
     pub(crate) stalled_after: Duration,
     pub(crate) command_timeout: Duration,
-    pub(crate) request_timeout: Duration,
-    pub(crate) retry_backoff: Duration,
-    pub(crate) max_wait: Duration,
     /// The reason for which the consumer starts suspended, if it does.
     pub(crate) suspended_because: Option<String>,
 }
@@ -76,16 +70,12 @@ impl Options {
     /// Caps values such as `Duration::MAX` to keep deadline arithmetic from overflowing.
     pub(crate) fn clamp_durations(&mut self) {
         for duration in [
-            &mut self.block,
             &mut self.handler_timeout,
             &mut self.retry_delay,
             &mut self.drain_timeout,
-            &mut self.redeliver_after,
-            &mut self.remove_idle_consumers_after,
+            &mut self.max_retry_delay,
             &mut self.stalled_after,
             &mut self.command_timeout,
-            &mut self.request_timeout,
-            &mut self.retry_backoff,
         ] {
             *duration = (*duration).min(MAX_DURATION);
         }

@@ -34,7 +34,10 @@ pub struct ProducerBuilder {
     group: Option<String>,
     routing: ProducerSettings,
     command_timeout: Duration,
-    xadd: XaddOptions,
+    max_len: Option<u64>,
+    max_age: Option<Duration>,
+    capacity: Option<u64>,
+    max_message_size: usize,
 }
 
 impl std::fmt::Debug for ProducerBuilder {
@@ -56,7 +59,10 @@ impl Default for ProducerBuilder {
             group: None,
             routing: ProducerSettings::default(),
             command_timeout: Duration::from_secs(2),
-            xadd: XaddOptions { trim: None, capacity: None, max_message_size: MAX_MESSAGE_SIZE },
+            max_len: None,
+            max_age: None,
+            capacity: None,
+            max_message_size: MAX_MESSAGE_SIZE,
         }
     }
 }
@@ -83,28 +89,12 @@ impl ProducerBuilder {
         self
     }
 
-    /// Authenticates with [`Credentials::token`].
-    pub fn bearer_token(self, token: impl Into<String>) -> Self {
-        self.credentials(Credentials::token(token))
-    }
-
-    /// Authenticates with [`Credentials::basic`].
-    pub fn basic_auth(self, username: impl Into<String>, password: impl Into<String>) -> Self {
-        self.credentials(Credentials::basic(username, password))
-    }
-
-    /// Connects to a standalone Redis at `redis://[user:password@]host[:port][/database]`.
+    /// Sets the Redis to connect to: a URL, such as `redis://user:password@127.0.0.1:6379/0`, or
+    /// [`ConnectionSettings`] for Cluster, Sentinel, a password file or custom TLS.
     ///
     /// Use `rediss://` for TLS.
-    pub fn redis(self, url: impl Into<String>) -> Self {
-        let settings =
-            ConnectionSettings { client_name: "rsc-producer".to_owned(), ..ConnectionSettings::new(url) };
-        self.redis_settings(settings)
-    }
-
-    /// Sets the full Redis connection settings, for Cluster, Sentinel or custom TLS.
-    pub fn redis_settings(mut self, settings: ConnectionSettings) -> Self {
-        self.redis = Some(settings);
+    pub fn redis(mut self, redis: impl Into<ConnectionSettings>) -> Self {
+        self.redis = Some(redis.into());
         self
     }
 
@@ -119,12 +109,6 @@ impl ProducerBuilder {
     /// Publishing continues if the group is deleted, as long as the stream has another.
     pub fn group(mut self, group: impl Into<String>) -> Self {
         self.group = Some(group.into());
-        self
-    }
-
-    /// Sets the timeout of a routing request. Default: 2 s.
-    pub fn request_timeout(mut self, timeout: Duration) -> Self {
-        self.routing.request_timeout = timeout.min(MAX_DURATION);
         self
     }
 
@@ -148,9 +132,21 @@ impl ProducerBuilder {
         self
     }
 
-    /// Trims old messages from the shard on every publish. Default: no trimming.
-    pub fn trim(mut self, trim: Trim) -> Self {
-        self.xadd.trim = Some(trim);
+    /// Trims a shard to about this many messages on every publish (`MAXLEN ~`). Default: no trimming.
+    ///
+    /// **Trimming also removes unread messages.** Choose a limit well beyond the worst consumer lag, or
+    /// use [`capacity`](Self::capacity) to reject new messages instead.
+    pub fn max_len(mut self, messages: u64) -> Self {
+        self.max_len = Some(messages);
+        self
+    }
+
+    /// Trims the messages of about this age from a shard on every publish (`MINID ~`), **even unread
+    /// ones**. Default: no trimming.
+    ///
+    /// The cutoff uses the local clock while IDs use the Redis clock, so clock skew shifts it.
+    pub fn max_age(mut self, age: Duration) -> Self {
+        self.max_age = Some(age);
         self
     }
 
@@ -160,7 +156,7 @@ impl ProducerBuilder {
     /// `XACK` frees no capacity, so consumed messages must be deleted with `XACKDEL` or trimmed.
     /// Requires the Redis permissions `EVAL` and `XLEN`.
     pub fn capacity(mut self, messages: u64) -> Self {
-        self.xadd.capacity = Some(messages);
+        self.capacity = Some(messages);
         self
     }
 
@@ -168,7 +164,7 @@ impl ProducerBuilder {
     ///
     /// Redis closes the connection if a value exceeds its own limit, which has the same default.
     pub fn max_message_size(mut self, bytes: usize) -> Self {
-        self.xadd.max_message_size = bytes;
+        self.max_message_size = bytes;
         self
     }
 
@@ -187,34 +183,18 @@ impl ProducerBuilder {
         if let Some(group) = group {
             GroupKey::new(stream, group)?;
         }
-        let Some(redis) = &self.redis else {
+        let Some(mut settings) = self.redis.clone() else {
             return Err(StartError::invalid_setting("redis", "a Redis URL is required"));
         };
-        for (name, timeout) in [
-            ("request_timeout", self.routing.request_timeout),
-            ("publish_timeout", self.routing.publish_timeout),
-        ] {
-            if timeout.is_zero() {
-                return Err(StartError::invalid_setting(name, "must be greater than zero"));
-            }
+        if settings.client_name == ConnectionSettings::new("").client_name {
+            "rsc-producer".clone_into(&mut settings.client_name);
         }
-        if self.xadd.capacity.is_some() && self.xadd.trim.is_some() {
-            let reason = "cannot be combined with trim";
-            return Err(StartError::invalid_setting("capacity", reason));
+        if self.routing.publish_timeout.is_zero() {
+            return Err(StartError::invalid_setting("publish_timeout", "must be greater than zero"));
         }
-        if self.xadd.trim.is_some_and(Trim::keeps_nothing) {
-            let reason = "the length or age must be greater than zero";
-            return Err(StartError::invalid_setting("trim", reason));
-        }
-        if self.xadd.trim.is_some_and(Trim::exceeds_i64) {
-            let reason = "the length must be at most 9223372036854775807";
-            return Err(StartError::invalid_setting("trim", reason));
-        }
-        if self.xadd.capacity == Some(0) {
-            return Err(StartError::invalid_setting("capacity", "must be greater than zero"));
-        }
+        let xadd = self.xadd_options()?;
         let coordinator = CoordinatorClient::new(&self.coordinator, stream, group)?;
-        let (redis, io_runtime) = Redis::with_runtime(redis, self.command_timeout)?;
+        let (redis, io_runtime) = Redis::with_runtime(&settings, self.command_timeout)?;
         let routing = ProducerSettings { seed: rand::random(), ..self.routing };
         match redis.connect().await {
             Ok(()) => {}
@@ -225,7 +205,7 @@ impl ProducerBuilder {
         }
         let (inbox, inputs) = mpsc::unbounded_channel();
         let (fetch, fetches) = watch::channel(Fetch::default());
-        let shared = Arc::new(Shared::new(stream, group, routing, self.xadd, self.command_timeout, inbox));
+        let shared = Arc::new(Shared::new(stream, group, routing, xadd, self.command_timeout, inbox));
         let sender = io_runtime.handle().spawn(sender::run(Arc::clone(&shared), redis, inputs, fetch));
         let sender = (sender, io_runtime);
         refresh::start(Arc::clone(&shared), coordinator, routing.request_timeout, fetches, sender)?;
@@ -235,5 +215,29 @@ impl ProducerBuilder {
             Some(rejected) => Err(StartError::Rejected(rejected)),
             None => Ok(producer),
         }
+    }
+
+    /// Validates the limits on a shard's length, of which at most one may be set.
+    fn xadd_options(&self) -> Result<XaddOptions, StartError> {
+        let invalid = |setting, reason| Err(StartError::invalid_setting(setting, reason));
+        let trim = match (self.max_len, self.max_age) {
+            (Some(_), Some(_)) => return invalid("max_age", "cannot be combined with max_len"),
+            (Some(0), None) => return invalid("max_len", "must be greater than zero"),
+            // Redis parses the length as a signed integer.
+            (Some(messages), None) if i64::try_from(messages).is_err() => {
+                return invalid("max_len", "must be at most 9223372036854775807");
+            }
+            (Some(messages), None) => Some(Trim::MaxLen(messages)),
+            (None, Some(Duration::ZERO)) => return invalid("max_age", "must be greater than zero"),
+            (None, Some(age)) => Some(Trim::MaxAge(age)),
+            (None, None) => None,
+        };
+        if self.capacity.is_some() && trim.is_some() {
+            return invalid("capacity", "cannot be combined with max_len or max_age");
+        }
+        if self.capacity == Some(0) {
+            return invalid("capacity", "must be greater than zero");
+        }
+        Ok(XaddOptions { trim, capacity: self.capacity, max_message_size: self.max_message_size })
     }
 }

@@ -45,75 +45,23 @@ impl Lua {
     }
 }
 
-/// A policy for removing old messages from a shard on every publish.
-///
-/// **Trimming also removes unread messages.** Choose a limit well beyond the worst consumer lag, or
-/// use [`capacity`](super::ProducerBuilder::capacity) to reject new messages instead.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Trim {
-    strategy: TrimStrategy,
-    is_exact: bool,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum TrimStrategy {
+/// The messages that every publish removes from its shard, approximately.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Trim {
     MaxLen(u64),
     MaxAge(Duration),
 }
 
 impl Trim {
-    /// Keeps at least the newest `messages` in each shard (`MAXLEN ~`).
-    #[must_use]
-    pub fn max_len(messages: u64) -> Self {
-        Trim { strategy: TrimStrategy::MaxLen(messages), is_exact: false }
-    }
-
-    /// Removes messages older than approximately `age` (`MINID ~`).
-    ///
-    /// The cutoff uses the local clock while IDs use the Redis clock, so clock skew shifts it.
-    #[must_use]
-    pub fn older_than(age: Duration) -> Self {
-        Trim { strategy: TrimStrategy::MaxAge(age), is_exact: false }
-    }
-
-    pub(super) fn keeps_nothing(self) -> bool {
-        self.strategy == TrimStrategy::MaxLen(0) || self.strategy == TrimStrategy::MaxAge(Duration::ZERO)
-    }
-
-    /// Redis parses the threshold as a signed integer.
-    pub(super) fn exceeds_i64(self) -> bool {
-        matches!(self.strategy, TrimStrategy::MaxLen(messages) if i64::try_from(messages).is_err())
-    }
-
-    /// Trims exactly (`=`) instead of approximately, which is more expensive for Redis.
-    ///
-    /// Exact trimming by age runs a script after each batch. It requires the Redis permissions
-    /// `EVAL` and `XTRIM`, and on Redis 6.2 also `XRANGE` and `XLEN`. Without them, the producer logs
-    /// a warning and trims approximately.
-    #[must_use]
-    pub fn exactly(mut self) -> Self {
-        self.is_exact = true;
-        self
-    }
-
-    /// Returns the arguments for `XADD`. They never contain an exact `MINID`; see `trim.lua`.
+    /// Returns the arguments for `XADD`.
     fn arguments(self) -> (&'static str, &'static str, u64) {
-        match self.strategy {
-            TrimStrategy::MaxLen(messages) => ("MAXLEN", if self.is_exact { "=" } else { "~" }, messages),
-            TrimStrategy::MaxAge(age) => {
+        match self {
+            Trim::MaxLen(messages) => ("MAXLEN", "~", messages),
+            Trim::MaxAge(age) => {
                 let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
                 ("MINID", "~", wall_millis().saturating_sub(age))
             }
         }
-    }
-
-    /// Returns the command that completes an exact trim by age, if this is one.
-    pub(super) fn follow_up(self, stream_key: &str) -> Option<Cmd> {
-        (self.is_exact && matches!(self.strategy, TrimStrategy::MaxAge(_))).then(|| {
-            let mut command = cmd("EVAL");
-            command.arg(include_str!("trim.lua")).arg(1).arg(stream_key).arg(self.arguments().2);
-            command
-        })
     }
 }
 

@@ -52,7 +52,6 @@ mod shared;
 use std::sync::Arc;
 
 pub use builder::ProducerBuilder;
-pub use command::Trim;
 pub use error::PublishError;
 pub use health::Health;
 pub use message::{Message, Published};

@@ -33,8 +33,6 @@ pub(super) struct Shared {
     pub(super) max_batch_time: Duration,
     /// How long a call can take while the sender task is running: the wait in the queue, then a batch.
     pub(super) max_call_time: Duration,
-    /// Whether a failed exact trim has been logged.
-    pub(super) trim_warned: AtomicBool,
     /// Whether an unavailable receipt has been logged.
     pub(super) receipt_warned: AtomicBool,
     /// The order in this channel is the submission order.
@@ -70,7 +68,6 @@ impl Shared {
             xadd,
             max_batch_time,
             max_call_time: settings.publish_timeout + max_batch_time,
-            trim_warned: AtomicBool::new(false),
             receipt_warned: AtomicBool::new(false),
             inbox,
             state: Mutex::new(State {

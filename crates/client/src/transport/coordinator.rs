@@ -72,7 +72,7 @@ impl CoordinatorClient {
         match &settings.credentials.0 {
             Kind::Bearer(token) if !tokens::is_well_formed(token) => {
                 let reason = "must be non-empty printable ASCII without spaces";
-                return Err(StartError::invalid_setting("bearer_token", reason));
+                return Err(StartError::invalid_setting("credentials", reason));
             }
             Kind::File(path) => drop(tokens::read_file(path).map_err(StartError::TokenFile)?),
             _ => {}

@@ -62,6 +62,24 @@ pub struct ConnectionSettings {
     pub name_style: SettingNameStyle,
 }
 
+impl From<&str> for ConnectionSettings {
+    fn from(url: &str) -> Self {
+        ConnectionSettings::new(url)
+    }
+}
+
+impl From<String> for ConnectionSettings {
+    fn from(url: String) -> Self {
+        ConnectionSettings::new(url)
+    }
+}
+
+impl From<&String> for ConnectionSettings {
+    fn from(url: &String) -> Self {
+        ConnectionSettings::new(url)
+    }
+}
+
 impl ConnectionSettings {
     /// Creates settings for a standalone server with one connection and a 1 s connect timeout.
     #[must_use]

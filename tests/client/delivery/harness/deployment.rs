@@ -84,7 +84,7 @@ impl Deployment {
     /// Configures a library producer.
     pub(crate) fn producer(&self) -> ProducerBuilder {
         let builder = Producer::builder()
-            .redis_settings(self.redis.settings(producers::CLIENT_NAME))
+            .redis(self.redis.settings(producers::CLIENT_NAME))
             .credentials(Credentials::login(MEMBER, PASSWORD))
             .stream(&self.stream.prefix);
         self.coordinators.urls().into_iter().fold(builder, |builder, url| builder.coordinator(url))

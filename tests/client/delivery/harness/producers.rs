@@ -45,7 +45,7 @@ pub(super) async fn start(deployment: &Deployment, publisher: &mut Publisher, ke
     for _ in 0..PRODUCERS {
         let urls = vec![deployment.producer_link().redis_url()];
         let redis = ConnectionSettings { urls, ..deployment.redis.settings(CLIENT_NAME) };
-        let builder = deployment.producer().redis_settings(redis);
+        let builder = deployment.producer().redis(redis);
         // The command timeout leaves a busy machine time to find out every outcome.
         let builder =
             builder.publish_timeout(Duration::from_millis(500)).command_timeout(Duration::from_secs(10));

@@ -68,8 +68,9 @@ pub(super) async fn run_isolated<T: Send + 'static>(
     }
 }
 
-/// Runs a handler or hook. Cancels it after `timeout`, or if one of its shards is lost or runs out
-/// of time for draining.
+/// Runs a handler, or stores a dead letter.
+///
+/// Cancels it after `timeout`, or if one of its shards is lost or runs out of time for draining.
 ///
 /// If it returns no result, the error is an [`Interrupted`].
 pub(super) async fn run_while_owned(

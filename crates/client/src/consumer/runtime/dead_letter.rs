@@ -4,17 +4,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rsc_protocol::envelope::{self, dead_letter};
+use rsc_protocol::keys::dead_letter_key;
 use rsc_redis::{CommandError, KeyHint, RedisClientError, WrongTypeError};
 
 use super::callbacks::{error_chain, run_while_owned};
 use super::delivery::Attempt;
-use crate::consumer::context::{Context, DeadLetterSink};
+use crate::consumer::context::Context;
 use crate::consumer::message::{BoxError, Message};
 use crate::consumer::shard::key_queue::Disposition;
 
 /// The maximum number of characters of an error that a dead letter stores.
 const MAX_ERROR_LENGTH: usize = 1_024;
-/// The delay after a failure to store a dead letter, unless `redeliver_after` is shorter.
+/// The delay after a failure to store a dead letter, unless `max_retry_delay` is shorter.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Dead-letters the message in a new task. Its key stays blocked until that succeeds.
@@ -43,21 +44,18 @@ pub(super) fn spawn(attempt: Attempt) {
                     error = error_chain(&error),
                     "failed to store dead letter; retrying"
                 );
-                attempt.retry_dead_letter(RETRY_DELAY.min(context.options.redeliver_after));
+                attempt.retry_dead_letter(RETRY_DELAY.min(context.options.max_retry_delay));
             }
         }
     });
 }
 
 async fn store(context: Arc<Context>, message: Message) -> Result<(), BoxError> {
-    match &context.dead_letters {
-        Some(DeadLetterSink::Hook(hook)) => hook(message).await,
-        Some(DeadLetterSink::Stream(key)) => Ok(append(&context, key, &message).await?),
-        None => Err("no dead-letter policy is configured".into()),
-    }
+    Ok(append(&context, &message).await?)
 }
 
-async fn append(context: &Context, key: &str, message: &Message) -> Result<(), RedisClientError> {
+async fn append(context: &Context, message: &Message) -> Result<(), RedisClientError> {
+    let key = &dead_letter_key(&context.group);
     let error: String = message.last_error().unwrap_or_default().chars().take(MAX_ERROR_LENGTH).collect();
     let mut command = redis::cmd("XADD");
     command.arg(key).arg("*");

@@ -188,10 +188,10 @@ impl Attempt {
         let slot = &self.taken.slot;
         let is_permanent = slot.failure.as_ref().is_some_and(|failure| failure.is_permanent);
         let delay = if is_permanent {
-            options.redeliver_after
+            options.max_retry_delay
         } else {
             let retries = u32::try_from(slot.attempts.saturating_sub(1)).unwrap_or(u32::MAX);
-            Backoff::new(options.retry_delay, options.redeliver_after).delay_after(retries)
+            Backoff::new(options.retry_delay, options.max_retry_delay).delay_after(retries)
         };
         delay.mul_f64(rand::rng().random_range(0.8..=1.0))
     }
@@ -244,7 +244,7 @@ impl Attempt {
             return;
         }
         let is_in_place = self.options().failure_mode == FailureMode::RetryInPlace;
-        let delay = if is_in_place { self.backoff() } else { self.options().redeliver_after };
+        let delay = if is_in_place { self.backoff() } else { self.options().max_retry_delay };
         let disposition = if is_in_place { Disposition::Retry(delay) } else { Disposition::LeavePending };
         let Taken { session, slot, .. } = &self.taken;
         tracing::warn!(

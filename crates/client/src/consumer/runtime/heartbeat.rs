@@ -384,20 +384,13 @@ impl<'a> HeartbeatLoop<'a> {
 /// Returns the state in which an incarnation starts, and records its ID for the shards' reports.
 fn initial_state(member: &Member, incarnation: &Incarnation) -> ConsumerState {
     *member.lease.instance_id.lock() = Some(incarnation.instance_id.clone());
-    let options = &member.context.options;
     let identity = Identity {
         member_id: member.id().to_owned(),
-        member_name: options.member_name.clone(),
+        member_name: None,
         instance_id: incarnation.instance_id.clone(),
         first_sequence: incarnation.sequence,
     };
-    let settings = Settings {
-        request_timeout: options.request_timeout,
-        retry_backoff: options.retry_backoff,
-        max_wait: options.max_wait,
-        ..Settings::default()
-    };
-    ConsumerState::new(identity, settings, capacity(member))
+    ConsumerState::new(identity, Settings::default(), capacity(member))
 }
 
 /// Waits until no lost shard has a read or handler in progress.

@@ -20,6 +20,8 @@ use crate::consumer::entries;
 
 /// `BLOCK 0` would block forever.
 const MIN_BLOCK: Duration = Duration::from_millis(1);
+/// The longest wait for a message, after which an idle shard is checked again.
+pub(super) const MAX_BLOCK: Duration = Duration::from_secs(5);
 /// The delay before watching again after a failure, or when no connection is free.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The delay before trying again if `XREAD` is denied or disabled.
@@ -126,11 +128,8 @@ impl Watcher {
             }
             // A shard that was just woken will probably be idle again soon, so return in time to
             // include it.
-            let block = if is_complete {
-                options.block
-            } else {
-                last_arrival.elapsed().clamp(MIN_BLOCK, options.block)
-            };
+            let block =
+                if is_complete { MAX_BLOCK } else { last_arrival.elapsed().clamp(MIN_BLOCK, MAX_BLOCK) };
             match self.read(&idle, redis.limit_block(block).max(MIN_BLOCK)).await {
                 Ok(arrivals) if arrivals.is_empty() => {}
                 Ok(arrivals) => {

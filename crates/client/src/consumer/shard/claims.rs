@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use ::redis::{Cmd, Value};
+use rsc_protocol::backoff::Backoff;
 use rsc_protocol::monitoring::EntryId;
 use rsc_redis::{CommandError, ConnectionRole};
 
@@ -26,8 +27,9 @@ use crate::consumer::options::FailureMode;
 const PAGE_SIZE: usize = 128;
 /// The most delivery counts that one round trip resets.
 const MAX_RELEASE_SIZE: usize = 1_024;
-/// The delay before the first removal of idle consumer names, and the minimum between two.
-const CLEANUP_DELAY: Duration = Duration::from_secs(1);
+/// The delay between two removals of idle consumer names grows within this range.
+const MIN_CLEANUP_DELAY: Duration = Duration::from_secs(1);
+const MAX_CLEANUP_DELAY: Duration = Duration::from_secs(600);
 
 /// Deletes a consumer name if it has no pending messages. The check must be atomic, because
 /// `DELCONSUMER` discards the consumer's pending entries.
@@ -292,16 +294,16 @@ pub(crate) fn claim_commands(
     by_count.into_iter().map(claim).collect()
 }
 
-/// Periodically deletes other consumer names that are idle and have no pending messages.
+/// Periodically deletes other consumer names that have been idle for a lease and have no pending
+/// messages.
 pub(crate) async fn remove_idle_consumers(session: &ShardSession) -> std::convert::Infallible {
-    let min_idle = session.context.options.remove_idle_consumers_after;
-    tokio::time::sleep(CLEANUP_DELAY).await;
+    let mut delays = Backoff::new(MIN_CLEANUP_DELAY, MAX_CLEANUP_DELAY);
     loop {
-        if let Err(failure) = remove_consumers(session, min_idle).await {
+        tokio::time::sleep(delays.next_delay()).await;
+        if let Err(failure) = remove_consumers(session, session.lease.member.duration()).await {
             let error = failure.into_error();
             tracing::debug!(stream = session.key(), %error, "failed to remove idle consumer names");
         }
-        tokio::time::sleep(min_idle.max(CLEANUP_DELAY)).await;
     }
 }
 

@@ -24,7 +24,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) async fn run(session: &ShardSession) {
     let context = &session.context;
     let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
-    let mut max_messages = context.options.batch;
+    let mut max_messages = context.options.read_ahead;
     while session.lease.phase() == Phase::Reading {
         let plan = session.start_retries_and_plan_fetch(max_messages);
         let result = match correct_counts(session).await {
@@ -37,7 +37,7 @@ pub(super) async fn run(session: &ShardSession) {
         };
         let Err(failure) = result else {
             backoff.reset();
-            max_messages = (max_messages * 2).min(context.options.batch);
+            max_messages = (max_messages * 2).min(context.options.read_ahead);
             continue;
         };
         // The reply may have been too large to arrive within the timeout.

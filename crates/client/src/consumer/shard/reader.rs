@@ -8,7 +8,7 @@ use rsc_protocol::backoff::{Backoff, jitter};
 use rsc_protocol::monitoring::EntryId;
 use rsc_redis::{CommandError, ConnectionRole};
 
-use super::arrivals::{Arrivals, Subscription};
+use super::arrivals::{Arrivals, MAX_BLOCK, Subscription};
 use super::claims::{self, PendingScan};
 use super::redelivery::Redelivery;
 use super::session::ShardSession;
@@ -291,7 +291,8 @@ impl<'a> Reader<'a> {
 
     /// Raises the read size, up to the configured limit, after a reply with this many messages.
     fn grow_batch(&mut self, messages: usize) {
-        self.batch_size = self.batch_size.max(messages * self.growth).min(self.session.context.options.batch);
+        self.batch_size =
+            self.batch_size.max(messages * self.growth).min(self.session.context.options.read_ahead);
     }
 
     /// Waits until the shard may have a new message, or a redelivery scan is due.
@@ -303,7 +304,7 @@ impl<'a> Reader<'a> {
         let poll = self.poll_interval.next_delay();
         // Reading regularly also detects a moved cursor and an unreachable Redis.
         let until_scan = self.redelivery.until_due(context);
-        let max = context.options.block.min(until_scan).min(self.session.lease.member.duration() / 2);
+        let max = MAX_BLOCK.min(until_scan).min(self.session.lease.member.duration() / 2);
         let Cursor::At(after) = self.cursor else {
             self.session.lease.while_reading(tokio::time::sleep(poll.min(max))).await;
             return Ok(());

@@ -14,7 +14,7 @@ use super::session::ShardSession;
 use super::slot::Slot;
 use crate::consumer::context::Context;
 
-/// The delay between two rounds, unless `redeliver_after` is shorter.
+/// The delay between two rounds, unless `max_retry_delay` is shorter.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
 /// A round ends after it has passed this many messages that it may not claim.
 const MAX_SKIPPED: usize = 1_024;
@@ -36,7 +36,7 @@ enum Step {
 
 impl Redelivery {
     pub(super) fn new(context: &Context) -> Self {
-        let due_at = context.clock.now().saturating_add(context.options.redeliver_after);
+        let due_at = context.clock.now().saturating_add(context.options.max_retry_delay);
         Redelivery { step: Step::Idle, due_at, resume_after: EntryId::MIN }
     }
 
@@ -56,11 +56,11 @@ impl Redelivery {
         last: EntryId,
     ) -> Result<Vec<Slot>, CommandError> {
         let context = &session.context;
-        let redeliver_after = context.options.redeliver_after;
+        let max_retry_delay = context.options.max_retry_delay;
         let mut scan = match &mut self.step {
             Step::Idle => {
-                self.due_at = context.clock.now().saturating_add(redeliver_after);
-                PendingScan::idle(redeliver_after, self.resume_after)
+                self.due_at = context.clock.now().saturating_add(max_retry_delay);
+                PendingScan::idle(max_retry_delay, self.resume_after)
             }
             Step::Scanning(scan) => *scan,
             Step::LookingUp(ids) => {
@@ -91,7 +91,7 @@ impl Redelivery {
     fn end_round(&mut self, context: &Context) {
         self.step = Step::Idle;
         // Measure from the end of the round, so that slow rounds do not run back to back.
-        let interval = context.options.redeliver_after.min(MIN_INTERVAL);
+        let interval = context.options.max_retry_delay.min(MIN_INTERVAL);
         self.due_at = self.due_at.max(context.clock.now().saturating_add(interval));
     }
 }

@@ -111,7 +111,7 @@ impl ShardSession {
         let now = context.clock.now();
         let progress = Progress { read_at: now, handled_at: now, ..Progress::default() };
         let state = State {
-            buffer: Buffer::new(watermarks, context.options.batch),
+            buffer: Buffer::new(watermarks, context.options.read_ahead),
             is_queued: false,
             finished: Vec::new(),
             tracked_ids: HashSet::default(),
@@ -226,10 +226,10 @@ impl ShardSession {
         let buffered = state.in_flight().saturating_sub(state.progress.running + state.buffer.fetched());
         // Wait until half a batch is free, to keep reads large. Read past it only to find other
         // keys for idle receivers.
-        let messages = if buffered <= options.batch / 2 {
-            options.batch - buffered
+        let messages = if buffered <= options.read_ahead / 2 {
+            options.read_ahead - buffered
         } else if self.needs_other_keys_in(state) && self.ready.has_idle_receivers() {
-            options.batch.min(options.max_buffered.saturating_sub(buffered))
+            options.read_ahead.min(options.max_buffered.saturating_sub(buffered))
         } else {
             return 0;
         };
@@ -238,7 +238,7 @@ impl ShardSession {
 
     /// Returns whether all buffered keys are busy and acknowledgements are keeping up.
     fn needs_other_keys_in(&self, state: &State) -> bool {
-        state.buffer.is_blocked_by_keys() && state.finished.len() <= self.context.options.batch / 2
+        state.buffer.is_blocked_by_keys() && state.finished.len() <= self.context.options.read_ahead / 2
     }
 
     /// Returns whether the capacity would grow if a receiver became idle, which wakes no reader.
@@ -309,7 +309,7 @@ impl ShardSession {
         let mut state = self.state.lock();
         state.buffer.start_retries(self.context.clock.now());
         // Handlers must not get far ahead of the acknowledgements.
-        let max = if state.finished.len() > self.context.options.batch { 0 } else { max };
+        let max = if state.finished.len() > self.context.options.read_ahead { 0 } else { max };
         let plan = state.buffer.plan_fetch(max, self.budget.share());
         if plan.messages.is_empty() {
             state.buffer.finish_fetch(&plan, Vec::new());
@@ -374,7 +374,7 @@ impl ShardSession {
         self.state.lock().progress.read_at = self.context.clock.now();
     }
 
-    /// Returns whether a pending message is neither in flight, parked nor waiting for `redeliver_after`.
+    /// Returns whether a pending message is neither in flight, parked nor waiting for `max_retry_delay`.
     pub(super) fn may_claim(&self, id: EntryId) -> bool {
         let state = self.state.lock();
         let now = self.context.clock.now();
@@ -422,7 +422,7 @@ impl ShardSession {
             }
             for index in finished_before..state.finished.len() {
                 if let (id, Disposition::LeavePending) = state.finished[index] {
-                    state.back_off(id, now, self.context.options.redeliver_after);
+                    state.back_off(id, now, self.context.options.max_retry_delay);
                 }
             }
             finished_before == 0 || self.is_ack_due_in(state)
@@ -446,7 +446,7 @@ impl ShardSession {
     }
 
     fn is_ack_due_in(&self, state: &State) -> bool {
-        state.finished.len() * 2 >= self.context.options.batch || state.buffer.bytes() == 0
+        state.finished.len() * 2 >= self.context.options.read_ahead || state.buffer.bytes() == 0
     }
 
     /// Returns the first `max` finished messages, which stay in flight until [`Self::acknowledged`].

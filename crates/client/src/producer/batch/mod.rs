@@ -152,9 +152,6 @@ impl<'a> Request<'a> {
         } else {
             self.append(&mut receipt).await
         };
-        if outcomes.iter().any(Result::is_ok) {
-            self.trim_exactly().await;
-        }
         let timed_out = self.time_to_send().is_zero();
         Reply { shard: self.target.shard, publish_ids: self.publish_ids, outcomes, stop, timed_out, receipt }
     }
@@ -204,16 +201,6 @@ impl<'a> Request<'a> {
         match self.run(&PUBLISH_SCRIPT, &call, Limit::SendDeadline).await {
             Ok(reply) => self.ending(reply),
             Err(error) => Ending::without_outcomes(target.classify(error)),
-        }
-    }
-
-    async fn trim_exactly(&self) {
-        let stream_key = &self.target.stream_key;
-        if let Some(trim) = self.shared.xadd.trim.and_then(|trim| trim.follow_up(stream_key))
-            && let Err(CommandError::Rejected(error)) = self.command(&trim, Limit::SendDeadline).await
-            && !self.shared.trim_warned.swap(true, Ordering::Relaxed)
-        {
-            tracing::warn!(stream_key, %error, "exact trim failed; trimming approximately");
         }
     }
 
