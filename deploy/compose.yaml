@@ -58,16 +58,15 @@ services:
     ports: ["127.0.0.1:8080:8080"]
     depends_on: [coordinator-a, coordinator-b]
 
-  # On later starts this fails harmlessly with STREAM_PREFIX_ALREADY_EXISTS.
   stream:
     <<: *client
-    command: [create, orders, --group, billing, --shards, "12", --user, ops]
+    command: [create, orders, load-test, --shards, "12", --if-not-exists, --user, ops]
     environment: { <<: *client-environment, RSC_PASSWORD: change-me }
     restart: "no"
 
   consumer:
     <<: *client
-    command: [consume, orders, billing, --user, app, --redis-url, "redis://redis:6379", --handler-delay, 20ms]
+    command: [consume, orders, load-test, --discard, --user, app, --redis-url, "redis://redis:6379", --handler-delay, 20ms]
     deploy: { replicas: 3 }
     # Longer than --drain-timeout.
     stop_grace_period: 45s
@@ -75,10 +74,17 @@ services:
   # Exits and restarts until the stream exists.
   producer:
     <<: *client
-    command: [produce, orders, billing, --user, app, --redis-url, "redis://redis:6379", --count, "1000000000", --rate, 50/s, --max-len, "10000"]
+    command: [produce, orders, --user, app, --redis-url, "redis://redis:6379", --count, "1000000000", --rate, 50/s, --max-len, "10000"]
 
-  # With --profile sidecar, a Node application shares the orders and publishes invoices. Services stop
+  # With --profile sidecar, a Node application bills the orders and publishes invoices. Services stop
   # before their dependencies: first app-consumer, then app, then app-producer.
+  billing:
+    <<: *client
+    profiles: [sidecar]
+    command: [create, orders, billing, --shards, "12", --if-not-exists, --user, ops]
+    environment: { <<: *client-environment, RSC_PASSWORD: change-me }
+    restart: on-failure
+
   invoices:
     <<: *client
     profiles: [sidecar]

@@ -1,4 +1,4 @@
-# `rsc consume` stands in for your application. It acknowledges messages without using them.
+# Replace the image with your application's, which sets the consumer's `state_dir` to /var/lib/billing.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -25,16 +25,14 @@ spec:
           type: RuntimeDefault
       containers:
         - name: billing
-          image: redis-stream-coordinator:0.3.0
-          args:
-            - consume
-            - orders
-            - billing
-            - --coordinator=http://rsc.streams:8080
-            - --redis-url=redis://redis.databases:6379
-            - --user=app
-            - --state-dir=/var/lib/billing
+          image: registry.example.org/billing
           env:
+            - name: RSC_COORDINATOR
+              value: http://rsc.streams:8080
+            - name: RSC_REDIS_URL
+              value: redis://redis.databases:6379
+            - name: RSC_USER
+              value: app
             - name: RSC_PASSWORD
               valueFrom:
                 secretKeyRef:

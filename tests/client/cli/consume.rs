@@ -31,6 +31,19 @@ async fn consumes_until_signal_and_releases_shards() {
 }
 
 #[tokio::test]
+async fn requires_a_destination_before_it_connects() {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let address = listener.local_addr().unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
+    command.args(["consume", "orders", "g", "--count", "1"]).stderr(Stdio::piped());
+    command.arg(format!("--coordinator=http://{address}")).arg(format!("--redis-url=redis://{address}"));
+    let (exit_code, stderr) = finish(spawn(&mut command)).await;
+    assert!(exit_code == Some(2) && stderr.contains("rsc tail orders"), "{exit_code:?}: {stderr}");
+    assert!(listener.accept().is_err());
+}
+
+#[tokio::test]
 async fn second_signal_aborts_handler() {
     let fixture = Fixture::new(1).await;
     add_messages(&fixture.redis, 1, 0..1).await;
@@ -342,7 +355,7 @@ async fn warns_when_the_coordinator_keeps_requesting_retries() {
     let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
     command.args(["consume", "orders", "g", "--coordinator", &daemon.url(), "--redis-url", &redis.url()]);
     let log = tempfile::NamedTempFile::new().unwrap();
-    let _consumer = spawn(command.stderr(log.reopen().unwrap()));
+    let _consumer = spawn(command.arg("--discard").stderr(log.reopen().unwrap()));
     wait_until("the consumer warns", async || {
         std::fs::read_to_string(log.path()).unwrap().contains("coordinator keeps requesting retries")
     })

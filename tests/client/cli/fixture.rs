@@ -49,6 +49,9 @@ impl Fixture {
         let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
         command.args([subcommand, "orders", group, "--coordinator", coordinator]);
         command.args(["--redis-url", &self.redis.url()]).args(arguments);
+        if subcommand == "consume" && !arguments.iter().any(|argument| argument.starts_with("--forward")) {
+            command.arg("--discard");
+        }
         command.env_remove("RSC_TOKEN").env_remove("RSC_COORDINATOR_CA_FILE");
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command

@@ -36,7 +36,7 @@ async fn every_command_takes_a_password_file_and_skips_verification() {
         command.stderr(std::process::Stdio::piped());
         command
     };
-    let consumer = spawn(rsc("consume").args(flags));
+    let consumer = spawn(rsc("consume").arg("--discard").args(flags));
     wait_until("the consumer connects", async || !redis.client_ports("rsc-consume").await.is_empty()).await;
 
     // The token expires. Both running processes must log in with the new one.

@@ -33,8 +33,8 @@ impl Forwarding {
     }
 
     fn start_sidecar(&self, arguments: &[&str]) -> ChildGuard {
-        let mut command = self.fixture.command("consume", arguments);
-        command.arg(format!("--forward=http://127.0.0.1:{}/orders?v=1", self.port));
+        let forward = format!("--forward=http://127.0.0.1:{}/orders?v=1", self.port);
+        let mut command = self.fixture.command("consume", &[arguments, &[&forward]].concat());
         command.arg(format!("--status-listen=127.0.0.1:{}", self.status_port));
         command.args(["--retry-delay", "10ms"]).env("RSC_SIDECAR_SECRET", SECRET);
         // No request would arrive through this proxy.
@@ -267,6 +267,7 @@ async fn rejects_invalid_arguments_without_waiting_for_the_application() {
         (["--forward=http://me:hunter2@127.0.0.1:1", "--count=1"], "must not contain credentials"),
         (["--forward=http://127.0.0.1:1", "--concurrency=0"], "--concurrency"),
         (["--forward=http://127.0.0.1:1", "--fail-key=a"], "cannot be used with"),
+        (["--forward=http://127.0.0.1:1", "--discard"], "cannot be used with"),
         (["--forward=http://127.0.0.1:1", "--state-dir=unused"], "cannot be used with"),
     ] {
         let (code, stderr) = finish(spawn(&mut fixture.command("consume", &arguments))).await;

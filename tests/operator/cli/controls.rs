@@ -60,7 +60,7 @@ async fn group_with_short_lease_recovers_from_kill_in_about_three_seconds() {
     let (api, cli, group) = (daemon.api(), Cli::for_daemon(&daemon), GroupKey::new("orders", "g").unwrap());
     expect(&cli, "create orders g --shards 2 --lease 3s", 0, "created").await;
     let consume = || {
-        let arguments = ["consume", "orders", "g", "--redis-url", &redis.url()];
+        let arguments = ["consume", "orders", "g", "--discard", "--redis-url", &redis.url()];
         let mut command = cli.command(&[env!("CARGO_BIN_EXE_rsc")], &arguments);
         ChildGuard::new(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
     };

@@ -77,9 +77,9 @@ publish_and_drain() {
 
 # A consumer keeps its shards for a while without any coordinator, but needs one to get a shard back.
 expect_new_grants() {
-  as operator rsc pause orders billing --reason test --yes
-  eventually PAUSED as operator rsc assignments orders billing
-  as operator rsc resume orders billing --reason test --yes
+  as operator rsc pause orders trial --reason test --yes
+  eventually PAUSED as operator rsc assignments orders trial
+  as operator rsc resume orders trial --reason test --yes
   publish_and_drain 60
 }
 
@@ -116,17 +116,17 @@ expect 'window of 1day' rsc retention orders
 step 6
 expect 'denied|403|FORBIDDEN' rsc create payments
 # The password is not sent to a URL that the environment file does not list.
-expect 'rsc login' rsc lag orders billing --coordinator "https://localhost:$first_port/"
+expect 'rsc login' rsc lag orders trial --coordinator "https://localhost:$first_port/"
 # A flag overrides RSC_USER.
 expect 'token .*rejected' rsc groups --token wrong
 
-eventually bad as operator rsc dlq list orders billing
+eventually bad as operator rsc dlq list orders trial
 as operator step 7
 expect 'error: 0, warning: 0, unknown: 0' rsc doctor --config ~/rsc/rsc.toml
 
-dead_letter=$(admin XRANGE orders:billing:dlq - + | head -n 1)
-as operator rsc dlq redrive orders billing --all --reason test --yes
-eventually '^[0-9]+-[0-9]+$' admin XRANGE orders:billing:dlq "($dead_letter" +
+dead_letter=$(admin XRANGE orders:trial:dlq - + | head -n 1)
+as operator rsc dlq redrive orders trial --all --reason test --yes
+eventually '^[0-9]+-[0-9]+$' admin XRANGE orders:trial:dlq "($dead_letter" +
 
 as operator rsc retention orders --window 0s --reason test --yes
 as operator rsc scale orders 6 --reason test --yes
@@ -150,4 +150,4 @@ admin SHUTDOWN || true
 wait "$redis_server"
 step 3
 eventually '^60$' count_messages
-eventually '^[1-9][0-9]*$' admin HLEN 'redis-stream:coord:{orders:billing}:metadata'
+eventually '^[1-9][0-9]*$' admin HLEN 'redis-stream:coord:{orders:trial}:metadata'

@@ -13,8 +13,7 @@ use clap::{Args, ValueEnum};
 use rsc_client::consumer::{
     AckMode, BoxError, Consumer, ConsumerBuilder, Declined, FailureMode, Message, Order, Shard,
 };
-use rsc_protocol::FencingToken;
-use rsc_protocol::pluralize;
+use rsc_protocol::{FencingToken, pluralize, shell_quote};
 use serde::Serialize;
 use tokio::sync::Notify;
 
@@ -22,6 +21,7 @@ use super::delivery_log::{DeliveryLog, Key, now_us};
 use super::sidecar::forward::{self, Application};
 use super::sidecar::status::StatusArguments;
 use super::start_error;
+use crate::args::UsageError;
 use crate::connection::ConnectionArguments;
 use crate::process::log_writer::print_line;
 use crate::process::logging::report_lost_lines;
@@ -33,6 +33,9 @@ const EXIT_UNCLEAN: u8 = 3;
 const DEFAULT_FORWARD_CONCURRENCY: u32 = 16;
 
 /// Consume and acknowledge messages as a member of a consumer group.
+///
+/// The group's other consumers do not get these messages, so one of --forward, --log and --discard is
+/// required. To look at messages without consuming them, use rsc tail.
 ///
 /// With --forward, each message is posted to your application as JSON. A 2xx response acknowledges
 /// it, 422 is a permanent failure, and 429 or 503 with Retry-After delays its key. Anything else is
@@ -56,9 +59,12 @@ pub struct ConsumeArguments {
     /// Where the coordinators and Redis are.
     #[command(flatten)]
     pub connection: ConnectionArguments,
-    /// Post each message to this http:// URL [default: simulate a handler]
+    /// Post each message to this http:// URL
     #[arg(long, value_name = "URL", conflicts_with_all = ["handler_delay", "fail_every", "fail_key"])]
     forward: Option<String>,
+    /// Acknowledge messages without passing them on, as in a load test
+    #[arg(long, conflicts_with = "forward")]
+    discard: bool,
     #[command(flatten)]
     status: StatusArguments,
     /// Member ID, unique among running consumers; a stable ID moves fewer shards after a
@@ -125,7 +131,7 @@ pub struct ConsumeArguments {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
     /// Append deliveries, assignments and revocations to this file as JSON lines (- for standard
-    /// output); keys that are not UTF-8 appear as keyBase64
+    /// output), without the messages' values; keys that are not UTF-8 appear as keyBase64
     #[arg(long, value_name = "FILE")]
     log: Option<PathBuf>,
     /// Filter for logs on standard error, such as info or rsc_client=debug
@@ -219,7 +225,20 @@ impl<'a> LogLine<'a> {
 /// # Errors
 /// Fails if the arguments are invalid or the command cannot continue.
 pub fn run(arguments: &ConsumeArguments) -> anyhow::Result<ExitCode> {
+    check_destination(arguments)?;
     super::block_on(&arguments.log_filter, consume(arguments))
+}
+
+/// Fails unless the user has said where the messages go, because acknowledging them cannot be undone.
+fn check_destination(arguments: &ConsumeArguments) -> Result<(), UsageError> {
+    if arguments.forward.is_some() || arguments.log.is_some() || arguments.discard {
+        return Ok(());
+    }
+    let stream = shell_quote(&arguments.stream);
+    Err(UsageError::new(format!(
+        "one of --forward, --log and --discard is required, because rsc consume acknowledges messages \
+         and the group's other consumers never get them; to only look at messages, run: rsc tail {stream}"
+    )))
 }
 
 async fn consume(arguments: &ConsumeArguments) -> anyhow::Result<ExitCode> {
