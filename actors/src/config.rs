@@ -43,9 +43,6 @@ pub struct CoordinatorSettings {
     pub max_shard_count: u32,
     /// Whether commits wait for replicas. If so, grants are withheld until they are replicated.
     pub waits_for_replicas: bool,
-    /// Whether clients may have messages in a Redis that the store cannot access. If so, requests
-    /// that depend on messages are rejected.
-    pub has_unseen_messages: bool,
     /// Settings of the lag sampler.
     pub lag: LagSettings,
 }
@@ -90,7 +87,6 @@ impl CoordinatorSettings {
             default_shard_count: 12,
             max_shard_count: 10_000,
             waits_for_replicas: false,
-            has_unseen_messages: false,
             lag: LagSettings::default(),
         }
     }

@@ -103,6 +103,12 @@ impl CoordinatorError {
         Self::invalid(error.to_string()).with_source(error)
     }
 
+    /// Returns the error for a request that needs messages on the memory store.
+    pub fn no_messages() -> Self {
+        Self::invalid("this request needs messages, and the memory store has none")
+            .with_hint("run the coordinator with --store redis")
+    }
+
     /// Returns `STREAM_NOT_FOUND`.
     pub fn no_stream(prefix: &str) -> Self {
         Self::new(ErrorCode::StreamNotFound, format!("no group exists on stream {prefix}"))

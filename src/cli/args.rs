@@ -19,9 +19,6 @@ pub(crate) struct ConfigArguments {
     /// Serve without authentication, on loopback addresses only
     #[arg(long)]
     insecure: bool,
-    /// Let the memory store treat every shard as empty; for tests that have no Redis
-    #[arg(long, hide = true)]
-    assume_no_messages: bool,
 }
 
 /// Flags that locate the metadata store, shared by the server and the maintenance commands.
@@ -57,7 +54,6 @@ impl ConfigArguments {
         let mut sources = self.store.sources();
         sources.flags.extend(flag("--listen", "server.listen", &self.listen));
         sources.insecure = self.insecure;
-        sources.assume_no_messages = self.assume_no_messages;
         sources
     }
 }

@@ -25,8 +25,6 @@ pub(crate) struct Sources {
     pub(crate) flags: Vec<Flag>,
     /// Whether `--insecure` was given.
     pub(crate) insecure: bool,
-    /// See [`Config::assume_no_messages`].
-    pub(crate) assume_no_messages: bool,
 }
 
 /// A command-line flag that sets a configuration key.
@@ -79,7 +77,6 @@ pub(crate) fn load(sources: &Sources) -> Result<LoadedConfig, ConfigError> {
     let mut config: Config =
         merged.extract().map_err(|error| ConfigError::from_figment(error, "merged configuration"))?;
     config.insecure = sources.insecure;
-    config.assume_no_messages = sources.assume_no_messages;
     let origin = |key: &str| {
         let layer = layers.iter().rfind(|layer| Figment::from(*layer).contains(key));
         layer.map_or(Origin::Default, |layer| layer.origin.clone())

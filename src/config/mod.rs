@@ -43,11 +43,6 @@ pub(crate) struct Config {
     /// This is only a flag, so that a copied file or environment cannot disable authentication.
     #[serde(skip)]
     pub(crate) insecure: bool,
-    /// Whether the memory store may treat every shard as empty, because there is no Redis at all.
-    ///
-    /// Only `rsc dev` and the tests set this.
-    #[serde(skip)]
-    pub(crate) assume_no_messages: bool,
 }
 
 impl Config {

@@ -128,7 +128,6 @@ pub(crate) fn coordinator_settings(config: &Config, instance_id: &str) -> Coordi
         default_shard_count: config.streams.default_shard_count,
         max_shard_count: config.streams.max_shard_count,
         waits_for_replicas: config.store.store_type == StoreType::Redis && config.redis.wait_replicas > 0,
-        has_unseen_messages: config.store.store_type == StoreType::Memory && !config.assume_no_messages,
     }
 }
 

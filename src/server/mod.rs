@@ -107,10 +107,10 @@ impl RunningServer {
             }
         };
         let settings = bootstrap::coordinator_settings(config, &instance_id);
-        if settings.has_unseen_messages {
+        if stores.groups.message_store().is_none() {
             tracing::warn!(
                 hint = "resizes, seeks, retention and other requests that need them are rejected",
-                "the memory store cannot see messages, and loses all groups on exit"
+                "the memory store has no messages, and loses all groups on exit"
             );
         }
         let coordinator = Coordinator::start(settings, stores.groups);

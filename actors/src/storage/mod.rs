@@ -13,7 +13,7 @@ pub(crate) mod watermark;
 use std::sync::Arc;
 
 use rsc_protocol::Timestamp;
-use rsc_store::GroupStore;
+use rsc_store::{GroupStore, MessageStore};
 
 use self::trackers::Trackers;
 use crate::config::CoordinatorSettings;
@@ -30,13 +30,12 @@ pub struct Storage {
 }
 
 impl Storage {
-    /// Rejects a request that depends on messages if the store cannot see them.
-    pub fn require_messages(&self, action: &str) -> Result<()> {
-        if !self.settings.has_unseen_messages {
-            return Ok(());
-        }
-        Err(CoordinatorError::invalid(format!("cannot {action}: the memory store cannot see messages"))
-            .with_hint("run the coordinator with --store redis"))
+    /// Returns the operations on messages, for a request that cannot do without them.
+    ///
+    /// # Errors
+    /// Fails on the memory store.
+    pub fn messages(&self) -> Result<&dyn MessageStore> {
+        self.store.message_store().ok_or_else(CoordinatorError::no_messages)
     }
 
     /// Returns the store's current time. `name` is the group or stream to log on failure, if any.

@@ -16,6 +16,8 @@ const FAST_FAILURE_THRESHOLD: Duration = Duration::from_millis(500);
 
 /// Creates missing streams and consumer groups, unless provisioning is disabled. Idempotent.
 ///
+/// A group in the memory store has none.
+///
 /// With a `layout`, it also raises the shard fences of the streams that exist afterwards.
 pub async fn provision(
     storage: &Storage,
@@ -23,7 +25,7 @@ pub async fn provision(
     shards: &ShardSet,
     layout: Option<ShardLayout>,
 ) -> Result<()> {
-    if storage.store.kind() == "memory" || shards.is_empty() {
+    if storage.store.message_store().is_none() || shards.is_empty() {
         return Ok(());
     }
     if storage.settings.provisioning_enabled {
@@ -42,12 +44,13 @@ pub async fn create_streams(
     shards: &ShardSet,
     layout: Option<ShardLayout>,
 ) -> Result<()> {
+    let messages = storage.messages()?;
     let provision = async || {
         if let Some(layout) = layout {
-            let created = storage.store.create_fenced(group, shards, layout).await;
+            let created = messages.create_fenced(group, shards, layout).await;
             created.map_err(ProvisionError::Store)?;
         }
-        storage.store.provision(group.stream_prefix(), group.consumer_group(), shards).await
+        messages.provision(group.stream_prefix(), group.consumer_group(), shards).await
     };
     let started = Instant::now();
     let mut result = provision().await;
@@ -73,10 +76,11 @@ pub async fn check_provision(
     shards: &ShardSet,
     layout: Option<ShardLayout>,
 ) -> Result<()> {
+    let Some(messages) = storage.store.message_store() else { return Ok(()) };
     if !storage.settings.provisioning_enabled {
         return Ok(());
     }
-    let checked = storage.store.check_provision(group.stream_prefix(), group.consumer_group(), shards).await;
+    let checked = messages.check_provision(group.stream_prefix(), group.consumer_group(), shards).await;
     checked.map_err(|error| provisioning_error(storage, group, layout, error))
 }
 

@@ -38,7 +38,7 @@ pub fn store_error(group: &GroupKey) -> impl Fn(StoreError) -> CoordinatorError 
 pub async fn read_streams(storage: &Storage, group: &GroupKey, shards: &ShardSet) -> Result<Streams> {
     let prefix = group.stream_prefix();
     let name = group.consumer_group();
-    let views = storage.store.shard_views(prefix, name, shards, &ShardSet::new()).await;
+    let views = storage.messages()?.shard_views(prefix, name, shards, &ShardSet::new()).await;
     let streams = views.map_err(store_error(group))?.into_iter().filter_map(|(shard, view)| match view {
         ShardView::Stream(stream) => Some((shard, stream)),
         ShardView::Absent | ShardView::OtherType { .. } => None,
@@ -72,7 +72,7 @@ pub async fn count(
     if !range.pending && stream.first_id > Some(range.after) && stream.last_id <= Some(range.until) {
         return Ok((stream.length, true));
     }
-    storage.store.count(group, shard, range, deadline).await.map_err(store_error(group))
+    storage.messages()?.count(group, shard, range, deadline).await.map_err(store_error(group))
 }
 
 /// Runs the next phase of a seek that is ready, and returns the change that commits it.
@@ -84,10 +84,7 @@ pub async fn advance(storage: &Storage, group: &GroupKey, seek: Seek) -> Result<
         tokio::time::sleep(MOVE_WINDOW + MOVE_WINDOW / 10).await;
         return Ok(Some(ControlChange::FinishSeek(seek)));
     }
-    if storage.store.kind() == "memory" {
-        // The memory store has no cursors to move.
-        return Ok(Some(ControlChange::CursorsMoved(seek.seek_id)));
-    }
+    let messages = storage.messages()?;
     let shards: Vec<u32> = seek.cursors.keys().copied().collect();
     let mut count_budget = COUNT_BUDGET;
     for step in shards.chunks(SHARDS_PER_STEP) {
@@ -96,14 +93,14 @@ pub async fn advance(storage: &Storage, group: &GroupKey, seek: Seek) -> Result<
         let mut moves = plan_moves(storage, group, &seek, &step, started + count_budget).await?;
         count_budget = count_budget.saturating_sub(started.elapsed());
         // The order matters: deadlines first, then the confirmation, then the moves.
-        let times = storage.store.shard_times(group.stream_prefix(), &step).await;
+        let times = messages.shard_times(group.stream_prefix(), &step).await;
         let times = times.map_err(store_error(group))?;
         if !is_still_ready(storage, group, &seek).await? {
             return Ok(None);
         }
         let moves = times.into_iter().filter_map(|(shard, time)| {
             let to = moves.remove(&shard)?;
-            Some(storage.store.move_cursor(group, shard, to, time.plus(millis(MOVE_WINDOW))))
+            Some(messages.move_cursor(group, shard, to, time.plus(millis(MOVE_WINDOW))))
         });
         if try_join_all(moves).await.map_err(store_error(group))?.contains(&false) {
             tracing::info!(%group, seek_id = seek.seek_id, "cursor move missed its deadline");

@@ -110,6 +110,7 @@ impl Measurement {
         ordering: &KeyOrder,
         fences: &BTreeMap<u32, ShardFence>,
     ) -> Result<()> {
+        let messages = storage.messages()?;
         let deadline = Instant::now() + MAX_ROUND_TIME;
         self.scan.begin_round(ordering, fences);
         while Instant::now() < deadline {
@@ -119,7 +120,7 @@ impl Measurement {
                 break;
             }
             let sent_at = Instant::now();
-            let replies = requests.iter().map(|(shard, request)| storage.store.scan(key, *shard, request));
+            let replies = requests.iter().map(|(shard, request)| messages.scan(key, *shard, request));
             let replies = try_join_all(replies).await.map_err(|error| {
                 CoordinatorError::store_logged(&error, "scan for held keys", key.stream_prefix())
             })?;

@@ -87,7 +87,7 @@ impl Coordinator {
             locks: locks.clone(),
             tasks: tasks.clone(),
             health: Arc::clone(&health),
-            drains: DrainChecker::new(Arc::clone(&storage.store)),
+            drains: DrainChecker::new(Arc::clone(storage)),
             forecaster: Forecaster::new(Arc::clone(storage), Arc::clone(&samples) as _),
             known_problems: Arc::clone(&samples) as _,
             watches: Watches::default(),

@@ -3,8 +3,9 @@
 //! A transaction takes two round trips: [`MetadataStore::lock_and_load`], then
 //! [`MetadataStore::commit`]. Lease renewals take one: [`MetadataStore::try_renew_leases`].
 //!
-//! [`RedisStore`] implements [`GroupStore`] with the Lua scripts in `redis/lua/`. [`MemoryStore`]
-//! implements it for demos and tests. Both emit the `rsc_store_*` metrics in docs/reference/metrics.md.
+//! [`RedisStore`] implements [`GroupStore`] and [`MessageStore`] with the Lua scripts in
+//! `redis/lua/`. [`MemoryStore`] is for demos and tests, and implements only [`GroupStore`]. Both
+//! emit the `rsc_store_*` metrics in docs/reference/metrics.md.
 
 mod api;
 mod fields;
@@ -27,7 +28,10 @@ pub use api::stream_reads::{
     GroupView, HistoryPage, MessagePage, MessageRange, ShardView, StreamMessage, StreamReads, StreamView,
     Undelivered,
 };
-pub use api::traits::{GroupIndex, GroupStore, HealthCheck, MetadataStore, StreamAdmin};
+pub use api::traits::{
+    GroupHistory, GroupIndex, GroupStore, HealthCheck, MessageStore, MetadataStore, StreamAdmin,
+    StreamMetadata,
+};
 pub use api::types::{
     AccessCheck, Conflict, LockResult, MissingPermissions, MutexToken, MutexTokens, ProvisionError,
     ReadResult, RenewOutcome, ReplicaShortfall, StoreError, WriteOutcome,

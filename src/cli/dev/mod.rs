@@ -144,7 +144,7 @@ fn configuration(arguments: &DevArguments, store: &Store) -> anyhow::Result<Conf
         Store::Redis(redis) => flag("redis.urls", vec![redis.url()].into()),
         Store::Memory { .. } => flag("store.type", "memory".into()),
     });
-    let sources = Sources { flags, insecure: true, assume_no_messages: true, ..Sources::default() };
+    let sources = Sources { flags, insecure: true, ..Sources::default() };
     Ok(config::load(&sources)?.config)
 }
 

@@ -1,22 +1,19 @@
-//! `rsc serve --store memory`, which cannot see the messages in Redis.
+//! `rsc serve --store memory`, which has no messages.
 
 use rsc_protocol::ErrorCode;
 use rsc_testkit::{Cli, Daemon};
 
 #[tokio::test]
 async fn warns_and_refuses_what_depends_on_messages() {
-    let daemon = Daemon::builder(&["--store", "memory"]).start();
+    let daemon = Daemon::memory().start();
     let cli = Cli::for_daemon(&daemon);
     let run = async |command: &str| cli.run(&Vec::from_iter(command.split(' '))).await;
     run("create orders g --shards 2").await.expect_success();
-    run("create plain g --shards 2 --ordered false").await.expect_success();
-    let added = run("scale plain 3 --reason r --output json").await.expect_success().json();
-    let rollback = format!("rollback plain g {} --reason r", added["reshardingId"].as_str().unwrap());
     for command in [
         "scale orders 1 --reason r",
         "scale orders 1 --reason r --dry-run",
         "scale orders 3 --reason r",
-        &rollback,
+        "rollback orders g reshard-1 --reason r",
         "seek orders g --to earliest --reason r",
         "create orders late --start latest",
         "retention orders --window 1h --reason r",
@@ -24,6 +21,8 @@ async fn warns_and_refuses_what_depends_on_messages() {
         "dlq list orders g",
         "dlq redrive orders g --all --reason r",
         "tail orders",
+        "pending orders g",
+        "delete orders g --from-redis --reason r",
         "delete-stream orders --delete-data --reason r",
     ] {
         let refused = run(command).await;
@@ -35,5 +34,5 @@ async fn warns_and_refuses_what_depends_on_messages() {
     }
     let deleted = run("delete orders g --reason r").await.expect_success();
     assert!(deleted.stderr.contains("could not check for unread messages"), "{deleted:?}");
-    daemon.wait_for_log("the memory store cannot see messages").await;
+    daemon.wait_for_log("the memory store has no messages").await;
 }

@@ -11,7 +11,7 @@ use rsc_actors::storage::catalog::Catalog;
 use rsc_core::{Group, ShardSet};
 use rsc_protocol::lag::Backlog;
 use rsc_protocol::{GroupKey, shell_quote};
-use rsc_store::ShardSample;
+use rsc_store::{MessageStore, ShardSample};
 
 use crate::stream::groups::load_stream_groups;
 use crate::stream::managed_keys;
@@ -48,9 +48,13 @@ pub(crate) async fn of_kept_group(storage: &Storage, key: &GroupKey, is_resizing
 }
 
 /// Warns about the backlog that a group gives up when it is removed from `shards`.
-pub(crate) async fn of_removal(storage: &Storage, key: &GroupKey, shards: &ShardSet) -> Vec<String> {
+pub(crate) async fn of_removal(
+    messages: &dyn MessageStore,
+    key: &GroupKey,
+    shards: &ShardSet,
+) -> Vec<String> {
     let name = key.consumer_group();
-    let samples = sample_now(storage, key.stream_prefix(), shards, &[name.to_owned()]).await;
+    let samples = sample_now(messages, key.stream_prefix(), shards, &[name.to_owned()]).await;
     let failed = |error| CoordinatorError::store_logged(&error, "count unread messages", key.stream_prefix());
     or_failure(samples.map_err(failed).map(|samples| {
         let left = unread(&samples, name, |_, exists| exists);
@@ -90,9 +94,11 @@ pub(crate) async fn of_adoption(catalog: &Catalog, prefix: &str, target: u32) ->
     }
     let groups = load_stream_groups(catalog, prefix).await.ok()?;
     let current = groups.first().map(|group| group.shard_count).filter(|current| *current < target)?;
-    let existing = catalog.storage.store.existing_streams(prefix, current..target).await.ok()?;
-    let managed =
-        managed_keys::without_foreign_keys(&catalog.storage, prefix, &groups, &existing).await.ok()?;
+    let messages = catalog.storage.store.message_store()?;
+    let existing = messages.existing_streams(prefix, current..target).await.ok()?;
+    let managed = managed_keys::without_foreign_keys(&catalog.storage, messages, prefix, &groups, &existing)
+        .await
+        .ok()?;
     let foreign = existing.minus(&managed);
     (!foreign.is_empty()).then(|| {
         format!(
@@ -174,13 +180,13 @@ async fn sample_from(
     listed: Range<u32>,
     groups: &[String],
 ) -> Result<Samples> {
-    storage.require_messages("count messages")?;
+    let messages = storage.messages()?;
     let failed = |error| CoordinatorError::store_logged(&error, "count unread messages", prefix);
     let mut shards = ShardSet::from(listed.clone());
     let limit = storage.settings.max_shard_count;
-    let above = storage.store.find_shards(prefix, listed.end, shards.last(), limit).await.map_err(failed)?;
+    let above = messages.find_shards(prefix, listed.end, shards.last(), limit).await.map_err(failed)?;
     shards.extend(above.iter());
-    sample_now(storage, prefix, &shards, groups).await.map_err(failed)
+    sample_now(messages, prefix, &shards, groups).await.map_err(failed)
 }
 
 /// Describes a group's backlog, if any. `includes` gets a shard and whether the group exists on it.

@@ -159,7 +159,7 @@ fn range_of(change: &DeadLetterChange) -> MessageRange {
 
 impl Queue {
     async fn open(data: &Arc<DataOperations>, group: &GroupKey, key: Option<String>) -> Result<Self> {
-        data.storage.require_messages("access dead letters")?;
+        data.storage.messages()?;
         if let Some(key) = key.as_deref().filter(|key| *key != dead_letter_key(group)) {
             check_dead_letter_key(key).map_err(CoordinatorError::from_validation)?;
             if shard_index(group, key.as_bytes()).is_some() {
@@ -176,9 +176,10 @@ impl Queue {
 
     /// Reads a page in order to apply `action`. Only a redrive needs all of a very large message.
     async fn read(&self, range: MessageRange, action: Option<DeadLetterAction>) -> Result<MessagePage> {
+        let messages = self.data.storage.messages()?;
         let page = match action {
-            Some(DeadLetterAction::Redrive) => self.data.storage.store.read_stream(&self.key, &range).await,
-            _ => self.data.storage.store.preview_stream(&self.key, &range).await,
+            Some(DeadLetterAction::Redrive) => messages.read_stream(&self.key, &range).await,
+            _ => messages.preview_stream(&self.key, &range).await,
         };
         let page = page.map_err(failed("read dead letters", &self.key))?;
         report_progress();
@@ -312,7 +313,7 @@ impl Queue {
             *count += done.len() as u64;
             // Without the mutex, a scale-in may have deleted the shard that has the copy.
             stream_lock::renew(&self.data.storage, self.group.stream_prefix(), token).await?;
-            let deleted = self.data.storage.store.delete_messages(&self.key, &done).await;
+            let deleted = self.data.storage.messages()?.delete_messages(&self.key, &done).await;
             deleted.map_err(failed("delete dead letters with XDEL", &self.key))?;
         }
         error.map_or(Ok(rest), Err)
@@ -352,7 +353,7 @@ impl Queue {
     async fn append_to(&self, shard: u32, layout: Option<ShardLayout>, batch: ShardBatch) -> Result<Changed> {
         let prefix = self.group.stream_prefix();
         let failed = failed("append messages with XADD", prefix);
-        let appended = self.data.storage.store.append(prefix, shard, layout, batch.messages).await;
+        let appended = self.data.storage.messages()?.append(prefix, shard, layout, batch.messages).await;
         let appended = appended.map_err(|error| self.in_doubt(failed(error)))?;
         let key = shard_key(prefix, shard);
         let stream = rsc_protocol::shell_quote(prefix);

@@ -48,7 +48,7 @@ impl DataOperations {
     ) -> Result<DeleteStreamResponse> {
         check_reason(&request.requested_by, &request.reason, "the stream is deleted")?;
         if request.delete_data {
-            self.storage.require_messages("delete a stream's data")?;
+            self.storage.messages()?;
         }
         let in_doubt = (!request.dry_run).then(|| InDoubt::StreamDeletion(prefix.to_owned()));
         let data = Arc::clone(self);
@@ -168,11 +168,14 @@ async fn plan(
 }
 
 /// Returns the shard keys that belong to the stream (protocol: "Managed keys").
+///
+/// A stream in the memory store has none.
 pub(super) async fn find_shards(
     storage: &Storage,
     prefix: &str,
     stream: &Stream,
 ) -> Result<BTreeMap<u32, Box<StreamView>>> {
+    let Some(messages) = storage.store.message_store() else { return Ok(BTreeMap::new()) };
     let failed = failed("inspect shards", prefix);
     let keys = &stream.keys;
     let mut candidates = keys.shards();
@@ -183,14 +186,15 @@ pub(super) async fn find_shards(
         false => stream.readable_groups().next().is_some(),
     };
     if !is_count_known && keys.groups().next().is_some() {
-        candidates.extend(keys.find_unlisted(storage, prefix, 0).await.map_err(&failed)?.iter());
+        let unlisted = keys.find_unlisted(messages, prefix, 0, storage.settings.max_shard_count).await;
+        candidates.extend(unlisted.map_err(&failed)?.iter());
     }
     candidates.extend(committed.iter());
     let mut shards = BTreeMap::new();
     let group = stream.groups.keys().next().map_or("", String::as_str);
     for batch in Vec::from_iter(candidates.iter()).chunks(MAX_IN_FLIGHT) {
         let batch: ShardSet = batch.iter().copied().collect();
-        let views = storage.store.shard_views(prefix, group, &batch, &batch).await.map_err(&failed)?;
+        let views = messages.shard_views(prefix, group, &batch, &batch).await.map_err(&failed)?;
         for (shard, view) in views {
             if let ShardView::Stream(view) = view
                 && (committed.contains(shard) || keys.owns(shard, &view) || keys.has_group_on(&view))
@@ -267,7 +271,8 @@ async fn read_dead_letters(storage: &Storage, group: &GroupKey, lowest: EntryId)
     let key = dead_letter_key(group);
     let range =
         MessageRange { lowest, highest: EntryId::MAX, newest_first: false, limit: DEAD_LETTERS_PER_PAGE };
-    let page = storage.store.preview_stream(&key, &range).await.map_err(failed("read dead letters", &key))?;
+    let page =
+        storage.messages()?.preview_stream(&key, &range).await.map_err(failed("read dead letters", &key))?;
     report_progress();
     let own = page.messages.iter().filter(|message| is_dead_letter_of(group, &key, message));
     let own: Vec<EntryId> = own.map(|message| message.id).collect();
@@ -296,7 +301,7 @@ async fn delete_dead_letters(storage: &Storage, group: &GroupKey, token: &MutexT
         let page = read_dead_letters(storage, group, lowest).await?;
         if !page.own.is_empty() {
             stream_lock::renew(storage, prefix, token).await?;
-            let deleted = storage.store.delete_messages(&key, &page.own).await;
+            let deleted = storage.messages()?.delete_messages(&key, &page.own).await;
             deleted.map_err(failed("delete dead letters with XDEL", &key))?;
         }
         is_shared |= page.has_others;
@@ -365,11 +370,11 @@ async fn delete_key(
     fence: Option<String>,
 ) -> Result<()> {
     let failed = failed("delete a key with UNLINK", &key);
-    let (now, _) = storage.store.time_and_length(&key).await.map_err(&failed)?;
+    let (now, _) = storage.messages()?.time_and_length(&key).await.map_err(&failed)?;
     stream_lock::renew(storage, prefix, token).await?;
     let not_after = now.plus(millis(storage.settings.mutex_ttl));
     let in_time =
-        storage.store.delete_stream_key(&key, fence.as_deref(), not_after).await.map_err(&failed)?;
+        storage.messages()?.delete_stream_key(&key, fence.as_deref(), not_after).await.map_err(&failed)?;
     report_progress();
     if in_time { Ok(()) } else { Err(CoordinatorError::store_timeout()) }
 }

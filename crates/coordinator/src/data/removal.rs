@@ -32,7 +32,7 @@ impl DataOperations {
         group: &GroupKey,
         request: DeleteGroupRequest,
     ) -> Result<GroupResponse> {
-        self.storage.require_messages("remove a group from Redis")?;
+        self.storage.messages()?;
         let in_doubt = (!request.dry_run).then(|| InDoubt::Removal(group.clone()));
         let data = Arc::clone(self);
         let group = group.clone();
@@ -55,7 +55,7 @@ async fn remove(
     let views = find_shards(storage, prefix, &stream).await?;
     let shards = shards_with_group(&stream, &views, group, request.force)?;
     check_permission(storage, prefix, &shards).await?;
-    let discarded = warnings::of_removal(storage, group, &shards).await;
+    let discarded = warnings::of_removal(storage.messages()?, group, &shards).await;
 
     // Only the actor can tell that there is no such group, because the index may lack it.
     let deleted = match data.actors.submit(group, Request::Delete(request.clone())).await {
@@ -133,7 +133,7 @@ async fn destroy_on(
     not_after: Timestamp,
 ) -> Result<()> {
     let key = shard_key(prefix, shard);
-    let in_time = storage.store.destroy_group(&key, &fence_key(prefix, shard), name, not_after).await;
+    let in_time = storage.messages()?.destroy_group(&key, &fence_key(prefix, shard), name, not_after).await;
     let in_time = in_time.map_err(failed("remove a consumer group with XGROUP DESTROY", &key))?;
     report_progress();
     if in_time { Ok(()) } else { Err(CoordinatorError::store_timeout()) }

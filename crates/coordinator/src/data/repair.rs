@@ -33,7 +33,7 @@ impl DataOperations {
     ) -> Result<RepairResponse> {
         check_stream_prefix(prefix).map_err(CoordinatorError::from_validation)?;
         check_reason(&request.requested_by, &request.reason, "the shards are repaired")?;
-        self.storage.require_messages("repair shards")?;
+        self.storage.messages()?;
         if request.dry_run {
             return plan(&self.catalog, prefix).await;
         }
@@ -99,7 +99,7 @@ async fn plan(catalog: &Catalog, prefix: &str) -> Result<RepairResponse> {
     let groups: Vec<&Group> = groups.iter().filter(|group| !group.provisioning_pending).collect();
     let shards: ShardSet =
         groups.iter().flat_map(|group| group.read_set().iter().collect::<Vec<_>>()).collect();
-    let samples = sample_now(&catalog.storage, prefix, &shards, &[]).await;
+    let samples = sample_now(catalog.storage.messages()?, prefix, &shards, &[]).await;
     let samples =
         samples.map_err(|error| CoordinatorError::store_logged(&error, "inspect shards", prefix))?;
     for group in groups {

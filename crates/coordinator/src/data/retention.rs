@@ -66,7 +66,7 @@ impl DataOperations {
                     format!("windowMs is {window_ms}: at most {MAX_WINDOW_MS} (100 years) is allowed");
                 return Err(CoordinatorError::invalid(message));
             }
-            self.storage.require_messages("turn on retention")?;
+            self.storage.messages()?;
         }
         let in_doubt = (!request.dry_run).then(|| InDoubt::Retention(prefix.to_owned()));
         let data = Arc::clone(self);
@@ -296,10 +296,11 @@ async fn trim_shard(
     if let Some(holder) = stream.readable_groups().find_map(seeking) {
         return Ok(Trim { holder: Some(holder), ..Trim::default() });
     }
+    let messages = storage.messages()?;
     // The length of a shard that no group reads.
     let mut unused_length = None;
     if !stream.keys.is_in_use(shard) {
-        match managed_keys::view(storage, prefix, shard).await.map_err(failed("inspect shards", prefix))? {
+        match managed_keys::view(messages, prefix, shard).await.map_err(failed("inspect shards", prefix))? {
             ShardView::Stream(view) if stream.keys.owns(shard, &view) => unused_length = Some(view.length),
             _ => return Ok(Trim::default()),
         }
@@ -307,15 +308,14 @@ async fn trim_shard(
     let required = possible_readers(stream, shard);
     let retired = stream.keys.retired(shard);
     let drained_at = retired.map(|retired| retired.managed_until);
-    let trim =
-        storage.store.trim(&shard_key(prefix, shard), window_ms, &required, drained_at, not_after).await;
+    let trim = messages.trim(&shard_key(prefix, shard), window_ms, &required, drained_at, not_after).await;
     let trim = trim.map_err(failed("trim shards with XTRIM", prefix))?;
     if let Some(not_after) = not_after
         && retired.is_some_and(|retired| retired.retire == Some(Retire::Delete))
         && required.is_empty()
         && unused_length == Some(trim.count)
     {
-        let deleted = managed_keys::delete_shard(storage, prefix, shard, &[], not_after).await;
+        let deleted = managed_keys::delete_shard(storage, messages, prefix, shard, &[], not_after).await;
         deleted.map_err(failed("delete a removed shard", prefix))?;
     }
     Ok(trim)

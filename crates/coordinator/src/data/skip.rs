@@ -50,7 +50,7 @@ impl DataOperations {
     /// pending, and `GROUP_HAS_ACTIVE_MEMBERS` if the shard's owner does not support skips.
     pub async fn skip(self: &Arc<Self>, group: &GroupKey, request: SkipRequest) -> Result<SkipResponse> {
         check_reason(&request.requested_by, &request.reason, "the message is skipped")?;
-        self.storage.require_messages("skip a message")?;
+        self.storage.messages()?;
         let skip = Skip {
             data: Arc::clone(self),
             group: group.clone(),
@@ -78,7 +78,7 @@ impl Skip {
             let message = format!("group {} does not read shard {}", self.group, self.shard);
             return Err(CoordinatorError::new(ErrorCode::NotFound, message));
         }
-        let found = self.data.storage.store.pending(&self.group, self.shard, &[self.id]).await;
+        let found = self.data.storage.messages()?.pending(&self.group, self.shard, &[self.id]).await;
         let found = found.map_err(failed("read a pending entry", &self.stream_key))?;
         let entry = found.entries.get(&self.id).ok_or_else(|| self.not_pending())?;
         let owner = group.owners().get(&self.shard).map(|owner| (*owner).to_owned());
@@ -129,7 +129,7 @@ impl Skip {
 
     /// Returns whether the stream at `key` has the entry `id`. Fails if the key has another type.
     async fn exists(&self, key: &str, id: EntryId) -> Result<bool> {
-        let page = self.data.storage.store.preview_stream(key, &MessageRange::only(id)).await;
+        let page = self.data.storage.messages()?.preview_stream(key, &MessageRange::only(id)).await;
         let page = page.map_err(failed("read a message", key))?;
         report_progress();
         match page.key_type.as_deref() {
@@ -140,7 +140,7 @@ impl Skip {
 
     /// Stores the dead letter and returns its ID, or `None` if the message was trimmed or deleted.
     async fn copy(&self, attempts: u64, error: String) -> Result<Option<EntryId>> {
-        let store = &self.data.storage.store;
+        let store = self.data.storage.messages()?;
         let _only_copy = self.data.skip_copy.lock().await;
         let page = store.read_stream(&self.stream_key, &MessageRange::only(self.id)).await;
         let mut page = page.map_err(failed("read a message", &self.stream_key))?;
@@ -173,7 +173,7 @@ impl Skip {
         dead_letter: Option<EntryId>,
         replaces: Option<EntryId>,
     ) -> Result<Option<EntryId>> {
-        let store = &self.data.storage.store;
+        let store = self.data.storage.messages()?;
         let step = SkipStep::Record { dead_letter: dead_letter.unwrap_or(EntryId::MIN), replaces };
         let error = match store.skip(&self.group, self.shard, self.id, step).await {
             Ok(SkipOutcome::Done) => return Ok(dead_letter),
@@ -203,7 +203,7 @@ impl Skip {
 
     /// Waits for the owner's acknowledgement, or acknowledges the message if the shard is free.
     async fn wait_until_acknowledged(&self) -> Result<bool> {
-        let store = &self.data.storage.store;
+        let store = self.data.storage.messages()?;
         let shards = ShardSet::from_iter([self.shard]);
         let deadline = Instant::now() + MAX_WAIT;
         loop {

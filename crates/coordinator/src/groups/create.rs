@@ -4,7 +4,7 @@
 //! It is rolled back on failure. All groups of a stream must have the same shard count, so it runs
 //! under the stream mutex. A dry run takes the same path, and stops before the first write.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use rsc_actors::Request;
@@ -336,7 +336,11 @@ async fn initial_ordering(
     let (layout, first_epoch) = match existing {
         Some(existing) => (existing.layout, others.iter().map(Group::watermark_floor).min().unwrap_or(0)),
         None => {
-            let fences = storage.store.fences(prefix, &ShardSet::from(0..shard_count), None, None).await;
+            let fences = match storage.store.message_store() {
+                Some(messages) => messages.fences(prefix, &ShardSet::from(0..shard_count), None, None).await,
+                // No earlier stream can have left a fence.
+                None => Ok(BTreeMap::new()),
+            };
             let fences = fences.map_err(|cause| match plan.groups.first() {
                 Some(group) if cause.is_permission_denied() => {
                     denied(storage, group, "XGROUP CREATE or HGETALL").with_source(cause)

@@ -30,8 +30,7 @@ pub(crate) fn unresolved(to: Position, shards: &ShardSet) -> Seek {
 
 /// Sets the cursors of `seek` from the current ends of its shards, and returns what it read.
 pub(crate) async fn resolve(storage: &Storage, group: &GroupKey, seek: &mut Seek) -> Result<Streams> {
-    storage.require_messages("move a group's cursors")?;
-    if !storage.store.may_move_cursors(group).await.map_err(seek::store_error(group))? {
+    if !storage.messages()?.may_move_cursors(group).await.map_err(seek::store_error(group))? {
         let message = format!("the Redis user may not run XGROUP SETID on {}:*", group.stream_prefix());
         return Err(CoordinatorError::new(ErrorCode::RedisUnavailable, message)
             .with_hint("add +xgroup|setid to its permissions on the shards"));
@@ -67,9 +66,6 @@ pub(crate) async fn impact(
     seek: &Seek,
     streams: &Streams,
 ) -> Result<SeekImpact> {
-    if storage.store.kind() == "memory" {
-        return Ok(SeekImpact::default());
-    }
     let mut impact = SeekImpact::default();
     let deadline = Instant::now() + COUNT_BUDGET;
     for (&shard, &new) in &seek.cursors {

@@ -174,9 +174,10 @@ impl Sampler {
     /// Compares a stream's counters with its samples. `None` means that it cannot tell.
     async fn is_unchanged(&self, prefix: &str, keys: &[GroupKey]) -> Option<bool> {
         let store = &self.storage.store;
+        let messages = store.message_store()?;
         let samples = self.idle_samples(keys)?;
         let shards: ShardSet = samples.iter().flat_map(|sample| sample.group.known.iter()).collect();
-        let counters = store.shard_counters(prefix, &shards).await.ok()?;
+        let counters = messages.shard_counters(prefix, &shards).await.ok()?;
         self.spend((shards.len() / 2 + keys.len()) as u64).await;
         for (key, sample) in keys.iter().zip(&samples) {
             let matches = |(index, state): &(u32, ShardState)| {
@@ -188,7 +189,7 @@ impl Sampler {
                 return Some(false);
             }
             if may_have_other_dead_letters(sample)
-                && store.dead_letter_count(key).await.ok()? != sample.dead_letters
+                && messages.dead_letter_count(key).await.ok()? != sample.dead_letters
             {
                 return Some(false);
             }
@@ -210,13 +211,14 @@ impl Sampler {
 
     /// Returns the streams that are not idle, if another instance is watching the others.
     async fn active_streams_of_peer(&self) -> Option<BTreeSet<String>> {
-        let stored = self.storage.store.active_streams().await.ok()??;
+        let stored = self.storage.store.message_store()?.active_streams().await.ok()??;
         let listed: ActiveStreams = serde_json::from_str(&stored).ok()?;
         (listed.instance_id != self.storage.settings.instance_id).then_some(listed.streams)
     }
 
     /// Tells the other instances which streams they have to sample.
     pub(super) async fn share_active_streams(&self, streams: &Streams) {
+        let Some(messages) = self.storage.store.message_store() else { return };
         let (active, _) = self.split(streams);
         if active.len() > MAX_SHARED_STREAMS {
             return;
@@ -225,7 +227,7 @@ impl Sampler {
         let listed = ActiveStreams { instance_id, streams: active.into_iter().collect() };
         let Ok(text) = serde_json::to_string(&listed) else { return };
         let ttl = self.settings.sample_interval * SHARED_INTERVALS;
-        if let Err(error) = self.storage.store.set_active_streams(&text, ttl).await {
+        if let Err(error) = messages.set_active_streams(&text, ttl).await {
             tracing::debug!(%error, "failed to share the list of active streams");
         }
     }

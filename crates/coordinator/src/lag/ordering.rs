@@ -2,11 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use rsc_actors::storage::Storage;
 use rsc_core::{KeyOrder, ShardSet};
 use rsc_protocol::ordering::WaitCause;
 use rsc_protocol::{GroupKey, pluralize};
-use rsc_store::ShardSample;
+use rsc_store::{MessageStore, ShardSample};
 
 /// The shards that are involved in a group's wait for the watermark.
 #[derive(Clone, Debug, Default)]
@@ -26,13 +25,12 @@ impl Wait {
     /// The result is empty if that fails or no shard blocks the group. The watermark cannot be
     /// expected to rise then, so every shard without progress is reported.
     pub(super) async fn read(
-        storage: &Storage,
+        messages: &dyn MessageStore,
         key: &GroupKey,
         ordering: &KeyOrder,
         shards: &ShardSet,
     ) -> Self {
-        let fences =
-            storage.store.fences(key.stream_prefix(), shards, None, Some(key.consumer_group())).await;
+        let fences = messages.fences(key.stream_prefix(), shards, None, Some(key.consumer_group())).await;
         let fences = fences.unwrap_or_default();
         let blocking = ordering.waiting_for(&fences);
         let delayed = if blocking.is_empty() { ShardSet::new() } else { ordering.delayed(&fences) };

@@ -192,9 +192,9 @@ impl Sampler {
         }
     }
 
-    /// Samples forever, unless sampling is disabled or the store has no streams.
+    /// Samples forever, unless sampling is disabled or the store has no messages.
     pub(crate) async fn run(self: Arc<Self>) {
-        if self.settings.sample_interval.is_zero() || self.storage.store.kind() == "memory" {
+        if self.settings.sample_interval.is_zero() || self.storage.store.message_store().is_none() {
             return;
         }
         let mut started = Instant::now();
@@ -241,6 +241,7 @@ impl Sampler {
 
     /// Samples each shard once for all groups of the stream.
     async fn sample_stream(&self, prefix: &str, keys: &[GroupKey]) -> Result<()> {
+        let messages = self.storage.messages()?;
         let mut groups = Vec::new();
         let mut shards = ShardSet::new();
         for key in keys {
@@ -264,8 +265,7 @@ impl Sampler {
         let is_scaling_in = groups.iter().any(|(_, group)| !group.removed.is_empty());
         let names = if is_scaling_in { &[][..] } else { &coordinated[..] };
         let at = Instant::now();
-        let samples =
-            sample_shards(&self.storage, prefix, &shards, names, options, |cost| self.spend(cost)).await;
+        let samples = sample_shards(messages, prefix, &shards, names, options, |cost| self.spend(cost)).await;
         let samples = samples.map_err(|error| CoordinatorError::store(&error))?;
         if has_lost_writes(&ordered, &samples) {
             self.resizes.watch(WatchStream { prefix: prefix.to_owned(), immediately: false });
@@ -273,10 +273,10 @@ impl Sampler {
         for (key, group) in groups {
             let mut wait = Wait::default();
             if let Some(ordering) = group.ordering.as_ref().filter(|ordering| ordering.is_waiting()) {
-                wait = Wait::read(&self.storage, key, ordering, &group.read_set).await;
+                wait = Wait::read(messages, key, ordering, &group.read_set).await;
                 self.spend(group.read_set.len() as u64).await;
             }
-            let dead_letters = self.storage.store.dead_letter_count(key).await.unwrap_or_default();
+            let dead_letters = messages.dead_letter_count(key).await.unwrap_or_default();
             let Some(mut entry) = self.groups.get_mut(key) else { continue };
             let previous =
                 entry.sample.take().filter(|previous| previous.group.created_at == group.created_at);

@@ -3,12 +3,11 @@
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use rsc_actors::storage::Storage;
 use rsc_core::{Group, KeyOrder};
 use rsc_protocol::GroupKey;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::{BlockingShard, OrderStatus};
-use rsc_store::{CountRange, SampleOptions, ShardSample, StoreError};
+use rsc_store::{CountRange, MessageStore, SampleOptions, ShardSample, StoreError};
 
 const MAX_CONCURRENT_SHARDS: usize = 8;
 /// A shard's estimate is replaced by an exact count if it is at most this.
@@ -18,21 +17,20 @@ const COUNT_BUDGET: Duration = Duration::from_millis(200);
 
 /// Returns the `next_epoch` and `waiting_for` of a waiting group, without owners and pauses.
 pub(super) async fn measure(
-    storage: &Storage,
+    messages: &dyn MessageStore,
     group: &Group,
     ordering: &KeyOrder,
 ) -> Result<OrderStatus, StoreError> {
     let key = &group.key;
     let read_set = group.read_set().to_set();
-    let fences =
-        storage.store.fences(key.stream_prefix(), &read_set, None, Some(key.consumer_group())).await?;
+    let fences = messages.fences(key.stream_prefix(), &read_set, None, Some(key.consumer_group())).await?;
     let deadline = Instant::now() + COUNT_BUDGET;
     let count = |shard| {
         // The wait is for the messages before the first layout above the watermark.
         let boundary =
             fences.get(&shard).and_then(|fence| fence.boundaries.range(ordering.watermark + 1..).next());
         let until = boundary.map(|(_epoch, last_id)| *last_id);
-        count_until(storage, key, shard, until, deadline)
+        count_until(messages, key, shard, until, deadline)
     };
     let counts: Vec<_> = ordering.waiting_for(&fences).iter().map(count).collect();
     let waiting_for = stream::iter(counts).buffered(MAX_CONCURRENT_SHARDS).try_collect().await?;
@@ -41,16 +39,15 @@ pub(super) async fn measure(
 
 /// Counts the group's undelivered and pending messages up to `until`, or all of them.
 async fn count_until(
-    storage: &Storage,
+    messages: &dyn MessageStore,
     key: &GroupKey,
     shard_index: u32,
     until: Option<EntryId>,
     deadline: Instant,
 ) -> Result<BlockingShard, StoreError> {
-    let store = &storage.store;
     let name = key.consumer_group();
     let options = SampleOptions { until, ..SampleOptions::default() };
-    let sample = store.sample_shard(key.stream_prefix(), shard_index, &[name.to_owned()], options).await?;
+    let sample = messages.sample_shard(key.stream_prefix(), shard_index, &[name.to_owned()], options).await?;
     let row = |remaining, remaining_is_estimate| BlockingShard {
         shard_index,
         remaining,
@@ -71,7 +68,7 @@ async fn count_until(
     if !range.pending && (!group.unread_is_estimate || !is_countable) {
         return Ok(row(estimate, group.unread_is_estimate));
     }
-    let (counted, is_complete) = store.count(key, shard_index, range, deadline).await?;
+    let (counted, is_complete) = messages.count(key, shard_index, range, deadline).await?;
     let counted = counted.saturating_add(uncounted);
     Ok(if is_complete { row(counted, false) } else { row(counted.max(estimate), true) })
 }

@@ -6,12 +6,11 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use moka::future::Cache;
-use rsc_actors::storage::Storage;
 use rsc_core::Group;
 use rsc_protocol::envelope;
 use rsc_protocol::monitoring::{EntryId, FieldText};
 use rsc_protocol::pending::{KeyReport, KeyState, PendingKey, PendingResponse, shorten_key};
-use rsc_store::{MessageRange, ShardPending, StoreError};
+use rsc_store::{MessageRange, MessageStore, ShardPending, StoreError};
 
 /// Number of shards read concurrently.
 const MAX_IN_FLIGHT: usize = 16;
@@ -38,7 +37,7 @@ impl MessageKeys {
     /// Adds the keys that the owners have not reported.
     async fn fill_in(
         &self,
-        storage: &Storage,
+        messages: &dyn MessageStore,
         prefix: &str,
         rows: &mut [PendingKey],
     ) -> Result<(), StoreError> {
@@ -48,8 +47,7 @@ impl MessageKeys {
             if let Some(key) = self.0.get(&place).await {
                 row.key = key;
             } else if read_bytes < MAX_READ_BYTES {
-                let page =
-                    storage.store.messages(prefix, row.shard_index, &MessageRange::only(row.id)).await?;
+                let page = messages.messages(prefix, row.shard_index, &MessageRange::only(row.id)).await?;
                 let Some(message) = page.messages.first() else { continue };
                 let sizes = message.fields.iter().map(|(name, value)| (name.len() + value.len()) as u64);
                 read_bytes += sizes.sum::<u64>() + message.omitted_bytes.unwrap_or(0);
@@ -64,7 +62,7 @@ impl MessageKeys {
 
 /// Combines the reports and the pending entries of the shards that `group` reads.
 pub(super) async fn list(
-    storage: &Storage,
+    messages: &dyn MessageStore,
     message_keys: &MessageKeys,
     group: &Group,
 ) -> Result<PendingResponse, StoreError> {
@@ -73,7 +71,7 @@ pub(super) async fn list(
     let shards: Vec<(u32, Option<String>)> =
         group.read_set().iter().map(|shard| (shard, owner_of(shard))).collect();
     let mut shards = stream::iter(shards)
-        .map(|(shard, owner)| list_shard(storage, group, shard, owner))
+        .map(|(shard, owner)| list_shard(messages, group, shard, owner))
         .buffer_unordered(MAX_IN_FLIGHT);
     let mut all = PendingResponse::default();
     while let Some(shard) = shards.try_next().await? {
@@ -82,7 +80,7 @@ pub(super) async fn list(
         all.keys.extend(shard.keys);
         keep_most_important(&mut all.keys);
     }
-    message_keys.fill_in(storage, group.key.stream_prefix(), &mut all.keys).await?;
+    message_keys.fill_in(messages, group.key.stream_prefix(), &mut all.keys).await?;
     Ok(all)
 }
 
@@ -103,19 +101,19 @@ fn keep_most_important(rows: &mut Vec<PendingKey>) {
 }
 
 async fn list_shard(
-    storage: &Storage,
+    messages: &dyn MessageStore,
     group: &Group,
     shard: u32,
     owner: Option<String>,
 ) -> Result<PendingResponse, StoreError> {
     let ShardPending { now_ms, count, mut entries, report, skips } =
-        storage.store.pending(&group.key, shard, &[]).await?;
+        messages.pending(&group.key, shard, &[]).await?;
     let report = report.unwrap_or_default();
     let is_current = owner.as_deref().is_some_and(|owner| report.is_from(owner, group.instance_id_of(owner)));
     let reported: BTreeMap<EntryId, KeyReport> = report.keys.into_iter().map(|row| (row.id, row)).collect();
     let unchecked: Vec<EntryId> = reported.keys().filter(|id| !entries.contains_key(id)).copied().collect();
     if !unchecked.is_empty() {
-        entries.extend(storage.store.pending(&group.key, shard, &unchecked).await?.entries);
+        entries.extend(messages.pending(&group.key, shard, &unchecked).await?.entries);
     }
 
     // A former owner's report still has the last error.

@@ -19,7 +19,7 @@ use rsc_protocol::monitoring::{
 use rsc_protocol::ordering::OrderStatus;
 use rsc_protocol::pending::PendingResponse;
 use rsc_protocol::{ErrorCode, GroupKey, MetadataVersion};
-use rsc_store::{HistoryPage, MessagePage, MessageRange, ShardView, StoreError};
+use rsc_store::{HistoryPage, MessagePage, MessageRange, MessageStore, ShardView, StoreError};
 use tokio::sync::Semaphore;
 
 use super::pending::{self, MessageKeys};
@@ -105,9 +105,9 @@ impl StreamReader {
     /// Same as [`Queries::metadata`](crate::Queries::metadata), plus
     /// `COORDINATOR_OVERLOADED`.
     pub async fn offsets(&self, key: &GroupKey) -> Result<OffsetsResponse> {
-        self.storage.require_messages("read offsets")?;
+        let messages = self.storage.messages()?;
         let group = load_group(&self.catalog, key).await?;
-        let fetch = self.limited("offsets", key, inspect_shards(&self.storage, &group));
+        let fetch = self.limited("offsets", key, inspect_shards(&self.storage, messages, &group));
         let views = self.views.try_get_with((key.clone(), group.metadata_version), fetch).await;
         let views = views.map_err(Arc::unwrap_or_clone)?;
         let groups = match views::any_backlog(&views) {
@@ -131,7 +131,8 @@ impl StreamReader {
     pub(crate) async fn order_status(&self, group: &Group) -> Result<OrderStatus> {
         let mut status = OrderStatus::default();
         if let Some(state) = group.ordering.as_ref().filter(|state| state.is_waiting()) {
-            let fetch = self.limited("ordering", &group.key, ordering::measure(&self.storage, group, state));
+            let messages = self.storage.messages()?;
+            let fetch = self.limited("ordering", &group.key, ordering::measure(messages, group, state));
             let found = self.waits.try_get_with((group.key.clone(), group.metadata_version), fetch).await;
             status = Arc::unwrap_or_clone(found.map_err(Arc::unwrap_or_clone)?);
         }
@@ -157,9 +158,9 @@ impl StreamReader {
     /// Same as [`Queries::metadata`](crate::Queries::metadata), plus
     /// `COORDINATOR_OVERLOADED`.
     pub async fn pending(&self, key: &GroupKey) -> Result<PendingResponse> {
-        self.storage.require_messages("list pending messages")?;
+        let messages = self.storage.messages()?;
         let group = load_group(&self.catalog, key).await?;
-        let fetch = self.limited("pending", key, pending::list(&self.storage, &self.message_keys, &group));
+        let fetch = self.limited("pending", key, pending::list(messages, &self.message_keys, &group));
         let found = self.pending.try_get_with((key.clone(), group.metadata_version), fetch).await;
         found.map(Arc::unwrap_or_clone).map_err(Arc::unwrap_or_clone)
     }
@@ -171,12 +172,14 @@ impl StreamReader {
     /// `COORDINATOR_OVERLOADED`, and `NOT_FOUND` for a shard
     /// that the stream does not manage.
     pub async fn messages(&self, key: &GroupKey, query: &MessagesQuery) -> Result<MessagesResponse> {
-        self.storage.require_messages("read messages")?;
+        let messages = self.storage.messages()?;
         let group = load_group(&self.catalog, key).await?;
         let prefix = key.stream_prefix();
         let shard = query.shard_index;
         if !group.read_set().contains(shard)
-            && !*self.limited("messages", key, is_removed_shard(&self.storage, &group, shard)).await?
+            && !*self
+                .limited("messages", key, is_removed_shard(&self.storage, messages, &group, shard))
+                .await?
         {
             let message = format!(
                 "stream {prefix} has no shard {shard}: it has {}",
@@ -188,7 +191,7 @@ impl StreamReader {
         let newest_first = query.order == SortOrder::Desc;
         let range =
             MessageRange { lowest: query.lowest, highest: query.highest, newest_first, limit: query.limit };
-        let fetch = self.limited("messages", key, self.storage.store.messages(prefix, shard, &range));
+        let fetch = self.limited("messages", key, messages.messages(prefix, shard, &range));
         let page = self.messages.try_get_with((prefix.to_owned(), shard, range), fetch).await;
         // The cache enforces its capacity only here, or after many more insertions.
         self.messages.run_pending_tasks().await;
@@ -260,13 +263,18 @@ pub struct MessagesQuery {
 }
 
 /// Returns whether the group's stream has had `shard`, and nothing else has taken its key.
-async fn is_removed_shard(storage: &Storage, group: &Group, shard: u32) -> Result<bool, StoreError> {
+async fn is_removed_shard(
+    storage: &Storage,
+    messages: &dyn MessageStore,
+    group: &Group,
+    shard: u32,
+) -> Result<bool, StoreError> {
     let prefix = group.key.stream_prefix();
     let keys = ManagedKeys::load(storage, prefix, &[group]).await?;
     if !keys.shards().contains(shard) {
         return Ok(false);
     }
-    Ok(match managed_keys::view(storage, prefix, shard).await? {
+    Ok(match managed_keys::view(messages, prefix, shard).await? {
         ShardView::Absent => true,
         ShardView::OtherType { .. } => false,
         ShardView::Stream(stream) => keys.owns(shard, &stream),
@@ -275,13 +283,18 @@ async fn is_removed_shard(storage: &Storage, group: &Group, shard: u32) -> Resul
 
 /// Returns the stream's shards, including those of a scale-out that Redis has lost (protocol:
 /// "Managed keys").
-async fn inspect_shards(storage: &Storage, group: &Group) -> Result<BTreeMap<u32, ShardView>, StoreError> {
+async fn inspect_shards(
+    storage: &Storage,
+    messages: &dyn MessageStore,
+    group: &Group,
+) -> Result<BTreeMap<u32, ShardView>, StoreError> {
     let prefix = group.key.stream_prefix();
     let keys = ManagedKeys::load(storage, prefix, &[group]).await?;
-    let mut shards = keys.find_unlisted(storage, prefix, group.shard_count).await?;
+    let max_shard_count = storage.settings.max_shard_count;
+    let mut shards = keys.find_unlisted(messages, prefix, group.shard_count, max_shard_count).await?;
     shards.extend(keys.shards().iter());
     let unrouted: ShardSet = shards.iter().filter(|shard| *shard >= group.shard_count).collect();
-    let mut views = storage.store.shard_views(prefix, group.key.consumer_group(), &shards, &unrouted).await?;
+    let mut views = messages.shard_views(prefix, group.key.consumer_group(), &shards, &unrouted).await?;
     let known = group.known_shards();
     views.retain(|shard, view| match view {
         ShardView::Absent => known.contains(*shard),

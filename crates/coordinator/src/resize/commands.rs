@@ -65,6 +65,7 @@ impl Resizes {
         check_stream_prefix(prefix).map_err(CoordinatorError::from_validation)?;
         check_reason(&request.requested_by, &request.reason, "the shard count is changed")?;
         let requested = check_target(&self.storage, &request)?;
+        self.storage.messages()?;
         let adoption = match requested {
             Some(target) => warnings::of_adoption(&self.catalog, prefix, target).await,
             None => None,
@@ -97,7 +98,7 @@ impl Resizes {
         request: RollbackRequest,
     ) -> Result<RollbackOutcome> {
         check_reason(&request.requested_by, &request.reason, "the resize is rolled back")?;
-        self.storage.require_messages("roll back a resize")?;
+        self.storage.messages()?;
         let dry_run = request.dry_run;
         let in_doubt = (!dry_run).then(|| InDoubt::Rollback(resharding_id.to_owned()));
         let operation = {
@@ -127,12 +128,6 @@ async fn check_and_scale(
     check_no_seek(&groups)?;
     let target = requested.unwrap_or(groups[0].shard_count);
     let ordered = check_ordered(&groups, target, request)?;
-    if target < groups[0].shard_count {
-        resizes.storage.require_messages("drain shards")?;
-    }
-    if ordered && (target != groups[0].shard_count || !is_ordered(&groups)) {
-        resizes.storage.require_messages("keep key order across a resize")?;
-    }
     if groups.iter().any(|group| target > group.shard_count) {
         blocked::ensure_free_memory(&resizes.health).await?;
     }

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use moka::future::Cache;
 use rsc_actors::error::{CoordinatorError, Result};
+use rsc_actors::storage::Storage;
 use rsc_core::resize::DrainCheck;
 use rsc_core::{Group, ShardSet};
-use rsc_store::{BlockReason, DrainBlocker, DrainStatus, GroupStore};
+use rsc_store::{BlockReason, DrainBlocker, DrainStatus};
 
 const CACHE_TTL: Duration = Duration::from_secs(1);
 const MAX_CACHED_STREAMS: u64 = 1_000;
@@ -17,14 +18,14 @@ const MAX_CACHED_STREAMS: u64 = 1_000;
 pub(super) type DrainStatuses = BTreeMap<u32, DrainStatus>;
 
 pub(crate) struct DrainChecker {
-    store: Arc<dyn GroupStore>,
+    storage: Arc<Storage>,
     cache: Cache<String, Arc<DrainStatuses>>,
 }
 
 impl DrainChecker {
-    pub(crate) fn new(store: Arc<dyn GroupStore>) -> Self {
+    pub(crate) fn new(storage: Arc<Storage>) -> Self {
         let cache = Cache::builder().max_capacity(MAX_CACHED_STREAMS).time_to_live(CACHE_TTL).build();
-        Self { store, cache }
+        Self { storage, cache }
     }
 
     /// Checks `shards` for every Redis consumer group, including those that are not in `groups`.
@@ -35,7 +36,7 @@ impl DrainChecker {
         groups: &[Group],
     ) -> Result<DrainStatuses> {
         let failed = |error| CoordinatorError::store_logged(&error, "inspect shards", prefix);
-        self.store.check_drained(prefix, shards, &group_names(groups)).await.map_err(failed)
+        self.storage.messages()?.check_drained(prefix, shards, &group_names(groups)).await.map_err(failed)
     }
 
     /// Like [`Self::check`], but cached per stream so that dashboards do not overload Redis.

@@ -80,7 +80,7 @@ impl Forecaster {
     }
 
     async fn read_shards(&self, groups: &[Group]) -> Result<BTreeMap<u32, ShardSample>> {
-        let Some(first) = groups.first().filter(|_| self.storage.store.kind() != "memory") else {
+        let Some(first) = groups.first() else {
             return Ok(BTreeMap::new());
         };
         let prefix = first.key.stream_prefix();
@@ -89,7 +89,7 @@ impl Forecaster {
             shards.extend(group.read_set().iter());
         }
         let names: Vec<String> = groups.iter().map(|group| group.key.consumer_group().to_owned()).collect();
-        let samples = sample_now(&self.storage, prefix, &shards, &names).await;
+        let samples = sample_now(self.storage.messages()?, prefix, &shards, &names).await;
         samples.map_err(|error| CoordinatorError::store_logged(&error, "inspect shards", prefix))
     }
 

@@ -134,14 +134,17 @@ pub(super) async fn commit_step(
 
 /// Provisions the shards or, if provisioning is disabled, checks that they exist.
 pub(super) async fn ensure_streams(storage: &Storage, group: &GroupKey, shards: &ShardSet) -> Result<()> {
-    if storage.settings.provisioning_enabled || storage.store.kind() == "memory" {
+    if storage.settings.provisioning_enabled {
         return provision(storage, group, shards, None).await;
     }
     let prefix = group.stream_prefix();
     let name = group.consumer_group().to_owned();
     let failed = |error| CoordinatorError::store_logged(&error, "inspect shards", prefix);
-    let drain_checks =
-        storage.store.check_drained(prefix, shards, std::slice::from_ref(&name)).await.map_err(failed)?;
+    let drain_checks = storage
+        .messages()?
+        .check_drained(prefix, shards, std::slice::from_ref(&name))
+        .await
+        .map_err(failed)?;
     let is_missing = |check: &DrainStatus| match check {
         DrainStatus::Empty { key_exists, .. } => !key_exists,
         DrainStatus::NotEmpty { blockers } => {
@@ -203,7 +206,8 @@ async fn leave_to_retention(
         return Ok(retained);
     }
     for shard in shards.iter() {
-        let (_, length) = storage.store.time_and_length(&shard_key(prefix, shard)).await.map_err(failed)?;
+        let (_, length) =
+            storage.messages()?.time_and_length(&shard_key(prefix, shard)).await.map_err(failed)?;
         if length > 0 {
             retained.insert(shard);
         }
@@ -226,10 +230,12 @@ async fn delete(
     shards: BTreeMap<u32, Timestamp>,
     groups: &[Group],
 ) -> Result<BTreeMap<u32, DrainCheck>> {
+    let messages = storage.messages()?;
     let coordinated = group_names(groups);
     let coordinated = coordinated.as_slice();
     let deletions = shards.into_iter().map(|(shard, not_after)| async move {
-        let outcome = managed_keys::delete_shard(storage, prefix, shard, coordinated, not_after).await;
+        let outcome =
+            managed_keys::delete_shard(storage, messages, prefix, shard, coordinated, not_after).await;
         outcome.map(|outcome| (shard, outcome))
     });
     let mut checks = BTreeMap::new();

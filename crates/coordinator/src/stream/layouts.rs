@@ -35,7 +35,7 @@ pub(crate) async fn kept_shards(
         limit = limit.max(manifest.shards.keys().max().map_or(0, |last| last.saturating_add(1)));
     }
     let limit = limit.min(max_shard_count(storage, groups)).max(shard_count);
-    storage.store.existing_streams(prefix, shard_count..limit).await.map_err(failed)
+    storage.messages()?.existing_streams(prefix, shard_count..limit).await.map_err(failed)
 }
 
 /// Returns the [`kept_shards`] on which a group that has never read them can be created.
@@ -45,11 +45,12 @@ pub(crate) async fn replayable_shards(
     groups: &[Group],
     shard_count: u32,
 ) -> Result<ShardSet> {
+    let Some(messages) = storage.store.message_store() else { return Ok(ShardSet::new()) };
     if !storage.settings.provisioning_enabled {
         return Ok(ShardSet::new());
     }
     let kept = kept_shards(storage, prefix, groups, shard_count).await?;
-    let managed = managed_keys::without_foreign_keys(storage, prefix, groups, &kept).await;
+    let managed = managed_keys::without_foreign_keys(storage, messages, prefix, groups, &kept).await;
     managed.map_err(|error| CoordinatorError::store_logged(&error, "find removed shards", prefix))
 }
 

@@ -9,7 +9,7 @@ use rsc_actors::storage::{Storage, manifest};
 use rsc_core::{Group, ShardSet};
 use rsc_protocol::Timestamp;
 use rsc_protocol::resize::Retire;
-use rsc_store::{Manifest, ManifestShard, ShardDeletion, ShardView, StoreError, StreamView};
+use rsc_store::{Manifest, ManifestShard, MessageStore, ShardDeletion, ShardView, StoreError, StreamView};
 
 use crate::metrics;
 
@@ -81,13 +81,13 @@ impl ManagedKeys {
     /// They are shards if Redis has lost their metadata. Check them with [`Self::has_group_on`].
     pub(crate) async fn find_unlisted(
         &self,
-        storage: &Storage,
+        messages: &dyn MessageStore,
         prefix: &str,
         from: u32,
+        max_shard_count: u32,
     ) -> Result<ShardSet, StoreError> {
         let listed = self.shards();
-        let limit = storage.settings.max_shard_count;
-        let found = storage.store.find_shards(prefix, from, listed.last(), limit).await?;
+        let found = messages.find_shards(prefix, from, listed.last(), max_shard_count).await?;
         let is_present = |shard: &u32| found.contains(*shard) || listed.contains(*shard);
         let consecutive: ShardSet = (from..u32::MAX).take_while(is_present).collect();
         Ok(consecutive.minus(&listed))
@@ -95,8 +95,12 @@ impl ManagedKeys {
 }
 
 /// Reads the state of one shard's key.
-pub(crate) async fn view(storage: &Storage, prefix: &str, shard: u32) -> Result<ShardView, StoreError> {
-    let mut views = storage.store.shard_views(prefix, "", &[shard].into(), &ShardSet::new()).await?;
+pub(crate) async fn view(
+    messages: &dyn MessageStore,
+    prefix: &str,
+    shard: u32,
+) -> Result<ShardView, StoreError> {
+    let mut views = messages.shard_views(prefix, "", &[shard].into(), &ShardSet::new()).await?;
     Ok(views.remove(&shard).unwrap_or(ShardView::Absent))
 }
 
@@ -105,6 +109,7 @@ pub(crate) async fn view(storage: &Storage, prefix: &str, shard: u32) -> Result<
 /// For a shard that neither the manifest nor the metadata lists, a layout in its shard fence is enough.
 pub(crate) async fn without_foreign_keys(
     storage: &Storage,
+    messages: &dyn MessageStore,
     prefix: &str,
     groups: &[Group],
     shards: &ShardSet,
@@ -115,9 +120,9 @@ pub(crate) async fn without_foreign_keys(
     let keys = ManagedKeys::load(storage, prefix, &Vec::from_iter(groups)).await?;
     let listed = keys.shards();
     let mut managed = ShardSet::new();
-    for (shard, fence) in storage.store.fences(prefix, shards, None, None).await? {
+    for (shard, fence) in messages.fences(prefix, shards, None, None).await? {
         let is_managed = if listed.contains(shard) {
-            matches!(view(storage, prefix, shard).await?, ShardView::Stream(stream) if keys.owns(shard, &stream))
+            matches!(view(messages, prefix, shard).await?, ShardView::Stream(stream) if keys.owns(shard, &stream))
         } else {
             fence.layout.is_some()
         };
@@ -132,12 +137,13 @@ pub(crate) async fn without_foreign_keys(
 /// Deletes a removed shard if it is drained, and then removes it from the manifest.
 pub(crate) async fn delete_shard(
     storage: &Storage,
+    messages: &dyn MessageStore,
     prefix: &str,
     shard: u32,
     coordinated: &[String],
     not_after: Timestamp,
 ) -> Result<ShardDeletion, StoreError> {
-    let outcome = storage.store.delete_shard(prefix, shard, coordinated, not_after).await?;
+    let outcome = messages.delete_shard(prefix, shard, coordinated, not_after).await?;
     metrics::shard_deleted(outcome == ShardDeletion::Deleted);
     if outcome == ShardDeletion::Deleted {
         tracing::info!(prefix, shard, "deleted drained shard");

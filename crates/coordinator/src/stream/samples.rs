@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use rsc_actors::runtime::timeout::report_progress;
-use rsc_actors::storage::Storage;
 use rsc_core::ShardSet;
 use rsc_protocol::Timestamp;
 use rsc_protocol::lag::Backlog;
-use rsc_store::{SampleOptions, ShardSample, StoreError, StreamSample};
+use rsc_store::{MessageStore, SampleOptions, ShardSample, StoreError, StreamSample};
 
 pub(crate) const MAX_CONCURRENT_READS: usize = 8;
 
@@ -16,7 +15,7 @@ pub(crate) const MAX_CONCURRENT_READS: usize = 8;
 ///
 /// `pace` receives the cost of each read and may delay the next one.
 pub(crate) async fn sample_shards<F: Future<Output = ()>>(
-    storage: &Storage,
+    messages: &dyn MessageStore,
     prefix: &str,
     shards: &ShardSet,
     groups: &[String],
@@ -25,7 +24,7 @@ pub(crate) async fn sample_shards<F: Future<Output = ()>>(
 ) -> Result<BTreeMap<u32, ShardSample>, StoreError> {
     let pace = &pace;
     let sample = |shard| async move {
-        let sample = storage.store.sample_shard(prefix, shard, groups, options).await?;
+        let sample = messages.sample_shard(prefix, shard, groups, options).await?;
         let cost = match &sample {
             ShardSample::Stream(stream) => stream.cost.max(1),
             ShardSample::Absent | ShardSample::OtherType(_) => 1,
@@ -39,12 +38,12 @@ pub(crate) async fn sample_shards<F: Future<Output = ()>>(
 
 /// Like [`sample_shards`] for an admin operation, which does not wait for the sampler's budget.
 pub(crate) async fn sample_now(
-    storage: &Storage,
+    messages: &dyn MessageStore,
     prefix: &str,
     shards: &ShardSet,
     groups: &[String],
 ) -> Result<BTreeMap<u32, ShardSample>, StoreError> {
-    sample_shards(storage, prefix, shards, groups, SampleOptions::default(), |_| async { report_progress() })
+    sample_shards(messages, prefix, shards, groups, SampleOptions::default(), |_| async { report_progress() })
         .await
 }
 

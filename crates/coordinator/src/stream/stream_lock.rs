@@ -94,7 +94,7 @@ pub(crate) async fn shard_deadlines(
     shards: &ShardSet,
 ) -> Result<BTreeMap<u32, Timestamp>> {
     let failed = |error| CoordinatorError::store_logged(&error, "read the time of shard servers", prefix);
-    let times = storage.store.shard_times(prefix, shards).await.map_err(failed)?;
+    let times = storage.messages()?.shard_times(prefix, shards).await.map_err(failed)?;
     renew(storage, prefix, token).await?;
     let ttl = millis(storage.settings.mutex_ttl);
     Ok(times.into_iter().map(|(shard, time)| (shard, time.plus(ttl))).collect())

@@ -1,18 +1,23 @@
 //! A store wrapper that counts, fails and blocks calls.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{Range, RangeInclusive};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use rsc_core::{ShardSet, StoreVersion, Tombstone, Write};
+use rsc_core::{RoutingState, ScanReply, ScanRequest, ShardFence, ShardSet, StoreVersion, Tombstone, Write};
 use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{
-    Cursors, DrainStatus, GroupIndex, GroupStore, HealthCheck, HistoryPage, LockResult, MessagePage,
-    MessageRange, MetadataStore, MutexToken, ProvisionError, ReadResult, RenewOutcome, ReplicaShortfall,
-    ShardDeletion, ShardView, StoreError, StreamAdmin, StreamData, StreamReads, StreamSettings, WriteOutcome,
+    AccessCheck, Appended, CountRange, CursorMove, Cursors, DrainStatus, Fences, GroupHistory, GroupIndex,
+    GroupStore, HealthCheck, HistoryPage, LockResult, Manifest, MessagePage, MessageRange, MessageStore,
+    MetadataStore, MutexToken, NewMessage, PendingMessages, ProvisionError, ReadResult, RenewOutcome,
+    ReplicaShortfall, SampleOptions, ShardCounters, ShardDeletion, ShardPending, ShardSample, ShardView,
+    SkipOutcome, SkipStep, StoreError, StreamAdmin, StreamData, StreamMetadata, StreamReads, StreamSettings,
+    Trim, WriteOutcome,
 };
 use tokio::sync::watch;
 
@@ -100,6 +105,14 @@ impl FaultyStore {
         if let Some(gate) = self.gates.lock().unwrap().remove(call) {
             let _no_waiters = gate.send(false);
         }
+    }
+
+    fn inner(&self) -> &dyn GroupStore {
+        &*self.inner
+    }
+
+    fn inner_messages(&self) -> &dyn MessageStore {
+        self.inner.message_store().expect("only a store with messages exposes these methods")
     }
 
     async fn pass_gate(&self, call: &'static str) {
@@ -243,6 +256,15 @@ impl MetadataStore for FaultyStore {
     async fn read(&self, group: &GroupKey) -> Result<ReadResult, StoreError> {
         self.intercept("read", self.inner.read(group)).await
     }
+
+    async fn read_version(&self, group: &GroupKey) -> Result<Option<StoreVersion>, StoreError> {
+        self.intercept("read", self.inner.read_version(group)).await
+    }
+
+    /// Makes routing use `read`, where tests inject their faults.
+    async fn read_routing(&self, _: &GroupKey) -> Result<Option<RoutingState>, StoreError> {
+        Ok(None)
+    }
 }
 
 #[async_trait]
@@ -262,65 +284,11 @@ impl GroupIndex for FaultyStore {
     async fn index_remove(&self, group: &GroupKey) -> Result<(), StoreError> {
         self.intercept("index_remove", self.inner.index_remove(group)).await
     }
-}
 
-#[async_trait]
-impl StreamAdmin for FaultyStore {
-    async fn lock_stream(&self, prefix: &str, token: &MutexToken) -> Result<Option<String>, StoreError> {
-        self.intercept("lock_stream", self.inner.lock_stream(prefix, token)).await
-    }
-
-    async fn extend_stream_lock(&self, prefix: &str, token: &MutexToken) -> Result<bool, StoreError> {
-        self.intercept("extend_stream_lock", self.inner.extend_stream_lock(prefix, token)).await
-    }
-
-    async fn unlock_stream(&self, prefix: &str, token: &MutexToken) -> Result<(), StoreError> {
-        self.intercept("unlock_stream", self.inner.unlock_stream(prefix, token)).await
-    }
-
-    async fn provision(
-        &self,
-        stream_prefix: &str,
-        consumer_group: &str,
-        shards: &ShardSet,
-    ) -> Result<(), ProvisionError> {
-        self.intercept("provision", self.inner.provision(stream_prefix, consumer_group, shards)).await
-    }
-
-    async fn check_drained(
-        &self,
-        stream_prefix: &str,
-        shards: &ShardSet,
-        coordinated: &[String],
-    ) -> Result<BTreeMap<u32, DrainStatus>, StoreError> {
-        self.intercept("check_drained", self.inner.check_drained(stream_prefix, shards, coordinated)).await
-    }
-
-    async fn shard_times(
-        &self,
-        stream_prefix: &str,
-        shards: &ShardSet,
-    ) -> Result<BTreeMap<u32, Timestamp>, StoreError> {
-        self.intercept("shard_times", self.inner.shard_times(stream_prefix, shards)).await
-    }
-
-    async fn delete_shard(
-        &self,
-        stream_prefix: &str,
-        shard: u32,
-        coordinated: &[String],
-        not_after: Timestamp,
-    ) -> Result<ShardDeletion, StoreError> {
-        self.intercept("delete_shard", self.inner.delete_shard(stream_prefix, shard, coordinated, not_after))
-            .await
+    async fn remove_expired_tombstones(&self) -> Result<(), StoreError> {
+        self.inner.remove_expired_tombstones().await
     }
 }
-
-impl Cursors for FaultyStore {}
-
-impl rsc_store::PendingMessages for FaultyStore {}
-
-impl rsc_store::Fences for FaultyStore {}
 
 #[async_trait]
 impl HealthCheck for FaultyStore {
@@ -328,62 +296,142 @@ impl HealthCheck for FaultyStore {
         self.intercept("ping", self.inner.ping()).await
     }
 
+    async fn preflight(&self) -> Result<(), StoreError> {
+        self.inner.preflight().await
+    }
+
+    /// Reports no problems, so that injected faults are the only ones.
+    async fn check_access(
+        &self,
+        _: &[GroupKey],
+        _: &BTreeSet<&str>,
+        _: bool,
+    ) -> Result<AccessCheck, StoreError> {
+        Ok(AccessCheck::default())
+    }
+
     fn kind(&self) -> &'static str {
         self.inner.kind()
     }
 }
 
-#[async_trait]
-impl StreamData for FaultyStore {
-    async fn all_stream_settings(&self) -> Result<BTreeMap<String, StreamSettings>, StoreError> {
-        self.inner.all_stream_settings().await
-    }
-
-    async fn set_stream_settings(
-        &self,
-        prefix: &str,
-        settings: Option<&StreamSettings>,
-    ) -> Result<(), StoreError> {
-        self.intercept("set_stream_settings", self.inner.set_stream_settings(prefix, settings)).await
+impl GroupStore for FaultyStore {
+    fn message_store(&self) -> Option<&dyn MessageStore> {
+        self.inner.message_store().map(|_| self as &dyn MessageStore)
     }
 }
 
-#[async_trait]
-impl StreamReads for FaultyStore {
-    async fn shard_views(
-        &self,
-        stream_prefix: &str,
-        consumer_group: &str,
-        shards: &ShardSet,
-        unrouted: &ShardSet,
-    ) -> Result<BTreeMap<u32, ShardView>, StoreError> {
-        let views = self.inner.shard_views(stream_prefix, consumer_group, shards, unrouted);
-        self.intercept("shard_views", views).await
-    }
+impl MessageStore for FaultyStore {}
 
-    async fn existing_streams(
-        &self,
-        stream_prefix: &str,
-        shards: Range<u32>,
-    ) -> Result<ShardSet, StoreError> {
-        self.intercept("existing_streams", self.inner.existing_streams(stream_prefix, shards)).await
-    }
+/// Implements a trait by passing each call through [`FaultyStore::intercept`] to the store `$inner`.
+macro_rules! intercepted {
+    ($trait:ident, $inner:ident, $(fn $name:ident($($argument:ident: $type:ty),*) -> $result:ty;)+) => {
+        #[async_trait]
+        impl $trait for FaultyStore {
+            $(async fn $name(&self, $($argument: $type),*) -> $result {
+                self.intercept(stringify!($name), self.$inner().$name($($argument),*)).await
+            })+
+        }
+    };
+}
 
-    async fn messages(
-        &self,
-        stream_prefix: &str,
-        shard: u32,
-        range: &MessageRange,
-    ) -> Result<MessagePage, StoreError> {
-        self.intercept("messages", self.inner.messages(stream_prefix, shard, range)).await
-    }
+intercepted! {
+    GroupHistory, inner,
+    fn history(group: &GroupKey, before: Option<EntryId>, limit: usize) -> Result<HistoryPage, StoreError>;
+    fn history_after(
+        groups: &[(GroupKey, EntryId)], limit: usize
+    ) -> Result<Vec<Vec<(EntryId, String)>>, StoreError>;
+}
 
-    async fn history(
-        &self,
-        group: &GroupKey,
-        before: Option<EntryId>,
-        limit: usize,
-    ) -> Result<HistoryPage, StoreError> {
-        self.intercept("history", self.inner.history(group, before, limit)).await
-    }
+intercepted! {
+    StreamMetadata, inner,
+    fn lock_stream(stream_prefix: &str, token: &MutexToken) -> Result<Option<String>, StoreError>;
+    fn extend_stream_lock(stream_prefix: &str, token: &MutexToken) -> Result<bool, StoreError>;
+    fn unlock_stream(stream_prefix: &str, token: &MutexToken) -> Result<(), StoreError>;
+    fn all_stream_settings() -> Result<BTreeMap<String, StreamSettings>, StoreError>;
+    fn stream_settings(prefix: &str) -> Result<Option<StreamSettings>, StoreError>;
+    fn set_stream_settings(prefix: &str, settings: Option<&StreamSettings>) -> Result<(), StoreError>;
+    fn manifest(prefix: &str) -> Result<Manifest, StoreError>;
+    fn add_to_manifest(prefix: &str, additions: &Manifest) -> Result<(), StoreError>;
+    fn remove_from_manifest(prefix: &str, shard: u32) -> Result<(), StoreError>;
+    fn delete_manifest(prefix: &str) -> Result<(), StoreError>;
+}
+
+intercepted! {
+    StreamAdmin, inner_messages,
+    fn provision(stream_prefix: &str, consumer_group: &str, shards: &ShardSet) -> Result<(), ProvisionError>;
+    fn check_provision(
+        stream_prefix: &str, consumer_group: &str, shards: &ShardSet
+    ) -> Result<(), ProvisionError>;
+    fn check_drained(
+        stream_prefix: &str, shards: &ShardSet, coordinated: &[String]
+    ) -> Result<BTreeMap<u32, DrainStatus>, StoreError>;
+    fn shard_times(stream_prefix: &str, shards: &ShardSet) -> Result<BTreeMap<u32, Timestamp>, StoreError>;
+    fn delete_shard(
+        stream_prefix: &str, shard: u32, coordinated: &[String], not_after: Timestamp
+    ) -> Result<ShardDeletion, StoreError>;
+}
+
+intercepted! {
+    StreamData, inner_messages,
+    fn trim(
+        key: &str,
+        window_ms: u64,
+        required: &[String],
+        drained_at: Option<Timestamp>,
+        not_after: Option<Timestamp>
+    ) -> Result<Trim, StoreError>;
+    fn destroy_group(key: &str, fence: &str, name: &str, not_after: Timestamp) -> Result<bool, StoreError>;
+    fn delete_stream_key(key: &str, fence: Option<&str>, not_after: Timestamp) -> Result<bool, StoreError>;
+    fn time_and_length(key: &str) -> Result<(Timestamp, u64), StoreError>;
+    fn preview_stream(key: &str, range: &MessageRange) -> Result<MessagePage, StoreError>;
+    fn read_stream(key: &str, range: &MessageRange) -> Result<MessagePage, StoreError>;
+    fn append(
+        prefix: &str, shard: u32, layout: Option<ShardLayout>, messages: Vec<NewMessage>
+    ) -> Result<Appended, StoreError>;
+    fn delete_messages(key: &str, ids: &[EntryId]) -> Result<(), StoreError>;
+}
+
+intercepted! {
+    StreamReads, inner_messages,
+    fn shard_views(
+        stream_prefix: &str, consumer_group: &str, shards: &ShardSet, check_backlog: &ShardSet
+    ) -> Result<BTreeMap<u32, ShardView>, StoreError>;
+    fn sample_shard(
+        stream_prefix: &str, shard: u32, groups: &[String], options: SampleOptions
+    ) -> Result<ShardSample, StoreError>;
+    fn shard_counters(
+        stream_prefix: &str, shards: &ShardSet
+    ) -> Result<BTreeMap<u32, ShardCounters>, StoreError>;
+    fn dead_letter_count(group: &GroupKey) -> Result<Option<u64>, StoreError>;
+    fn active_streams() -> Result<Option<String>, StoreError>;
+    fn set_active_streams(list: &str, ttl: Duration) -> Result<(), StoreError>;
+    fn messages(stream_prefix: &str, shard: u32, range: &MessageRange) -> Result<MessagePage, StoreError>;
+}
+
+intercepted! {
+    Cursors, inner_messages,
+    fn count(
+        group: &GroupKey, shard: u32, range: CountRange, deadline: Instant
+    ) -> Result<(u64, bool), StoreError>;
+    fn may_move_cursors(group: &GroupKey) -> Result<bool, StoreError>;
+    fn move_cursor(
+        group: &GroupKey, shard: u32, to: CursorMove, not_after: Timestamp
+    ) -> Result<bool, StoreError>;
+}
+
+intercepted! {
+    Fences, inner_messages,
+    fn fences(
+        stream_prefix: &str, shards: &ShardSet, raise_to: Option<ShardLayout>, group: Option<&str>
+    ) -> Result<BTreeMap<u32, ShardFence>, StoreError>;
+    fn scan(group: &GroupKey, shard: u32, request: &ScanRequest) -> Result<ScanReply, StoreError>;
+    fn create_fenced(group: &GroupKey, shards: &ShardSet, layout: ShardLayout) -> Result<(), StoreError>;
+}
+
+intercepted! {
+    PendingMessages, inner_messages,
+    fn pending(group: &GroupKey, shard: u32, ids: &[EntryId]) -> Result<ShardPending, StoreError>;
+    fn add_dead_letter(key: &str, fields: NewMessage) -> Result<EntryId, StoreError>;
+    fn skip(group: &GroupKey, shard: u32, id: EntryId, step: SkipStep) -> Result<SkipOutcome, StoreError>;
 }

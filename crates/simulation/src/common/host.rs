@@ -12,11 +12,11 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use parking_lot::{Mutex, MutexGuard};
 use rsc_actors::manual::Host;
-use rsc_core::{Command, Context, Decision, Loaded, StoreVersion, Tombstone, Write};
+use rsc_core::{Command, Context, Decision, Loaded, RoutingState, StoreVersion, Tombstone, Write};
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{
-    ErrorDetail, GroupIndex, LockResult, MetadataStore, MutexToken, ReadResult, RenewOutcome, StoreError,
-    WriteOutcome,
+    ErrorDetail, GroupIndex, LockResult, MetadataStore, MutexToken, ReadResult, RenewOutcome,
+    ReplicaShortfall, StoreError, WriteOutcome,
 };
 
 use super::rng::Rng;
@@ -234,6 +234,16 @@ impl MetadataStore for SimHost {
         true
     }
 
+    async fn commit_replicated(
+        &self,
+        _: &GroupKey,
+        _: &MutexToken,
+        _: &StoreVersion,
+        _: &Write,
+    ) -> (WriteOutcome, Option<ReplicaShortfall>) {
+        (WriteOutcome::NotApplied(not_simulated()), None)
+    }
+
     async fn unlock(&self, _: &GroupKey, token: &MutexToken) -> Result<(), StoreError> {
         self.call_mutex(Call::Unlock { token: token.clone() }).await.map(drop)
     }
@@ -261,6 +271,14 @@ impl MetadataStore for SimHost {
     async fn read(&self, _: &GroupKey) -> Result<ReadResult, StoreError> {
         Err(not_simulated())
     }
+
+    async fn read_version(&self, _: &GroupKey) -> Result<Option<StoreVersion>, StoreError> {
+        Err(not_simulated())
+    }
+
+    async fn read_routing(&self, _: &GroupKey) -> Result<Option<RoutingState>, StoreError> {
+        Err(not_simulated())
+    }
 }
 
 /// Groups are never deleted, so a missing key always means data loss.
@@ -275,6 +293,10 @@ impl GroupIndex for SimHost {
     }
 
     async fn index_add(&self, _: &GroupKey) -> Result<(), StoreError> {
+        Err(not_simulated())
+    }
+
+    async fn remove_expired_tombstones(&self) -> Result<(), StoreError> {
         Err(not_simulated())
     }
 

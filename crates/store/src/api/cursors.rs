@@ -8,7 +8,7 @@ use rsc_protocol::{GroupKey, Timestamp};
 
 use crate::api::types::StoreError;
 
-/// The operations of a seek. The default methods are for stores without shard streams.
+/// The operations of a seek.
 #[async_trait]
 pub trait Cursors: Send + Sync + 'static {
     /// Counts the entries of `range` in a shard, in bounded steps.
@@ -16,31 +16,25 @@ pub trait Cursors: Send + Sync + 'static {
     /// Also returns whether the count is complete. It is not if `deadline` passed first.
     async fn count(
         &self,
-        _group: &GroupKey,
-        _shard: u32,
-        _range: CountRange,
-        _deadline: Instant,
-    ) -> Result<(u64, bool), StoreError> {
-        Ok((0, true))
-    }
+        group: &GroupKey,
+        shard: u32,
+        range: CountRange,
+        deadline: Instant,
+    ) -> Result<(u64, bool), StoreError>;
 
     /// Returns whether the Redis user may run `XGROUP SETID` on the stream's shards.
-    async fn may_move_cursors(&self, _group: &GroupKey) -> Result<bool, StoreError> {
-        Ok(true)
-    }
+    async fn may_move_cursors(&self, group: &GroupKey) -> Result<bool, StoreError>;
 
     /// Sets the group's cursor on a shard and removes pending entries. Idempotent.
     ///
     /// Returns `false` if `not_after`, a time of the shard's server, passed before it was done.
     async fn move_cursor(
         &self,
-        _group: &GroupKey,
-        _shard: u32,
-        _to: CursorMove,
-        _not_after: Timestamp,
-    ) -> Result<bool, StoreError> {
-        Ok(true)
-    }
+        group: &GroupKey,
+        shard: u32,
+        to: CursorMove,
+        not_after: Timestamp,
+    ) -> Result<bool, StoreError>;
 }
 
 /// The entries with an ID above `after`, up to and including `until`.

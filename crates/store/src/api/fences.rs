@@ -9,7 +9,7 @@ use rsc_protocol::ordering::ShardLayout;
 
 use crate::api::types::StoreError;
 
-/// Access to shard fences. The default methods are for stores without shard streams.
+/// Access to shard fences.
 #[async_trait]
 pub trait Fences: Send + Sync + 'static {
     /// Returns the fence of each shard, after raising it to `raise_to` if it is lower.
@@ -22,13 +22,11 @@ pub trait Fences: Send + Sync + 'static {
     /// Fails if Redis is unavailable or rejects the script, or if a fence is damaged.
     async fn fences(
         &self,
-        _stream_prefix: &str,
+        stream_prefix: &str,
         shards: &ShardSet,
-        _raise_to: Option<ShardLayout>,
-        _group: Option<&str>,
-    ) -> Result<BTreeMap<u32, ShardFence>, StoreError> {
-        Ok(shards.iter().map(|shard| (shard, ShardFence::default())).collect())
-    }
+        raise_to: Option<ShardLayout>,
+        group: Option<&str>,
+    ) -> Result<BTreeMap<u32, ShardFence>, StoreError>;
 
     /// Runs one request of a group's scan for held keys (protocol: "Held keys").
     ///
@@ -38,12 +36,10 @@ pub trait Fences: Send + Sync + 'static {
     /// Fails if Redis is unavailable or rejects the script.
     async fn scan(
         &self,
-        _group: &GroupKey,
-        _shard: u32,
-        _request: &ScanRequest,
-    ) -> Result<ScanReply, StoreError> {
-        Ok(ScanReply::default())
-    }
+        group: &GroupKey,
+        shard: u32,
+        request: &ScanRequest,
+    ) -> Result<ScanReply, StoreError>;
 
     /// Raises the fence of each shard to `layout`, after creating the shard with `group` if its key
     /// is missing. A key of another type is left alone.
@@ -55,10 +51,8 @@ pub trait Fences: Send + Sync + 'static {
     /// Fails if Redis is unavailable or rejects the script, or if a fence is damaged.
     async fn create_fenced(
         &self,
-        _group: &GroupKey,
-        _shards: &ShardSet,
-        _layout: ShardLayout,
-    ) -> Result<(), StoreError> {
-        Ok(())
-    }
+        group: &GroupKey,
+        shards: &ShardSet,
+        layout: ShardLayout,
+    ) -> Result<(), StoreError>;
 }

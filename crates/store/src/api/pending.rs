@@ -10,7 +10,7 @@ use rsc_protocol::pending::ShardReport;
 use crate::api::stream_data::NewMessage;
 use crate::api::types::StoreError;
 
-/// The operations of a skip. The default methods are for stores without shard streams.
+/// The operations of a skip.
 #[async_trait]
 pub trait PendingMessages: Send + Sync + 'static {
     /// Reads those of `ids` that are pending, or the ten oldest pending entries if `ids` is empty.
@@ -18,28 +18,22 @@ pub trait PendingMessages: Send + Sync + 'static {
     /// Copies no payload. A missing shard or consumer group has no pending entries.
     async fn pending(
         &self,
-        _group: &GroupKey,
-        _shard: u32,
-        _ids: &[EntryId],
-    ) -> Result<ShardPending, StoreError> {
-        Ok(ShardPending::default())
-    }
+        group: &GroupKey,
+        shard: u32,
+        ids: &[EntryId],
+    ) -> Result<ShardPending, StoreError>;
 
     /// Appends a dead letter to the stream at `key`, and returns its ID.
-    async fn add_dead_letter(&self, _key: &str, _fields: NewMessage) -> Result<EntryId, StoreError> {
-        Ok(EntryId::MIN)
-    }
+    async fn add_dead_letter(&self, key: &str, fields: NewMessage) -> Result<EntryId, StoreError>;
 
     /// Takes one step in skipping the pending message `id`.
     async fn skip(
         &self,
-        _group: &GroupKey,
-        _shard: u32,
-        _id: EntryId,
-        _step: SkipStep,
-    ) -> Result<SkipOutcome, StoreError> {
-        Ok(SkipOutcome::NotPending)
-    }
+        group: &GroupKey,
+        shard: u32,
+        id: EntryId,
+        step: SkipStep,
+    ) -> Result<SkipOutcome, StoreError>;
 }
 
 /// An atomic view of a group's pending messages in one shard.

@@ -8,53 +8,15 @@ use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::ShardLayout;
 use serde::{Deserialize, Serialize};
 
-use crate::api::manifest::Manifest;
 use crate::api::stream_reads::{MessagePage, MessageRange};
 use crate::api::types::StoreError;
 
-/// Stores stream settings, and trims, moves and deletes messages.
+/// Trims, moves and deletes messages.
 ///
 /// Methods fail with a [`StoreError`] if Redis is unavailable or rejects a command. A write that
 /// fails may have been applied. All but [`Self::append`] work while Redis is at `maxmemory`.
-///
-/// The default implementations are those of a store that holds no messages.
 #[async_trait]
 pub trait StreamData: Send + Sync + 'static {
-    /// Returns the settings of every stream that has any, by stream prefix.
-    async fn all_stream_settings(&self) -> Result<BTreeMap<String, StreamSettings>, StoreError>;
-
-    /// Returns the settings of one stream.
-    async fn stream_settings(&self, prefix: &str) -> Result<Option<StreamSettings>, StoreError> {
-        Ok(self.all_stream_settings().await?.remove(prefix))
-    }
-
-    /// Replaces or removes the settings of a stream.
-    async fn set_stream_settings(
-        &self,
-        prefix: &str,
-        settings: Option<&StreamSettings>,
-    ) -> Result<(), StoreError>;
-
-    /// Returns the manifest of a stream, which is empty if none is stored.
-    async fn manifest(&self, _prefix: &str) -> Result<Manifest, StoreError> {
-        Ok(Manifest::default())
-    }
-
-    /// Adds groups and shards to the manifest of a stream, replacing shards with the same index.
-    async fn add_to_manifest(&self, _prefix: &str, _additions: &Manifest) -> Result<(), StoreError> {
-        Ok(())
-    }
-
-    /// Removes one shard from the manifest of a stream.
-    async fn remove_from_manifest(&self, _prefix: &str, _shard: u32) -> Result<(), StoreError> {
-        Ok(())
-    }
-
-    /// Deletes the manifest of a stream.
-    async fn delete_manifest(&self, _prefix: &str) -> Result<(), StoreError> {
-        Ok(())
-    }
-
     /// Atomically trims the messages of the shard at `key` that are older than `window_ms` and that
     /// every Redis consumer group has acknowledged. Removes about 10,000 at most.
     ///
@@ -63,52 +25,40 @@ pub trait StreamData: Send + Sync + 'static {
     /// consumer groups loses only messages from before `drained_at`.
     async fn trim(
         &self,
-        _key: &str,
-        _window_ms: u64,
-        _required: &[String],
-        _drained_at: Option<Timestamp>,
-        _not_after: Option<Timestamp>,
-    ) -> Result<Trim, StoreError> {
-        Ok(Trim::default())
-    }
+        key: &str,
+        window_ms: u64,
+        required: &[String],
+        drained_at: Option<Timestamp>,
+        not_after: Option<Timestamp>,
+    ) -> Result<Trim, StoreError>;
 
     /// Removes a consumer group from `key`, if it has one of this name, and its fields from `fence`.
     /// Returns `false`, and keeps them, after `not_after` on the key's server's clock.
     async fn destroy_group(
         &self,
-        _key: &str,
-        _fence: &str,
-        _name: &str,
-        _not_after: Timestamp,
-    ) -> Result<bool, StoreError> {
-        Ok(true)
-    }
+        key: &str,
+        fence: &str,
+        name: &str,
+        not_after: Timestamp,
+    ) -> Result<bool, StoreError>;
 
     /// Deletes `key` if it is a stream, and its `fence`. Returns `false`, and keeps them, after
     /// `not_after` on their server's clock.
     async fn delete_stream_key(
         &self,
-        _key: &str,
-        _fence: Option<&str>,
-        _not_after: Timestamp,
-    ) -> Result<bool, StoreError> {
-        Ok(true)
-    }
+        key: &str,
+        fence: Option<&str>,
+        not_after: Timestamp,
+    ) -> Result<bool, StoreError>;
 
     /// Returns the time of the server that owns `key`, and the key's length if it is a stream.
-    async fn time_and_length(&self, _key: &str) -> Result<(Timestamp, u64), StoreError> {
-        Ok((Timestamp::MIN, 0))
-    }
+    async fn time_and_length(&self, key: &str) -> Result<(Timestamp, u64), StoreError>;
 
     /// Like [`Self::read_stream`], but shortens a message that is larger than a page.
-    async fn preview_stream(&self, key: &str, range: &MessageRange) -> Result<MessagePage, StoreError> {
-        self.read_stream(key, range).await
-    }
+    async fn preview_stream(&self, key: &str, range: &MessageRange) -> Result<MessagePage, StoreError>;
 
     /// Reads complete messages from the stream at `key`: at most 4 MiB, or one larger message.
-    async fn read_stream(&self, _key: &str, _range: &MessageRange) -> Result<MessagePage, StoreError> {
-        Ok(MessagePage::default())
-    }
+    async fn read_stream(&self, key: &str, range: &MessageRange) -> Result<MessagePage, StoreError>;
 
     /// Appends messages to a shard in order, with the script that producers use (protocol: "Key order
     /// across resizes"). `layout` is `None` for an unordered stream.
@@ -117,18 +67,14 @@ pub trait StreamData: Send + Sync + 'static {
     /// Fails if there is no reply, in which case any of the messages may have been written.
     async fn append(
         &self,
-        _prefix: &str,
-        _shard: u32,
-        _layout: Option<ShardLayout>,
-        _messages: Vec<NewMessage>,
-    ) -> Result<Appended, StoreError> {
-        Ok(Appended { count: 0, failure: Some(AppendError::NoStream) })
-    }
+        prefix: &str,
+        shard: u32,
+        layout: Option<ShardLayout>,
+        messages: Vec<NewMessage>,
+    ) -> Result<Appended, StoreError>;
 
     /// Deletes messages from the stream at `key`. `ids` must not be empty.
-    async fn delete_messages(&self, _key: &str, _ids: &[EntryId]) -> Result<(), StoreError> {
-        Ok(())
-    }
+    async fn delete_messages(&self, key: &str, ids: &[EntryId]) -> Result<(), StoreError>;
 }
 
 /// The fields of a message to append.

@@ -13,7 +13,7 @@ use crate::api::drain::DrainBlocker;
 use crate::api::sample::{SampleOptions, ShardCounters, ShardSample};
 use crate::api::types::StoreError;
 
-/// Lock-free reads of shard streams and group histories.
+/// Lock-free reads of shard streams.
 ///
 /// The Redis store uses a separate connection, so large replies do not delay commits. Methods fail
 /// with a [`StoreError`] if Redis is unavailable or rejects a command.
@@ -35,38 +35,28 @@ pub trait StreamReads: Send + Sync + 'static {
     /// empty. The work per group is bounded, whatever the size of its backlog.
     async fn sample_shard(
         &self,
-        _stream_prefix: &str,
-        _shard: u32,
-        _groups: &[String],
-        _options: SampleOptions,
-    ) -> Result<ShardSample, StoreError> {
-        Ok(ShardSample::Absent)
-    }
+        stream_prefix: &str,
+        shard: u32,
+        groups: &[String],
+        options: SampleOptions,
+    ) -> Result<ShardSample, StoreError>;
 
     /// Reads the counters of `shards`, with two commands each. Omits a shard that is not a stream or
     /// for which Redis rejects a command.
     async fn shard_counters(
         &self,
-        _stream_prefix: &str,
-        _shards: &ShardSet,
-    ) -> Result<BTreeMap<u32, ShardCounters>, StoreError> {
-        Ok(BTreeMap::new())
-    }
+        stream_prefix: &str,
+        shards: &ShardSet,
+    ) -> Result<BTreeMap<u32, ShardCounters>, StoreError>;
 
     /// Returns the length of a group's default dead-letter stream, or `None` if Redis rejects `XLEN`.
-    async fn dead_letter_count(&self, _group: &GroupKey) -> Result<Option<u64>, StoreError> {
-        Ok(None)
-    }
+    async fn dead_letter_count(&self, group: &GroupKey) -> Result<Option<u64>, StoreError>;
 
     /// Returns the last list of [`Self::set_active_streams`], unless it has expired or is unreadable.
-    async fn active_streams(&self) -> Result<Option<String>, StoreError> {
-        Ok(None)
-    }
+    async fn active_streams(&self) -> Result<Option<String>, StoreError>;
 
     /// Shares the sampler's list of active streams with other instances for `ttl`.
-    async fn set_active_streams(&self, _list: &str, _ttl: Duration) -> Result<(), StoreError> {
-        Ok(())
-    }
+    async fn set_active_streams(&self, list: &str, ttl: Duration) -> Result<(), StoreError>;
 
     /// Returns the shards whose keys are streams.
     async fn existing_streams(&self, stream_prefix: &str, shards: Range<u32>)
@@ -103,31 +93,6 @@ pub trait StreamReads: Send + Sync + 'static {
         shard: u32,
         range: &MessageRange,
     ) -> Result<MessagePage, StoreError>;
-
-    /// Returns up to `limit` history entries older than `before`, newest first.
-    async fn history(
-        &self,
-        group: &GroupKey,
-        before: Option<EntryId>,
-        limit: usize,
-    ) -> Result<HistoryPage, StoreError>;
-
-    /// Returns up to `limit` history entries after the given ID for each group, oldest first.
-    async fn history_after(
-        &self,
-        groups: &[(GroupKey, EntryId)],
-        limit: usize,
-    ) -> Result<Vec<Vec<(EntryId, String)>>, StoreError> {
-        let mut result = Vec::with_capacity(groups.len());
-        for (group, after) in groups {
-            let mut entries = self.history(group, None, usize::MAX).await?.entries;
-            entries.reverse();
-            entries.retain(|(id, _)| id > after);
-            entries.truncate(limit);
-            result.push(entries);
-        }
-        Ok(result)
-    }
 }
 
 /// The state of a shard's key.

@@ -9,46 +9,29 @@ use std::ops::RangeInclusive;
 
 use async_trait::async_trait;
 use rsc_core::{RoutingState, ShardSet, StoreVersion, Tombstone, Write};
+use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{GroupKey, Timestamp};
 
 use crate::api::cursors::Cursors;
 use crate::api::drain::{DrainStatus, ShardDeletion};
 use crate::api::fences::Fences;
+use crate::api::manifest::Manifest;
 use crate::api::pending::PendingMessages;
-use crate::api::stream_data::StreamData;
-use crate::api::stream_reads::StreamReads;
+use crate::api::stream_data::{StreamData, StreamSettings};
+use crate::api::stream_reads::{HistoryPage, StreamReads};
 use crate::api::types::{
     AccessCheck, LockResult, MutexToken, ProvisionError, ReadResult, RenewOutcome, ReplicaShortfall,
     StoreError, WriteOutcome,
 };
 
-/// A complete storage backend for the coordinator.
-pub trait GroupStore:
-    MetadataStore
-    + GroupIndex
-    + StreamAdmin
-    + StreamData
-    + StreamReads
-    + Cursors
-    + Fences
-    + PendingMessages
-    + HealthCheck
-{
+/// A storage backend for the coordinator.
+pub trait GroupStore: MetadataStore + GroupIndex + GroupHistory + StreamMetadata + HealthCheck {
+    /// Returns the operations on shards and dead letters, or `None` if the store has no messages.
+    fn message_store(&self) -> Option<&dyn MessageStore>;
 }
 
-impl<
-    T: MetadataStore
-        + GroupIndex
-        + StreamAdmin
-        + StreamData
-        + StreamReads
-        + Cursors
-        + Fences
-        + PendingMessages
-        + HealthCheck,
-> GroupStore for T
-{
-}
+/// The operations on shards, their fences and dead letters. Only Redis has them.
+pub trait MessageStore: StreamAdmin + StreamData + StreamReads + Cursors + Fences + PendingMessages {}
 
 /// Group metadata and the mutex that protects it.
 #[async_trait]
@@ -91,18 +74,14 @@ pub trait MetadataStore: Send + Sync + 'static {
     /// conditions.
     async fn try_renew_leases(
         &self,
-        _group: &GroupKey,
-        _expected: &StoreVersion,
-        _write: Option<&Write>,
-        _times: RangeInclusive<Timestamp>,
-    ) -> RenewOutcome {
-        RenewOutcome::Declined
-    }
+        group: &GroupKey,
+        expected: &StoreVersion,
+        write: Option<&Write>,
+        times: RangeInclusive<Timestamp>,
+    ) -> RenewOutcome;
 
-    /// Returns whether the store implements [`Self::try_renew_leases`].
-    fn supports_fast_path(&self) -> bool {
-        false
-    }
+    /// Returns `false` if [`Self::try_renew_leases`] always declines.
+    fn supports_fast_path(&self) -> bool;
 
     /// Like [`Self::commit`], but also waits for the configured number of replicas.
     ///
@@ -113,9 +92,7 @@ pub trait MetadataStore: Send + Sync + 'static {
         token: &MutexToken,
         expected: &StoreVersion,
         write: &Write,
-    ) -> (WriteOutcome, Option<ReplicaShortfall>) {
-        (self.commit(group, token, expected, write).await, None)
-    }
+    ) -> (WriteOutcome, Option<ReplicaShortfall>);
 
     /// Releases the group mutex if `token` holds it. After an error the mutex expires by its TTL.
     async fn unlock(&self, group: &GroupKey, token: &MutexToken) -> Result<(), StoreError>;
@@ -154,20 +131,13 @@ pub trait MetadataStore: Send + Sync + 'static {
 
     /// Reads only the stored version. Returns `None` if the metadata is missing or has no valid
     /// version.
-    async fn read_version(&self, group: &GroupKey) -> Result<Option<StoreVersion>, StoreError> {
-        Ok(match self.read(group).await? {
-            ReadResult::Metadata { fields, .. } => rsc_core::read_version(&fields).ok(),
-            ReadResult::Missing { .. } | ReadResult::WrongType { .. } => None,
-        })
-    }
+    async fn read_version(&self, group: &GroupKey) -> Result<Option<StoreVersion>, StoreError>;
 
     /// Reads only the state that routing needs, at a cost that does not depend on the members.
     ///
     /// Returns `None` if the caller must use [`Self::read`] instead. The state can belong to another
     /// group with the same key.
-    async fn read_routing(&self, _group: &GroupKey) -> Result<Option<RoutingState>, StoreError> {
-        Ok(None)
-    }
+    async fn read_routing(&self, group: &GroupKey) -> Result<Option<RoutingState>, StoreError>;
 }
 
 /// The set of all groups, used to discover them after a restart.
@@ -186,16 +156,33 @@ pub trait GroupIndex: Send + Sync + 'static {
     async fn index_remove(&self, group: &GroupKey) -> Result<(), StoreError>;
 
     /// Removes the scheduled tombstones that are older than [`Tombstone::TTL_MS`].
-    ///
-    /// Does nothing in a store that expires them by itself.
-    async fn remove_expired_tombstones(&self) -> Result<(), StoreError> {
-        Ok(())
-    }
+    async fn remove_expired_tombstones(&self) -> Result<(), StoreError>;
 }
 
-/// Locks streams, and creates, checks and deletes their shards.
+/// The recent changes of each group.
 #[async_trait]
-pub trait StreamAdmin: Send + Sync + 'static {
+pub trait GroupHistory: Send + Sync + 'static {
+    /// Returns up to `limit` history entries older than `before`, newest first.
+    async fn history(
+        &self,
+        group: &GroupKey,
+        before: Option<EntryId>,
+        limit: usize,
+    ) -> Result<HistoryPage, StoreError>;
+
+    /// Returns up to `limit` history entries after the given ID for each group, oldest first.
+    async fn history_after(
+        &self,
+        groups: &[(GroupKey, EntryId)],
+        limit: usize,
+    ) -> Result<Vec<Vec<(EntryId, String)>>, StoreError>;
+}
+
+/// The mutex, the settings and the manifest of each stream.
+///
+/// A write that fails may have been applied. All methods work while Redis is at `maxmemory`.
+#[async_trait]
+pub trait StreamMetadata: Send + Sync + 'static {
     /// Acquires the stream mutex, which serializes creation, resizing and data operations.
     ///
     /// Returns the holder if another token has it.
@@ -211,6 +198,35 @@ pub trait StreamAdmin: Send + Sync + 'static {
     /// Releases the stream mutex if `token` holds it. After an error the mutex expires by its TTL.
     async fn unlock_stream(&self, stream_prefix: &str, token: &MutexToken) -> Result<(), StoreError>;
 
+    /// Returns the settings of every stream that has any, by stream prefix.
+    async fn all_stream_settings(&self) -> Result<BTreeMap<String, StreamSettings>, StoreError>;
+
+    /// Returns the settings of one stream.
+    async fn stream_settings(&self, prefix: &str) -> Result<Option<StreamSettings>, StoreError>;
+
+    /// Replaces or removes the settings of a stream.
+    async fn set_stream_settings(
+        &self,
+        prefix: &str,
+        settings: Option<&StreamSettings>,
+    ) -> Result<(), StoreError>;
+
+    /// Returns the manifest of a stream, which is empty if none is stored.
+    async fn manifest(&self, prefix: &str) -> Result<Manifest, StoreError>;
+
+    /// Adds groups and shards to the manifest of a stream, replacing shards with the same index.
+    async fn add_to_manifest(&self, prefix: &str, additions: &Manifest) -> Result<(), StoreError>;
+
+    /// Removes one shard from the manifest of a stream.
+    async fn remove_from_manifest(&self, prefix: &str, shard: u32) -> Result<(), StoreError>;
+
+    /// Deletes the manifest of a stream.
+    async fn delete_manifest(&self, prefix: &str) -> Result<(), StoreError>;
+}
+
+/// Creates, checks and deletes shards.
+#[async_trait]
+pub trait StreamAdmin: Send + Sync + 'static {
     /// Runs `XGROUP CREATE <shard> <group> 0 MKSTREAM` for each shard. Idempotent.
     ///
     /// # Errors
@@ -226,9 +242,12 @@ pub trait StreamAdmin: Send + Sync + 'static {
     ///
     /// # Errors
     /// Those of [`Self::provision`].
-    async fn check_provision(&self, _: &str, _: &str, _: &ShardSet) -> Result<(), ProvisionError> {
-        Ok(())
-    }
+    async fn check_provision(
+        &self,
+        stream_prefix: &str,
+        consumer_group: &str,
+        shards: &ShardSet,
+    ) -> Result<(), ProvisionError>;
 
     /// Checks whether each shard is drained (protocol: "Resizing").
     ///
@@ -282,9 +301,7 @@ pub trait HealthCheck: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`StoreError::Misconfigured`] is permanent. Other errors may be transient.
-    async fn preflight(&self) -> Result<(), StoreError> {
-        Ok(())
-    }
+    async fn preflight(&self) -> Result<(), StoreError>;
 
     /// Finds missing ACL permissions and server conditions that block writes.
     ///
@@ -292,12 +309,10 @@ pub trait HealthCheck: Send + Sync + 'static {
     /// and the shard fences of `ordered_streams`. Writes only to a temporary probe key.
     async fn check_access(
         &self,
-        _groups: &[GroupKey],
-        _ordered_streams: &BTreeSet<&str>,
-        _provisioning: bool,
-    ) -> Result<AccessCheck, StoreError> {
-        Ok(AccessCheck::default())
-    }
+        groups: &[GroupKey],
+        ordered_streams: &BTreeSet<&str>,
+        provisioning: bool,
+    ) -> Result<AccessCheck, StoreError>;
 
     /// `redis` or `memory`.
     fn kind(&self) -> &'static str;

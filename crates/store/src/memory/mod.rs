@@ -1,29 +1,30 @@
 //! An in-memory store for demos and tests.
 //!
 //! It uses the same keys and fields as the Redis store, so the same code decodes both. It has no
-//! shard streams: provisioning does nothing and every shard counts as drained.
+//! messages, and so does not implement [`MessageStore`].
 
 mod clock;
+mod history;
 mod keyspace;
-mod stream_data;
-mod stream_reads;
+mod stream_metadata;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use parking_lot::{Mutex, MutexGuard};
-use rsc_core::{RawFields, ShardSet, StoreVersion, Tombstone, Write, WriteKind, changes_since};
+use rsc_core::{RawFields, RoutingState, StoreVersion, Tombstone, Write, WriteKind, changes_since};
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, Timestamp};
 
 pub use self::clock::{Clock, ManualClock};
 pub use self::keyspace::{Content, Keyspace};
-use crate::api::drain::{DrainStatus, ShardDeletion};
-use crate::api::traits::{GroupIndex, HealthCheck, MetadataStore, StreamAdmin};
+use crate::api::traits::{GroupIndex, GroupStore, HealthCheck, MessageStore, MetadataStore};
 use crate::api::types::{
-    Conflict, LockResult, MutexToken, ProvisionError, ReadResult, StoreError, WriteOutcome,
+    AccessCheck, Conflict, LockResult, MutexToken, ReadResult, RenewOutcome, ReplicaShortfall, StoreError,
+    WriteOutcome,
 };
 use crate::fields::{
     HashUpdate, LIVE_REVISION, REVISION, TOMBSTONE_IDENTITY_LEN, WRITE_ID, blocked_deletion, initial_version,
@@ -332,6 +333,12 @@ fn apply(fields: &mut RawFields, update: &HashUpdate<'_>) {
     }
 }
 
+impl GroupStore for MemoryStore {
+    fn message_store(&self) -> Option<&dyn MessageStore> {
+        None
+    }
+}
+
 #[async_trait]
 impl MetadataStore for MemoryStore {
     async fn lock_and_load(
@@ -356,6 +363,32 @@ impl MetadataStore for MemoryStore {
         let outcome = self.try_commit(group, token, expected, write).unwrap_or_else(WriteOutcome::NotApplied);
         metrics::record_write(Operation::of(&write.kind), &outcome);
         outcome
+    }
+
+    async fn try_renew_leases(
+        &self,
+        _: &GroupKey,
+        _: &StoreVersion,
+        _: Option<&Write>,
+        _: RangeInclusive<Timestamp>,
+    ) -> RenewOutcome {
+        RenewOutcome::Declined
+    }
+
+    /// There is no round trip to save.
+    fn supports_fast_path(&self) -> bool {
+        false
+    }
+
+    /// The configuration requires no replicas of a memory store, so none can be missing.
+    async fn commit_replicated(
+        &self,
+        group: &GroupKey,
+        token: &MutexToken,
+        expected: &StoreVersion,
+        write: &Write,
+    ) -> (WriteOutcome, Option<ReplicaShortfall>) {
+        (self.commit(group, token, expected, write).await, None)
     }
 
     async fn unlock(&self, group: &GroupKey, token: &MutexToken) -> Result<(), StoreError> {
@@ -396,6 +429,18 @@ impl MetadataStore for MemoryStore {
         let (keyspace, now) = self.locked();
         Ok(self.read_group(&keyspace, group, now))
     }
+
+    async fn read_version(&self, group: &GroupKey) -> Result<Option<StoreVersion>, StoreError> {
+        Ok(match self.read(group).await? {
+            ReadResult::Metadata { fields, .. } => rsc_core::read_version(&fields).ok(),
+            ReadResult::Missing { .. } | ReadResult::WrongType { .. } => None,
+        })
+    }
+
+    /// Sends the caller to [`Self::read`], which transfers nothing here.
+    async fn read_routing(&self, _: &GroupKey) -> Result<Option<RoutingState>, StoreError> {
+        Ok(None)
+    }
 }
 
 #[async_trait]
@@ -415,60 +460,11 @@ impl GroupIndex for MemoryStore {
     async fn index_remove(&self, group: &GroupKey) -> Result<(), StoreError> {
         self.with_index(|index| index.remove(&self.keys.metadata(group))).map(|_| ())
     }
-}
 
-#[async_trait]
-impl StreamAdmin for MemoryStore {
-    async fn lock_stream(
-        &self,
-        stream_prefix: &str,
-        token: &MutexToken,
-    ) -> Result<Option<String>, StoreError> {
-        let mutex = self.keys.stream_mutex(stream_prefix);
-        let (mut keyspace, _) = self.locked();
-        let other = mutex_holder(&keyspace, &mutex)?.filter(|holder| holder != token.as_str());
-        match other {
-            None => self.acquire_mutex(&mut keyspace, &mutex, token),
-            Some(_) => self.cap_mutex_ttl(&mut keyspace, &mutex),
-        }
-        Ok(other)
-    }
-
-    async fn extend_stream_lock(&self, stream_prefix: &str, token: &MutexToken) -> Result<bool, StoreError> {
-        self.renew_mutex(&self.keys.stream_mutex(stream_prefix), token)
-    }
-
-    async fn unlock_stream(&self, stream_prefix: &str, token: &MutexToken) -> Result<(), StoreError> {
-        self.release_mutex(&self.keys.stream_mutex(stream_prefix), token)
-    }
-
-    async fn provision(&self, _: &str, _: &str, _: &ShardSet) -> Result<(), ProvisionError> {
+    async fn remove_expired_tombstones(&self) -> Result<(), StoreError> {
+        // Tombstones have a TTL here, which locking the keyspace applies.
+        drop(self.locked());
         Ok(())
-    }
-
-    async fn check_drained(
-        &self,
-        _: &str,
-        shards: &ShardSet,
-        _: &[String],
-    ) -> Result<BTreeMap<u32, DrainStatus>, StoreError> {
-        let status = DrainStatus::Empty { key_exists: false, dangling: 0 };
-        Ok(shards.iter().map(|shard| (shard, status.clone())).collect())
-    }
-
-    async fn shard_times(&self, _: &str, shards: &ShardSet) -> Result<BTreeMap<u32, Timestamp>, StoreError> {
-        let now = self.clock.now();
-        Ok(shards.iter().map(|shard| (shard, now)).collect())
-    }
-
-    async fn delete_shard(
-        &self,
-        _: &str,
-        _: u32,
-        _: &[String],
-        _: Timestamp,
-    ) -> Result<ShardDeletion, StoreError> {
-        Ok(ShardDeletion::Absent)
     }
 }
 
@@ -476,6 +472,20 @@ impl StreamAdmin for MemoryStore {
 impl HealthCheck for MemoryStore {
     async fn ping(&self) -> Result<Timestamp, StoreError> {
         Ok(self.clock.now())
+    }
+
+    /// There is no server, and there are no permissions.
+    async fn preflight(&self) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    async fn check_access(
+        &self,
+        _: &[GroupKey],
+        _: &BTreeSet<&str>,
+        _: bool,
+    ) -> Result<AccessCheck, StoreError> {
+        Ok(AccessCheck::default())
     }
 
     fn kind(&self) -> &'static str {

@@ -24,6 +24,7 @@ mod scripts;
 mod settings;
 mod stream_admin;
 mod stream_data;
+mod stream_metadata;
 mod stream_reads;
 mod tombstones;
 
@@ -48,7 +49,7 @@ pub use self::preflight::commands::REQUIRED_COMMANDS;
 use self::reply::{ScriptReply, WriteReply};
 use self::scripts::{SCRIPTS, Script};
 pub use self::settings::RedisSettings;
-use crate::api::traits::{GroupIndex, MetadataStore};
+use crate::api::traits::{GroupIndex, GroupStore, MessageStore, MetadataStore};
 use crate::api::types::{
     LockResult, MutexToken, ReadResult, RenewOutcome, ReplicaShortfall, StoreError, WriteOutcome,
 };
@@ -272,6 +273,14 @@ fn script_call<A: ToRedisArgs>(command: &str, script: &str, keys: &[&str], argum
 fn version_args(version: &StoreVersion) -> [String; 3] {
     [version.revision.to_string(), version.live_revision.to_string(), version.write_id.clone()]
 }
+
+impl GroupStore for RedisStore {
+    fn message_store(&self) -> Option<&dyn MessageStore> {
+        Some(self)
+    }
+}
+
+impl MessageStore for RedisStore {}
 
 #[async_trait]
 impl MetadataStore for RedisStore {

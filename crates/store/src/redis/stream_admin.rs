@@ -1,4 +1,4 @@
-//! The stream mutex, and the drain check and deletion of removed shards (protocol: "Resizing").
+//! The creation of shards, and the drain check and deletion of removed ones (protocol: "Resizing").
 
 use std::collections::BTreeMap;
 
@@ -10,12 +10,12 @@ use rsc_protocol::Timestamp;
 use rsc_protocol::keys::{fence_key, shard_key};
 use rsc_redis::{CommandError, ConnectionRole};
 
-use super::reply::{ScriptReply, bytes, list, number, parse_time, row, text, unexpected};
+use super::reply::{bytes, list, number, parse_time, row, text, unexpected};
 use super::scripts::{SCRIPTS, Script};
 use super::{RedisStore, provision};
 use crate::api::drain::{BlockReason, DrainBlocker, DrainStatus, ShardDeletion};
 use crate::api::traits::StreamAdmin;
-use crate::api::types::{MutexToken, ProvisionError, StoreError};
+use crate::api::types::{ProvisionError, StoreError};
 
 /// Number of shards checked concurrently.
 const MAX_IN_FLIGHT: usize = 16;
@@ -37,25 +37,6 @@ enum DrainReply {
 
 #[async_trait]
 impl StreamAdmin for RedisStore {
-    async fn lock_stream(
-        &self,
-        stream_prefix: &str,
-        token: &MutexToken,
-    ) -> Result<Option<String>, StoreError> {
-        let mutex = self.keys.stream_mutex(stream_prefix);
-        let result = self.run(&SCRIPTS.lock, &[&mutex], &[token.as_str(), &self.mutex_ttl]).await;
-        let (kind, mut reply) = ScriptReply::parse(result.map_err(CommandError::into_error)?, &mutex)?;
-        if kind == "busy" { reply.text().map(Some) } else { Ok(None) }
-    }
-
-    async fn extend_stream_lock(&self, stream_prefix: &str, token: &MutexToken) -> Result<bool, StoreError> {
-        self.renew_mutex(&self.keys.stream_mutex(stream_prefix), token).await
-    }
-
-    async fn unlock_stream(&self, stream_prefix: &str, token: &MutexToken) -> Result<(), StoreError> {
-        self.release_mutex(&self.keys.stream_mutex(stream_prefix), token).await
-    }
-
     async fn provision(
         &self,
         stream_prefix: &str,

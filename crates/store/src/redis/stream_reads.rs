@@ -24,6 +24,7 @@ use crate::api::stream_reads::{
     GroupView, HistoryPage, MessagePage, MessageRange, ShardView, StreamMessage, StreamReads, StreamView,
     Undelivered,
 };
+use crate::api::traits::GroupHistory;
 use crate::api::types::StoreError;
 use crate::metrics;
 
@@ -144,7 +145,10 @@ impl StreamReads for RedisStore {
     ) -> Result<MessagePage, StoreError> {
         self.page(&shard_key(stream_prefix, shard), range, Oversized::Shorten).await
     }
+}
 
+#[async_trait]
+impl GroupHistory for RedisStore {
     async fn history(
         &self,
         group: &GroupKey,

@@ -1,4 +1,5 @@
-//! Runs every contract test against both `RedisStore` and `MemoryStore`.
+//! Runs every contract test against both `RedisStore` and `MemoryStore`, except those that need
+//! messages.
 
 macro_rules! contract_tests {
     ($($module:ident { $($case:ident $(with $mutex_ttl_ms:literal)?),* $(,)? })*) => {
@@ -84,15 +85,28 @@ contract_tests! {
         index_updates_are_idempotent,
         reports_index_of_wrong_type,
         supports_special_characters_in_names,
-        provisioning_is_idempotent,
         ping_returns_store_time,
     }
-    drain {
-        missing_shard_is_drained,
-        deletes_empty_shard_before_deadline,
-    }
     reads {
-        reports_missing_streams_as_absent,
         pages_history_newest_first,
     }
+}
+
+macro_rules! message_tests {
+    ($($module:ident::$case:ident),* $(,)?) => {
+        mod redis_messages {$(
+            #[tokio::test]
+            async fn $case() {
+                let world = crate::support::backend::Backend::redis(std::time::Duration::from_secs(600));
+                crate::suite::$module::$case(&world).await;
+            }
+        )*}
+    };
+}
+
+message_tests! {
+    basics::provisioning_is_idempotent,
+    drain::missing_shard_is_drained,
+    drain::deletes_empty_shard_before_deadline,
+    reads::reports_missing_streams_as_absent,
 }

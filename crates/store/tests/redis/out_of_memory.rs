@@ -2,8 +2,8 @@
 
 use rsc_core::{ShardSet, Tombstone};
 use rsc_store::{
-    AuditTrail, GroupIndex, HealthCheck, MetadataStore, ProvisionError, RedisStore, RenewOutcome, StoreError,
-    StreamAdmin, StreamReads, WriteOutcome,
+    AuditTrail, GroupHistory, GroupIndex, HealthCheck, MetadataStore, ProvisionError, RedisStore,
+    RenewOutcome, StoreError, StreamAdmin, StreamMetadata, WriteOutcome,
 };
 use rsc_testkit::RedisServer;
 

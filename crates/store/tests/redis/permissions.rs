@@ -7,8 +7,8 @@ use crate::support::{create_group, expect_applied, group, lock_and_load, token};
 use rsc_core::{ShardSet, Tombstone};
 use rsc_protocol::monitoring::EntryId;
 use rsc_store::{
-    Fences, GroupIndex, HealthCheck, LockResult, MessageRange, MetadataStore, RedisStore, ShardDeletion,
-    ShardView, StoreError, StreamAdmin, StreamReads, WriteOutcome,
+    Fences, GroupHistory, GroupIndex, HealthCheck, LockResult, MessageRange, MetadataStore, RedisStore,
+    ShardDeletion, ShardView, StoreError, StreamAdmin, StreamMetadata, StreamReads, WriteOutcome,
 };
 use rsc_testkit::RedisServer;
 

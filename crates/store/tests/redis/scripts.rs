@@ -11,7 +11,7 @@ use rsc_core::{ShardSet, StoreVersion, Tombstone};
 use rsc_protocol::{GroupKey, LiveRevision, StoreRevision};
 use rsc_store::{
     DrainStatus, GroupIndex, HealthCheck, LockResult, MetadataStore, ProvisionError, RedisMode, RedisStore,
-    ShardDeletion, StoreError, StreamAdmin, StreamReads,
+    ShardDeletion, StoreError, StreamAdmin, StreamMetadata, StreamReads,
 };
 use rsc_testkit::RedisServer;
 

@@ -19,6 +19,7 @@ pub struct DaemonBuilder {
     environment: Vec<(String, String)>,
     /// Contents of the configuration file. Without one, the daemon runs with `--insecure`.
     file: Option<String>,
+    own_redis: Option<RedisServer>,
 }
 
 impl DaemonBuilder {
@@ -112,7 +113,8 @@ impl DaemonBuilder {
             .stderr(File::create(&log).unwrap())
             .spawn()
             .unwrap();
-        let mut daemon = Daemon { child, log, _directory: directory, address: String::new() };
+        let mut daemon =
+            Daemon { child, log, _directory: directory, _own_redis: self.own_redis, address: String::new() };
         daemon.address = wait_until_blocking("the daemon listens", || daemon.ready_field("addr"));
         daemon
     }
@@ -123,6 +125,7 @@ pub struct Daemon {
     child: Child,
     log: PathBuf,
     _directory: TempDir,
+    _own_redis: Option<RedisServer>,
     address: String,
 }
 
@@ -130,17 +133,24 @@ impl Daemon {
     /// Configures a daemon with the given `rsc serve` arguments.
     pub fn builder(arguments: &[&str]) -> DaemonBuilder {
         let arguments = arguments.iter().map(|&argument| argument.to_owned()).collect();
-        DaemonBuilder { arguments, environment: Vec::new(), file: None }
+        DaemonBuilder { arguments, environment: Vec::new(), file: None, own_redis: None }
     }
 
-    /// Configures a daemon with the in-memory store, which treats every shard as empty.
+    /// Configures a daemon with the in-memory store, which has no messages.
     pub fn memory() -> DaemonBuilder {
-        Daemon::builder(&["--store", "memory", "--assume-no-messages"])
+        Daemon::builder(&["--store", "memory"])
     }
 
     /// Configures a daemon that stores metadata in `redis`.
     pub fn redis(redis: &RedisServer) -> DaemonBuilder {
         Daemon::builder(&["--redis-url", &redis.url()])
+    }
+
+    /// Configures a daemon with a Redis server of its own, for a test that does not access Redis.
+    pub fn with_own_redis() -> DaemonBuilder {
+        let redis = RedisServer::start();
+        let builder = Daemon::redis(&redis);
+        DaemonBuilder { own_redis: Some(redis), ..builder }
     }
 
     /// Returns the listen address as `host:port`.

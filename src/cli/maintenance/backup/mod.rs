@@ -12,7 +12,7 @@ use clap::Args;
 use rsc_cli::process::stdio;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{GroupKey, pluralize};
-use rsc_store::{GroupIndex, HealthCheck, StoreError, StreamData, StreamReads};
+use rsc_store::{GroupHistory, GroupIndex, HealthCheck, StoreError, StreamMetadata};
 
 use super::backup_file::{HistoryLine, SavedGroup, Writer};
 use super::lookup::{KeyState, lookup};

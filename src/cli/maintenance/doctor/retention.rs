@@ -7,7 +7,7 @@ use humantime::format_duration;
 use rsc_core::ShardSet;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::{GroupKey, shell_quote};
-use rsc_store::{StoreError, StreamData};
+use rsc_store::{StoreError, StreamData, StreamMetadata};
 
 use super::groups::Inventory;
 use super::query::FailureBudget;

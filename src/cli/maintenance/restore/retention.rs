@@ -1,7 +1,7 @@
 //! Restores a stream's retention setting, which a backup stores with each of its groups.
 
 use rsc_protocol::GroupKey;
-use rsc_store::{StoreError, StreamData, StreamSettings};
+use rsc_store::{StoreError, StreamMetadata, StreamSettings};
 
 use super::result::{GroupResult, Outcome};
 use super::{RedisContext, RestoreArguments};

@@ -1,12 +1,11 @@
 //! Starting, resuming and rolling back migrations.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use rsc_core::Group;
 use rsc_protocol::GroupKey;
 use rsc_protocol::resize::{MigrationState, Retire, RollbackRequest, ScaleRequest};
-use rsc_store::{MemoryStore, MetadataStore, ReadResult};
+use rsc_store::{MetadataStore, ReadResult};
 
 use crate::tests::*;
 use crate::{Coordinator, CoordinatorError, CoordinatorSettings, ScaleOutcome};
@@ -91,7 +90,8 @@ fn scale_and_delete_before_read(last_read: usize) {
 #[test]
 fn idle_peer_finishes_migration() {
     in_system(async {
-        let store = memory_store();
+        let server = RedisServer::start();
+        let store = server.store();
         let with_long_wait = |instance_id| {
             let mut settings = fast_settings(instance_id);
             // The first instance has to stop before the migration can finish.
@@ -123,7 +123,8 @@ fn idle_peer_finishes_migration() {
 #[test]
 fn idle_peer_expires_members_that_joined_elsewhere() {
     in_system(async {
-        let store = memory_store();
+        let server = RedisServer::start();
+        let store = server.store();
         let mut timing = fast_settings("one");
         timing.timing.member_lease_ttl_ms = 400;
         let one = start(timing.clone(), &store);
@@ -152,7 +153,8 @@ fn idle_peer_expires_members_that_joined_elsewhere() {
 #[test]
 fn correction_in_one_group_blocks_migration_in_all() {
     in_system(async {
-        let store = FaultyStore::new(memory_store());
+        let server = RedisServer::start();
+        let store = FaultyStore::new(server.store());
         let coordinator = start(fast_settings("one"), &store);
         let groups = two_groups(&coordinator, 4).await;
         wait_until_idle(&coordinator, &groups[0]).await;
@@ -174,7 +176,8 @@ fn correction_in_one_group_blocks_migration_in_all() {
 #[test]
 fn undoes_partially_prepared_migration() {
     in_system(async {
-        let store = FaultyStore::new(memory_store());
+        let server = RedisServer::start();
+        let store = FaultyStore::new(server.store());
         let coordinator = start(fast_settings("one"), &store);
         let groups = two_groups(&coordinator, 4).await;
         wait_until_idle(&coordinator, &groups[0]).await;
@@ -202,7 +205,8 @@ fn undoes_partially_prepared_migration() {
 #[test]
 fn scales_to_zero_rolls_back_and_scales_out() {
     in_system(async {
-        let store: Arc<MemoryStore> = memory_store();
+        let server = RedisServer::start();
+        let store = server.store();
         let coordinator = start(fast_settings("one"), &store);
         let groups = two_groups(&coordinator, 4).await;
         let mut member = MemberState::new("m1");

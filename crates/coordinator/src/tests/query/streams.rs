@@ -26,7 +26,8 @@ const CALLS: [&str; 3] = ["shard_views", "messages", "history"];
 #[test]
 fn caches_identical_queries() {
     in_system(async {
-        let store = FaultyStore::new(long_mutex_store());
+        let server = RedisServer::start();
+        let store = FaultyStore::new(server.store_with(TIMEOUT));
         let coordinator = start(long_lease("a"), &store);
         create(&coordinator, &orders(), 4).await;
         for call in CALLS {
@@ -73,7 +74,8 @@ fn caches_identical_queries() {
 #[test]
 fn limits_concurrent_queries() {
     in_system(async {
-        let store = FaultyStore::new(long_mutex_store());
+        let server = RedisServer::start();
+        let store = FaultyStore::new(server.store_with(TIMEOUT));
         let coordinator = start(long_lease("a"), &store);
         let groups: Vec<GroupKey> = (0..9).map(|number| key(&format!("s{number}"), "billing")).collect();
         for group in &groups {
@@ -98,7 +100,8 @@ fn limits_concurrent_queries() {
 #[test]
 fn times_out_when_overloaded_and_does_not_cache_errors() {
     in_system(async {
-        let store = FaultyStore::new(long_mutex_store());
+        let server = RedisServer::start();
+        let store = FaultyStore::new(server.store_with(TIMEOUT));
         let coordinator = start(long_lease("a"), &store);
         let groups: Vec<GroupKey> = (0..5).map(|number| key(&format!("s{number}"), "billing")).collect();
         for group in &groups {
@@ -124,7 +127,8 @@ fn times_out_when_overloaded_and_does_not_cache_errors() {
 #[test]
 fn shard_scan_stops_at_first_empty_window() {
     in_system(async {
-        let store = FaultyStore::new(memory_store());
+        let server = RedisServer::start();
+        let store = FaultyStore::new(server.store_with(TIMEOUT));
         let mut settings = long_lease("a");
         settings.max_shard_count = 10_000;
         let coordinator = start(settings, &store);

@@ -80,18 +80,20 @@ pub(crate) async fn supports_special_characters_in_names(fixture: &Backend) {
             let lock = crate::support::token();
             assert_eq!(fixture.store.lock_stream(stream_prefix, &lock).await.unwrap(), None);
             fixture.store.unlock_stream(stream_prefix, &lock).await.unwrap();
-            fixture.store.provision(stream_prefix, consumer_group, &ShardSet::from(0..2)).await.unwrap();
+            if let Some(messages) = fixture.store.message_store() {
+                messages.provision(stream_prefix, consumer_group, &ShardSet::from(0..2)).await.unwrap();
+            }
         }
     }
 }
 
 pub(crate) async fn provisioning_is_idempotent(fixture: &Backend) {
-    fixture.store.provision("orders", "billing", &ShardSet::from(0..0)).await.unwrap();
+    fixture.messages().provision("orders", "billing", &ShardSet::from(0..0)).await.unwrap();
     for shards in [0..3, 0..3, 2..5] {
-        fixture.store.provision("orders", "billing", &ShardSet::from(shards)).await.unwrap();
+        fixture.messages().provision("orders", "billing", &ShardSet::from(shards)).await.unwrap();
     }
-    fixture.store.provision("orders", "audit", &ShardSet::from(0..5)).await.unwrap();
-    let Some(server) = fixture.server() else { return };
+    fixture.messages().provision("orders", "audit", &ShardSet::from(0..5)).await.unwrap();
+    let server = fixture.server().unwrap();
     for shard in 0..5 {
         let groups: redis::Value =
             server.try_query(&["XINFO", "GROUPS", &format!("orders:{shard}")]).unwrap();
@@ -100,7 +102,7 @@ pub(crate) async fn provisioning_is_idempotent(fixture: &Backend) {
         assert!(text.contains("billing") && text.contains("audit") && text.contains("0-0"), "{text}");
     }
     assert!(!server.exists("orders:5"));
-    fixture.store.provision("orders", "billing", &ShardSet::from([7, 900])).await.unwrap();
+    fixture.messages().provision("orders", "billing", &ShardSet::from([7, 900])).await.unwrap();
     assert!(server.exists("orders:7") && server.exists("orders:900") && !server.exists("orders:8"));
 }
 

@@ -11,37 +11,43 @@ fn coordinated() -> [String; 1] {
 
 pub(crate) async fn missing_shard_is_drained(fixture: &Backend) {
     let shards = ShardSet::from([2, 5, 700]);
-    let checks = fixture.store.check_drained("orders", &shards, &coordinated()).await.unwrap();
+    let checks = fixture.messages().check_drained("orders", &shards, &coordinated()).await.unwrap();
     assert_eq!(checks.keys().copied().collect::<ShardSet>(), shards);
     for check in checks.values() {
         assert_eq!(*check, DrainStatus::Empty { key_exists: false, dangling: 0 });
     }
-    let none = fixture.store.check_drained("orders", &ShardSet::new(), &coordinated()).await.unwrap();
+    let none = fixture.messages().check_drained("orders", &ShardSet::new(), &coordinated()).await.unwrap();
     assert!(none.is_empty());
-    let deletion =
-        fixture.store.delete_shard("orders", 5, &coordinated(), rsc_protocol::Timestamp::MAX).await.unwrap();
+    let deletion = fixture
+        .messages()
+        .delete_shard("orders", 5, &coordinated(), rsc_protocol::Timestamp::MAX)
+        .await
+        .unwrap();
     assert_eq!(deletion, ShardDeletion::Absent);
 }
 
 pub(crate) async fn deletes_empty_shard_before_deadline(fixture: &Backend) {
     let shards = ShardSet::from([0, 3]);
-    fixture.store.provision("orders", "billing", &shards).await.unwrap();
-    let exists = fixture.server().is_some();
-    for check in fixture.store.check_drained("orders", &shards, &coordinated()).await.unwrap().values() {
-        assert_eq!(*check, DrainStatus::Empty { key_exists: exists, dangling: 0 });
+    fixture.messages().provision("orders", "billing", &shards).await.unwrap();
+    for check in fixture.messages().check_drained("orders", &shards, &coordinated()).await.unwrap().values() {
+        assert_eq!(*check, DrainStatus::Empty { key_exists: true, dangling: 0 });
     }
     // A call that arrives after its deadline deletes nothing.
     let past = rsc_protocol::Timestamp::from_millis(1);
-    let late = fixture.store.delete_shard("orders", 3, &coordinated(), past).await.unwrap();
-    let expected = if exists { ShardDeletion::TooLate } else { ShardDeletion::Absent };
-    assert_eq!(late, expected);
-    assert_eq!(fixture.key_type("orders:3"), if exists { "stream" } else { "none" });
-    let deletion =
-        fixture.store.delete_shard("orders", 3, &coordinated(), rsc_protocol::Timestamp::MAX).await.unwrap();
-    let expected = if exists { ShardDeletion::Deleted } else { ShardDeletion::Absent };
-    assert_eq!(deletion, expected);
+    let late = fixture.messages().delete_shard("orders", 3, &coordinated(), past).await.unwrap();
+    assert_eq!(late, ShardDeletion::TooLate);
+    assert_eq!(fixture.key_type("orders:3"), "stream");
+    let deletion = fixture
+        .messages()
+        .delete_shard("orders", 3, &coordinated(), rsc_protocol::Timestamp::MAX)
+        .await
+        .unwrap();
+    assert_eq!(deletion, ShardDeletion::Deleted);
     assert_eq!(fixture.key_type("orders:3"), "none");
-    let again =
-        fixture.store.delete_shard("orders", 3, &coordinated(), rsc_protocol::Timestamp::MAX).await.unwrap();
+    let again = fixture
+        .messages()
+        .delete_shard("orders", 3, &coordinated(), rsc_protocol::Timestamp::MAX)
+        .await
+        .unwrap();
     assert_eq!(again, ShardDeletion::Absent);
 }

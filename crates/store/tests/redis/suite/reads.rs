@@ -9,12 +9,12 @@ use crate::support::{create_group, expect_applied, full_write, group, lock_and_l
 
 pub(crate) async fn reports_missing_streams_as_absent(fixture: &Backend) {
     let shards = ShardSet::from([1, 700]);
-    let views = fixture.store.shard_views("orders", "billing", &shards, &shards).await.unwrap();
+    let views = fixture.messages().shard_views("orders", "billing", &shards, &shards).await.unwrap();
     assert_eq!(views.into_iter().collect::<Vec<_>>(), [(1, ShardView::Absent), (700, ShardView::Absent)]);
-    assert!(fixture.store.existing_streams("orders", 0..1000).await.unwrap().is_empty());
+    assert!(fixture.messages().existing_streams("orders", 0..1000).await.unwrap().is_empty());
     let everything =
         MessageRange { lowest: EntryId::MIN, highest: EntryId::MAX, newest_first: false, limit: 5 };
-    assert_eq!(fixture.store.messages("orders", 1, &everything).await.unwrap(), MessagePage::default());
+    assert_eq!(fixture.messages().messages("orders", 1, &everything).await.unwrap(), MessagePage::default());
 }
 
 pub(crate) async fn pages_history_newest_first(fixture: &Backend) {

@@ -9,7 +9,7 @@ use redis::streams::StreamRangeReply;
 use rsc_core::RawFields;
 use rsc_protocol::keys::Keys;
 use rsc_store::memory::Content;
-use rsc_store::{GroupStore, MemoryStore, RedisSettings, RedisStore};
+use rsc_store::{GroupStore, MemoryStore, MessageStore, RedisSettings, RedisStore};
 
 use rsc_testkit::RedisServer;
 
@@ -53,6 +53,11 @@ impl Backend {
         let keys = Keys::default();
         let store = MemoryStore::new(keys.clone(), mutex_ttl);
         Backend { store: Arc::new(store.clone()), keys, raw: RawAccess::Memory(store) }
+    }
+
+    /// Returns the operations on messages of a Redis backend.
+    pub(crate) fn messages(&self) -> &dyn MessageStore {
+        self.store.message_store().unwrap()
     }
 
     /// Returns the Redis server, or `None` for the in-memory backend.
