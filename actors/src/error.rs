@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use rsc_core::{CommandError, LoadError};
 use rsc_protocol::{ErrorCode, GroupKey};
-use rsc_store::StoreError;
+use rsc_store::{StoreError, unavailable_commands};
 
 /// The result of a coordinator request.
 pub type Result<T, E = CoordinatorError> = std::result::Result<T, E>;
@@ -89,7 +89,7 @@ impl CoordinatorError {
     }
 
     /// Prefixes the message with the operation that failed.
-    pub(crate) fn context(self, code: ErrorCode, context: &str) -> Self {
+    pub fn context(self, code: ErrorCode, context: &str) -> Self {
         Self { code, message: format!("{context}: {}", self.message), ..self }
     }
 
@@ -105,7 +105,7 @@ impl CoordinatorError {
 
     /// Returns the error for a request that needs messages on the memory store.
     pub fn no_messages() -> Self {
-        Self::invalid("this request needs messages, and the memory store has none")
+        Self::new(ErrorCode::StoreHasNoMessages, "this request needs messages, and the memory store has none")
             .with_hint("run the coordinator with --store redis")
     }
 
@@ -165,8 +165,14 @@ impl CoordinatorError {
     /// Returns the error for a group whose mutex key has the Redis type `key_type`.
     pub fn invalid_mutex(group: &GroupKey, key_type: &str) -> Self {
         let message = format!("cannot lock group {group}: its mutex key holds a {key_type}, not a mutex");
-        Self::new(ErrorCode::RedisUnavailable, message)
+        Self::new(ErrorCode::RedisKeyInvalid, message)
             .with_hint("run `rsc doctor` to find the key, then remove it")
+    }
+
+    /// Returns the error for a `key` that should be a stream, but has the Redis type `key_type`.
+    pub fn not_a_stream(key: &str, key_type: &str) -> Self {
+        Self::new(ErrorCode::RedisKeyInvalid, format!("key {key} holds a {key_type}, not a stream"))
+            .with_hint("rename or delete the key")
     }
 
     /// Returns the error for a group whose mutex another instance holds.
@@ -192,20 +198,47 @@ impl CoordinatorError {
 
     /// Wraps a store error, leaving details that may contain addresses out of the message.
     pub fn store(error: &StoreError) -> Self {
-        let new = |message: &str| Self::new(ErrorCode::RedisUnavailable, message);
+        if let Some(commands) = unavailable_commands(error) {
+            return Self::command_denied(&commands).with_source(error.clone());
+        }
+        let unavailable = |message: &str| Self::new(ErrorCode::RedisUnavailable, message);
         match error {
-            StoreError::Unavailable(_) => Self::store_timeout(),
-            StoreError::WrongType(wrong_type) => new(&wrong_type.to_string()),
-            StoreError::Rejected(_) => {
-                new("Redis rejected the command").with_hint("see the coordinator's health report or log")
+            StoreError::Unavailable(_) => {
+                unavailable("Redis is unreachable or did not reply in time").with_retry_hint()
             }
-            StoreError::Misconfigured(_) => new("Redis cannot be used as configured")
+            StoreError::WrongType(wrong_type) => {
+                Self::new(ErrorCode::RedisKeyInvalid, wrong_type.to_string())
+            }
+            StoreError::Rejected(reply) if reply.code == "WRONGTYPE" => {
+                let key = reply.key().map(|key| format!(" in a command on {key}")).unwrap_or_default();
+                Self::new(ErrorCode::RedisKeyInvalid, format!("Redis found a key of the wrong type{key}"))
+                    .with_hint("run `rsc doctor` to find the key")
+            }
+            StoreError::Rejected(reply) if reply.is_out_of_memory() => {
+                Self::new(ErrorCode::RedisOutOfMemory, "Redis is full")
+                    .with_hint("free memory, for example with retention, or raise maxmemory")
+            }
+            StoreError::Rejected(reply) => {
+                unavailable(&format!("Redis rejected the command with {}", reply.code))
+                    .with_hint("see the coordinator's health report or log")
+            }
+            StoreError::Misconfigured(_) => unavailable("Redis cannot be used as configured")
                 .with_hint("see the coordinator's log, or run `rsc doctor`"),
             StoreError::Unexpected(_) => {
-                new("unexpected reply from Redis").with_hint("see the coordinator's log")
+                unavailable("unexpected reply from Redis").with_hint("see the coordinator's log")
             }
         }
         .with_source(error.clone())
+    }
+
+    /// Returns `REDIS_COMMAND_DENIED`. `commands` is empty if they are not known.
+    pub fn command_denied(commands: &[String]) -> Self {
+        let message = match commands {
+            [] => "Redis denies the coordinator a key or a command".to_owned(),
+            _ => format!("Redis does not let the coordinator run {}", commands.join(", ")),
+        };
+        Self::new(ErrorCode::RedisCommandDenied, message)
+            .with_hint("run `rsc doctor`, or compare the user's ACL with deploy/redis/users.acl")
     }
 
     /// Logs and wraps a store error. `name` is the affected group or stream, if any.

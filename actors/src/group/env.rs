@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::LocalBoxFuture;
 use rand::RngExt;
 use rsc_core::{Command, Context, Decision, Loaded};
+use rsc_protocol::GroupKey;
 use rsc_store::{GroupIndex, MetadataStore};
 
 use crate::config::CoordinatorSettings;
@@ -59,6 +60,9 @@ pub trait Host {
     /// Returns a metadata token that has not been used before.
     fn new_metadata_token(&self) -> String;
 
+    /// Observes that another instance holds the mutex of `group`.
+    fn on_mutex_busy(&self, _group: &GroupKey) {}
+
     /// Observes that applying a peer's changes gave another result than a full load.
     fn on_cache_mismatch(&self, _cached: &Loaded, _stored: &Loaded) {}
 
@@ -99,6 +103,12 @@ impl Host for Shared {
 
     fn new_metadata_token(&self) -> String {
         uuid::Uuid::new_v4().simple().to_string()
+    }
+
+    fn on_mutex_busy(&self, group: &GroupKey) {
+        if let Some(handle) = self.registry.get(group) {
+            handle.status.stats().mutex_waits += 1;
+        }
     }
 
     fn before_decision(&self, commands: &[Command]) {

@@ -91,6 +91,8 @@ pub struct ActorStats {
     pub last_commit_at: Option<Timestamp>,
     pub(crate) transactions: u64,
     pub(crate) conflicts: u64,
+    /// How often Redis has replied that another instance holds the mutex.
+    pub(crate) mutex_waits: u64,
     pub(crate) unknown_outcomes: u64,
     pub(crate) restarts: u64,
     /// The end of the expiry grace period.

@@ -16,11 +16,8 @@ pub async fn read(
     raise_to: Option<ShardLayout>,
     group: Option<&str>,
 ) -> Result<BTreeMap<u32, ShardFence>> {
-    storage.messages()?.fences(prefix, shards, raise_to, group).await.map_err(|cause| {
-        let error = CoordinatorError::store_logged(&cause, "access the shard fences of a stream", prefix);
-        match cause.is_permission_denied() {
-            true => error.with_hint(format!("allow +hgetall +hmget +hset +hdel on the keys ~{prefix}:*")),
-            false => error,
-        }
+    let fences = storage.messages()?.fences(prefix, shards, raise_to, group).await;
+    fences.map_err(|error| {
+        CoordinatorError::store_logged(&error, "access the shard fences of a stream", prefix)
     })
 }

@@ -1,10 +1,11 @@
 //! The entry point of the crate: starts the actors and routes requests to them.
 
+use std::pin::pin;
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use rsc_core::{Command, Group, Loaded};
-use rsc_protocol::{GroupKey, Timestamp};
+use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
 use rsc_store::{GroupStore, MutexToken, WriteOutcome};
 use tokio::sync::mpsc;
 
@@ -18,9 +19,10 @@ use crate::group::shared::{Shared, TestHooks};
 use crate::group::state::ActorState;
 use crate::handle::inbox::{CloseReason, PushError, enable_wake_coalescing};
 use crate::handle::message::{Reply, Request, WatchStream, count_reply};
-use crate::handle::registry::Registry;
+use crate::handle::registry::{GroupHandle, Registry};
 use crate::metrics;
 use crate::runtime::Runtime;
+use crate::runtime::timeout::report_progress;
 use crate::runtime::watchdog::monitor_request_thread;
 use crate::storage::Storage;
 use crate::storage::catalog::{Catalog, Presence};
@@ -29,6 +31,8 @@ use crate::storage::trackers::Trackers;
 
 /// Limits retries when the actor stops between the lookup and the push.
 const MAX_ATTEMPTS: usize = 4;
+/// Well below the idle timeout of admin requests.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A handle to the supervisor and the group actors. Cheap to clone and usable from any thread.
 #[derive(Clone)]
@@ -86,6 +90,7 @@ impl Actors {
         let shutdown = &shared.runtime.shutdown;
         let reject = |error| count_reply(Err(error));
         let in_doubt = request.in_doubt(group);
+        let is_heartbeat = request.as_heartbeat().is_some();
         for _ in 0..MAX_ATTEMPTS {
             if shutdown.is_terminating() {
                 return reject(CoordinatorError::terminating());
@@ -101,7 +106,12 @@ impl Actors {
             };
             match handle.inbox.push(request) {
                 Ok(reply) => {
-                    return reply.await.unwrap_or_else(|_actor_crashed| {
+                    let reply = if is_heartbeat {
+                        reply.await
+                    } else {
+                        Box::pin(report_mutex_waits(&handle, reply)).await
+                    };
+                    return reply.unwrap_or_else(|_actor_crashed| {
                         let error = match shutdown.is_terminating() {
                             true => CoordinatorError::terminating(),
                             false => CoordinatorError::internal(),
@@ -124,7 +134,8 @@ impl Actors {
                 }
             }
         }
-        reject(CoordinatorError::busy(group))
+        let message = format!("group {group} is being created or deleted");
+        reject(CoordinatorError::new(ErrorCode::GroupNotReady, message).with_retry_hint())
     }
 
     /// Registers the current thread as one that submits heartbeats. Call once per thread.
@@ -185,7 +196,8 @@ impl Actors {
     /// `GROUP_NOT_FOUND` if the group was deleted, or the reason why the transaction failed.
     pub async fn activate_via_actor(&self, group: &GroupKey) -> Result<()> {
         let shared = &self.shared;
-        let reply = match ensure_actor(shared, group).inbox.push(Request::Command(Command::Provisioned)) {
+        let handle = ensure_actor(shared, group);
+        let reply = match handle.inbox.push(Request::Command(Command::Provisioned)) {
             Ok(reply) => reply,
             Err(PushError::Full) => {
                 return Err(CoordinatorError::overloaded(group, shared.storage.settings.mailbox_capacity));
@@ -197,12 +209,29 @@ impl Actors {
                 return Err(CoordinatorError::not_found(group));
             }
         };
-        reply.await.map_err(|_actor_crashed| CoordinatorError::internal())?.map(drop)
+        let reply = report_mutex_waits(&handle, reply).await;
+        reply.map_err(|_actor_crashed| CoordinatorError::internal())?.map(drop)
     }
 
     /// Asks the group's actor to complete a creation that the caller cannot finish.
     pub fn defer_creation(&self, group: &GroupKey) {
         ensure_actor(&self.shared, group).inbox.request_tick();
+    }
+}
+
+/// Awaits the `reply` to an admin request, and reports progress while the actor waits for the mutex.
+///
+/// That wait has its own limit and error. An idle timeout would blame Redis, which is replying.
+async fn report_mutex_waits<T>(handle: &GroupHandle, reply: impl Future<Output = T>) -> T {
+    let mut reply = pin!(reply);
+    loop {
+        let waits_before = handle.status.stats().mutex_waits;
+        if let Ok(reply) = tokio::time::timeout(PROGRESS_INTERVAL, &mut reply).await {
+            return reply;
+        }
+        if handle.status.stats().mutex_waits != waits_before {
+            report_progress();
+        }
     }
 }
 

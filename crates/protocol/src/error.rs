@@ -65,6 +65,11 @@ error_codes! {
     /// `dryRun` belongs in the body. Input that is not valid HTTP/1.x gets a 400 or 431 without a
     /// body or request ID, for example when a client uses TLS on a plaintext port.
     InvalidRequest = ("INVALID_REQUEST", 400, FixRequest),
+    /// The request needs messages, and the coordinator runs with the memory store, which has none.
+    ///
+    /// This applies to resizes, seeks, retention, repairs, skips, dead letters, offsets and deleting
+    /// data. Run the coordinator with `--store redis`. `rsc dev` uses Redis if it is installed.
+    StoreHasNoMessages = ("STORE_HAS_NO_MESSAGES", 400, FixRequest),
     /// The credentials are missing, wrong or expired.
     ///
     /// Log in again. If tokens stop working after a restart or on another instance, set the same
@@ -109,10 +114,22 @@ error_codes! {
     /// The group cannot be deleted because it has active members.
     ///
     /// Stop the consumers, or repeat the request with `"force": true`. A crashed member counts as
-    /// active until its lease expires. Deleting a stream's data also gets this error if an
-    /// unmanaged consumer group may still be reading it. So does skipping a message whose consumer
-    /// does not support that: pause its shard first.
+    /// active until its lease expires.
     GroupHasActiveMembers = ("GROUP_HAS_ACTIVE_MEMBERS", 409, Reread),
+    /// A shard has a Redis consumer group that the coordinator does not manage.
+    ///
+    /// Another application may be using it. Check that nothing reads it any more, then repeat the
+    /// deletion with `"force": true`.
+    UnmanagedConsumerGroup = ("UNMANAGED_CONSUMER_GROUP", 409, Reread),
+    /// The shard's owner does not report on its messages, so it may be handling the one to skip.
+    ///
+    /// An owner that has just started reports within seconds. Otherwise pause the shard, skip the
+    /// message and resume.
+    SkipNotSupported = ("SKIP_NOT_SUPPORTED", 409, Reread),
+    /// Too many skipped messages of the shard are waiting for its owner to acknowledge them.
+    ///
+    /// The owner's handlers are probably stuck. Restart it.
+    SkipListFull = ("SKIP_LIST_FULL", 409, Reread),
     /// The stream is being resized.
     ///
     /// Until the migration finishes, the stream cannot gain groups, and deleting a group requires
@@ -150,7 +167,7 @@ error_codes! {
     /// Stream `a:b` with group `c` and stream `a` with group `b:c` both map to `{a:b:c}`. Choose
     /// another name; names without colons cannot collide.
     GroupKeyCollision = ("GROUP_KEY_COLLISION", 409, FixRequest),
-    /// The commit repeatedly conflicted with concurrent changes.
+    /// The request conflicted with a concurrent change.
     ///
     /// If this is frequent, two coordinators are competing for a busy group or another program is
     /// writing its key. Heartbeats get HTTP 200 with `RETRY` instead.
@@ -194,18 +211,33 @@ error_codes! {
     /// A crashed instance's mutex expires after `coordination.mutex-ttl`. If the error persists,
     /// run `rsc doctor`. Heartbeats get HTTP 200 with `RETRY` instead.
     MutexUnavailable = ("COORDINATOR_STATE_MUTEX_UNAVAILABLE", 503, Retry),
+    /// A group is still being created, or has not taken the next step of a resize.
+    ///
+    /// This normally passes within a second. Otherwise `rsc explain` shows what it is waiting for.
+    GroupNotReady = ("GROUP_NOT_READY", 503, Retry),
     /// The group's queue is full, or there are too many admin requests or event subscribers.
     ///
     /// The queue holds `coordination.mailbox-capacity` requests. A full queue usually means that
     /// Redis is slow; check `mailboxDepth` and `lastTransactionMs` in `GET …/actor`.
     CoordinatorOverloaded = ("COORDINATOR_OVERLOADED", 503, Retry),
-    /// Redis timed out or rejected a command (`READONLY`, `OOM`, `NOPERM`, `LOADING`).
+    /// Redis is unreachable, timed out, or is not serving requests (`READONLY`, `LOADING`, `MISCONF`).
     ///
     /// Consumers continue until their lease expires, and producers until their routing expires. Run
-    /// `rsc doctor`. Groups recover automatically once Redis does. If the message names a key of
-    /// the wrong type, retrying does not help: `RENAME` that key. If it names a damaged fence, `DEL`
-    /// that key.
+    /// `rsc doctor`. Groups recover automatically once Redis does.
     RedisUnavailable = ("REDIS_UNAVAILABLE", 503, Retry),
+    /// Redis has reached `maxmemory`, and rejects new messages, groups and shards.
+    ///
+    /// Existing groups keep working. Let consumers catch up and turn on retention, or raise
+    /// `maxmemory`.
+    RedisOutOfMemory = ("REDIS_OUT_OF_MEMORY", 503, CallOperator),
+    /// A command that the coordinator requires is denied by an ACL, or disabled.
+    ///
+    /// The message names the command if Redis does. `rsc doctor` shows the rule that grants it.
+    RedisCommandDenied = ("REDIS_COMMAND_DENIED", 503, CallOperator),
+    /// A key has the wrong type, or a shard fence is damaged.
+    ///
+    /// Another program has probably written it. Rename or delete the key, as the message says.
+    RedisKeyInvalid = ("REDIS_KEY_INVALID", 503, CallOperator),
     /// A shard's stream or Redis consumer group could not be created.
     ///
     /// Usually the key in the message has another type, or the ACL lacks `XGROUP CREATE` on
@@ -230,12 +262,10 @@ impl ErrorCode {
     /// Seconds for the `Retry-After` header; `None` for codes that retrying does not help.
     #[must_use]
     pub fn retry_after_seconds(self) -> Option<u32> {
-        match self.http_status() {
-            429 | 503 => Some(match self.client_action() {
-                ClientAction::CallOperator => 5,
-                _ => 1,
-            }),
-            _ => None,
+        match self {
+            Self::ProvisioningFailed | Self::GroupMetadataMissing | Self::GroupMetadataCorrupt => Some(5),
+            // A heartbeat has to get through within its lease once the cause is gone.
+            _ => matches!(self.http_status(), 429 | 503).then_some(1),
         }
     }
 

@@ -34,7 +34,7 @@ pub use api::traits::{
 };
 pub use api::types::{
     AccessCheck, Conflict, LockResult, MissingPermissions, MutexToken, MutexTokens, ProvisionError,
-    ReadResult, RenewOutcome, ReplicaShortfall, StoreError, WriteOutcome,
+    ReadResult, RenewOutcome, ReplicaShortfall, StoreError, WriteOutcome, unavailable_commands,
 };
 pub use memory::MemoryStore;
 pub use redis::{AclProbe, NodeRole, REQUIRED_COMMANDS, RedisAdmin, RedisNode, RedisSettings, RedisStore};

@@ -2,6 +2,7 @@
 
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
+use rsc_coordinator::CoordinatorError;
 use rsc_protocol::ErrorCode;
 use rsc_protocol::audit::{AuditEntry, AuditResponse};
 
@@ -21,7 +22,7 @@ pub(crate) async fn read(request: HttpRequest, state: Data<AppState>) -> Result<
     let streams = streams_of(&request);
     let page = state.audit.read(before, if streams.is_limited() { MAX_LIMIT } else { limit }).await;
     let mut page = page.map_err(|error| {
-        ApiError::new(ErrorCode::RedisUnavailable, format!("failed to read the audit log: {error}"))
+        ApiError::new(CoordinatorError::store(&error).code, format!("failed to read the audit log: {error}"))
     })?;
     if streams.is_limited() {
         filter(&mut page, &streams, limit);

@@ -200,12 +200,12 @@ async fn refuses_while_another_kind_of_client_owns_the_shard() {
     ]);
     let row = wait_for_row(&daemon, |row| row.owner.is_some()).await;
     assert_eq!((row.state, row.key), (KeyState::Unknown, Some(FieldText("a".into()))));
-    let message = skip(&daemon, &ids[0]).await.expect_error(ErrorCode::GroupHasActiveMembers);
+    let message = skip(&daemon, &ids[0]).await.expect_error(ErrorCode::SkipNotSupported);
     assert!(message.contains("rsc pause") && dead_letters(&redis).is_empty(), "{message}");
 
     // Nor has the report of an earlier process with the same member ID.
     redis.exec(&["HSET", FENCE, "report:g", r#"{"memberId": "other", "instanceId": "earlier"}"#]);
-    skip(&daemon, &ids[0]).await.expect_error(ErrorCode::GroupHasActiveMembers);
+    skip(&daemon, &ids[0]).await.expect_error(ErrorCode::SkipNotSupported);
 
     member.leave().await;
     assert!(skip(&daemon, &ids[0]).await.parse::<SkipResponse>().is_acknowledged);
@@ -220,7 +220,7 @@ async fn keeps_all_of_a_large_message_and_needs_nothing_of_a_deleted_one() {
     abandon_messages(&redis);
     redis.exec(&["XDEL", "orders:0", "1-2"]);
     redis.exec(&["CONFIG", "SET", "maxmemory", "1"]);
-    assert!(skip(&daemon, "1-1").await.expect_error(ErrorCode::RedisUnavailable).contains("Redis is full"));
+    assert!(skip(&daemon, "1-1").await.expect_error(ErrorCode::RedisOutOfMemory).contains("Redis is full"));
     assert_eq!(skip(&daemon, "1-2").await.parse::<SkipResponse>().dead_letter_key, None);
     assert_eq!(pending_entries(&redis, 0).await.len(), 1);
 

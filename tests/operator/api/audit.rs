@@ -159,7 +159,7 @@ async fn sink_failure_is_logged_and_does_not_block_mutation() {
                 .basic_auth("reader", Some("pw-reader")),
         )
         .await;
-    assert!(unreadable.expect_error(ErrorCode::RedisUnavailable).contains("not the audit trail"));
+    assert!(unreadable.expect_error(ErrorCode::RedisKeyInvalid).contains("not the audit trail"));
     let log = daemon.wait_for_log("failed to write audit entry").await;
     let lost = log.lines().find(|line| line.contains("failed to write audit entry")).unwrap();
     assert!(lost.contains("WRONGTYPE") && lost.contains("create_stream") && lost.contains("anna"), "{lost}");

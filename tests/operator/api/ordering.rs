@@ -369,7 +369,7 @@ async fn forged_fence_changes_nothing() {
     for (epoch, max) in [("9007199254740992", "2"), ("4503599627370496", "2"), (&next, "1048576")] {
         redis.exec(&["HSET", key, "epoch", epoch, "maxShardCount", max]);
         let response = stream.try_scale(&rsc_testkit::scale_body(3)).await;
-        response.expect_error(rsc_protocol::ErrorCode::RedisUnavailable);
+        response.expect_error(rsc_protocol::ErrorCode::RedisKeyInvalid);
         stream.expect_settled_at(2).await;
     }
     redis.exec(&["DEL", key]);

@@ -180,7 +180,7 @@ async fn reports_mutex_key_of_wrong_type() {
         &["scale", "orders", "5", "--reason", "r"],
         &["delete", "orders", "g", "--force", "--reason", "r"],
     ];
-    expect_rejected(&cli, &changes, "REDIS_UNAVAILABLE").await;
+    expect_rejected(&cli, &changes, "REDIS_KEY_INVALID").await;
 }
 
 /// The token keeps changing, because the coordinator would take over a stale mutex.
@@ -207,11 +207,8 @@ async fn reports_contended_mutex() {
         .await;
         expect_cause_reported(&cli, "timed out acquiring the mutex of group orders:g").await;
         let evict = ["evict", "orders", "g", "m1", "--reason", "r"];
-        expect_rejected(&cli, &[&evict], "COORDINATOR_STATE_MUTEX_UNAVAILABLE").await;
-        // A deletion's dry run waits for the mutex like the real request. Either can time out in the
-        // queue first, and then gets `REDIS_UNAVAILABLE` instead.
         let delete = ["delete", "orders", "g", "--force", "--reason", "r"];
-        expect_rejected(&cli, &[&delete], "_UNAVAILABLE").await;
+        expect_rejected(&cli, &[&evict, &delete], "COORDINATOR_STATE_MUTEX_UNAVAILABLE").await;
     };
     tokio::select! {
         () = others => {}

@@ -236,7 +236,7 @@ async fn seek_needs_the_permission_and_the_redis_group_and_can_be_cancelled() {
     redis.exec(&["ACL", "SETUSER", "default", "-xgroup", "+xgroup|create"]);
     let body = json!({"to": "latest", "shards": [0], "requestedBy": "ops", "reason": "r"});
     let response = api.post(&format!("{}/seek", group_path(stream.group())), &body).await;
-    assert!(response.expect_error(ErrorCode::RedisUnavailable).contains("+xgroup|setid"));
+    assert!(response.expect_error(ErrorCode::RedisCommandDenied).contains("+xgroup|setid"));
     assert!(api.get(&monitoring_path(stream.group())).await.json()["controls"].is_null());
 }
 

@@ -26,11 +26,14 @@ async fn warns_and_refuses_what_depends_on_messages() {
         "delete-stream orders --delete-data --reason r",
     ] {
         let refused = run(command).await;
-        assert!(refused.code == 2 && refused.stderr.contains("memory store"), "{command}: {refused:?}");
+        assert!(
+            refused.code == 2 && refused.stderr.contains("STORE_HAS_NO_MESSAGES"),
+            "{command}: {refused:?}"
+        );
     }
     for view in ["offsets", "shards/0/messages"] {
         let path = format!("/coord/v1/monitoring/streams/orders/groups/g/{view}");
-        daemon.api().get(&path).await.expect_error(ErrorCode::InvalidRequest);
+        daemon.api().get(&path).await.expect_error(ErrorCode::StoreHasNoMessages);
     }
     let deleted = run("delete orders g --reason r").await.expect_success();
     assert!(deleted.stderr.contains("could not check for unread messages"), "{deleted:?}");

@@ -72,7 +72,7 @@ async fn rejects_bad_requests() {
     }
     fixture.expect("retention other --window 1h --reason r", 3, &["STREAM_NOT_FOUND"]).await;
     fixture.exec("ACL SETUSER default -xtrim");
-    fixture.expect("retention orders --window 1h --reason r", 5, &["XTRIM", "lacks a permission"]).await;
+    fixture.expect("retention orders --window 1h --reason r", 5, &["XTRIM", "REDIS_COMMAND_DENIED"]).await;
     assert!(!fixture.redis.exists("redis-stream:coord:streams"));
 }
 

@@ -26,7 +26,7 @@ async fn reports_wrong_type_of_history_and_tombstone() {
     run(&redis, &["RPUSH", &history, "x"]).await;
     let response = api.get(&format!("{}/history", monitoring_path(&group))).await;
     assert_eq!(response.status, StatusCode::SERVICE_UNAVAILABLE);
-    let message = response.expect_error(ErrorCode::RedisUnavailable);
+    let message = response.expect_error(ErrorCode::RedisKeyInvalid);
     assert!(message.contains("holds a list, not a history") && message.contains(&history), "{message}");
     assert!(message.contains(&format!("RENAME '{history}'")) && !message.contains("try again"), "{message}");
 
@@ -67,7 +67,7 @@ async fn reports_wrong_type_of_mutex_and_index() {
     ] {
         run(&redis, &["RPUSH", &key, "x"]).await;
         let response = api.post("/coord/v1/streams/other", &create).await;
-        let message = response.expect_error(ErrorCode::RedisUnavailable);
+        let message = response.expect_error(ErrorCode::RedisKeyInvalid);
         assert!(message.contains(part) && message.contains(&format!("DEL {key}")), "{message}");
         assert!(!message.contains("try again"), "{message}");
         run(&redis, &["DEL", &key]).await;
@@ -79,7 +79,7 @@ async fn reports_wrong_type_of_mutex_and_index() {
     assert_eq!(list["missing"], json!(["junk", "redis-stream:coord:{a}:metadata"]), "{list}");
     run(&redis, &["DEL", &index]).await;
     run(&redis, &["SET", &index, "x"]).await;
-    let message = api.get("/coord/v1/monitoring/groups").await.expect_error(ErrorCode::RedisUnavailable);
+    let message = api.get("/coord/v1/monitoring/groups").await.expect_error(ErrorCode::RedisKeyInvalid);
     assert!(
         message.contains(&format!("RENAME {index}")) && message.contains("rsc repair index"),
         "{message}"

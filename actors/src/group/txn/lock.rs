@@ -100,6 +100,7 @@ pub(super) async fn acquire(txn: &mut Txn<'_>) -> Result<(GroupLock, LoadResult)
                 }
                 state.mutex = MutexState::Released;
                 tracing::debug!(%group, holder, "the mutex is busy");
+                host.on_mutex_busy(group);
                 let delay = backoff.next_delay(host.random());
                 if received_at + delay >= txn.lock_deadline {
                     return Err(TxnError::LockTimeout);

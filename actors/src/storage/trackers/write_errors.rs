@@ -25,9 +25,14 @@ pub enum Scope {
 #[derive(Debug)]
 struct WriteError {
     at: Instant,
-    message: String,
-    /// The error concerns one key, so a successful access check does not clear it.
-    is_key_specific: bool,
+    cause: StoreError,
+}
+
+impl WriteError {
+    /// Returns whether the error concerns one key, so that a successful access check does not clear it.
+    fn is_key_specific(&self) -> bool {
+        matches!(self.cause, StoreError::WrongType(_))
+    }
 }
 
 impl WriteErrorTracker {
@@ -35,21 +40,20 @@ impl WriteErrorTracker {
     pub fn track(&self, scope: Scope, error: &StoreError) {
         if matches!(error, StoreError::Rejected(_) | StoreError::WrongType(_) | StoreError::Misconfigured(_))
         {
-            let is_key_specific = matches!(error, StoreError::WrongType(_));
-            self.insert(scope, error.to_string(), is_key_specific);
+            self.insert(scope, error);
         }
     }
 
     /// Sets or clears the error that affects all writes.
-    pub fn set_global(&self, message: Option<&String>) {
-        match message {
-            Some(message) => self.insert(Scope::Global, message.clone(), false),
+    pub fn set_global(&self, error: Option<&StoreError>) {
+        match error {
+            Some(error) => self.insert(Scope::Global, error),
             None => drop(self.0.lock().remove(&Scope::Global)),
         }
     }
 
-    fn insert(&self, scope: Scope, message: String, is_key_specific: bool) {
-        self.0.lock().insert(scope, WriteError { at: Instant::now(), message, is_key_specific });
+    fn insert(&self, scope: Scope, cause: &StoreError) {
+        self.0.lock().insert(scope, WriteError { at: Instant::now(), cause: cause.clone() });
     }
 
     /// Clears the group's error and the global and index errors after a successful commit.
@@ -62,24 +66,24 @@ impl WriteErrorTracker {
 
     /// Clears errors that predate a successful access check.
     pub fn clear_before(&self, checked_at: Instant) {
-        self.0.lock().retain(|_, error| error.at >= checked_at || error.is_key_specific);
+        self.0.lock().retain(|_, error| error.at >= checked_at || error.is_key_specific());
     }
 
     /// Returns the latest error in any scope, if it is within `max_age`.
     pub fn recent(&self, max_age: Duration) -> Option<String> {
         let all = self.0.lock();
         let recent = all.values().filter(|error| error.at.elapsed() <= max_age);
-        recent.max_by_key(|error| error.at).map(|error| error.message.clone())
+        recent.max_by_key(|error| error.at).map(|error| error.cause.to_string())
     }
 
     /// Returns the error that blocks writes to `group`, if it is within `max_age`.
-    pub fn for_group(&self, group: &GroupKey, max_age: Duration) -> Option<String> {
+    pub fn for_group(&self, group: &GroupKey, max_age: Duration) -> Option<StoreError> {
         self.get(&Scope::Global, max_age).or_else(|| self.get(&Scope::Group(group.clone()), max_age))
     }
 
     /// Returns the error in `scope`, if it is within `max_age`.
-    pub fn get(&self, scope: &Scope, max_age: Duration) -> Option<String> {
+    pub fn get(&self, scope: &Scope, max_age: Duration) -> Option<StoreError> {
         let all = self.0.lock();
-        all.get(scope).filter(|error| error.at.elapsed() <= max_age).map(|error| error.message.clone())
+        all.get(scope).filter(|error| error.at.elapsed() <= max_age).map(|error| error.cause.clone())
     }
 }

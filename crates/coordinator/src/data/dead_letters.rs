@@ -185,9 +185,7 @@ impl Queue {
         report_progress();
         match page.key_type.as_deref() {
             None | Some("stream") => Ok(page),
-            Some(found) => {
-                Err(CoordinatorError::invalid(format!("key {} holds a {found}, not a stream", self.key)))
-            }
+            Some(found) => Err(CoordinatorError::not_a_stream(&self.key, found)),
         }
     }
 
@@ -363,8 +361,7 @@ impl Queue {
                     .with_hint(format!("run rsc repair shards {stream} --reason TEXT, then redrive again"))
             }
             AppendError::Fenced => {
-                let message =
-                    format!("the fence of shard {key} has a newer layout than the stream, or is damaged");
+                let message = format!("the fence of shard {key} has a newer layout than the stream");
                 CoordinatorError::new(ErrorCode::ActiveMigrationExists, message)
                     .with_hint(format!("wait for the repair in rsc migrations {stream}, then redrive again"))
             }

@@ -216,7 +216,7 @@ fn check_readers(prefix: &str, stream: &Stream, shards: &BTreeMap<u32, Box<Strea
                 "cannot delete {key}: it has the unmanaged consumer group {:?}",
                 reader.consumer_group
             );
-            return Err(CoordinatorError::new(ErrorCode::GroupHasActiveMembers, message)
+            return Err(CoordinatorError::new(ErrorCode::UnmanagedConsumerGroup, message)
                 .with_hint("keep the data if that group needs it, or force the deletion"));
         }
     }

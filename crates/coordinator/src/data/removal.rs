@@ -97,7 +97,7 @@ fn shards_with_group(
         if !force && stream.may_be_foreign(found) {
             let key = shard_key(group.stream_prefix(), *shard);
             let message = format!("consumer group {name:?} on {key} may belong to another application");
-            return Err(CoordinatorError::new(ErrorCode::GroupHasActiveMembers, message)
+            return Err(CoordinatorError::new(ErrorCode::UnmanagedConsumerGroup, message)
                 .with_hint("check that nothing reads it any more"));
         }
         shards.insert(*shard);

@@ -47,7 +47,7 @@ impl DataOperations {
     ///
     /// # Errors
     /// Same as [`Queries::metadata`](crate::Queries::metadata), plus `NOT_FOUND` if the message is not
-    /// pending, and `GROUP_HAS_ACTIVE_MEMBERS` if the shard's owner does not support skips.
+    /// pending, and `SKIP_NOT_SUPPORTED` and `SKIP_LIST_FULL`.
     pub async fn skip(self: &Arc<Self>, group: &GroupKey, request: SkipRequest) -> Result<SkipResponse> {
         check_reason(&request.requested_by, &request.reason, "the message is skipped")?;
         self.storage.messages()?;
@@ -134,7 +134,7 @@ impl Skip {
         report_progress();
         match page.key_type.as_deref() {
             None | Some("stream") => Ok(!page.messages.is_empty()),
-            Some(found) => Err(CoordinatorError::invalid(format!("key {key} holds a {found}, not a stream"))),
+            Some(found) => Err(CoordinatorError::not_a_stream(key, found)),
         }
     }
 
@@ -180,13 +180,12 @@ impl Skip {
             Ok(SkipOutcome::NotPending) => self.not_pending(),
             Ok(SkipOutcome::Changed) => {
                 let message = format!("another request has just skipped message {}", self.id);
-                CoordinatorError::new(ErrorCode::NotFound, message)
+                CoordinatorError::new(ErrorCode::StateVersionConflict, message)
             }
             Ok(SkipOutcome::Full) => {
                 let message =
                     format!("too many skipped messages in {} wait for their owner", self.stream_key);
-                CoordinatorError::new(ErrorCode::GroupHasActiveMembers, message)
-                    .with_hint("restart that member")
+                CoordinatorError::new(ErrorCode::SkipListFull, message).with_hint("restart that member")
             }
             Err(error) if may_have_executed(&error) => {
                 return Err(self.write_failed("record a skip", &self.stream_key, error));
@@ -250,7 +249,7 @@ impl Skip {
             "member {owner:?} does not report on shard {}, so it may be handling the message",
             self.shard
         );
-        CoordinatorError::new(ErrorCode::GroupHasActiveMembers, message).with_hint(format!(
+        CoordinatorError::new(ErrorCode::SkipNotSupported, message).with_hint(format!(
             "unless it has just started, run rsc pause {} --shard {}, skip again and resume",
             shell_arguments(&self.group),
             self.shard

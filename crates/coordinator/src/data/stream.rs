@@ -111,20 +111,16 @@ impl Stream {
     }
 }
 
-/// Returns a function that logs and wraps a store error, naming the causes an operator can fix.
+/// Returns a function that logs and wraps a store error, and names the `operation` that failed.
 pub(super) fn failed(operation: &'static str, name: &str) -> impl Fn(StoreError) -> CoordinatorError {
     move |error| {
         let logged = CoordinatorError::store_logged(&error, operation, name);
-        let (cause, hint) = match error.server_error() {
-            Some(error) if error.is_out_of_memory() => {
-                ("Redis is full", "free memory, for example with retention")
+        let code = logged.code;
+        match code {
+            ErrorCode::RedisOutOfMemory | ErrorCode::RedisCommandDenied => {
+                logged.context(code, &format!("failed to {operation} ({name})"))
             }
-            Some(error) if error.is_permission_denied() => {
-                ("the Redis user lacks a permission", "compare its ACL with deploy/redis/users.acl")
-            }
-            _ => return logged,
-        };
-        let message = format!("failed to {operation} ({name}): {cause}");
-        CoordinatorError::new(ErrorCode::RedisUnavailable, message).with_hint(hint).with_source(error)
+            _ => logged,
+        }
     }
 }

@@ -9,6 +9,7 @@ mod skip_wait;
 use std::sync::Arc;
 
 use rsc_actors::error::{CoordinatorError, Result};
+use rsc_actors::runtime::timeout::Progress;
 use rsc_actors::storage::Storage;
 use rsc_actors::storage::catalog::Catalog;
 use rsc_actors::{Actors, Reply, Request, Response};
@@ -189,10 +190,10 @@ impl GroupAdmin {
     /// applied.
     async fn submit_admin(&self, group: &GroupKey, request: Request) -> Reply {
         let in_doubt = request.in_doubt(group);
-        let reply = self.actors.submit(group, request);
-        tokio::time::timeout(self.storage.settings.admin_idle_timeout(), reply)
-            .await
-            .unwrap_or_else(|_| Err(CoordinatorError::store_timeout().with_in_doubt(in_doubt)))
+        let progress = Progress::start();
+        let reply = progress.clone().track(self.actors.submit(group, request));
+        let reply = progress.with_idle_timeout(self.storage.settings.admin_idle_timeout(), reply).await;
+        reply.unwrap_or_else(|| Err(CoordinatorError::store_timeout().with_in_doubt(in_doubt)))
     }
 }
 

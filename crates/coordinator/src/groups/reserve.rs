@@ -169,6 +169,7 @@ async fn try_reserve(
                 if !backoff.wait(deadline).await {
                     return Err(CoordinatorError::busy(group));
                 }
+                report_progress();
             }
             WriteOutcome::Unknown(error) => {
                 unknown_outcomes += 1;

@@ -32,7 +32,7 @@ pub(crate) fn unresolved(to: Position, shards: &ShardSet) -> Seek {
 pub(crate) async fn resolve(storage: &Storage, group: &GroupKey, seek: &mut Seek) -> Result<Streams> {
     if !storage.messages()?.may_move_cursors(group).await.map_err(seek::store_error(group))? {
         let message = format!("the Redis user may not run XGROUP SETID on {}:*", group.stream_prefix());
-        return Err(CoordinatorError::new(ErrorCode::RedisUnavailable, message)
+        return Err(CoordinatorError::new(ErrorCode::RedisCommandDenied, message)
             .with_hint("add +xgroup|setid to its permissions on the shards"));
     }
     let streams = seek::read_streams(storage, group, &seek.shards()).await?;

@@ -125,9 +125,9 @@ impl AccessChecker {
     /// Confirms or clears the tracked write errors with the `result` of a check from `started`.
     fn update_write_errors(&self, result: &AccessCheck, started: Instant) {
         let write_errors = &self.storage.trackers.write_errors;
-        let write_error = result.write_error.as_ref().map(ToString::to_string);
+        let write_error = result.write_error.as_ref();
         // If only some masters reject writes, the affected groups report their own errors.
-        write_errors.set_global(if result.all_masters_affected { write_error.as_ref() } else { None });
+        write_errors.set_global(if result.all_masters_affected { write_error } else { None });
         if result.missing_permissions.is_empty() && write_error.is_none() {
             write_errors.clear_before(started);
         }

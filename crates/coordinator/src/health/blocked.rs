@@ -27,9 +27,9 @@ pub(crate) async fn write_blocker(
     if health.storage.trackers.write_errors.recent(lease).is_some() {
         // Refreshes the write errors, at most once per second.
         health.access.check(&BTreeSet::new(), false).await;
-        if let Some(message) = health.storage.trackers.write_errors.for_group(group, lease) {
-            let message = format!("cannot write to group {group}: {message}");
-            return Some(CoordinatorError::new(ErrorCode::RedisUnavailable, message));
+        if let Some(error) = health.storage.trackers.write_errors.for_group(group, lease) {
+            let message = format!("cannot write to group {group}: {error}");
+            return Some(CoordinatorError::new(CoordinatorError::store(&error).code, message));
         }
     }
     let stats = health.catalog.registry.stats(group)?;
@@ -56,7 +56,7 @@ pub(crate) async fn ensure_writable(health: &Health, groups: &[Group]) -> Result
 pub(crate) async fn ensure_free_memory(health: &Health) -> Result<()> {
     match health.access.check(&BTreeSet::new(), true).await {
         Some(problem) if problem.is_current && problem.is_out_of_memory => {
-            Err(CoordinatorError::new(ErrorCode::RedisUnavailable, problem.message))
+            Err(CoordinatorError::new(ErrorCode::RedisOutOfMemory, problem.message))
         }
         _ => Ok(()),
     }

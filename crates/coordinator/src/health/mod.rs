@@ -93,7 +93,8 @@ impl Health {
     /// Returns why Redis rejects all writes, if it did so within the last lease period.
     #[must_use]
     pub fn global_write_error(&self) -> Option<String> {
-        self.storage.trackers.write_errors.get(&Scope::Global, self.storage.settings.lease())
+        let error = self.storage.trackers.write_errors.get(&Scope::Global, self.storage.settings.lease());
+        error.map(|error| error.to_string())
     }
 
     /// Returns the number of groups whose last commit reached fewer than `redis.wait-replicas`

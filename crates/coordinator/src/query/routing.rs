@@ -38,7 +38,7 @@ impl Routing {
     /// Reads a stream's current routing from the store (protocol: "Producer routing").
     ///
     /// # Errors
-    /// `STREAM_NOT_FOUND`, `REDIS_UNAVAILABLE`, `COORDINATOR_STATE_MUTEX_UNAVAILABLE` while the
+    /// `STREAM_NOT_FOUND`, `REDIS_UNAVAILABLE`, `GROUP_NOT_READY` while the
     /// stream is being created, or a metadata error if none of its groups is usable.
     pub async fn of_stream(&self, prefix: &str) -> Result<ProducerRouting> {
         let mut routing =
@@ -108,7 +108,7 @@ impl Routing {
                 None if groups.is_empty() => return problem.map_or(Ok(None), Err),
                 None => {
                     let message = format!("the shards of stream {prefix} are still being created");
-                    return Err(CoordinatorError::new(ErrorCode::MutexUnavailable, message).with_retry_hint());
+                    return Err(CoordinatorError::new(ErrorCode::GroupNotReady, message).with_retry_hint());
                 }
             }
         }

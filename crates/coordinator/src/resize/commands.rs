@@ -257,7 +257,7 @@ async fn scale_locked(
 
 fn group_not_ready(group: &Group, pass: &PassResult) -> CoordinatorError {
     let message = format!("group {} is not ready yet: {}", group.key, describe_wait(&pass.next));
-    CoordinatorError::new(ErrorCode::MutexUnavailable, message)
+    CoordinatorError::new(ErrorCode::GroupNotReady, message)
 }
 
 /// Describes the migration that a scale request starts. Writes nothing.

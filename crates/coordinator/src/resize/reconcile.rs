@@ -249,7 +249,7 @@ async fn delete(
             }
             ShardDeletion::TooLate => {
                 let message = format!("timed out deleting removed shards of stream {prefix}");
-                return Err(CoordinatorError::new(ErrorCode::MutexUnavailable, message)
+                return Err(CoordinatorError::new(ErrorCode::RedisUnavailable, message)
                     .with_hint("the deletion will be retried"));
             }
             ShardDeletion::NotEmpty { blockers } => {

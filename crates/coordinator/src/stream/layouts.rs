@@ -81,5 +81,5 @@ pub(crate) fn check_plausible(
     let Some((shard, _)) = fences.iter().find(|(_, fence)| is_damaged(fence)) else { return Ok(()) };
     let message =
         format!("shard fence {} is damaged: its epoch or shard count is too high", fence_key(prefix, *shard));
-    Err(CoordinatorError::new(ErrorCode::RedisUnavailable, message).with_hint("delete the key"))
+    Err(CoordinatorError::new(ErrorCode::RedisKeyInvalid, message).with_hint("delete the key"))
 }

@@ -8,6 +8,7 @@ use rsc_actors::error::{CoordinatorError, Result, may_have_executed};
 use rsc_actors::runtime::Runtime;
 use rsc_actors::runtime::backoff::MutexBackoff;
 use rsc_actors::runtime::time::millis;
+use rsc_actors::runtime::timeout::report_progress;
 use rsc_actors::storage::Storage;
 use rsc_protocol::{ErrorCode, GroupKey, ShardSet, Timestamp};
 use rsc_store::MutexToken;
@@ -43,7 +44,8 @@ impl StreamLocks {
         loop {
             match self.try_lock(prefix).await? {
                 Some(token) => return Ok(token),
-                None if backoff.wait(deadline).await => {}
+                // Redis is replying, so the wait must not end as a timeout of Redis.
+                None if backoff.wait(deadline).await => report_progress(),
                 None => {
                     let message = format!("stream {prefix} is locked by another operation");
                     return Err(CoordinatorError::new(ErrorCode::MutexUnavailable, message).with_retry_hint());

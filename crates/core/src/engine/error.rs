@@ -126,7 +126,7 @@ impl CommandError {
             },
             Self::Step { cause, .. } => match **cause {
                 StepError::Correcting => ErrorCode::MetadataSyncInProgress,
-                StepError::GroupNotReady => ErrorCode::MutexUnavailable,
+                StepError::GroupNotReady => ErrorCode::GroupNotReady,
                 StepError::NotFound => ErrorCode::MigrationNotFound,
                 StepError::RollbackAfterFinish
                 | StepError::RollbackOfRepair

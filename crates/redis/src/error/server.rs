@@ -49,6 +49,12 @@ impl ServerError {
         ServerError { key: Some(key.into()), ..self }
     }
 
+    /// Returns the key that [`Self::with_key`] attached.
+    #[must_use]
+    pub fn key(&self) -> Option<&str> {
+        self.key.as_deref()
+    }
+
     pub(crate) fn with_server(self, server: impl fmt::Display) -> Self {
         ServerError { server: Some(server.to_string().into()), ..self }
     }
@@ -84,6 +90,14 @@ impl ServerError {
     #[must_use]
     pub fn is_command_unavailable(&self) -> bool {
         self.is_unknown_command() || self.is_permission_denied()
+    }
+
+    /// Returns the name of the denied or unknown command in upper case, if the reply has it.
+    #[must_use]
+    pub fn unavailable_command(&self) -> Option<String> {
+        let (_, quoted) =
+            ["to run the ", "unknown command "].iter().find_map(|before| self.message.split_once(before))?;
+        quoted.split(['\'', '`']).nth(1).map(str::to_uppercase)
     }
 
     /// Returns whether the server currently rejects writes from all users.
@@ -233,6 +247,18 @@ mod tests {
             let actual =
                 (error.is_permission_denied(), error.is_unknown_command(), error.blocks_all_writes());
             assert_eq!(actual, expected, "{message}");
+        }
+    }
+
+    #[test]
+    fn names_unavailable_command() {
+        for (message, command) in [
+            ("NOPERM User anna has no permissions to run the 'xgroup|setid' command", Some("XGROUP|SETID")),
+            ("ERR unknown command `XLEN`, with args beginning with: `a`", Some("XLEN")),
+            ("NOPERM No permissions to access a key", None),
+        ] {
+            let error = ServerError::parse(message.to_owned(), SettingNameStyle::ConfigKeys);
+            assert_eq!(error.unavailable_command().as_deref(), command, "{message}");
         }
     }
 

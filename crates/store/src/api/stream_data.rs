@@ -94,7 +94,7 @@ pub struct Appended {
 pub enum AppendError {
     /// The shard does not exist.
     NoStream,
-    /// The shard's fence has a newer layout, or is not a hash.
+    /// The shard's fence has a newer layout.
     Fenced,
     /// Redis rejected the message.
     Rejected(StoreError),

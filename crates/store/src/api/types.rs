@@ -4,6 +4,7 @@ use std::fmt;
 
 use rsc_core::{Changes, RawFields, StoreVersion, Tombstone};
 use rsc_protocol::Timestamp;
+use rsc_redis::Cause;
 /// A failed store operation.
 pub use rsc_redis::RedisClientError as StoreError;
 use thiserror::Error;
@@ -252,6 +253,38 @@ impl fmt::Display for MissingPermissions {
             grants.join(" "),
             rsc_protocol::shell_quote(&format!("~{pattern}"))
         )
+    }
+}
+
+/// Required commands that a server does not support.
+#[derive(Debug, Error)]
+#[error(
+    "the server has no command {}; check rename-command in redis.conf, and use Redis 6.2 or newer",
+    .0.join(", ")
+)]
+pub(crate) struct MissingCommands(pub(crate) Vec<String>);
+
+/// Returns the commands that `error` reports as denied or missing, or `None` if it has another cause.
+///
+/// The list is empty if a key was denied, or if neither Redis nor a probe has named the command.
+#[must_use]
+pub fn unavailable_commands(error: &StoreError) -> Option<Vec<String>> {
+    let named_by = |cause: &(dyn std::error::Error + Send + Sync + 'static)| {
+        if let Some(missing) = cause.downcast_ref::<MissingPermissions>() {
+            return Some(if missing.key_denied { Vec::new() } else { missing.commands.clone() });
+        }
+        cause.downcast_ref::<MissingCommands>().map(|missing| missing.0.clone())
+    };
+    match error {
+        StoreError::Rejected(reply) if reply.is_command_unavailable() => {
+            let named = reply.unavailable_command().map(|command| vec![command]);
+            Some(named.or_else(|| named_by(reply.diagnosis.as_deref()?)).unwrap_or_default())
+        }
+        StoreError::Misconfigured(detail) => match &detail.cause {
+            Cause::Other(cause) => named_by(&**cause),
+            _ => None,
+        },
+        _ => None,
     }
 }
 

@@ -14,6 +14,7 @@ use rsc_protocol::heartbeat::MAX_COUNTER;
 use rsc_protocol::keys::{fence_key, shard_key};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::{MAX_SHARD_COUNT, OWNER_FIELD_PREFIX, ShardLayout};
+use rsc_redis::{KeyHint, WrongTypeError};
 
 use super::RedisStore;
 use super::reply::{bytes, list, number, optional, parse_id, row, unexpected};
@@ -192,7 +193,12 @@ fn parse_ids(ids: Value) -> Result<Vec<EntryId>, StoreError> {
 fn parse_fence(key: &str, fields: Value) -> Result<ShardFence, StoreError> {
     let fields: Vec<String> = list(fields)?.into_iter().map(lossy_text).collect::<Result<_, _>>()?;
     let fields = fields.chunks_exact(2).map(|pair| (pair[0].as_str(), pair[1].as_str())).collect();
-    parse_fields(&fields).ok_or_else(|| unexpected(&format!("{key} is not a valid fence")))
+    parse_fields(&fields).ok_or_else(|| damaged_fence(key))
+}
+
+pub(super) fn damaged_fence(key: &str) -> StoreError {
+    let found = Some("damaged value".to_owned());
+    WrongTypeError { key: key.to_owned(), found, expected: "a valid fence", hint: KeyHint::Delete }.into()
 }
 
 fn parse_fields(fields: &BTreeMap<&str, &str>) -> Option<ShardFence> {

@@ -8,7 +8,7 @@ use rsc_protocol::ordering::ShardLayout;
 use rsc_redis::{ConnectionRole, ServerError, SettingNameStyle};
 
 use super::RedisStore;
-use super::fences::layout_arguments;
+use super::fences::{damaged_fence, layout_arguments};
 use super::reply::{list, number, optional, parse_id, row, text, timestamp};
 use super::scripts::SCRIPTS;
 use super::stream_reads::Oversized;
@@ -102,7 +102,8 @@ impl StreamData for RedisStore {
         let failure = match text(status)?.as_str() {
             "OK" => None,
             "NO_STREAM" => Some(AppendError::NoStream),
-            "FENCED" | "BAD_FENCE" => Some(AppendError::Fenced),
+            "FENCED" => Some(AppendError::Fenced),
+            "BAD_FENCE" => Some(AppendError::Rejected(damaged_fence(&fence_key(prefix, shard)))),
             _ => {
                 let [message] = row(details)?;
                 let error = ServerError::parse(text(message)?, SettingNameStyle::ConfigKeys);

@@ -106,7 +106,7 @@ async fn rejects_damaged_fence() {
     raise(&store, 10).await;
     server.exec(&["HSET", FENCE, "maxShardCount", "4000000000"]);
     let error = try_raise(&store, 10, 2).await.unwrap_err().to_string();
-    assert!(error.contains("orders:fence:{orders:0} is not a valid fence"), "{error}");
+    assert!(error.contains("orders:fence:{orders:0} holds a damaged value, not a valid fence"), "{error}");
 }
 
 fn id(milliseconds: u64) -> EntryId {

@@ -96,6 +96,7 @@ pub(crate) async fn delete(client: &Client, screen: &Screen, arguments: &DeleteA
     result.map_err(|error| match error.code {
         Some(
             ErrorCode::GroupHasActiveMembers
+            | ErrorCode::UnmanagedConsumerGroup
             | ErrorCode::ActiveMigrationExists
             | ErrorCode::GroupMetadataCorrupt,
         ) if !arguments.force => error.with_hint("to delete anyway, run again with --force"),

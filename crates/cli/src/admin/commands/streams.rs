@@ -188,9 +188,11 @@ pub(crate) async fn delete(
     let result = mutation.run(client, screen, change, |response| describe_deletion(stream, response)).await;
     result.map_err(|error| match error.code {
         // The coordinator's hint ends with "or force the deletion".
-        Some(ErrorCode::GroupHasActiveMembers | ErrorCode::ActiveMigrationExists) if !force => {
-            CommandError { message: format!("{error} with --force"), ..error }
-        }
+        Some(
+            ErrorCode::GroupHasActiveMembers
+            | ErrorCode::UnmanagedConsumerGroup
+            | ErrorCode::ActiveMigrationExists,
+        ) if !force => CommandError { message: format!("{error} with --force"), ..error },
         _ => error,
     })
 }

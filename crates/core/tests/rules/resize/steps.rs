@@ -59,7 +59,7 @@ fn prepare_is_all_or_nothing() {
     stream.groups[1].fields.insert("aggregate".to_owned(), snapshot.into_bytes());
     stream.groups[1].fields.insert("revision".to_owned(), revision.to_string().into_bytes());
     let spec = stream.spec(4);
-    assert_eq!(stream.prepare(&spec), Err(ErrorCode::MutexUnavailable));
+    assert_eq!(stream.prepare(&spec), Err(ErrorCode::GroupNotReady));
     assert_eq!(stream.loaded()[0].active_resharding_id, None);
 }
 

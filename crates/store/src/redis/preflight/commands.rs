@@ -6,7 +6,7 @@ use redis::{Cmd, Value};
 use rsc_redis::{CommandError, ConnectionRole, ErrorDetail};
 use tokio::time::Instant;
 
-use crate::api::types::StoreError;
+use crate::api::types::{MissingCommands, StoreError};
 use crate::redis::RedisStore;
 
 /// The commands that the coordinator requires, including those called from its scripts.
@@ -84,14 +84,6 @@ pub(crate) fn parse_missing<'c>(reply: Value, commands: &[&'c str]) -> Option<Ve
     let has = |row: &Value| matches!(row, Value::Array(parts) if !parts.is_empty());
     Some(commands.iter().zip(&rows).filter(|(_, row)| !has(row)).map(|(name, _)| *name).collect())
 }
-
-/// Required commands that a server does not support.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "the server has no command {}; check rename-command in redis.conf, and use Redis 6.2 or newer",
-    .0.join(", ")
-)]
-pub(crate) struct MissingCommands(Vec<String>);
 
 impl From<MissingCommands> for StoreError {
     fn from(missing: MissingCommands) -> Self {
