@@ -35,8 +35,6 @@ pub struct CoordinatorSettings {
     pub mailbox_capacity: usize,
     /// Arbiters (threads) that group actors are spread over; at least one.
     pub workers: usize,
-    /// Whether creating a group creates the streams and consumer groups of its shards.
-    pub provisioning_enabled: bool,
     /// The shard count of a stream that was created without one; at least 1.
     pub default_shard_count: u32,
     /// The largest shard count that a stream may be created with.
@@ -83,7 +81,6 @@ impl CoordinatorSettings {
             index_refresh_interval: Duration::from_secs(10),
             mailbox_capacity: 10_000,
             workers: 2,
-            provisioning_enabled: true,
             default_shard_count: 12,
             max_shard_count: 10_000,
             waits_for_replicas: false,

@@ -83,7 +83,7 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $value }} requests for {{ $labels.stream }}/{{ $labels.group }} are queued on {{ $labels.instance }}'
-          description: Requests arrive faster than they are committed. They are rejected once the queue reaches coordination.mailbox-capacity.
+          description: Requests arrive faster than they are committed. They are rejected once the queue is full.
           runbook_url: docs/runbooks/other.md#requests-queue-up
       - alert: RscIndexRefreshFails
         expr: rate(rsc_index_refresh_total{outcome="failed"}[2m]) > 0

@@ -106,23 +106,23 @@ mod tests {
 
     #[test]
     fn matches_specified_keys() {
-        let expected = "server.listen server.instance-id server.workers server.max-connections \
-             server.max-body server.shutdown-drain-delay \
-             server.shutdown-timeout server.tls.certificate-file server.tls.key-file store.type store.key-prefix store.partial-writes-from redis.mode redis.urls \
-             redis.sentinel-master redis.username redis.password redis.password-file redis.database redis.tls.ca-file redis.tls.certificate-file redis.tls.key-file \
+        let expected = "server.listen server.workers server.max-connections \
+             server.shutdown-drain-delay \
+             server.shutdown-timeout server.tls.certificate-file server.tls.key-file store.type store.key-prefix redis.mode redis.urls \
+             redis.sentinel-master redis.username redis.password redis.password-file redis.tls.ca-file redis.tls.certificate-file redis.tls.key-file \
              redis.tls.server-name redis.tls.insecure redis.connect-timeout \
              redis.command-timeout redis.node-mappings redis.wait-replicas coordination.heartbeat-interval \
              coordination.member-lease-ttl coordination.rebalance-timeout coordination.tick-interval \
              coordination.min-group-lease-ttl coordination.max-group-lease-ttl coordination.max-group-rebalance-timeout \
              coordination.stale-member-retention coordination.mutex-ttl coordination.mutex-acquire-timeout \
-             coordination.index-refresh-interval coordination.max-members-per-group coordination.mailbox-capacity \
-             streams.provisioning-enabled streams.default-shard-count streams.max-shard-count \
+             coordination.index-refresh-interval coordination.max-members-per-group \
+             streams.max-shard-count \
              lag.sample-interval lag.stall-timeout lag.max-reads-per-second \
              producer.routing-cache-ttl producer.publish-margin security.users security.token-secret \
              security.token-ttl security.authenticate-member-api security.rate-limit.failed-logins-per-minute \
              security.rate-limit.mutations-per-minute security.metrics-require-auth security.trusted-proxies audit.sink \
-             audit.redis-max-entries telemetry.log-format telemetry.log-filter telemetry.otlp-endpoint \
-             telemetry.per-member-metrics telemetry.max-metric-groups telemetry.max-detail-series";
+             telemetry.log-format telemetry.log-filter telemetry.otlp-endpoint \
+             telemetry.max-metric-groups telemetry.max-detail-series";
         let mut expected: Vec<&str> = expected.split_whitespace().collect();
         let mut keys: Vec<&str> = leaves().collect();
         expected.sort_unstable();
@@ -154,8 +154,8 @@ mod tests {
 
     #[test]
     fn lists_siblings_of_unknown_key() {
-        assert_eq!(describe_siblings("store.kind"), "[store] has key-prefix, partial-writes-from, type");
-        assert_eq!(describe_siblings("store.kind.deep"), "[store] has key-prefix, partial-writes-from, type");
+        assert_eq!(describe_siblings("store.kind"), "[store] has key-prefix, type");
+        assert_eq!(describe_siblings("store.kind.deep"), "[store] has key-prefix, type");
         assert!(
             describe_siblings("stores").starts_with("the sections are audit, coordination, lag, producer")
         );

@@ -8,13 +8,12 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use bytesize::ByteSize;
 use rsc_coordinator::LagSettings;
 use rsc_protocol::keys::DEFAULT_KEY_PREFIX;
 use serde::{Deserialize, Serialize};
 
 use super::users::Role;
-use super::values::{Network, RedisUrl, Secret, byte_size, listen_address, roles};
+use super::values::{Network, RedisUrl, Secret, listen_address, roles};
 
 /// `[server]`: HTTP listener and shutdown.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -23,16 +22,10 @@ pub(crate) struct ServerConfig {
     /// Listen address; port 0 picks a free port. Must be a loopback address with `--insecure`.
     #[serde(deserialize_with = "listen_address")]
     pub(crate) listen: SocketAddr,
-    /// Identifies this process in mutex tokens, logs and `/actor`. Must be unique among running
-    /// instances; 1 to 128 bytes. Defaults to the host name plus a random suffix.
-    pub(crate) instance_id: Option<String>,
     /// HTTP worker threads, 1 to 512. Defaults to half the cores.
     pub(crate) workers: Option<u16>,
     /// Maximum open connections, 1 to 1000000. The open file limit can lower it.
     pub(crate) max_connections: u32,
-    /// Maximum request body size, 1KiB to 64MiB.
-    #[serde(with = "byte_size")]
-    pub(crate) max_body: ByteSize,
     /// How long reads are still served after a stop signal; less than `shutdown-timeout`.
     #[serde(with = "humantime_serde")]
     pub(crate) shutdown_drain_delay: Duration,
@@ -57,29 +50,12 @@ impl Default for ServerConfig {
     fn default() -> Self {
         ServerConfig {
             listen: SocketAddr::from(([127, 0, 0, 1], 8080)),
-            instance_id: None,
             workers: None,
             max_connections: 20_000,
-            max_body: ByteSize::mib(1),
             shutdown_drain_delay: Duration::ZERO,
             shutdown_timeout: Duration::from_secs(25),
             tls: ServerTlsConfig::default(),
         }
-    }
-}
-
-impl ServerConfig {
-    /// Returns the configured instance ID, or generates a new one on every call.
-    pub(crate) fn instance_id_or_random(&self) -> String {
-        self.instance_id.clone().unwrap_or_else(|| {
-            let host: String = gethostname::gethostname()
-                .to_string_lossy()
-                .chars()
-                .filter(|character| !character.is_control())
-                .take(64)
-                .collect();
-            format!("{host}-{:08x}", rand::random::<u32>())
-        })
     }
 }
 
@@ -92,17 +68,11 @@ pub(crate) struct StoreConfig {
     /// Prefix of the coordinator's keys: 1 to 512 bytes without braces or control characters
     /// (protocol: "Redis storage").
     pub(crate) key_prefix: String,
-    /// Member count at which commits write a delta instead of the full snapshot; 0 disables deltas.
-    pub(crate) partial_writes_from: u32,
 }
 
 impl Default for StoreConfig {
     fn default() -> Self {
-        StoreConfig {
-            store_type: StoreType::Redis,
-            key_prefix: DEFAULT_KEY_PREFIX.to_owned(),
-            partial_writes_from: 128,
-        }
+        StoreConfig { store_type: StoreType::Redis, key_prefix: DEFAULT_KEY_PREFIX.to_owned() }
     }
 }
 
@@ -112,7 +82,7 @@ impl Default for StoreConfig {
 pub(crate) enum StoreType {
     /// In Redis, shared by all instances.
     Redis,
-    /// In this process, for demos and tests. Streams are not provisioned and nothing is persisted.
+    /// In this process, for demos and tests. It has no messages, and nothing is persisted.
     Memory,
 }
 
@@ -134,8 +104,6 @@ pub(crate) struct RedisConfig {
     pub(crate) password: Option<Secret>,
     /// File with the password, read again for every new connection.
     pub(crate) password_file: Option<PathBuf>,
-    /// Database number. Default: the one in the URL, else 0.
-    pub(crate) database: Option<u32>,
     pub(crate) tls: RedisTlsConfig,
     /// At most a third of `coordination.member-lease-ttl`.
     #[serde(with = "humantime_serde")]
@@ -159,7 +127,6 @@ impl Default for RedisConfig {
             username: None,
             password: None,
             password_file: None,
-            database: None,
             tls: RedisTlsConfig::default(),
             connect_timeout: Duration::from_secs(2),
             command_timeout: Duration::from_millis(1_500),
@@ -247,9 +214,6 @@ pub(crate) struct CoordinationConfig {
     pub(crate) index_refresh_interval: Duration,
     /// 1 to 100000.
     pub(crate) max_members_per_group: u32,
-    /// Queued requests per group, 1 to 1000000. Further requests fail with
-    /// `COORDINATOR_OVERLOADED`.
-    pub(crate) mailbox_capacity: u32,
 }
 
 impl Default for CoordinationConfig {
@@ -267,7 +231,6 @@ impl Default for CoordinationConfig {
             mutex_acquire_timeout: Duration::from_secs(2),
             index_refresh_interval: Duration::from_secs(10),
             max_members_per_group: 10_000,
-            mailbox_capacity: 10_000,
         }
     }
 }
@@ -276,17 +239,13 @@ impl Default for CoordinationConfig {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct StreamsConfig {
-    /// Whether creating a group also creates its Redis consumer group on every shard.
-    pub(crate) provisioning_enabled: bool,
-    /// Shard count for create requests that omit it, 1 to `max-shard-count`.
-    pub(crate) default_shard_count: u32,
     /// 1 to 100000.
     pub(crate) max_shard_count: u32,
 }
 
 impl Default for StreamsConfig {
     fn default() -> Self {
-        StreamsConfig { provisioning_enabled: true, default_shard_count: 12, max_shard_count: 10_000 }
+        StreamsConfig { max_shard_count: 10_000 }
     }
 }
 
@@ -402,13 +361,11 @@ impl Default for RateLimitConfig {
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct AuditConfig {
     pub(crate) sink: AuditSink,
-    /// Approximate maximum length of the Redis audit stream, 1 to 10000000.
-    pub(crate) redis_max_entries: u32,
 }
 
 impl Default for AuditConfig {
     fn default() -> Self {
-        AuditConfig { sink: AuditSink::Log, redis_max_entries: 10_000 }
+        AuditConfig { sink: AuditSink::Log }
     }
 }
 
@@ -434,8 +391,6 @@ pub(crate) struct TelemetryConfig {
     pub(crate) log_filter: String,
     /// OTLP/HTTP collector URL, such as `http://host:4318`. The path defaults to `/v1/traces`.
     pub(crate) otlp_endpoint: Option<String>,
-    /// Whether to export the `rsc_member_*` series.
-    pub(crate) per_member_metrics: bool,
     /// The most groups that have series in a scrape.
     pub(crate) max_metric_groups: u32,
     /// The most per-member and per-shard series in a scrape.
@@ -448,7 +403,6 @@ impl Default for TelemetryConfig {
             log_format: LogFormat::Text,
             log_filter: DEFAULT_LOG_FILTER.to_owned(),
             otlp_endpoint: None,
-            per_member_metrics: true,
             max_metric_groups: 1_000,
             max_detail_series: 20_000,
         }

@@ -1,4 +1,4 @@
-//! Value types with custom parsing: secrets, Redis URLs, addresses, roles and byte sizes.
+//! Value types with custom parsing: secrets, Redis URLs, addresses and roles.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -128,52 +128,6 @@ pub(crate) fn roles<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Ro
     names.iter().map(role).collect()
 }
 
-/// Lossless serde support for sizes such as `1MiB`, `1MB` or `4096`.
-pub(crate) mod byte_size {
-    use bytesize::ByteSize;
-    use serde::de::{Error, Unexpected, Visitor};
-    use serde::{Deserializer, Serializer};
-    use std::fmt;
-
-    const EXPECTED: &str = "a size such as 512KiB or 1MiB";
-
-    pub(crate) fn serialize<S: Serializer>(size: &ByteSize, serializer: S) -> Result<S::Ok, S::Error> {
-        let bytes = size.as_u64();
-        for (unit, name) in [(bytesize::GIB, "GiB"), (bytesize::MIB, "MiB"), (bytesize::KIB, "KiB")] {
-            if bytes > 0 && bytes.is_multiple_of(unit) {
-                return serializer.collect_str(&format_args!("{}{name}", bytes / unit));
-            }
-        }
-        serializer.collect_str(&format_args!("{bytes}B"))
-    }
-
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ByteSize, D::Error> {
-        struct Size;
-        impl Visitor<'_> for Size {
-            type Value = ByteSize;
-
-            fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-                formatter.write_str(EXPECTED)
-            }
-
-            fn visit_u64<E: Error>(self, bytes: u64) -> Result<ByteSize, E> {
-                Ok(ByteSize::b(bytes))
-            }
-
-            fn visit_i64<E: Error>(self, bytes: i64) -> Result<ByteSize, E> {
-                let bytes =
-                    u64::try_from(bytes).map_err(|_| E::invalid_value(Unexpected::Signed(bytes), &self))?;
-                Ok(ByteSize::b(bytes))
-            }
-
-            fn visit_str<E: Error>(self, text: &str) -> Result<ByteSize, E> {
-                text.trim().parse().map_err(|_| E::invalid_value(Unexpected::Str(text), &self))
-            }
-        }
-        deserializer.deserialize_any(Size)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -184,34 +138,5 @@ mod tests {
         assert_eq!(format!("{secret:?}"), MASK);
         assert_eq!(serde_json::to_string(&secret).unwrap(), "\"***\"");
         assert_eq!(secret.expose(), "hunter2");
-    }
-
-    #[derive(Serialize, Deserialize)]
-    struct Sized {
-        #[serde(with = "byte_size")]
-        size: bytesize::ByteSize,
-    }
-
-    #[test]
-    fn byte_sizes_round_trip() {
-        for (text, bytes) in [
-            ("\"1MiB\"", 1_048_576),
-            ("\"1 MiB\"", 1_048_576),
-            ("\"1MB\"", 1_000_000),
-            ("\"1.5KiB\"", 1_536),
-            ("1048577", 1_048_577),
-            ("\"4096\"", 4_096),
-            ("\"3GiB\"", 3_221_225_472),
-            ("0", 0),
-        ] {
-            let read: Sized = serde_json::from_str(&format!("{{\"size\":{text}}}")).unwrap();
-            assert_eq!(read.size.as_u64(), bytes, "{text}");
-            let written = serde_json::to_string(&read).unwrap();
-            let again: Sized = serde_json::from_str(&written).unwrap();
-            assert_eq!(again.size.as_u64(), bytes, "{written}");
-        }
-        for text in ["\"1 parsec\"", "\"-1\"", "-1", "\"\"", "true", "1.5"] {
-            assert!(serde_json::from_str::<Sized>(&format!("{{\"size\":{text}}}")).is_err(), "{text}");
-        }
     }
 }

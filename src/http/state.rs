@@ -18,7 +18,7 @@ use crate::telemetry::group_metrics::GroupMetrics;
 pub(crate) struct AppState {
     pub(crate) coordinator: Coordinator,
     pub(crate) instance_id: String,
-    /// `server.max-body`, in bytes.
+    /// The size limit of a request body, in bytes.
     pub(crate) max_body: usize,
     pub(crate) started: Instant,
     pub(crate) auth: Authenticator,

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use anyhow::Context;
 use rsc_coordinator::CoordinatorSettings;
-use rsc_core::PartialWrites;
 use rsc_protocol::keys::Keys;
 use rsc_store::{
     AuditTrail, ConnectionSettings, GroupStore, MemoryStore, RedisSettings, RedisStore, TlsSettings,
@@ -15,6 +14,10 @@ use rsc_store::{
 
 use crate::config::{AuditSink, Config, RedisMode, StoreType};
 use crate::server::tls;
+
+/// The shard count of a stream that is created without one.
+const DEFAULT_SHARD_COUNT: u32 = 12;
+const MIN_MAILBOX_CAPACITY: u32 = 10_000;
 
 pub(crate) struct Stores {
     pub(crate) groups: Arc<dyn GroupStore>,
@@ -69,7 +72,6 @@ pub(crate) fn redis_settings(config: &Config, keys: Keys, instance_id: &str) -> 
         username: redis.username.clone(),
         password: redis.password.as_ref().map(|password| password.expose().to_owned()),
         password_file: redis.password_file.clone(),
-        database: redis.database.map(i64::from),
         tls: TlsSettings {
             ca_file: redis.tls.ca_file.clone(),
             certificate_file: redis.tls.certificate_file.clone(),
@@ -108,7 +110,7 @@ pub(crate) fn coordinator_settings(config: &Config, instance_id: &str) -> Coordi
             max_members_per_group: count(coordination.max_members_per_group),
             routing_cache_ttl_ms: millis(config.producer.routing_cache_ttl),
             publish_margin_ms: millis(config.producer.publish_margin),
-            partial_writes: PartialWrites::new(count(config.store.partial_writes_from)),
+            ..rsc_core::Settings::default()
         },
         group_lease_ms: millis(coordination.min_group_lease_ttl)..=millis(coordination.max_group_lease_ttl),
         max_group_rebalance_timeout_ms: millis(coordination.max_group_rebalance_timeout),
@@ -116,16 +118,16 @@ pub(crate) fn coordinator_settings(config: &Config, instance_id: &str) -> Coordi
         mutex_ttl: coordination.mutex_ttl,
         mutex_acquire_timeout: coordination.mutex_acquire_timeout,
         index_refresh_interval: coordination.index_refresh_interval,
-        mailbox_capacity: count(coordination.mailbox_capacity),
+        // Every member can have a heartbeat waiting.
+        mailbox_capacity: count(coordination.max_members_per_group.max(MIN_MAILBOX_CAPACITY)),
         // The HTTP workers use the other half.
         workers: (cores() / 2).max(1),
-        provisioning_enabled: config.streams.provisioning_enabled,
         lag: rsc_coordinator::LagSettings {
             sample_interval: config.lag.sample_interval,
             stall_timeout: config.lag.stall_timeout,
             max_reads_per_second: config.lag.max_reads_per_second,
         },
-        default_shard_count: config.streams.default_shard_count,
+        default_shard_count: DEFAULT_SHARD_COUNT.min(config.streams.max_shard_count),
         max_shard_count: config.streams.max_shard_count,
         waits_for_replicas: config.store.store_type == StoreType::Redis && config.redis.wait_replicas > 0,
     }
@@ -135,6 +137,19 @@ pub(crate) fn coordinator_settings(config: &Config, instance_id: &str) -> Coordi
 /// and fewer workers produce larger heartbeat batches.
 pub(crate) fn http_workers(config: &Config) -> usize {
     config.server.workers.map_or_else(|| cores().div_ceil(2), usize::from)
+}
+
+/// Generates the name of this process in logs and mutex tokens: the host name and a random suffix.
+pub(crate) fn new_instance_id() -> String {
+    let host = gethostname::gethostname();
+    let host: String =
+        host.to_string_lossy().chars().filter(|character| !character.is_control()).take(64).collect();
+    format!("{host}-{:08x}", rand::random::<u32>())
+}
+
+/// Returns the size limit of a request body: 1 MiB per 10,000 shards that a heartbeat may list.
+pub(crate) fn max_body(config: &Config) -> usize {
+    count(config.streams.max_shard_count.div_ceil(10_000)) << 20
 }
 
 fn cores() -> usize {
@@ -163,12 +178,11 @@ mod tests {
         let settings = read("[redis]\nurls = ['redis://anna:pw@[::1]:7000/3']\ncommand-timeout = '1s'");
         assert_eq!(settings.connection.urls, ["redis://anna:pw@[::1]:7000/3"]);
         assert_eq!(settings.command_timeout, Duration::from_secs(1));
-        let settings = read("[redis]\nurls = ['redis://redis.local']\npassword = 'p w'\ndatabase = 9");
+        let settings = read("[redis]\nurls = ['redis://redis.local']\npassword = 'p w'");
         assert_eq!(
             (settings.connection.username, settings.connection.password.as_deref()),
             (None, Some("p w"))
         );
-        assert_eq!(settings.connection.database, Some(9));
         let settings =
             read("[redis]\nmode = 'sentinel'\nurls = ['redis://a', 'redis://b']\nsentinel-master = 'm'");
         assert_eq!(settings.connection.mode, rsc_store::RedisMode::Sentinel { master: "m".into() });
@@ -181,6 +195,17 @@ mod tests {
         let settings = coordinator_settings(&Config::default(), "i");
         assert_eq!(settings.timing, rsc_core::Settings::default());
         assert_eq!((settings.default_shard_count, settings.max_shard_count), (12, 10_000));
+    }
+
+    #[test]
+    fn derives_limits_from_the_size_of_groups() {
+        let large = config("coordination.max-members-per-group = 50000\nstreams.max-shard-count = 25000");
+        assert_eq!(coordinator_settings(&large, "i").mailbox_capacity, 50_000);
+        assert_eq!(max_body(&large), 3 << 20);
+        let small = config("coordination.max-members-per-group = 1\nstreams.max-shard-count = 4");
+        let settings = coordinator_settings(&small, "i");
+        assert_eq!((settings.mailbox_capacity, settings.default_shard_count), (10_000, 4));
+        assert_eq!(max_body(&small), 1 << 20);
     }
 
     #[test]

@@ -94,7 +94,7 @@ impl RunningServer {
     ///
     /// An unreachable store is tolerated; a misconfigured one is an error.
     pub(crate) async fn start(config: &Config, metrics: PrometheusHandle) -> anyhow::Result<Self> {
-        let instance_id = config.server.instance_id_or_random();
+        let instance_id = bootstrap::new_instance_id();
         let certificate = tls::Certificate::load(&config.server.tls)?;
         let (auth, generated) = Authenticator::new(&config.security, config.insecure)?;
         let stores = bootstrap::stores(config, &instance_id)?;
@@ -126,11 +126,11 @@ impl RunningServer {
         let state = Data::new(AppState {
             coordinator: coordinator.clone(),
             instance_id: instance_id.clone(),
-            max_body: usize::try_from(config.server.max_body.as_u64()).unwrap_or(usize::MAX),
+            max_body: bootstrap::max_body(config),
             started: Instant::now(),
             auth,
             permits: RequestPermits::default(),
-            audit: AuditLog::new(stores.audit.map(|trail| (trail, config.audit.redis_max_entries))),
+            audit: AuditLog::new(stores.audit),
             events: Arc::clone(&events),
             is_https: certificate.is_some(),
             group_metrics: GroupMetrics::new(&config.telemetry),

@@ -12,16 +12,18 @@ use crate::telemetry::logging::AUDIT_TARGET;
 
 /// Number of entries kept in memory when `audit.sink` is `log`.
 const MAX_IN_MEMORY_ENTRIES: usize = 1_000;
+/// The approximate number of entries kept in Redis.
+const MAX_STORED_ENTRIES: u32 = 10_000;
 
 /// Writes audit entries to the process log and, if configured, to Redis.
 pub(crate) struct AuditLog {
-    /// The Redis sink and its maximum length. `None` when `audit.sink` is `log`.
-    trail: Option<(Arc<dyn AuditTrail>, u32)>,
+    /// The Redis sink. `None` when `audit.sink` is `log`.
+    trail: Option<Arc<dyn AuditTrail>>,
     recent: Mutex<VecDeque<AuditRow>>,
 }
 
 impl AuditLog {
-    pub(crate) fn new(trail: Option<(Arc<dyn AuditTrail>, u32)>) -> Self {
+    pub(crate) fn new(trail: Option<Arc<dyn AuditTrail>>) -> Self {
         AuditLog { trail, recent: Mutex::default() }
     }
 
@@ -53,11 +55,11 @@ impl AuditLog {
 
     /// Persists an entry that is already logged. A failure is logged together with the entry.
     pub(crate) async fn persist(&self, entry: AuditEntry, text: String) {
-        let Some((trail, max_entries)) = &self.trail else {
+        let Some(trail) = &self.trail else {
             self.push_recent(entry);
             return;
         };
-        if let Err(error) = trail.append_audit(&text, *max_entries).await {
+        if let Err(error) = trail.append_audit(&text, MAX_STORED_ENTRIES).await {
             metrics::counter!("rsc_audit_write_failures_total").increment(1);
             tracing::error!(
                 target: AUDIT_TARGET,
@@ -91,7 +93,7 @@ impl AuditLog {
         before: Option<EntryId>,
         limit: usize,
     ) -> Result<AuditResponse, StoreError> {
-        let Some((trail, _)) = &self.trail else {
+        let Some(trail) = &self.trail else {
             let recent = self.recent.lock();
             let mut older = recent.iter().rev().filter(|row| before.is_none_or(|before| row.id < before));
             let entries: Vec<_> = older.by_ref().take(limit).cloned().collect();

@@ -51,8 +51,6 @@ const HOLD_CAUSES: [HoldCause; 6] = [
 
 /// Caches the parts of a scrape that query Redis, so that concurrent scrapes share one query.
 pub(crate) struct GroupMetrics {
-    /// `telemetry.per-member-metrics`.
-    per_member: bool,
     /// `telemetry.max-metric-groups`.
     max_groups: usize,
     /// `telemetry.max-detail-series`.
@@ -66,7 +64,6 @@ impl GroupMetrics {
         let text = Cache::builder().max_capacity(1).time_to_live(CACHE_TTL).build();
         let degraded = Cache::builder().max_capacity(1).time_to_live(CACHE_TTL).build();
         GroupMetrics {
-            per_member: config.per_member_metrics,
             max_groups: config.max_metric_groups as usize,
             max_details: config.max_detail_series as usize,
             text,
@@ -82,16 +79,11 @@ impl GroupMetrics {
 
     /// Returns all series in Prometheus text format, or an empty string if Redis cannot be read.
     pub(crate) async fn text(&self, coordinator: &Coordinator) -> Arc<str> {
-        let GroupMetrics { per_member, max_groups, max_details, .. } = *self;
+        let GroupMetrics { max_groups, max_details, .. } = *self;
         let collect = coordinator.in_background(move |coordinator| async move {
             let exposition = Exposition::new(max_details);
             let record = |overview: GroupOverview| {
-                record_group(
-                    &exposition.labels(),
-                    &overview,
-                    &coordinator.lag().group(&overview.key),
-                    per_member,
-                )
+                record_group(&exposition.labels(), &overview, &coordinator.lag().group(&overview.key))
             };
             let flow = |group: &GroupKey| coordinator.lag().flow(group);
             let omitted = coordinator.queries().overviews(max_groups, flow, record).await;
@@ -121,7 +113,7 @@ fn record_retention(labels: &Labels<'_>, coordinator: &Coordinator, limit: usize
     overdue.len().saturating_sub(limit)
 }
 
-fn record_group(labels: &Labels<'_>, overview: &GroupOverview, lag: &GroupLag, per_member: bool) {
+fn record_group(labels: &Labels<'_>, overview: &GroupOverview, lag: &GroupLag) {
     let key = &overview.key;
     let now = overview.now;
     let labels = labels.with("stream", key.stream_prefix()).with("group", key.consumer_group());
@@ -148,7 +140,7 @@ fn record_group(labels: &Labels<'_>, overview: &GroupOverview, lag: &GroupLag, p
     labels.set("rsc_group_migration_running", group.active_resharding_id.is_some());
     labels.set("rsc_group_migration_age_seconds", seconds(age));
 
-    record_members(&labels, group, now, per_member);
+    record_members(&labels, group, now);
 }
 
 fn record_lag(labels: &Labels<'_>, lag: &GroupLag) {
@@ -192,7 +184,7 @@ fn record_lag(labels: &Labels<'_>, lag: &GroupLag) {
     }
 }
 
-fn record_members(labels: &Labels<'_>, group: &Group, now: Timestamp, per_member: bool) {
+fn record_members(labels: &Labels<'_>, group: &Group, now: Timestamp) {
     let heartbeat_age = |member: &Member| now.since(member.lease.last_heartbeat_at);
     let lease_remaining = |member: &Member| member.lease.member_lease_expires_at.since(now);
     let drain_age = |member: &Member| {
@@ -209,9 +201,6 @@ fn record_members(labels: &Labels<'_>, group: &Group, now: Timestamp, per_member
     }
     if let Some(remaining) = active().map(lease_remaining).min() {
         labels.set("rsc_group_lease_remaining_seconds", seconds(remaining));
-    }
-    if !per_member {
-        return;
     }
     for (id, member) in group.live_members() {
         let labels = labels.with("member", id);

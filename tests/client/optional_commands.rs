@@ -8,8 +8,8 @@ use serde_json::json;
 use crate::support::{EventLog, add_message, consumer_builder, recording_handler, wait_until_acked};
 
 /// The commands that are optional for every component (docs/operations/redis.md).
-const OPTIONAL: [&str; 11] =
-    ["CLIENT", "INFO", "ROLE", "HELLO", "COMMAND", "CONFIG", "SCRIPT", "MEMORY", "PING", "SCAN", "UNLINK"];
+const OPTIONAL: [&str; 10] =
+    ["CLIENT", "INFO", "ROLE", "HELLO", "COMMAND", "CONFIG", "SCRIPT", "MEMORY", "PING", "SCAN"];
 
 /// Publishes, consumes, hands a shard off, scales in, and runs `doctor` and `backup`.
 async fn exercise(redis: &RedisServer) {

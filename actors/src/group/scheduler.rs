@@ -80,7 +80,6 @@ impl Scheduler {
         stats.in_txn = false;
         stats.own_lease = self.own_lease;
         stats.exists = state.cache.last_seen().is_some();
-        stats.is_ordered = state.cache.last_seen().is_some_and(|seen| seen.group.ordering.is_some());
         stats.version = state.cache.version().cloned();
         stats.metadata_version = group.map(|group| group.metadata_version);
         stats.has_members = group.map_or(stats.has_members, |group| group.live_members().next().is_some());

@@ -76,8 +76,6 @@ pub struct ActorStats {
     pub(crate) redis_behind_ms: Option<i64>,
     /// The group had active members after the last transaction.
     pub has_members: bool,
-    /// The group keeps key order across resizes.
-    pub is_ordered: bool,
     /// The group's own lease, if it has one.
     pub(crate) own_lease: Option<Duration>,
     /// When the supervisor last selected the group for its periodic version poll.

@@ -172,9 +172,9 @@ error_codes! {
     /// If this is frequent, two coordinators are competing for a busy group or another program is
     /// writing its key. Heartbeats get HTTP 200 with `RETRY` instead.
     StateVersionConflict = ("STATE_VERSION_CONFLICT", 409, Retry),
-    /// The body exceeds `server.max-body`, or 16 KiB for a login.
+    /// The body exceeds 1 MiB per 10,000 of `streams.max-shard-count`, or 16 KiB for a login.
     ///
-    /// Raise the limit, or omit the optional `shardProgress` from heartbeats.
+    /// Omit the optional `shardProgress` from heartbeats.
     PayloadTooLarge = ("PAYLOAD_TOO_LARGE", 413, FixRequest),
     /// The body is compressed or not declared as JSON.
     ///
@@ -217,8 +217,8 @@ error_codes! {
     GroupNotReady = ("GROUP_NOT_READY", 503, Retry),
     /// The group's queue is full, or there are too many admin requests or event subscribers.
     ///
-    /// The queue holds `coordination.mailbox-capacity` requests. A full queue usually means that
-    /// Redis is slow; check `mailboxDepth` and `lastTransactionMs` in `GET …/actor`.
+    /// The queue holds one request per allowed member, and at least 10,000. A full queue usually means
+    /// that Redis is slow; check `mailboxDepth` and `lastTransactionMs` in `GET …/actor`.
     CoordinatorOverloaded = ("COORDINATOR_OVERLOADED", 503, Retry),
     /// Redis is unreachable, timed out, or is not serving requests (`READONLY`, `LOADING`, `MISCONF`).
     ///

@@ -75,13 +75,11 @@ fn collect(key: &str, value: &toml::Value, into: &mut Vec<String>) {
 #[test]
 fn masked_toml_round_trips() {
     let config = load_with(&[
-        ("RSC_SERVER__INSTANCE_ID", "quote\"d and\\ back"),
+        ("RSC_STORE__KEY_PREFIX", "quote\"d and\\ back"),
         ("RSC_SERVER__WORKERS", "3"),
-        ("RSC_SERVER__MAX_BODY", "1048577"),
         ("RSC_COORDINATION__MEMBER_LEASE_TTL", "12345ms"),
         ("RSC_REDIS__URLS", "redis://host:1234/7"),
-        ("RSC_REDIS__DATABASE", "7"),
-        ("RSC_STREAMS__PROVISIONING_ENABLED", "false"),
+        ("RSC_SECURITY__AUTHENTICATE_MEMBER_API", "false"),
         ("RSC_TELEMETRY__LOG_FORMAT", "json"),
     ]);
     assert_eq!(from_file(&config.to_masked_toml().unwrap()).unwrap(), config);
@@ -104,9 +102,9 @@ fn keeps_environment_strings_verbatim() {
     for text in
         ["007", "12345", "1e3", "true", "1.0", " padded ", "[not, a, list]", "{x}", "\"quoted\"", "ünï🦀"]
     {
-        let config = load_with(&[("RSC_REDIS__PASSWORD", text), ("RSC_SERVER__INSTANCE_ID", text)]);
+        let config = load_with(&[("RSC_REDIS__PASSWORD", text), ("RSC_REDIS__USERNAME", text)]);
         assert_eq!(config.redis.password.unwrap().expose(), text);
-        assert_eq!(config.server.instance_id.as_deref(), Some(text));
+        assert_eq!(config.redis.username.as_deref(), Some(text));
     }
 }
 
@@ -115,18 +113,16 @@ fn parses_typed_environment_values() {
     let config = load_with(&[
         ("RSC_SERVER__WORKERS", " 8 "),
         ("RSC_SERVER__LISTEN", "[::1]:9"),
-        ("RSC_STREAMS__PROVISIONING_ENABLED", "false"),
+        ("RSC_SECURITY__AUTHENTICATE_MEMBER_API", "false"),
         ("RSC_COORDINATION__MEMBER_LEASE_TTL", "1m 30s"),
         ("RSC_COORDINATION__REBALANCE_TIMEOUT", "2m"),
         ("RSC_TELEMETRY__LOG_FORMAT", "json"),
-        ("RSC_SERVER__MAX_BODY", "2MiB"),
     ]);
     assert_eq!(config.server.workers, Some(8));
     assert_eq!(config.server.listen.to_string(), "[::1]:9");
-    assert!(!config.streams.provisioning_enabled);
+    assert!(!config.security.authenticate_member_api);
     assert_eq!(config.coordination.member_lease_ttl, Duration::from_secs(90));
     assert_eq!(config.telemetry.log_format, LogFormat::Json);
-    assert_eq!(config.server.max_body.as_u64(), 2 * 1024 * 1024);
 }
 
 #[test]
@@ -169,7 +165,7 @@ fn ignores_unrelated_variables() {
 fn rejects_unknown_variables() {
     assert_eq!(
         load_error(&[("RSC_STORE__KIND", "memory")]),
-        "store.kind (environment variable RSC_STORE__KIND): unknown key; [store] has key-prefix, partial-writes-from, type"
+        "store.kind (environment variable RSC_STORE__KIND): unknown key; [store] has key-prefix, type"
     );
     assert!(load_error(&[("RSC_STORES__TYPE", "memory")]).contains("the sections are audit, "));
     for name in
@@ -182,10 +178,9 @@ fn rejects_unknown_variables() {
 #[test]
 fn rejects_non_utf8_variables() {
     let bad = OsString::from_vec(vec![b'a', 0xff]);
-    let sources =
-        Sources { environment: vec![("RSC_SERVER__INSTANCE_ID".into(), bad)], ..Sources::default() };
+    let sources = Sources { environment: vec![("RSC_STORE__KEY_PREFIX".into(), bad)], ..Sources::default() };
     let message = load(&sources).unwrap_err().to_string();
-    assert!(message.starts_with("server.instance-id (environment variable"), "{message}");
+    assert!(message.starts_with("store.key-prefix (environment variable"), "{message}");
 }
 
 #[test]
@@ -209,19 +204,18 @@ fn rejects_mistyped_file_values() {
         ("server.workers = -1", "-1 is not allowed here; expected a whole number from 0 to 65535"),
         ("server.workers = 70000", "70000 is not allowed here"),
         ("server.workers = 1.5", "1.5 is not allowed here"),
-        ("server.instance-id = 7", "7 is not allowed here; expected a quoted string"),
-        ("server.instance-id = 2024-01-01", "a date is not allowed here"),
+        ("store.key-prefix = 7", "7 is not allowed here; expected a quoted string"),
+        ("store.key-prefix = 2024-01-01", "a date is not allowed here"),
         ("redis.mode = 0", "0 is not allowed here"),
         (
             "redis.mode = \"sentry\"",
             "unknown value \"sentry\"; expected one of `standalone`, `cluster`, `sentinel`",
         ),
         ("store = \"memory\"", "is a table, not a value; write [store]"),
-        ("streams.provisioning-enabled = \"yes\"", "\"yes\" is not allowed here; expected true or false"),
+        ("security.metrics-require-auth = \"yes\"", "\"yes\" is not allowed here; expected true or false"),
         ("coordination.tick-interval = 1", "1 is not allowed here; expected a duration such as"),
         ("coordination.tick_interval = \"1s\"", "coordination.tick_interval"),
         ("\"store.type\" = \"memory\"", "unknown key"),
-        ("server.max-body = \"1 parsec\"", "\"1 parsec\" is not allowed here; expected a size such as"),
         ("server.listen = \"localhost\"", "\"localhost\" is not an IP address with a port"),
         ("insecure = true", "unknown key"),
     ] {

@@ -127,8 +127,7 @@ fn rejects_out_of_range_numbers() {
         ("server.workers", 1, 512),
         ("server.max-connections", 1, 1_000_000),
         ("coordination.max-members-per-group", 1, 100_000),
-        ("coordination.mailbox-capacity", 1, 1_000_000),
-        ("streams.default-shard-count", 1, 10_000),
+        ("streams.max-shard-count", 1, 100_000),
     ] {
         let name = keys::environment_name(key);
         for allowed in [min, max] {
@@ -143,17 +142,6 @@ fn rejects_out_of_range_numbers() {
                 "{message}"
             );
         }
-    }
-    let message = load_error(&[("RSC_STREAMS__MAX_SHARD_COUNT", "11")]);
-    assert!(
-        message.contains("12 is out of range; 1 to 11, the streams.max-shard-count (environment"),
-        "{message}"
-    );
-    assert!(load_error(&[("RSC_STREAMS__MAX_SHARD_COUNT", "100001")]).contains("1 to 100000"));
-    for (text, allowed) in
-        [("1KiB", true), ("64MiB", true), ("1023", false), ("67108865", false), ("0", false)]
-    {
-        assert_eq!(load(&environment(&[("RSC_SERVER__MAX_BODY", text)])).is_ok(), allowed, "{text}");
     }
 }
 
@@ -179,13 +167,7 @@ fn insecure_requires_loopback_address() {
 }
 
 #[test]
-fn validates_instance_id_and_key_prefix() {
-    for (text, fragment) in
-        [("", "blank"), (" \t", "blank"), ("a\u{7}b", "control"), (&"x".repeat(129), "129 bytes")]
-    {
-        assert!(load_error(&[("RSC_SERVER__INSTANCE_ID", text)]).contains(fragment), "{fragment}");
-    }
-    load_with(&[("RSC_SERVER__INSTANCE_ID", &"x".repeat(128))]);
+fn validates_key_prefix() {
     for (text, fragment) in
         [("", "is blank"), ("a{b}", "brace"), ("a\nb", "U+000A"), (&"x".repeat(513), "513 bytes")]
     {
@@ -200,21 +182,11 @@ fn validates_instance_id_and_key_prefix() {
 }
 
 #[test]
-fn generates_instance_id_by_default() {
-    let config = Config::default();
-    assert_ne!(config.server.instance_id_or_random(), config.server.instance_id_or_random());
-    assert!(config.server.instance_id_or_random().len() <= 4 * 64 + 9);
-    assert_eq!(load_with(&[("RSC_SERVER__INSTANCE_ID", "one")]).server.instance_id_or_random(), "one");
-}
-
-#[test]
 fn rejects_conflicting_redis_credentials() {
     let url = ("RSC_REDIS__URLS", "redis://app:hunter2@h/2");
-    for (name, same, other) in [
-        ("RSC_REDIS__USERNAME", "app", "ops"),
-        ("RSC_REDIS__PASSWORD", "hunter2", "hunter3"),
-        ("RSC_REDIS__DATABASE", "2", "0"),
-    ] {
+    for (name, same, other) in
+        [("RSC_REDIS__USERNAME", "app", "ops"), ("RSC_REDIS__PASSWORD", "hunter2", "hunter3")]
+    {
         load_with(&[url, (name, same)]);
         let message = load_error(&[url, (name, other)]);
         assert!(
@@ -336,16 +308,14 @@ fn rejects_invalid_redis_settings() {
     let sentinel = [("RSC_REDIS__MODE", "sentinel"), ("RSC_REDIS__SENTINEL_MASTER", "m")];
     let cluster = [("RSC_REDIS__MODE", "cluster")];
     type Variables<'a> = &'a [(&'a str, &'a str)];
-    let cases: [(Variables<'_>, Variables<'_>, &str); 16] = [
+    let cases: [(Variables<'_>, Variables<'_>, &str); 14] = [
         (&[("RSC_REDIS__MODE", "sentinel")], &[], "redis.sentinel-master"),
         (&cluster, &[("RSC_REDIS__SENTINEL_MASTER", "m")], "redis.sentinel-master"),
-        (&cluster, &[("RSC_REDIS__DATABASE", "1")], "redis.database"),
         (&cluster, &[("RSC_REDIS__URLS", "redis://a/1")], "redis.urls"),
         (&cluster, &[("RSC_REDIS__URLS", "[]")], "redis.urls"),
         (&cluster, &[("RSC_REDIS__URLS", "redis://a,rediss://b")], "redis.urls"),
         (&cluster, &[("RSC_REDIS__URLS", "redis://:hunter2@a,redis://b")], "redis.urls"),
         (&cluster, &[("RSC_REDIS__NODE_MAPPINGS", "{ \"a\" = \"b:1\" }")], "redis.node-mappings"),
-        (&sentinel, &[("RSC_REDIS__URLS", "redis://a/1"), ("RSC_REDIS__DATABASE", "2")], "redis.database"),
         (
             &[("RSC_REDIS__URLS", "redis://:hunter2@a")],
             &[("RSC_REDIS__PASSWORD_FILE", "x")],
@@ -366,11 +336,7 @@ fn rejects_invalid_redis_settings() {
     for good in [
         [("RSC_REDIS__MODE", "cluster"), ("RSC_REDIS__URLS", "redis://a,redis://b/0")].as_slice(),
         &[&cluster[..], &[("RSC_REDIS__NODE_MAPPINGS", "{ \"a:1\" = \"[::1]:1\" }")]].concat(),
-        &[
-            &sentinel[..],
-            &[("RSC_REDIS__URLS", "rediss://u:hunter2@a,rediss://b"), ("RSC_REDIS__DATABASE", "3")],
-        ]
-        .concat(),
+        &[&sentinel[..], &[("RSC_REDIS__URLS", "rediss://u:hunter2@a,rediss://b/3")]].concat(),
         &[&sentinel[..], &[("RSC_REDIS__URLS", "redis://u:x@a"), ("RSC_REDIS__PASSWORD", "y")]].concat(),
     ] {
         load_with(good);

@@ -16,8 +16,6 @@ use crate::config::error::Origin;
 
 /// One year as `humantime` defines it (365.25 days). Longer values are assumed to be typos.
 const MAX_DURATION: Duration = Duration::from_secs(31_557_600);
-/// The instance ID is part of every mutex token.
-const MAX_INSTANCE_ID_BYTES: usize = 128;
 
 /// A duration and the key that sets it.
 #[derive(Clone, Copy)]
@@ -53,30 +51,8 @@ impl Validator<'_> {
                 ),
             );
         }
-        if let Some(id) = &server.instance_id {
-            let key = "server.instance-id";
-            if id.trim().is_empty() {
-                return self.reject(key, "is blank; set a value or remove the key");
-            }
-            if id.len() > MAX_INSTANCE_ID_BYTES {
-                let bytes = id.len();
-                return self
-                    .reject(key, format!("has {bytes} bytes; at most {MAX_INSTANCE_ID_BYTES} are allowed"));
-            }
-            if id.contains(char::is_control) {
-                return self.reject(key, "contains a control character; remove it");
-            }
-        }
         self.within("server.workers", server.workers.map_or(1, u64::from), 1, 512)?;
-        self.within("server.max-connections", server.max_connections, 1, 1_000_000)?;
-        let bytes = server.max_body.as_u64();
-        if !(bytesize::KIB..=64 * bytesize::MIB).contains(&bytes) {
-            return self.reject(
-                "server.max-body",
-                format!("{bytes} bytes is out of range; 1KiB to 64MiB are allowed"),
-            );
-        }
-        Ok(())
+        self.within("server.max-connections", server.max_connections, 1, 1_000_000)
     }
 
     fn store(&self) -> ValidationResult {
@@ -237,21 +213,8 @@ impl Validator<'_> {
     fn numbers(&self) -> ValidationResult {
         let Config { coordination, streams, .. } = self.config;
         self.within("coordination.max-members-per-group", coordination.max_members_per_group, 1, 100_000)?;
-        self.within("coordination.mailbox-capacity", coordination.mailbox_capacity, 1, 1_000_000)?;
         self.within("lag.max-reads-per-second", self.config.lag.max_reads_per_second, 1, 1_000_000)?;
-        self.within("streams.max-shard-count", streams.max_shard_count, 1, 100_000)?;
-        let count = streams.default_shard_count;
-        let max = streams.max_shard_count;
-        if !(1..=max).contains(&count) {
-            let origin = (self.origin)("streams.max-shard-count");
-            return self.reject(
-                "streams.default-shard-count",
-                format!(
-                    "{count} is out of range; 1 to {max}, the streams.max-shard-count ({origin}), are allowed"
-                ),
-            );
-        }
-        Ok(())
+        self.within("streams.max-shard-count", streams.max_shard_count, 1, 100_000)
     }
 
     fn telemetry(&self) -> ValidationResult {

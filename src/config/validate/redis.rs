@@ -83,16 +83,11 @@ fn mode(validator: &Validator<'_>, redis: &RedisConfig) -> ValidationResult {
             "redis.sentinel-master",
             "is only for redis.mode sentinel; remove the key, or set the mode",
         ),
-        (RedisMode::Cluster, None) => {
-            let named = redis.database.or_else(|| redis.urls.iter().find_map(|url| url.database()));
-            match named {
-                Some(database) if database != 0 => {
-                    let key = if redis.database.is_some() { "redis.database" } else { "redis.urls" };
-                    validator.reject(key, format!("database {database}, but a cluster has database 0 only"))
-                }
-                _ => Ok(()),
-            }
-        }
+        (RedisMode::Cluster, None) => match redis.urls.iter().find_map(|url| url.database()) {
+            Some(database) if database != 0 => validator
+                .reject("redis.urls", format!("database {database}, but a cluster has database 0 only")),
+            _ => Ok(()),
+        },
         (RedisMode::Sentinel, Some(_)) | (RedisMode::Standalone, None) => Ok(()),
     }
 }
@@ -149,7 +144,7 @@ fn login(validator: &Validator<'_>, redis: &RedisConfig) -> ValidationResult {
     Ok(())
 }
 
-/// Rejects a username, password or database that is set more than once with different values.
+/// Rejects a username or password that is set more than once with different values.
 fn conflicts(validator: &Validator<'_>, redis: &RedisConfig, is_shared: bool) -> ValidationResult {
     let urls = (validator.origin)("redis.urls");
     for url in &redis.urls {
@@ -158,7 +153,6 @@ fn conflicts(validator: &Validator<'_>, redis: &RedisConfig, is_shared: bool) ->
             ("redis.username", is_shared && differ(redis.username.as_deref(), url.username())),
             ("redis.password", is_shared && differ(password, url.password())),
             ("redis.password-file", is_shared && redis.password_file.is_some() && url.password().is_some()),
-            ("redis.database", differ(redis.database, url.database())),
         ];
         for (key, differs) in conflicts {
             if differs {

@@ -102,7 +102,6 @@ fn users(validator: &Validator<'_>) -> ValidationResult {
 
 fn audit(validator: &Validator<'_>) -> ValidationResult {
     let audit = &validator.config.audit;
-    validator.within("audit.redis-max-entries", audit.redis_max_entries, 1, 10_000_000)?;
     if audit.sink == AuditSink::Redis && validator.config.store.store_type == StoreType::Memory {
         let store = (validator.origin)("store.type");
         return validator.reject(

@@ -19,7 +19,7 @@ use crate::http::route_spec::{LOGIN, RouteSpec};
 use crate::http::state::AppState;
 
 const INVALID_LOGIN_BODY: &str = "the body must be an object with the string fields username and password";
-/// Anyone can send a login body, so it gets less than `server.max-body`.
+/// Anyone can send a login body, so it gets a lower limit.
 const MAX_LOGIN_BYTES: usize = 16 << 10;
 /// How long a client may take to send its body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -143,10 +143,7 @@ async fn collect(mut payload: Payload, limit: usize) -> Result<Bytes, ApiError> 
 }
 
 fn too_large(limit: usize) -> ApiError {
-    ApiError::new(
-        ErrorCode::PayloadTooLarge,
-        format!("the body exceeds the limit of {limit} bytes (server.max-body, or 16 KiB for a login)"),
-    )
+    ApiError::new(ErrorCode::PayloadTooLarge, format!("the body exceeds the limit of {limit} bytes"))
 }
 
 #[cfg(test)]

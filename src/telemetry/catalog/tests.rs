@@ -37,8 +37,7 @@ const SECTIONS: &[(&str, &[Metric])] = &[
     ),
     (
         "## Members\n\n\
-         Like the group series, but for each active member and with the additional label `member`.\n\
-         Set `telemetry.per-member-metrics = false` to disable them.",
+         Like the group series, but for each active member and with the additional label `member`.",
         MEMBERS,
     ),
     (

@@ -4,11 +4,11 @@ use rsc_protocol::ErrorCode;
 use rsc_testkit::{Daemon, RawConnection, RawResponse, wait_until};
 use serde_json::json;
 
-const LIMIT: usize = 4096;
+const LIMIT: usize = 1 << 20;
 const PATH: &str = "/coord/v1/streams/sized";
 
 fn daemon() -> Daemon {
-    Daemon::memory().set("server", "max-body", "4KiB").start()
+    Daemon::memory().start()
 }
 
 /// Returns a valid body of exactly `bytes` bytes.
@@ -36,7 +36,7 @@ fn expect_too_large(response: &RawResponse) {
         (&body["status"], &body["errorCode"]),
         (&json!("PAYLOAD_TOO_LARGE"), &json!("PAYLOAD_TOO_LARGE"))
     );
-    assert!(body["message"].as_str().unwrap().contains("4096"), "{body}");
+    assert!(body["message"].as_str().unwrap().contains(&LIMIT.to_string()), "{body}");
 }
 
 #[tokio::test]
@@ -44,7 +44,7 @@ async fn enforces_exact_size_limit() {
     let daemon = daemon();
     let api = daemon.api();
     let message = api.post_bytes(PATH, body_of(LIMIT + 1)).await.expect_error(ErrorCode::PayloadTooLarge);
-    assert!(message.contains("4096"), "{message}");
+    assert!(message.contains(&LIMIT.to_string()), "{message}");
     let created = api.post_bytes(PATH, body_of(LIMIT)).await;
     assert_eq!(created.status, 201, "{created:?}");
 
@@ -104,7 +104,7 @@ async fn rejects_oversized_content_length_before_body() {
 
     let mut raw = RawConnection::open(daemon.address()).await;
     let head = format!(
-        "POST {PATH} HTTP/1.1\r\nhost: localhost\r\nexpect: 100-continue\r\ncontent-length: 5000\r\n\r\n"
+        "POST {PATH} HTTP/1.1\r\nhost: localhost\r\nexpect: 100-continue\r\ncontent-length: 2000000\r\n\r\n"
     );
     raw.send(head.as_bytes()).await;
     expect_too_large(&raw.read_response(false).await);

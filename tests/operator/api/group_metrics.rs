@@ -95,22 +95,6 @@ fn state(of_group: &str, state: &str) -> String {
 }
 
 #[tokio::test]
-async fn member_series_can_be_disabled() {
-    let daemon = Daemon::memory().set("telemetry", "per-member-metrics", "false").start();
-    let api = daemon.api();
-    let group = api.create_stream("orders", 2).await;
-    Member::new(&api, &group, "a-member").heartbeat().await;
-    expect(&api, "rsc_group_members", "group=\"orders\",state=\"STARTING\",stream=\"orders\"", Some(1.0))
-        .await;
-    assert!(series(&api, "rsc_member_").await.is_empty());
-    assert!(
-        value(&api, "rsc_group_lease_remaining_seconds", "group=\"orders\",stream=\"orders\"")
-            .await
-            .is_some()
-    );
-}
-
-#[tokio::test]
 async fn reports_corrupt_group_and_redis_outage() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).start();

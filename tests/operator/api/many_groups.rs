@@ -109,16 +109,6 @@ async fn routing_ignores_field_left_by_an_earlier_write() {
 }
 
 #[tokio::test]
-async fn routing_works_without_hstrlen() {
-    let redis = RedisServer::start_without(&["HSTRLEN"]);
-    let daemon = start_quiet(&redis, "30s");
-    daemon.api().create_stream("orders", 4).await;
-    for _ in 0..2 {
-        assert_eq!(daemon.api().get(STREAM_ROUTING).await.parse::<ProducerRouting>().shard_count, 4);
-    }
-}
-
-#[tokio::test]
 async fn pages_contain_every_entry_once() {
     let redis = RedisServer::start();
     let daemon = start_quiet(&redis, "30s");

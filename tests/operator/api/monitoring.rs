@@ -161,15 +161,15 @@ async fn reports_invariant_violations() {
 #[tokio::test]
 async fn health_reports_corrupt_and_missing_groups() {
     let redis = RedisServer::start();
-    let mut daemon = Daemon::redis(&redis).long_lease().set("server", "instance-id", "named").start();
+    let mut daemon = Daemon::redis(&redis).long_lease().start();
+    let instance_id = daemon.ready_field("instance_id").unwrap();
     let api = daemon.api();
     let health = async || api.get("/coord/v1/monitoring/health").await.success();
     let up = health().await;
     assert_eq!((&up["status"], &up["groupCount"]), (&json!("UP"), &json!(0)), "{up}");
     assert_eq!(up["store"], json!({"kind": "redis", "reachable": true}));
-    assert_eq!((&up["instanceId"], &up["version"]), (&json!("named"), &json!(env!("CARGO_PKG_VERSION"))));
+    assert_eq!((&up["instanceId"], &up["version"]), (&json!(instance_id), &json!(env!("CARGO_PKG_VERSION"))));
     assert!(up["uptimeMs"].is_u64(), "{up}");
-    assert_eq!(daemon.ready_field("instance_id").as_deref(), Some("named"));
     assert_eq!(daemon.ready_field("store").as_deref(), Some("redis"));
 
     let broken = api.create_stream("broken", 1).await;
@@ -205,7 +205,11 @@ async fn health_reports_corrupt_and_missing_groups() {
     let members = api.get(&format!("{}/members", monitoring_path(&broken))).await;
     members.expect_error(ErrorCode::GroupMetadataCorrupt);
     let actor = view(&api, &fine, "actor").await;
-    assert_eq!((&actor["streamPrefix"], &actor["instanceId"]), (&json!("fine"), &json!("named")), "{actor}");
+    assert_eq!(
+        (&actor["streamPrefix"], &actor["instanceId"]),
+        (&json!("fine"), &json!(instance_id)),
+        "{actor}"
+    );
     assert!(
         actor["state"].is_string() && actor["mailboxDepth"].is_u64() && actor["restarts"].is_u64(),
         "{actor}"

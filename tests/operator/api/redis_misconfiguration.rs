@@ -61,12 +61,14 @@ async fn misconfiguration_fails_startup() {
             vec![("RSC_REDIS__USERNAME", "u"), ("RSC_REDIS__PASSWORD", "hunter2")],
             vec!["redis.password"],
         ),
-        (vec![], vec![("RSC_REDIS__DATABASE", "99")], vec!["redis.database"]),
     ] {
         let arguments = [arguments, vec!["--redis-url", &url]].concat();
         let output = startup_error(&arguments, &variables);
         assert!(expected.iter().all(|fragment| output.contains(fragment)), "{output}");
     }
+    let database = format!("redis://127.0.0.1:{}/99", redis.port());
+    let output = startup_error(&["--redis-url", &database], &[]);
+    assert!(output.contains("the database in redis.urls"), "{output}");
     let tls = url.replace("redis://", "rediss://");
     let output = startup_error(&["--redis-url", &tls], &[("RSC_REDIS__CONNECT_TIMEOUT", "2s")]);
     assert!(output.contains("without TLS") && output.contains("use redis:// in redis.urls"), "{output}");

@@ -11,8 +11,7 @@ use rsc_testkit::{Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stab
 async fn dry_run_changes_nothing_and_agrees_with_the_real_command() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().set("producer", "routing-cache-ttl", "60s");
-    let daemon =
-        daemon.set("streams", "max-shard-count", "9").set("streams", "default-shard-count", "7").start();
+    let daemon = daemon.set("streams", "max-shard-count", "9").start();
     let api = daemon.api();
     let stream = Stream::create(&api, "orders", 4, &["a", "b"]).await;
     let moving = Stream::create(&api, "moving", 2, &["g"]).await;
@@ -45,7 +44,7 @@ async fn dry_run_changes_nothing_and_agrees_with_the_real_command() {
         (vec!["scale", "moving", "3", "--reason", "r", "--retire", "delete"], 4, "retire KEEP"),
         (vec!["create", "new", "--shards", "0"], 2, "1 to 9 are allowed"),
         (vec!["create", "new", "--shards", "10"], 2, "initialShardCount is 10: 1 to 9 are allowed"),
-        (vec!["create", "new"], 0, "would be created with 7 shards"),
+        (vec!["create", "new"], 0, "would be created with 9 shards"),
         (vec!["create", "a{b"], 2, "INVALID_REQUEST"),
         (vec!["create", "x", "y:z"], 4, "GROUP_KEY_COLLISION"),
         (vec!["create", "new", "--reason", &long], 2, "reason has 5000 bytes"),

@@ -120,11 +120,11 @@ fn check_lists_sources() {
 #[test]
 fn show_masks_secrets_and_round_trips() {
     let directory = TempDir::new().unwrap();
-    let secrets = [("RSC_REDIS__URLS", "redis://app:hunter2@host:7/1"), ("RSC_SERVER__INSTANCE_ID", "007")];
+    let secrets = [("RSC_REDIS__URLS", "redis://app:hunter2@host:7/1"), ("RSC_STORE__KEY_PREFIX", "007")];
     let shown = rsc(&["config", "show"], &secrets);
     assert!(!text(&shown.stdout).contains("hunter2"));
     assert!(text(&shown.stdout).contains("redis://app:***@host:7/1"));
-    assert!(text(&shown.stdout).contains("instance-id = \"007\""));
+    assert!(text(&shown.stdout).contains("key-prefix = \"007\""));
     let path = file(&directory, &text(&shown.stdout));
     let again = rsc(&["config", "show", "--config", path.to_str().unwrap()], &[]);
     assert_eq!(text(&again.stdout), text(&shown.stdout));
@@ -143,7 +143,7 @@ fn reports_origin_of_unknown_key() {
 
     assert_eq!(
         config_error(&[], &[("RSC_STORE__KIND", "memory")]),
-        "store.kind (environment variable RSC_STORE__KIND): unknown key; [store] has key-prefix, partial-writes-from, type"
+        "store.kind (environment variable RSC_STORE__KIND): unknown key; [store] has key-prefix, type"
     );
     assert!(rsc(&["config", "check"], &[("RSC_FOO", "1"), ("RSC_STORE", "x")]).status.success());
 }

@@ -270,7 +270,7 @@ async fn reports_conflicting_timeouts() {
 /// The required permissions listed in docs/operations/redis.md.
 const PERMISSIONS: &str = "+evalsha +eval +script|load +time +type +get +set +del +pttl +pexpire +persist +hgetall +hmget +hset \
     +hdel +xadd +xrevrange +smembers +sismember +sadd +srem +xgroup|create +xinfo|groups +xinfo|stream +xrange +xpending +xack \
-    +unlink +xlen";
+    +unlink +xlen +hstrlen +xtrim +xdel +xgroup|setid +xgroup|destroy";
 
 async fn user(redis: &RedisServer, rules: &str) -> Tool {
     let rules: Vec<&str> = rules.split_whitespace().collect();
@@ -297,7 +297,7 @@ async fn denied_server_queries_are_unknown() {
     report.expect("shards", "ok", "2 shards");
 
     redis.command::<()>(&["ACL", "SETUSER", "anna", "-xlen"]).await;
-    anna.doctor().await.expect("acl.xlen", "warning", "dead letters are not counted");
+    anna.doctor().await.expect("shard.rights", "error", "XLEN");
 }
 
 #[tokio::test]

@@ -226,14 +226,9 @@ async fn discards_poll_of_disconnected_client() {
 #[tokio::test]
 async fn skips_ineligible_polls_and_rejects_invalid_wait() {
     let redis = RedisServer::start();
-    let daemon = with_long_interval(&redis).set("coordination", "mailbox-capacity", "1").start();
+    let daemon = with_long_interval(&redis).start();
     let api = daemon.api();
-    let (group, a, mut b) = two_readers(&api).await;
-    let poll = start_long_poll(&redis, a).await;
-    // The mailbox capacity also limits the number of parked heartbeats.
-    let request = HeartbeatRequest { wait_ms: Some(180_000), ..b.request() };
-    assert_eq!(b.send(&request).await.status, Status::Ok);
-    assert!(!poll.is_finished());
+    let (group, _a, b) = two_readers(&api).await;
     // Joins and leaves never wait.
     let mut newcomer = Member::new(&api, &group, "c");
     let join = HeartbeatRequest { wait_ms: Some(180_000), ..newcomer.request() };

@@ -7,15 +7,17 @@ use rsc_testkit::{
 };
 use serde_json::json;
 
+const MEMBERS: usize = 128;
+
 fn daemon(redis: &RedisServer) -> DaemonBuilder {
-    Daemon::redis(redis).long_lease().set("store", "partial-writes-from", "4")
+    Daemon::redis(redis).long_lease()
 }
 
-/// Creates twelve members for four shards, so that most joins and leaves move no shard.
+/// Creates a group that is large enough for deltas. It has four shards, so that most joins and leaves move no shard.
 async fn large_group(api: &Api) -> (GroupKey, Vec<Member>) {
     let group = api.create_stream("orders", 4).await;
     let mut members: Vec<Member> =
-        (0..12).map(|number| Member::new(api, &group, &format!("m{number:02}"))).collect();
+        (0..MEMBERS).map(|number| Member::new(api, &group, &format!("m{number:03}"))).collect();
     heartbeat_until_stable(api, &group, &mut members).await;
     (group, members)
 }
@@ -63,11 +65,11 @@ async fn coordinators_read_each_others_deltas() {
 }
 
 #[tokio::test]
-async fn tools_and_downgrade_handle_deltas() {
+async fn tools_handle_deltas() {
     let redis = RedisServer::start();
     let mut writes_partially = daemon(&redis).start();
     let api = writes_partially.api();
-    let (group, mut members) = large_group(&api).await;
+    let (group, _members) = large_group(&api).await;
     let mut guests = 0;
     wait_until("a delta is stored", async || {
         guests += 1;
@@ -85,21 +87,15 @@ async fn tools_and_downgrade_handle_deltas() {
     let file = file.to_str().unwrap();
     Tool::on(&redis).run(&["backup", file]).await.expect_success();
 
-    // Disabling partial writes before a downgrade converts the group on its next heartbeat.
     writes_partially.terminate();
     writes_partially.wait_for_exit();
     assert_ne!(delta_fields(&redis, &group).await, [""; 0]);
-    let writes_whole = Daemon::redis(&redis).long_lease().set("store", "partial-writes-from", "0").start();
-    members[0].connect_to(&writes_whole.api());
-    assert_eq!(members[0].heartbeat().await.status, Status::Ok);
-    assert_eq!(delta_fields(&redis, &group).await, [""; 0]);
-    assert_eq!(redis.metadata_field(&group, "layoutVersion").await.as_deref(), Some("2"));
 
     redis.command::<()>(&["DEL", &Keys::default().metadata(&group)]).await;
     Tool::on(&redis).run(&["restore", file]).await.expect_success();
     assert_eq!(delta_fields(&redis, &group).await, [""; 0]);
     assert_eq!(redis.metadata_field(&group, "layoutVersion").await.as_deref(), Some("2"));
     let snapshot = redis.snapshot(&group).await.unwrap();
-    assert_eq!(snapshot["members"].as_object().unwrap().len(), 12 + guests);
+    assert_eq!(snapshot["members"].as_object().unwrap().len(), MEMBERS + guests);
     assert_eq!(snapshot["groupEpoch"], before.group_epoch.0);
 }

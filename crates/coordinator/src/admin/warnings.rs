@@ -88,8 +88,7 @@ pub(crate) async fn of_creation(storage: &Storage, groups: &[Group]) -> Vec<Stri
 ///
 /// This must run before the scale-out, which reports any failure to read Redis itself.
 pub(crate) async fn of_adoption(catalog: &Catalog, prefix: &str, target: u32) -> Option<String> {
-    // Without provisioning, the operator creates the new shards.
-    if !catalog.storage.settings.provisioning_enabled || target > catalog.storage.settings.max_shard_count {
+    if target > catalog.storage.settings.max_shard_count {
         return None;
     }
     let groups = load_stream_groups(catalog, prefix).await.ok()?;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use rsc_actors::error::{CoordinatorError, InDoubt, Result};
 use rsc_actors::runtime::timeout::report_progress;
 use rsc_actors::storage::catalog::Catalog;
-use rsc_actors::storage::provision::create_streams;
+use rsc_actors::storage::provision::provision;
 use rsc_core::{Group, ShardSet};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::lag::{GroupRepair, RepairRequest, RepairResponse};
@@ -77,7 +77,7 @@ pub(super) async fn apply(catalog: &Catalog, prefix: &str, token: MutexToken) ->
         // Once a group has been repaired, a failure no longer means that nothing has changed.
         let in_doubt = (repaired > 0).then(|| InDoubt::Repair(prefix.to_owned()));
         renewed.map_err(|error| error.with_in_doubt(in_doubt))?;
-        let created = create_streams(&catalog.storage, &key, shards, layout).await;
+        let created = provision(&catalog.storage, &key, shards, layout).await;
         created.map_err(|error| error.with_in_doubt(InDoubt::Repair(prefix.to_owned())))?;
         report_progress();
     }

@@ -190,10 +190,8 @@ async fn create_locked(
     let failed = |error| CoordinatorError::store_logged(&error, "access a stream's settings", &plan.prefix);
     let settings = match admin.storage.store.stream_settings(&plan.prefix).await {
         Ok(settings) => settings.unwrap_or_default(),
-        // Retention and deletion cannot run either while the key is inaccessible.
-        Err(StoreError::Rejected(error)) if error.is_permission_denied() || error.code == "WRONGTYPE" => {
-            StreamSettings::default()
-        }
+        // Retention and deletion cannot run either while the key has another type.
+        Err(StoreError::Rejected(error)) if error.code == "WRONGTYPE" => StreamSettings::default(),
         Err(error) => return Err(failed(error)),
     };
     if settings.deletion.is_some() {
@@ -307,7 +305,7 @@ async fn preview(
     blocked::ensure_free_memory(&admin.health).await?;
     // The groups share their shards, so one check covers all of them.
     if let Some(first) = groups.first() {
-        check_provision(&admin.storage, &first.key, &first.read_set().to_set(), first.layout()).await?;
+        check_provision(&admin.storage, &first.key, &first.read_set().to_set()).await?;
     }
     Ok(groups)
 }
@@ -342,9 +340,7 @@ async fn initial_ordering(
                 None => Ok(BTreeMap::new()),
             };
             let fences = fences.map_err(|cause| match plan.groups.first() {
-                Some(group) if cause.is_permission_denied() => {
-                    denied(storage, group, "XGROUP CREATE or HGETALL").with_source(cause)
-                }
+                Some(group) if cause.is_permission_denied() => denied(storage, group, &cause),
                 _ => CoordinatorError::store_logged(&cause, "read a shard fence", prefix),
             })?;
             let epoch = next_epoch(&[], &fences, storage.redis_time(prefix).await?);

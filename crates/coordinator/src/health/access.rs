@@ -78,7 +78,7 @@ impl AccessChecker {
         let streams = groups.iter().map(|group| group.stream_prefix().to_owned()).collect();
         let batch = last_check.next_batch(&streams);
 
-        if let Some(result) = self.probe(&batch, &groups, &denied_groups).await {
+        if let Some(result) = self.probe(&batch, &groups).await {
             let is_denied = |stream: &str| {
                 result
                     .missing_permissions
@@ -95,25 +95,13 @@ impl AccessChecker {
     }
 
     /// Checks a few of the `groups` of each stream in `batch`. Returns `None` if Redis gives no result.
-    async fn probe(
-        &self,
-        batch: &BTreeSet<String>,
-        groups: &BTreeSet<GroupKey>,
-        denied_groups: &[GroupKey],
-    ) -> Option<AccessCheck> {
+    async fn probe(&self, batch: &BTreeSet<String>, groups: &BTreeSet<GroupKey>) -> Option<AccessCheck> {
         let mut sample = Vec::new();
         for stream in batch {
             let of_stream = groups.iter().filter(|group| group.stream_prefix() == stream);
             sample.extend(of_stream.take(MAX_GROUPS_PER_STREAM).cloned());
         }
-        let is_ordered = |group: &&GroupKey| match self.registry.stats(group) {
-            Some(stats) => stats.is_ordered,
-            // A stream whose creation was denied has no metadata yet, and is ordered by default.
-            None => denied_groups.contains(group),
-        };
-        let ordered = sample.iter().filter(is_ordered).map(GroupKey::stream_prefix).collect();
-        let check =
-            self.storage.store.check_access(&sample, &ordered, self.storage.settings.provisioning_enabled);
+        let check = self.storage.store.check_access(&sample);
         match tokio::time::timeout(CHECK_TIMEOUT, check).await {
             Ok(Ok(result)) => return Some(result),
             Ok(Err(error)) => tracing::debug!(%error, "Redis access check failed"),

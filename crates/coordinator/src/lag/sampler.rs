@@ -276,7 +276,8 @@ impl Sampler {
                 wait = Wait::read(messages, key, ordering, &group.read_set).await;
                 self.spend(group.read_set.len() as u64).await;
             }
-            let dead_letters = messages.dead_letter_count(key).await.unwrap_or_default();
+            let dead_letters =
+                messages.dead_letter_count(key).await.map_err(|error| CoordinatorError::store(&error))?;
             let Some(mut entry) = self.groups.get_mut(key) else { continue };
             let previous =
                 entry.sample.take().filter(|previous| previous.group.created_at == group.created_at);

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use rsc_actors::error::{CoordinatorError, InDoubt, Result};
+use rsc_actors::storage::provision::{check_provision, provision};
 use rsc_actors::{Actors, WatchStream};
 use rsc_core::resize::{creation_time, next_epoch, plan_layouts};
 use rsc_core::{Group, Migration, MigrationSpec, MigrationStep, ShardSet};
@@ -20,7 +21,7 @@ use super::preconditions::{
     check_groups, check_no_correction, check_no_seek, check_ordered, check_resumable, check_target,
     is_ordered, migration_conflict, migration_in_the_way, migration_not_found, rollback_not_allowed,
 };
-use super::reconcile::{PassResult, check_streams, commit_step, ensure_streams, new_migration_id, reconcile};
+use super::reconcile::{PassResult, commit_step, new_migration_id, reconcile};
 use super::status::describe_wait;
 use super::{Resizes, dry_run, key_order};
 use crate::admin::validate::check_reason;
@@ -441,7 +442,7 @@ async fn roll_back_locked(
     if request.dry_run {
         blocked::ensure_writable(&resizes.health, &groups).await?;
         if published && !is_repeat {
-            check_streams(&resizes.storage, &first.key, &shards).await?;
+            check_provision(&resizes.storage, &first.key, &shards).await?;
         }
         // After lost writes, the addressed group may lack the record until the stream is reconciled.
         let has_record = migrations().any(|(found, _)| found.key == *group);
@@ -456,7 +457,7 @@ async fn roll_back_locked(
             requested_at: resizes.storage.redis_time(prefix).await?,
         };
         if published {
-            ensure_streams(&resizes.storage, &first.key, &shards).await?;
+            provision(&resizes.storage, &first.key, &shards, None).await?;
         }
         let step = MigrationStep::Rollback { note: Box::new(note), published, catch_up: false };
 

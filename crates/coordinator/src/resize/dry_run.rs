@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use rsc_actors::error::Result;
 use rsc_actors::runtime::timeout::report_progress;
+use rsc_actors::storage::provision::check_provision;
 use rsc_core::{Group, ShardSet, resize as planning};
 use rsc_protocol::ShardRef;
 use rsc_protocol::resize::{MigrationKind, ScalePlan, ScaleRequest};
@@ -11,7 +12,6 @@ use rsc_protocol::resize::{MigrationKind, ScalePlan, ScaleRequest};
 use super::commands::{Decision, decide, new_migration};
 use super::drain::group_names;
 use super::preconditions::is_ordered;
-use super::reconcile::check_streams;
 use super::status::unconsumed_groups;
 use super::{Resizes, key_order};
 
@@ -81,7 +81,7 @@ pub(super) async fn plan(
 /// Fails if the migration could not provision `shards`.
 async fn check_shards(resizes: &Resizes, groups: &[Group], shards: &ShardSet) -> Result<()> {
     for group in groups {
-        check_streams(&resizes.storage, &group.key, shards).await?;
+        check_provision(&resizes.storage, &group.key, shards).await?;
         report_progress();
     }
     Ok(())

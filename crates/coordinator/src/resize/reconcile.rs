@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use futures_util::StreamExt;
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::runtime::timeout::report_progress;
-use rsc_actors::storage::provision::{check_provision, provision};
+use rsc_actors::storage::provision::provision;
 use rsc_actors::storage::{Storage, fences};
 use rsc_actors::{Actors, Request};
 use rsc_core::resize::{Action, DrainCheck, Plan, StreamView, plan_next};
@@ -14,7 +14,7 @@ use rsc_core::{Command, Group, Migration, MigrationStep, ShardSet};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::resize::Retire;
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
-use rsc_store::{BlockReason, DrainStatus, MutexToken, ShardDeletion};
+use rsc_store::{BlockReason, MutexToken, ShardDeletion};
 
 use super::Resizes;
 use super::drain::{group_names, missing_groups, planner_checks};
@@ -93,7 +93,7 @@ async fn run_steps(resizes: &Resizes, prefix: &str, token: &MutexToken) -> Resul
                 Action::Provision { group, shards } => {
                     checks.clear();
                     fences.clear();
-                    ensure_streams(&resizes.storage, &group, &shards).await?;
+                    provision(&resizes.storage, &group, &shards, None).await?;
                     report_progress();
                 }
                 Action::Step { group, resharding_id, step } => {
@@ -130,47 +130,6 @@ pub(super) async fn commit_step(
         }
     }
     result
-}
-
-/// Provisions the shards or, if provisioning is disabled, checks that they exist.
-pub(super) async fn ensure_streams(storage: &Storage, group: &GroupKey, shards: &ShardSet) -> Result<()> {
-    if storage.settings.provisioning_enabled {
-        return provision(storage, group, shards, None).await;
-    }
-    let prefix = group.stream_prefix();
-    let name = group.consumer_group().to_owned();
-    let failed = |error| CoordinatorError::store_logged(&error, "inspect shards", prefix);
-    let drain_checks = storage
-        .messages()?
-        .check_drained(prefix, shards, std::slice::from_ref(&name))
-        .await
-        .map_err(failed)?;
-    let is_missing = |check: &DrainStatus| match check {
-        DrainStatus::Empty { key_exists, .. } => !key_exists,
-        DrainStatus::NotEmpty { blockers } => {
-            blockers.iter().any(|blocker| blocker.reason == BlockReason::GroupMissing)
-        }
-    };
-    match drain_checks.iter().find(|(_, check)| is_missing(check)) {
-        None => Ok(()),
-        Some((shard, _)) => {
-            let message = format!(
-                "streams.provisioning-enabled is false and consumer group {name} does not exist on stream {prefix}:{shard}"
-            );
-            Err(CoordinatorError::new(ErrorCode::ProvisioningFailed, message).with_hint(format!(
-                "create it (XGROUP CREATE {prefix}:{shard} {name} 0 MKSTREAM) and the resize will continue"
-            )))
-        }
-    }
-}
-
-/// Fails with the error that [`ensure_streams`] would return, but creates nothing.
-pub(super) async fn check_streams(storage: &Storage, group: &GroupKey, shards: &ShardSet) -> Result<()> {
-    if storage.settings.provisioning_enabled {
-        check_provision(storage, group, shards, None).await
-    } else {
-        ensure_streams(storage, group, shards).await
-    }
 }
 
 /// Records the shards that a group's migration has removed and kept, before the migration finishes.

@@ -46,9 +46,6 @@ pub(crate) async fn replayable_shards(
     shard_count: u32,
 ) -> Result<ShardSet> {
     let Some(messages) = storage.store.message_store() else { return Ok(ShardSet::new()) };
-    if !storage.settings.provisioning_enabled {
-        return Ok(ShardSet::new());
-    }
     let kept = kept_shards(storage, prefix, groups, shard_count).await?;
     let managed = managed_keys::without_foreign_keys(storage, messages, prefix, groups, &kept).await;
     managed.map_err(|error| CoordinatorError::store_logged(&error, "find removed shards", prefix))

@@ -1,6 +1,6 @@
 //! A store wrapper that counts, fails and blocks calls.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Range, RangeInclusive};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -301,12 +301,7 @@ impl HealthCheck for FaultyStore {
     }
 
     /// Reports no problems, so that injected faults are the only ones.
-    async fn check_access(
-        &self,
-        _: &[GroupKey],
-        _: &BTreeSet<&str>,
-        _: bool,
-    ) -> Result<AccessCheck, StoreError> {
+    async fn check_access(&self, _: &[GroupKey]) -> Result<AccessCheck, StoreError> {
         Ok(AccessCheck::default())
     }
 

@@ -17,13 +17,13 @@ pub(crate) fn encode_routing(group: &Group) -> Option<String> {
     serde_json::to_string(&group.routing_state()).ok()
 }
 
-/// Decodes the `routing` field. `snapshot_len` is the length of `aggregate` in bytes, if known.
+/// Decodes the `routing` field. `snapshot_len` is the length of `aggregate` in bytes.
 ///
 /// Returns `None` if the field is absent or outdated, as after a write by an older coordinator, or
 /// if the hash looks damaged or unsupported. The caller must then [`load`](crate::load) the group.
 #[must_use]
-pub fn load_routing(fields: &RawFields, snapshot_len: Option<u64>) -> Option<RoutingState> {
-    current_routing(fields, snapshot_len).filter(|state| {
+pub fn load_routing(fields: &RawFields, snapshot_len: u64) -> Option<RoutingState> {
+    current_routing(fields, Some(snapshot_len)).filter(|state| {
         number(fields, "schemaVersion") == Some(state.schema_version)
             && state.schema_version <= ORDERED_SCHEMA_VERSION
             && number(fields, "layoutVersion").is_some_and(|format| format <= LATEST_STORAGE_FORMAT)

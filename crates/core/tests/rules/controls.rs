@@ -144,7 +144,8 @@ fn schema_is_2_only_while_the_group_has_controls() {
     pause(&mut fixture, None, None);
     p.heartbeat(&mut fixture);
     assert_eq!(schemas(&fixture), (b"2".to_vec(), 2));
-    assert_eq!(load_routing(&fixture.fields, None), Some(fixture.group().routing_state()));
+    let snapshot_len = fixture.fields["aggregate"].len() as u64;
+    assert_eq!(load_routing(&fixture.fields, snapshot_len), Some(fixture.group().routing_state()));
     apply(&mut fixture, ControlChange::Resume(None));
     assert_eq!(schemas(&fixture), (b"1".to_vec(), 1));
 }

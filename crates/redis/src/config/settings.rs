@@ -344,7 +344,7 @@ mod tests {
                     database: Some(1),
                     ..ConnectionSettings::new("redis://a")
                 },
-                "redis.database",
+                "the database in redis.urls",
             ),
             (
                 ConnectionSettings {
@@ -365,7 +365,7 @@ mod tests {
             let error = settings.resolve().unwrap_err().to_string();
             assert!(error.contains(key), "{key}: {error}");
         }
-        assert!(broken(|settings| settings.database = Some(-1)).contains("redis.database"));
+        assert!(broken(|settings| settings.database = Some(-1)).contains("the database in redis.urls"));
         assert!(broken(|settings| settings.username = Some("u".into())).contains("redis.username"));
         assert!(
             broken(|settings| settings.connect_timeout = Duration::ZERO).contains("redis.connect-timeout")

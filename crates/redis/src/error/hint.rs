@@ -53,7 +53,7 @@ impl Setting {
                 ("redis.password-file", "--redis-password-file", "ConnectionSettings::password_file")
             }
             Self::Database => {
-                ("redis.database", "the database in --redis-url", "ConnectionSettings::database")
+                ("the database in redis.urls", "the database in --redis-url", "ConnectionSettings::database")
             }
             Self::CaFile => ("redis.tls.ca-file", "--redis-ca-file", "TlsSettings::ca_file"),
             Self::CertificateFile => {

@@ -4,7 +4,7 @@
 //! is unavailable or rejects a command. Callers must derive deadlines from the returned Redis time,
 //! never from a local clock (protocol: "Redis storage").
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use async_trait::async_trait;
@@ -305,14 +305,8 @@ pub trait HealthCheck: Send + Sync + 'static {
 
     /// Finds missing ACL permissions and server conditions that block writes.
     ///
-    /// Covers the keys and shards of `groups`, including `XGROUP CREATE` if `provisioning` is set,
-    /// and the shard fences of `ordered_streams`. Writes only to a temporary probe key.
-    async fn check_access(
-        &self,
-        groups: &[GroupKey],
-        ordered_streams: &BTreeSet<&str>,
-        provisioning: bool,
-    ) -> Result<AccessCheck, StoreError>;
+    /// Covers the keys, shards and shard fences of `groups`. Writes only to a temporary probe key.
+    async fn check_access(&self, groups: &[GroupKey]) -> Result<AccessCheck, StoreError>;
 
     /// `redis` or `memory`.
     fn kind(&self) -> &'static str;

@@ -479,12 +479,7 @@ impl HealthCheck for MemoryStore {
         Ok(())
     }
 
-    async fn check_access(
-        &self,
-        _: &[GroupKey],
-        _: &BTreeSet<&str>,
-        _: bool,
-    ) -> Result<AccessCheck, StoreError> {
+    async fn check_access(&self, _: &[GroupKey]) -> Result<AccessCheck, StoreError> {
         Ok(AccessCheck::default())
     }
 

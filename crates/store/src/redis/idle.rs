@@ -1,7 +1,6 @@
 //! Plain commands with which the sampler watches idle streams and dead letters (ADR 0034).
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use redis::Value;
@@ -43,19 +42,11 @@ impl RedisStore {
 
     pub(super) async fn read_length(&self, key: &str) -> Result<Option<u64>, StoreError> {
         let command = redis::cmd("XLEN").arg(key).to_owned();
-        let reply = self.monitoring_pipeline("length", &[(key.to_owned(), command)]).await?.pop();
-        if let Some(Err(error)) = &reply
-            && error.is_command_unavailable()
-            && !self.has_warned_about_xlen.swap(true, Ordering::Relaxed)
-        {
-            tracing::warn!(
-                key,
-                %error,
-                hint = "allow +xlen on the streams' keys; see docs/operations/redis.md",
-                "XLEN is unavailable, so dead letters are not counted and lag samples cost more"
-            );
+        match self.monitoring_pipeline("length", &[(key.to_owned(), command)]).await?.pop() {
+            Some(Ok(length)) => number(length).map(Some),
+            Some(Err(error)) if error.code != "WRONGTYPE" => Err(error.with_key(key).into_error()),
+            _ => Ok(None),
         }
-        reply.and_then(Result::ok).map(number).transpose()
     }
 
     pub(super) async fn read_active_streams(&self) -> Result<Option<String>, StoreError> {

@@ -74,9 +74,6 @@ pub struct RedisStore {
     audit_enabled: bool,
     suppress_warnings: Arc<AtomicBool>,
     command_info_denied: AtomicBool,
-    history_xrange_denied: AtomicBool,
-    hstrlen_denied: AtomicBool,
-    has_warned_about_xlen: AtomicBool,
     uses_sentinel: bool,
     _io_runtime: IoRuntime,
 }
@@ -105,9 +102,6 @@ impl RedisStore {
             audit_enabled: settings.audit_enabled,
             suppress_warnings,
             command_info_denied: AtomicBool::new(false),
-            history_xrange_denied: AtomicBool::new(false),
-            hstrlen_denied: AtomicBool::new(false),
-            has_warned_about_xlen: AtomicBool::new(false),
             uses_sentinel: sentinels.is_some(),
             _io_runtime: io_runtime,
         })

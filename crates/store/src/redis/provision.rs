@@ -9,7 +9,7 @@ use rsc_redis::{ConnectionRole, RedisClient, ServerError};
 use tokio::time::Instant;
 
 use super::reply::text;
-use crate::api::types::ProvisionError;
+use crate::api::types::{ProvisionError, StoreError};
 
 /// Shards per round trip. Each batch gets the full command timeout.
 const BATCH_SIZE: usize = 250;
@@ -76,7 +76,7 @@ pub(super) async fn provision(
         }
         // This includes existing groups, because raising a new shard's fence creates one.
         if matches!(mode, Mode::Create) {
-            init_entries_read(client, provisioned, consumer_group, deadline).await;
+            init_entries_read(client, provisioned, consumer_group, deadline).await?;
         }
         // A full Redis replies `OOM` even if the group exists. `XPENDING` succeeds only if it does.
         let exists = |key: &str| {
@@ -96,17 +96,27 @@ pub(super) async fn provision(
     Ok(())
 }
 
-/// Runs `init_entries_read.lua` on `keys`. A failure is ignored, because only the report of a loss needs it.
-async fn init_entries_read(client: &RedisClient, keys: Vec<String>, consumer_group: &str, deadline: Instant) {
+/// Runs `init_entries_read.lua` on `keys`.
+///
+/// Fails only if a command is denied. Other errors pass, and cost one report of trimmed messages.
+async fn init_entries_read(
+    client: &RedisClient,
+    keys: Vec<String>,
+    consumer_group: &str,
+    deadline: Instant,
+) -> Result<(), StoreError> {
     let command = |key: String| {
         let mut command = redis::cmd("EVAL");
         command.arg(include_str!("lua/init_entries_read.lua")).arg(1).arg(&key).arg(consumer_group);
         (key, command)
     };
     let commands: Vec<_> = keys.into_iter().map(command).collect();
-    if !commands.is_empty() {
-        let _replies = client.multi_key_pipeline(ConnectionRole::Default, &commands, deadline).await;
+    if commands.is_empty() {
+        return Ok(());
     }
+    let replies = client.multi_key_pipeline(ConnectionRole::Default, &commands, deadline).await;
+    let mut errors = replies.unwrap_or_default().into_iter().filter_map(Result::err);
+    errors.find(ServerError::is_command_unavailable).map_or(Ok(()), |error| Err(error.into_error()))
 }
 
 /// Adds the key, and its actual type after `WRONGTYPE`, to a server error.

@@ -1,11 +1,8 @@
 //! Reads a group's routing state without its members (ADR 0036).
 
-use std::sync::atomic::Ordering;
-
-use redis::Value;
 use rsc_core::{ROUTING_FIELDS, RoutingState, load_routing};
 use rsc_protocol::GroupKey;
-use rsc_redis::ConnectionRole;
+use rsc_redis::{CommandError, ConnectionRole};
 use tokio::time::Instant;
 use tracing::Instrument;
 
@@ -20,11 +17,11 @@ pub(super) async fn read_routing(
     group: &GroupKey,
 ) -> Result<Option<RoutingState>, StoreError> {
     let key = store.keys.metadata(group);
-    let mut commands = vec![redis::cmd("HMGET").arg(&key).arg(&ROUTING_FIELDS).to_owned()];
-    // The length reveals most damage to the snapshot. The command is optional.
-    if !store.hstrlen_denied.load(Ordering::Relaxed) {
-        commands.push(redis::cmd("HSTRLEN").arg(&key).arg("aggregate").to_owned());
-    }
+    let commands = [
+        redis::cmd("HMGET").arg(&key).arg(&ROUTING_FIELDS).to_owned(),
+        // The length reveals most damage to the snapshot.
+        redis::cmd("HSTRLEN").arg(&key).arg("aggregate").to_owned(),
+    ];
     let started = Instant::now();
     let request =
         store.client.pipeline(ConnectionRole::Default, &key, &commands, started + store.command_timeout);
@@ -34,13 +31,9 @@ pub(super) async fn read_routing(
     // After an error reply, the full read reports the cause.
     let Some(Ok(values)) = replies.next() else { return Ok(None) };
     let snapshot_len = match replies.next() {
-        None => None,
-        Some(Ok(Value::Int(len))) => u64::try_from(len).ok(),
-        Some(Err(error)) if error.is_permission_denied() || error.is_unknown_command() => {
-            store.hstrlen_denied.store(true, Ordering::Relaxed);
-            None
-        }
-        Some(_) => return Ok(None),
+        Some(Ok(length)) => reply::number(length)?,
+        Some(Err(error)) => return Err(error.with_key(&key).into_error()),
+        None => return Err(CommandError::missing_reply().into_error()),
     };
     Ok(load_routing(&reply::parse_hmget(&ROUTING_FIELDS, values)?, snapshot_len))
 }

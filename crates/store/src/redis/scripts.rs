@@ -74,9 +74,9 @@ scripts! {
     sample: lua!("common", "drain", "large", "measure", "sample"),
     write_when_full: lua!("common", "write_when_full"),
     trim: lua!("common", "drain", "large", "trim"),
-    delete_stream_key: lua!("common", "drain", "delete_stream_key"),
+    delete_stream_key: lua!("common", "delete_stream_key"),
     destroy_group: lua!("common", "destroy_group"),
-    length: lua!("common", "drain", "length"),
+    length: lua!("length"),
     acl_probe: lua!("common", "acl_probe"),
     acl_check: lua!("common", "acl_check"),
 }

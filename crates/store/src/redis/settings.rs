@@ -97,7 +97,9 @@ mod tests {
             broken(|settings| settings.connection.connect_timeout = Duration::ZERO)
                 .contains("redis.connect-timeout")
         );
-        assert!(broken(|settings| settings.connection.database = Some(-1)).contains("redis.database"));
+        assert!(
+            broken(|settings| settings.connection.database = Some(-1)).contains("the database in redis.urls")
+        );
     }
 
     #[test]

@@ -44,7 +44,7 @@ impl StreamAdmin for RedisStore {
         shards: &ShardSet,
     ) -> Result<(), ProvisionError> {
         let timeout = self.command_timeout;
-        provision::provision(
+        let result = provision::provision(
             &self.client,
             stream_prefix,
             consumer_group,
@@ -52,7 +52,14 @@ impl StreamAdmin for RedisStore {
             timeout,
             provision::Mode::Create,
         )
-        .await
+        .await;
+        match result {
+            Err(ProvisionError::Store(StoreError::Rejected(error))) => {
+                let shard = shard_key(stream_prefix, 0);
+                Err(self.diagnose(CommandError::Rejected(error), &[&shard]).await.into_error().into())
+            }
+            result => result,
+        }
     }
 
     async fn check_provision(

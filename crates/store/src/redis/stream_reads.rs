@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -81,8 +80,8 @@ impl StreamReads for RedisStore {
         let key = shard_key(stream_prefix, shard);
         if options.fence {
             match self.sample(&[&key, &fence_key(stream_prefix, shard)], groups, options.until).await {
-                // The lag does not depend on a fence that is denied, damaged or in a migrating slot.
-                Err(StoreError::Rejected(_)) => {}
+                // The lag does not depend on a fence that is damaged or in a migrating slot.
+                Err(StoreError::Rejected(error)) if !error.is_command_unavailable() => {}
                 result => return result,
             }
         }
@@ -163,9 +162,6 @@ impl GroupHistory for RedisStore {
         groups: &[(GroupKey, EntryId)],
         limit: usize,
     ) -> Result<Vec<Vec<(EntryId, String)>>, StoreError> {
-        // `XRANGE` is an optional permission on histories. Without it, `XREVRANGE` has to fetch all
-        // newer entries to reach the oldest, which the cap on histories keeps bounded.
-        let reversed = self.history_xrange_denied.load(Ordering::Relaxed);
         let mut entries = Vec::with_capacity(groups.len());
         for batch in groups.chunks(BATCH_SIZE) {
             let commands: Vec<_> = batch
@@ -173,11 +169,8 @@ impl GroupHistory for RedisStore {
                 .map(|(group, after)| {
                     let key = self.keys.history(group);
                     let from = after.next().unwrap_or(EntryId::MAX).to_string();
-                    let command = if reversed {
-                        redis::cmd("XREVRANGE").arg(&key).arg("+").arg(from).to_owned()
-                    } else {
-                        redis::cmd("XRANGE").arg(&key).arg(from).arg("+").arg("COUNT").arg(limit).to_owned()
-                    };
+                    let command =
+                        redis::cmd("XRANGE").arg(&key).arg(from).arg("+").arg("COUNT").arg(limit).to_owned();
                     (key, command)
                 })
                 .collect();
@@ -186,19 +179,11 @@ impl GroupHistory for RedisStore {
             {
                 entries.push(match reply {
                     Ok(reply) => {
-                        let mut values = list(reply)?;
-                        if reversed {
-                            values.reverse();
-                        }
-                        let oldest = values.into_iter().take(limit);
+                        let oldest = list(reply)?.into_iter();
                         let mut texts = entry_texts(oldest.map(parse_message).collect::<Result<_, _>>()?);
                         // The range includes `after` if no ID can follow it.
                         texts.retain(|(id, _)| id > after);
                         texts
-                    }
-                    Err(error) if error.is_permission_denied() && !reversed => {
-                        self.history_xrange_denied.store(true, Ordering::Relaxed);
-                        return self.history_after(groups, limit).await;
                     }
                     // The group's health check reports the wrong type.
                     Err(server_error) if server_error.code == "WRONGTYPE" => Vec::new(),

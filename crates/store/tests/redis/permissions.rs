@@ -115,10 +115,7 @@ async fn drain_check_and_shard_deletion_fail_with_missing_permission() {
         server.exec(&["XADD", "orders:0", "1-1", "a", "b"]);
         server.exec(&["XREADGROUP", "GROUP", "billing", "me", "STREAMS", "orders:0", ">"]);
         server.exec(&["XDEL", "orders:0", "1-1"]);
-        if command == "unlink" {
-            // Deny the fallback too.
-            server.exec(&["ACL", "SETUSER", "default", "-del"]);
-        } else {
+        if command != "unlink" {
             let checking = store.check_drained("orders", &shards, &coordinated);
             let Err(StoreError::Rejected(text)) = without_permission(&server, command, checking).await else {
                 panic!("{command}: drain check succeeded");
@@ -136,6 +133,23 @@ async fn drain_check_and_shard_deletion_fail_with_missing_permission() {
             ShardDeletion::Deleted
         );
     }
+}
+
+#[tokio::test]
+async fn access_check_and_script_errors_name_a_denied_shard_command() {
+    let server = RedisServer::start();
+    let store = store(server.url());
+    let groups = [group("orders")];
+    store.provision("orders", "billing", &ShardSet::from([0])).await.unwrap();
+    server.exec(&["XADD", "orders:0", "1-1", "a", "b"]);
+    for command in ["XLEN", "XTRIM", "XDEL", "UNLINK", "HSTRLEN"] {
+        let check = without_permission(&server, command, store.check_access(&groups)).await.unwrap();
+        assert_eq!(check.missing_permissions[0].commands, [command]);
+    }
+    assert_eq!(server.query::<u64>(&["XLEN", "orders:0"]), 1);
+    let sample = store.sample_shard("orders", 0, &[], Default::default());
+    let error = without_permission(&server, "xlen", sample).await.unwrap_err();
+    assert_eq!(rsc_store::unavailable_commands(&error).unwrap(), ["XLEN"]);
 }
 
 /// The commands that `docs/operations/redis.md` lists in the row that begins with `on`, as ACL rules.
@@ -233,7 +247,7 @@ async fn documented_permissions_are_sufficient() {
         store.delete_shard("orders", 0, &["billing".into()], rsc_protocol::Timestamp::MAX).await.unwrap();
     assert_eq!(deletion, ShardDeletion::Deleted);
     store.ping().await.unwrap();
-    let access = store.check_access(std::slice::from_ref(&group), &["orders"].into(), true).await.unwrap();
+    let access = store.check_access(std::slice::from_ref(&group)).await.unwrap();
     assert!(access.missing_permissions.is_empty(), "{access:?}");
     assert!(access.write_error.is_none() && !access.all_masters_affected, "{access:?}");
     let (holder, _) = lock_and_load(&store, &group, Some(&version)).await;

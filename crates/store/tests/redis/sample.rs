@@ -183,21 +183,3 @@ async fn a_cached_large_message_does_not_make_a_deleted_one_the_oldest() {
         assert_eq!(sample.groups["billing"].oldest_pending_id, None);
     }
 }
-
-#[tokio::test]
-async fn an_unchanged_shard_is_not_copied_again_without_xlen() {
-    let server = start();
-    add_large(&server, 1);
-    run(&server, "ACL SETUSER default -xlen");
-    let store = store(server.url());
-    let length = async || match store.sample_shard("orders", 0, &[], Default::default()).await.unwrap() {
-        ShardSample::Stream(sample) => sample.length,
-        other => panic!("{other:?}"),
-    };
-    assert_eq!(length().await, 1);
-    run(&server, "CONFIG RESETSTAT");
-    assert_eq!(length().await, 1);
-    assert!(copy_time(&server) < COPY_MICROSECONDS, "{} µs", copy_time(&server));
-    add(&server, 1, 2, 1, 1);
-    assert_eq!(length().await, 2);
-}

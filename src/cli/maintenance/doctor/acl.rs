@@ -26,7 +26,6 @@ pub(super) async fn check(
     let has_master = servers.iter().any(|server| server.node.role == NodeRole::Master);
     let mark = report.mark();
     let mut optional = BTreeSet::new();
-    let mut lacks_xlen = false;
     let mut full_servers = Vec::new();
     for server in servers.iter().filter(|server| server.node.role == NodeRole::Master || !has_master) {
         let Some(key) = find_probe_key(redis, &server.node).await? else {
@@ -58,8 +57,6 @@ pub(super) async fn check(
         if usage.is_err_and(|error| error.is_command_unavailable()) {
             optional.insert("MEMORY|USAGE");
         }
-        let length = redis.admin.send_by_key(&key, redis::cmd("XLEN").arg(&key)).await;
-        lacks_xlen = length.is_err_and(|error| error.is_command_unavailable());
     }
     if report.is_clean_since(mark) {
         report.ok(
@@ -75,14 +72,6 @@ pub(super) async fn check(
             address,
             format!("the server is full and rejects new messages, groups and shards: {}", error.message),
             "let consumers catch up and trim the streams, or raise maxmemory",
-        );
-    }
-    if lacks_xlen {
-        report.warning(
-            "acl.xlen",
-            format!("user {user}"),
-            "XLEN is denied or disabled, so dead letters are not counted and lag samples copy messages",
-            "allow +xlen on the streams' keys; see docs/operations/redis.md",
         );
     }
     if !optional.is_empty() {

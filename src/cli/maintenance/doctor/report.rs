@@ -31,7 +31,6 @@ const IDS: [&str; 53] = [
     "writes",
     "acl",
     "acl.optional",
-    "acl.xlen",
     "index",
     "index.type",
     "index.ttl",

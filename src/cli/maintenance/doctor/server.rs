@@ -203,9 +203,8 @@ mod tests {
             .map(|word| word.split(['|', '\\']).next().unwrap())
             .filter(|word| {
                 // Optional, or required only in some configurations.
-                let optional = ["CLIENT", "COMMAND", "INFO", "ROLE", "MEMORY", "SCRIPT", "UNLINK"];
-                !optional.contains(word)
-                    && !["CLUSTER", "ASKING", "WAIT", "XTRIM", "XDEL", "XLEN", "HSTRLEN"].contains(word)
+                let optional = ["CLIENT", "COMMAND", "INFO", "ROLE", "MEMORY", "SCRIPT"];
+                !optional.contains(word) && !["CLUSTER", "ASKING", "WAIT"].contains(word)
             })
             .collect();
         assert_eq!(documented, BTreeSet::from(REQUIRED_COMMANDS));

@@ -44,7 +44,7 @@ pub(super) async fn check(
             }
         }
         errors.extend(probe_write(redis, prefix, groups, budget).await);
-        let denied = match budget.run(denied_commands(redis, prefix, groups)).await {
+        let denied = match budget.run(denied_commands(redis, prefix)).await {
             Ok(denied) => denied,
             Err(error) => {
                 errors.push(error);
@@ -122,20 +122,12 @@ impl UncheckedStreams {
 }
 
 /// Returns the commands that the user may not run on a stream's shards and shard fences.
-async fn denied_commands(
-    redis: &RedisContext,
-    prefix: &str,
-    groups: &[&Group],
-) -> Result<Vec<String>, StoreError> {
-    let provisions = redis.config.streams.provisioning_enabled;
-    let ordered = groups.iter().filter(|group| group.ordering.is_some()).map(|_| prefix).collect();
-    let denied =
-        redis.store.missing_shard_permissions(&BTreeSet::from([prefix]), &ordered, provisions).await?;
+async fn denied_commands(redis: &RedisContext, prefix: &str) -> Result<Vec<String>, StoreError> {
+    let denied = redis.store.missing_shard_permissions(&BTreeSet::from([prefix])).await?;
     Ok(denied.into_iter().flat_map(|denied| denied.commands).collect())
 }
 
-/// Suggests an ACL selector that grants the commands on these shards only. It includes the
-/// optional `XLEN`, so that the next run does not warn about it.
+/// Suggests an ACL selector that grants the commands on these shards only.
 fn report_denied_commands(redis: &RedisContext, prefix: &str, commands: &[String], report: &mut Report) {
     let grants: Vec<String> = commands.iter().map(|command| format!("+{}", command.to_lowercase())).collect();
     let keys = format!("~{prefix}:*");
@@ -147,7 +139,7 @@ fn report_denied_commands(redis: &RedisContext, prefix: &str, commands: &[String
         format!(
             "ACL SETUSER {} {} (omit the parentheses before Redis 7); see docs/operations/redis.md",
             shell_quote(redis.config.redis.user().unwrap_or("default")),
-            shell_quote(&format!("({keys} {grants} +xlen)"))
+            shell_quote(&format!("({keys} {grants})"))
         ),
     );
 }

@@ -388,16 +388,3 @@ fn continues_after_caller_disconnects() {
         .await;
     });
 }
-
-#[test]
-fn creates_no_streams_if_provisioning_is_disabled() {
-    in_system(async {
-        let server = RedisServer::start();
-        let mut settings = long_lease("a");
-        settings.provisioning_enabled = false;
-        let coordinator = start(settings, &server.store());
-        create(&coordinator, &orders(), 2).await;
-        MemberState::new("m1").heartbeat_ok(&coordinator, &orders()).await;
-        assert_eq!(consumer_groups(&server, 2), vec![Vec::<String>::new(); 2]);
-    });
-}

@@ -235,3 +235,19 @@ fn peer_commit_ends_long_poll() {
         assert_eq!((grant.unwrap().status, newcomer.owned.len()), (Status::Ok, 1));
     });
 }
+
+#[test]
+fn parks_no_more_polls_than_the_mailbox_holds() {
+    in_system(async {
+        let settings = CoordinatorSettings { mailbox_capacity: 1, ..long_interval() };
+        let coordinator = start(settings, &long_mutex_store());
+        create(&coordinator, &orders(), 1).await;
+        let mut first = reader(&coordinator, "a").await;
+        let second = reader(&coordinator, "b").await;
+        first.heartbeat_ok(&coordinator, &orders()).await;
+        let parked = park(&coordinator, first, 190_000).await;
+        let (_, response) = long_poll(&coordinator, second, 190_000).await.unwrap();
+        assert_eq!(response.unwrap().status, Status::Ok);
+        assert!(!parked.is_finished());
+    });
+}

@@ -440,9 +440,8 @@ fn tolerates_unknown_causes() {
 
 #[test]
 fn lease_renewal_repairs_the_routing_field() {
-    let routing = |fixture: &Fixture| {
-        rsc_core::load_routing(&fixture.fields, Some(fixture.fields["aggregate"].len() as u64))
-    };
+    let routing =
+        |fixture: &Fixture| rsc_core::load_routing(&fixture.fields, fixture.fields["aggregate"].len() as u64);
     for field in ["routing", "aggregateBytes"] {
         let (mut fixture, mut member) = one_settled(2);
         fixture.fields.remove(field);

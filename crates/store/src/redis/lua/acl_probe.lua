@@ -38,10 +38,12 @@ if created then
 end
 try('HGETALL', key)
 try('HMGET', key, 'field')
+try('HSTRLEN', key, 'field')
 try('HDEL', key, 'field')
 try('SMEMBERS', key)
 try('SISMEMBER', key, 'member')
 try('SREM', key, 'member')
+try('XRANGE', key, '-', '+', 'COUNT', '1')
 try('XREVRANGE', key, '+', '-', 'COUNT', '1')
 try('XADD', key, 'NOMKSTREAM', '*', 'field', 'value')
 return failures

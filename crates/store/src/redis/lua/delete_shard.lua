@@ -12,5 +12,5 @@ local status = check_drained(KEYS[1], coordinated, {}, ATOMIC_BUDGET)
 if status[1] ~= 'drained' then
   return with_cache(status)
 end
-local failure = unlink(KEYS[1]) or unlink(KEYS[2])
-return failure or { status, '' }
+redis.call('UNLINK', KEYS[1], KEYS[2])
+return { status, '' }

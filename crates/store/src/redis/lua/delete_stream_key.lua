@@ -3,14 +3,14 @@
 -- KEYS: 1 stream, 2 its fence (optional)
 -- ARGV: 1 deadline in ms of server time
 -- Returns 0 if the deadline has passed, otherwise 1.
-if time_ms() > tonumber(ARGV[1]) then
+if redis_time_ms() > tonumber(ARGV[1]) then
   return 0
 end
--- Deletes a key that has the given type, and returns nil or an error.
 local function delete(key, kind)
   if key and redis.call('TYPE', key).ok == kind then
-    return unlink(key)
+    redis.call('UNLINK', key)
   end
 end
-local failure = delete(KEYS[1], 'stream') or delete(KEYS[2], 'hash')
-return failure or 1
+delete(KEYS[1], 'stream')
+delete(KEYS[2], 'hash')
+return 1

@@ -12,6 +12,8 @@ if redis.call('TYPE', KEYS[1]).ok == 'stream' then
   redis.call('XGROUP', 'DESTROY', KEYS[1], ARGV[1])
 end
 -- A group of the same name must not inherit skips, and a report has message data. A former owner stays
--- fenced, because an empty field does not name it. The fence may be damaged or denied.
-redis.pcall('HDEL', KEYS[2], 'owner:' .. ARGV[1], 'report:' .. ARGV[1], 'skip:' .. ARGV[1])
+-- fenced, because an empty field does not name it. A damaged fence has no fields.
+if redis.call('TYPE', KEYS[2]).ok == 'hash' then
+  redis.call('HDEL', KEYS[2], 'owner:' .. ARGV[1], 'report:' .. ARGV[1], 'skip:' .. ARGV[1])
+end
 return 1

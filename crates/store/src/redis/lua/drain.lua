@@ -40,15 +40,6 @@ local function time_ms()
   return time[1] * 1000 + math.floor(time[2] / 1000)
 end
 
--- Deletes a key, and returns nil or an error. DEL blocks while freeing a large stream, so it is
--- only the fallback.
-local function unlink(key)
-  local unlinked = redis.pcall('UNLINK', key)
-  if is_error(unlinked) and is_error(redis.pcall('DEL', key)) then
-    return unlinked
-  end
-end
-
 -- Redis cannot list IDs without copying the payloads, which takes long for a large message. With
 -- `large.lua`, a script keeps such IDs in the large-message cache and does not read them again.
 local skips_known_large = false
@@ -324,13 +315,4 @@ local function parse_drain_args()
     cursors[ARGV[i]] = ARGV[i + 1]
   end
   return coordinated, cursors
-end
-
--- Returns the length of a stream. XINFO STREAM copies two payloads, so it is only the fallback.
-local function stream_length(key)
-  local length = redis.pcall('XLEN', key)
-  if type(length) == 'number' then
-    return length
-  end
-  return to_table(redis.call('XINFO', 'STREAM', key)).length
 end

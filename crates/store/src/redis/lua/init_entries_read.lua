@@ -18,8 +18,7 @@ for _, group in ipairs(redis.call('XINFO', 'GROUPS', shard)) do
   local is_empty = field(group, 'last-delivered-id') == '0-0' and field(group, 'lag') == 0
   if field(group, 'name') == name and is_empty then
     if field(redis.call('XINFO', 'STREAM', shard), 'entries-added') == 0 then
-      -- The permission is optional.
-      redis.pcall('XGROUP', 'SETID', shard, name, '0', 'ENTRIESREAD', '0')
+      redis.call('XGROUP', 'SETID', shard, name, '0', 'ENTRIESREAD', '0')
     end
   end
 end

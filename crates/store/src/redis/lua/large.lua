@@ -2,7 +2,7 @@
 -- so that they are rarely copied (protocol: "Lag and message flow"). Follows drain.lua.
 --
 -- The script's last argument is the cache from the previous call, or ''. The script ends with
--- `return with_cache(reply)`. The cache is "peak margin length digest ENTRY...". It is dropped when
+-- `return with_cache(reply)`. The cache is "peak margin ENTRY...". It is dropped when
 -- the shard's size falls by more than the margin below its peak, which suggests a removal. Each entry
 -- is "ID:length:digest", with the shard's length and digest from when the message was last read.
 
@@ -11,8 +11,7 @@ local MAX_KNOWN_LARGE = 32
 local MEMORY_SAMPLES = 1000
 
 local cache = {}
-cache.peak, cache.margin, cache.length, cache.digest, cache.entries =
-  string.match(table.remove(ARGV), '^(%d+) (%d+) (%d+) (%x+) (.*)$')
+cache.peak, cache.margin, cache.entries = string.match(table.remove(ARGV), '^(%d+) (%d+) (.*)$')
 
 -- Returns a function that calls `read` only once. `read` must not return nil.
 local function once(read)
@@ -31,10 +30,8 @@ local shard_memory = once(function()
   return type(usage) == 'number' and usage
 end)
 
--- Returns the reply of XLEN, or false: the command is optional.
-local exact_length = once(function()
-  local length = redis.pcall('XLEN', KEYS[1])
-  return type(length) == 'number' and length
+local shard_length = once(function()
+  return redis.call('XLEN', KEYS[1])
 end)
 
 -- Returns a hash of the shard's memory use and of its groups' cursors and lags. The cursors reveal
@@ -48,23 +45,6 @@ local shard_digest = once(function()
   return redis.sha1hex(table.concat(facts, ' '))
 end)
 
--- Returns the shard's length. Without XLEN, only XINFO STREAM has it, which copies the first and
--- the last message. The cached length is then used for as long as the shard looks unchanged.
-local shard_length = once(function()
-  if exact_length() then
-    return exact_length()
-  end
-  if cache.digest and shard_memory() and cache.digest == shard_digest() then
-    return tonumber(cache.length)
-  end
-  local stream = to_table(redis.call('XINFO', 'STREAM', KEYS[1]))
-  if stream.length > 0 then
-    record_if_large(stream['first-entry'])
-    record_if_large(stream['last-entry'])
-  end
-  return stream.length
-end)
-
 -- Returns the shard's memory use, or else its length.
 local function shard_size()
   return shard_memory() or shard_length()
@@ -75,7 +55,7 @@ local function state_since(length, digest)
   if shard_length() < length then
     return 'doubtful'
   end
-  local is_unchanged = exact_length() == length and shard_digest() == digest
+  local is_unchanged = shard_length() == length and shard_digest() == digest
   return is_unchanged and 'present' or 'likely'
 end
 
@@ -115,5 +95,5 @@ local function with_cache(reply)
   end
   local peak = math.max(tonumber(cache.peak), shard_size())
   local newest = table.concat(entries, ' ', math.max(#entries - MAX_KNOWN_LARGE + 1, 1))
-  return { reply, string.format('%.0f %.0f %.0f %s %s', peak, margin, length, shard_digest(), newest) }
+  return { reply, string.format('%.0f %.0f %s', peak, margin, newest) }
 end

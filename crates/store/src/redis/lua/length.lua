@@ -3,6 +3,6 @@
 local time = redis.call('TIME')
 local length = 0
 if redis.call('TYPE', KEYS[1]).ok == 'stream' then
-  length = stream_length(KEYS[1])
+  length = redis.call('XLEN', KEYS[1])
 end
 return { time[1], time[2], length }

@@ -11,6 +11,8 @@ local time = redis.call('TIME')
 if time[1] * 1000 + math.floor(time[2] / 1000) > tonumber(ARGV[2]) then
   return 'too_late'
 end
+-- A damaged fence has no skips.
+local stored_skips = redis.call('TYPE', KEYS[2]).ok == 'hash' and redis.call('HMGET', KEYS[2], 'skip:' .. group)[1]
 -- A no-op write, so that the script also runs at maxmemory. See allow_oom in common.lua.
 redis.call('XACK', key, '', '0-0')
 -- Every call sets the cursor first, so that removing a pending entry never loses a message.
@@ -26,11 +28,9 @@ end
 if #ids > 0 then
   redis.call('XACK', key, group, unpack(ids))
 end
--- A skip that outlived its pending entry would drop the message when it is replayed. The fence may be
--- damaged or denied.
-local stored = redis.pcall('HMGET', KEYS[2], 'skip:' .. group)[1]
-if stored then
-  local skips = pending_skips(key, group, stored)
+-- A skip that outlived its pending entry would drop the message when it is replayed.
+if stored_skips then
+  local skips = pending_skips(key, group, stored_skips)
   redis.call('HSET', KEYS[2], 'skip:' .. group, table.concat(skips, ' '))
 end
 return #ids == BATCH_SIZE and 'more' or 'moved'

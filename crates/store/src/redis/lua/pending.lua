@@ -29,7 +29,10 @@ for i = 3, #ARGV do
 end
 
 -- A damaged fence has neither field.
-local fields = redis.pcall('HMGET', fence, 'report:' .. group, 'skip:' .. group)
+local fields = {}
+if redis.call('TYPE', fence).ok == 'hash' then
+  fields = redis.call('HMGET', fence, 'report:' .. group, 'skip:' .. group)
+end
 local report = fields[1] and #fields[1] <= tonumber(ARGV[2]) and fields[1] or false
 local skips = pending_skips(shard, group, fields[2])
 return { time_ms(), summary[1], entries, report, table.concat(skips, ' ') }

@@ -109,7 +109,7 @@ end
 local trimmed = redis.call('XTRIM', key, 'MINID', '~', keep, 'LIMIT', MAX_MESSAGES)
 local rest, more = count_after(key, '0-0', '(' .. keep)
 if rest > 0 then
-  trimmed = trimmed + redis.call('XTRIM', key, 'MAXLEN', stream_length(key) - rest)
+  trimmed = trimmed + redis.call('XTRIM', key, 'MAXLEN', redis.call('XLEN', key) - rest)
 end
 for id in pairs(found_large) do
   if position(id) < position(keep) then

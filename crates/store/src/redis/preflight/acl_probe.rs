@@ -8,9 +8,11 @@ use std::sync::Arc;
 use redis::{Cmd, Value};
 use rsc_protocol::keys::{fence_key, shard_key};
 use rsc_redis::{CommandError, ConnectionRole, ServerError, SettingNameStyle, text, unexpected};
+use tokio::time::Instant;
 
-use crate::api::types::{MissingPermissions, StoreError};
+use crate::api::types::{MissingCommands, MissingPermissions, StoreError};
 use crate::redis::RedisStore;
+use crate::redis::preflight::commands::REQUIRED_COMMANDS;
 use crate::redis::scripts::SCRIPTS;
 
 /// Number of key names tried to find one in the slots of each master.
@@ -90,44 +92,60 @@ impl RedisStore {
         }
     }
 
-    /// Adds the key to a script's error, and the missing permissions if it is an ACL error.
+    /// Adds the key to a script's error, and the commands that are denied or missing if that is its cause.
     ///
-    /// Redis 6.2 and 7.0 do not say which of a script's commands was denied.
+    /// Most servers do not say which of a script's commands failed.
     pub(crate) async fn diagnose(&self, error: CommandError, keys: &[&str]) -> CommandError {
         let key = keys.first().copied().unwrap_or_default();
         let mut error = match error.with_key(key) {
-            CommandError::Rejected(error) if error.is_permission_denied() => error,
+            CommandError::Rejected(error) => error,
             other => return other,
         };
-        // Use the same hash tag to probe the same server.
-        let tag = key.split_once('{').and_then(|(_, rest)| rest.split_once('}')).map_or(key, |(tag, _)| tag);
-        let probe = self.probe_acl(&self.probe_key(tag)).await;
-        let missing = match probe.ok().and_then(|probe| probe.missing_permissions(self.keys.prefix())) {
-            None => self.missing_key_permissions(keys).await.unwrap_or_default().into_iter().next(),
-            missing => missing,
-        };
-        if let Some(missing) = missing {
+        if error.is_permission_denied()
+            && let Some(missing) = self.find_denied(keys).await
+        {
             error.diagnosis = Some(Arc::new(missing));
+        } else if error.is_unknown_command() {
+            let deadline = Instant::now() + self.command_timeout;
+            let unknown = self.client.unknown_commands(key, &REQUIRED_COMMANDS, deadline).await;
+            let unknown: Vec<String> = unknown.unwrap_or_default().into_iter().map(str::to_owned).collect();
+            if !unknown.is_empty() {
+                error.diagnosis = Some(Arc::new(MissingCommands(unknown)));
+            }
         }
         CommandError::Rejected(error)
     }
 
-    /// Returns the permissions missing on shard 0 of each stream, which represents all its shards.
-    /// For `ordered_streams`, also checks its fence.
+    /// Finds the permissions that a script on `keys` lacks.
+    async fn find_denied(&self, keys: &[&str]) -> Option<MissingPermissions> {
+        let key = *keys.first()?;
+        if !key.starts_with(&format!("{}:", self.keys.prefix())) {
+            // The key is a shard or a dead-letter stream, and needs the same permissions either way.
+            let (prefix, _) = key.rsplit_once(':')?;
+            return self.missing_shard_permissions(&BTreeSet::from([prefix])).await.ok()?.pop();
+        }
+        // Use the same hash tag to probe the same server.
+        let tag = key.split_once('{').and_then(|(_, rest)| rest.split_once('}')).map_or(key, |(tag, _)| tag);
+        let probe = self.probe_acl(&self.probe_key(tag)).await;
+        match probe.ok().and_then(|probe| probe.missing_permissions(self.keys.prefix())) {
+            None => self.missing_key_permissions(keys).await.ok()?.into_iter().next(),
+            missing => missing,
+        }
+    }
+
+    /// Returns the permissions missing on shard 0 of each stream and on its fence, which represent
+    /// all its shards.
     ///
     /// # Errors
     /// Fails if Redis is unavailable.
     pub async fn missing_shard_permissions(
         &self,
         stream_prefixes: &BTreeSet<&str>,
-        ordered_streams: &BTreeSet<&str>,
-        provisioning: bool,
     ) -> Result<Vec<MissingPermissions>, StoreError> {
         let mut labels = Vec::new();
         let mut commands = Vec::new();
         for prefix in stream_prefixes {
-            let fence = ordered_streams.contains(prefix).then(|| fence_key(prefix, 0));
-            for (name, key, command) in shard_probes(&shard_key(prefix, 0), fence.as_deref(), provisioning) {
+            for (name, key, command) in shard_probes(prefix) {
                 labels.push((*prefix, name));
                 commands.push((key, command));
             }
@@ -137,7 +155,8 @@ impl RedisStore {
         for (((prefix, name), (key, _)), reply) in labels.into_iter().zip(commands).zip(replies) {
             let Some(error) = reply.err().filter(ServerError::is_permission_denied) else { continue };
             let entry = missing.entry(prefix).or_insert_with(|| MissingPermissions {
-                key,
+                // The key of the `UNLINK` probe would mean nothing to an operator.
+                key: if name == "UNLINK" { shard_key(prefix, 0) } else { key },
                 pattern: format!("{prefix}:*"),
                 stream_prefix: Some(prefix.to_owned()),
                 commands: Vec::new(),
@@ -153,34 +172,40 @@ impl RedisStore {
 
 /// Returns a no-op form of each command that the coordinator runs on a shard and its fence.
 ///
-/// `UNLINK` has no such form. It is only needed for `retire: DELETE`.
-fn shard_probes(key: &str, fence: Option<&str>, provisioning: bool) -> Vec<(&'static str, String, Cmd)> {
+/// Redis checks permissions first, so an invalid argument turns a write into a no-op.
+fn shard_probes(stream_prefix: &str) -> Vec<(&'static str, String, Cmd)> {
     let call_on = |key: &str, name: &'static str, before: &[&str], after: &[&str]| {
         let mut parts = name.split('|');
         let mut command = redis::cmd(parts.next().unwrap_or_default());
         command.arg(parts.collect::<Vec<_>>()).arg(before).arg(key).arg(after);
         (name, key.to_owned(), command)
     };
-    let call = |name, before: &[&str], after: &[&str]| call_on(key, name, before, after);
-    let mut calls = vec![
-        call("EVALSHA", &["0000000000000000000000000000000000000000", "1"], &[]),
-        call("TYPE", &[], &[]),
-        call("XINFO|GROUPS", &[], &[]),
-        call("XINFO|STREAM", &[], &[]),
-        call("XRANGE", &[], &["0-1", "0-1"]),
-        call("XREVRANGE", &[], &["0-1", "0-1"]),
-        call("XPENDING", &[], &[""]),
-        call("XACK", &[], &["", "0-0"]),
-    ];
-    if provisioning {
-        // The invalid ID and the lack of `MKSTREAM` make this a no-op.
-        calls.push(call("XGROUP|CREATE", &[], &["", "x"]));
-    }
-    if let Some(fence) = fence {
-        // `HSET` rejects the field without a value, but only after the permission check.
-        let probes: [(_, &[&str]); 4] =
-            [("HGETALL", &[]), ("HMGET", &[""]), ("HSET", &["", "", ""]), ("HDEL", &[""])];
-        calls.extend(probes.map(|(name, after)| call_on(fence, name, &[], after)));
-    }
-    calls
+    let shard = shard_key(stream_prefix, 0);
+    let fence = fence_key(stream_prefix, 0);
+    let on_shard = |name, after: &[&str]| call_on(&shard, name, &[], after);
+    let on_fence = |name, after: &[&str]| call_on(&fence, name, &[], after);
+    // Any argument is valid for a deletion, so it gets a name that nothing has.
+    let unused = uuid::Uuid::new_v4().as_u128().to_string();
+    vec![
+        call_on(&shard, "EVALSHA", &["0000000000000000000000000000000000000000", "1"], &[]),
+        on_shard("TYPE", &[]),
+        on_shard("XINFO|GROUPS", &[]),
+        on_shard("XINFO|STREAM", &[]),
+        on_shard("XRANGE", &["0-1", "0-1"]),
+        on_shard("XREVRANGE", &["0-1", "0-1"]),
+        on_shard("XPENDING", &[""]),
+        on_shard("XACK", &["", "0-0"]),
+        on_shard("XLEN", &[]),
+        on_shard("XADD", &["x", "", ""]),
+        on_shard("XDEL", &["x"]),
+        on_shard("XTRIM", &["MAXLEN", "x"]),
+        on_shard("XGROUP|CREATE", &["", "x"]),
+        on_shard("XGROUP|SETID", &["", "x"]),
+        on_shard("XGROUP|DESTROY", &[&unused]),
+        call_on(&format!("{stream_prefix}:{unused}"), "UNLINK", &[], &[]),
+        on_fence("HGETALL", &[]),
+        on_fence("HMGET", &[""]),
+        on_fence("HSET", &["", "", ""]),
+        on_fence("HDEL", &[""]),
+    ]
 }

@@ -10,7 +10,7 @@ use crate::api::types::{MissingCommands, StoreError};
 use crate::redis::RedisStore;
 
 /// The commands that the coordinator requires, including those called from its scripts.
-pub const REQUIRED_COMMANDS: [&str; 25] = [
+pub const REQUIRED_COMMANDS: [&str; 30] = [
     "EVALSHA",
     "EVAL",
     "TIME",
@@ -23,6 +23,7 @@ pub const REQUIRED_COMMANDS: [&str; 25] = [
     "PERSIST",
     "HGETALL",
     "HMGET",
+    "HSTRLEN",
     "HSET",
     "HDEL",
     "XADD",
@@ -36,6 +37,10 @@ pub const REQUIRED_COMMANDS: [&str; 25] = [
     "XRANGE",
     "XPENDING",
     "XACK",
+    "XLEN",
+    "XTRIM",
+    "XDEL",
+    "UNLINK",
 ];
 
 impl RedisStore {

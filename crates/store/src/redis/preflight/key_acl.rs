@@ -37,14 +37,21 @@ const METADATA: &[Call] = &[
     ("TYPE", &[]),
     ("HGETALL", &[]),
     ("HMGET", &["f"]),
+    ("HSTRLEN", &["f"]),
     ("HSET", &["f", "v"]),
     ("HDEL", &["f"]),
     ("DEL", &[]),
     ("PTTL", &[]),
     ("PERSIST", &[]),
 ];
-const HISTORY: &[Call] =
-    &[SCRIPT, ("TYPE", &[]), ("XADD", &["*", "f", "v"]), ("XREVRANGE", &["+", "-"]), ("DEL", &[])];
+const HISTORY: &[Call] = &[
+    SCRIPT,
+    ("TYPE", &[]),
+    ("XADD", &["*", "f", "v"]),
+    ("XRANGE", &["-", "+"]),
+    ("XREVRANGE", &["+", "-"]),
+    ("DEL", &[]),
+];
 const TOMBSTONE: &[Call] = &[SCRIPT, ("TYPE", &[]), ("HGETALL", &[]), ("HSET", &["f", "v"]), ("DEL", &[])];
 const INDEX: &[Call] = &[("SMEMBERS", &[]), ("SISMEMBER", &["m"]), ("SADD", &["m"]), ("SREM", &["m"])];
 const STREAMS: &[Call] =
@@ -72,7 +79,7 @@ impl KeyUsage {
 }
 
 impl RedisStore {
-    /// Returns the permissions missing on the index, the audit trail and the keys of `groups`.
+    /// Returns the permissions missing on the index, the stream settings, the audit trail and the keys of `groups`.
     ///
     /// Checks a placeholder group if `groups` is empty.
     ///
@@ -86,7 +93,7 @@ impl RedisStore {
         let groups: Vec<&GroupKey> =
             if groups.is_empty() { placeholder.iter().collect() } else { groups.iter().collect() };
         let global = |key, calls| KeyUsage { key, calls, stream_prefix: None };
-        let mut usage = vec![global(self.keys.groups(), INDEX)];
+        let mut usage = vec![global(self.keys.groups(), INDEX), global(self.keys.streams(), STREAMS)];
         if self.audit_enabled {
             usage.push(global(self.keys.audit(), AUDIT));
         }

@@ -4,7 +4,6 @@ pub(crate) mod acl_probe;
 pub(crate) mod commands;
 pub(crate) mod key_acl;
 
-use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use async_trait::async_trait;
@@ -40,12 +39,7 @@ impl HealthCheck for RedisStore {
     }
 
     /// Finds revoked permissions, many of which are used too rarely for a failed command to show them.
-    async fn check_access(
-        &self,
-        groups: &[GroupKey],
-        ordered_streams: &BTreeSet<&str>,
-        provisioning: bool,
-    ) -> Result<AccessCheck, StoreError> {
+    async fn check_access(&self, groups: &[GroupKey]) -> Result<AccessCheck, StoreError> {
         let mut check = AccessCheck {
             missing_permissions: Vec::new(),
             write_error: self.missing_commands().await?,
@@ -71,9 +65,7 @@ impl HealthCheck for RedisStore {
             check.missing_permissions = self.missing_metadata_permissions(groups).await?;
         }
         let streams = groups.iter().map(GroupKey::stream_prefix).collect();
-        check
-            .missing_permissions
-            .extend(self.missing_shard_permissions(&streams, ordered_streams, provisioning).await?);
+        check.missing_permissions.extend(self.missing_shard_permissions(&streams).await?);
         Ok(check)
     }
 
