@@ -49,7 +49,7 @@ fn create() -> Value {
 
 #[tokio::test]
 async fn enforces_roles() {
-    let daemon = Daemon::memory().secure(&users("metrics-require-auth = true")).start();
+    let daemon = Daemon::with_own_redis().secure(&users("metrics-require-auth = true")).start();
     let api = daemon.api();
     let group = rsc_protocol::GroupKey::new("orders", "g").unwrap();
     let (path, monitored) = (group_path(&group), monitoring_path(&group));
@@ -151,7 +151,7 @@ async fn enforces_roles() {
 #[tokio::test]
 async fn payloads_require_messages_role() {
     let config = users("").replace("roles = ['MEMBER']", "roles = ['MESSAGES']");
-    let daemon = Daemon::memory().secure(&config).start();
+    let daemon = Daemon::with_own_redis().secure(&config).start();
     let api = daemon.api();
     as_user(&api, Method::POST, "/coord/v1/streams/s", "ops", Some(&create())).await.success();
     for path in [

@@ -155,7 +155,7 @@ async fn rejects_invalid_admin_fields() {
 
 #[tokio::test]
 async fn rejects_control_characters_and_out_of_range_dates() {
-    let (_daemon, api, group) = daemon_with_stream(Daemon::memory()).await;
+    let (_daemon, api, group) = daemon_with_stream(Daemon::with_own_redis()).await;
     for (field, text, named) in [
         ("reason", "a\u{0}b", "reason contains a control character (U+0000)"),
         ("reason", "two\nlines", "reason contains a control character (U+000A)"),
@@ -187,7 +187,7 @@ async fn rejects_control_characters_and_out_of_range_dates() {
 
 #[tokio::test]
 async fn reports_conflicts_and_missing_groups() {
-    let (_daemon, api, group) = daemon_with_stream(Daemon::memory()).await;
+    let (_daemon, api, group) = daemon_with_stream(Daemon::with_own_redis()).await;
     let by = json!({"requestedBy": "test"});
     api.post("/coord/v1/streams/orders", &by).await.expect_error(ErrorCode::StreamPrefixAlreadyExists);
     api.post(&group_path(&group), &by).await.expect_error(ErrorCode::GroupAlreadyExists);

@@ -276,7 +276,7 @@ async fn messages_distinguish_unknown_shard_from_missing_key() {
 
 #[tokio::test]
 async fn rejects_invalid_queries() {
-    let daemon = Daemon::memory().start();
+    let daemon = Daemon::with_own_redis().start();
     let api = daemon.api();
     let group = api.create_stream("orders", 2).await;
     for (path, expected) in [
@@ -350,20 +350,6 @@ async fn history_is_readable_with_corrupt_metadata() {
         let response = api.get(&format!("{}/{path}", monitoring_path(&group))).await;
         response.expect_error(ErrorCode::GroupMetadataCorrupt);
     }
-}
-
-#[tokio::test]
-async fn memory_store_reports_no_stream_data() {
-    let daemon = Daemon::memory().start();
-    let api = daemon.api();
-    let group = api.create_stream("orders", 2).await;
-    let shown = offsets(&api, &group).await;
-    assert_eq!((shown.shards.len(), shown.shards[1].exists, shown.shards[1].length), (2, false, None));
-    assert!(shown.shards[1].routed && shown.shards[1].consumed);
-    let page = messages(&api, &group, 1, "").await;
-    assert_eq!((page.exists, page.messages.len(), page.next), (false, 0, None));
-    let response = api.get(&format!("{}/shards/2/messages", monitoring_path(&group))).await;
-    response.expect_error(ErrorCode::NotFound);
 }
 
 #[tokio::test]

@@ -97,7 +97,7 @@ async fn seek_accepts_a_future_id_only_if_the_shards_have_reached_it() {
 
 #[tokio::test]
 async fn settings_are_validated_and_audited() {
-    let daemon = Daemon::memory().start();
+    let daemon = Daemon::with_own_redis().start();
     let cli = Cli::for_daemon(&daemon);
     for (line, code, text) in [
         (

@@ -6,7 +6,7 @@ const UNREACHABLE: &str = "http://127.0.0.1:9";
 
 #[tokio::test]
 async fn maps_failures_to_exit_codes() {
-    let daemon = Daemon::memory().long_lease().start();
+    let daemon = Daemon::with_own_redis().long_lease().start();
     Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
     let cli = Cli::for_daemon(&daemon);
     let reason = ["--reason", "r"];

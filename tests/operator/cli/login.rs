@@ -101,7 +101,7 @@ async fn reports_login_errors() {
 
 #[tokio::test]
 async fn dry_run_requires_write_permission() {
-    let daemon = Daemon::memory().secure(USERS).start();
+    let daemon = Daemon::with_own_redis().secure(USERS).start();
     let operator = Cli::for_daemon(&daemon).env("RSC_PASSWORD", "pw ops");
     operator.run(&["create", "orders", "--group", "g", "--user", "ops"]).await.expect_success();
     let reader = Cli::for_daemon(&daemon).env("RSC_PASSWORD", "pw-eye");

@@ -121,7 +121,7 @@ async fn warns_about_duplicate_member_id() {
 
 #[tokio::test]
 async fn warns_when_scaling_to_zero() {
-    let daemon = Daemon::memory().start();
+    let daemon = Daemon::with_own_redis().start();
     Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
     let output = Cli::for_daemon(&daemon)
         .run(&["scale", "orders", "0", "--reason", "over"])

@@ -228,7 +228,7 @@ async fn skips_ineligible_polls_and_rejects_invalid_wait() {
     let redis = RedisServer::start();
     let daemon = with_long_interval(&redis).start();
     let api = daemon.api();
-    let (group, _a, b) = two_readers(&api).await;
+    let (group, _a, mut b) = two_readers(&api).await;
     // Joins and leaves never wait.
     let mut newcomer = Member::new(&api, &group, "c");
     let join = HeartbeatRequest { wait_ms: Some(180_000), ..newcomer.request() };

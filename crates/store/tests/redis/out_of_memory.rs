@@ -73,11 +73,11 @@ async fn rejects_only_new_groups_and_shards() {
 async fn access_check_reports_memory_and_still_checks_permissions() {
     let server = RedisServer::start();
     let store = fill(&server);
-    let check = store.check_access(&[], &[].into(), true).await.unwrap();
+    let check = store.check_access(&[]).await.unwrap();
     assert!(check.out_of_memory.is_some() && check.write_error.is_none(), "{check:?}");
     assert_eq!(check.missing_permissions, []);
     server.exec(&["ACL", "SETUSER", "default", "-hset"]);
-    let check = store.check_access(&[], &[].into(), true).await.unwrap();
+    let check = store.check_access(&[]).await.unwrap();
     assert_eq!(check.missing_permissions[0].commands, ["HSET"]);
 }
 
