@@ -293,9 +293,9 @@ pub enum InDoubt {
     /// Changing this group's timing, pauses or seek.
     #[error("group {0} may have been changed; check its status")]
     Control(GroupKey),
-    /// Skipping a group's wait for older messages.
-    #[error("the wait of group {0} may have been skipped; repeat the request with the same epoch")]
-    SkipWait(GroupKey),
+    /// Giving up a group's key order for one resize.
+    #[error("group {0} may have given up key order; repeat the request with the same epoch")]
+    GiveUpOrder(GroupKey),
     /// Evicting the member with this ID.
     #[error("member {0} may have been evicted; check whether it is listed as FENCED")]
     Eviction(String),

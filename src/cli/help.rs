@@ -31,7 +31,7 @@ const SECTIONS: [(&str, &[&str]); 7] = [
             "scale",
             "rollback",
             "skip",
-            "skip-wait",
+            "give-up-order",
             "evict",
             "delete",
         ],

@@ -208,7 +208,7 @@ fn holds(snapshot: &GroupSnapshot, assignments: &Assignments) -> impl Iterator<I
             HoldCause::Other => "was fenced",
         };
         let message = format!(
-            "{} on hold because {id:?} {cause} and may still be reading; the hold ends {}",
+            "{} under a shard hold because {id:?} {cause} and may still be reading; the shard hold ends {}",
             shards.describe_with_verb(),
             due(end, snapshot.read_at)
         );

@@ -68,7 +68,7 @@ pub(super) fn table() -> Vec<Route> {
         data("settings", &group("/settings")).get(controls::read).post(controls::change::<SettingsRequest>),
         data("pause", &group("/pause")).post(controls::change::<PauseRequest>),
         data("resume", &group("/resume")).post(controls::change::<ResumeRequest>),
-        data("skip_wait", &group("/skip-wait")).post(resizes::skip_wait),
+        data("give_up_order", &group("/give-up-order")).post(resizes::give_up_order),
         data("seek", &group("/seek"))
             .post(controls::change::<SeekRequest>)
             .delete(controls::change::<CancelSeekRequest>),

@@ -57,7 +57,7 @@ impl Request {
             }
             Self::Command(Command::Control(_)) => InDoubt::Control(group.clone()),
             Self::Command(Command::RaiseWatermark(raise)) if raise.is_override => {
-                InDoubt::SkipWait(group.clone())
+                InDoubt::GiveUpOrder(group.clone())
             }
             Self::Command(Command::Provisioned) => InDoubt::GroupCreation(group.clone()),
             Self::Command(_) => return None,

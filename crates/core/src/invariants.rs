@@ -327,7 +327,7 @@ fn validate_grants(before: &Group, after: &Group, now: Timestamp, findings: &mut
                 same_incarnation && former.is_live() && former.owns(*shard) && !regranted
             });
             findings.require(owned_before || !after.is_on_hold(*shard, now), "hold-blocks-grant", || {
-                format!("{id} was granted shard {shard}, which is on hold")
+                format!("{id} was granted shard {shard}, which is under a shard hold")
             });
         }
     }

@@ -125,7 +125,7 @@ pub enum ShardState {
     Paused,
 }
 
-/// Blocks grants of a shard while a former owner may still be reading (protocol: "Holds").
+/// Blocks grants of a shard while a former owner may still be reading (protocol: "Shard holds").
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

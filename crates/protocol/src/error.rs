@@ -142,9 +142,9 @@ error_codes! {
     /// Until then it cannot start another seek, and its stream cannot be scaled. `rsc explain` shows
     /// what the seek is waiting for, and `rsc seek --cancel` ends it.
     SeekInProgress = ("SEEK_IN_PROGRESS", 409, Reread),
-    /// The group is not waiting for the resize that the request would skip. Nothing was changed.
+    /// The group is not waiting for the resize that the request names. Nothing was changed.
     ///
-    /// The wait may have ended, or an earlier request skipped it. `rsc explain` shows whether the
+    /// The wait may have ended, or an earlier request ended it. `rsc explain` shows whether the
     /// group is waiting for another resize.
     GroupNotWaiting = ("GROUP_NOT_WAITING", 409, Reread),
     /// The stream is being deleted.

@@ -1,6 +1,6 @@
 //! Wire types, error codes, key names and the shard hash shared by the coordinator and its clients.
 //!
-//! This crate uses no I/O, clock or randomness. References such as `protocol: "Holds"` name
+//! This crate uses no I/O, clock or randomness. References such as `protocol: "Shard holds"` name
 //! sections of `docs/protocol.md`. Fields marked "extension" are additions to the base protocol,
 //! which other implementations may omit.
 

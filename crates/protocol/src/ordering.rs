@@ -152,12 +152,12 @@ pub struct BlockingShard {
     pub remaining_is_estimate: bool,
 }
 
-/// Body of `POST /streams/{p}/groups/{g}/skip-wait`. Unknown fields are rejected.
+/// Body of `POST /streams/{p}/groups/{g}/give-up-order`. Unknown fields are rejected.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct SkipWaitRequest {
-    /// The expected `nextEpoch`. Set it so that a repeated request cannot skip a second resize.
+pub struct GiveUpOrderRequest {
+    /// The expected `nextEpoch`. Set it so that a repeated request cannot apply to a second resize.
     #[serde(default)]
     pub epoch: Option<u64>,
     /// The requester, for the audit log. Must not be blank.
@@ -169,11 +169,11 @@ pub struct SkipWaitRequest {
     pub dry_run: bool,
 }
 
-/// Response of `POST /streams/{p}/groups/{g}/skip-wait`.
+/// Response of `POST /streams/{p}/groups/{g}/give-up-order`.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct SkipWaitResponse {
+pub struct GiveUpOrderResponse {
     /// Whether this is only a plan.
     pub dry_run: bool,
     /// The watermark before the request.
@@ -183,5 +183,5 @@ pub struct SkipWaitResponse {
     /// Whether there is a later resize, for which the group may still wait.
     pub has_later_resize: bool,
     /// The shards whose remaining messages can now be overtaken.
-    pub skipped: Vec<BlockingShard>,
+    pub overtaken: Vec<BlockingShard>,
 }

@@ -105,7 +105,7 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.stream }}/{{ $labels.group }} has been rebalancing for more than three minutes'
-            description: A member is slow to release shards, shards are on hold, or members keep joining and leaving.
+            description: A member is slow to release shards, shards are under a shard hold, or members keep joining and leaving.
             runbook_url: docs/runbooks/rolling-update-stall.md
         - alert: RscDrainNotProgressing
           expr: max without (instance) (rsc_group_drain_age_seconds) > 40
@@ -160,7 +160,7 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $value }} shards of {{ $labels.stream }}/{{ $labels.group }} have no consumer'
-            description: The group is empty, or the shards are pending or on hold. Silence this alert for intentionally idle groups.
+            description: The group is empty, or the shards are pending or under a shard hold. Silence this alert for intentionally idle groups.
             runbook_url: docs/runbooks/member-expiry.md#a-shard-has-no-consumer
         - alert: RscMigrationStuck
           expr: max without (instance) (rsc_group_migration_age_seconds) > 1800

@@ -355,13 +355,13 @@ export function evict({ group, member, remainingMembers, session, tags, onDone }
         h("strong", { class: "name" }, member.id),
         " is fenced immediately. ",
         owned.length
-          ? `Its ${plural(owned.length, "shard")} (${ranges(owned)}) will be on hold until its lease expires, then ${remainingMembers ? "reassigned" : "unowned until a consumer joins"}.`
+          ? `Its ${plural(owned.length, "shard")} (${ranges(owned)}) will be under a shard hold until its lease expires, then ${remainingMembers ? "reassigned" : "unowned until a consumer joins"}.`
           : "It owns no shards.",
       ),
       h(
         "p",
         { class: "muted" },
-        "The member can rejoin, which may end the hold early. Stop its process if it keeps reading or must not rejoin.",
+        "The member can rejoin, which may end the shard hold early. Stop its process if it keeps reading or must not rejoin.",
       ),
       audit.fields,
       plan.element,

@@ -10,7 +10,7 @@ import { leaseSummary, Members } from "./members.js";
 import { Reasons } from "./reasons.js";
 import { History } from "./history.js";
 import { Migrations } from "./migrations.js";
-import { OrderWait, skipWait } from "./ordering.js";
+import { OrderWait, giveUpOrder } from "./ordering.js";
 import { Charts } from "./charts.js";
 import { deadLettersOf, lagWithParts, oldestOf, sampleAge, ShardTable } from "./lag.js";
 import { statusOf } from "./status.js";
@@ -47,7 +47,7 @@ export class GroupPage {
     this.map = new ShardMap(this.tags, { onOpen: (shard) => this.messages.open(shard) });
     this.reasons = new Reasons(this.tags, { onRepair: write ? () => actions.repair(this.context()) : null });
     this.orderWait = new OrderWait(this.tags, {
-      onSkip: write ? (epoch) => skipWait(this.context(), epoch) : null,
+      onGiveUp: write ? (epoch) => giveUpOrder(this.context(), epoch) : null,
     });
     this.shardTable = new ShardTable(this.tags);
     this.members = new Members(this.tags, {

@@ -25,7 +25,7 @@ function describe(item) {
     case "MEMBER_RESTARTED":
       return [member, " restarted"];
     case "MEMBER_SUPERSEDED":
-      return [member, ` was superseded by another process; on hold: ${item.held || "nothing"}`];
+      return [member, ` was superseded by another process; shard hold: ${item.held || "nothing"}`];
     case "MEMBER_LEAVING":
       return [member, " started leaving"];
     case "MEMBER_GONE":
@@ -50,7 +50,7 @@ function describe(item) {
     case "CORRECTION_ENDED":
       return ["metadata correction completed"];
     case "HELD":
-      return ["on hold for ", member, `: ${item.shards}`];
+      return ["shard hold for ", member, `: ${item.shards}`];
     case "MIGRATION_STEP":
       return [
         `migration ${item.reshardingId} is ${migrationState(item.state)} after step ${item.step}; producers use ${plural(item.shardCount, "shard")}`,

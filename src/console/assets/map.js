@@ -13,7 +13,7 @@ function describe(shard) {
     `shard ${shard.index}: ${STATES[shard.state]}`,
     shard.holder && `owner: ${shard.holder}`,
     shard.target !== shard.holder && `target: ${shard.target ?? "none"}`,
-    shard.heldFor && `on hold for: ${shard.heldFor}`,
+    shard.heldFor && `shard hold for: ${shard.heldFor}`,
     note(shard),
     shard.sample?.backlog && `lag ${lagText(shard.sample.backlog)}`,
     shard.until !== null &&
@@ -321,7 +321,7 @@ export class ShardMap {
             : null,
         shard.state === "HELD"
           ? [
-              row("On hold for", member(shard.heldFor)),
+              row("Shard hold for", member(shard.heldFor)),
               row("Cause", CAUSES[shard.cause] || "the member was fenced"),
               row("Free in", countdown(shard.until, "any moment")),
             ]
@@ -347,7 +347,7 @@ export function namedChip(tags, id) {
 function note(shard) {
   if (shard.state === "DRAINING") return `${shard.inFlight === null ? "?" : count(shard.inFlight)} in flight`;
   if (shard.state === "HELD")
-    return shard.until === null ? "on hold" : `hold ${duration(shard.until - storeNow())}`;
+    return shard.until === null ? "shard hold" : `shard hold ${duration(shard.until - storeNow())}`;
   if (shard.state === "OWNED" && shard.isRemoved) return shard.isReplayed ? "replaying" : "being removed";
   return PROBLEMS[shard.sample?.problem] ?? REASONS[shard.reason] ?? "";
 }

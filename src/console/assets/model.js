@@ -5,7 +5,7 @@ import { count, millis, plural } from "./format.js";
 export const STATES = {
   OWNED: "owned",
   DRAINING: "draining",
-  HELD: "on hold",
+  HELD: "shard hold",
   PENDING: "pending",
   UNOWNED: "unowned",
   PAUSED: "paused",
@@ -16,7 +16,7 @@ export const REASONS = {
   CORRECTION: "metadata correction",
   GRANTS_WAIT: "former members' leases",
   DRAINING: "draining",
-  HOLD: "on hold",
+  HOLD: "shard hold",
   HEARTBEAT: "next heartbeat",
   NOT_CONFIRMED: "not confirmed",
   NO_MEMBER: "no member",

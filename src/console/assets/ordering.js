@@ -21,9 +21,9 @@ function describeScope({ waitCause, heldKeyCount }) {
 }
 
 export class OrderWait {
-  /** `onSkip` gets the epoch of the displayed wait. It is null for users who may not skip it. */
-  constructor(tags, { onSkip }) {
-    Object.assign(this, { tags, onSkip, element: h("div", { class: "order-wait" }) });
+  /** `onGiveUp` gets the epoch of the displayed wait. It is null for users who may not write. */
+  constructor(tags, { onGiveUp }) {
+    Object.assign(this, { tags, onGiveUp, element: h("div", { class: "order-wait" }) });
   }
 
   /** `status` is null if it could not be read. */
@@ -53,10 +53,10 @@ export class OrderWait {
             blocking.length > MAX_ROWS
               ? h("p", { class: "muted" }, `and ${count(blocking.length - MAX_ROWS)} more`)
               : null,
-            this.onSkip
-              ? button("Skip the wait", () => this.onSkip(status.nextEpoch), {
+            this.onGiveUp
+              ? button("Give up key order", () => this.onGiveUp(status.nextEpoch), {
                   class: "danger-text",
-                  "data-key": "skip-wait",
+                  "data-key": "give-up-order",
                 })
               : null,
           ]
@@ -65,21 +65,21 @@ export class OrderWait {
   }
 }
 
-export function skipWait({ group, session, onDone }, epoch) {
+export function giveUpOrder({ group, session, onDone }, epoch) {
   confirmPlan({
-    title: ["Skip the wait of ", isolated(group.name)],
+    title: ["Give up key order in ", isolated(group.name)],
     text: "The group gives up key order for one resize. No message is lost, but a key's newer messages can be processed before its older ones.",
     fields: [],
     action: "Give up key order",
     session,
     onDone,
-    send: (body) => post(adminPath(group, "skip-wait"), { ...body, epoch }),
-    show: ({ skipped, hasLaterResize }) =>
+    send: (body) => post(adminPath(group, "give-up-order"), { ...body, epoch }),
+    show: ({ overtaken, hasLaterResize }) =>
       h(
         "p",
         {},
-        skipped.length
-          ? `Newer messages can overtake those left in ${shards(skipped.map((item) => item.shardIndex))}.`
+        overtaken.length
+          ? `Newer messages can overtake those left in ${shards(overtaken.map((item) => item.shardIndex))}.`
           : "No older messages are left.",
         hasLaterResize ? " The group may still wait for a later resize." : null,
       ),

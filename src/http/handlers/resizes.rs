@@ -4,7 +4,7 @@ use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
 use rsc_coordinator::{RollbackOutcome, ScaleOutcome};
 use rsc_protocol::GroupKey;
-use rsc_protocol::ordering::SkipWaitRequest;
+use rsc_protocol::ordering::GiveUpOrderRequest;
 use rsc_protocol::resize::{MigrationResponse, RollbackRequest, ScaleRequest};
 use serde_json::{Value, json};
 
@@ -121,16 +121,16 @@ pub(crate) async fn ordering(
     Ok(json_response(HttpResponse::Ok(), &state.coordinator.reader().ordering(&group).await?))
 }
 
-/// `POST …/skip-wait`.
-pub(crate) async fn skip_wait(
+/// `POST …/give-up-order`.
+pub(crate) async fn give_up_order(
     http: HttpRequest,
     GroupPath(group): GroupPath,
     state: Data<AppState>,
-    JsonBody(request): JsonBody<SkipWaitRequest>,
+    JsonBody(request): JsonBody<GiveUpOrderRequest>,
 ) -> Result<HttpResponse, ApiError> {
-    let response = state.coordinator.groups().skip_wait(&group, request).await?;
+    let response = state.coordinator.groups().give_up_order(&group, request).await?;
     if !response.dry_run {
-        let shards: Vec<u32> = response.skipped.iter().map(|shard| shard.shard_index).collect();
+        let shards: Vec<u32> = response.overtaken.iter().map(|shard| shard.shard_index).collect();
         let before = json!({"watermark": response.previous_watermark, "waitingFor": shards});
         record_change(&http, before, json!({"watermark": response.epoch}));
     }

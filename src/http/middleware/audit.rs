@@ -38,7 +38,7 @@ const DRY_RUN_ACTIONS: &[&str] = &[
     "seek",
     "cancel_seek",
     "skip",
-    "skip_wait",
+    "give_up_order",
     "set_retention",
     "delete_stream",
     "redrive_dead_letters",

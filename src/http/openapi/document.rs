@@ -17,7 +17,7 @@ use rsc_protocol::diagnostics::{Assignments, Members};
 use rsc_protocol::instance::{Compatibility, GroupList, Health};
 use rsc_protocol::lag::{GroupLag, LagList, RepairRequest, RepairResponse};
 use rsc_protocol::monitoring::{HistoryResponse, MessagesResponse, OffsetsResponse};
-use rsc_protocol::ordering::{OrderStatus, SkipWaitRequest, SkipWaitResponse};
+use rsc_protocol::ordering::{GiveUpOrderRequest, GiveUpOrderResponse, OrderStatus};
 use rsc_protocol::pending::{PendingResponse, SkipRequest, SkipResponse};
 use rsc_protocol::resize::{
     MigrationResponse, MigrationsResponse, RollbackRequest, ScalePlan, ScaleRequest, ScaleResponse,
@@ -226,11 +226,11 @@ fn operation_doc(id: &str) -> Option<OperationDoc> {
         "ordering" => {
             read("List the shards that a group is waiting for after a resize", schema::<OrderStatus>)
         }
-        "skip_wait" => mutation(
+        "give_up_order" => mutation(
             "Give up key order for one resize of a waiting group",
-            schema::<SkipWaitRequest>,
+            schema::<GiveUpOrderRequest>,
             200,
-            schema::<SkipWaitResponse>,
+            schema::<GiveUpOrderResponse>,
         ),
         "settings" => read("Get a group's timing, pauses and running seek", schema::<ControlsResponse>),
         "change_settings" => {
@@ -265,7 +265,7 @@ fn operation_doc(id: &str) -> Option<OperationDoc> {
             mutation("Send a member heartbeat", schema::<HeartbeatRequest>, 200, schema::<HeartbeatResponse>)
         }
         "evict_member" => mutation(
-            "Evict a member: fence it now and hold its shards until its lease ends",
+            "Evict a member: fence it now, and set shard holds until its lease ends",
             schema::<EvictRequest>,
             200,
             schema::<EvictResponse>,

@@ -96,7 +96,7 @@ const COORDINATION: &[Metric] = define! {
     Counter rsc_grant_total() "Shards granted to members.";
     Counter rsc_release_total() "Shards released by members.";
     Counter rsc_hold_lifted_total()
-        "Holds lifted early because the former owner confirmed that it had stopped.";
+        "Shard holds lifted early because the former owner confirmed that it had stopped.";
     Counter rsc_progress_rows_dropped_total()
         "Progress reports ignored because the member did not report owning the shard.";
     Counter rsc_lifecycle_total(operation, outcome)
@@ -129,8 +129,8 @@ const GROUPS: &[Metric] = define! {
     Gauge rsc_group_shards(state)
         "Shards by state: `OWNED`, `DRAINING`, `HELD`, `PENDING`, `UNOWNED`, `PAUSED`.";
     Gauge rsc_group_holds(cause)
-        "Holds, which block a shard while its former owner may still be reading.";
-    Gauge rsc_group_hold_remaining_seconds() "Time until the last hold ends, or 0.";
+        "Shard holds, which block a shard while its former owner may still be reading.";
+    Gauge rsc_group_hold_remaining_seconds() "Time until the last shard hold ends, or 0.";
     Gauge rsc_group_drain_age_seconds()
         "Longest time that a member has been draining revoked shards, or 0.";
     Gauge rsc_group_heartbeat_age_seconds()

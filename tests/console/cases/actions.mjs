@@ -61,7 +61,7 @@ export default async function ({ page, url, until }) {
   await page.goForward();
   await page.getByRole("button", { name: "Evict worker-b" }).click();
   assert.equal(await dialog.getByRole("heading").innerText(), "Evict a member of warehouse of clicks");
-  await until("the effect is described", async () => (await dialog.innerText()).includes("on hold until its lease expires"));
+  await until("the effect is described", async () => (await dialog.innerText()).includes("under a shard hold until its lease expires"));
   // Enter submits the form, including validation.
   await dialog.getByLabel("Reason").press("Enter");
   await until("the reason is required", async () => (await dialog.locator(".error").innerText()).includes("Reason"));

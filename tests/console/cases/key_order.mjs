@@ -23,7 +23,7 @@ export default async function ({ page, url, until, ask }) {
 
   await page.goto(`${url}/console#/group/orders/billing`);
   await shows(".order-wait", /wait for 1 shard[^]*1\s+A\s+worker-a\s+1\b/);
-  await change("Skip the wait", /overtake those left in shard 1/, "Give up key order");
+  await change("Give up key order", /overtake those left in shard 1/, "Give up key order");
   await shows(".order-wait", /^$/);
   await shows(".timeline", /an operator gave up key order/);
   await shows(".migration-head", /completed/i);

@@ -85,7 +85,7 @@ async fn enforces_roles() {
         (Method::POST, format!("{path}/settings")),
         (Method::POST, format!("{path}/pause")),
         (Method::POST, format!("{path}/skip")),
-        (Method::POST, format!("{path}/skip-wait")),
+        (Method::POST, format!("{path}/give-up-order")),
         (Method::POST, format!("{path}/resume")),
         (Method::POST, format!("{path}/seek")),
         (Method::DELETE, format!("{path}/seek")),

@@ -223,7 +223,7 @@ async fn responses_match_schemas() {
         Stream { api: api.clone(), prefix: "s".to_owned(), groups: vec![GroupKey::new("s", "s").unwrap()] };
     stream.wait_for(&id, MigrationState::Active).await;
     contract.check_as("ordering", 200, &api.get("/coord/v1/monitoring/streams/s/groups/s/ordering").await);
-    contract.check_as("skip_wait", 200, &api.post(&format!("{path}/skip-wait"), &audit_fields).await);
+    contract.check_as("give_up_order", 200, &api.post(&format!("{path}/give-up-order"), &audit_fields).await);
     contract.check_as("roll_back", 200, &api.post(&format!("{path}/migrations/{id}/rollback"), &plan).await);
     contract.check_as("roll_back", 202, &stream.try_roll_back(&id).await);
     contract.read_everything(&api, "s", "s", &id).await;

@@ -81,7 +81,7 @@ async fn switches_the_mode_without_a_shard_count() {
     expect(&cli, "scale orders 4 --reason r --wait", 0, &idle).await;
     let off = ["(switch to unordered)", "gives up their order"];
     expect(&cli, "scale orders --ordered false --reason r", 0, &off).await;
-    expect(&cli, "skip-wait orders g --reason r", 4, &["GROUP_NOT_WAITING"]).await;
+    expect(&cli, "give-up-order orders g --reason r", 4, &["GROUP_NOT_WAITING"]).await;
 }
 
 #[tokio::test]
@@ -108,7 +108,7 @@ async fn names_members_that_ignore_the_watermark() {
 }
 
 #[tokio::test]
-async fn shows_the_wait_and_skips_one_resize_at_a_time() {
+async fn shows_the_wait_and_gives_up_one_resize_at_a_time() {
     let redis = RedisServer::start();
     let daemon = daemon(&redis).start();
     let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
@@ -125,7 +125,7 @@ async fn shows_the_wait_and_skips_one_resize_at_a_time() {
     redis.exec(&["XACK", "orders:0", "g", "1-0", "2-0"]);
 
     let wait = "wait for shard 0 of member \"m\" (3 messages left)";
-    expect(&cli, "explain orders g", 0, &[wait, &format!("skip-wait orders g --epoch {first}")]).await;
+    expect(&cli, "explain orders g", 0, &[wait, &format!("give-up-order orders g --epoch {first}")]).await;
     expect(&cli, "scale orders 4 --reason r --wait --timeout 1ms", 1, &[wait]).await;
     wait_until("only the blocking shard is stalled", async || {
         let lag: GroupLag = api.get(&format!("{}/lag", monitoring_path(group))).await.parse();
@@ -134,14 +134,15 @@ async fn shows_the_wait_and_skips_one_resize_at_a_time() {
             || kinds == [(FlowProblemKind::Stalled, "0".to_owned())]
     })
     .await;
-    expect(&cli, "lag orders g", 0, &["waiting", "blocks the group", "rsc skip-wait"]).await;
+    expect(&cli, "lag orders g", 0, &["waiting", "blocks the group", "rsc give-up-order"]).await;
     wait_until("the wait is scraped", async || api.metric("rsc_group_order_wait_shards").await == 1.0).await;
 
-    let path = format!("{}/skip-wait", group_path(group));
+    let path = format!("{}/give-up-order", group_path(group));
     api.post(&path, &json!({"requestedBy": "a", "reason": " "}))
         .await
         .expect_error(ErrorCode::InvalidRequest);
-    expect(&cli, "skip-wait orders g --reason r --dry-run", 0, &["would give up", "3 messages left"]).await;
+    expect(&cli, "give-up-order orders g --reason r --dry-run", 0, &["would give up", "3 messages left"])
+        .await;
     assert_eq!(status(&api, group).await.next_epoch, Some(first));
     // Of two identical requests, exactly one has an effect.
     let body = json!({"requestedBy": "a", "reason": "r", "epoch": first});
@@ -152,7 +153,7 @@ async fn shows_the_wait_and_skips_one_resize_at_a_time() {
     api.post(&path, &body).await.expect_error(ErrorCode::GroupNotWaiting);
     expect(&cli, "explain orders g", 0, &["shards 0, 2 of member \"m\" (11 messages left)"]).await;
 
-    expect(&cli, "skip-wait orders g --reason r", 0, &["gave up key order"]).await;
+    expect(&cli, "give-up-order orders g --reason r", 0, &["gave up key order"]).await;
     let entry = last_audit_entry(&api).await;
     assert_eq!(entry["before"], json!({"watermark": first, "waitingFor": [0, 2]}));
     assert_eq!(entry["after"], json!({"watermark": fence_epoch(&redis, 0)}));

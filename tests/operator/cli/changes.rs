@@ -56,7 +56,11 @@ async fn dry_run_changes_nothing_and_agrees_with_the_real_command() {
         (vec!["delete", "orders", "a", "--reason", ""], 2, "reason is blank"),
         (vec!["rollback", "moving", "g", &id, "--reason", &long], 2, "reason has 5000 bytes"),
         (vec!["scale", "orders", "0", "--reason", "r"], 0, "publishing would fail"),
-        (vec!["evict", "orders", "a", "m1", "--reason", "r"], 0, "shards 0-3 would be on hold until"),
+        (
+            vec!["evict", "orders", "a", "m1", "--reason", "r"],
+            0,
+            "shards 0-3 would be under a shard hold until",
+        ),
         (vec!["evict", "orders", "a", "m1", "--reason", "r"], 0, "then unowned until a consumer joins"),
         (vec!["evict", "orders", "a", "m2", "--reason", "r"], 3, "no member m2"),
         (vec!["delete", "orders", "a", "--reason", "r"], 4, "GROUP_HAS_ACTIVE_MEMBERS"),
@@ -224,7 +228,7 @@ async fn evict_fences_member_and_holds_shards() {
     let arguments = ["evict", "orders", "g", "m1", "--reason", "hangs", "--requested-by", "me"];
     let evicted = cli.run(&arguments).await.expect_success();
     assert!(
-        evicted.stdout.contains("\"m1\" is FENCED") && evicted.stdout.contains("are on hold"),
+        evicted.stdout.contains("\"m1\" is FENCED") && evicted.stdout.contains("are under a shard hold"),
         "{evicted:?}"
     );
     assert!(!evicted.stdout.contains("unowned"), "m2 takes over: {evicted:?}");

@@ -282,7 +282,7 @@ async fn declined_confirmation_changes_nothing() {
     let cli = Cli::for_daemon(&daemon);
     let before = super::changes::dump_without_audit_log(&redis).await;
     for (arguments, expected) in [
-        (vec!["evict", "orders", "g", "m1", "--reason", "r"], "shards 0-3 would be on hold until"),
+        (vec!["evict", "orders", "g", "m1", "--reason", "r"], "shards 0-3 would be under a shard hold until"),
         (vec!["delete", "orders", "g", "--reason", "r", "--force"], "would be deleted"),
         // Prompt despite the conflict, because the member might leave in the meantime.
         (vec!["delete", "orders", "g", "--reason", "r"], "would be rejected: GROUP_HAS_ACTIVE_MEMBERS"),

@@ -90,7 +90,7 @@ async fn blocked_rollback_accepts_the_commands_that_unblock_it() {
     for line in [
         "pause orders g --shard 3",
         "resume orders g --shard 3",
-        "skip-wait orders g --dry-run",
+        "give-up-order orders g --dry-run",
         "dlq redrive orders g --all",
         "dlq purge orders g --all",
         "delete orders g --force --dry-run",

@@ -47,7 +47,7 @@ async fn warns_about_repeatedly_fenced_member() {
     })
     .await;
     for output in &output {
-        assert!(!output.contains("rsc evict") && !output.contains("on hold"), "{output}");
+        assert!(!output.contains("rsc evict") && !output.contains("under a shard hold"), "{output}");
     }
     report_all_shards(&mut stubborn).await;
     let plan = cli.run(&["evict", "orders", "g", "reader1", "--reason", "hangs", "--dry-run"]).await;

@@ -60,7 +60,7 @@ pub enum AdminCommand {
     Scale(scale::ScaleArguments),
     Rollback(change::RollbackArguments),
     Skip(pending::SkipArguments),
-    SkipWait(ordering::SkipWaitArguments),
+    GiveUpOrder(ordering::GiveUpOrderArguments),
     Evict(change::EvictArguments),
     Health(health::HealthArguments),
     Login(login::LoginArguments),
@@ -129,7 +129,9 @@ async fn execute(command: &AdminCommand) -> CommandResult {
         AdminCommand::Rollback(arguments) => call(&arguments.common, arguments, change::roll_back).await,
         AdminCommand::Pending(arguments) => call(&arguments.common, arguments, pending::pending).await,
         AdminCommand::Skip(arguments) => call(&arguments.common, arguments, pending::skip).await,
-        AdminCommand::SkipWait(arguments) => call(&arguments.common, arguments, ordering::skip_wait).await,
+        AdminCommand::GiveUpOrder(arguments) => {
+            call(&arguments.common, arguments, ordering::give_up_order).await
+        }
         AdminCommand::Evict(arguments) => call(&arguments.common, arguments, change::evict).await,
         AdminCommand::Health(arguments) => call(&arguments.common, arguments, health::health).await,
         AdminCommand::Streams(arguments) => call(&arguments.common, arguments, streams::streams).await,

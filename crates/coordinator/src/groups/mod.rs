@@ -2,9 +2,9 @@
 
 pub(crate) mod controls;
 mod create;
+mod give_up_order;
 mod reserve;
 mod seek_plan;
-mod skip_wait;
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use rsc_protocol::admin::{
     EvictResponse, GroupResponse,
 };
 use rsc_protocol::controls::{Controls, ControlsResponse};
-use rsc_protocol::ordering::{SkipWaitRequest, SkipWaitResponse};
+use rsc_protocol::ordering::{GiveUpOrderRequest, GiveUpOrderResponse};
 use rsc_protocol::{GroupKey, ShardRef};
 
 use self::controls::{ControlPlan, ControlRequest};
@@ -178,8 +178,12 @@ impl GroupAdmin {
     /// # Errors
     /// `INVALID_REQUEST`, `GROUP_NOT_WAITING` or `METADATA_SYNC_IN_PROGRESS`, and those of
     /// [`StreamReader::ordering`]. Nothing has changed unless the error is in doubt.
-    pub async fn skip_wait(&self, group: &GroupKey, request: SkipWaitRequest) -> Result<SkipWaitResponse> {
-        let (raise, response) = skip_wait::plan(self, group, &request).await?;
+    pub async fn give_up_order(
+        &self,
+        group: &GroupKey,
+        request: GiveUpOrderRequest,
+    ) -> Result<GiveUpOrderResponse> {
+        let (raise, response) = give_up_order::plan(self, group, &request).await?;
         if !request.dry_run {
             self.submit_admin(group, Request::Command(Command::RaiseWatermark(Box::new(raise)))).await?;
         }

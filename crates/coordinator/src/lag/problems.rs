@@ -47,8 +47,10 @@ pub(super) fn find(key: &GroupKey, sample: &Sample, timeout: Duration) -> Vec<Fl
             };
             has_described_wait = true;
             problem.message += &format!("; {effect}");
-            problem.hint +=
-                &format!("; to give up that order, run rsc skip-wait {} --reason TEXT", shell_arguments(key));
+            problem.hint += &format!(
+                "; to give up that order, run rsc give-up-order {} --reason TEXT",
+                shell_arguments(key)
+            );
         }
         problems.push(problem);
     }

@@ -1,4 +1,4 @@
-//! Sets, lifts and expires [`Hold`]s (protocol: "Holds").
+//! Sets, lifts and expires [`Hold`]s (protocol: "Shard holds").
 
 use std::collections::BTreeMap;
 

@@ -109,7 +109,7 @@ pub struct LongestLease {
     pub since: Timestamp,
 }
 
-/// Blocks new grants of a shard while a former owner may still read it (protocol: "Holds").
+/// Blocks new grants of a shard while a former owner may still read it (protocol: "Shard holds").
 ///
 /// A hold never revokes the shard from its current owner.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -114,7 +114,7 @@ impl Warning {
                 self.other_readers(group)
             ),
             WarningKind::DuplicateId => format!(
-                "member id {id:?} is used by more than one process, or its process is in a crash loop: {times} joins from {since} to {last} conflicted with another process{instance}. Each takeover puts its shards on hold for up to one lease. Waiting or evicting will not help: give each process a unique member id, or fix the crash"
+                "member id {id:?} is used by more than one process, or its process is in a crash loop: {times} joins from {since} to {last} conflicted with another process{instance}. Each takeover puts its shards under a shard hold for up to one lease. Waiting or evicting will not help: give each process a unique member id, or fix the crash"
             ),
         }
     }

@@ -177,7 +177,7 @@ fn superseded_stays_fenced(before: &Group, decision: &Decision, violations: &mut
 }
 
 /// While a member reports a shard whose grant was lost, the hold covers the member's lease
-/// (protocol: "Holds").
+/// (protocol: "Shard holds").
 fn divergent_shards_stay_on_hold(
     before: &Group,
     after: &Group,

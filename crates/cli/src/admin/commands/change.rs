@@ -19,9 +19,9 @@ use crate::admin::output::shell::shell_command;
 
 const CONSUMER_GROUP_KEPT_NOTE: &str = "The Redis consumer group remains on every shard, and its \
      backlog holds back retention and a scale-in: remove it with --from-redis if it is no longer needed";
-/// See protocol: "Holds".
+/// See protocol: "Shard holds".
 const REJOIN_NOTE: &str =
-    "it can rejoin, which may end the hold early, so stop its process if it ignores fencing";
+    "it can rejoin, which may end the shard hold early, so stop its process if it ignores fencing";
 
 /// Delete a consumer group; messages are kept.
 ///
@@ -67,7 +67,7 @@ pub struct RollbackArguments {
 
 /// Remove a member from its group.
 ///
-/// Its shards stay on hold until its lease expires or it rejoins. To keep it from rejoining, stop
+/// Its shards stay under a shard hold until its lease expires or it rejoins. To keep it from rejoining, stop
 /// its process or revoke its credentials.
 #[derive(Args, Clone, Debug)]
 pub struct EvictArguments {
@@ -216,9 +216,9 @@ fn describe_eviction(evicted: EvictResponse) -> Outcome {
     let shards = if held.is_empty() {
         "it has no shards".to_owned()
     } else if evicted.dry_run {
-        format!("{} would be on hold until its lease expires{afterwards}", held.describe())
+        format!("{} would be under a shard hold until its lease expires{afterwards}", held.describe())
     } else {
-        format!("{} on hold until its lease expires{afterwards}", held.describe_with_verb())
+        format!("{} under a shard hold until its lease expires{afterwards}", held.describe_with_verb())
     };
     let verb = if evicted.dry_run { "would be" } else { "is" };
     Outcome::line(format!("member {id:?} {verb} {state}: {shards}; {REJOIN_NOTE}"))

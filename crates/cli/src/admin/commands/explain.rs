@@ -150,7 +150,7 @@ impl GroupDetails {
         problems.map(describe_problem).flat_map(|[message, hint]| [format!("- {message}"), hint]).collect()
     }
 
-    /// Formats the blocking shards that match `filter`, and the command that skips the wait.
+    /// Formats the blocking shards that match `filter`, and the command that gives up key order.
     fn waits(&self, filter: impl Fn(&BlockingShard) -> bool) -> Vec<String> {
         let Some(status @ OrderStatus { next_epoch: Some(epoch), .. }) = &self.ordering else {
             return Vec::new();
@@ -159,10 +159,10 @@ impl GroupDetails {
             describe_key_order_wait(status, filter).iter().map(|line| format!("- {line}")).collect();
         if !lines.is_empty() {
             let names = [self.assignments.stream_prefix.as_str(), &self.assignments.consumer_group];
-            let skip = shell_command("skip-wait", &names, &format!("--epoch {epoch} --reason TEXT"));
+            let command = shell_command("give-up-order", &names, &format!("--epoch {epoch} --reason TEXT"));
             lines.extend([
                 "  hint: to give up key order for this resize, run:".to_owned(),
-                format!("  {skip}"),
+                format!("  {command}"),
             ]);
         }
         lines

@@ -1,10 +1,10 @@
-//! `rsc skip-wait`, and the description of a group's wait after a resize.
+//! `rsc give-up-order`, and the description of a group's wait after a resize.
 
 use std::collections::BTreeMap;
 
 use clap::Args;
 use reqwest::Method;
-use rsc_protocol::ordering::{BlockingShard, OrderStatus, SkipWaitResponse};
+use rsc_protocol::ordering::{BlockingShard, GiveUpOrderResponse, OrderStatus};
 use rsc_protocol::{ShardSet, pluralize};
 use serde_json::json;
 
@@ -19,7 +19,7 @@ use crate::admin::output::screen::Screen;
 /// After a resize, a group holds back newer messages until older ones are finished. This ends that
 /// wait. No message is lost, but a key's newer messages can be processed before its older ones.
 #[derive(Args, Clone, Debug)]
-pub struct SkipWaitArguments {
+pub struct GiveUpOrderArguments {
     #[command(flatten)]
     group: GroupArguments,
     /// Fail unless the group is waiting for this resize, as shown by rsc explain [default: the
@@ -35,33 +35,37 @@ pub struct SkipWaitArguments {
     pub(crate) common: CommonArguments,
 }
 
-pub(crate) async fn skip_wait(
+pub(crate) async fn give_up_order(
     client: &Client,
     screen: &Screen,
-    arguments: &SkipWaitArguments,
+    arguments: &GiveUpOrderArguments,
 ) -> CommandResult {
-    let SkipWaitArguments { group: GroupArguments { stream, group }, epoch, reason, change, .. } = arguments;
-    let path = ["streams", stream, "groups", group, "skip-wait"];
+    let GiveUpOrderArguments { group: GroupArguments { stream, group }, epoch, reason, change, .. } =
+        arguments;
+    let path = ["streams", stream, "groups", group, "give-up-order"];
     let mut epoch = *epoch;
     if epoch.is_none() && !change.dry_run {
-        // Name the epoch in the request, so that it cannot skip a later resize than the one that the
+        // Name the epoch in the request, so that it cannot apply to a later resize than the one that the
         // user confirms. A dry run finds the epoch without the permission to read.
         let body =
             json!({"reason": reason, "requestedBy": change.requested_by(client.user())?, "dryRun": true});
-        let plan: SkipWaitResponse = client.mutate(Method::POST, &path, &body).await?.value;
+        let plan: GiveUpOrderResponse = client.mutate(Method::POST, &path, &body).await?.value;
         epoch = Some(plan.epoch);
     }
     let mutation =
         Mutation { method: Method::POST, path: &path, body: json!({"reason": reason, "epoch": epoch}) };
-    mutation.run(client, screen, change, |response| describe_skip(&arguments.group, &response)).await
+    mutation.run(client, screen, change, |response| describe_outcome(&arguments.group, &response)).await
 }
 
-fn describe_skip(GroupArguments { stream, group }: &GroupArguments, response: &SkipWaitResponse) -> Outcome {
+fn describe_outcome(
+    GroupArguments { stream, group }: &GroupArguments,
+    response: &GiveUpOrderResponse,
+) -> Outcome {
     let verb = if response.dry_run { "would give" } else { "gave" };
     let epoch = response.epoch;
     let mut lines =
         vec![format!("group {stream}/{group} {verb} up key order for the resize with epoch {epoch}")];
-    for shards in describe_shards(&response.skipped) {
+    for shards in describe_shards(&response.overtaken) {
         lines.push(format!("- newer messages can overtake {shards}"));
     }
     if response.has_later_resize {

@@ -361,7 +361,7 @@ fn waits_for(shard: &ShardRow) -> Option<String> {
         Reason::Paused => "resume".to_owned(),
         Reason::Seek => "seek".to_owned(),
         Reason::Draining => "release".to_owned(),
-        Reason::Hold => format!("hold on {}", shard.held_by.as_ref()?),
+        Reason::Hold => format!("shard hold for {}", shard.held_by.as_ref()?),
         Reason::Heartbeat => "heartbeat".to_owned(),
         Reason::NotConfirmed => "confirmation".to_owned(),
         other => wire_name(other),

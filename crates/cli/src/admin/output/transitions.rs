@@ -55,7 +55,10 @@ fn describe_transition(transition: &Value) -> String {
         ),
         "GRANTED" => format!("{member} was granted {}", shards_named(text("shards"))),
         "RELEASED" => format!("{member} released {}", shards_named(text("shards"))),
-        "HELD" => format!("{} put on hold for {member} after metadata loss", shards_named(text("shards"))),
+        "HELD" => format!(
+            "{} put under a shard hold for {member} after metadata loss",
+            shards_named(text("shards"))
+        ),
         "CORRECTION_BEGUN" => {
             format!(
                 "metadata correction started (a client reported version {})",

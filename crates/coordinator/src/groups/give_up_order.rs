@@ -2,7 +2,7 @@
 
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_core::WatermarkRaise;
-use rsc_protocol::ordering::{SkipWaitRequest, SkipWaitResponse};
+use rsc_protocol::ordering::{GiveUpOrderRequest, GiveUpOrderResponse};
 use rsc_protocol::{ErrorCode, GroupKey};
 
 use super::GroupAdmin;
@@ -14,8 +14,8 @@ use crate::stream::groups::load_group;
 pub(crate) async fn plan(
     admin: &GroupAdmin,
     key: &GroupKey,
-    request: &SkipWaitRequest,
-) -> Result<(WatermarkRaise, SkipWaitResponse)> {
+    request: &GiveUpOrderRequest,
+) -> Result<(WatermarkRaise, GiveUpOrderResponse)> {
     check_reason(&request.requested_by, &request.reason, "key order is given up")?;
     let group = load_group(&admin.catalog, key).await?;
     if group.metadata_correction.is_some() {
@@ -34,12 +34,12 @@ pub(crate) async fn plan(
     if request.dry_run {
         blocked::ensure_writable(&admin.health, std::slice::from_ref(&group)).await?;
     }
-    let response = SkipWaitResponse {
+    let response = GiveUpOrderResponse {
         dry_run: request.dry_run,
         previous_watermark: ordering.watermark,
         epoch,
         has_later_resize: epoch < ordering.layout.epoch,
-        skipped: status.waiting_for,
+        overtaken: status.waiting_for,
     };
     Ok((WatermarkRaise { is_override: true, ..ordering.raise_to(epoch) }, response))
 }
