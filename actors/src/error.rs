@@ -148,7 +148,9 @@ impl CoordinatorError {
             {
                 "upgrade the coordinator"
             }
-            Corruption::Decode(error) if matches!(**error, LoadError::Oversized { .. }) => {
+            Corruption::Decode(error)
+                if matches!(**error, LoadError::Oversized { .. } | LoadError::ObsoleteSchema { .. }) =>
+            {
                 "force the deletion of the group, and create it again"
             }
             _ => "repair it, or force the deletion of the group",

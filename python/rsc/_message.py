@@ -201,7 +201,7 @@ class Message:
 
     @property
     def fencing_token(self) -> int | None:
-        """Never falls for a key of an ordered stream, and is lower for the key's former owners.
+        """Never falls for a key, and is lower for the key's former owners.
 
         Store it in the key's row, and update that row only `WHERE token <= :token`.
         """

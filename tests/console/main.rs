@@ -138,7 +138,7 @@ async fn operates_groups() {
     let mut browser = Browser::start();
     scales_rolls_back_evicts_and_deletes(&mut browser).await;
     configures_pauses_and_seeks(&mut browser).await;
-    skips_a_wait_and_switches_the_mode(&mut browser).await;
+    gives_up_key_order(&mut browser).await;
     browser.stop().await;
 }
 
@@ -194,7 +194,7 @@ async fn configures_pauses_and_seeks(browser: &mut Browser) {
     browser.run_with_xadd("controls", &daemon.url(), &redis).await;
 }
 
-async fn skips_a_wait_and_switches_the_mode(browser: &mut Browser) {
+async fn gives_up_key_order(browser: &mut Browser) {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
     browser.run_with_xadd("key_order", &daemon.url(), &redis).await;

@@ -283,7 +283,7 @@ impl GroupActor {
         let changed = previous != check;
         // Lost writes can leave the shard fences ahead of the metadata. Outside corrections, the lag
         // sampler checks for that, because a pass for every group would make startup expensive.
-        let checks_fences = group.ordering.is_some() && previous != StreamCheck::NotRequested;
+        let checks_fences = previous != StreamCheck::NotRequested;
         let may_have_diverged = changed && (checks_fences || self.shared.registry.has_sibling(&self.group));
         if group.active_resharding_id.is_some() || may_have_diverged {
             let prefix = self.group.stream_prefix().to_owned();

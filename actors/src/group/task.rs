@@ -27,7 +27,7 @@ const MAX_PROVISIONING_DELAY: Duration = Duration::from_secs(30);
 #[derive(Clone, PartialEq)]
 pub(super) enum Task {
     /// Completes an interrupted creation.
-    Provision { shards: ShardSet, layout: Option<ShardLayout> },
+    Provision { shards: ShardSet, layout: ShardLayout },
     /// Runs the next phase of a seek.
     Seek(Seek),
     /// Raises the watermark as the group finishes older layouts, and holds the keys that have not.
@@ -48,13 +48,16 @@ impl Task {
     /// Returns the task that `group` needs, if any. It never needs two at once.
     pub(super) fn needed_by(group: &Group) -> Option<Self> {
         if group.provisioning_pending {
-            return Some(Self::Provision { shards: group.read_set().to_set(), layout: group.layout() });
+            return Some(Self::Provision {
+                shards: group.read_set().to_set(),
+                layout: group.ordering.layout,
+            });
         }
         // The end of a seek invalidates every earlier measurement, so the watermark waits for it.
         if group.controls.seek.is_some() {
             return group.ready_seek().cloned().map(Self::Seek);
         }
-        let ordering = group.ordering.as_ref()?;
+        let ordering = &group.ordering;
         if !ordering.needs_measuring() || group.metadata_correction.is_some() {
             return None;
         }
@@ -112,7 +115,7 @@ impl Task {
         match self {
             Self::Provision { shards, layout } => {
                 tracing::info!(%group, shards = shards.len(), "resuming the creation of the group's streams");
-                match provision(storage, group, shards, *layout).await {
+                match provision(storage, group, shards, Some(*layout)).await {
                     Ok(()) => Attempt::Done(Command::Provisioned),
                     Err(error) => {
                         handle.status.stats().error = Some(error);

@@ -29,7 +29,7 @@
 //! - A **correction** resynchronises the members after Redis has lost writes.
 //! - A **resize** changes the shard count, and a **migration** is a group's stored record of one.
 //!   Until removed shards are drained, they stay in the **read set**: the shards that are assigned.
-//! - In an ordered stream, each shard count is published as a **layout** with an epoch. A
+//! - Each shard count is published as a **layout** with an epoch. A
 //!   **shard fence** rejects older layouts, and a group's **watermark** delays messages of newer ones.
 //!
 //! The central safety rule is that a shard is never granted while another member owns it or while

@@ -17,9 +17,6 @@ pub struct CreateStreamRequest {
     /// Number of shards, at least 1. Defaults to the configured count.
     #[serde(default)]
     pub initial_shard_count: Option<i64>,
-    /// Whether the stream keeps key order across resizes. Defaults to `true` for a new stream.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ordered: Option<bool>,
     /// The requester, for the audit log. Must not be blank.
     pub requested_by: String,
     /// The reason, for the audit log.
@@ -53,9 +50,6 @@ pub struct CreateStreamResponse {
     pub stream_prefix: String,
     /// The stream's shard count.
     pub shard_count: u32,
-    /// Whether the stream keeps key order across resizes (extension).
-    #[serde(default)]
-    pub ordered: bool,
     /// The highest initial metadata version among the new groups.
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub metadata_version: MetadataVersion,
@@ -78,9 +72,6 @@ pub struct CreateGroupRequest {
     /// Number of shards, at least 1. Must match the stream's count if the stream exists.
     #[serde(default)]
     pub initial_shard_count: Option<i64>,
-    /// Whether the stream keeps key order across resizes. Defaults to `true` for a new stream.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ordered: Option<bool>,
     /// The requester, for the audit log. Must not be blank.
     pub requested_by: String,
     /// The reason, for the audit log.
@@ -235,9 +226,6 @@ pub struct GroupResponse {
     pub metadata_version: MetadataVersion,
     /// The shard count used for producer routing.
     pub shard_count: u32,
-    /// Whether the stream keeps key order across resizes (extension).
-    #[serde(default)]
-    pub ordered: bool,
     /// ID of the running migration, if any.
     pub active_migration: Option<String>,
     /// Number of shards each member should own.

@@ -157,7 +157,6 @@ pub enum HoldCause {
     /// An operator evicted the member.
     Evicted,
     /// A client reported the shard based on writes that Redis has since lost.
-    #[serde(alias = "LOST_FUTURE")]
     LostWrites,
     /// A cause introduced by a newer version.
     #[serde(other)]
@@ -184,7 +183,7 @@ pub struct Correction {
     #[serde(default)]
     pub updated_at: Timestamp,
     /// Incarnations whose shards were put on hold. Each may set holds once per correction.
-    #[serde(alias = "holdSetters", default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub parties_with_holds: Vec<CorrectionParty>,
     /// Members that had synchronised by the last metadata change. Lease fields may be newer.
     #[serde(default)]
@@ -456,10 +455,9 @@ pub struct MemberRow {
     /// Shards that it last reported as owned.
     pub current_shards: ShardSet,
     /// Unconfirmed grants: shards that it was granted but has not reported as owned.
-    #[serde(alias = "unreadShards")]
     pub unconfirmed_shards: ShardSet,
     /// Since when it has had unconfirmed grants.
-    #[serde(alias = "unreadSince", skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub unconfirmed_since: Option<Timestamp>,
     /// Whether it has left grants unconfirmed for a full lease despite sending heartbeats.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -507,7 +505,6 @@ pub struct GrantRow {
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub metadata_version: MetadataVersion,
     /// Whether a later heartbeat response revoked the shard.
-    #[serde(alias = "leftOut")]
     pub revoked: bool,
 }
 

@@ -60,7 +60,7 @@ pub struct StoreHealth {
     /// Whether the store responds.
     pub reachable: bool,
     /// Why the store rejects all writes, if it does.
-    #[serde(alias = "noWrites", skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub write_error: Option<String>,
     /// Set while Redis is at `maxmemory`. Consumers keep working, but nothing can be added.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -98,7 +98,6 @@ pub struct Compatibility {
     /// Hash by which producers choose a shard.
     pub hash: String,
     /// Whether heartbeats support long polling.
-    #[serde(alias = "waitingHeartbeats")]
     pub long_polling: bool,
     /// Shard count for create requests that omit it.
     pub default_shard_count: u32,

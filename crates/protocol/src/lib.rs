@@ -71,11 +71,9 @@ pub fn shell_quote(word: &str) -> String {
 /// The protocol version this implementation speaks (protocol: "Heartbeats").
 pub const PROTOCOL_VERSION: i64 = 1;
 /// The schema version of the group snapshot (protocol: "Redis storage").
-pub const SCHEMA_VERSION: u64 = 1;
-/// The schema version of a group that has `controls`, which older coordinators would ignore.
-pub const CONTROLS_SCHEMA_VERSION: u64 = 2;
-/// The schema version of a group whose stream is ordered, or is becoming so.
-pub const ORDERED_SCHEMA_VERSION: u64 = 3;
+pub const SCHEMA_VERSION: u64 = 4;
+/// The schema version of other implementations, whose metadata is adopted when it is loaded.
+pub const ADOPTED_SCHEMA_VERSION: u64 = 1;
 /// The highest supported storage format, written when deltas exist on top of the snapshot
 /// (protocol: "Redis storage").
 ///

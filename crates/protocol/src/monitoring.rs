@@ -112,8 +112,6 @@ pub struct ShardOffsets {
     pub lag_is_estimate: bool,
     /// Messages after this group's cursor.
     pub undelivered: Option<u64>,
-    /// The former name of `lagIsEstimate`.
-    pub undelivered_is_at_least: bool,
     /// Total messages delivered to this group as reported by Redis. Approximate.
     #[serde(default)]
     pub entries_read: Option<u64>,

@@ -32,7 +32,7 @@ pub const PUBLISH_ONCE_LUA: &str = concat!(
 /// about 8,000 values. The envelope may add a few more.
 pub const MAX_PUBLISH_FIELDS: usize = 3_900;
 
-/// How an ordered stream maps keys to shards between two resizes.
+/// How a stream maps keys to shards between two resizes.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -46,6 +46,12 @@ pub struct ShardLayout {
 }
 
 impl ShardLayout {
+    /// Returns the layout with the lowest epoch, which needs no shard fence to be raised first.
+    #[must_use]
+    pub fn initial(shard_count: u32) -> Self {
+        ShardLayout { epoch: 1, shard_count, previous_shard_count: shard_count }
+    }
+
     /// Returns whether the numbers are in range. Check this for every layout read from Redis.
     #[must_use]
     pub fn is_valid(&self) -> bool {
@@ -90,8 +96,6 @@ pub enum WaitCause {
     TooManyMessages,
     /// An older message has no `rsc-key`.
     MessageWithoutKey,
-    /// Removed shards have messages from before the stream became ordered.
-    UnorderedHistory,
     /// The coordinator has not found the older messages' keys yet. It does not look for them while
     /// the group has no active member. Unknown causes are also read as this one.
     #[serde(other)]
@@ -106,7 +110,6 @@ impl WaitCause {
             WaitCause::TooManyKeys => "too many keys have older messages",
             WaitCause::TooManyMessages => "there are too many older messages",
             WaitCause::MessageWithoutKey => "an older message has no key",
-            WaitCause::UnorderedHistory => "some messages are from before the stream became ordered",
             WaitCause::NotScanned => "the keys of the older messages are not known yet",
         }
     }
@@ -117,8 +120,8 @@ impl WaitCause {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct OrderStatus {
-    /// The highest epoch whose messages the group may process; `null` if the stream is not ordered.
-    pub watermark: Option<u64>,
+    /// The highest epoch whose messages the group may process.
+    pub watermark: u64,
     /// The epoch of the oldest resize that the group has not passed; `null` unless it is waiting.
     pub next_epoch: Option<u64>,
     /// The number of keys whose newer messages wait while other keys continue.

@@ -1,6 +1,6 @@
 -- Appends a batch of messages to a shard (protocol: "Key order across resizes"). The complete script
 -- is raise_fence.lua followed by this file. Without messages, it only raises the shard fence.
--- KEYS: 1 shard stream, 2 its fence (omitted for an unordered stream)
+-- KEYS: 1 shard stream, 2 its fence
 -- ARGV: 1 epoch, 2 shard count, 3 previous shard count, 4 maximum length of the shard or 0. Then,
 -- for each message, a count followed by that many arguments for `XADD key NOMKSTREAM`, such as
 -- `3 * field value`. The script adds `rsc-epoch`.
@@ -20,15 +20,13 @@ local shard = KEYS[1]
 local fence = KEYS[2]
 local epoch = ARGV[1]
 local capacity = tonumber(ARGV[4])
-if fence then
-  local kind = redis.call('TYPE', fence).ok
-  if kind ~= 'hash' and kind ~= 'none' then
-    return { 'BAD_FENCE', {}, {} }
-  end
-  local newer = raise_fence(shard, fence, epoch, ARGV[2], ARGV[3])
-  if newer then
-    return { 'FENCED', {}, newer }
-  end
+local kind = redis.call('TYPE', fence).ok
+if kind ~= 'hash' and kind ~= 'none' then
+  return { 'BAD_FENCE', {}, {} }
+end
+local newer = raise_fence(shard, fence, epoch, ARGV[2], ARGV[3])
+if newer then
+  return { 'FENCED', {}, newer }
 end
 
 local ids = {}
@@ -49,7 +47,7 @@ while at <= total do
   local last = at + count
   local first, second = ARGV[last + 1], ARGV[last + 2]
   ARGV[last + 1], ARGV[last + 2] = 'rsc-epoch', epoch
-  local id = redis.pcall('XADD', shard, 'NOMKSTREAM', unpack(ARGV, at + 1, fence and last + 2 or last))
+  local id = redis.pcall('XADD', shard, 'NOMKSTREAM', unpack(ARGV, at + 1, last + 2))
   ARGV[last + 1], ARGV[last + 2] = first, second
   if not id then
     return { 'NO_STREAM', ids, {} }

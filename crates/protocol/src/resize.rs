@@ -65,22 +65,16 @@ pub enum MigrationKind {
     /// Changes the shard count.
     #[default]
     Resize,
-    /// Makes the stream keep key order across resizes.
-    OrderingOn,
-    /// Makes the stream unordered.
-    OrderingOff,
     /// Restores one shard count in all groups and shard fences after Redis lost writes.
     Repair,
 }
 
 impl MigrationKind {
-    /// Names a migration that is not a resize, such as `switch to ordered`. `to` is its shard count.
+    /// Names a migration that is not a resize, such as `repair to 4 shards`. `to` is its shard count.
     #[must_use]
     pub fn label(self, to: u32) -> Option<String> {
         match self {
             MigrationKind::Resize => None,
-            MigrationKind::OrderingOn => Some("switch to ordered".to_owned()),
-            MigrationKind::OrderingOff => Some("switch to unordered".to_owned()),
             MigrationKind::Repair => Some(format!("repair to {}", pluralize(to, "shard"))),
         }
     }
@@ -89,16 +83,6 @@ impl MigrationKind {
     #[must_use]
     pub fn describe(self, from: u32, to: u32) -> String {
         self.label(to).unwrap_or_else(|| format!("{from} to {}", pluralize(to, "shard")))
-    }
-
-    /// Returns the mode after a switch, or `None` if the mode stays the same.
-    #[must_use]
-    pub fn ordered(self) -> Option<bool> {
-        match self {
-            Self::OrderingOn => Some(true),
-            Self::OrderingOff => Some(false),
-            Self::Resize | Self::Repair => None,
-        }
     }
 }
 
@@ -123,9 +107,8 @@ pub enum Retire {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct ScaleRequest {
-    /// The new shard count; 0 is allowed. A request with `ordered` may omit it to keep the count.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub target_shard_count: Option<i64>,
+    /// The new shard count; 0 is allowed.
+    pub target_shard_count: i64,
     /// The requester, for the audit log. Must not be blank.
     pub requested_by: String,
     /// The reason, for the audit log. Must not be blank.
@@ -136,10 +119,6 @@ pub struct ScaleRequest {
     /// The handling of removed shards. Defaults to `KEEP`.
     #[serde(default)]
     pub retire: Option<Retire>,
-    /// Whether the stream keeps key order across resizes. Defaults to the current mode. Changing it
-    /// requires the current shard count.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ordered: Option<bool>,
     /// Return the plan without changing anything.
     #[serde(default)]
     pub dry_run: bool,
@@ -259,10 +238,8 @@ pub struct UnreadGroup {
     /// The shards with a backlog.
     pub shards: Vec<ShardRef>,
     /// Number of undelivered or unacknowledged messages.
-    #[serde(alias = "records")]
     pub messages: u64,
     /// Whether `messages` is a lower bound.
-    #[serde(alias = "recordsIsAtLeast")]
     pub messages_is_at_least: bool,
 }
 
@@ -310,7 +287,6 @@ pub struct DrainWait {
     /// Whether `pending` is an upper bound, because not all entries were checked.
     pub pending_is_at_most: bool,
     /// Pending entries whose message was deleted. They do not block the drain.
-    #[serde(alias = "pendingWithoutRecord")]
     pub pending_deleted: u64,
     /// When the drain stalled. Set while the lag sampler reports `SCALE_IN_STALLED` for this shard
     /// and consumer group (extension).
@@ -368,9 +344,6 @@ pub struct ScalePlan {
     /// The purpose of the migration (extension).
     #[serde(default)]
     pub kind: MigrationKind,
-    /// Whether the stream would be ordered afterwards (extension).
-    #[serde(default)]
-    pub ordered: bool,
     /// The current count.
     pub from_shard_count: u32,
     /// The requested count.
@@ -381,8 +354,7 @@ pub struct ScalePlan {
     pub added_shards: Vec<ShardRef>,
     /// Shards that must be drained before removal.
     pub shards_to_drain: Vec<ShardRef>,
-    /// The fraction (0 to 1) of partition keys that would move to another shard. Only an ordered
-    /// stream keeps their order.
+    /// The fraction (0 to 1) of partition keys that would move to another shard.
     pub keys_changing_shard: f64,
     /// The handling of removed shards.
     pub retire: Retire,
@@ -456,8 +428,6 @@ pub enum WaitReason {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum WaitScope {
-    /// No message waits, because the stream is unordered. The resize does not complete.
-    ResizeOnly,
     /// The newer messages of the same keys.
     BlockedKeys,
     /// All newer messages if the older ones have more keys than can be held, or else as `BLOCKED_KEYS`.

@@ -39,9 +39,8 @@ pub struct ProducerRouting {
     /// The shard hash to use (extension).
     #[serde(default)]
     pub hash: String,
-    /// The layout to publish with, if the stream is ordered (extension).
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub layout: Option<ShardLayout>,
+    /// The layout to publish with (extension).
+    pub layout: ShardLayout,
     /// Whether every shard rejects layouts older than `layout` (extension).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fenced: bool,
@@ -61,7 +60,7 @@ pub struct RoutedShard {
 }
 
 impl ProducerRouting {
-    /// Routing of `group` with `shard_count` shards.
+    /// Routing of `group` with the [initial](ShardLayout::initial) layout of `shard_count` shards.
     #[must_use]
     pub fn new(
         group: &GroupKey,
@@ -86,7 +85,7 @@ impl ProducerRouting {
             routing_cache_ttl_ms,
             metadata_token: metadata_token.to_owned(),
             hash: SHARD_HASH.to_owned(),
-            layout: None,
+            layout: ShardLayout::initial(shard_count),
             fenced: false,
         }
     }

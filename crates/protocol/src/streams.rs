@@ -28,8 +28,6 @@ pub struct StreamSummary {
     pub stream_prefix: String,
     /// The shard count, or `null` if no group has readable metadata.
     pub shard_count: Option<u32>,
-    /// Whether the stream keeps key order across resizes, or `null` if that is unknown.
-    pub ordered: Option<bool>,
     /// The stream's groups, sorted.
     pub consumer_groups: Vec<String>,
     /// Messages stored, from the latest lag sample; `null` without a current one.

@@ -67,20 +67,6 @@ fn allows_unread_messages_for_one_ttl_after_the_fences_are_lost() {
     assert_eq!(run_stream(plan, false).violation, None);
 }
 
-/// A switch to unordered is rolled back while a group replays messages that have epochs.
-#[test]
-fn allows_any_order_for_messages_from_before_a_switch_to_ordered() {
-    let plan = StreamPlan { seed: 93_001_752, faults: FaultMix::None, mutant: None };
-    assert_eq!(run_stream(plan, false).violation, None);
-}
-
-/// Redis loses a resize and the later switch to ordered in every group, but no shard fence.
-#[test]
-fn allows_unread_messages_after_the_switch_to_ordered_is_lost() {
-    let plan = StreamPlan { seed: 93_000_540, faults: FaultMix::Rollback, mutant: None };
-    assert_eq!(run_stream(plan, false).violation, None);
-}
-
 #[test]
 fn no_violation_with_all_faults() {
     assert_no_violations(FaultMix::All);
@@ -110,17 +96,18 @@ fn runs_exercise_resizing_without_violation() {
         ("losses", sum.losses),
         ("seeks", sum.seeks),
         ("seeks during a resize", sum.seeks_during_resize),
-        ("switches of ordering", sum.switches),
         ("lost fences", sum.lost_fences),
         ("appends rejected by a fence", sum.rejected_publishes),
         ("messages checked for key order", sum.order_checked),
     ] {
         assert!(count >= COVERAGE_SEEDS / 8, "{label}: {count} in {sum:?}");
     }
-    // Few seeds strand messages, because the fences of an ordered stream reveal a lost activation.
+    // Few seeds strand messages, because the fences reveal a lost activation.
     let plans = (0..1_000).map(|seed| StreamPlan { seed, faults: FaultMix::Rollback, mutant: None });
     assert!(
-        plans.filter(StreamPlan::stays_unordered).any(|plan| run_stream(plan, false).counts.stranded > 0)
+        plans
+            .filter(StreamPlan::has_only_plain_producers)
+            .any(|plan| run_stream(plan, false).counts.stranded > 0)
     );
 }
 
@@ -193,7 +180,7 @@ fn assert_caught(mutant: StreamMutant, faults: FaultMix, seeds: usize, invariant
     // Fences hide most faults of routing leases and deadlines, which are those that need a bad network.
     let is_suitable = |seed: &u64| match faults {
         _ if HELD_KEY_MUTANTS.contains(&mutant) => plan(*seed).has_blocked_key(),
-        FaultMix::Network => plan(*seed).stays_unordered(),
+        FaultMix::Network => plan(*seed).has_only_plain_producers(),
         _ => true,
     };
     let candidates = std::iter::once(known_seed(mutant)).chain(0..);

@@ -5,7 +5,7 @@ import { adminPath, path, post, remove } from "./api.js";
 import { count, duration, plural, ranges, shards } from "./format.js";
 import { checkField, Dialog, field, textField } from "./dialog.js";
 import { chip } from "./map.js";
-import { migrationTitle, SWITCHES } from "./model.js";
+import { migrationTitle } from "./model.js";
 
 const REMOVAL_NOTE = "Removing it gives up its position and backlog on every shard, not only the removed ones.";
 
@@ -214,7 +214,7 @@ function showPlan(result, tags) {
       : null,
     [
       "Partition keys moved",
-      `${Math.round(result.keysChangingShard * 1000) / 10} %: ${result.ordered ? "clients that support key order keep it. Producers cannot be listed, so check their clients" : "message order is not preserved for these keys"}`,
+      `${Math.round(result.keysChangingShard * 1000) / 10} %: clients that support key order keep it. Producers cannot be listed, so check their clients`,
     ],
     ["Producers may use the old count for", duration(result.producerCacheWaitMs)],
     ["Groups", result.affectedConsumerGroups.map((item, at) => [at ? ", " : "", isolated(item)])],
@@ -303,15 +303,13 @@ export function rollBack({ group, migration, session, onDone }) {
   new Dialog(
     ["Roll back the resize of ", isolated(group.stream)],
     [
-      SWITCHES[migration.kind]
-        ? h("p", {}, "The stream returns to its former mode. No messages are lost.")
-        : h(
-            "p",
-            {},
-            `Producers go back to ${plural(migration.fromShardCount, "shard")} in every group of `,
-            isolated(group.stream),
-            `; ${migration.toShardCount > migration.fromShardCount ? "the added shards are drained and removed" : "the shards being removed are kept"}. No messages are lost.`,
-          ),
+      h(
+        "p",
+        {},
+        `Producers go back to ${plural(migration.fromShardCount, "shard")} in every group of `,
+        isolated(group.stream),
+        `; ${migration.toShardCount > migration.fromShardCount ? "the added shards are drained and removed" : "the shards being removed are kept"}. No messages are lost.`,
+      ),
       h(
         "p",
         { class: "muted" },

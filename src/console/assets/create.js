@@ -2,7 +2,7 @@
 
 import { h, isolated } from "./dom.js";
 import { adminPath, path, post } from "./api.js";
-import { checkField, Dialog, field, positionField, textField } from "./dialog.js";
+import { Dialog, field, positionField, textField } from "./dialog.js";
 import { auditFields, showWarnings } from "./actions.js";
 
 function nameField(label, properties, hint) {
@@ -38,19 +38,16 @@ export function createStream(context) {
     (id) => h("input", { id, type: "number", min: 1, step: 1, inputmode: "numeric" }),
     "At most this many consumers of a group read at once. Leave empty for the coordinator's default.",
   );
-  const ordered = checkField("Keep the order of each key's messages across resizes");
-  ordered.input.checked = true;
   open(context, {
     title: "Create a stream",
     text: "Producers and consumers can use the stream as soon as it is created.",
-    fields: [stream, name, shards, ordered],
+    fields: [stream, name, shards],
     send: async (audit) => {
       const streamName = stream.input.value.trim();
       const group = { stream: streamName, name: name.input.value.trim() || streamName };
       const response = await post(`streams/${path(group.stream)}`, {
         consumerGroups: [group.name],
         initialShardCount: shards.input.value === "" ? null : Number(shards.input.value),
-        ordered: ordered.input.checked,
         ...audit,
       });
       return { group, response };

@@ -231,7 +231,7 @@ export class GroupPage {
       blockedState ?? this.readState(read),
       read(["actor"]),
       read(["lag"]),
-      summary.ordered ? read(["ordering"]).catch(() => null) : null,
+      read(["ordering"]).catch(() => null),
     ]);
     if (signal.aborted) return;
     observeStoreTime(millis(members.readAt));
@@ -359,7 +359,6 @@ function groupFacts(summary, assignments) {
   const leaseMs = summary.controls?.memberLeaseTtlMs;
   return [
     fact("State", summary.state),
-    fact("Mode", summary.ordered ? "ordered" : "unordered"),
     fact("Assigned", amount(assigned)),
     fact("Version", number(String(summary.metadataVersion), `token ${summary.metadataToken}`)),
     fact(

@@ -61,10 +61,7 @@ export function migrationState(state) {
   return state === "DEPRECATED" ? "COMPLETED" : state;
 }
 
-export const SWITCHES = { ORDERING_ON: "switch to ordered", ORDERING_OFF: "switch to unordered" };
-
 export function migrationTitle({ kind, fromShardCount, toShardCount }) {
-  if (SWITCHES[kind]) return SWITCHES[kind];
   const target = plural(toShardCount, "shard");
   return kind === "REPAIR" ? `repair to ${target}` : `${count(fromShardCount)} → ${target}`;
 }

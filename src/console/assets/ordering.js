@@ -1,9 +1,9 @@
-// Key order across resizes: the shards that a group is waiting for, and the related dialogs.
+// Key order across resizes: the shards that a group is waiting for, and the dialog that ends the wait.
 
 import { h, button, isolated, replace, table } from "./dom.js";
-import { adminPath, path, post } from "./api.js";
+import { adminPath, post } from "./api.js";
 import { count, plural, shards } from "./format.js";
-import { confirmPlan, warnings } from "./actions.js";
+import { confirmPlan } from "./actions.js";
 import { namedChip } from "./map.js";
 
 const MAX_ROWS = 25;
@@ -11,7 +11,6 @@ const WAIT_CAUSES = {
   TOO_MANY_KEYS: "too many keys have older messages",
   TOO_MANY_MESSAGES: "there are too many older messages",
   MESSAGE_WITHOUT_KEY: "an older message has no key",
-  UNORDERED_HISTORY: "some messages are from before the stream became ordered",
   NOT_SCANNED: "the keys of the older messages are not known yet",
 };
 
@@ -83,34 +82,5 @@ export function giveUpOrder({ group, session, onDone }, epoch) {
           : "No older messages are left.",
         hasLaterResize ? " The group may still wait for a later resize." : null,
       ),
-  });
-}
-
-/** Opens the dialog that makes an ordered stream unordered, or the reverse. */
-export function switchMode({ stream, ordered, session, onDone }) {
-  confirmPlan({
-    title: ["Key order of ", isolated(stream)],
-    text: ordered
-      ? "A resize can reorder the messages of a key."
-      : "Each key keeps its order when the shard count changes.",
-    fields: [],
-    action: ordered ? "Make unordered" : "Make ordered",
-    session,
-    onDone,
-    send: async (body) => {
-      const result = await post(`streams/${path(stream)}/scale`, { ...body, ordered: !ordered });
-      return {
-        ...result,
-        rejection: result.refusals?.length ? { message: result.refusals.join("; ") } : null,
-      };
-    },
-    show: (plan) => [
-      h(
-        "p",
-        {},
-        `The stream keeps its ${plural(plan.targetShardCount, "shard")} and becomes ${plan.ordered ? "ordered. Producers cannot be listed, so check that their clients keep key order" : "unordered"}.`,
-      ),
-      warnings(plan),
-    ],
   });
 }

@@ -6,7 +6,6 @@ import { amount, bytes, count, duration, isKnown, plural, rate, shards } from ".
 import { checkField, durationField, textField } from "./dialog.js";
 import { confirmPlan, removeFromRedis } from "./actions.js";
 import { createGroup, createStream } from "./create.js";
-import { switchMode } from "./ordering.js";
 import { canWrite } from "./login.js";
 
 const PAGE_SIZE = 50;
@@ -68,7 +67,6 @@ export class StreamsPage {
             [
               "Stream",
               ...["Messages", "Size", "Published", "Shards"].map((name) => ({ name, class: "right" })),
-              "Mode",
               "Groups",
               "Retention",
               "Actions",
@@ -95,8 +93,8 @@ export class StreamsPage {
   }
 
   row(summary) {
-    const { streamPrefix: stream, ordered, retentionWindowMs: windowMs } = summary;
-    const context = { stream, windowMs, ordered, session: this.session, onDone: () => this.refresh() };
+    const { streamPrefix: stream, retentionWindowMs: windowMs } = summary;
+    const context = { stream, windowMs, session: this.session, onDone: () => this.refresh() };
     const action = (text, open, kind = "") =>
       button(text, () => open(context), { class: `small ${kind}`, "data-key": `${text}-${stream}` });
     return [
@@ -107,7 +105,6 @@ export class StreamsPage {
         : amount(null),
       rate(summary.publishRate),
       count(summary.shardCount),
-      ordered === null ? "unknown" : ordered ? "ordered" : "unordered",
       summary.consumerGroups.map((name, at) => [
         at ? ", " : "",
         h(
@@ -125,7 +122,6 @@ export class StreamsPage {
             { class: "tools" },
             action("Add group", createGroup),
             action("Set retention", setRetention),
-            ordered === null ? null : action("Switch mode", switchMode),
             action("Delete stream", removeStream, "danger-text"),
           )
         : null,

@@ -8,9 +8,8 @@ use rsc_protocol::audit::{AuditEntry, AuditResponse};
 
 use crate::auth::Streams;
 use crate::http::error::ApiError;
-use crate::http::extract::names::{StreamPath, canonical_path};
+use crate::http::extract::names::StreamPath;
 use crate::http::extract::query::{MAX_LIMIT, Query};
-use crate::http::middleware::audit::MAX_TEXT_CHARS;
 use crate::http::middleware::scope::{KEY_COLLISION, streams_of};
 use crate::http::response::json_response;
 use crate::http::state::AppState;
@@ -33,12 +32,8 @@ pub(crate) async fn read(request: HttpRequest, state: Data<AppState>) -> Result<
 /// Keeps the first `limit` entries that are known to concern an allowed stream.
 fn filter(page: &mut AuditResponse, streams: &Streams, limit: usize) {
     let is_allowed = |entry: &AuditEntry| {
-        // Version 0.2.0 stored paths as sent, and its truncation may have shortened a stream's name.
-        let path = canonical_path(&entry.path);
-        let is_name_cut = entry.path.chars().count() == MAX_TEXT_CHARS && path.matches('/').count() == 4;
-        !is_name_cut
-            && path.starts_with("/coord/v1/streams/")
-            && StreamPath::parse(&path).is_ok_and(|path| streams.allows(&path.0))
+        entry.path.starts_with("/coord/v1/streams/")
+            && StreamPath::parse(&entry.path).is_ok_and(|path| streams.allows(&path.0))
     };
     page.entries.retain(|row| row.entry.as_ref().is_some_and(is_allowed));
     if page.entries.len() > limit {

@@ -27,7 +27,7 @@ pub(crate) async fn compatibility(state: Data<AppState>) -> HttpResponse {
     let body = Compatibility {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         protocol_versions: vec![rsc_protocol::PROTOCOL_VERSION],
-        schema_version: rsc_protocol::ORDERED_SCHEMA_VERSION,
+        schema_version: rsc_protocol::SCHEMA_VERSION,
         layout_version: rsc_protocol::LATEST_STORAGE_FORMAT,
         hash: rsc_protocol::routing::SHARD_HASH.to_owned(),
         long_polling: true,

@@ -43,12 +43,9 @@ fn respond(request: &HttpRequest, routing: &ProducerRouting) -> HttpResponse {
 /// Builds an ETag from the values that, together with the path, determine the body.
 fn entity_tag(routing: &ProducerRouting) -> EntityTag {
     let token = utf8_percent_encode(&routing.metadata_token, NON_ALPHANUMERIC);
-    let layout = match routing.layout {
-        Some(layout) => format!("-{}-{}", layout.epoch, routing.fenced),
-        None => String::new(),
-    };
+    let layout = format!("{}-{}", routing.layout.epoch, routing.fenced);
     EntityTag::new_strong(format!(
-        "{}-{}-{}-{token}{layout}",
+        "{}-{}-{}-{token}-{layout}",
         routing.metadata_version, routing.shard_count, routing.routing_cache_ttl_ms
     ))
 }

@@ -55,7 +55,7 @@ async fn scale(
     })
 }
 
-/// A stream's shard count before and after a resize, and its mode if that changes.
+/// A stream's shard count before and after a resize.
 struct AuditedStates {
     original: Value,
     resized: Value,
@@ -63,12 +63,8 @@ struct AuditedStates {
 
 impl AuditedStates {
     fn of(migration: &MigrationResponse) -> Self {
-        let mut original = json!({"shardCount": migration.from_shard_count});
-        let mut resized = json!({"shardCount": migration.to_shard_count});
-        if let Some(ordered) = migration.kind.ordered() {
-            original["ordered"] = json!(!ordered);
-            resized["ordered"] = json!(ordered);
-        }
+        let original = json!({"shardCount": migration.from_shard_count});
+        let resized = json!({"shardCount": migration.to_shard_count});
         AuditedStates { original, resized }
     }
 }

@@ -19,7 +19,7 @@ use crate::http::state::AppState;
 use crate::services::audit::AuditLog;
 
 /// Client-supplied text is truncated to this length.
-pub(crate) const MAX_TEXT_CHARS: usize = 1_024;
+const MAX_TEXT_CHARS: usize = 1_024;
 /// Holds three names of the maximum length with every byte encoded, so no valid path is truncated.
 const MAX_PATH_CHARS: usize = 5_000;
 

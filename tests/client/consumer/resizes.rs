@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use rsc_client::consumer::{self, BoxError, FailureMode};
 use rsc_client::producer::{Message, Producer};
 use rsc_protocol::hash::shard_of;
+use rsc_protocol::keys::Keys;
 use rsc_protocol::{FencingToken, GroupKey};
 use rsc_testkit::{Daemon, DaemonBuilder, Proxy, RedisServer, Stream, group_path, wait_until};
 use serde_json::json;
@@ -96,20 +97,6 @@ async fn stops_waiting_with_a_deleted_message() {
     redis.exec(&["XADD", "orders:0", "*", "number", "1"]);
     redis.exec(&["XDEL", "orders:0", "9000000000000-0"]);
     expect_in_key_order(&log, 2).await;
-}
-
-#[tokio::test]
-async fn rollback_of_a_switch_to_unordered_keeps_the_order_of_the_backlog() {
-    let (redis, daemon, stream, log) = setup_with(2, short_routing).await;
-    publish(&daemon, &redis, 0..400).await;
-    stream.scale(5).await;
-    publish(&daemon, &redis, 400..500).await;
-    stream.settle_at(5).await;
-    let switch = json!({ "ordered": false, "deprecatedAfter": "2100-01-01T00:00:00Z" });
-    stream.roll_back(&stream.scale_with(5, &switch).await.resharding_id).await;
-    let _consumer =
-        consumer_builder(&daemon, &redis, &log, "a").start(recording_handler(&log)).await.unwrap();
-    expect_in_key_order(&log, 500).await;
 }
 
 #[tokio::test]
@@ -271,45 +258,53 @@ async fn producer_that_outlives_its_stream_follows_the_new_shard_count() {
 /// The key's first message is in a removed shard, its second is from before the switch and its third
 /// from after it. One group is created before the switch and one after it.
 #[tokio::test]
-async fn shard_removed_before_the_switch_to_ordered_is_read_first() {
+async fn adopted_stream_keeps_key_order_through_its_scale_in_and_the_next_resize() {
     let redis = RedisServer::start();
-    let daemon = short_lease(short_routing(Daemon::redis(&redis))).start();
-    let api = daemon.api();
-    let body =
-        json!({ "initialShardCount": 3, "ordered": false, "consumerGroups": ["g"], "requestedBy": "test" });
-    api.post("/coord/v1/streams/orders", &body).await.success();
-    let group = |name| GroupKey::new("orders", name).unwrap();
-    let stream = Stream { api: api.clone(), prefix: "orders".to_owned(), groups: vec![group("g")] };
-    redis.exec(&["XADD", "orders:2", "*", "rsc-key", moving_key(), "number", "0"]);
-    redis.exec(&["XGROUP", "SETID", "orders:2", "g", "$"]);
-    resize(&stream, 1).await;
-    // Another application takes the name of the other removed shard.
-    redis.exec(&["SET", "orders:1", "foreign"]);
-    publish_moving_key(&start_producer(&daemon, &redis).await, 1).await;
-    api.create_group(&group("before"), 1).await;
-    stream.scale_with(1, &json!({ "ordered": true })).await;
-    stream.settle_at(1).await;
-    let has_switched = async || api.group(&group("before")).await.active_migration.is_none();
-    wait_until("the switch has finished", has_switched).await;
-    publish_moving_key(&start_producer(&daemon, &redis).await, 2).await;
-    api.create_group(&group("after"), 1).await;
-
-    for name in ["before", "after"] {
-        let log = EventLog::default();
-        let gate = Arc::new(Semaphore::new(0));
-        let builder = consumer_builder(&daemon, &redis, &log, "a").group(name).concurrency(4);
-        let consumer = builder.start(gated_handler(&log, &gate)).await.unwrap();
-        log.wait_for_messages(1).await;
-        wait_until("the newer messages were read", async || {
-            let pending: Vec<redis::Value> = redis.query(&["XPENDING", "orders:0", name, "-", "+", "1"]);
-            !pending.is_empty()
-        })
-        .await;
-        wait_for_heartbeats(&consumer, 1).await;
-        assert_eq!(log.numbers(), [0], "group {name}");
-        gate.add_permits(3);
-        log.wait_for_messages(3).await;
-        assert_eq!(log.numbers(), [0, 1, 2], "group {name}");
-        consumer.stop().await;
+    // The other implementation has activated the scale-in only in `g`. No shard has a fence.
+    let groups = [("g", 1, "DRAINING"), ("h", 3, "PREPARING")]
+        .map(|(name, shard_count, state)| write_foreign_scale_in(&redis, name, shard_count, state));
+    for number in 0..100 {
+        let key = (number % KEYS).to_string();
+        let shard = format!("orders:{}", shard_of(key.as_bytes(), 3).unwrap());
+        redis.exec(&["XADD", &shard, "*", "number", &number.to_string()]);
     }
+    let daemon = short_routing(Daemon::redis(&redis)).start();
+    let stream = Stream { api: daemon.api(), prefix: "orders".to_owned(), groups: groups.to_vec() };
+    let has_activated = async || stream.api.group(&groups[1]).await.shard_count == 1;
+    wait_until("the other group follows", has_activated).await;
+    publish(&daemon, &redis, 100..200).await;
+
+    let logs = [EventLog::default(), EventLog::default()];
+    let mut consumers = Vec::new();
+    for (name, log) in ["g", "h"].into_iter().zip(&logs) {
+        let builder = consumer_builder(&daemon, &redis, log, "a").group(name).concurrency(4);
+        consumers.push(builder.start(recording_handler(log)).await.unwrap());
+    }
+    stream.settle_at(1).await;
+    publish(&daemon, &redis, 200..300).await;
+    stream.scale(4).await;
+    publish(&daemon, &redis, 300..400).await;
+    stream.settle_at(4).await;
+    for log in &logs {
+        expect_in_key_order(log, 400).await;
+    }
+}
+
+/// Stores a group of another implementation, which is resizing `orders` from three shards to one.
+fn write_foreign_scale_in(redis: &RedisServer, name: &str, shard_count: u32, state: &str) -> GroupKey {
+    let group = GroupKey::new("orders", name).unwrap();
+    let at = "2020-01-01T00:00:00Z";
+    let snapshot = json!({
+        "streamPrefix": "orders", "consumerGroup": name, "schemaVersion": 1, "storeRevision": 7,
+        "groupEpoch": 3, "metadataVersion": 9, "assignmentEpoch": 3, "shardCount": shard_count,
+        "migrations": {"m": {"fromShardCount": 3, "toShardCount": 1, "state": state, "createdAt": at}},
+        "activeReshardingId": "m", "createdAt": at, "updatedAt": at, "maxRoutingCacheTtlMs": 1_000,
+    });
+    let key = Keys::default().metadata(&group);
+    redis.exec(&["HSET", &key, "aggregate", &snapshot.to_string(), "revision", "7", "schemaVersion", "1"]);
+    redis.exec(&["SADD", &Keys::default().groups(), &key]);
+    for shard in 0..3 {
+        redis.exec(&["XGROUP", "CREATE", &format!("orders:{shard}"), name, "0", "MKSTREAM"]);
+    }
+    group
 }

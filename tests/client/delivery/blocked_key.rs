@@ -63,7 +63,7 @@ async fn other_keys_finish_on_a_cluster() {
     let mut keys: Vec<String> = (0..OTHER_KEYS).map(|key| key.to_string()).collect();
     keys.push(blocked_key.clone());
     let failing = [&ARGUMENTS[..], &["--fail-key", &blocked_key]].concat();
-    let mut deployment = Deployment::start_on(redis, true, 1, SHARD_COUNTS[0], timing, &failing).await;
+    let mut deployment = Deployment::start_on(redis, 1, SHARD_COUNTS[0], timing, &failing).await;
     deployment.consumers.start();
     deployment.consumers.start();
 

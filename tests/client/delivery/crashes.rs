@@ -94,7 +94,7 @@ fn timing(daemon: DaemonBuilder) -> DaemonBuilder {
 }
 
 async fn run(redis: Servers, plan: &Plan) {
-    let mut deployment = Deployment::start_on(redis, true, 2, 4, plan.configure, plan.arguments).await;
+    let mut deployment = Deployment::start_on(redis, 2, 4, plan.configure, plan.arguments).await;
     if let Some(interpreter) = &plan.python {
         deployment.consumers.mix_in_python(interpreter.into());
     }
@@ -253,11 +253,11 @@ async fn node_applications_behind_sidecars_keep_key_order_and_lose_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn order_check_fails_if_unordered_stream_is_resized() {
+async fn order_check_fails_if_key_order_is_given_up() {
     const BACKLOG: usize = 200;
     let timing = |daemon| timing(daemon).long_lease();
     let arguments = ["--handler-delay", "20ms"];
-    let mut deployment = Deployment::start_on(Servers::single(), false, 1, 1, timing, &arguments).await;
+    let mut deployment = Deployment::start(1, 1, timing, &arguments).await;
     let producer = deployment.producer().start().await.unwrap();
     let publish = async |sequence: usize| {
         producer.publish("key", [("sequence", sequence.to_string())]).await.unwrap().shard
@@ -270,6 +270,8 @@ async fn order_check_fails_if_unordered_stream_is_resized() {
     deployment.stream.settle_at(6).await;
     wait_until("the producer has the new routing", async || producer.health().shard_count == Some(6)).await;
     assert_ne!(publish(BACKLOG).await, 0);
+    let request = serde_json::json!({"requestedBy": "test", "reason": "test"});
+    deployment.stream.api.post("/coord/v1/streams/orders/groups/g/give-up-order", &request).await.success();
     deployment.consumers.start();
     deployment.wait_until_caught_up().await;
     let published = Published { statuses: vec![Status::Confirmed; BACKLOG + 1], ..Published::default() };

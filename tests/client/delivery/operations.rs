@@ -23,7 +23,7 @@ fn timing(daemon: DaemonBuilder) -> DaemonBuilder {
 async fn run(redis: Servers, coordinators: usize, rounds: u64) {
     let seed = seed();
     let operations: Operations = std::env::var("WITHOUT").unwrap_or_default().parse().unwrap();
-    let deployment = Deployment::start_on(redis, true, coordinators, 4, timing, &[]).await;
+    let deployment = Deployment::start_on(redis, coordinators, 4, timing, &[]).await;
     let mut operator = Operator::start(deployment, &operations, seed).await;
     for round in 0..rounds {
         for step in draw_round(seed.wrapping_add(round), &operations) {

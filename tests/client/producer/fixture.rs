@@ -26,17 +26,17 @@ pub(super) fn start_redis() -> RedisServer {
 }
 
 /// Returns a builder whose coordinator dies after one routing response. The layout is not yet
-/// `fenced`, and an unordered stream has one shard.
-pub(super) async fn builder(redis: &RedisServer, layout: Option<ShardLayout>) -> ProducerBuilder {
+/// `fenced`.
+pub(super) async fn builder(redis: &RedisServer, layout: ShardLayout) -> ProducerBuilder {
     builder_with_ttl(redis, layout, Duration::from_secs(3_600)).await
 }
 
 pub(super) async fn builder_with_ttl(
     redis: &RedisServer,
-    layout: Option<ShardLayout>,
+    layout: ShardLayout,
     ttl: Duration,
 ) -> ProducerBuilder {
-    let (group, count) = (GroupKey::new("orders", "g").unwrap(), layout.map_or(1, |it| it.shard_count));
+    let (group, count) = (GroupKey::new("orders", "g").unwrap(), layout.shard_count);
     let routing =
         ProducerRouting::new(&group, count, MetadataVersion(1), "a", ttl.as_millis().try_into().unwrap());
     let body = serde_json::to_string(&ProducerRouting { layout, ..routing }).unwrap();
@@ -52,7 +52,7 @@ pub(super) async fn builder_with_ttl(
     builder.command_timeout(DEADLINE).publish_timeout(DEADLINE)
 }
 
-pub(super) async fn start(redis: &RedisServer, layout: Option<ShardLayout>) -> Producer {
+pub(super) async fn start(redis: &RedisServer, layout: ShardLayout) -> Producer {
     builder(redis, layout).await.start().await.unwrap()
 }
 

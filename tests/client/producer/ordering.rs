@@ -22,7 +22,7 @@ async fn stale_producer_keeps_order_without_coordinator_at_each_step() {
     let keys: Vec<String> = (0..24).map(|key| format!("key-{key}")).collect();
     for raised in [&[][..], &[0], &[1], &[0, 1, 2]] {
         let redis = start_redis();
-        let (stale, current) = (start(&redis, Some(OLD)).await, start(&redis, Some(NEW)).await);
+        let (stale, current) = (start(&redis, OLD).await, start(&redis, NEW).await);
         let publish_all = async |producer: &Producer, keys: &[String], numbers: std::ops::Range<u64>| {
             let calls = numbers.flat_map(|number| keys.iter().map(move |key| publish(producer, key, number)));
             join_all(calls).await.into_iter().for_each(|outcome| drop(outcome.unwrap()));
@@ -63,33 +63,30 @@ async fn stale_producer_keeps_order_without_coordinator_at_each_step() {
 
 #[tokio::test]
 async fn batches_concurrent_calls_in_submission_order() {
-    for layout in [None, Some(SINGLE)] {
-        let redis = start_redis();
-        let producer = start(&redis, layout).await;
-        publish(&producer, "key", 0).await.unwrap();
-        // The script has to be loaded again, as after a restart.
-        redis.exec(&["SCRIPT", "FLUSH"]);
-        redis.exec(&["CONFIG", "RESETSTAT"]);
-        redis.pause();
-        let clones = [producer.clone(), producer];
-        let mut calls: Vec<_> =
-            (1..=500).map(|n| publish(&clones[n as usize % 2], "key", n).boxed()).collect();
-        calls.iter_mut().for_each(|call| assert!(call.now_or_never().is_none()));
-        redis.resume();
-        let ids: Vec<String> = join_all(calls).await.into_iter().map(|outcome| outcome.unwrap().id).collect();
-        assert!(numbers(&redis).into_iter().eq(0..=500));
-        let range: StreamRangeReply = redis.query(&["XRANGE", "orders:0", "-", "+"]);
-        assert!(range.ids.iter().skip(1).map(|entry| &entry.id).eq(&ids), "each call gets its own ID");
-        let (by_hash, by_source) = (redis.call_count("evalsha"), redis.call_count("eval"));
-        assert!((1..=3).contains(&by_hash) && by_source == 1, "{by_hash} {by_source}");
-    }
+    let redis = start_redis();
+    let producer = start(&redis, SINGLE).await;
+    publish(&producer, "key", 0).await.unwrap();
+    // The script has to be loaded again, as after a restart.
+    redis.exec(&["SCRIPT", "FLUSH"]);
+    redis.exec(&["CONFIG", "RESETSTAT"]);
+    redis.pause();
+    let clones = [producer.clone(), producer];
+    let mut calls: Vec<_> = (1..=500).map(|n| publish(&clones[n as usize % 2], "key", n).boxed()).collect();
+    calls.iter_mut().for_each(|call| assert!(call.now_or_never().is_none()));
+    redis.resume();
+    let ids: Vec<String> = join_all(calls).await.into_iter().map(|outcome| outcome.unwrap().id).collect();
+    assert!(numbers(&redis).into_iter().eq(0..=500));
+    let range: StreamRangeReply = redis.query(&["XRANGE", "orders:0", "-", "+"]);
+    assert!(range.ids.iter().skip(1).map(|entry| &entry.id).eq(&ids), "each call gets its own ID");
+    let (by_hash, by_source) = (redis.call_count("evalsha"), redis.call_count("eval"));
+    assert!((1..=3).contains(&by_hash) && by_source == 1, "{by_hash} {by_source}");
 }
 
 #[tokio::test]
 async fn close_waits_for_a_resend_and_skips_cancelled_messages() {
     let redis = start_redis();
     let proxy = Proxy::start(redis.port());
-    let producer = builder(&redis, Some(SINGLE)).await.redis(proxy.redis_url()).start().await.unwrap();
+    let producer = builder(&redis, SINGLE).await.redis(proxy.redis_url()).start().await.unwrap();
     publish(&producer, "key", 0).await.unwrap();
     redis.pause();
     proxy.disconnect_on_next_reply();
@@ -111,7 +108,7 @@ async fn close_waits_for_a_resend_and_skips_cancelled_messages() {
 async fn bad_message_does_not_fail_its_neighbours() {
     let redis = start_redis();
     let wide = |number, fields| (1..fields).fold(message(number), |message, _| message.field("f", "v"));
-    let producer = builder(&redis, Some(SINGLE)).await.max_len(100).start().await.unwrap();
+    let producer = builder(&redis, SINGLE).await.max_len(100).start().await.unwrap();
     let messages = vec![message(0), wide(1, 3_901), message(2).field(envelope::EPOCH, "1"), wide(3, 3_900)];
     let outcomes = producer.publish_batch(messages).await;
     assert!(
@@ -127,8 +124,6 @@ async fn bad_message_does_not_fail_its_neighbours() {
         "{outcomes:?}"
     );
     assert_eq!(numbers(&redis), [0, 3]);
-    // An unordered stream takes such a message with a plain `XADD`.
-    start(&redis, None).await.publish_batch(vec![wide(4, 5_000)]).await.remove(0).unwrap();
 }
 
 #[tokio::test]
@@ -138,7 +133,7 @@ async fn reports_which_messages_a_failed_script_wrote() {
     assert_eq!((status.as_str(), ids.len()), ("ERROR", 1));
     // Only two more IDs exist.
     redis.exec(&["XADD", "orders:0", &format!("{}-{}", u64::MAX, u64::MAX - 2), "number", "0"]);
-    let outcomes = start(&redis, Some(SINGLE)).await.publish_batch((1..=4).map(message).collect()).await;
+    let outcomes = start(&redis, SINGLE).await.publish_batch((1..=4).map(message).collect()).await;
     assert!(
         matches!(
             outcomes[..],
@@ -152,7 +147,7 @@ async fn reports_which_messages_a_failed_script_wrote() {
 #[tokio::test]
 async fn explains_damaged_fence() {
     let redis = start_redis();
-    let producer = start(&redis, Some(SINGLE)).await;
+    let producer = start(&redis, SINGLE).await;
     for damage in [
         &["SET", FENCE, "x"][..],
         &["HSET", FENCE, "epoch", "99"],
@@ -170,52 +165,49 @@ async fn explains_damaged_fence() {
 }
 
 #[tokio::test]
-async fn only_ordered_streams_need_script_permissions() {
+async fn names_missing_script_permissions() {
     let redis = start_redis();
     let url = format!("redis://app:pw@127.0.0.1:{}", redis.port());
     let needed = ["+xadd", "+evalsha", "+eval", "+type", "+hmget", "+hset"];
-    let attempt = async |layout, permissions: &[&str]| {
+    let attempt = async |permissions: &[&str]| {
         redis.exec(&[&["ACL", "SETUSER", "app", "reset", "on", ">pw", "~orders:*"], permissions].concat());
         redis.exec(&["SCRIPT", "FLUSH"]);
         redis.exec(&["DEL", FENCE]);
-        let producer = builder(&redis, layout).await.redis(&url).start().await.unwrap();
+        let producer = builder(&redis, SINGLE).await.redis(&url).start().await.unwrap();
         publish(&producer, "key", 0).await
     };
     for missing in needed {
         let permissions: Vec<&str> = needed.into_iter().filter(|name| *name != missing).collect();
-        let error = attempt(Some(SINGLE), &permissions).await.unwrap_err();
+        let error = attempt(&permissions).await.unwrap_err();
         assert!(
             error.to_string().contains("needs +evalsha") && !error.may_be_published(),
             "{missing}: {error}"
         );
     }
-    attempt(Some(SINGLE), &needed).await.unwrap();
-    attempt(None, &["+xadd"]).await.unwrap();
-    assert_eq!(numbers(&redis).len(), 2);
+    attempt(&needed).await.unwrap();
+    assert_eq!(numbers(&redis).len(), 1);
 }
 
 #[tokio::test]
-async fn reports_full_shard_and_full_memory_on_both_kinds_of_stream() {
-    for layout in [None, Some(SINGLE)] {
-        let redis = start_redis();
-        let producer = builder(&redis, layout).await.capacity(2).start().await.unwrap();
-        let outcomes = producer.publish_batch((0..3).map(message).collect()).await;
-        assert!(
-            matches!(outcomes[..], [Ok(_), Ok(_), Err(PublishError::StreamFull { length: 2, .. })]),
-            "{outcomes:?}"
-        );
-        redis.exec(&["CONFIG", "SET", "maxmemory", "1"]);
-        let error = publish(&start(&redis, layout).await, "key", 3).await.unwrap_err();
-        assert!(matches!(error, PublishError::OutOfMemory { .. }), "{error}");
-        let epoch = layout.map(|layout| layout.epoch);
-        assert_eq!(stored(&redis, 0), [0, 1].map(|number| ("key".to_owned(), epoch, number)));
-    }
+async fn reports_full_shard_and_full_memory() {
+    let redis = start_redis();
+    let producer = builder(&redis, SINGLE).await.capacity(2).start().await.unwrap();
+    let outcomes = producer.publish_batch((0..3).map(message).collect()).await;
+    assert!(
+        matches!(outcomes[..], [Ok(_), Ok(_), Err(PublishError::StreamFull { length: 2, .. })]),
+        "{outcomes:?}"
+    );
+    redis.exec(&["CONFIG", "SET", "maxmemory", "1"]);
+    let error = publish(&start(&redis, SINGLE).await, "key", 3).await.unwrap_err();
+    assert!(matches!(error, PublishError::OutOfMemory { .. }), "{error}");
+    let epoch = Some(SINGLE.epoch);
+    assert_eq!(stored(&redis, 0), [0, 1].map(|number| ("key".to_owned(), epoch, number)));
 }
 
 #[tokio::test]
 async fn message_that_timed_out_is_not_sent_later() {
     let redis = start_redis();
-    let builder = builder(&redis, Some(SINGLE)).await;
+    let builder = builder(&redis, SINGLE).await;
     let producer = builder.publish_timeout(Duration::from_millis(500)).start().await.unwrap();
     redis.exec(&["REPLICAOF", "127.0.0.1", "1"]);
     let error = publish(&producer, "key", 0).await.unwrap_err();

@@ -21,7 +21,7 @@ struct Fixture {
 type Outcomes = Vec<Result<Published, PublishError>>;
 
 impl Fixture {
-    async fn new(layout: Option<ShardLayout>, configure: fn(ProducerBuilder) -> ProducerBuilder) -> Self {
+    async fn new(layout: ShardLayout, configure: fn(ProducerBuilder) -> ProducerBuilder) -> Self {
         let redis = start_redis();
         let builder = configure(builder(&redis, layout).await);
         Self::start(redis, builder).await
@@ -64,20 +64,18 @@ fn user(redis: &RedisServer, commands: &str) -> String {
 
 #[tokio::test]
 async fn lost_reply_is_replaced_by_the_stored_one() {
-    for layout in [None, Some(SINGLE)] {
-        let fixture = Fixture::new(layout, |builder| builder).await;
-        let outcomes = fixture.publish_and_lose_reply(async || ()).await;
-        let entries: Vec<(String, Vec<String>)> = fixture.redis.query(&["XRANGE", "orders:0", "-", "+"]);
-        let ids = outcomes.into_iter().map(|outcome| outcome.unwrap().id);
-        assert!(entries.into_iter().skip(1).map(|(id, _)| id).eq(ids));
-        let [receipt] = &fixture.receipts()[..] else { panic!("{:?}", fixture.receipts()) };
-        assert!(fixture.redis.query::<i64>(&["PTTL", receipt]) > 0);
-    }
+    let fixture = Fixture::new(SINGLE, |builder| builder).await;
+    let outcomes = fixture.publish_and_lose_reply(async || ()).await;
+    let entries: Vec<(String, Vec<String>)> = fixture.redis.query(&["XRANGE", "orders:0", "-", "+"]);
+    let ids = outcomes.into_iter().map(|outcome| outcome.unwrap().id);
+    assert!(entries.into_iter().skip(1).map(|(id, _)| id).eq(ids));
+    let [receipt] = &fixture.receipts()[..] else { panic!("{:?}", fixture.receipts()) };
+    assert!(fixture.redis.query::<i64>(&["PTTL", receipt]) > 0);
 }
 
 #[tokio::test]
 async fn promoted_replica_has_the_lost_reply() {
-    let fixture = Fixture::new(Some(SINGLE), |builder| builder).await;
+    let fixture = Fixture::new(SINGLE, |builder| builder).await;
     let master = &fixture.redis;
     let replica = RedisServer::start();
     master.exec(&["CONFIG", "SET", "repl-diskless-sync-delay", "0"]);
@@ -98,7 +96,7 @@ async fn promoted_replica_has_the_lost_reply() {
 
 #[tokio::test]
 async fn old_message_does_not_shorten_the_recovery_of_its_batch() {
-    let fixture = Fixture::new(Some(SINGLE), |builder| {
+    let fixture = Fixture::new(SINGLE, |builder| {
         builder.publish_timeout(Duration::from_secs(4)).command_timeout(Duration::from_millis(500))
     })
     .await;
@@ -135,7 +133,7 @@ async fn old_message_does_not_shorten_the_recovery_of_its_batch() {
 /// Rule 1. Otherwise the fence would reject the resend, and the batch would be written again.
 #[tokio::test]
 async fn resize_before_the_resend_does_not_repeat_the_batch() {
-    let fixture = Fixture::new(Some(OLD), |builder| builder).await;
+    let fixture = Fixture::new(OLD, |builder| builder).await;
     let resize = async || (0..3).for_each(|shard| drop(run_script(&fixture.redis, shard, NEW, "")));
     let outcomes = fixture.publish_and_lose_reply(resize).await;
     assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
@@ -144,7 +142,7 @@ async fn resize_before_the_resend_does_not_repeat_the_batch() {
 
 #[tokio::test]
 async fn receipt_outlives_a_deleted_shard() {
-    let fixture = Fixture::new(Some(SINGLE), |builder| builder).await;
+    let fixture = Fixture::new(SINGLE, |builder| builder).await;
     let delete = async || fixture.redis.exec(&["DEL", "orders:0", "orders:fence:{orders:0}"]);
     let outcomes = fixture.publish_and_lose_reply(delete).await;
     assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
@@ -153,7 +151,7 @@ async fn receipt_outlives_a_deleted_shard() {
 
 #[tokio::test]
 async fn partly_written_batch_keeps_its_outcomes() {
-    let fixture = Fixture::new(None, |builder| builder.capacity(3)).await;
+    let fixture = Fixture::new(SINGLE, |builder| builder.capacity(3)).await;
     let make_room = async || fixture.redis.exec(&["XTRIM", "orders:0", "MAXLEN", "2"]);
     let outcomes = fixture.publish_and_lose_reply(make_room).await;
     assert!(matches!(outcomes[..], [Ok(_), Ok(_), Err(PublishError::StreamFull { .. })]), "{outcomes:?}");
@@ -163,7 +161,7 @@ async fn partly_written_batch_keeps_its_outcomes() {
 /// Rule 2.
 #[tokio::test]
 async fn late_request_writes_nothing() {
-    let fixture = Fixture::new(Some(SINGLE), |builder| builder.command_timeout(Duration::from_secs(1))).await;
+    let fixture = Fixture::new(SINGLE, |builder| builder.command_timeout(Duration::from_secs(1))).await;
     let late = fixture.proxy.delay_next("number");
     for number in [1, 2] {
         publish(&fixture.producer, "key", number).await.unwrap();
@@ -179,7 +177,7 @@ async fn late_request_writes_nothing() {
 async fn missing_permission_fails_before_any_message() {
     let redis = start_redis();
     let url = user(&redis, "+@all");
-    let producer = builder(&redis, Some(SINGLE)).await.redis(url).start().await.unwrap();
+    let producer = builder(&redis, SINGLE).await.redis(url).start().await.unwrap();
     publish(&producer, "key", 0).await.unwrap();
     user(&redis, "-set");
     redis.exec(&["CONFIG", "RESETSTAT"]);
@@ -191,7 +189,7 @@ async fn missing_permission_fails_before_any_message() {
 /// Rule 4. `LOADING` and the like say nothing about the first call.
 #[tokio::test]
 async fn error_reply_to_a_resend_is_no_answer() {
-    let fixture = Fixture::new(Some(SINGLE), |builder| builder).await;
+    let fixture = Fixture::new(SINGLE, |builder| builder).await;
     let deny = async || fixture.redis.exec(&["ACL", "SETUSER", "default", "-evalsha"]);
     let allow = async {
         let denials = || fixture.redis.query::<Vec<redis::Value>>(&["ACL", "LOG"]);
@@ -205,7 +203,7 @@ async fn error_reply_to_a_resend_is_no_answer() {
 
 #[tokio::test]
 async fn evicted_receipt_gives_an_unknown_outcome_and_no_duplicate() {
-    let fixture = Fixture::new(Some(SINGLE), |builder| builder).await;
+    let fixture = Fixture::new(SINGLE, |builder| builder).await;
     let evict = async || fixture.redis.exec(&["DEL", &fixture.receipts()[0]]);
     let outcomes = fixture.publish_and_lose_reply(evict).await;
     assert!(outcomes.iter().all(|it| it.as_ref().is_err_and(PublishError::may_be_published)), "{outcomes:?}");
@@ -220,7 +218,7 @@ async fn evicted_receipt_gives_an_unknown_outcome_and_no_duplicate() {
 async fn outcome_is_known_after_the_routing_has_expired() {
     for is_written in [true, false] {
         let redis = start_redis();
-        let builder = builder_with_ttl(&redis, Some(SINGLE), Duration::from_secs(2)).await;
+        let builder = builder_with_ttl(&redis, SINGLE, Duration::from_secs(2)).await;
         let fixture = Fixture::start(redis, builder).await;
         let expiry = async || {
             wait_until("the routing expires", async || fixture.producer.health().valid_for.is_zero()).await;
@@ -245,7 +243,7 @@ async fn outcome_is_known_after_the_routing_has_expired() {
 async fn message_that_redis_cannot_take_fails_alone() {
     let redis = start_redis();
     redis.exec(&["CONFIG", "SET", "client-query-buffer-limit", "1mb"]);
-    let producer = builder(&redis, Some(SINGLE)).await.start().await.unwrap();
+    let producer = builder(&redis, SINGLE).await.start().await.unwrap();
     let outcomes =
         producer.publish_batch(vec![message(0).field("large", vec![0; 4 << 20]), message(1)]).await;
     assert!(matches!(&outcomes[..], [Err(error), Ok(_)] if !error.may_be_published()), "{outcomes:?}");
@@ -254,27 +252,25 @@ async fn message_that_redis_cannot_take_fails_alone() {
 
 #[tokio::test]
 async fn each_producer_has_a_receipt_that_its_clones_share() {
-    let fixture = Fixture::new(Some(SINGLE), |builder| builder).await;
+    let fixture = Fixture::new(SINGLE, |builder| builder).await;
     publish(&fixture.producer.clone(), "key", 1).await.unwrap();
-    let other = builder(&fixture.redis, Some(SINGLE)).await.start().await.unwrap();
+    let other = builder(&fixture.redis, SINGLE).await.start().await.unwrap();
     publish(&other, "key", 2).await.unwrap();
     assert_eq!((numbers(&fixture.redis), fixture.receipts().len()), (vec![0, 1, 2], 2));
 }
 
 #[tokio::test]
 async fn user_without_the_permissions_publishes_once_without_a_receipt() {
-    for (layout, commands) in [(None, "+xadd"), (Some(SINGLE), "+xadd +evalsha +eval +type +hmget +hset")] {
-        let redis = start_redis();
-        user(&redis, commands);
-        let proxy = Proxy::start(redis.port());
-        let url = format!("redis://app:pw@127.0.0.1:{}", proxy.port());
-        let producer = builder(&redis, layout).await.redis(url).start().await.unwrap();
-        publish(&producer, "key", 0).await.unwrap();
-        let fixture = Fixture { redis, proxy, producer };
-        let outcomes = fixture.publish_and_lose_reply(async || ()).await;
-        assert!(matches!(outcomes[0], Err(PublishError::Indeterminate { .. })), "{outcomes:?}");
-        assert_eq!((numbers(&fixture.redis), fixture.receipts().len()), (vec![0, 1, 2, 3], 0));
-    }
+    let redis = start_redis();
+    user(&redis, "+xadd +evalsha +eval +type +hmget +hset");
+    let proxy = Proxy::start(redis.port());
+    let url = format!("redis://app:pw@127.0.0.1:{}", proxy.port());
+    let producer = builder(&redis, SINGLE).await.redis(url).start().await.unwrap();
+    publish(&producer, "key", 0).await.unwrap();
+    let fixture = Fixture { redis, proxy, producer };
+    let outcomes = fixture.publish_and_lose_reply(async || ()).await;
+    assert!(matches!(outcomes[0], Err(PublishError::Indeterminate { .. })), "{outcomes:?}");
+    assert_eq!((numbers(&fixture.redis), fixture.receipts().len()), (vec![0, 1, 2, 3], 0));
 }
 
 #[tokio::test]
@@ -286,7 +282,7 @@ async fn shipped_user_has_receipts() {
     let url = user(&redis, rules.trim_end());
     // Redis 6.2 has no selectors, and cannot load the file.
     if redis.try_query::<()>(&["ACL", "SETUSER", "app", selector]).is_ok() {
-        let producer = builder(&redis, Some(SINGLE)).await.redis(url).start().await.unwrap();
+        let producer = builder(&redis, SINGLE).await.redis(url).start().await.unwrap();
         publish(&producer, "key", 0).await.unwrap();
         assert!(redis.query::<Vec<redis::Value>>(&["ACL", "LOG"]).is_empty());
     }

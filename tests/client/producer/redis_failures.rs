@@ -340,12 +340,10 @@ async fn follows_slot_migration() {
     let daemon = Daemon::builder(&["--redis-mode", "cluster"])
         .set("redis", "urls", &cluster.urls()[..2].join(","))
         .start();
-    for (stream, ordered, has_fence) in
-        [("plain", false, false), ("orders", true, true), ("lost", true, false)]
-    {
-        let body = json!({"initialShardCount": 6, "requestedBy": "test", "ordered": ordered});
+    for (stream, has_fence) in [("orders", true), ("lost", false)] {
+        let body = json!({"initialShardCount": 6, "requestedBy": "test"});
         daemon.api().post(&format!("/coord/v1/streams/{stream}"), &body).await.success();
-        publish_during_slot_migration(&cluster, &daemon, stream, ordered, has_fence).await;
+        publish_during_slot_migration(&cluster, &daemon, stream, has_fence).await;
     }
 }
 
@@ -353,7 +351,6 @@ async fn publish_during_slot_migration(
     cluster: &RedisCluster,
     daemon: &Daemon,
     stream: &str,
-    ordered: bool,
     has_fence: bool,
 ) {
     let settings = ConnectionSettings {
@@ -401,7 +398,7 @@ async fn publish_during_slot_migration(
         for node in [from, to] {
             cluster.command::<()>(node, &["CONFIG", "RESETSTAT"]);
         }
-        if ordered && !has_fence {
+        if !has_fence {
             cluster.command::<u64>(from, &["DEL", &fence]);
         }
         moving.move_key(&key);
@@ -411,7 +408,7 @@ async fn publish_during_slot_migration(
         let stats = |node| cluster.command::<String>(node, &["INFO", "errorstats"]);
         tokio::task::block_in_place(|| (stats(from) + &stats(to)).contains("TRYAGAIN"))
     });
-    if ordered && !has_fence {
+    if !has_fence {
         tokio::join!(batches(2), rejected.map(|_| tokio::task::block_in_place(|| moving.finish())));
     } else {
         tokio::join!(batches(2), rejected.map(|_| tokio::task::block_in_place(|| moving.move_keys())));

@@ -1,4 +1,4 @@
-// A waiting group, the override and the switch of the mode.
+// A waiting group and the override.
 
 import { call, createStream, startHeartbeats, Member, settle } from "../lib/member.mjs";
 
@@ -28,10 +28,5 @@ export default async function ({ page, url, until, ask }) {
   await shows(".timeline", /an operator gave up key order/);
   await shows(".migration-head", /completed/i);
 
-  await page.goto(`${url}/console#/streams`);
-  await change("Switch mode", /keeps its 3 shards and becomes unordered/, "Make unordered");
-  await shows("table.streams", /unordered/);
-  await page.goto(`${url}/console#/group/orders/billing`);
-  await shows(".migrations", /switch to unordered/);
   await heartbeats.stop();
 }

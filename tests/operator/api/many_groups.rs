@@ -103,7 +103,7 @@ async fn routing_ignores_field_left_by_an_earlier_write() {
     let outdated = redis.metadata_field(&group, "routing").await.unwrap();
     let scale = json!({"targetShardCount": 2, "requestedBy": "test", "reason": "test"});
     api.post("/coord/v1/streams/orders/scale", &scale).await.success();
-    // An older coordinator changes the metadata without updating the field.
+    // Another program changes the metadata without updating the field.
     redis.exec(&["HSET", &Keys::default().metadata(&group), "routing", &outdated]);
     assert_eq!(api.get(STREAM_ROUTING).await.parse::<ProducerRouting>().shard_count, 2);
 }

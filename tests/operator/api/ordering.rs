@@ -1,4 +1,4 @@
-//! The operator's view of ordered streams: the mode, waiting groups, the override and repairs.
+//! The operator's view of key order: waiting groups, the override and repairs.
 
 use std::time::{Duration, Instant};
 
@@ -51,37 +51,15 @@ async fn last_audit_entry(api: &Api) -> Value {
 }
 
 #[tokio::test]
-async fn switches_the_mode_without_a_shard_count() {
+async fn resize_does_not_wait_for_a_group_without_consumers() {
     let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).lease(3_000, 6_000).short_routing_ttl().start();
-    let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
-    expect(&cli, "create orders g --shards 2 --ordered false", 0, &[]).await;
-    expect(&cli, "create orders h --ordered true --dry-run", 2, &["cannot add an ordered group"]).await;
-    expect(&cli, "create orders h --ordered true", 2, &["cannot add an ordered group to stream orders"])
-        .await;
-    expect(&cli, "streams", 0, &["orders 2 unordered"]).await;
-    let warning = ["can reorder", "rsc scale orders --ordered true"];
-    expect(&cli, "scale orders 3 --reason r --dry-run", 0, &warning).await;
-    expect(&cli, "scale orders 3 --reason r --wait", 0, &warning).await;
-    assert_eq!(fence_epoch(&redis, 0), None);
-
-    expect(&cli, "scale orders 4 --ordered true --reason r", 2, &["cannot change in one request"]).await;
-    let plan = ["3, unchanged", "unordered -> ordered", "producers cannot be listed"];
-    expect(&cli, "scale orders --ordered true --reason r --dry-run", 0, &plan).await;
-    let done = ["(switch to ordered) is in progress", "completed: orders has 3 shards and is ordered"];
-    expect(&cli, "scale orders --ordered true --reason r --wait", 0, &done).await;
-    let entry = last_audit_entry(&api).await;
-    assert_eq!((&entry["before"]["ordered"], &entry["after"]["ordered"]), (&json!(false), &json!(true)));
-    expect(&cli, "scale orders --ordered true --reason r", 0, &["is ordered: nothing was changed"]).await;
-    expect(&cli, "migrations orders", 0, &["2 -> 3", "switch to ordered"]).await;
-    expect(&cli, "group orders g", 0, &["mode ordered"]).await;
-
+    let daemon = daemon(&redis).start();
+    let cli = Cli::for_daemon(&daemon);
+    expect(&cli, "create orders g --shards 3", 0, &[]).await;
+    expect(&cli, "give-up-order orders g --reason r", 4, &["GROUP_NOT_WAITING"]).await;
     add(&redis, "orders:0", 1..=2);
     let idle = ["warning: group g has no consumers", "shard 0 (no owner, 2 messages left)", "completed"];
     expect(&cli, "scale orders 4 --reason r --wait", 0, &idle).await;
-    let off = ["(switch to unordered)", "gives up their order"];
-    expect(&cli, "scale orders --ordered false --reason r", 0, &off).await;
-    expect(&cli, "give-up-order orders g --reason r", 4, &["GROUP_NOT_WAITING"]).await;
 }
 
 #[tokio::test]
@@ -227,7 +205,7 @@ async fn holds_only_blocked_keys_through_several_resizes() {
     redis.exec(&["XGROUP", "SETID", "orders:0", "g", "$"]);
     await_held_keys(&mut member, third, &[("a", first)]).await;
     let held = status(&api, group).await;
-    assert_eq!((held.watermark, held.held_key_count, held.wait_cause), (Some(first), 1, None));
+    assert_eq!((held.watermark, held.held_key_count, held.wait_cause), (first, 1, None));
 
     redis.exec(&["XADD", "orders:0", "*", "rsc-epoch", &third.to_string()]);
     resize(&stream, 9).await;
@@ -316,14 +294,13 @@ async fn sampler_repairs_a_resize_that_the_metadata_lost() {
 }
 
 #[tokio::test]
-async fn only_ordered_streams_need_fence_permissions() {
+async fn reports_missing_fence_permissions() {
     let redis = RedisServer::start();
     let daemon = daemon(&redis).start();
     let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
-    expect(&cli, "create plain g --shards 1 --ordered false", 0, &[]).await;
     expect(&cli, "create orders g --shards 1", 0, &[]).await;
     assert!(Tool::on(&redis).doctor().await.level("shard.rights").is_none());
-    assert!(redis.exists(&fence_key("orders", 0)) && !redis.exists(&fence_key("plain", 0)));
+    assert!(redis.exists(&fence_key("orders", 0)));
     // These patterns include the shards but not their fences.
     redis.exec(&["ACL", "SETUSER", "default", "resetkeys", "~redis-stream:*", "~*:[0-9]", "~*:[0-9][0-9]*"]);
     wait_until("health names the fence", async || {

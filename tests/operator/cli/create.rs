@@ -18,11 +18,7 @@ async fn if_not_exists_succeeds_and_reports_differences() {
         ),
         ("orders sms", "orders/sms already exists", &[]),
         ("orders mail", "created group", &[]),
-        (
-            "orders billing --lease 6s --ordered false",
-            "orders/billing already",
-            &["is ordered", "5s, not 6s"],
-        ),
+        ("orders billing --lease 6s", "orders/billing already", &["5s, not 6s"]),
     ] {
         let run = cli.run(&Vec::from_iter(format!("create {arguments} --if-not-exists").split(' '))).await;
         assert!(run.code == 0 && run.stdout.contains(result), "{arguments}: {run:?}");

@@ -15,7 +15,7 @@ async fn lists_streams_in_pages() {
     let first = api.get("/coord/v1/monitoring/streams?limit=2").await.success();
     assert_eq!((&first["streams"][0]["consumerGroups"], &first["next"]), (&json!(["x:y"]), &json!("a:b")));
     let orders = json!({"streamPrefix": "orders", "shardCount": 2, "consumerGroups": ["billing", "mail"],
-        "retentionWindowMs": 1000, "deleting": false, "ordered": true});
+        "retentionWindowMs": 1000, "deleting": false});
     let second = api.get("/coord/v1/monitoring/streams?limit=1&after=a:b").await.success();
     assert_eq!((second["streams"].as_array().unwrap().len(), &second["next"]), (1, &json!(null)));
     // The size and the rate depend on the time of the first sample.

@@ -49,7 +49,7 @@ async fn a_deleted_shard_stays_until_its_messages_leave_the_window() {
 async fn a_kept_shard_is_trimmed_after_its_groups_are_gone() {
     let fixture = Fixture::new().await;
     let api = fixture.daemon.api();
-    let body = json!({"initialShardCount": 2, "ordered": false, "requestedBy": "t",
+    let body = json!({"initialShardCount": 2, "requestedBy": "t",
         "consumerGroups": ["billing", "mail"]});
     api.post("/coord/v1/streams/plain", &body).await.success();
     fixture.fill_acknowledged("plain:1", "1-1");

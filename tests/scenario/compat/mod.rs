@@ -4,5 +4,3 @@ mod foreign_metadata;
 mod jvm_client;
 mod legacy_clients;
 mod legacy_clients_lost_writes;
-#[cfg(target_os = "linux")]
-mod upgrade;

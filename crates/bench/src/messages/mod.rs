@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use redis::aio::MultiplexedConnection;
 use rsc_client::Credentials;
 use rsc_client::consumer::{BoxError, Consumer, Message};
@@ -49,7 +49,7 @@ struct Recorder {
     latencies_us: Mutex<Vec<u64>>,
 }
 
-/// An ordered stream on one deployment.
+/// A stream on one deployment.
 struct Target {
     stream: String,
     layout: ShardLayout,
@@ -124,7 +124,7 @@ impl Target {
             .await?;
         let routing = admin.get(&format!("/coord/v1/streams/{stream}/producer-routing"), None).await?;
         let routing: ProducerRouting = serde_json::from_slice(routing.body())?;
-        let layout = routing.layout.context("the stream is not ordered")?;
+        let layout = routing.layout;
         let coordinator = format!("http://127.0.0.1:{port}");
         let producer =
             Producer::builder().coordinator(&coordinator).credentials(Credentials::basic("bench", "bench"));

@@ -74,11 +74,6 @@ pub(super) struct XaddOptions {
 }
 
 impl XaddOptions {
-    /// Returns whether a batch with this layout needs a script even without a receipt.
-    pub(super) fn needs_script(&self, layout: Option<ShardLayout>) -> bool {
-        layout.is_some() || self.capacity.is_some()
-    }
-
     /// Validates a message before it is queued.
     pub(super) fn check(&self, message: &Message) -> Result<(), PublishError> {
         if message.fields.is_empty() {
@@ -87,27 +82,18 @@ impl XaddOptions {
         if let Some((name, _)) = message.fields.iter().find(|(name, _)| envelope::is_reserved(name)) {
             return Err(PublishError::ReservedField { name: String::from_utf8_lossy(name).into_owned() });
         }
+        check_limit(message.fields.len(), MAX_PUBLISH_FIELDS, "fields")?;
         check_limit(message.size(), self.max_message_size, "bytes")
     }
 
-    pub(super) fn xadd(&self, stream_key: &str, message: &Message) -> Cmd {
-        let mut command = cmd("XADD");
-        command.arg(stream_key).arg("NOMKSTREAM");
-        self.write_message(&mut command, message);
-        command
-    }
-
-    /// Adds the arguments of `publish.lua` to `call`. Every message must pass [`check_fits_script`].
+    /// Adds the arguments of `publish.lua` to `call`. Every message must pass [`Self::check`].
     pub(super) fn write_batch<'a>(
         &self,
         call: &mut Cmd,
-        layout: Option<ShardLayout>,
+        layout: ShardLayout,
         messages: impl Iterator<Item = &'a Message>,
     ) {
-        match layout {
-            Some(layout) => call.arg(layout.epoch).arg(layout.shard_count).arg(layout.previous_shard_count),
-            None => call.arg(&["", "", ""]),
-        };
+        call.arg(layout.epoch).arg(layout.shard_count).arg(layout.previous_shard_count);
         call.arg(self.capacity.unwrap_or(0));
         for message in messages {
             call.arg(self.trim.map_or(0, |_| 3) + 1 + 2 * message.stored_fields().count());
@@ -126,9 +112,4 @@ impl XaddOptions {
 
 fn check_limit(size: usize, max: usize, unit: &'static str) -> Result<(), PublishError> {
     if size > max { Err(PublishError::TooLarge { size, max, unit }) } else { Ok(()) }
-}
-
-/// Fails if the message has more fields than a script can append.
-pub(super) fn check_fits_script(message: &Message) -> Result<(), PublishError> {
-    check_limit(message.fields.len(), MAX_PUBLISH_FIELDS, "fields")
 }

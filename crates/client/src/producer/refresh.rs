@@ -82,8 +82,7 @@ fn validate(routing: &ProducerRouting) -> Result<(), RequestError> {
     }
     let mut indices: Vec<u32> = routing.shards.iter().map(|shard| shard.shard_index).collect();
     indices.sort_unstable();
-    let layout_matches =
-        routing.layout.is_none_or(|layout| layout.is_valid() && layout.shard_count == routing.shard_count);
+    let layout_matches = routing.layout.is_valid() && routing.layout.shard_count == routing.shard_count;
     if layout_matches && indices.into_iter().eq(0..routing.shard_count) {
         Ok(())
     } else {
@@ -110,7 +109,7 @@ mod tests {
         for (epoch, shard_count, previous_shard_count, is_valid) in
             [(1, 4, 0, true), (0, 4, 2, false), (1, 3, 2, false), (1, 4, u32::MAX, false)]
         {
-            let layout = Some(ShardLayout { epoch, shard_count, previous_shard_count });
+            let layout = ShardLayout { epoch, shard_count, previous_shard_count };
             assert_eq!(
                 validate(&ProducerRouting { layout, ..valid.clone() }).is_ok(),
                 is_valid,

@@ -16,7 +16,6 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
 use super::batch::{Reply, Request, Stop};
-use super::command::check_fits_script;
 use super::error::PublishError;
 use super::publish::{Call, Outcome};
 use super::receipt::{Receipt, Receipts};
@@ -126,9 +125,7 @@ impl Sender<'_> {
         self.next_publish_id += call.messages.len() as u64;
         let outcomes = (first_id..).zip(call.messages.iter()).map(|(publish_id, message)| {
             self.shared.xadd.check(message)?;
-            // A message that cannot have a receipt is sent alone, so that the others keep theirs.
-            let size = check_fits_script(message).map_or(usize::MAX, |()| message.size());
-            submissions.push(Submission { publish_id, key: message.key.clone(), size });
+            submissions.push(Submission { publish_id, key: message.key.clone(), size: message.size() });
             // A placeholder until `finish` is called.
             Err(PublishError::Closed)
         });
@@ -172,13 +169,10 @@ impl Sender<'_> {
         let mut request = Request::new(self.shared, self.redis, batch);
         for &publish_id in &batch.publish_ids {
             let Some((first_id, open)) = self.calls.range(..=publish_id).next_back() else { continue };
-            let added = if open.call.reply.is_closed() {
-                Err(PublishError::Closed)
+            if open.call.reply.is_closed() {
+                self.finish(publish_id, Err(PublishError::Closed));
             } else {
-                request.add(publish_id, &open.call.messages, (publish_id - first_id) as usize)
-            };
-            if let Err(error) = added {
-                self.finish(publish_id, Err(error));
+                request.add(publish_id, &open.call.messages, (publish_id - first_id) as usize);
             }
         }
         self.requests.push((request, self.receipts.take(self.shared, batch.shard)));

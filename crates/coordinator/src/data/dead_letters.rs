@@ -348,7 +348,7 @@ impl Queue {
         Ok(changed)
     }
 
-    async fn append_to(&self, shard: u32, layout: Option<ShardLayout>, batch: ShardBatch) -> Result<Changed> {
+    async fn append_to(&self, shard: u32, layout: ShardLayout, batch: ShardBatch) -> Result<Changed> {
         let prefix = self.group.stream_prefix();
         let failed = failed("append messages with XADD", prefix);
         let appended = self.data.storage.messages()?.append(prefix, shard, layout, batch.messages).await;

@@ -318,7 +318,7 @@ pub(super) async fn finish(data: &DataOperations, prefix: &str, token: MutexToke
     let stream = Stream::load(&data.catalog, prefix).await?;
     let Some(deletion) = &stream.settings.deletion else { return Ok(()) };
     let StreamDeletion { requested_by, reason, delete_data, .. } = deletion;
-    // Redis may have lost the end of the deletion, or an older coordinator may have added a group.
+    // Redis may have lost the end of the deletion, after which a group may have been created.
     let is_recreated = stream.groups.iter().any(|(name, group)| {
         let created_at = group.as_ref().ok().map(|group| group.created_at);
         deletion.groups.get(name) != Some(&created_at)

@@ -71,11 +71,9 @@ async fn summarize(
 ) -> Result<StreamSummary, StoreError> {
     groups.sort();
     let mut shard_count = None;
-    let mut ordered = None;
     for group in &groups {
         if let IndexEntry::Group { loaded, .. } = resolve(&data.storage, vec![group.clone()]).await? {
             shard_count = Some(loaded.group.shard_count);
-            ordered = Some(loaded.group.ordering.is_some());
             break;
         }
     }
@@ -83,7 +81,6 @@ async fn summarize(
     Ok(StreamSummary {
         stream_prefix,
         shard_count,
-        ordered,
         consumer_groups: groups.iter().map(|group| group.consumer_group().to_owned()).collect(),
         length: None,
         memory_bytes: None,

@@ -70,7 +70,7 @@ async fn lock_and_repair(
 pub(super) async fn apply(catalog: &Catalog, prefix: &str, token: MutexToken) -> Result<RepairResponse> {
     let plan = plan(catalog, prefix).await?;
     let groups = load_stream_groups(catalog, prefix).await?;
-    let layout = groups.iter().filter_map(Group::layout).max_by_key(|layout| layout.epoch);
+    let layout = groups.iter().map(|group| group.ordering.layout).max_by_key(|layout| layout.epoch);
     for (repaired, GroupRepair { consumer_group, shards, .. }) in plan.groups.iter().enumerate() {
         let key = GroupKey::new(prefix, consumer_group).map_err(CoordinatorError::from_validation)?;
         let renewed = stream_lock::renew(&catalog.storage, prefix, &token).await;

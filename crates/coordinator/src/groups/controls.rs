@@ -75,7 +75,7 @@ pub(crate) async fn plan(admin: &GroupAdmin, key: &GroupKey, request: ControlReq
         Presence::Absent(_) => return Err(CoordinatorError::not_found(key)),
     };
     let mut seekable = group.read_set().to_set();
-    if matches!(request, ControlRequest::Seek(_)) && group.ordering.is_some() {
+    if matches!(request, ControlRequest::Seek(_)) {
         seekable.extend(seek_plan::kept_shards(&admin.storage, &group).await?.iter());
     }
     let seekable = seekable.minus(group.shards_being_deleted());

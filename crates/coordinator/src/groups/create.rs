@@ -63,7 +63,6 @@ pub(crate) struct CreatePlan {
     prefix: String,
     groups: Vec<GroupKey>,
     shard_count: Option<u32>,
-    ordered: Option<bool>,
     timing: Controls,
     start_position: Option<Position>,
     /// The stream must not exist yet.
@@ -104,7 +103,6 @@ impl CreatePlan {
             prefix: prefix.to_owned(),
             groups,
             shard_count,
-            ordered: request.ordered,
             timing: own_timing(storage, request.member_lease_ttl_ms, request.rebalance_timeout_ms)?,
             start_position: request.start_position,
             new_stream: true,
@@ -123,7 +121,6 @@ impl CreatePlan {
             prefix: group.stream_prefix().to_owned(),
             groups: vec![group.clone()],
             shard_count,
-            ordered: request.ordered,
             timing: own_timing(storage, request.member_lease_ttl_ms, request.rebalance_timeout_ms)?,
             start_position: request.start_position,
             new_stream: false,
@@ -160,7 +157,6 @@ pub(crate) async fn create(admin: &Arc<GroupAdmin>, plan: CreatePlan) -> Result<
 
 pub(crate) fn stream_response(prefix: &str, groups: &[Group], warnings: Vec<String>) -> CreateStreamResponse {
     CreateStreamResponse {
-        ordered: groups.iter().any(|group| group.ordering.is_some()),
         stream_prefix: prefix.to_owned(),
         shard_count: groups.first().map_or(0, |group| group.shard_count),
         metadata_version: groups.iter().map(|group| group.metadata_version).max().unwrap_or_default(),
@@ -201,7 +197,7 @@ async fn create_locked(
     let shard_count = others.first().map(|group| group.shard_count).or(plan.shard_count);
     let shard_count = shard_count.unwrap_or(admin.storage.settings.default_shard_count);
     let ordering = initial_ordering(&admin.storage, plan, &others, shard_count).await?;
-    let seek = initial_seek(&admin.storage, plan, shard_count, ordering.as_ref()).await?;
+    let seek = initial_seek(&admin.storage, plan, shard_count, &ordering).await?;
     let controls = Controls { seek, ..plan.timing.clone() };
     let template = Template { shard_count, controls, ordering };
     if plan.dry_run {
@@ -272,15 +268,13 @@ async fn initial_seek(
     storage: &Storage,
     plan: &CreatePlan,
     shard_count: u32,
-    ordering: Option<&KeyOrder>,
+    ordering: &KeyOrder,
 ) -> Result<Option<Seek>> {
     let (Some(position), Some(first_group)) = (plan.start_position, plan.groups.first()) else {
         return Ok(None);
     };
     let mut shards = ShardSet::from(0..shard_count);
-    if let Some(ordering) = ordering {
-        shards.extend(ordering.replaying.iter());
-    }
+    shards.extend(ordering.replaying.iter());
     let mut seek = seek_plan::unresolved(position, &shards);
     let streams = seek_plan::resolve(storage, first_group, &mut seek).await?;
     for group in &plan.groups {
@@ -310,29 +304,17 @@ async fn preview(
     Ok(groups)
 }
 
-/// Returns the state of a new group whose stream is ordered (protocol: "Ordered streams").
+/// Returns a new group's layout and watermark (protocol: "Ordered streams").
 async fn initial_ordering(
     storage: &Storage,
     plan: &CreatePlan,
     others: &[Group],
     shard_count: u32,
-) -> Result<Option<KeyOrder>> {
+) -> Result<KeyOrder> {
     let prefix = &plan.prefix;
-    let existing = others
-        .iter()
-        .filter_map(|group| group.ordering.as_ref())
-        .max_by_key(|ordering| ordering.layout.epoch);
-    let is_ordered = if others.is_empty() { plan.ordered.unwrap_or(true) } else { existing.is_some() };
-    if plan.ordered.is_some_and(|ordered| ordered != is_ordered) {
-        let (mode, requested) = if is_ordered { ("ordered", "unordered") } else { ("unordered", "ordered") };
-        let message = format!("cannot add an {requested} group to stream {prefix}, which is {mode}");
-        return Err(CoordinatorError::invalid(message).with_hint("omit ordered to use the stream's mode"));
-    }
-    if !is_ordered {
-        return Ok(None);
-    }
+    let existing = others.iter().map(|group| group.ordering.layout).max_by_key(|layout| layout.epoch);
     let (layout, first_epoch) = match existing {
-        Some(existing) => (existing.layout, others.iter().map(Group::watermark_floor).min().unwrap_or(0)),
+        Some(layout) => (layout, others.iter().map(|group| group.ordering.first_epoch).min().unwrap_or(0)),
         None => {
             let fences = match storage.store.message_store() {
                 Some(messages) => messages.fences(prefix, &ShardSet::from(0..shard_count), None, None).await,
@@ -351,7 +333,7 @@ async fn initial_ordering(
         }
     };
     let replaying = layouts::replayable_shards(storage, prefix, others, shard_count).await?;
-    Ok(Some(KeyOrder { watermark: first_epoch, first_epoch, replaying, ..KeyOrder::starting_at(layout) }))
+    Ok(KeyOrder { watermark: first_epoch, first_epoch, replaying, ..KeyOrder::starting_at(layout) })
 }
 
 /// Rejects a start position that would move the cursor of an existing Redis consumer group.
@@ -393,7 +375,7 @@ async fn move_to_start_position(admin: &GroupAdmin, group: &Group) {
 async fn provision_all(storage: &Storage, reservations: &[Reservation]) -> Result<()> {
     for (position, Reservation { group, .. }) in reservations.iter().enumerate() {
         // The groups share their shards, so the first one raises all shard fences.
-        let layout = if position == 0 { group.layout() } else { None };
+        let layout = (position == 0).then_some(group.ordering.layout);
         provision(storage, &group.key, &group.read_set().to_set(), layout).await?;
         report_progress();
     }

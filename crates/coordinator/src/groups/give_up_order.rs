@@ -25,7 +25,8 @@ pub(crate) async fn plan(
     let not_waiting = |detail: &str| {
         CoordinatorError::new(ErrorCode::GroupNotWaiting, format!("group {key} is not waiting for {detail}"))
     };
-    let (Some(ordering), Some(epoch)) = (&group.ordering, status.next_epoch) else {
+    let ordering = &group.ordering;
+    let Some(epoch) = status.next_epoch else {
         return Err(not_waiting("messages from before a resize"));
     };
     if let Some(expected) = request.epoch.filter(|expected| *expected != epoch) {

@@ -44,7 +44,7 @@ struct UnconfirmedAttempts {
 pub(crate) struct Template {
     pub(crate) shard_count: u32,
     pub(crate) controls: Controls,
-    pub(crate) ordering: Option<rsc_core::KeyOrder>,
+    pub(crate) ordering: rsc_core::KeyOrder,
 }
 
 /// Reserves the metadata key of a group that does not exist yet. `others` are the stream's groups.

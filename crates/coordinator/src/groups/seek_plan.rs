@@ -13,7 +13,7 @@ use rsc_store::CountRange;
 
 use crate::stream::layouts;
 
-/// Returns the removed shards of an ordered stream that still exist and have the group.
+/// Returns the removed shards that still exist and have the group.
 pub(crate) async fn kept_shards(storage: &Storage, group: &Group) -> Result<ShardSet> {
     let prefix = group.key.stream_prefix();
     let groups = std::slice::from_ref(group);

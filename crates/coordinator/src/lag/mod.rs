@@ -1,7 +1,7 @@
 //! Measures lag and detects stalled shards (protocol: "Lag and message flow", ADR 0034).
 //!
 //! The `sampler` reads every shard in the background, `shard` compares consecutive samples, and
-//! `problems` describes the result. `ordering` adds the state of an ordered stream, `drains` that of a
+//! `problems` describes the result. `ordering` adds the wait for key order, `drains` that of a
 //! scale-in, and `rates` the throughput. `idle` watches quiet streams at less cost. Views are served
 //! from memory.
 

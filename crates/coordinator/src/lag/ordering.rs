@@ -1,4 +1,4 @@
-//! The sampler's checks of an ordered stream (protocol: "Ordered streams").
+//! The sampler's checks of key order (protocol: "Ordered streams").
 
 use std::collections::BTreeMap;
 
@@ -51,7 +51,7 @@ impl Wait {
             ),
             None => format!(
                 "the newer messages of {} wait to keep key order; other keys continue, except in consumers \
-                 that keep shard order or have a client of version 0.2.0",
+                 that keep shard order or have a client without held keys",
                 pluralize(self.held_key_count as u64, "key")
             ),
         }
@@ -60,7 +60,7 @@ impl Wait {
 
 /// Returns whether Redis has lost a resize or the raise of a shard fence.
 ///
-/// `groups` has the state and the read set of each ordered group.
+/// `groups` has the state and the read set of each group.
 pub(super) fn has_lost_writes(
     groups: &[(&KeyOrder, &ShardSet)],
     samples: &BTreeMap<u32, ShardSample>,

@@ -130,7 +130,7 @@ pub(super) struct SampledGroup {
     owners: BTreeMap<u32, Box<str>>,
     /// The shards that the running migration removes.
     pub(super) removed: ShardSet,
-    ordering: Option<KeyOrder>,
+    ordering: KeyOrder,
 }
 
 impl SampledGroup {
@@ -164,15 +164,13 @@ impl SampledGroup {
             has_members: true,
             owners: (0..shard_count).map(|shard| (shard, member.into())).collect(),
             removed: ShardSet::new(),
-            ordering: None,
+            ordering: KeyOrder::starting_at(rsc_protocol::ordering::ShardLayout::initial(shard_count)),
         }
     }
 
     /// Returns whether a seek, a scale-in or a wait for key order is in progress.
     pub(super) fn is_in_transition(&self) -> bool {
-        self.seek.is_some()
-            || !self.removed.is_empty()
-            || self.ordering.as_ref().is_some_and(KeyOrder::is_waiting)
+        self.seek.is_some() || !self.removed.is_empty() || self.ordering.is_waiting()
     }
 
     pub(super) fn owner(&self, shard: u32) -> Option<&str> {
@@ -255,11 +253,8 @@ impl Sampler {
             }
             self.spend(1).await;
         }
-        let ordered: Vec<_> = groups
-            .iter()
-            .filter_map(|(_, group)| Some((group.ordering.as_ref()?, &group.read_set)))
-            .collect();
-        let options = SampleOptions { fence: !ordered.is_empty(), until: None };
+        let states: Vec<_> = groups.iter().map(|(_, group)| (&group.ordering, &group.read_set)).collect();
+        let options = SampleOptions { fence: true, until: None };
         let coordinated: Vec<String> = keys.iter().map(|key| key.consumer_group().to_owned()).collect();
         // A scale-in also waits for unmanaged consumer groups, so all groups are sampled then.
         let is_scaling_in = groups.iter().any(|(_, group)| !group.removed.is_empty());
@@ -267,13 +262,13 @@ impl Sampler {
         let at = Instant::now();
         let samples = sample_shards(messages, prefix, &shards, names, options, |cost| self.spend(cost)).await;
         let samples = samples.map_err(|error| CoordinatorError::store(&error))?;
-        if has_lost_writes(&ordered, &samples) {
+        if has_lost_writes(&states, &samples) {
             self.resizes.watch(WatchStream { prefix: prefix.to_owned(), immediately: false });
         }
         for (key, group) in groups {
             let mut wait = Wait::default();
-            if let Some(ordering) = group.ordering.as_ref().filter(|ordering| ordering.is_waiting()) {
-                wait = Wait::read(messages, key, ordering, &group.read_set).await;
+            if group.ordering.is_waiting() {
+                wait = Wait::read(messages, key, &group.ordering, &group.read_set).await;
                 self.spend(group.read_set.len() as u64).await;
             }
             let dead_letters =

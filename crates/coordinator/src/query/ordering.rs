@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use rsc_core::{Group, KeyOrder};
+use rsc_core::Group;
 use rsc_protocol::GroupKey;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::{BlockingShard, OrderStatus};
@@ -16,12 +16,9 @@ const MAX_EXACT_COUNT: u64 = 10_000;
 const COUNT_BUDGET: Duration = Duration::from_millis(200);
 
 /// Returns the `next_epoch` and `waiting_for` of a waiting group, without owners and pauses.
-pub(super) async fn measure(
-    messages: &dyn MessageStore,
-    group: &Group,
-    ordering: &KeyOrder,
-) -> Result<OrderStatus, StoreError> {
+pub(super) async fn measure(messages: &dyn MessageStore, group: &Group) -> Result<OrderStatus, StoreError> {
     let key = &group.key;
+    let ordering = &group.ordering;
     let read_set = group.read_set().to_set();
     let fences = messages.fences(key.stream_prefix(), &read_set, None, Some(key.consumer_group())).await?;
     let deadline = Instant::now() + COUNT_BUDGET;

@@ -11,7 +11,7 @@ use moka::future::Cache;
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::Storage;
 use rsc_actors::storage::catalog::{Catalog, Presence};
-use rsc_core::{Group, KeyOrder, ShardSet};
+use rsc_core::{Group, ShardSet};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::{
     EntryId, HistoryResponse, Message, MessagesResponse, OffsetsResponse, SortOrder,
@@ -130,9 +130,9 @@ impl StreamReader {
     /// Returns the shards that `group` is waiting for. Reads no shard unless it is waiting.
     pub(crate) async fn order_status(&self, group: &Group) -> Result<OrderStatus> {
         let mut status = OrderStatus::default();
-        if let Some(state) = group.ordering.as_ref().filter(|state| state.is_waiting()) {
+        if group.ordering.is_waiting() {
             let messages = self.storage.messages()?;
-            let fetch = self.limited("ordering", &group.key, ordering::measure(messages, group, state));
+            let fetch = self.limited("ordering", &group.key, ordering::measure(messages, group));
             let found = self.waits.try_get_with((group.key.clone(), group.metadata_version), fetch).await;
             status = Arc::unwrap_or_clone(found.map_err(Arc::unwrap_or_clone)?);
         }
@@ -143,11 +143,11 @@ impl StreamReader {
             row.paused = paused.contains(row.shard_index);
         }
         Ok(OrderStatus {
-            watermark: group.watermark(),
-            held_key_count: group.ordering.as_ref().map_or(0, |state| state.held_keys().len()),
-            wait_cause: group.ordering.as_ref().and_then(KeyOrder::group_wait_cause),
+            watermark: group.ordering.watermark,
+            held_key_count: group.ordering.held_keys().len(),
+            wait_cause: group.ordering.group_wait_cause(),
             has_consumers: group.live_members().next().is_some(),
-            replaying: group.ordering.as_ref().map(|state| state.replaying.clone()).unwrap_or_default(),
+            replaying: group.ordering.replaying.clone(),
             ..status
         })
     }

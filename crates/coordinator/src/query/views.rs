@@ -85,7 +85,6 @@ fn fill_offsets(row: &mut ShardOffsets, view: &StreamView, name: &str, groups: &
         row.lag_is_estimate = undelivered.is_estimate;
         row.entries_read = own.entries_read;
         row.undelivered = Some(undelivered.count);
-        row.undelivered_is_at_least = undelivered.is_estimate;
     }
     let group_row = |group: &GroupView| GroupOffsets {
         consumer_group: group.consumer_group.clone(),

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use rsc_actors::error::{CoordinatorError, InDoubt, Result};
 use rsc_actors::storage::provision::{check_provision, provision};
 use rsc_actors::{Actors, WatchStream};
-use rsc_core::resize::{creation_time, next_epoch, plan_layouts};
-use rsc_core::{Group, Migration, MigrationSpec, MigrationStep, ShardSet};
+use rsc_core::resize::{creation_time, next_epoch};
+use rsc_core::{Group, Layouts, Migration, MigrationSpec, MigrationStep, ShardSet};
 use rsc_protocol::names::check_stream_prefix;
 use rsc_protocol::resize::{
     MigrationKind, MigrationResponse, MigrationState, NOOP, RollbackNote, RollbackRequest, ScalePlan,
@@ -18,8 +18,8 @@ use rsc_store::MutexToken;
 use super::drain::group_names;
 use super::forecast::Forecast;
 use super::preconditions::{
-    check_groups, check_no_correction, check_no_seek, check_ordered, check_resumable, check_target,
-    is_ordered, migration_conflict, migration_in_the_way, migration_not_found, rollback_not_allowed,
+    check_groups, check_no_correction, check_no_seek, check_resumable, check_target, migration_conflict,
+    migration_in_the_way, migration_not_found, rollback_not_allowed,
 };
 use super::reconcile::{PassResult, commit_step, new_migration_id, reconcile};
 use super::status::describe_wait;
@@ -65,18 +65,15 @@ impl Resizes {
     ) -> Result<ScaleOutcome> {
         check_stream_prefix(prefix).map_err(CoordinatorError::from_validation)?;
         check_reason(&request.requested_by, &request.reason, "the shard count is changed")?;
-        let requested = check_target(&self.storage, &request)?;
+        let target = check_target(&self.storage, &request)?;
         self.storage.messages()?;
-        let adoption = match requested {
-            Some(target) => warnings::of_adoption(&self.catalog, prefix, target).await,
-            None => None,
-        };
+        let adoption = warnings::of_adoption(&self.catalog, prefix, target).await;
         let in_doubt = (!request.dry_run).then(|| InDoubt::ResizeStart(prefix.to_owned()));
         let operation = {
             let resizes = Arc::clone(self);
             let prefix = prefix.to_owned();
             let only_group = only_group.cloned();
-            async move { check_and_scale(&resizes, &prefix, only_group.as_ref(), requested, &request).await }
+            async move { check_and_scale(&resizes, &prefix, only_group.as_ref(), target, &request).await }
         };
         let mut outcome = self.tasks.run_detached(in_doubt, operation).await?;
         let (planned_count, found) = match &mut outcome {
@@ -121,19 +118,17 @@ async fn check_and_scale(
     resizes: &Arc<Resizes>,
     prefix: &str,
     only_group: Option<&GroupKey>,
-    requested: Option<u32>,
+    target: u32,
     request: &ScaleRequest,
 ) -> Result<ScaleOutcome> {
     let groups = load_stream_groups(&resizes.catalog, prefix).await?;
     check_groups(prefix, &groups, only_group)?;
     check_no_seek(&groups)?;
-    let target = requested.unwrap_or(groups[0].shard_count);
-    let ordered = check_ordered(&groups, target, request)?;
     if groups.iter().any(|group| target > group.shard_count) {
         blocked::ensure_free_memory(&resizes.health).await?;
     }
     // This comes first, because the backlog afterwards includes messages that nothing waits for.
-    let forecast = forecast(resizes, &groups, target, ordered).await;
+    let forecast = forecast(resizes, &groups, target).await;
     if request.dry_run {
         blocked::ensure_writable(&resizes.health, &groups).await?;
         let mut plan = dry_run::plan(resizes, prefix, &groups, target, request).await?;
@@ -142,7 +137,7 @@ async fn check_and_scale(
         return Ok(ScaleOutcome::Planned(plan));
     }
     let token = resizes.locks.lock(prefix).await?;
-    let result = scale_locked(resizes, prefix, only_group, requested, request, &token).await;
+    let result = scale_locked(resizes, prefix, only_group, target, request, &token).await;
     resizes.locks.unlock(prefix, token).await;
     let ScaleRequest { requested_by, reason, .. } = request;
     metrics::admin_operation("scale", &result);
@@ -159,12 +154,12 @@ async fn check_and_scale(
     Ok(ScaleOutcome::Done(response))
 }
 
-/// Predicts the waits that follow if `groups` change to `shard_count` and `ordered`.
-async fn forecast(resizes: &Resizes, groups: &[Group], shard_count: u32, ordered: bool) -> Forecast {
-    if changes_nothing(groups, shard_count, ordered) {
+/// Predicts the waits that follow if `groups` change to `shard_count`.
+async fn forecast(resizes: &Resizes, groups: &[Group], shard_count: u32) -> Forecast {
+    if changes_nothing(groups, shard_count) {
         return Forecast::default();
     }
-    resizes.forecaster.of_change(groups, shard_count, ordered).await
+    resizes.forecaster.of_change(groups, shard_count).await
 }
 
 /// The action that a scale request leads to.
@@ -173,8 +168,8 @@ pub(super) enum Decision {
     Noop,
     /// The request repeats the one that started this migration.
     Resume(Box<Migration>),
-    /// A new migration starts. `ordered` says whether the stream is ordered afterwards.
-    Start { ordered: bool },
+    /// A new migration starts.
+    Start,
 }
 
 /// Decides a scale request and its dry run alike. Fails if the request conflicts with the groups.
@@ -191,34 +186,30 @@ pub(super) fn decide(
         return Ok(Decision::Resume(Box::new(running.clone())));
     }
     check_no_correction(groups)?;
-    let ordered = check_ordered(groups, target, request)?;
-    if changes_nothing(groups, target, ordered) {
+    if changes_nothing(groups, target) {
         return Ok(Decision::Noop);
     }
-    Ok(Decision::Start { ordered })
+    Ok(Decision::Start)
 }
 
-fn changes_nothing(groups: &[Group], shard_count: u32, ordered: bool) -> bool {
-    ordered == is_ordered(groups) && groups.iter().all(|group| group.shard_count == shard_count)
+fn changes_nothing(groups: &[Group], shard_count: u32) -> bool {
+    groups.iter().all(|group| group.shard_count == shard_count)
 }
 
 async fn scale_locked(
     resizes: &Resizes,
     prefix: &str,
     only_group: Option<&GroupKey>,
-    requested: Option<u32>,
+    target: u32,
     request: &ScaleRequest,
     token: &MutexToken,
 ) -> Result<ScaleResponse> {
     let mut groups = load_stream_groups(&resizes.catalog, prefix).await?;
     check_groups(prefix, &groups, only_group)?;
     let now = resizes.storage.redis_time(prefix).await?;
-    let target = requested.unwrap_or(groups[0].shard_count);
     let mut decision = decide(resizes, prefix, &groups, target, request, now)?;
-    // The shard fences of an ordered stream can reveal a lost resize, which has to be repaired first.
-    let may_need_repair =
-        is_ordered(&groups) || groups.iter().any(|group| group.shard_count != groups[0].shard_count);
-    if may_need_repair && !matches!(decision, Decision::Resume(_)) {
+    // The shard fences can reveal a lost resize, which has to be repaired first.
+    if !matches!(decision, Decision::Resume(_)) {
         groups = reconcile(resizes, prefix, token).await?.groups;
         check_groups(prefix, &groups, only_group)?;
         if let Some(running) = migration_in_the_way(&resizes.storage, &groups, request, now) {
@@ -226,15 +217,13 @@ async fn scale_locked(
         }
         decision = decide(resizes, prefix, &groups, target, request, now)?;
     }
-    let (id, kind, from) = match decision {
+    let (id, from) = match decision {
         Decision::Noop => return Ok(noop(prefix, target, &groups)),
-        Decision::Resume(running) => {
-            (running.resharding_id.clone(), running.kind(), running.from_shard_count)
-        }
-        Decision::Start { ordered } => {
-            let spec = new_migration(resizes, prefix, &groups, target, ordered, request).await?;
+        Decision::Resume(running) => (running.resharding_id.clone(), running.from_shard_count),
+        Decision::Start => {
+            let spec = new_migration(resizes, prefix, &groups, target, request).await?;
             let id = prepare(resizes, prefix, &groups, spec).await?;
-            (id, key_order::kind(&groups, ordered), groups[0].shard_count)
+            (id, groups[0].shard_count)
         }
     };
     let mark_in_doubt = |error: CoordinatorError| error.with_in_doubt(InDoubt::MigrationProgress(id.clone()));
@@ -248,7 +237,9 @@ async fn scale_locked(
         return Err(mark_in_doubt(group_not_ready(group, &pass)));
     }
     let mut response = response(prefix, &id, target, &pass.groups);
-    response.warnings = key_order::warnings(prefix, &groups, kind, from != target);
+    if from != target {
+        response.warnings = key_order::warnings(&groups);
+    }
     for row in response.migrations.iter_mut().filter(|row| !row.state.is_terminal()) {
         row.waits_for = describe_wait(&pass.next);
         row.waits_until = pass.next.wake_at;
@@ -267,22 +258,16 @@ pub(super) async fn new_migration(
     prefix: &str,
     groups: &[Group],
     target: u32,
-    ordered: bool,
     request: &ScaleRequest,
 ) -> Result<MigrationSpec> {
     let now = resizes.storage.redis_time(prefix).await?;
-    // A stream that was ordered before still has its shard fences.
-    let fences =
-        if ordered { layouts::read_first(&resizes.storage, prefix).await? } else { Default::default() };
-    let mut layouts = plan_layouts(groups, target, ordered, next_epoch(groups, &fences, now));
-    if key_order::kind(groups, ordered) == MigrationKind::OrderingOn {
-        layouts.kept = layouts::replayable_shards(&resizes.storage, prefix, groups, target).await?;
-    }
+    let fences = layouts::read_first(&resizes.storage, prefix).await?;
+    let from = groups.first().map_or(0, |group| group.shard_count);
     Ok(MigrationSpec {
         resharding_id: new_migration_id(),
-        from_shard_count: groups.first().map_or(0, |group| group.shard_count),
+        from_shard_count: from,
         to_shard_count: target,
-        layouts,
+        layouts: Layouts::new(from, target, next_epoch(groups, &fences, now)),
         created_at: creation_time(groups, now),
         requested_by: request.requested_by.clone(),
         reason: request.reason.clone(),
@@ -433,11 +418,10 @@ async fn roll_back_locked(
     {
         return Err(rollback_not_allowed(migration));
     }
-    let ordered = migration.layouts.rollback.is_some();
     let warnings = if is_repeat {
         Vec::new()
     } else {
-        forecast(resizes, &groups, migration.from_shard_count, ordered).await.warnings
+        forecast(resizes, &groups, migration.from_shard_count).await.warnings
     };
     if request.dry_run {
         blocked::ensure_writable(&resizes.health, &groups).await?;

@@ -11,7 +11,6 @@ use rsc_protocol::resize::{MigrationKind, ScalePlan, ScaleRequest};
 
 use super::commands::{Decision, decide, new_migration};
 use super::drain::group_names;
-use super::preconditions::is_ordered;
 use super::status::unconsumed_groups;
 use super::{Resizes, key_order};
 
@@ -33,19 +32,15 @@ pub(super) async fn plan(
         Some(running) => running.from_shard_count,
         None => groups.first().map_or(0, |group| group.shard_count),
     };
-    let ordered = request.ordered.unwrap_or(is_ordered(groups));
-    let kind = continued.map_or(key_order::kind(groups, ordered), |running| running.kind());
+    let kind = continued.map_or(MigrationKind::Resize, |running| running.kind());
     // Include shards that a replaced migration is still draining: consumers read them until they are empty.
     let mut read = ShardSet::from(0..from);
     if continued.is_none() {
-        // Replayed shards are drained only if the stream becomes unordered.
-        let read_set =
-            if kind == MigrationKind::OrderingOff { Group::read_set } else { Group::migration_read_set };
-        groups.iter().for_each(|group| read.extend(read_set(group).iter()));
+        groups.iter().for_each(|group| read.extend(group.migration_read_set().iter()));
     }
     let wanted = ShardSet::from(0..target);
-    if let Ok(Decision::Start { ordered }) = decision {
-        new_migration(resizes, prefix, groups, target, ordered, request).await?;
+    if let Ok(Decision::Start) = decision {
+        new_migration(resizes, prefix, groups, target, request).await?;
         check_shards(resizes, groups, &(0..from.max(target)).into()).await?;
     }
     let refs = |shards: ShardSet| shards.iter().map(|shard_index| ShardRef { shard_index }).collect();
@@ -60,7 +55,6 @@ pub(super) async fn plan(
         dry_run: true,
         stream_prefix: prefix.to_owned(),
         kind,
-        ordered,
         from_shard_count: from,
         target_shard_count: target,
         affected_consumer_groups: group_names(groups),
@@ -72,7 +66,7 @@ pub(super) async fn plan(
             .saturating_add(resizes.storage.settings.timing.publish_margin_ms),
         groups: groups.iter().map(|group| planning::plan_group(group, target)).collect(),
         blocked_by: unconsumed_groups(groups, &found),
-        warnings: key_order::warnings(prefix, groups, kind, from != target),
+        warnings: if from == target { Vec::new() } else { key_order::warnings(groups) },
         waiting_groups: Vec::new(),
         refusals: decision.as_ref().err().into_iter().map(ToString::to_string).collect(),
     })

@@ -51,10 +51,10 @@ impl Forecaster {
         Forecaster { storage, known_problems }
     }
 
-    /// Predicts the waits if the stream of `groups` changed to `shard_count` shards and to `ordered`.
+    /// Predicts the waits if the stream of `groups` changed to `shard_count` shards.
     ///
     /// A failure to read the backlog becomes a warning, so that it does not prevent the change.
-    pub(crate) async fn of_change(&self, groups: &[Group], shard_count: u32, ordered: bool) -> Forecast {
+    pub(crate) async fn of_change(&self, groups: &[Group], shard_count: u32) -> Forecast {
         let mut forecast = Forecast::default();
         let samples = match self.read_shards(groups).await {
             Ok(samples) => samples,
@@ -64,16 +64,14 @@ impl Forecaster {
             }
         };
         for group in groups {
-            // Without key order, only the drain of the removed shards waits for a group.
-            let first_shard = if ordered { 0 } else { shard_count };
-            let causes = self.causes(group, samples.range(first_shard..));
+            let causes = self.causes(group, &samples);
             if causes.is_empty() {
                 continue;
             }
-            let scope = if ordered { scope(group, &causes) } else { WaitScope::ResizeOnly };
+            let scope = scope(group, &causes);
             let consumer_group = group.key.consumer_group().to_owned();
             let waiting = WaitingGroup { consumer_group, scope, causes };
-            forecast.warnings.extend(describe(&group.key, &waiting, shard_count));
+            forecast.warnings.push(describe(&group.key, &waiting, shard_count));
             forecast.groups.push(waiting);
         }
         forecast
@@ -94,17 +92,13 @@ impl Forecaster {
     }
 
     /// Sorts the shards that `group` will not finish promptly by their reason.
-    fn causes<'s>(
-        &self,
-        group: &Group,
-        samples: impl Iterator<Item = (&'s u32, &'s ShardSample)>,
-    ) -> Vec<WaitingShards> {
+    fn causes(&self, group: &Group, samples: &BTreeMap<u32, ShardSample>) -> Vec<WaitingShards> {
         let read_set = group.read_set();
         let seeking = group.seeking_shards();
         let has_members = group.live_members().next().is_some();
         let problems = self.known_problems.problems(&group.key, self.delay());
         let mut by_reason: BTreeMap<WaitReason, Vec<(u32, Backlog)>> = BTreeMap::new();
-        for (&shard, sample) in samples.filter(|(shard, _)| read_set.contains(**shard)) {
+        for (&shard, sample) in samples.iter().filter(|(shard, _)| read_set.contains(**shard)) {
             let ShardSample::Stream(stream) = sample else { continue };
             let left = backlog(stream, group.key.consumer_group());
             // The latest sample may show a problem that has ended since.
@@ -149,11 +143,10 @@ impl Forecaster {
     }
 }
 
-/// Returns what waits in a group whose stream is ordered afterwards (protocol: "Held keys").
+/// Returns what waits in a group (protocol: "Held keys").
 fn scope(group: &Group, causes: &[WaitingShards]) -> WaitScope {
-    // The scan for held keys does not run without members or during a seek. After a switch to
-    // ordered, the older messages may have no key.
-    if group.live_members().next().is_none() || group.controls.seek.is_some() || group.ordering.is_none() {
+    // The scan for held keys does not run without members or during a seek.
+    if group.live_members().next().is_none() || group.controls.seek.is_some() {
         return WaitScope::Group;
     }
     let most_keys = causes.iter().map(|cause| match cause.reason {
@@ -168,33 +161,24 @@ fn scope(group: &Group, causes: &[WaitingShards]) -> WaitScope {
     }
 }
 
-/// Returns the warning about a waiting group, unless the warnings about the drain already cover it.
-fn describe(key: &GroupKey, waiting: &WaitingGroup, shard_count: u32) -> Option<String> {
-    let is_covered = |cause: &&WaitingShards| {
-        waiting.scope == WaitScope::ResizeOnly
-            && matches!(cause.reason, WaitReason::Paused | WaitReason::NoConsumer)
-    };
-    let causes = waiting.causes.iter().filter(|cause| !is_covered(cause));
-    let causes: Vec<String> = causes.map(|cause| describe_cause(key, cause)).collect();
-    if causes.is_empty() {
-        return None;
-    }
+/// Returns the warning about a waiting group.
+fn describe(key: &GroupKey, waiting: &WaitingGroup, shard_count: u32) -> String {
+    let causes: Vec<String> = waiting.causes.iter().map(|cause| describe_cause(key, cause)).collect();
     let name = key.consumer_group();
     let causes = causes.join(", and ");
     let effect = match waiting.scope {
-        WaitScope::ResizeOnly => return Some(format!("the resize will wait for group {name:?}: {causes}")),
         WaitScope::Group => "the whole group waits".to_owned(),
         WaitScope::GroupIfManyKeys => format!(
             "the whole group waits while these messages have more than {} keys, and then only their keys",
             ScanLimits::default().keys
         ),
         WaitScope::BlockedKeys => "only the blocked keys wait, unless a message has no key, or a consumer \
-                                   keeps shard order or has a client that is too old"
+                                   keeps shard order or has a client without held keys"
             .to_owned(),
     };
     let is_removed = waiting.causes.iter().any(|cause| cause.shards.last() >= Some(shard_count));
     let drain = if is_removed { "; the resize does not complete until then" } else { "" };
-    Some(format!("group {name:?} will wait to keep key order: {causes}; {effect}{drain}"))
+    format!("group {name:?} will wait to keep key order: {causes}; {effect}{drain}")
 }
 
 fn describe_cause(key: &GroupKey, cause: &WaitingShards) -> String {

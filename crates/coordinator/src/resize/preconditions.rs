@@ -7,17 +7,12 @@ use rsc_core::{CommandError, ControlError, Group, Migration};
 use rsc_protocol::resize::{MigrationState, Retire, ScaleRequest};
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp, pluralize};
 
-/// Returns the requested shard count, or `None` to keep the current one.
-pub(super) fn check_target(storage: &Storage, request: &ScaleRequest) -> Result<Option<u32>> {
-    let Some(requested) = request.target_shard_count else {
-        if request.ordered.is_none() {
-            return Err(CoordinatorError::invalid("missing field `targetShardCount`"));
-        }
-        return Ok(None);
-    };
+/// Returns the requested shard count.
+pub(super) fn check_target(storage: &Storage, request: &ScaleRequest) -> Result<u32> {
+    let requested = request.target_shard_count;
     let max = storage.settings.max_shard_count;
     match u32::try_from(requested) {
-        Ok(count) if count <= max => Ok(Some(count)),
+        Ok(count) if count <= max => Ok(count),
         _ => {
             Err(CoordinatorError::invalid(format!("targetShardCount is {requested}: 0 to {max} are allowed")))
         }
@@ -52,22 +47,6 @@ pub(super) fn check_no_seek(groups: &[Group]) -> Result<()> {
     Err(CommandError::Control { group: group.key.clone(), cause: ControlError::SeekRunning }.into())
 }
 
-pub(super) fn is_ordered(groups: &[Group]) -> bool {
-    groups.iter().any(|group| group.ordering.is_some())
-}
-
-/// Returns whether the stream is to be ordered. Rejects a request that also changes the count.
-///
-/// Producers need one routing TTL to start using shard fences, so that resize would not keep key order.
-pub(super) fn check_ordered(groups: &[Group], target: u32, request: &ScaleRequest) -> Result<bool> {
-    let ordered = request.ordered.unwrap_or(is_ordered(groups));
-    if ordered != is_ordered(groups) && groups.iter().any(|group| group.shard_count != target) {
-        return Err(CoordinatorError::invalid("ordered and the shard count cannot change in one request")
-            .with_hint("change ordered first, without a shard count"));
-    }
-    Ok(ordered)
-}
-
 /// Returns the newest migration that is active in any of `groups`.
 fn running_migration(groups: &[Group]) -> Option<&Migration> {
     let running = groups.iter().filter_map(Group::active_migration);
@@ -82,9 +61,7 @@ pub(super) fn migration_in_the_way<'g>(
     now: Timestamp,
 ) -> Option<&'g Migration> {
     let running = running_migration(groups)?;
-    let changes_count = |target| groups.iter().any(|group| i64::from(group.shard_count) != target);
-    let is_change = request.target_shard_count.is_some_and(changes_count)
-        || request.ordered.is_some_and(|ordered| ordered != is_ordered(groups));
+    let is_change = groups.iter().any(|group| i64::from(group.shard_count) != request.target_shard_count);
     let is_replaced = is_change && can_replace_migration(groups, now, &storage.settings.timing);
     (!is_replaced).then_some(running)
 }
@@ -96,8 +73,7 @@ pub(super) fn check_resumable(
     target: u32,
     request: &ScaleRequest,
 ) -> Result<()> {
-    let changes_mode = request.ordered.is_some_and(|ordered| ordered != running.layouts.forward.is_some());
-    if running.to_shard_count != target || changes_mode || running.state.is_rollback() {
+    if running.to_shard_count != target || running.state.is_rollback() {
         return Err(migration_conflict(prefix, running));
     }
     if request.retire.is_some_and(|retire| retire != running.retire) {
@@ -123,10 +99,7 @@ pub(super) fn rollback_not_allowed(migration: &Migration) -> CoordinatorError {
         true => "keys of its removed shards are being deleted",
         false => "it is finished",
     };
-    error(reason).with_hint(match migration.kind().ordered() {
-        Some(ordered) => format!("set ordered to {} instead", !ordered),
-        None => format!("scale to {} instead", pluralize(migration.from_shard_count, "shard")),
-    })
+    error(reason).with_hint(format!("scale to {} instead", pluralize(migration.from_shard_count, "shard")))
 }
 
 pub(super) fn migration_not_found(group: &GroupKey, id: &str) -> CoordinatorError {

@@ -30,7 +30,7 @@ pub(crate) async fn kept_shards(
     let failed = |error| CoordinatorError::store_logged(&error, "find removed shards", prefix);
     let mut limit = used_shard_limit(groups, &first);
     if !groups.is_empty() {
-        // An unordered scale-in leaves no layout in the shard fences, and its groups may be gone.
+        // An adopted scale-in leaves no layout in the shard fences, and its groups may be gone.
         let manifest = storage.store.manifest(prefix).await.map_err(failed)?;
         limit = limit.max(manifest.shards.keys().max().map_or(0, |last| last.saturating_add(1)));
     }
@@ -68,7 +68,7 @@ pub(crate) fn check_plausible(
     fences: &BTreeMap<u32, ShardFence>,
     now: Timestamp,
 ) -> Result<()> {
-    let stored = groups.iter().filter_map(Group::layout).map(|layout| layout.epoch).max().unwrap_or(0);
+    let stored = groups.iter().map(|group| group.ordering.layout.epoch).max().unwrap_or(0);
     let max_epoch = stored.max(now.as_millis().unsigned_abs()) + MAX_EPOCH_LEAD_MS;
     let max_count = max_shard_count(storage, groups);
     let is_damaged = |fence: &ShardFence| {

@@ -382,7 +382,7 @@ intercepted! {
     fn preview_stream(key: &str, range: &MessageRange) -> Result<MessagePage, StoreError>;
     fn read_stream(key: &str, range: &MessageRange) -> Result<MessagePage, StoreError>;
     fn append(
-        prefix: &str, shard: u32, layout: Option<ShardLayout>, messages: Vec<NewMessage>
+        prefix: &str, shard: u32, layout: ShardLayout, messages: Vec<NewMessage>
     ) -> Result<Appended, StoreError>;
     fn delete_messages(key: &str, ids: &[EntryId]) -> Result<(), StoreError>;
 }

@@ -197,8 +197,7 @@ pub(crate) async fn wait_until_idle(coordinator: &Coordinator, group: &GroupKey)
 
 pub(crate) fn scale_request(count: i64) -> ScaleRequest {
     ScaleRequest {
-        ordered: None,
-        target_shard_count: Some(count),
+        target_shard_count: count,
         requested_by: "test".into(),
         reason: "a test".into(),
         deprecated_after: None,

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use rsc_protocol::heartbeat::MAX_COUNTER;
-use rsc_protocol::{LATEST_STORAGE_FORMAT, LiveRevision};
+use rsc_protocol::{LATEST_STORAGE_FORMAT, LiveRevision, SCHEMA_VERSION};
 
 use super::types::{GROUP_FIELD, LEASE_FIELD_PREFIX, Loaded, MEMBER_FIELD_PREFIX, RawFields};
 use super::version::StoreVersion;
@@ -140,7 +140,9 @@ impl Loaded {
         };
         let store_version = load::read_version(fields).ok()?;
         // Leave unsupported or damaged values to a full load, which reports them.
-        number_up_to("schemaVersion", self.group.schema_version())?;
+        if self.is_adopted || number_up_to("schemaVersion", SCHEMA_VERSION)? != SCHEMA_VERSION {
+            return None;
+        }
         number_up_to("layoutVersion", LATEST_STORAGE_FORMAT)?;
         number_up_to("liveRevision", MAX_COUNTER)?;
         // Correction acknowledgements also depend on fields outside the changed members.
@@ -177,8 +179,7 @@ impl Loaded {
         self.invalid_leases.extend(invalid);
         self.invalid_leases.sort_unstable();
         self.store_version = store_version;
-        // This instance need not repair the `routing` field. A current coordinator has set it with
-        // its write, and an older one would make it stale again with its next write.
+        // This instance need not repair the `routing` field. The other one has set it with its write.
         self.unrouted_snapshot_len = None;
         Some(ids)
     }

@@ -56,8 +56,8 @@ pub(crate) fn is_large(members: usize, settings: PartialWrites) -> bool {
 /// Encodes a change as a partial write. Returns `None` if a full write is needed or cheaper.
 fn encode_delta(before: &Loaded, modified: &Modified<'_>, settings: PartialWrites) -> Option<WriteKind> {
     let group = modified.group;
-    // The snapshot names the schema version, so a new one needs a full write.
-    if !is_large(group.members.len(), settings) || group.schema_version() != before.group.schema_version() {
+    // The snapshot names the schema version, so an adopted group needs a full write.
+    if !is_large(group.members.len(), settings) || before.is_adopted {
         return None;
     }
     let empty = Delta::new(before.store_version.revision);
@@ -249,7 +249,6 @@ pub(crate) fn apply_delta(
         return Err(LoadError::DeltaChecksum);
     }
     snapshot::check_targets(group.targets.values())?;
-    group.clear_confirmed_grants();
     group.state = group.derived_state();
     Ok(delta)
 }

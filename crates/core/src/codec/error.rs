@@ -1,8 +1,6 @@
 //! Errors from decoding stored metadata.
 
-use rsc_protocol::{
-    CONTROLS_SCHEMA_VERSION, LATEST_STORAGE_FORMAT, ORDERED_SCHEMA_VERSION, SCHEMA_VERSION, StoreRevision,
-};
+use rsc_protocol::{ADOPTED_SCHEMA_VERSION, LATEST_STORAGE_FORMAT, SCHEMA_VERSION, StoreRevision};
 use serde::Deserialize;
 use thiserror::Error;
 
@@ -18,9 +16,13 @@ pub enum LoadError {
     #[error("the key contains the metadata of an unrelated group ({stream_prefix}, {consumer_group})")]
     Foreign { stream_prefix: String, consumer_group: String },
     #[error(
-        "schemaVersion {found} is not supported; this coordinator reads {SCHEMA_VERSION}, {CONTROLS_SCHEMA_VERSION} for a group with controls, and {ORDERED_SCHEMA_VERSION} for an ordered stream"
+        "schemaVersion {found} is not supported; this coordinator reads {SCHEMA_VERSION}, and {ADOPTED_SCHEMA_VERSION} from another implementation"
     )]
     Schema { found: String },
+    #[error("an earlier version of rsc wrote it with schemaVersion {found}, which is not supported")]
+    ObsoleteSchema { found: u64 },
+    #[error("field schemaVersion is {field} but the snapshot has schemaVersion {snapshot}")]
+    SchemaMismatch { field: String, snapshot: u64 },
     #[error("layoutVersion {found} is not supported; this coordinator reads up to {LATEST_STORAGE_FORMAT}")]
     StorageFormat { found: u64 },
     #[error("it has about {bytes} bytes, which is too large to load")]

@@ -1,15 +1,12 @@
 //! Validates and decodes a group's Redis hash.
 
-use std::ops::RangeInclusive;
-
 use rsc_protocol::heartbeat::MAX_COUNTER;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{
-    CONTROLS_SCHEMA_VERSION, GroupKey, LATEST_STORAGE_FORMAT, LiveRevision, ORDERED_SCHEMA_VERSION,
-    SCHEMA_VERSION, SNAPSHOT_STORAGE_FORMAT, StoreRevision, Timestamp,
+    ADOPTED_SCHEMA_VERSION, GroupKey, LATEST_STORAGE_FORMAT, LiveRevision, SCHEMA_VERSION,
+    SNAPSHOT_STORAGE_FORMAT, StoreRevision, Timestamp,
 };
 use serde::Deserialize;
-use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use super::delta;
@@ -65,34 +62,23 @@ pub fn load(group: &GroupKey, fields: &RawFields, settings: &Settings) -> Result
     if let Some(bytes) = number(fields, "oversizedBytes")? {
         return Err(LoadError::Oversized { bytes });
     }
-    let schema = text(fields, "schemaVersion")?;
-    let unsupported = |found: &dyn ToString| LoadError::Schema { found: found.to_string() };
-    let check_schema = |mut supported: RangeInclusive<u64>| match schema {
-        Some(found) if supported.all(|version| found.trim() != version.to_string()) => {
-            Err(unsupported(&found))
-        }
-        _ => Ok(()),
-    };
-    check_schema(SCHEMA_VERSION..=ORDERED_SCHEMA_VERSION)?;
     let storage_format = number(fields, "layoutVersion")?.unwrap_or_default();
+    let schema = text(fields, "schemaVersion")?.map(str::trim);
+    if let Some(found) = schema {
+        let version = found.parse().map_err(|_| LoadError::Schema { found: found.to_owned() })?;
+        check_schema(version, storage_format)?;
+    }
     if storage_format > LATEST_STORAGE_FORMAT {
         return Err(LoadError::StorageFormat { found: storage_format });
     }
     let snapshot = text(fields, "aggregate")?.ok_or(LoadError::MissingField("aggregate"))?;
     // Check the schema first, because a newer one may not parse.
     let header: Header = parse_field("aggregate", snapshot.as_bytes())?;
-    let declared = header.schema_version;
-    let expected = match (header.ordering, header.controls) {
-        // A running migration can also require this version, which is checked below.
-        _ if declared == ORDERED_SCHEMA_VERSION => declared,
-        (Some(_), _) => ORDERED_SCHEMA_VERSION,
-        (None, Some(_)) => CONTROLS_SCHEMA_VERSION,
-        (None, None) => SCHEMA_VERSION,
-    };
-    if declared != expected {
-        return Err(unsupported(&declared));
+    check_schema(header.schema_version, storage_format)?;
+    if let Some(found) = schema.filter(|found| *found != header.schema_version.to_string()) {
+        return Err(LoadError::SchemaMismatch { field: found.to_owned(), snapshot: header.schema_version });
     }
-    check_schema(declared..=declared)?;
+    let is_adopted = header.schema_version == ADOPTED_SCHEMA_VERSION;
     check_group_key(group, &header)?;
     let store_version = read_version(fields)?;
     let stored: StoredGroup<'_> = parse_field("aggregate", snapshot.as_bytes())?;
@@ -101,9 +87,6 @@ pub fn load(group: &GroupKey, fields: &RawFields, settings: &Settings) -> Result
         return Err(out_of_range("liveRevision", store_version.live_revision.0));
     }
     let mut group = stored.into_group(group.clone(), settings)?;
-    if (group.schema_version() == ORDERED_SCHEMA_VERSION) != (declared == ORDERED_SCHEMA_VERSION) {
-        return Err(unsupported(&declared));
-    }
     let mut delta = None;
     if storage_format > SNAPSHOT_STORAGE_FORMAT {
         delta = Some(delta::apply_delta(&mut group, None, fields, settings)?);
@@ -129,7 +112,19 @@ pub fn load(group: &GroupKey, fields: &RawFields, settings: &Settings) -> Result
     merge_acknowledgements(&mut group);
     let has_current_routing = current_routing(fields, Some(snapshot.len() as u64)).is_some();
     let unrouted_snapshot_len = (!has_current_routing).then_some(snapshot.len());
-    Ok(Loaded { group, store_version, invalid_leases, delta, unrouted_snapshot_len })
+    Ok(Loaded { group, store_version, invalid_leases, delta, unrouted_snapshot_len, is_adopted })
+}
+
+/// Accepts the current schema, and that of other implementations.
+fn check_schema(version: u64, storage_format: u64) -> Result<(), LoadError> {
+    // Other implementations have no lease fields. With them, schema 1 has names that would be misread.
+    let has_lease_fields = (SNAPSHOT_STORAGE_FORMAT..=LATEST_STORAGE_FORMAT).contains(&storage_format);
+    match version {
+        SCHEMA_VERSION => Ok(()),
+        ADOPTED_SCHEMA_VERSION if !has_lease_fields => Ok(()),
+        ADOPTED_SCHEMA_VERSION..SCHEMA_VERSION => Err(LoadError::ObsoleteSchema { found: version }),
+        _ => Err(LoadError::Schema { found: version.to_string() }),
+    }
 }
 
 /// Applies the hash's `updatedAt`, which lease-only writes advance without touching the snapshot.
@@ -148,8 +143,6 @@ struct Header {
     stream_prefix: String,
     consumer_group: String,
     schema_version: u64,
-    controls: Option<IgnoredAny>,
-    ordering: Option<IgnoredAny>,
 }
 
 /// Checks that the stored metadata belongs to `group`.
@@ -173,7 +166,7 @@ fn check_group_key(group: &GroupKey, header: &Header) -> Result<(), LoadError> {
 /// The later expiry and higher epochs win. A field from an earlier incarnation contributes only its
 /// expiry.
 pub(crate) fn merge_leases(group: &mut Group, fields: &RawFields, settings: &Settings) -> Vec<String> {
-    // Generous, because older coordinators do not record their lease in the group.
+    // Generous, because other implementations do not record their lease in the group.
     let max_lease =
         millis(group.longest_lease_ms(settings).saturating_add(settings.stale_member_retention_ms));
     let updated_at = group.updated_at;

@@ -59,19 +59,12 @@ pub(crate) struct StoredMember {
     join_metadata_version: Option<MetadataVersion>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     has_heartbeat: Option<bool>,
-    /// The name of `hasHeartbeat` in version 0.2.0. It cannot be a serde alias, because that version
-    /// keeps the new name as an unknown field. If both are present, this one is the more recent.
-    #[serde(rename = "heard", default, skip_serializing)]
-    former_has_heartbeat: Option<bool>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     reported_ownership: Option<bool>,
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "std::ops::Not::not")]
     keeps_order: bool,
     #[serde(default, deserialize_with = "unknown_is_none", skip_serializing_if = "Option::is_none")]
     unconfirmed_grants: Option<UnconfirmedGrants>,
-    /// The name of `unconfirmedGrants` in version 0.2.0. See `former_has_heartbeat`.
-    #[serde(rename = "unread", default, deserialize_with = "unknown_is_none", skip_serializing)]
-    former_unconfirmed_grants: Option<UnconfirmedGrants>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     terminated_at: Option<Timestamp>,
     #[serde(default, deserialize_with = "unknown_is_none", skip_serializing_if = "Option::is_none")]
@@ -89,7 +82,6 @@ pub(crate) struct StoredGrant {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     metadata_version: Option<MetadataVersion>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    #[serde(rename = "leftOut", alias = "revoked")]
     revoked: bool,
 }
 
@@ -138,8 +130,7 @@ impl StoredMember {
         });
         let revoking =
             self.revoking.into_iter().filter(|row| row.state != RevokingState::Revoked || row.in_flight > 0);
-        let has_heartbeat =
-            self.former_has_heartbeat.or(self.has_heartbeat).unwrap_or(self.state != MemberState::Starting);
+        let has_heartbeat = self.has_heartbeat.unwrap_or(self.state != MemberState::Starting);
         let terminated_at = self.terminated_at.or((!self.state.is_live()).then_some(lease));
         Member {
             member_name: self.member_name,
@@ -161,7 +152,7 @@ impl StoredMember {
             current: self.current_assignment,
             rebalance_timeout_ms: self.rebalance_timeout_ms.unwrap_or(settings.rebalance_timeout_ms),
             rebalance_deadline_at: self.rebalance_deadline_at,
-            unconfirmed: self.former_unconfirmed_grants.or(self.unconfirmed_grants),
+            unconfirmed: self.unconfirmed_grants,
             terminated_at,
             termination: self.termination,
             former_target: self.former_target,
@@ -234,11 +225,9 @@ impl StoredMember {
             join_request_id: Some(member.join_request_id.clone()),
             join_metadata_version: Some(member.join_metadata_version),
             has_heartbeat: Some(member.has_heartbeat),
-            former_has_heartbeat: None,
             reported_ownership: Some(member.reported_ownership),
             keeps_order: member.keeps_order,
             unconfirmed_grants: member.unconfirmed,
-            former_unconfirmed_grants: None,
             terminated_at: member.terminated_at,
             termination: member.termination,
             former_target: member.former_target.clone(),

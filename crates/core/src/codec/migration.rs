@@ -25,13 +25,13 @@ pub(crate) fn decode_migrations(
     bound: u32,
 ) -> Result<(), LoadError> {
     for (id, value) in stored {
-        match serde_json::from_value::<Migration>(value.clone()) {
-            Ok(mut migration) => {
+        match decode_migration(value.clone()) {
+            Some(mut migration) => {
                 check_bounds(&id, &migration, bound)?;
                 migration.resharding_id.clone_from(&id);
                 group.migrations.insert(id, migration);
             }
-            Err(_) => {
+            None => {
                 group.foreign_migrations.insert(id, value);
             }
         }
@@ -80,6 +80,17 @@ pub(crate) fn decode_migrations(
     Ok(())
 }
 
+/// Decodes one migration, deriving the layouts that other implementations do not store.
+fn decode_migration(mut stored: Value) -> Option<Migration> {
+    let fields = stored.as_object_mut()?;
+    if fields.get("layouts").is_none_or(Value::is_null) {
+        let count = |name: &str| u32::try_from(fields.get(name)?.as_u64()?).ok();
+        let layouts = Layouts::adopted(count("fromShardCount")?, count("toShardCount")?);
+        fields.insert("layouts".to_owned(), serde_json::to_value(layouts).ok()?);
+    }
+    serde_json::from_value(stored).ok()
+}
+
 /// Makes the running migration consistent with the group's shard `count`.
 fn normalise_running(migration: &mut Migration, count: u32) {
     // It is marked finished but is still active, so keep the count and check its shards again.
@@ -106,16 +117,16 @@ fn normalise_finished(migration: &mut Migration) {
 
 /// Rejects a migration with an invalid layout, or with a shard or count beyond `bound`.
 fn check_bounds(id: &str, migration: &Migration, bound: u32) -> Result<(), LoadError> {
-    if let Some(layout) = migration.layouts.iter().find(|layout| !layout.is_valid()) {
-        return Err(out_of_range("layouts", layout.epoch));
-    }
     let count = migration.from_shard_count.max(migration.to_shard_count);
     let removed = migration.removed();
     let found = if count > bound { Some(count) } else { removed.last().filter(|shard| *shard >= bound) };
-    match found {
-        Some(value) => Err(LoadError::MigrationOutOfRange { resharding_id: id.to_owned(), value }),
-        None => Ok(()),
+    if let Some(value) = found {
+        return Err(LoadError::MigrationOutOfRange { resharding_id: id.to_owned(), value });
     }
+    if let Some(layout) = migration.layouts.both().into_iter().find(|layout| !layout.is_valid()) {
+        return Err(out_of_range("layouts", layout.epoch));
+    }
+    Ok(())
 }
 
 fn newest_unfinished(group: &Group) -> Option<String> {
@@ -159,7 +170,7 @@ fn placeholder(group: &Group, id: &str, stored: Option<Value>) -> Migration {
         resharding_id: id.to_owned(),
         from_shard_count: group.shard_count,
         to_shard_count: group.shard_count,
-        layouts: Layouts { forward: group.layout(), ..Layouts::default() },
+        layouts: Layouts { forward: group.ordering.layout, rollback: group.ordering.layout },
         created_at: group.created_at,
         requested_by: String::new(),
         reason: "recorded by another implementation".to_owned(),

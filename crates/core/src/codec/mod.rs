@@ -10,9 +10,6 @@
 //! | `routing`, `aggregateBytes` | A copy of the state that routing needs | [`routing`] |
 //!
 //! Loading decodes the snapshot, applies the delta, then merges the leases.
-//!
-//! A field with both `rename` and `alias` is still written under its name from version 0.2.0, which
-//! must be able to serve the same group (protocol: "Names from version 0.2.0").
 
 pub(crate) mod changelog;
 pub(crate) mod delta;

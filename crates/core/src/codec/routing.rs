@@ -1,6 +1,6 @@
 //! The `routing` field, which lets a routing request skip the snapshot (ADR 0036).
 
-use rsc_protocol::{LATEST_STORAGE_FORMAT, ORDERED_SCHEMA_VERSION};
+use rsc_protocol::{LATEST_STORAGE_FORMAT, SCHEMA_VERSION};
 
 use super::types::RawFields;
 use crate::model::group::Group;
@@ -19,15 +19,13 @@ pub(crate) fn encode_routing(group: &Group) -> Option<String> {
 
 /// Decodes the `routing` field. `snapshot_len` is the length of `aggregate` in bytes.
 ///
-/// Returns `None` if the field is absent or outdated, as after a write by an older coordinator, or
-/// if the hash looks damaged or unsupported. The caller must then [`load`](crate::load) the group.
+/// Returns `None` if the field is absent or outdated, or if the hash looks damaged or unsupported.
+/// The caller must then [`load`](crate::load) the group.
 #[must_use]
 pub fn load_routing(fields: &RawFields, snapshot_len: u64) -> Option<RoutingState> {
-    current_routing(fields, Some(snapshot_len)).filter(|state| {
-        number(fields, "schemaVersion") == Some(state.schema_version)
-            && state.schema_version <= ORDERED_SCHEMA_VERSION
-            && number(fields, "layoutVersion").is_some_and(|format| format <= LATEST_STORAGE_FORMAT)
-    })
+    let is_supported = number(fields, "schemaVersion") == Some(SCHEMA_VERSION)
+        && number(fields, "layoutVersion").is_some_and(|format| format <= LATEST_STORAGE_FORMAT);
+    current_routing(fields, Some(snapshot_len)).filter(|_| is_supported)
 }
 
 /// Decodes the `routing` field if it describes the stored revision and snapshot.

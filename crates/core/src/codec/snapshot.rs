@@ -10,7 +10,10 @@ use rsc_protocol::admin::GroupState;
 use rsc_protocol::controls::{Controls, MAX_GROUP_LEASE_MS};
 use rsc_protocol::heartbeat::MAX_COUNTER;
 use rsc_protocol::ordering::MAX_SHARD_COUNT;
-use rsc_protocol::{Epoch, FencingToken, GroupKey, MetadataVersion, ShardSet, StoreRevision, Timestamp};
+use rsc_protocol::{
+    ADOPTED_SCHEMA_VERSION, Epoch, FencingToken, GroupKey, MetadataVersion, SCHEMA_VERSION, ShardSet,
+    StoreRevision, Timestamp,
+};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 
@@ -58,7 +61,8 @@ pub(crate) struct StoredGroup<'g> {
     longest_lease: Option<LongestLease>,
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "Controls::is_empty")]
     controls: Controls,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// Absent only in the snapshots of other implementations.
+    #[serde(default)]
     ordering: Option<KeyOrder>,
     #[serde(default, deserialize_with = "unknown_is_none", skip_serializing_if = "Option::is_none")]
     clock_resets: Option<u32>,
@@ -75,10 +79,8 @@ pub(crate) struct StoredGroup<'g> {
     #[serde(default, deserialize_with = "correction")]
     metadata_correction: Option<Correction>,
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "Vec::is_empty")]
-    #[serde(rename = "correctionStarters", alias = "correctionInitiators")]
     correction_initiators: Vec<CorrectionInitiator>,
     #[serde(default, deserialize_with = "unknown_is_none", skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "correctionDebtUntil", alias = "correctionPenaltyUntil")]
     correction_penalty_until: Option<Timestamp>,
     #[serde(default, deserialize_with = "unknown_is_none", skip_serializing_if = "Option::is_none")]
     consumer_warnings: Option<Vec<Warning>>,
@@ -88,7 +90,6 @@ pub(crate) struct StoredGroup<'g> {
     updated_at: Option<Timestamp>,
     /// Only present in the delta's `group` field.
     #[serde(default, deserialize_with = "unknown_is_none", skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "overlay", alias = "checksum")]
     pub(crate) checksum: Option<Checksum>,
     #[serde(flatten)]
     unknown: Map<String, Value>,
@@ -164,6 +165,11 @@ impl StoredGroup<'_> {
 
     pub(crate) fn into_group(self, key: GroupKey, settings: &Settings) -> Result<Group, LoadError> {
         let updated_at = self.updated_at.unwrap_or_default();
+        let was_resized = !self.migrations.is_empty() || self.active_resharding_id.is_some();
+        let is_adopted = self.ordering.is_none();
+        if is_adopted && self.schema_version != ADOPTED_SCHEMA_VERSION {
+            return Err(LoadError::MissingField("ordering"));
+        }
         let mut group = Group {
             key,
             store_revision: self.store_revision,
@@ -181,7 +187,7 @@ impl StoredGroup<'_> {
             grants_from: self.grants_from,
             longest_lease: self.longest_lease,
             controls: self.controls,
-            ordering: self.ordering,
+            ordering: self.ordering.unwrap_or_else(|| KeyOrder::adopted(self.shard_count, was_resized)),
             clock_resets: self.clock_resets.unwrap_or(0),
             provisioning_pending: self.provisioning_pending,
             max_routing_cache_ttl_ms: self.max_routing_cache_ttl_ms.unwrap_or(ASSUMED_ROUTING_CACHE_TTL_MS),
@@ -198,6 +204,9 @@ impl StoredGroup<'_> {
             unknown: self.unknown,
         };
         decode_migrations(&mut group, self.migrations, MAX_SHARD_COUNT)?;
+        if is_adopted {
+            adopt_rollback(&mut group);
+        }
         let mut without_grants = Vec::new();
         for (id, stored) in self.members {
             stored.check(&id)?;
@@ -214,7 +223,6 @@ impl StoredGroup<'_> {
             member.clear_ownership();
         }
         group.update_rebalance_deadlines(updated_at, false);
-        group.clear_confirmed_grants();
         // A correction without a start time cannot have started after the last write.
         if let Some(correction) = &mut group.metadata_correction
             && correction.requested_at == Timestamp::default()
@@ -223,6 +231,18 @@ impl StoredGroup<'_> {
         }
         group.state = group.derived_state();
         Ok(group)
+    }
+}
+
+/// Gives a group that has already restored the old count the layout that the stream's other groups
+/// get when they do so.
+fn adopt_rollback(group: &mut Group) {
+    if let Some(migration) = group.active_migration()
+        && migration.count_restored
+        && migration.from_shard_count == group.shard_count
+    {
+        group.ordering.layout = migration.layouts.rollback;
+        group.ordering.fenced = false;
     }
 }
 
@@ -287,7 +307,7 @@ fn group_level_fields<'g>(
     StoredGroup {
         stream_prefix: group.key.stream_prefix().to_owned(),
         consumer_group: group.key.consumer_group().to_owned(),
-        schema_version: group.schema_version(),
+        schema_version: SCHEMA_VERSION,
         store_revision: group.store_revision,
         group_epoch: group.group_epoch,
         metadata_version: group.metadata_version,
@@ -304,7 +324,7 @@ fn group_level_fields<'g>(
         grants_from: group.grants_from,
         longest_lease: group.longest_lease,
         controls: group.controls.clone(),
-        ordering: group.ordering.clone(),
+        ordering: Some(group.ordering.clone()),
         clock_resets: (group.clock_resets > 0).then_some(group.clock_resets),
         provisioning_pending: group.provisioning_pending,
         max_routing_cache_ttl_ms: Some(group.max_routing_cache_ttl_ms),

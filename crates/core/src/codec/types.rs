@@ -38,13 +38,22 @@ pub struct Loaded {
     pub delta: Option<Delta>,
     /// The snapshot's length in bytes, if the `routing` field is unusable. The next write sets it.
     pub unrouted_snapshot_len: Option<usize>,
+    /// Whether the hash is still as another implementation wrote it.
+    pub is_adopted: bool,
 }
 
 impl Loaded {
     /// Wraps a group that is stored without a delta.
     #[must_use]
     pub fn from_snapshot(group: Group, store_version: StoreVersion) -> Self {
-        Loaded { group, store_version, invalid_leases: Vec::new(), delta: None, unrouted_snapshot_len: None }
+        Loaded {
+            group,
+            store_version,
+            invalid_leases: Vec::new(),
+            delta: None,
+            unrouted_snapshot_len: None,
+            is_adopted: false,
+        }
     }
 }
 

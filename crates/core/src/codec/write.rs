@@ -45,8 +45,6 @@ pub struct Write {
     pub removed_leases: Vec<String>,
     /// Delta and changelog fields to delete.
     pub obsolete_fields: Vec<String>,
-    /// The field `schemaVersion`.
-    pub schema: u64,
     /// The storage format, for the field `layoutVersion`.
     pub storage_format: u64,
     /// Whether the write gets a changelog entry.
@@ -86,7 +84,6 @@ impl Write {
             removed_leases: Vec::new(),
             obsolete_fields,
             in_changelog: false,
-            schema: SCHEMA_VERSION,
             storage_format: if has_delta { LATEST_STORAGE_FORMAT } else { SNAPSHOT_STORAGE_FORMAT },
             updated_at,
             history: None,
@@ -130,7 +127,7 @@ impl Write {
         };
         if let Some(revision) = self.revision() {
             set.push(("revision".into(), revision.to_string().into()));
-            set.push(("schemaVersion".into(), self.schema.to_string().into()));
+            set.push(("schemaVersion".into(), SCHEMA_VERSION.to_string().into()));
         }
         if let Some(routing) = &self.routing {
             set.push((ROUTING_FIELD.into(), routing.into()));
@@ -202,6 +199,7 @@ impl Loaded {
             Some(WriteKind::Full { .. }) => {
                 self.invalid_leases = Vec::new();
                 self.delta = None;
+                self.is_adopted = false;
             }
             Some(WriteKind::Partial { delta, .. }) => {
                 self.invalid_leases = Vec::new();

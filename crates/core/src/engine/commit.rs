@@ -21,8 +21,10 @@ pub(crate) fn finish(
     replies: Vec<Reply>,
     long_poll_responses: Vec<HeartbeatResponse>,
 ) -> Decision {
-    // If partial writes were disabled, compact the delta now: older instances cannot read it.
+    // If partial writes were disabled, compact the delta now.
     txn.metadata_changed |= before.delta.is_some() && txn.context.settings.partial_writes.from_members == 0;
+    // The first write stores an adopted group in full, so that no hash mixes two schemas.
+    txn.metadata_changed |= before.is_adopted && !txn.touched.is_empty();
     let changed = txn.metadata_changed || !txn.touched.is_empty();
     if txn.metadata_changed {
         reconcile::update_members(&mut txn);
@@ -71,7 +73,6 @@ fn build_write(txn: &GroupTxn<'_>, before: &Loaded, has_new_events: bool) -> Wri
     let is_large = |group: &Group| delta::is_large(group.members.len(), txn.context.settings.partial_writes);
     let needs_routing = txn.metadata_changed || before.unrouted_snapshot_len.is_some();
     let mut write = Write {
-        schema: group.schema_version(),
         in_changelog: is_large(group),
         leases: leases.collect(),
         removed_leases: removed.cloned().collect(),

@@ -138,10 +138,7 @@ fn check_shards(group: &Group, shards: &ShardSet) -> Result<(), ControlError> {
 }
 
 fn check_seekable(group: &Group, shards: &ShardSet) -> Result<(), ControlError> {
-    // An ordered group also replays removed shards. The caller checks that they exist.
-    if group.ordering.is_none() {
-        check_shards(group, shards)?;
-    }
+    // The shards may include removed ones, which are replayed. The caller checks that they exist.
     let deleted: ShardSet =
         group.shards_being_deleted().iter().filter(|shard| shards.contains(*shard)).collect();
     if deleted.is_empty() { Ok(()) } else { Err(ControlError::ShardsBeingDeleted(deleted)) }

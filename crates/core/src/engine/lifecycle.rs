@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use rsc_protocol::admin::GroupState;
 use rsc_protocol::controls::Controls;
 use rsc_protocol::heartbeat::MAX_COUNTER;
+use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::{GroupKey, MetadataVersion, Timestamp};
 
 use super::command::Context;
@@ -40,17 +41,16 @@ pub struct Creation {
 }
 
 impl Creation {
-    /// Gives a newly created group its own timing, a seek to its start position, or its stream's
+    /// Gives a newly created group its own timing, a seek to its start position, and its stream's
     /// layout.
     #[must_use]
-    pub fn with(self, controls: Controls, ordering: Option<KeyOrder>) -> Creation {
+    pub fn with(self, controls: Controls, ordering: KeyOrder) -> Creation {
         let mut group = Group { controls, ordering, ..self.group };
         if let Some(longest) = &mut group.longest_lease {
             longest.ttl_ms = group.controls.member_lease_ttl_ms.unwrap_or(longest.ttl_ms);
         }
-        let schema = group.schema_version();
         let routing = encode_routing(&group);
-        let write = Write { kind: full_write(&group), schema, routing, ..self.write };
+        let write = Write { kind: full_write(&group), routing, ..self.write };
         Creation { group, write }
     }
 }
@@ -122,7 +122,7 @@ pub fn create_in_stream(
         grants_from: (reading_until > now).then_some(reading_until),
         longest_lease: Some(LongestLease { ttl_ms: settings.member_lease_ttl_ms, since: now }),
         controls: Controls::default(),
-        ordering: None,
+        ordering: KeyOrder::starting_at(ShardLayout::initial(shard_count)),
         clock_resets: 0,
         provisioning_pending: true,
         max_routing_cache_ttl_ms: longest_ttl_ms,
@@ -240,7 +240,6 @@ pub fn restore(loaded: Loaded, now: Timestamp, observed_metadata_version: Metada
             .collect(),
         history: Some(history),
         routing: encode_routing(&decision.group),
-        schema: decision.group.schema_version(),
         ..Write::new(full_write(&decision.group), Some(&loaded), decision.group.updated_at)
     };
     Creation { group: decision.group, write }

@@ -73,7 +73,7 @@ impl ParkedHeartbeat {
 /// current held keys.
 fn has_outdated_watermark(request: &HeartbeatRequest, group: &Group) -> bool {
     let Some(known) = request.watermark else { return false };
-    let Some(ordering) = &group.ordering else { return known != 0 };
+    let ordering = &group.ordering;
     known != ordering.watermark || Some(request.metadata_version) < ordering.key_watermark_version
 }
 

@@ -166,12 +166,7 @@ fn provisioned(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
 }
 
 /// Sets the shard count and the layout. Shards above the count stay in the read set until they are drained.
-fn set_count(
-    txn: &mut GroupTxn<'_>,
-    id: &str,
-    count: u32,
-    layout: Option<ShardLayout>,
-) -> Result<(), StepError> {
+fn set_count(txn: &mut GroupTxn<'_>, id: &str, count: u32, layout: ShardLayout) -> Result<(), StepError> {
     let migration = find(txn, id)?;
     let max_count = migration.from_shard_count.max(migration.to_shard_count);
     let mut draining = txn.group.migration_read_set().to_set();
@@ -189,13 +184,6 @@ fn set_count(
         migration.draining_since = None;
         migration.retired = ShardSet::new();
     });
-    // An unordered group cannot replay removed shards, so the migration drains them.
-    if layout.is_none()
-        && let Some(ordering) = &txn.group.ordering
-    {
-        let replaying = ordering.replaying.minus(&(0..count).into());
-        change(txn, id, |migration| migration.draining.get_or_insert_default().extend(replaying.iter()));
-    }
     txn.group.shard_count = count;
     ordering::set_layout(txn, layout);
     txn.change_read_set();
@@ -210,9 +198,7 @@ fn activate(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
             Err(StepError::NotProvisioned)
         }
         MigrationState::Preparing => {
-            let layouts = migration.layouts.clone();
-            set_count(txn, id, migration.to_shard_count, layouts.forward)?;
-            ordering::replay(txn, &layouts.kept);
+            set_count(txn, id, migration.to_shard_count, migration.layouts.forward)?;
             change(txn, id, |migration| migration.state = MigrationState::Active);
             Ok(true)
         }
@@ -357,10 +343,6 @@ fn finish(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
     }
     require_fully_retired(txn, migration)?;
     change(txn, id, |migration| migration.state = ends_as);
-    if txn.group.ordering.is_none() {
-        // A key's former shard may have been granted again since the count changed.
-        txn.renew_fencing_tokens();
-    }
     if txn.group.active_resharding_id.as_deref() == Some(id) {
         txn.group.active_resharding_id = None;
     }

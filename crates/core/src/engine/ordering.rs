@@ -8,35 +8,27 @@ use super::event::Transition;
 use super::txn::GroupTxn;
 use crate::model::ordering::{KeyOrder, WatermarkRaise};
 
-/// Publishes `layout`, or makes the group unordered.
-pub(crate) fn set_layout(txn: &mut GroupTxn<'_>, layout: Option<ShardLayout>) {
+/// Publishes `layout`.
+pub(crate) fn set_layout(txn: &mut GroupTxn<'_>, layout: ShardLayout) {
     let version = txn.next_version();
-    let before = txn.group.ordering.take();
-    let previous_watermark = before.as_ref().map(|ordering| ordering.watermark);
-    txn.group.ordering = layout.map(|layout| {
-        let mut before = before.unwrap_or_else(|| KeyOrder::after_switch(layout));
-        if before.passed_epoch() > layout.epoch {
-            discard_key_watermark(&mut before, version);
-        }
-        KeyOrder {
-            layout,
-            fenced: false,
-            // The epoch falls if the group adopts the older migration of a group that lost writes.
-            watermark: before.watermark.min(layout.epoch),
-            first_epoch: before.first_epoch.min(layout.epoch),
-            replaying: before.replaying.minus(&(0..layout.shard_count).into()),
-            ..before
-        }
-    });
-    // Without a watermark, keys continue on their new shards immediately.
-    if layout.is_none() || txn.group.watermark() != previous_watermark {
+    let ordering = &mut txn.group.ordering;
+    ordering.layout = layout;
+    ordering.fenced = false;
+    ordering.replaying = ordering.replaying.minus(&(0..layout.shard_count).into());
+    // The epoch falls if the group adopts the older migration of a group that lost writes.
+    ordering.first_epoch = ordering.first_epoch.min(layout.epoch);
+    if ordering.passed_epoch() > layout.epoch {
+        discard_key_watermark(ordering, version);
+    }
+    if ordering.watermark > layout.epoch {
+        ordering.watermark = layout.epoch;
         txn.renew_fencing_tokens();
     }
 }
 
 /// Notes that all fences have reached `epoch`. Returns whether that changed the group.
 pub(crate) fn mark_fenced(txn: &mut GroupTxn<'_>, epoch: u64) -> bool {
-    let Some(ordering) = &mut txn.group.ordering else { return false };
+    let ordering = &mut txn.group.ordering;
     if ordering.fenced || ordering.layout.epoch > epoch {
         return false;
     }
@@ -47,10 +39,8 @@ pub(crate) fn mark_fenced(txn: &mut GroupTxn<'_>, epoch: u64) -> bool {
 /// Adds the removed shards among `shards` to the read set, until the group has finished them.
 pub(crate) fn replay(txn: &mut GroupTxn<'_>, shards: &ShardSet) {
     let removed = shards.minus(&txn.group.read_set().to_set());
-    if !removed.is_empty()
-        && let Some(ordering) = &mut txn.group.ordering
-    {
-        ordering.replaying.extend(removed.iter());
+    if !removed.is_empty() {
+        txn.group.ordering.replaying.extend(removed.iter());
         txn.change_read_set();
     }
 }
@@ -61,23 +51,21 @@ pub(crate) fn replay(txn: &mut GroupTxn<'_>, shards: &ShardSet) {
 /// watermark would pass them.
 fn keep_reading_removed(txn: &mut GroupTxn<'_>, shards: &ShardSet) {
     let removed = txn.group.read_set().to_set().minus(&(0..txn.group.shard_count).into());
-    if let Some(ordering) = &mut txn.group.ordering {
-        ordering.replaying.extend(removed.iter().filter(|shard| shards.contains(*shard)));
-    }
+    txn.group.ordering.replaying.extend(removed.iter().filter(|shard| shards.contains(*shard)));
 }
 
 /// Lowers the watermark until the new position has been measured.
 pub(crate) fn finish_seek(txn: &mut GroupTxn<'_>, shards: &ShardSet) {
     keep_reading_removed(txn, shards);
-    let floor = txn.group.watermark_floor();
-    let version = txn.next_version();
-    if let Some(ordering) = txn.group.ordering.as_mut().filter(|_| !mutant!(SeekKeepsWatermark)) {
-        ordering.first_epoch = floor;
-        ordering.watermark = floor;
-        discard_key_watermark(ordering, version);
-        ordering.seeks = ordering.seeks.wrapping_add(1);
-        txn.renew_fencing_tokens();
+    if mutant!(SeekKeepsWatermark) {
+        return;
     }
+    let version = txn.next_version();
+    let ordering = &mut txn.group.ordering;
+    ordering.watermark = ordering.first_epoch;
+    discard_key_watermark(ordering, version);
+    ordering.seeks = ordering.seeks.wrapping_add(1);
+    txn.renew_fencing_tokens();
 }
 
 /// Makes all keys follow the watermark again, from metadata version `version`.
@@ -96,14 +84,15 @@ pub(crate) fn raise_watermark(txn: &mut GroupTxn<'_>, raise: &WatermarkRaise) ->
     if txn.group.is_correcting() {
         return reject(ControlError::Correcting);
     }
-    let is_current = |ordering: &KeyOrder| ordering.layout == raise.layout && ordering.seeks == raise.seeks;
-    let would_raise = |ordering: &KeyOrder| {
-        is_current(ordering) && ordering.is_waiting() && ordering.watermark < raise.epoch
-    };
-    if raise.is_override && !txn.group.ordering.as_ref().is_some_and(would_raise) {
+    let before = txn.group.ordering.clone();
+    let is_current = before.layout == raise.layout && before.seeks == raise.seeks;
+    let would_raise = is_current && before.is_waiting() && before.watermark < raise.epoch;
+    if raise.is_override && !would_raise {
         return reject(ControlError::NotWaiting);
     }
-    let Some(before) = txn.group.ordering.clone().filter(is_current) else { return Ok(()) };
+    if !is_current {
+        return Ok(());
+    }
     let mut after = before.raised(raise);
     // A running seek may yet move the cursors of these shards back.
     if txn.group.controls.seek.is_none() {
@@ -124,6 +113,6 @@ pub(crate) fn raise_watermark(txn: &mut GroupTxn<'_>, raise: &WatermarkRaise) ->
         txn.renew_fencing_tokens();
         txn.emit(Transition::WatermarkRaised { watermark: after.watermark, overridden: raise.is_override });
     }
-    txn.group.ordering = Some(after);
+    txn.group.ordering = after;
     Ok(())
 }

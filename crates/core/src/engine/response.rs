@@ -25,11 +25,9 @@ pub(crate) fn with_assignment(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest
     let assignment_epoch = txn.group.assignment_epoch;
     let mut response = base_response(txn, request, status);
     response.reason = reason(status).to_owned();
-    response.watermark = txn.group.watermark();
-    if let Some(ordering) = &txn.group.ordering
-        && request.watermark.is_some()
-    {
-        response.key_watermark.clone_from(&ordering.key_watermark);
+    response.watermark = Some(txn.group.ordering.watermark);
+    if request.watermark.is_some() {
+        response.key_watermark.clone_from(&txn.group.ordering.key_watermark);
     }
     let Some(member) = txn.member(id) else {
         return response;

@@ -1,7 +1,7 @@
 //! Queries and changes of a group's [`Controls`] (protocol: "Group controls").
 
 use rsc_protocol::controls::{Controls, Pause, Seek};
-use rsc_protocol::{CONTROLS_SCHEMA_VERSION, ORDERED_SCHEMA_VERSION, SCHEMA_VERSION, ShardSet, Timestamp};
+use rsc_protocol::{ShardSet, Timestamp};
 
 use super::group::Group;
 use crate::config::Settings;
@@ -81,19 +81,6 @@ impl Group {
     #[must_use]
     pub fn are_free(&self, shards: &ShardSet) -> bool {
         !self.is_correcting() && self.grants_from.is_none() && self.shards_in_use(shards).is_empty()
-    }
-
-    /// Returns the lowest schema version whose rules cover this group.
-    pub(crate) fn schema_version(&self) -> u64 {
-        if self.ordering.is_some()
-            || self.active_migration().is_some_and(|migration| !migration.layouts.is_empty())
-        {
-            ORDERED_SCHEMA_VERSION
-        } else if self.controls.is_empty() {
-            SCHEMA_VERSION
-        } else {
-            CONTROLS_SCHEMA_VERSION
-        }
     }
 }
 

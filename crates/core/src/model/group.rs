@@ -55,8 +55,8 @@ pub struct Group {
     pub longest_lease: Option<LongestLease>,
     /// The group's own timing, its pauses and its running seek.
     pub controls: Controls,
-    /// The layout and the watermark, if the stream is ordered.
-    pub ordering: Option<KeyOrder>,
+    /// The layout and the watermark.
+    pub ordering: KeyOrder,
     /// How often the stored times were moved back to follow the Redis clock.
     pub clock_resets: u32,
     /// Whether shard streams are still being created. Members cannot join until then.
@@ -126,7 +126,6 @@ pub struct Hold {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sequence: Option<u64>,
     /// Why it was set.
-    #[serde(with = "StoredHoldCause")]
     pub cause: HoldCause,
     /// The earliest expiry time; see [`Group::hold_end`].
     pub until: Timestamp,
@@ -135,23 +134,8 @@ pub struct Hold {
     pub since: Timestamp,
     /// Whether the hold is extended with the member's lease while the member still reports the
     /// shard. Only corrections set this, and the rebalance timeout bounds it.
-    #[serde(rename = "moves", alias = "followsLease", default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub follows_lease: bool,
-}
-
-/// The stored names of a [`HoldCause`]. One differs from the HTTP API's, because version 0.2.0 would
-/// not recognise the holds of a correction under another name.
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "HoldCause", rename_all = "SCREAMING_SNAKE_CASE")]
-enum StoredHoldCause {
-    OwnershipViolation,
-    RebalanceTimeout,
-    Superseded,
-    Evicted,
-    #[serde(rename = "LOST_FUTURE", alias = "LOST_WRITES")]
-    LostWrites,
-    #[serde(other)]
-    Other,
 }
 
 /// An incarnation whose report started or restarted a correction.
@@ -263,8 +247,8 @@ impl Group {
         let version = self.metadata_version;
         let ttl_ms = cache_ttl_ms.min(self.routing_cap_ms());
         ProducerRouting {
-            layout: self.layout(),
-            fenced: self.is_fenced(),
+            layout: self.ordering.layout,
+            fenced: self.ordering.fenced,
             ..ProducerRouting::new(&self.key, self.shard_count, version, &self.metadata_token, ttl_ms)
         }
     }
@@ -288,7 +272,6 @@ impl Group {
             assignment_epoch: self.assignment_epoch,
             metadata_version: self.metadata_version,
             shard_count: self.shard_count,
-            ordered: self.ordering.is_some(),
             active_migration: self.active_resharding_id.clone(),
             target_assignment_summary: target_sizes.collect(),
             current_assignment_summary: current_sizes.collect(),
@@ -347,7 +330,7 @@ impl Group {
         targets.next().is_none() && (members == 0 || shards + paused.len() == read_set.len())
     }
 
-    /// Clears outdated `unconfirmed` markers, which coordinators unaware of the field leave behind.
+    /// Clears the `unconfirmed` markers that a change of the targets has made outdated.
     pub(crate) fn clear_confirmed_grants(&mut self) {
         for (id, member) in self.members.iter_mut().filter(|(_, member)| member.unconfirmed.is_some()) {
             let target = self.targets.get(id);

@@ -206,7 +206,6 @@ impl KeyScan {
     #[must_use]
     pub fn result(&self, ordering: &KeyOrder) -> Option<WatermarkRaise> {
         let wait_cause = match self.wait_cause() {
-            _ if ordering.watermark == 0 => Some(WaitCause::UnorderedHistory),
             // The scans of two coordinators can stop for different reasons, and must not take turns.
             _ if ordering.wait_cause.is_some() && self.epoch() <= ordering.passed_epoch() => None,
             cause => cause,

@@ -87,21 +87,20 @@ pub struct LeaseState {
     /// The highest issued epoch that this incarnation has reported back.
     pub confirmed_member_epoch: Epoch,
     /// The `requestedAt` of the last correction in which the member synchronised.
-    #[serde(rename = "synchronisedAtRound", alias = "synchronisedInCorrection")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub synchronised_in_correction: Option<Timestamp>,
     /// The metadata version last sent to the member during a correction.
-    #[serde(alias = "answeredVersion", skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub sent_version: Option<MetadataVersion>,
     /// The token sent with `sent_version`.
-    #[serde(alias = "answeredToken", skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub sent_token: Option<String>,
     /// The `requestedAt` of the correction in which `sent_version` was sent.
-    #[serde(alias = "answeredAtRound", skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub sent_in_correction: Option<Timestamp>,
     /// Shards in the member's last report that are on hold for it, because it does not own them
     /// according to Redis.
-    #[serde(rename = "lostClaims", alias = "divergentShards", skip_serializing_if = "ShardSet::is_empty")]
+    #[serde(skip_serializing_if = "ShardSet::is_empty")]
     pub divergent_shards: ShardSet,
 }
 
@@ -130,7 +129,7 @@ pub struct UnconfirmedGrants {
     /// When the condition started.
     pub since: Timestamp,
     /// Whether the history already shows these shards being released and granted again.
-    #[serde(alias = "told", default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub logged: bool,
 }
 

@@ -26,8 +26,7 @@ pub struct Migration {
     pub from_shard_count: u32,
     /// The new shard count.
     pub to_shard_count: u32,
-    /// The layouts to publish, if the stream is ordered.
-    #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "Layouts::is_empty")]
+    /// The layouts to publish.
     pub layouts: Layouts,
     /// This group's progress.
     pub state: MigrationState,
@@ -96,7 +95,7 @@ pub struct MigrationSpec {
     pub from_shard_count: u32,
     /// The new shard count.
     pub to_shard_count: u32,
-    /// The layouts to publish, if the stream is ordered.
+    /// The layouts to publish.
     pub layouts: Layouts,
     /// When the migration was requested.
     pub created_at: Timestamp,
@@ -110,13 +109,6 @@ pub struct MigrationSpec {
     pub retire: Retire,
     /// See [`Migration::repairs`].
     pub repairs: bool,
-}
-
-impl MigrationSpec {
-    /// Returns whether the migration turns key order on or off.
-    pub(crate) fn switches_ordering(&self) -> bool {
-        !self.repairs && self.layouts.forward.is_some() != self.layouts.rollback.is_some()
-    }
 }
 
 /// An idempotent step of a migration in one group.
@@ -184,7 +176,7 @@ impl Migration {
             resharding_id: spec.resharding_id.clone(),
             from_shard_count: spec.from_shard_count,
             to_shard_count: spec.to_shard_count,
-            layouts: spec.layouts.clone(),
+            layouts: spec.layouts,
             state: MigrationState::Preparing,
             created_at: spec.created_at,
             updated_at: now,
@@ -214,7 +206,7 @@ impl Migration {
             resharding_id: self.resharding_id.clone(),
             from_shard_count: self.from_shard_count,
             to_shard_count: self.to_shard_count,
-            layouts: self.layouts.clone(),
+            layouts: self.layouts,
             created_at: self.created_at,
             requested_by: self.requested_by.clone(),
             reason: self.reason.clone(),
@@ -259,12 +251,7 @@ impl Migration {
     /// Returns the purpose of the migration.
     #[must_use]
     pub fn kind(&self) -> MigrationKind {
-        match (self.layouts.rollback, self.layouts.forward) {
-            _ if self.repairs => MigrationKind::Repair,
-            (None, Some(_)) => MigrationKind::OrderingOn,
-            (Some(_), None) => MigrationKind::OrderingOff,
-            _ => MigrationKind::Resize,
-        }
+        if self.repairs { MigrationKind::Repair } else { MigrationKind::Resize }
     }
 
     /// Builds the HTTP API representation.
@@ -364,8 +351,8 @@ impl Group {
     #[must_use]
     pub fn read_set(&self) -> ReadSet<'_> {
         let mut read_set = self.migration_read_set();
-        if let Some(ordering) = self.ordering.as_ref().filter(|ordering| !ordering.replaying.is_empty()) {
-            read_set.removed.to_mut().extend(ordering.replaying.iter());
+        if !self.ordering.replaying.is_empty() {
+            read_set.removed.to_mut().extend(self.ordering.replaying.iter());
         }
         read_set
     }
@@ -407,17 +394,13 @@ impl Group {
     pub fn is_only_draining(&self, now: Timestamp, settings: &Settings) -> bool {
         let Some(migration) = self.active_migration() else { return false };
         let Some(activated_at) = migration.activated_at else { return false };
-        let mut lease_ms = migration.cache_lease_ms;
-        if migration.spec().switches_ordering() {
-            lease_ms = lease_ms.max(self.longest_lease_ms(settings));
-        }
-        let clients_follow_at =
-            activated_at.plus(millis(lease_ms.saturating_add(settings.publish_margin_ms)));
+        let wait_ms = migration.cache_lease_ms.saturating_add(settings.publish_margin_ms);
+        let producers_follow_at = activated_at.plus(millis(wait_ms));
         let is_due = migration.state.is_rollback() || migration.deprecated_after.is_none_or(|at| at <= now);
         migration.is_draining()
             && !migration.draining().is_empty()
             && !migration.deleting
-            && clients_follow_at <= now
+            && producers_follow_at <= now
             && is_due
     }
 

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::group::Group;
 
-/// The state of a group whose stream is ordered.
+/// A group's layout, and its progress through the layouts of its stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct KeyOrder {
@@ -20,9 +20,6 @@ pub struct KeyOrder {
     /// The highest epoch whose messages the group may process.
     pub watermark: u64,
     /// A higher watermark for all but the held keys (protocol: "Held keys").
-    ///
-    /// Version 0.2.0 drops the fields of this struct that it does not know. It would preserve one of
-    /// [`Group`], and so keep the value across a seek.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_watermark: Option<KeyWatermark>,
     /// The metadata version at which `key_watermark` last changed.
@@ -58,12 +55,15 @@ impl KeyOrder {
         }
     }
 
-    /// Returns the state of a group whose stream becomes ordered with `layout`.
+    /// Returns the state of a group whose metadata another implementation wrote.
     ///
-    /// An earlier resize may have left a key's backlog on another shard, so new messages wait for
-    /// all earlier ones.
-    pub(crate) fn after_switch(layout: ShardLayout) -> Self {
-        KeyOrder { watermark: 0, first_epoch: 0, ..KeyOrder::starting_at(layout) }
+    /// Every group derives the same epoch, so the groups of a stream agree without reading each other.
+    /// A resize may have left a key's backlog on another shard, so new messages then wait for all
+    /// earlier ones.
+    #[must_use]
+    pub fn adopted(shard_count: u32, was_resized: bool) -> Self {
+        let initial = KeyOrder::starting_at(ShardLayout::initial(shard_count));
+        if was_resized { KeyOrder { watermark: 0, first_epoch: 0, ..initial } } else { initial }
     }
 
     /// Returns whether messages of the current layout may have to wait for older ones.
@@ -203,30 +203,36 @@ fn combine(watermark: u64, values: &[&KeyWatermark]) -> Option<KeyWatermark> {
     Some(KeyWatermark { epoch: newest.epoch, held_keys })
 }
 
-/// The layouts that a migration publishes. `None` makes the stream unordered.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// The layouts that a migration publishes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Layouts {
     /// The layout after activation.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub forward: Option<ShardLayout>,
+    pub forward: ShardLayout,
     /// The layout after a rollback.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub rollback: Option<ShardLayout>,
-    /// For a switch to ordered, the shards that earlier scale-ins have removed and kept. Every group
-    /// replays them, because a later scale-out would deliver their messages out of order.
-    #[serde(default, skip_serializing_if = "ShardSet::is_empty")]
-    pub kept: ShardSet,
+    pub rollback: ShardLayout,
 }
 
 impl Layouts {
-    /// Returns whether the stream is unordered both before and after the migration.
+    /// Returns the layouts of a change of the shard count. `epoch` is that of the activation.
     #[must_use]
-    pub fn is_empty(&self) -> bool {
-        *self == Layouts::default()
+    pub fn new(from: u32, to: u32, epoch: u64) -> Self {
+        Layouts {
+            forward: ShardLayout { epoch, shard_count: to, previous_shard_count: from },
+            rollback: ShardLayout { epoch: epoch + 1, shard_count: from, previous_shard_count: to },
+        }
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = ShardLayout> + use<> {
-        self.forward.into_iter().chain(self.rollback)
+    /// Returns the layouts of a migration that another implementation started.
+    ///
+    /// Groups that have already activated it were adopted with the initial layout of the new count.
+    /// The others must arrive at the same one.
+    pub(crate) fn adopted(from: u32, to: u32) -> Self {
+        let forward = ShardLayout::initial(to);
+        Layouts { forward, ..Layouts::new(from, to, forward.epoch) }
+    }
+
+    pub(crate) fn both(self) -> [ShardLayout; 2] {
+        [self.forward, self.rollback]
     }
 }
 
@@ -297,43 +303,14 @@ pub struct WatermarkRaise {
 }
 
 impl Group {
-    /// Returns the group's layout, or `None` if its stream is not ordered.
-    #[must_use]
-    pub fn layout(&self) -> Option<ShardLayout> {
-        self.ordering.as_ref().map(|ordering| ordering.layout)
-    }
-
-    /// Returns whether every shard rejects layouts older than the group's.
-    #[must_use]
-    pub fn is_fenced(&self) -> bool {
-        self.ordering.as_ref().is_some_and(|ordering| ordering.fenced)
-    }
-
     /// Returns whether the group reads the removed `shard` again.
     #[must_use]
     pub fn is_replaying(&self, shard: u32) -> bool {
-        self.ordering.as_ref().is_some_and(|ordering| ordering.replaying.contains(shard))
+        self.ordering.replaying.contains(shard)
     }
 
     /// Returns the active members whose client ignores the watermark.
     pub fn unordered_members(&self) -> impl Iterator<Item = &String> {
         self.live_members().filter(|(_, member)| !member.keeps_order).map(|(id, _)| id)
-    }
-
-    /// Returns the watermark at which a replay of the group's stream starts.
-    #[must_use]
-    pub fn watermark_floor(&self) -> u64 {
-        // Version 0.2.0 stored the epoch of a switch, which lets new messages overtake earlier ones.
-        let was_switched = self.migrations.values().any(|migration| migration.spec().switches_ordering());
-        match &self.ordering {
-            Some(ordering) if !was_switched => ordering.first_epoch,
-            _ => 0,
-        }
-    }
-
-    /// Returns the group's watermark, or `None` if its stream is not ordered.
-    #[must_use]
-    pub fn watermark(&self) -> Option<u64> {
-        self.ordering.as_ref().map(|ordering| ordering.watermark)
     }
 }

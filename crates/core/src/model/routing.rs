@@ -20,17 +20,13 @@ pub const MAX_INDEX_AGE: Duration = Duration::from_secs(30);
 pub struct RoutingState {
     pub stream_prefix: String,
     pub consumer_group: String,
-    /// The `schemaVersion` of the metadata.
-    pub schema_version: u64,
     pub store_revision: StoreRevision,
     pub metadata_version: MetadataVersion,
     pub metadata_token: String,
     pub shard_count: u32,
-    /// See [`Group::layout`].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub layout: Option<ShardLayout>,
-    /// See [`Group::is_fenced`].
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    /// See [`KeyOrder::layout`](crate::KeyOrder::layout).
+    pub layout: ShardLayout,
+    /// See [`KeyOrder::fenced`](crate::KeyOrder::fenced).
     pub fenced: bool,
     /// See [`Group::routing_cap_ms`].
     pub routing_cap_ms: u64,
@@ -62,13 +58,12 @@ impl Group {
         RoutingState {
             stream_prefix: self.key.stream_prefix().to_owned(),
             consumer_group: self.key.consumer_group().to_owned(),
-            schema_version: self.schema_version(),
             store_revision: self.store_revision,
             metadata_version: self.metadata_version,
             metadata_token: self.metadata_token.clone(),
             shard_count: self.shard_count,
-            layout: self.layout(),
-            fenced: self.is_fenced(),
+            layout: self.ordering.layout,
+            fenced: self.ordering.fenced,
             routing_cap_ms: self.routing_cap_ms(),
             provisioning_pending: self.provisioning_pending,
             active_resharding_id: self.active_resharding_id.clone(),

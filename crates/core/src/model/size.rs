@@ -31,8 +31,6 @@ const SHARD_BYTES: usize = 20;
 const SUPERSEDED_BYTES: usize = 60;
 /// The fields of a hold or a correction initiator other than its IDs.
 const PARTY_BYTES: usize = 160;
-/// The largest progress row that a terminated member can have in metadata from version 0.2.0.
-const UNCHECKED_PROGRESS_BYTES: usize = 3 << 10;
 
 /// Returns an upper bound on the length of `text` in JSON.
 pub(crate) fn text_bytes(text: &str) -> usize {
@@ -101,9 +99,7 @@ impl Group {
         let mut bytes = 0;
         for _ in 0..MAX_TERMINATED_MEMBERS {
             let Some((id, newest)) = terminated.last() else { break };
-            bytes += member_bytes(id, newest)
-                + superseded_bytes(&newest.superseded)
-                + UNCHECKED_PROGRESS_BYTES * newest.lease.shard_progress.len();
+            bytes += member_bytes(id, newest) + superseded_bytes(&newest.superseded);
             if bytes > MAX_TERMINATED_BYTES {
                 break;
             }

@@ -22,11 +22,7 @@ pub(crate) fn routing_leases_end(view: &StreamView<'_>, latest: &LatestMigration
     let last = latest.copies(view.groups).filter_map(|(_, migration)| migration.activated_at).max();
     let lease = latest
         .copies(view.groups)
-        .map(|(group, migration)| {
-            // Members must also learn that there is a watermark before the next resize.
-            let member_lease = latest.spec.switches_ordering().then(|| group.longest_lease_ms(view.settings));
-            migration.cache_lease_ms.max(group.max_routing_cache_ttl_ms).max(member_lease.unwrap_or(0))
-        })
+        .map(|(group, migration)| migration.cache_lease_ms.max(group.max_routing_cache_ttl_ms))
         .max()
         .unwrap_or(0);
     last.unwrap_or(view.now).plus(millis(lease.saturating_add(view.settings.publish_margin_ms)))

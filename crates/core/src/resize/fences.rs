@@ -1,4 +1,4 @@
-//! Plans the shard fences of an ordered stream and chooses its epochs (protocol: "Ordered streams").
+//! Plans the shard fences of a stream and chooses its epochs (protocol: "Ordered streams").
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use super::latest::LatestMigration;
 use super::types::{Action, StreamView};
 use crate::model::group::Group;
 use crate::model::migration::MigrationStep;
-use crate::model::ordering::{Layouts, ShardFence};
+use crate::model::ordering::ShardFence;
 
 /// Returns an epoch above all that `groups` and `fences` know.
 ///
@@ -18,29 +18,13 @@ use crate::model::ordering::{Layouts, ShardFence};
 #[must_use]
 pub fn next_epoch(groups: &[Group], fences: &BTreeMap<u32, ShardFence>, now: Timestamp) -> u64 {
     let migrations = groups.iter().flat_map(|group| group.migrations.values());
-    let known = migrations.flat_map(|migration| migration.layouts.iter()).chain(stored(groups, fences));
+    let known = migrations.flat_map(|migration| migration.layouts.both()).chain(stored(groups, fences));
     let now_ms = u64::try_from(now.as_millis()).unwrap_or(0).max(1);
     // The epoch after a known one may belong to its rollback.
     known.map(|layout| layout.epoch + 2).fold(now_ms, u64::max)
 }
 
-/// Returns the layouts of a migration from the groups' shard count to `count`.
-///
-/// `epoch` comes from [`next_epoch`]. `ordered` is the stream's mode after the migration.
-#[must_use]
-pub fn plan_layouts(groups: &[Group], count: u32, ordered: bool, epoch: u64) -> Layouts {
-    let before = groups.first().map_or(0, |group| group.shard_count);
-    let was_ordered = groups.iter().any(|group| group.ordering.is_some());
-    let forward = ShardLayout { epoch, shard_count: count, previous_shard_count: before };
-    let rollback = ShardLayout { epoch: epoch + 1, shard_count: before, previous_shard_count: count };
-    Layouts {
-        forward: ordered.then_some(forward),
-        rollback: was_ordered.then_some(rollback),
-        kept: ShardSet::new(),
-    }
-}
-
-/// Returns one above the highest shard that the stream has used, whether or not it was ordered.
+/// Returns one above the highest shard that the stream has used.
 ///
 /// The fences alone are not enough: a scale to zero can delete shard 0 and its fence, while shards
 /// that were removed earlier still exist.
@@ -56,10 +40,11 @@ fn stored<'v>(
     groups: &'v [Group],
     fences: &'v BTreeMap<u32, ShardFence>,
 ) -> impl Iterator<Item = ShardLayout> + 'v {
-    groups.iter().filter_map(Group::layout).chain(fences.values().filter_map(|fence| fence.layout))
+    let published = groups.iter().map(|group| group.ordering.layout);
+    published.chain(fences.values().filter_map(|fence| fence.layout))
 }
 
-/// The newest layout of an ordered stream, in any group or shard fence.
+/// The newest layout of a stream, in any group or shard fence.
 pub(crate) struct NewestLayout {
     pub(crate) layout: ShardLayout,
     /// Whether the metadata neither has the layout nor is about to publish or replace it.
@@ -69,9 +54,9 @@ pub(crate) struct NewestLayout {
 }
 
 impl NewestLayout {
-    /// Returns `None` if no group is ordered.
+    /// Returns `None` if the stream has no group.
     pub(crate) fn find(view: &StreamView<'_>, latest: Option<&LatestMigration>) -> Option<Self> {
-        let published = view.groups.iter().filter_map(Group::layout).map(|layout| layout.epoch).max()?;
+        let published = view.groups.iter().map(|group| group.ordering.layout.epoch).max()?;
         let layout = stored(view.groups, view.fences).max_by_key(|layout| layout.epoch)?;
         let is_lost = layout.epoch > published && !latest.is_some_and(|latest| latest.covers(layout));
         let mut shard_limit = layout.shard_count;
@@ -97,7 +82,7 @@ impl NewestLayout {
 
     /// Returns the steps that store `fenced`. Requires that no shard fence is left to raise.
     pub(crate) fn mark_fenced(&self, view: &StreamView<'_>) -> Vec<Action> {
-        let unfenced = view.groups.iter().filter(|group| group.ordering.is_some() && !group.is_fenced());
+        let unfenced = view.groups.iter().filter(|group| !group.ordering.fenced);
         let step = |group: &Group| {
             Some(Action::Step {
                 group: group.key.clone(),

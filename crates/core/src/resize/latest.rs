@@ -52,10 +52,9 @@ impl LatestMigration {
 
     /// Returns whether the migration is running and will publish or replace `layout`.
     pub(crate) fn covers(&self, layout: ShardLayout) -> bool {
-        let Layouts { forward, rollback, .. } = self.spec.layouts;
-        let replaces = self.spec.repairs && forward.is_some_and(|own| own.epoch > layout.epoch);
-        !self.is_finished
-            && (forward == Some(layout) || (self.is_rollback && rollback == Some(layout)) || replaces)
+        let Layouts { forward, rollback } = self.spec.layouts;
+        let replaces = self.spec.repairs && forward.epoch > layout.epoch;
+        !self.is_finished && (forward == layout || (self.is_rollback && rollback == layout) || replaces)
     }
 
     pub(crate) fn step(&self, group: &Group, step: MigrationStep) -> Action {
@@ -66,15 +65,13 @@ impl LatestMigration {
         self.step(group, MigrationStep::Prepare { spec: Box::new(self.spec.clone()), catch_up: true })
     }
 
-    /// Returns all shards of the old count, the new count and every group's read set, and those that
-    /// the migration replays.
+    /// Returns all shards of the old count, the new count and every group's read set.
     pub(crate) fn every_shard(&self, groups: &[Group]) -> ShardSet {
         let max_count = self.spec.from_shard_count.max(self.spec.to_shard_count);
         groups
             .iter()
             .flat_map(|group| group.migration_read_set().to_set().iter().collect::<Vec<_>>())
             .chain(0..max_count)
-            .chain(self.spec.layouts.kept.iter())
             .collect()
     }
 

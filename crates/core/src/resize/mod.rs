@@ -19,7 +19,7 @@ mod routing;
 mod types;
 
 pub use dry_run::{plan_group, share_of_keys_moved};
-pub use fences::{next_epoch, plan_layouts, used_shard_limit};
+pub use fences::{next_epoch, used_shard_limit};
 pub use latest::{can_replace_migration, creation_time};
 pub use planner::plan_next;
 pub use routing::stream_routing;

@@ -1,6 +1,5 @@
 //! Chooses the next actions of a resize by comparing the groups of a stream.
 
-use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::resize::{MigrationState, Retire, RollbackNote};
 use rsc_protocol::{Timestamp, pluralize};
 
@@ -21,23 +20,23 @@ use crate::model::ordering::Layouts;
 pub fn plan_next(view: &StreamView<'_>) -> Plan {
     let Some(first) = view.groups.first() else { return Plan::default() };
     let latest = LatestMigration::find(view.groups);
-    let newest = NewestLayout::find(view, latest.as_ref());
+    let Some(newest) = NewestLayout::find(view, latest.as_ref()) else { return Plan::default() };
     // No further layout may be published until all shard fences have the newest one.
-    if let Some(raise) = newest.as_ref().and_then(|newest| newest.raise_fences(view)) {
+    if let Some(raise) = newest.raise_fences(view) {
         return Plan::run(vec![raise]);
     }
-    if newest.as_ref().is_some_and(|newest| newest.is_lost) {
-        return plan_repair(view, latest.as_ref(), newest.as_ref());
+    if newest.is_lost {
+        return plan_repair(view, latest.as_ref(), &newest);
     }
     let is_idle = view.groups.iter().all(|group| group.active_resharding_id.is_none());
-    let routing = |group: &Group| (group.shard_count, group.layout());
+    let routing = |group: &Group| (group.shard_count, group.ordering.layout);
     let differ = view.groups.iter().any(|group| routing(group) != routing(first));
     // If the groups agree, differences between finished migrations do not matter.
     if is_idle && !differ {
         return Plan::default();
     }
     let Some(latest) = latest else {
-        return if differ { plan_repair(view, None, newest.as_ref()) } else { Plan::default() };
+        return if differ { plan_repair(view, None, &newest) } else { Plan::default() };
     };
     if mutant!(CountsNotCompared) && latest.is_finished {
         return Plan::default();
@@ -47,7 +46,7 @@ pub fn plan_next(view: &StreamView<'_>) -> Plan {
     if !wider.is_empty() {
         return Plan::run(wider);
     }
-    let fenced = newest.map(|newest| newest.mark_fenced(view)).unwrap_or_default();
+    let fenced = newest.mark_fenced(view);
     if !fenced.is_empty() {
         return Plan::run(fenced);
     }
@@ -58,35 +57,23 @@ pub fn plan_next(view: &StreamView<'_>) -> Plan {
 /// migration explains why the groups differ.
 ///
 /// Its target is that of the latest migration, or else the oldest group's count.
-fn plan_repair(
-    view: &StreamView<'_>,
-    latest: Option<&LatestMigration>,
-    newest: Option<&NewestLayout>,
-) -> Plan {
+fn plan_repair(view: &StreamView<'_>, latest: Option<&LatestMigration>, newest: &NewestLayout) -> Plan {
     let Some(oldest) = view.groups.iter().min_by_key(|group| (group.created_at, &group.key)) else {
         return Plan::default();
     };
     let count = latest.map_or(oldest.shard_count, LatestMigration::final_count);
     let counts = view.groups.iter().map(|group| group.shard_count);
-    let forward = newest.map(|newest| ShardLayout {
-        epoch: next_epoch(view.groups, view.fences, view.now),
-        shard_count: count,
-        previous_shard_count: newest.layout.shard_count,
-    });
-    let reason = match newest.filter(|newest| newest.is_lost) {
-        Some(lost) => format!("Redis lost a resize to {}", pluralize(lost.layout.shard_count, "shard")),
-        None => {
-            format!(
-                "the stream's groups had different shard counts; using that of the oldest, {}",
-                oldest.key
-            )
-        }
+    let epoch = next_epoch(view.groups, view.fences, view.now);
+    let reason = if newest.is_lost {
+        format!("Redis lost a resize to {}", pluralize(newest.layout.shard_count, "shard"))
+    } else {
+        format!("the stream's groups had different shard counts; using that of the oldest, {}", oldest.key)
     };
     let spec = MigrationSpec {
         resharding_id: view.fresh_id.to_owned(),
-        from_shard_count: counts.fold(newest.map_or(0, |newest| newest.shard_limit), u32::max),
+        from_shard_count: counts.fold(newest.shard_limit, u32::max),
         to_shard_count: count,
-        layouts: Layouts { forward, ..Layouts::default() },
+        layouts: Layouts::new(newest.layout.shard_count, count, epoch),
         created_at: creation_time(view.groups, view.now),
         requested_by: "coordinator".to_owned(),
         reason,
@@ -126,7 +113,7 @@ fn plan_forward(view: &StreamView<'_>, latest: &LatestMigration) -> Plan {
     }
     let due = routing_leases_end(view, latest);
     if due > view.now {
-        return wait_for_clients(latest, "former", due);
+        return wait_for_producers("former", due);
     }
     let removed = removed_shards(view, latest);
     if removed.is_empty() {
@@ -141,10 +128,8 @@ fn plan_forward(view: &StreamView<'_>, latest: &LatestMigration) -> Plan {
     drain(view, latest, &removed)
 }
 
-fn wait_for_clients(latest: &LatestMigration, adjective: &str, due: Timestamp) -> Plan {
-    let (clients, setting) =
-        if latest.spec.switches_ordering() { ("clients", "mode") } else { ("producers", "count") };
-    Plan::wait(format!("{clients} may use the {adjective} {setting} until {due}"), Some(due))
+fn wait_for_producers(adjective: &str, due: Timestamp) -> Plan {
+    Plan::wait(format!("producers may use the {adjective} count until {due}"), Some(due))
 }
 
 /// Plans a rollback: read the old shards again, restore the old count, then drain the added shards.
@@ -183,12 +168,12 @@ fn plan_rollback(view: &StreamView<'_>, latest: &LatestMigration) -> Plan {
         return Plan::run(restore);
     }
     let removed = removed_shards(view, latest);
-    let due = routing_leases_end(view, latest);
-    if due > view.now && (!removed.is_empty() || (published && latest.spec.switches_ordering())) {
-        return wait_for_clients(latest, "rolled-back", due);
-    }
     if removed.is_empty() {
         return finish_when_due(view, latest);
+    }
+    let due = routing_leases_end(view, latest);
+    if due > view.now {
+        return wait_for_producers("rolled-back", due);
     }
     drain(view, latest, &removed)
 }

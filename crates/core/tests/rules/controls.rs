@@ -1,8 +1,8 @@
 //! Per-group timing, pauses and seeks.
 
 use rsc_core::{
-    Command, ControlChange, LongPolls, MigrationSpec, MigrationStep, ParkedHeartbeat, Reply, ShardSet,
-    decide_with_long_polls, load, load_routing,
+    Command, ControlChange, Layouts, LongPolls, MigrationSpec, MigrationStep, ParkedHeartbeat, Reply,
+    ShardSet, decide_with_long_polls, load,
 };
 use rsc_protocol::controls::{Pause, Position, Seek};
 use rsc_protocol::monitoring::EntryId;
@@ -49,9 +49,10 @@ fn prepare(fixture: &mut Fixture, to_shard_count: u32) -> Option<ErrorCode> {
 }
 
 fn prepare_named(fixture: &mut Fixture, id: &str, to_shard_count: u32) -> Option<ErrorCode> {
+    let group = fixture.group();
     let spec = MigrationSpec {
         resharding_id: id.into(),
-        from_shard_count: fixture.group().shard_count,
+        from_shard_count: group.shard_count,
         to_shard_count,
         created_at: fixture.now,
         requested_by: "ops".into(),
@@ -59,7 +60,7 @@ fn prepare_named(fixture: &mut Fixture, id: &str, to_shard_count: u32) -> Option
         deprecated_after: None,
         retire: Retire::Keep,
         repairs: false,
-        layouts: Default::default(),
+        layouts: Layouts::new(group.shard_count, to_shard_count, group.ordering.layout.epoch + 2),
     };
     let step = MigrationStep::Prepare { spec: spec.into(), catch_up: false };
     rejection(fixture, Command::Migrate { resharding_id: id.into(), step })
@@ -133,21 +134,6 @@ fn rejected_changes_write_nothing() {
         rejection(&mut fixture, Command::Control(seek("s").into())),
         Some(ErrorCode::MetadataSyncInProgress)
     );
-}
-
-#[test]
-fn schema_is_2_only_while_the_group_has_controls() {
-    let (mut fixture, mut p) = one_settled(1);
-    let schemas = |fixture: &Fixture| {
-        (fixture.fields["schemaVersion"].clone(), snapshot(fixture)["schemaVersion"].as_u64().unwrap())
-    };
-    pause(&mut fixture, None, None);
-    p.heartbeat(&mut fixture);
-    assert_eq!(schemas(&fixture), (b"2".to_vec(), 2));
-    let snapshot_len = fixture.fields["aggregate"].len() as u64;
-    assert_eq!(load_routing(&fixture.fields, snapshot_len), Some(fixture.group().routing_state()));
-    apply(&mut fixture, ControlChange::Resume(None));
-    assert_eq!(schemas(&fixture), (b"1".to_vec(), 1));
 }
 
 #[test]

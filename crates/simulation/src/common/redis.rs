@@ -170,7 +170,7 @@ impl Redis {
         at: i64,
         key: &GroupKey,
         shards: u32,
-        ordering: Option<KeyOrder>,
+        ordering: KeyOrder,
         settings: &Settings,
     ) {
         let creation = lifecycle::create(key, shards, self.timestamp(at), "created", None, settings)

@@ -2,6 +2,8 @@
 
 use std::rc::Rc;
 
+use rsc_core::KeyOrder;
+use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::{GroupKey, HeartbeatResponse};
 
 use super::coordinators::{Coordinator, Heartbeat};
@@ -122,7 +124,8 @@ impl World {
         if let Some(Mutant::Script(mutant)) = plan.mutant {
             world.redis.mutant = Some(mutant);
         }
-        world.redis.create(0, &world.key, SHARDS, None, &world.timing.core);
+        let ordering = KeyOrder::starting_at(ShardLayout::initial(SHARDS));
+        world.redis.create(0, &world.key, SHARDS, ordering, &world.timing.core);
         world.redis.finish_provisioning(&world.timing.core);
         world.populate();
         world

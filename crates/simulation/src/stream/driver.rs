@@ -236,8 +236,11 @@ impl StreamWorld {
                     if let Request::CreateGroup = request {
                         let group = super::world::GROUPS.len() - 1;
                         let count = groups[0].shard_count;
-                        let create =
-                            Call::Redis(Op::Create { group, count, ordering: self.new_ordering(&groups) });
+                        let create = Call::Redis(Op::Create {
+                            group,
+                            count,
+                            ordering: self.new_ordering(&groups[0], &groups),
+                        });
                         self.driver(index).calls.push_back(create);
                         self.next_call(index);
                         return;
@@ -304,7 +307,7 @@ impl StreamWorld {
         };
         let driver = self.driver(index);
         let raises_fences = matches!(action, Action::RaiseFences { .. });
-        driver.is_routine = raises_fences && driver.groups.iter().all(Group::is_fenced);
+        driver.is_routine = raises_fences && driver.groups.iter().all(|group| group.ordering.fenced);
         if !driver.is_routine {
             // Interrupt the time between a layout and its fences most often.
             if !self.crash_point(index, "before a driver action", if raises_fences { 0.15 } else { 0.02 }) {

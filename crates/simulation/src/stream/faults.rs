@@ -77,12 +77,7 @@ impl StreamWorld {
         }
         self.inject(Disruption::AllGroupsRolledBack);
         if self.rng.chance(0.3) {
-            let stored = self
-                .stored()
-                .iter()
-                .filter_map(|stored| stored.group.layout())
-                .map(|layout| layout.epoch)
-                .max();
+            let stored = self.stored().iter().map(|stored| stored.group.ordering.layout.epoch).max();
             for shard in 0..MAX_SHARDS {
                 if stored.is_some_and(|epoch| self.streams.fence(shard).epoch() > epoch)
                     && self.rng.chance(0.8)
@@ -204,12 +199,12 @@ impl StreamWorld {
     /// Sometimes disconnects a coordinator from Redis just after `writer` has lowered the count.
     ///
     /// Its cache keeps the removed shards beyond the start of their drain. Producers stay connected
-    /// to it. Only streams that stay unordered get this fault, because fences would hide its effect.
+    /// to it. Only runs with only plain producers get this fault, because fences would hide its effect.
     pub(crate) fn partition_other_coordinator(&mut self, writer: usize) {
         let count = self.coordinators.len();
         if self.plan.faults.network()
             && self.faults_enabled
-            && self.params.stays_unordered()
+            && self.params.has_only_plain_producers
             && self.partitioned_coordinator().is_none()
             && self.rng.chance(0.25)
         {

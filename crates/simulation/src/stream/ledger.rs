@@ -44,8 +44,6 @@ pub(crate) struct Ledger {
     messages: BTreeMap<u64, Message>,
     groups: Groups,
     pub(crate) lost_activations: Vec<LostActivation>,
-    /// Whether a loss has turned the ordered stream into an unordered one.
-    pub(crate) has_lost_ordering: bool,
 }
 
 impl Ledger {

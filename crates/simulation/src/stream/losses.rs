@@ -16,7 +16,7 @@ struct MigrationProgress {
     deleting: BTreeSet<(String, u32)>,
 }
 
-/// The part of an ordered group's state that a seek or a switch to ordered changes.
+/// The part of a group's state that a seek changes.
 #[derive(Debug, PartialEq, Eq)]
 struct ReplayState {
     first_epoch: u64,
@@ -44,11 +44,11 @@ impl StreamWorld {
         progress
     }
 
-    /// Returns the replay state of each group, or `None` for a group that is not ordered.
+    /// Returns the replay state of each group, or `None` for a group that does not exist.
     fn replay_states(&self) -> Vec<Option<ReplayState>> {
         let state = |storage: &GroupStorage| {
             let group = &storage.redis.stored.as_ref().or(storage.restored_with.as_ref())?.group;
-            let ordering = group.ordering.as_ref()?;
+            let ordering = &group.ordering;
             Some(ReplayState {
                 first_epoch: ordering.first_epoch,
                 finished_seeks: ordering.seeks,
@@ -58,24 +58,16 @@ impl StreamWorld {
         self.groups.iter().map(state).collect()
     }
 
-    pub(super) fn has_ordered_group(&self) -> bool {
-        self.replay_states().iter().any(Option::is_some)
-    }
-
     /// Applies `loss` and tracks the progress that no group stores afterwards.
     pub(super) fn inject_loss(&mut self, loss: impl FnOnce(&mut Self)) {
         let before = self.migration_progress();
         let replays = self.replay_states();
         loss(self);
-        // A group that forgets a seek or a switch has a watermark that does not fit its messages.
+        // A group that forgets a seek has a watermark that does not fit its messages.
         for (group, state) in self.replay_states().into_iter().enumerate() {
             if state != replays[group] {
                 self.order.disable(group);
             }
-        }
-        let was_ordered = replays.iter().any(Option::is_some);
-        if was_ordered && !self.has_ordered_group() {
-            self.ledger.has_lost_ordering = true;
         }
         self.losses += 1;
         let after = self.migration_progress();

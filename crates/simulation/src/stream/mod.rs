@@ -3,7 +3,7 @@
 //! The engine, the group transactions, the resize planner, and the consumer and producer state
 //! machines are production code. Redis (including the shard streams), the resize driver, the
 //! network and operators are modelled. The main invariants are that no message is lost, that
-//! every migration finishes, and that an ordered stream keeps each key's order.
+//! every migration finishes, and that each key keeps its order.
 
 mod consumers;
 mod coordinators;

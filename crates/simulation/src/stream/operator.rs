@@ -1,9 +1,11 @@
-//! Simulated operator requests: scale, switch ordering, roll back, seek and create a group.
+//! Simulated operator requests: scale, roll back, seek and create a group.
 
 use std::collections::VecDeque;
 
 use rsc_core::resize::{self, Action, Plan};
-use rsc_core::{Command, ControlChange, Group, KeyOrder, Migration, MigrationSpec, MigrationStep, ShardSet};
+use rsc_core::{
+    Command, ControlChange, Group, KeyOrder, Layouts, Migration, MigrationSpec, MigrationStep, ShardSet,
+};
 use rsc_protocol::Timestamp;
 use rsc_protocol::controls::{Position, Seek};
 use rsc_protocol::resize::{MigrationState, Retire, RollbackNote};
@@ -22,8 +24,6 @@ pub(crate) enum Request {
         /// The earliest finish time, in milliseconds from now.
         deprecated_after: Option<i64>,
     },
-    /// Turns ordering on or off.
-    Switch,
     Rollback,
     /// Creates the last group in [`GROUPS`].
     CreateGroup,
@@ -58,7 +58,6 @@ impl StreamWorld {
         }
         let request = match self.rng.between(0, 20) {
             0..=1 => Request::Rollback,
-            2..=4 if self.params.switches_ordering => Request::Switch,
             5 if !self.groups[GROUPS.len() - 1].exists => Request::CreateGroup,
             _ => {
                 let target = u32::try_from(self.rng.between(0, MAX_SHARDS.into())).unwrap_or(0);
@@ -91,12 +90,12 @@ impl StreamWorld {
         }
     }
 
-    /// Seeks all shards of an ordered group to the start, or to a random time in the past.
+    /// Seeks all shards of a group to the start, or to a random time in the past.
     fn request_seek(&mut self) {
         let group = self.rng.below(GROUPS.len());
         let index = self.rng.below(self.coordinators.len());
         let Some(stored) = self.groups[group].redis.stored.clone() else { return };
-        if stored.group.ordering.is_none() || stored.group.provisioning_pending {
+        if stored.group.provisioning_pending {
             return;
         }
         let id = self.rng.between(0, self.streams.last_id.cast_signed()).cast_unsigned();
@@ -122,20 +121,13 @@ impl StreamWorld {
             .collect()
     }
 
-    /// Returns the state of a group that is added to `others`, if the stream is ordered.
-    pub(crate) fn new_ordering(&self, others: &[Group]) -> Option<KeyOrder> {
-        let newest = others
-            .iter()
-            .filter_map(|group| group.ordering.as_ref())
-            .max_by_key(|ordering| ordering.layout.epoch)?;
+    /// Returns the state of a group that is added to `others`, of which `first` is one.
+    pub(crate) fn new_ordering(&self, first: &Group, others: &[Group]) -> KeyOrder {
+        let states = others.iter().map(|group| &group.ordering);
+        let newest = states.max_by_key(|ordering| ordering.layout.epoch).unwrap_or(&first.ordering);
         let replaying = self.streams.kept_shards(others, newest.layout.shard_count);
         let first_epoch = newest.first_epoch;
-        Some(KeyOrder {
-            watermark: first_epoch,
-            first_epoch,
-            replaying,
-            ..KeyOrder::starting_at(newest.layout)
-        })
+        KeyOrder { watermark: first_epoch, first_epoch, replaying, ..KeyOrder::starting_at(newest.layout) }
     }
 
     fn request(&mut self, request: Request) {
@@ -159,7 +151,11 @@ impl StreamWorld {
         {
             let count = first.group.shard_count;
             self.log(|_| "a group is created without checking for migrations".to_owned());
-            self.create_group(group, count, self.new_ordering(std::slice::from_ref(&first.group)));
+            self.create_group(
+                group,
+                count,
+                self.new_ordering(&first.group, std::slice::from_ref(&first.group)),
+            );
             (0..count).for_each(|shard| self.streams.create_group(shard, group));
             let index = self.rng.below(self.coordinators.len());
             self.submit(self.actor_id(index, group), Sender::Detached, Command::Provisioned);
@@ -180,16 +176,9 @@ impl StreamWorld {
         let running =
             running.max_by_key(|migration| (migration.created_at, migration.resharding_id.as_str()));
         let in_correction = groups.iter().any(|group| group.metadata_correction.is_some());
-        let is_ordered = groups.iter().any(|group| group.ordering.is_some());
         match request {
-            Request::Scale { .. } | Request::Switch => {
+            &Request::Scale { target, retire, deprecated_after } => {
                 let Some(first) = groups.first() else { return Err("there is no group") };
-                let (target, retire, deprecated_after, ordered) = match *request {
-                    Request::Scale { target, retire, deprecated_after } => {
-                        (target, retire, deprecated_after, is_ordered)
-                    }
-                    _ => (first.shard_count, Retire::Delete, None, !is_ordered),
-                };
                 let is_replaced = next.actions.iter().all(|action| matches!(action, Action::CheckDrained(_)))
                     && resize::can_replace_migration(
                         groups,
@@ -212,16 +201,13 @@ impl StreamWorld {
                 if groups.iter().any(|group| group.provisioning_pending) {
                     return Err("a group is being created");
                 }
-                if first.shard_count == target && ordered == is_ordered {
+                if first.shard_count == target {
                     return Err("the count is unchanged");
                 }
                 self.counts.scales += 1;
                 self.counts.replaced += u64::from(is_replaced);
                 let epoch = resize::next_epoch(groups, &self.streams.fences(1), Timestamp::from_millis(now));
-                let mut layouts = resize::plan_layouts(groups, target, ordered, epoch);
-                if ordered && !is_ordered {
-                    layouts.kept = self.streams.kept_shards(groups, target);
-                }
+                let layouts = Layouts::new(first.shard_count, target, epoch);
                 let spec = MigrationSpec {
                     resharding_id: format!("m{}", self.rpc_count),
                     from_shard_count: first.shard_count,

@@ -25,12 +25,10 @@ impl Publish {
     }
 }
 
-/// The messages that a group has processed since it became ordered, or since its last seek.
+/// The messages that a group has processed since it was created, or since its last seek.
 #[derive(Debug)]
 struct History {
     group: usize,
-    /// Messages of lower epochs are from before the stream became ordered.
-    first_epoch: u64,
     seen: BTreeSet<u64>,
     /// The message IDs of each key, in the order of their first processing.
     by_key: BTreeMap<usize, Vec<u64>>,
@@ -46,7 +44,7 @@ pub(crate) struct OrderCheck {
     messages: BTreeMap<u64, u64>,
     /// Messages whose order is not guaranteed.
     exempt: BTreeSet<u64>,
-    /// By group. A group without an entry does not keep order at the moment.
+    /// By group. A group without an entry is not checked.
     open: BTreeMap<usize, History>,
     closed: Vec<History>,
     /// Groups that are not checked for the rest of the run.
@@ -93,30 +91,25 @@ impl OrderCheck {
         self.key_of_publish(*self.messages.get(&id)?)
     }
 
-    /// Ends the group's history, and starts another if `first_epoch` is given.
-    pub(crate) fn restart(&mut self, group: usize, first_epoch: Option<u64>) {
+    /// Starts another history, in which the group may process messages again.
+    pub(crate) fn restart(&mut self, group: usize) {
         self.closed.extend(self.open.remove(&group));
-        if let Some(first_epoch) = first_epoch.filter(|_| !self.disabled.contains(&group)) {
-            let history = History { group, first_epoch, seen: BTreeSet::new(), by_key: BTreeMap::new() };
-            self.open.insert(group, history);
+        if !self.disabled.contains(&group) {
+            self.open.insert(group, History { group, seen: BTreeSet::new(), by_key: BTreeMap::new() });
         }
     }
 
     /// Stops checking the group. What it has processed so far still counts.
     pub(crate) fn disable(&mut self, group: usize) {
         self.disabled.insert(group);
-        self.restart(group, None);
+        self.restart(group);
     }
 
-    /// Starts another history, in which the group may process messages again.
-    pub(crate) fn cursor_moved(&mut self, group: usize) {
-        self.restart(group, self.open.get(&group).map(|history| history.first_epoch));
-    }
-
+    /// Records that the group has processed a message. Those without a stamp have no guarantee.
     pub(crate) fn processed(&mut self, group: usize, id: u64, stamp: Option<u64>) {
         if let Some(key) = self.key_of(id)
             && let Some(history) = self.open.get_mut(&group)
-            && stamp >= Some(history.first_epoch)
+            && stamp.is_some()
             && history.seen.insert(id)
         {
             history.by_key.entry(key).or_default().push(id);

@@ -116,10 +116,10 @@ pub struct StreamPlan {
 }
 
 impl StreamPlan {
-    /// Returns whether the stream is never ordered, so that only routing leases stop stale producers.
+    /// Returns whether no producer uses shard fences, so that only routing leases stop stale ones.
     #[must_use]
-    pub fn stays_unordered(&self) -> bool {
-        Parameters::random(&mut self.rng(), self).stays_unordered()
+    pub fn has_only_plain_producers(&self) -> bool {
+        Parameters::random(&mut self.rng(), self).has_only_plain_producers
     }
 
     /// Returns whether one message fails until the messages of all other keys have finished.
@@ -162,10 +162,10 @@ pub(crate) struct Parameters {
     /// One producer uses a fixed shard count instead of routing. Scale-ins then delete their
     /// shards.
     pub(crate) has_static_producer: bool,
-    /// Whether the stream is created as an ordered one.
-    pub(crate) is_ordered: bool,
-    /// Whether operators turn ordering on and off.
-    pub(crate) switches_ordering: bool,
+    /// Whether every producer uses plain `XADD`, as third-party clients do.
+    pub(crate) has_only_plain_producers: bool,
+    /// Whether the groups start as after a resize by another implementation, at watermark 0.
+    pub(crate) is_adopted: bool,
     /// One more producer follows the routing but knows no epochs.
     pub(crate) has_plain_producer: bool,
     /// The group whose consumers know no epochs, if any.
@@ -179,15 +179,11 @@ pub(crate) struct Parameters {
 }
 
 impl Parameters {
-    pub(crate) fn stays_unordered(&self) -> bool {
-        !self.is_ordered && !self.switches_ordering
-    }
-
     /// Returns the probability of a fault that tests leases and deadlines.
     ///
     /// It is `raised` if no shard fence can hide the effect, and no test of key order needs the time.
     pub(crate) fn lease_fault(&self, normal: f64, raised: f64) -> f64 {
-        if self.stays_unordered() { raised } else { normal }
+        if self.has_only_plain_producers { raised } else { normal }
     }
 
     pub(crate) fn random(rng: &mut Rng, plan: &StreamPlan) -> Self {
@@ -213,8 +209,8 @@ impl Parameters {
             tick: timing.heartbeat * 2 / 3,
             drops_dangling: rng.chance(0.5),
             has_static_producer: !loses_writes && rng.chance(0.3),
-            is_ordered: rng.chance(0.7),
-            switches_ordering: rng.chance(0.3),
+            has_only_plain_producers: !rng.chance(0.75),
+            is_adopted: rng.chance(0.3),
             has_plain_producer: rng.chance(0.3),
             plain_group: rng.chance(0.15).then_some(1),
             task_interval: if rng.chance(0.5) { timing.heartbeat / 2 } else { timing.lease * 2 },
@@ -223,7 +219,7 @@ impl Parameters {
             loses_writes,
             timing,
         };
-        if !params.stays_unordered() {
+        if !params.has_only_plain_producers {
             params.blocked_from = rng.chance(0.35).then(|| rng.between(0, params.timing.fault_period / 3));
             params.scan_limits.keys = if rng.chance(0.3) { 2 } else { params.scan_limits.keys };
             params.scan_limits.page = 2 + rng.below(8);

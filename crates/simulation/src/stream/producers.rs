@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use rsc_client::state::{ProducerAction, ProducerEvent, ProducerSettings, ProducerState, Submission};
+use rsc_client::state::{Batch, ProducerAction, ProducerEvent, ProducerSettings, ProducerState, Submission};
+use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::routing::ProducerRouting;
 
 use super::plan::StreamModelMutant;
@@ -12,8 +13,8 @@ use super::world::{Caller, Event, Op, RedisReply, RoutingReply, StreamWorld};
 const KEYS: usize = 24;
 /// The key of the message that keeps failing.
 pub(crate) const BLOCKED_KEY: usize = 0;
-/// The first producers, which keep key order and publish throughout a run.
-pub(crate) const ORDERED_PRODUCERS: usize = 2;
+/// The first producers, which publish throughout a run.
+pub(crate) const MAIN_PRODUCERS: usize = 2;
 const MAX_PRODUCERS: usize = 10;
 
 pub(crate) fn partition_key(key: usize) -> Vec<u8> {
@@ -51,6 +52,11 @@ impl ProducerProcess {
         if let ProducerKind::Static(count) = self.kind { Some(count) } else { None }
     }
 
+    /// Returns the layout with which the producer appends `batch`, or `None` if it uses plain `XADD`.
+    pub(crate) fn layout_of(&self, batch: &Batch) -> Option<ShardLayout> {
+        (self.kind == ProducerKind::Ordered).then_some(batch.layout)
+    }
+
     pub(crate) fn clock(&self, at: i64) -> Duration {
         Duration::from_micros(u64::try_from(at * (1_000_000 + self.fast_ppm) / 1_000).unwrap_or(0))
     }
@@ -61,17 +67,21 @@ impl StreamWorld {
         let count = self.groups[0].redis.stored.as_ref().map_or(1, |stored| stored.group.shard_count);
         let plain = self.params.has_plain_producer.then_some(ProducerKind::Plain);
         let fixed = self.params.has_static_producer.then_some(ProducerKind::Static(count));
-        for kind in [ProducerKind::Ordered; ORDERED_PRODUCERS].into_iter().chain(plain).chain(fixed) {
+        for kind in [self.main_producer_kind(); MAIN_PRODUCERS].into_iter().chain(plain).chain(fixed) {
             let producer = self.start_producer(kind);
             let at = self.rng.between(1, self.params.timing.heartbeat);
             self.schedule(at, Event::Publish { producer });
         }
     }
 
+    fn main_producer_kind(&self) -> ProducerKind {
+        if self.params.has_only_plain_producers { ProducerKind::Plain } else { ProducerKind::Ordered }
+    }
+
     /// Starts a producer that publishes a few messages, and thus gets a new layout before the others.
     pub(crate) fn start_early_adopter(&mut self) {
         if self.faults_enabled && self.producers.len() < MAX_PRODUCERS {
-            let producer = self.start_producer(ProducerKind::Ordered);
+            let producer = self.start_producer(self.main_producer_kind());
             for _ in 0..6 {
                 let at = self.now + self.rng.between(0, 300);
                 let key = self.rng.below(KEYS);
@@ -131,8 +141,8 @@ impl StreamWorld {
                         }
                         let tag = Some(tag_of(&routing));
                         if self.producers[producer].kind == ProducerKind::Plain {
-                            routing.layout = None;
-                            routing.fenced = false;
+                            // The state machine then follows only the count, and raises no fences.
+                            routing.layout = ShardLayout::initial(routing.shard_count);
                         }
                         routing.fenced |= self.plan.has_mutant(StreamModelMutant::PreviousFenceNotRaised);
                         ProducerEvent::Routing { request, routing, etag: tag }

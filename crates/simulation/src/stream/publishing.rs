@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use rsc_client::state::{Batch, BatchOutcome, ProducerEvent};
 use rsc_protocol::hash::key_hash;
+use rsc_protocol::ordering::ShardLayout;
 
 use super::plan::StreamModelMutant;
-use super::producers::{BLOCKED_KEY, ORDERED_PRODUCERS, partition_key};
+use super::producers::{BLOCKED_KEY, MAIN_PRODUCERS, partition_key};
 use super::world::{Event, StreamWorld};
 use crate::common::actor::ActorWorld;
 
@@ -31,10 +32,11 @@ impl StreamWorld {
         }
     }
 
-    /// Runs the publish script, or `XADD NOMKSTREAM` for a batch without a layout.
+    /// Runs the publish script, or `XADD NOMKSTREAM` for a producer that knows no epochs.
     pub(crate) fn append(&mut self, producer: usize, batch: Batch, is_awaited: bool) {
         let shard = batch.shard;
-        let newer = batch.layout.and_then(|layout| self.streams.raise_fence(shard, layout));
+        let layout = self.producers[producer].layout_of(&batch);
+        let newer = layout.and_then(|layout| self.streams.raise_fence(shard, layout));
         let outcome = match newer.filter(|_| !self.plan.has_mutant(StreamModelMutant::OlderLayoutAppended)) {
             Some(newer) => {
                 self.counts.rejected_publishes += 1;
@@ -51,7 +53,7 @@ impl StreamWorld {
         };
         self.log(|_| {
             let ids = &batch.publish_ids;
-            let epoch = batch.layout.map(|layout| layout.epoch);
+            let epoch = layout.map(|layout| layout.epoch);
             format!("producer {producer} sends #{ids:?} of epoch {epoch:?} to shard {shard}: {outcome:?}")
         });
         if is_awaited {
@@ -62,7 +64,7 @@ impl StreamWorld {
 
     fn add(&mut self, producer: usize, publish_id: u64, batch: &Batch) {
         let shard = batch.shard;
-        let stamp = batch.layout.map(|layout| layout.epoch);
+        let stamp = self.producers[producer].layout_of(batch).map(|layout| layout.epoch);
         let Some(id) = self.streams.add(shard, stamp) else { return };
         self.ledger.added(id, shard, producer, self.now);
         self.order.added(id, publish_id);
@@ -85,10 +87,10 @@ impl StreamWorld {
     pub(crate) fn on_batch_reply(&mut self, producer: usize, batch: Batch, outcome: BatchOutcome) {
         if outcome == BatchOutcome::Done {
             batch.publish_ids.iter().for_each(|publish_id| self.order.confirmed(*publish_id));
-            let epoch = batch.layout.map(|layout| layout.epoch);
+            let epoch = self.producers[producer].layout_of(&batch).map(|layout| layout.epoch);
             self.producers[producer].last_epoch = epoch;
             // Race the producers that may still have an older layout.
-            for other in 0..ORDERED_PRODUCERS {
+            for other in 0..MAIN_PRODUCERS {
                 if self.producers[other].last_epoch.is_some_and(|last| Some(last) < epoch)
                     && self.rng.chance(0.7)
                 {
@@ -123,7 +125,8 @@ impl StreamWorld {
     /// Schedules a plain `XADD` by the producer that has a fixed shard count.
     pub(crate) fn schedule_static_append(&mut self, at: i64, producer: usize, shard: u32) {
         let publish_ids = vec![self.order.submitted(producer, 0)];
-        let batch = Batch { shard, layout: None, publish_ids, valid_until: Duration::MAX };
+        let batch =
+            Batch { shard, layout: ShardLayout::initial(shard + 1), publish_ids, valid_until: Duration::MAX };
         self.schedule(at, Event::Append { producer, batch, is_awaited: false });
     }
 

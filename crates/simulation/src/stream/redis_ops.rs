@@ -96,7 +96,7 @@ impl StreamWorld {
             return;
         }
         self.log(|world| format!("the cursor of {} in shard {shard} moves to {cursor}", world.name(group)));
-        self.order.cursor_moved(group);
+        self.order.restart(group);
         for id in &self.streams.keys[&shard].messages {
             if *id <= cursor {
                 self.ledger.acknowledged(*id, group);
@@ -107,33 +107,26 @@ impl StreamWorld {
         }
     }
 
-    /// Checks a committed layout, and tells the order check about switches and partial seeks.
+    /// Checks a committed layout, and tells the order check about partial seeks.
     pub(crate) fn observe_ordering(&mut self, group: usize, before: &Group, after: &Group) {
-        if let Some(layout) = after.layout() {
-            if !self.layouts.contains_key(&layout.epoch) && before.layout() != Some(layout) {
-                self.schedule_failover();
-            }
-            // Routing usually comes from the oldest group.
-            if group == 0 && before.is_fenced() != after.is_fenced() {
-                self.start_early_adopter();
-            }
-            let first = *self.layouts.entry(layout.epoch).or_insert(layout);
-            if first != layout {
-                self.report_violation(format!("one-layout-per-epoch: {first:?} and {layout:?}"));
-            }
+        let ordering = &after.ordering;
+        let layout = ordering.layout;
+        if !self.layouts.contains_key(&layout.epoch) && before.ordering.layout != layout {
+            self.schedule_failover();
         }
-        if let Some(ordering) = &after.ordering
-            && ordering.key_watermark_version == Some(after.metadata_version)
+        // Routing usually comes from the oldest group.
+        if group == 0 && before.ordering.fenced != ordering.fenced {
+            self.start_early_adopter();
+        }
+        let first = *self.layouts.entry(layout.epoch).or_insert(layout);
+        if first != layout {
+            self.report_violation(format!("one-layout-per-epoch: {first:?} and {layout:?}"));
+        }
+        if ordering.key_watermark_version == Some(after.metadata_version)
             && before.metadata_version != after.metadata_version
         {
             self.counts.held_key_changes += 1;
             self.log(|world| format!("{} has {:?}", world.name(group), ordering.key_watermark));
-        }
-        if before.ordering.is_some() != after.ordering.is_some() {
-            self.counts.switches += 1;
-            // A consumer that has not heard of the switch yet can reorder the messages from before it,
-            // even if they have the epoch of an earlier ordered period.
-            self.restart_order_check(group, after.layout().map(|layout| layout.epoch));
         }
         if let (None, Some(seek)) = (&before.controls.seek, &after.controls.seek) {
             self.counts.seeks += 1;
@@ -144,14 +137,6 @@ impl StreamWorld {
                 self.order.disable(group);
             }
         }
-    }
-
-    /// Checks the group's messages from `first_epoch` on, or none if it is `None`.
-    pub(crate) fn restart_order_check(&mut self, group: usize, first_epoch: Option<u64>) {
-        if self.params.plain_group == Some(group) {
-            self.order.disable(group);
-        }
-        self.order.restart(group, first_epoch);
     }
 
     fn delete(&mut self, shard: u32, coordinated: &[(usize, String)]) -> DrainCheck {

@@ -42,8 +42,6 @@ pub struct Counters {
     pub seeks: u64,
     /// Seeks started while a migration was running.
     pub seeks_during_resize: u64,
-    /// Times a group became ordered or unordered.
-    pub switches: u64,
     /// Times Redis lost a shard fence or its last raise.
     pub lost_fences: u64,
     /// Committed changes of a key watermark.
@@ -72,7 +70,6 @@ impl Counters {
         self.stranded += other.stranded;
         self.seeks += other.seeks;
         self.seeks_during_resize += other.seeks_during_resize;
-        self.switches += other.switches;
         self.lost_fences += other.lost_fences;
         self.rejected_publishes += other.rejected_publishes;
         self.order_checked += other.order_checked;
@@ -193,8 +190,8 @@ fn unmet_condition(world: &StreamWorld) -> Option<String> {
         if let Some(seek) = &group.controls.seek {
             return Some(format!("seeks-end: {} is still running in {}", seek.seek_id, group.key));
         }
-        if let Some(ordering) = group.ordering.as_ref().filter(|ordering| ordering.needs_measuring()) {
-            return Some(format!("watermark-rises: {} still has {ordering:?}", group.key));
+        if group.ordering.needs_measuring() {
+            return Some(format!("watermark-rises: {} still has {:?}", group.key, group.ordering));
         }
         if let Some(id) = &group.active_resharding_id {
             return Some(format!("migrations-end: {} is still running in {}", id, group.key));
@@ -226,38 +223,28 @@ fn unmet_condition(world: &StreamWorld) -> Option<String> {
             }
         }
     }
-    unread_message(world, "message-lost", count, |_, _| true)
+    unread_message(world, "message-lost", count, |_| true)
 }
 
 /// Returns a message that has not finished although the failing message does not have its key.
 fn unfinished_other_key(world: &StreamWorld) -> Option<String> {
     let stored = world.stored();
     let count = stored.first().map_or(0, |stored| stored.group.shard_count);
-    // No keys are held at watermark 0.
-    let holds_keys = |group: usize| {
-        let stored = world.groups[group].redis.stored.as_ref();
-        stored.is_some_and(|stored| stored.group.watermark() != Some(0))
-    };
-    unread_message(world, "other-keys-finish", count, |id, groups| {
-        world.order.key_of(id) != Some(BLOCKED_KEY) && groups.iter().copied().any(holds_keys)
-    })
+    unread_message(world, "other-keys-finish", count, |id| world.order.key_of(id) != Some(BLOCKED_KEY))
 }
 
-/// Describes the first message that `is_due` for its groups, and that they have not acknowledged.
+/// Describes the first message that `is_due`, and that a group has not acknowledged.
 fn unread_message(
     world: &StreamWorld,
     invariant: &str,
     count: u32,
-    is_due: impl Fn(u64, &[usize]) -> bool,
+    is_due: impl Fn(u64) -> bool,
 ) -> Option<String> {
-    // The coordinator compares the shard fences only while a group is ordered.
-    let ignores_fences = world.ledger.has_lost_ordering && !world.has_ordered_group();
-    let lost = world.ledger.unacknowledged().find(|(id, message, groups)| {
-        // The shard fences reveal a lost layout, unless they were lost too or are ignored.
-        let is_hidden =
-            !world.streams.stamps.contains_key(id) || world.counts.lost_fences > 0 || ignores_fences;
+    let lost = world.ledger.unacknowledged().find(|(id, message, _)| {
+        // The shard fences reveal a lost layout, unless they were lost too.
+        let is_hidden = !world.streams.stamps.contains_key(id) || world.counts.lost_fences > 0;
         let is_documented = is_hidden && message.shard >= count && world.ledger.in_lost_activation(message);
-        !is_documented && is_due(*id, groups)
+        !is_documented && is_due(*id)
     });
     lost.map(|(id, message, groups)| {
         let groups: Vec<&str> = groups.into_iter().map(|group| world.name(group)).collect();

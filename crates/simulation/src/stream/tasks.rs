@@ -68,7 +68,7 @@ impl StreamWorld {
             return None;
         }
         if cached.controls.seek.is_none() {
-            let ordering = cached.ordering.clone().filter(KeyOrder::needs_measuring)?;
+            let ordering = cached.ordering.needs_measuring().then(|| cached.ordering.clone())?;
             let read = |shard| Op::Fence { shard, layout: ordering.layout, group: Some(group) };
             let ops = cached.read_set().iter().map(read).collect();
             return Some((Work::Measure { ordering, fences: BTreeMap::new() }, ops));

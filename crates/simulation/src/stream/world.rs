@@ -81,7 +81,7 @@ pub(crate) enum Op {
     Create {
         group: usize,
         count: u32,
-        ordering: Option<KeyOrder>,
+        ordering: KeyOrder,
     },
     /// Reads the routing state of all groups. Fails if that of `group` is missing.
     ReadRouting {
@@ -272,8 +272,12 @@ impl StreamWorld {
         let count = u32::try_from(self.rng.between(1, 5)).unwrap_or(1);
         let epoch = next_epoch(&[], &BTreeMap::new(), self.groups[0].redis.timestamp(0));
         let layout = ShardLayout { epoch, shard_count: count, previous_shard_count: count };
+        let ordering = match self.params.is_adopted {
+            true => KeyOrder::adopted(count, true),
+            false => KeyOrder::starting_at(layout),
+        };
         for group in 0..self.params.groups {
-            self.create_group(group, count, self.params.is_ordered.then(|| KeyOrder::starting_at(layout)));
+            self.create_group(group, count, ordering.clone());
             (0..count).for_each(|shard| self.streams.create_group(shard, group));
             self.groups[group].redis.finish_provisioning(&self.params.timing.core);
             self.admit(group);
@@ -281,7 +285,7 @@ impl StreamWorld {
     }
 
     /// Stores a new group's metadata, with provisioning still pending.
-    pub(crate) fn create_group(&mut self, group: usize, count: u32, ordering: Option<KeyOrder>) {
+    pub(crate) fn create_group(&mut self, group: usize, count: u32, ordering: KeyOrder) {
         let storage = &mut self.groups[group];
         storage.redis.create(self.now, &storage.key, count, ordering, &self.params.timing.core);
         storage.exists = true;
@@ -292,7 +296,10 @@ impl StreamWorld {
         let Some(stored) = self.groups[group].redis.stored.clone() else { return };
         self.groups[group].is_admitted = true;
         self.ledger.add_group(group, &stored.group.read_set().to_set(), &self.streams);
-        self.restart_order_check(group, stored.group.ordering.as_ref().map(|ordering| ordering.first_epoch));
+        if self.params.plain_group == Some(group) {
+            self.order.disable(group);
+        }
+        self.order.restart(group);
     }
 
     fn populate(&mut self) {

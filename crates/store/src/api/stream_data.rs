@@ -61,7 +61,7 @@ pub trait StreamData: Send + Sync + 'static {
     async fn read_stream(&self, key: &str, range: &MessageRange) -> Result<MessagePage, StoreError>;
 
     /// Appends messages to a shard in order, with the script that producers use (protocol: "Key order
-    /// across resizes"). `layout` is `None` for an unordered stream.
+    /// across resizes").
     ///
     /// # Errors
     /// Fails if there is no reply, in which case any of the messages may have been written.
@@ -69,7 +69,7 @@ pub trait StreamData: Send + Sync + 'static {
         &self,
         prefix: &str,
         shard: u32,
-        layout: Option<ShardLayout>,
+        layout: ShardLayout,
         messages: Vec<NewMessage>,
     ) -> Result<Appended, StoreError>;
 

@@ -85,12 +85,12 @@ impl StreamData for RedisStore {
         &self,
         prefix: &str,
         shard: u32,
-        layout: Option<ShardLayout>,
+        layout: ShardLayout,
         messages: Vec<NewMessage>,
     ) -> Result<Appended, StoreError> {
         let key = shard_key(prefix, shard);
-        let fence = layout.map(|_| fence_key(prefix, shard));
-        let keys: Vec<&str> = [key.as_str()].into_iter().chain(fence.as_deref()).collect();
+        let fence = fence_key(prefix, shard);
+        let keys = [key.as_str(), fence.as_str()];
         let reply = match self.run_bulk(&SCRIPTS.publish, &keys, &publish_arguments(layout, messages)).await {
             // An error reply means that no message was written.
             Err(error @ StoreError::Rejected(_)) => {
@@ -120,8 +120,8 @@ impl StreamData for RedisStore {
 }
 
 /// Returns the arguments of `publish.lua`, without a limit on the shard's length.
-fn publish_arguments(layout: Option<ShardLayout>, messages: Vec<NewMessage>) -> Vec<Vec<u8>> {
-    let layout = layout.map(layout_arguments).unwrap_or_default();
+fn publish_arguments(layout: ShardLayout, messages: Vec<NewMessage>) -> Vec<Vec<u8>> {
+    let layout = layout_arguments(layout);
     let mut arguments: Vec<Vec<u8>> = layout.into_iter().map(String::into_bytes).collect();
     arguments.push(b"0".to_vec());
     for fields in messages {

@@ -43,13 +43,12 @@ impl Deployment {
         configure: fn(DaemonBuilder) -> DaemonBuilder,
         arguments: &[&str],
     ) -> Self {
-        Self::start_on(Servers::single(), true, count, shards, configure, arguments).await
+        Self::start_on(Servers::single(), count, shards, configure, arguments).await
     }
 
-    /// Like [`Self::start`], with a choice of Redis deployment and of whether the stream is ordered.
+    /// Like [`Self::start`], with a choice of Redis deployment.
     pub(crate) async fn start_on(
         redis: Servers,
-        ordered: bool,
         count: usize,
         shards: u32,
         configure: fn(DaemonBuilder) -> DaemonBuilder,
@@ -58,7 +57,7 @@ impl Deployment {
         let coordinators = Coordinators::start(&redis, count, configure).await;
         let (api, groups) = (coordinators.api(0), vec![GroupKey::new("orders", "g").unwrap()]);
         let body = json!({
-            "initialShardCount": shards, "ordered": ordered, "consumerGroups": ["g"], "requestedBy": "test",
+            "initialShardCount": shards, "consumerGroups": ["g"], "requestedBy": "test",
         });
         api.post("/coord/v1/streams/orders", &body).await.success();
         let stream = Stream { api, prefix: "orders".to_owned(), groups };

@@ -225,7 +225,7 @@ impl Resizer {
         }
         // Redis loses no writes here, so the coordinators have no reason to repair the layout.
         let routing: ProducerRouting = self.get("/producer-routing").await;
-        let epoch = |routing: &ProducerRouting| routing.layout.map(|layout| layout.epoch);
+        let epoch = |routing: &ProducerRouting| routing.layout.epoch;
         assert!(epoch(&routing) <= epoch(&self.routing), "nothing requested {routing:?}");
         // A later scale-out would deliver these messages and so hide their loss.
         for index in self.routing.shard_count..MAX_SHARDS {

@@ -13,7 +13,7 @@ use super::status::has_metadata;
 use crate::admin::api::client::Client;
 use crate::admin::args::{ChangeArguments, CommonArguments, GroupArguments};
 use crate::admin::error::CommandResult;
-use crate::admin::output::format::{migration_state, mode, wire_name};
+use crate::admin::output::format::{migration_state, wire_name};
 use crate::admin::output::screen::Screen;
 use crate::admin::output::shell::shell_command;
 
@@ -166,10 +166,7 @@ fn describe_rollback_plan(row: &MigrationResponse) -> String {
     if row.state.is_rollback() {
         return format!("migration {id} is already {state}: nothing would be changed");
     }
-    let change = match row.kind.ordered() {
-        Some(ordered) => format!("{} to {}", mode(ordered), mode(!ordered)),
-        None => row.kind.describe(row.to_shard_count, row.from_shard_count),
-    };
+    let change = row.kind.describe(row.to_shard_count, row.from_shard_count);
     let stream = &row.stream_prefix;
     let mut parts = vec![format!(
         "migration {id} of stream {stream} ({state}) would be rolled back from {change} in all groups"
@@ -184,10 +181,7 @@ fn describe_rollback(row: &MigrationResponse, was_running: bool) -> String {
         // The rollback may be old, and later resizes may have changed the stream again.
         return status;
     }
-    let effect = match row.kind.ordered() {
-        Some(ordered) => format!("the stream is {} again", mode(!ordered)),
-        None => format!("producers are back at {}", pluralize(row.from_shard_count, "shard")),
-    };
+    let effect = format!("producers are back at {}", pluralize(row.from_shard_count, "shard"));
     let command = shell_command("migrations", &[&row.stream_prefix], "");
     format!("{status}: {effect}; run {command} to follow progress")
 }

@@ -68,7 +68,7 @@ pub struct PauseArguments {
     #[command(flatten)]
     only: ShardArguments,
     /// Resume automatically after this time, such as 15m
-    #[arg(long = "for", alias = "duration", value_name = "DURATION", value_parser = parse_millis)]
+    #[arg(long = "for", value_name = "DURATION", value_parser = parse_millis)]
     duration: Option<u64>,
     #[command(flatten)]
     pub(crate) control: ControlArguments,

@@ -12,7 +12,7 @@ use super::mutation::{Mutation, Outcome, print_warnings};
 use crate::admin::api::client::Client;
 use crate::admin::args::{ChangeArguments, CommonArguments};
 use crate::admin::error::{CommandResult, Exit};
-use crate::admin::output::format::{escaped, mode};
+use crate::admin::output::format::escaped;
 use crate::admin::output::screen::Screen;
 use crate::admin::output::shell::shell_command;
 use crate::admin::times::parse_position;
@@ -32,10 +32,6 @@ pub struct CreateArguments {
     /// Shard count [default: the stream's count, or the coordinator's default]
     #[arg(long, value_name = "N")]
     shards: Option<i64>,
-    /// Whether a resize keeps the order of each key's messages
-    /// [default: the stream's mode, or true]
-    #[arg(long, value_name = "BOOL")]
-    ordered: Option<bool>,
     /// First message to deliver: earliest, latest, an age such as 5m, a time such as
     /// 2026-01-31T12:00:00Z, or an ID
     #[arg(long, value_name = "POSITION", value_parser = parse_position)]
@@ -88,7 +84,6 @@ async fn send(client: &Client, screen: &Screen, arguments: &CreateArguments) -> 
     let stream = arguments.stream.as_str();
     let mut body = arguments.group_settings();
     body["initialShardCount"] = json!(arguments.shards);
-    body["ordered"] = json!(arguments.ordered);
     if let Some(group) = &arguments.group {
         let mutation = Mutation { method: Method::POST, path: &["streams", stream, "groups", group], body };
         return mutation.send(client, screen, &arguments.change, describe_new_group).await;
@@ -196,7 +191,6 @@ async fn complete_existing(
         let result = json!({
             "streamPrefix": stream,
             "shardCount": existing.shard_count,
-            "ordered": existing.ordered,
             "alreadyExists": true,
             "createdGroups": created,
             "dryRun": arguments.change.dry_run,
@@ -227,11 +221,6 @@ fn stream_differences(arguments: &CreateArguments, existing: &GroupResponse) -> 
         let actual = pluralize(existing.shard_count, "shard");
         let command = shell_command("scale", &[&arguments.stream, &shards.to_string()], "--reason TEXT");
         differences.push(format!("the stream has {actual}, not {shards}; to change that, run {command}"));
-    }
-    if let Some(ordered) = arguments.ordered.filter(|ordered| *ordered != existing.ordered) {
-        let command =
-            shell_command("scale", &[&arguments.stream], &format!("--ordered {ordered} --reason TEXT"));
-        differences.push(format!("the stream is {}; to change that, run {command}", mode(existing.ordered)));
     }
     differences
 }

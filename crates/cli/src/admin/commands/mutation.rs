@@ -1,7 +1,7 @@
 //! Sends a change, or asks the coordinator for its dry run.
 
 use reqwest::Method;
-use rsc_protocol::{ErrorBody, ErrorCode};
+use rsc_protocol::ErrorBody;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -82,8 +82,8 @@ impl Mutation<'_> {
         let body = self.full_body(client, change, true)?;
         let response = match client.mutate(self.method.clone(), self.path, &body).await {
             Ok(response) => response,
-            // The conflict may clear in the meantime, and version 0.2.0 rejects some dry runs as invalid.
-            Err(error) if error.exit == Exit::Conflict || error.code == Some(ErrorCode::InvalidRequest) => {
+            // The conflict may clear in the meantime.
+            Err(error) if error.exit == Exit::Conflict => {
                 return Ok(would_be_rejected(error).message);
             }
             Err(error) => return Err(error),
@@ -104,10 +104,7 @@ impl Mutation<'_> {
     ) -> CommandResult<Value> {
         let mut body = self.body.clone();
         body["requestedBy"] = change.requested_by(client.user())?.into();
-        // On some routes, version 0.2.0 rejects the field even if it is false.
-        if dry_run {
-            body["dryRun"] = true.into();
-        }
+        body["dryRun"] = dry_run.into();
         Ok(body)
     }
 }

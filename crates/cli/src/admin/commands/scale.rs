@@ -18,7 +18,7 @@ use super::ordering::describe_key_order_wait;
 use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::args::{ChangeArguments, CommonArguments};
 use crate::admin::error::{CommandError, CommandResult, Exit, api_error};
-use crate::admin::output::format::{duration, escaped, field, mode, or_none, plain, ranges, wrapped};
+use crate::admin::output::format::{duration, escaped, field, or_none, plain, ranges, wrapped};
 use crate::admin::output::screen::Screen;
 use crate::admin::output::table::TableBuilder;
 use crate::admin::prompt::confirm;
@@ -32,7 +32,7 @@ const MAX_LINES: usize = 8;
 /// `--wait` fails after all coordinators have been unreachable for this long.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Resize a stream, or change whether a resize keeps key order.
+/// Resize a stream.
 ///
 /// Returns once the new count is published to producers; removed shards drain in the background.
 /// With --wait, reports progress on standard error until the resize completes in every group,
@@ -43,11 +43,8 @@ pub struct ScaleArguments {
     #[arg(value_name = "STREAM")]
     stream: String,
     /// The new shard count
-    #[arg(value_name = "COUNT", allow_negative_numbers = true, required_unless_present = "ordered")]
-    count: Option<i64>,
-    /// Switch key order across resizes on or off, instead of changing the count
-    #[arg(long, value_name = "BOOL")]
-    ordered: Option<bool>,
+    #[arg(value_name = "COUNT", allow_negative_numbers = true)]
+    count: i64,
     /// Reason for the audit log
     #[arg(long, value_name = "TEXT")]
     reason: String,
@@ -85,7 +82,6 @@ impl ScaleArguments {
 
     fn request(&self, client: &Client, dry_run: bool) -> CommandResult<serde_json::Value> {
         let request = ScaleRequest {
-            ordered: self.ordered,
             target_shard_count: self.count,
             requested_by: self.change.requested_by(client.user())?,
             reason: self.reason.clone(),
@@ -118,14 +114,10 @@ pub(crate) async fn scale(client: &Client, screen: &Screen, arguments: &ScaleArg
     let stream = &arguments.stream;
     let id = &accepted.resharding_id;
     let count = pluralize(accepted.target_shard_count, "shard");
-    let outcome = match arguments.ordered {
-        Some(ordered) => format!("has {count} and is {}", mode(ordered)),
-        None => format!("has {count}"),
-    };
     if screen.is_json() {
         screen.json(&response.text)?;
     } else if id == NOOP {
-        screen.print(&escaped(&format!("stream {stream} already {outcome}: nothing was changed")))?;
+        screen.print(&escaped(&format!("stream {stream} already has {count}: nothing was changed")))?;
     } else {
         let label = accepted.migrations.first().and_then(|row| row.kind.label(row.to_shard_count));
         let goal = label.map_or(format!("to {count}"), |label| format!("({label})"));
@@ -139,7 +131,7 @@ pub(crate) async fn scale(client: &Client, screen: &Screen, arguments: &ScaleArg
     if arguments.wait {
         ResizeWaiter { client, arguments, accepted: &accepted }.wait().await?;
         if !screen.is_json() && id != NOOP {
-            screen.print(&escaped(&format!("migration {id} completed: {stream} {outcome}")))?;
+            screen.print(&escaped(&format!("migration {id} completed: {stream} has {count}")))?;
         }
     }
     Ok(())
@@ -187,9 +179,6 @@ fn summary(plan: &ScalePlan) -> String {
 
 fn describe_change(plan: &ScalePlan) -> String {
     let stream = &plan.stream_prefix;
-    if plan.kind.ordered().is_some() {
-        return format!("stream {stream} becomes {}", mode(plan.ordered));
-    }
     let retire = match plan.retire {
         Retire::Keep => "keeping the Redis keys",
         Retire::Delete => "deleting the Redis keys",
@@ -221,7 +210,7 @@ fn print_plan(screen: &Screen, plan: &ScalePlan) -> CommandResult {
         screen.print(&escaped(concern))?;
     }
     // Without this condition, the line would read as an all-clear below a warning.
-    if plan.ordered && concerns.is_empty() {
+    if concerns.is_empty() {
         screen
             .print("all live members keep key order; producers cannot be listed, so check their clients")?;
     }
@@ -235,8 +224,6 @@ fn print_overview(screen: &Screen, plan: &ScalePlan) -> CommandResult {
     let to = plan.target_shard_count;
     let count = if from == to { format!("{to}, unchanged") } else { format!("{from} -> {to}") };
     table.row([plain("shards"), plain(count)]);
-    let former = plan.kind.ordered().map(|ordered| format!("{} -> ", mode(!ordered))).unwrap_or_default();
-    table.row([plain("mode"), plain(former + mode(plan.ordered))]);
     table.row([plain("groups"), field(plan.affected_consumer_groups.join(", "))]);
     table.row([plain("added"), plain(ranges(&shard_set(&plan.added_shards)))]);
     table.row([plain("to be drained"), plain(ranges(&shard_set(&plan.shards_to_drain)))]);

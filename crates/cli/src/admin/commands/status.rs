@@ -15,8 +15,8 @@ use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::args::{CommonArguments, GroupArguments};
 use crate::admin::error::{CommandError, CommandResult, api_error};
 use crate::admin::output::format::{
-    Field, NONE, UNKNOWN, duration, escaped, field, migration_state, mode, or_none, or_unknown, plain,
-    ranges, state, wire_name,
+    Field, NONE, UNKNOWN, duration, escaped, field, migration_state, or_none, or_unknown, plain, ranges,
+    state, wire_name,
 };
 use crate::admin::output::screen::Screen;
 use crate::admin::output::shell::shell_command;
@@ -57,7 +57,7 @@ fn describe_state(group: &GroupResponse, state: GroupState) -> String {
     wire_name(state) + note
 }
 
-/// Returns the group's status, which a coordinator of version 0.2.0 does not send.
+/// Returns the group's status. Only the monitoring routes report it.
 fn status(group: &GroupResponse) -> Field {
     match group.status {
         Some(status) => state(&wire_name(status)),
@@ -150,7 +150,6 @@ fn print_group_table(
     table.row([plain("status"), status(group)]);
     table.row([plain("state"), plain(describe_state(group, assignments.state))]);
     table.row([plain("shards"), plain(describe_shard_counts(assignments))]);
-    table.row([plain("mode"), plain(mode(group.ordered))]);
 
     let live = members.live().count();
     table.row([plain("members"), plain(format!("{live} live, {} terminated", members.members.len() - live))]);

@@ -12,7 +12,7 @@ use super::mutation::{Mutation, Outcome, print_warnings};
 use crate::admin::api::client::Client;
 use crate::admin::args::{ChangeArguments, CommonArguments};
 use crate::admin::error::{CommandError, CommandResult};
-use crate::admin::output::format::{at_least, bytes, duration, escaped, field, mode, or_none, or_unknown};
+use crate::admin::output::format::{at_least, bytes, duration, escaped, field, or_none, or_unknown};
 use crate::admin::output::screen::Screen;
 use crate::admin::output::shell::shell_command;
 use crate::admin::output::table::TableBuilder;
@@ -79,12 +79,10 @@ pub(crate) async fn streams(client: &Client, screen: &Screen, _: &StreamsArgumen
     if list.streams.is_empty() {
         return screen.print("no streams; create one with rsc create");
     }
-    let mut table = TableBuilder::new(
-        screen,
-        &["STREAM", "SHARDS", "MODE", "LENGTH", "MEMORY", "IN/S", "RETENTION", "GROUPS"],
-    )
-    .optional(&["MEMORY", "IN/S", "LENGTH"])
-    .wrappable(&[("GROUPS", 40)]);
+    let mut table =
+        TableBuilder::new(screen, &["STREAM", "SHARDS", "LENGTH", "MEMORY", "IN/S", "RETENTION", "GROUPS"])
+            .optional(&["MEMORY", "IN/S", "LENGTH"])
+            .wrappable(&[("GROUPS", 40)]);
     let mut warnings = Vec::new();
     for stream in list.streams {
         warnings.extend(stream.retention_held_by.iter().map(|holder| {
@@ -95,7 +93,6 @@ pub(crate) async fn streams(client: &Client, screen: &Screen, _: &StreamsArgumen
         table.row([
             field(stream.stream_prefix + if stream.deleting { " (deleting)" } else { "" }),
             or_unknown(stream.shard_count),
-            or_unknown(stream.ordered.map(mode)),
             or_unknown(stream.length),
             or_unknown(stream.memory_bytes.map(bytes)),
             rate(stream.publish_rate),

@@ -136,11 +136,6 @@ pub(crate) fn at_least(is_lower_bound: bool) -> &'static str {
     if is_lower_bound { "at least " } else { "" }
 }
 
-/// Names a stream's mode.
-pub(crate) fn mode(ordered: bool) -> &'static str {
-    if ordered { "ordered" } else { "unordered" }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,6 +1,5 @@
 //! Finds the epoch that each message has to wait for (protocol: "Key order across resizes").
 
-use ::redis::Value;
 use rsc_protocol::keys::fence_key;
 use rsc_redis::CommandError;
 
@@ -14,10 +13,8 @@ use crate::state::Admission;
 /// Calls Redis only if the shard has to wait.
 pub(super) async fn assign(session: &ShardSession, slots: &mut [Slot]) {
     let watermarks = session.watermarks();
-    let Some(watermark) = watermarks.plain() else { return };
-    let lowest = u64::from(watermark == 0 && follows_removed_shards(session).await);
     for slot in &mut *slots {
-        slot.epoch = slot.entry.epoch().max(lowest);
+        slot.epoch = slot.entry.epoch();
     }
     let waits = |slot: &Slot| slot.admission(&watermarks) == Admission::ShardWaits;
     if !slots.iter().any(waits) {
@@ -25,7 +22,7 @@ pub(super) async fn assign(session: &ShardSession, slots: &mut [Slot]) {
     }
     let fence = fence_epoch(session).await.unwrap_or(0);
     for slot in slots.iter_mut().filter(|slot| slot.epoch > fence && waits(slot)) {
-        slot.epoch = lowest;
+        slot.epoch = 0;
     }
     if let Some(first) = slots.iter().find(|slot| waits(slot)) {
         session.lease.member.awaited_epoch.send_replace(first.epoch);
@@ -51,18 +48,13 @@ pub(super) async fn check_awaited(session: &ShardSession) -> bool {
     false
 }
 
-/// Returns whether the shard's messages from before the stream became ordered have epoch 1. They
-/// then wait for those in the shards that had been removed by that time.
-async fn follows_removed_shards(session: &ShardSession) -> bool {
-    matches!(read_fence(session, "after:1").await, Ok(Value::BulkString(_)))
-}
-
 /// Returns the epoch of the shard's fence: `None` if it has none, `u64::MAX` if it cannot be read.
 ///
 /// A higher `rsc-epoch` was copied from another stream, and the watermark may never reach it.
 async fn fence_epoch(session: &ShardSession) -> Option<u64> {
     let redis_activity = &session.context.redis_activity;
-    match read_fence(session, "epoch").await {
+    let fence = fence_key(session.context.group.stream_prefix(), session.lease.index);
+    match claims::send(session, ::redis::cmd("HGET").arg(fence).arg("epoch")).await {
         Ok(reply) => {
             redis_activity.record_success();
             session.record_empty_read();
@@ -77,9 +69,4 @@ async fn fence_epoch(session: &ShardSession) -> Option<u64> {
             Some(u64::MAX)
         }
     }
-}
-
-async fn read_fence(session: &ShardSession, field: &str) -> Result<Value, CommandError> {
-    let fence = fence_key(session.context.group.stream_prefix(), session.lease.index);
-    claims::send(session, ::redis::cmd("HGET").arg(fence).arg(field)).await
 }

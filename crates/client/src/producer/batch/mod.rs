@@ -11,11 +11,11 @@ use rsc_protocol::keys::{fence_key, shard_key};
 use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::shell_quote;
 use rsc_redis::{
-    CommandError, ConnectionRole, Hint, RedisClientError, ServerError, SettingNameStyle, text, unexpected,
+    CommandError, ConnectionRole, Hint, RedisClientError, ServerError, SettingNameStyle, unexpected,
 };
 use thiserror::Error;
 
-use super::command::{Lua, PUBLISH_SCRIPT, check_fits_script};
+use super::command::{Lua, PUBLISH_SCRIPT};
 use super::error::PublishError;
 use super::message::{Message, Published};
 use super::publish::Outcome;
@@ -42,8 +42,9 @@ pub(super) struct Request<'a> {
 struct Target {
     shard: u32,
     stream_key: String,
-    /// The fence's key and the layout to raise it to, if the stream is ordered.
-    fence: Option<(String, ShardLayout)>,
+    fence_key: String,
+    /// The layout to raise the fence to.
+    layout: ShardLayout,
     only_raises_fence: bool,
 }
 
@@ -98,7 +99,7 @@ pub(super) enum Stop {
 #[derive(Debug, Error)]
 enum Diagnosis {
     #[error(
-        "publishing to an ordered stream needs +evalsha +eval +type +hmget +hset +xadd on {} and {}; {}",
+        "publishing needs +evalsha +eval +type +hmget +hset +xadd on {} and {}; {}",
         .0, .1, Hint::GrantPermission.render(SettingNameStyle::default())
     )]
     Permissions(String, String),
@@ -112,7 +113,8 @@ impl<'a> Request<'a> {
         let target = Target {
             shard: batch.shard,
             stream_key: shard_key(&shared.stream, batch.shard),
-            fence: batch.layout.map(|layout| (fence_key(&shared.stream, batch.shard), layout)),
+            fence_key: fence_key(&shared.stream, batch.shard),
+            layout: batch.layout,
             only_raises_fence: batch.publish_ids.is_empty(),
         };
         Request {
@@ -129,18 +131,9 @@ impl<'a> Request<'a> {
     }
 
     /// Adds the message at `index` of a call's `messages`.
-    pub(super) fn add(
-        &mut self,
-        publish_id: u64,
-        messages: &Arc<Vec<Message>>,
-        index: usize,
-    ) -> Result<(), PublishError> {
-        if self.shared.xadd.needs_script(self.target.layout()) {
-            check_fits_script(&messages[index])?;
-        }
+    pub(super) fn add(&mut self, publish_id: u64, messages: &Arc<Vec<Message>>, index: usize) {
         self.publish_ids.push(publish_id);
         self.messages.push((Arc::clone(messages), index));
-        Ok(())
     }
 
     /// Sends the batch. Ends within [`Shared::max_batch_time`].
@@ -160,8 +153,7 @@ impl<'a> Request<'a> {
     async fn append(&self, receipt: &mut Receipt) -> Ending {
         let Shared { clock, metrics, receipt_warned, .. } = self.shared;
         let mut receipt_error = None;
-        let fits_script = self.messages().all(|message| check_fits_script(message).is_ok());
-        if fits_script && !receipt.is_disabled(clock.now()) {
+        if !receipt.is_disabled(clock.now()) {
             match self.send_with_receipt(receipt).await {
                 Ok(ending) => return ending,
                 Err(error) => receipt_error = Some(error),
@@ -186,21 +178,10 @@ impl<'a> Request<'a> {
 
     /// Makes a single attempt.
     async fn send_without_receipt(&self) -> Ending {
-        let xadd = &self.shared.xadd;
-        let target = &self.target;
-        if !xadd.needs_script(target.layout()) {
-            let commands: Vec<Cmd> =
-                self.messages().map(|message| xadd.xadd(&target.stream_key, message)).collect();
-            return target.parse_pipeline(self.pipeline(&commands, Limit::SendDeadline).await);
-        }
-        let mut call = self.script_call(&PUBLISH_SCRIPT, None);
-        if target.fence.is_none() {
-            // The producers of an unordered stream may lack the permission for `EVALSHA`.
-            call = PUBLISH_SCRIPT.with_source(&call);
-        }
+        let call = self.script_call(&PUBLISH_SCRIPT, None);
         match self.run(&PUBLISH_SCRIPT, &call, Limit::SendDeadline).await {
             Ok(reply) => self.ending(reply),
-            Err(error) => Ending::without_outcomes(target.classify(error)),
+            Err(error) => Ending::without_outcomes(self.target.classify(error)),
         }
     }
 
@@ -210,10 +191,9 @@ impl<'a> Request<'a> {
 
     /// Builds a call with the keys and arguments of `publish.lua`, and optionally one more key.
     fn script_call(&self, script: &Lua, receipt_key: Option<&str>) -> Cmd {
-        let fence_key = self.target.fence.as_ref().map(|(key, _)| key.as_str());
-        let keys = [Some(self.target.stream_key.as_str()), fence_key, receipt_key];
+        let keys = [Some(self.target.stream_key.as_str()), Some(self.target.fence_key.as_str()), receipt_key];
         let mut call = script.call(&keys.into_iter().flatten().collect::<Vec<_>>());
-        self.shared.xadd.write_batch(&mut call, self.target.layout(), self.messages());
+        self.shared.xadd.write_batch(&mut call, self.target.layout, self.messages());
         call
     }
 
@@ -240,47 +220,22 @@ impl<'a> Request<'a> {
     }
 
     async fn command(&self, command: &Cmd, limit: Limit) -> Result<Value, CommandError> {
-        let mut replies = self.pipeline(std::slice::from_ref(command), limit).await;
-        replies.pop().unwrap_or_else(|| Err(CommandError::missing_reply()))
-    }
-
-    async fn pipeline(&self, commands: &[Cmd], limit: Limit) -> Vec<Result<Value, CommandError>> {
         let key = &self.target.stream_key;
-        match limit {
+        let commands = std::slice::from_ref(command);
+        let mut replies = match limit {
             Limit::SendDeadline => self.redis.send_independent(key, commands, &|| self.time_to_send()).await,
             Limit::EndOfBatch => {
                 let timeout = self.time_to_end().min(self.redis.command_timeout());
                 self.redis.send_with_timeout(ConnectionRole::Default, key, commands, timeout).await
             }
-        }
+        };
+        replies.pop().unwrap_or_else(|| Err(CommandError::missing_reply()))
     }
 }
 
 impl Target {
-    fn layout(&self) -> Option<ShardLayout> {
-        self.fence.as_ref().map(|(_, layout)| *layout)
-    }
-
     fn published(&self, id: String) -> Published {
         Published { shard: self.shard, stream_key: self.stream_key.clone(), id }
-    }
-
-    /// Interprets the replies to `XADD`. Only failures at the end may be retried, which keeps order.
-    fn parse_pipeline(&self, replies: Vec<Result<Value, CommandError>>) -> Ending {
-        let attempt = |reply| match reply {
-            Ok(Value::Nil) => Err(Stop::NoStream),
-            Ok(id) => text(id).map_err(|error| self.classify(CommandError::Unknown(error))),
-            Err(error) => Err(self.classify(error)),
-        };
-        let mut attempts: Vec<_> = replies.into_iter().map(attempt).collect();
-        let last_final = attempts.iter().rposition(|attempt| matches!(attempt, Ok(_) | Err(Stop::Failed(_))));
-        let stop = attempts.drain(last_final.map_or(0, |last| last + 1)..).find_map(Result::err);
-        let outcomes = attempts.into_iter().map(|attempt| match attempt {
-            Ok(id) => Ok(self.published(id)),
-            Err(Stop::Retry(error) | Stop::Failed(error)) => Err(error),
-            Err(_) => Err(PublishError::StaleRoute { stream_key: self.stream_key.clone(), cause: None }),
-        });
-        Ending { outcomes: outcomes.collect(), stop: stop.unwrap_or(Stop::Done) }
     }
 
     /// Interprets the script's reply to a batch of `count` messages.
@@ -296,8 +251,10 @@ impl Target {
             "OK" if ids.len() == count => Stop::Done,
             "NO_STREAM" => Stop::NoStream,
             "FENCED" | "BAD_FENCE" => {
-                let (key, sent) = self.fence.as_ref().ok_or_else(malformed)?;
-                match parse_layout(detail).filter(|layout| layout.is_valid() && layout.epoch > sent.epoch) {
+                let key = &self.fence_key;
+                match parse_layout(detail)
+                    .filter(|layout| layout.is_valid() && layout.epoch > self.layout.epoch)
+                {
                     Some(layout) => Stop::Fenced(layout),
                     None => {
                         let mut error = server_error(&format!("ERR key {key} does not hold a valid fence"));
@@ -328,9 +285,9 @@ impl Target {
                 Stop::Retry(PublishError::Rejected { stream_key, cause: error.into() })
             }
             CommandError::Rejected(mut error) => {
-                if let Some((fence_key, _)) = self.fence.as_ref().filter(|_| error.is_permission_denied()) {
+                if error.is_permission_denied() {
                     error.diagnosis =
-                        Some(Arc::new(Diagnosis::Permissions(stream_key.clone(), fence_key.clone())));
+                        Some(Arc::new(Diagnosis::Permissions(stream_key.clone(), self.fence_key.clone())));
                 }
                 Stop::Failed(PublishError::Rejected { stream_key, cause: error.into() })
             }
@@ -362,25 +319,4 @@ fn parse_layout<'a>(field: impl Fn(usize) -> Option<&'a str>) -> Option<ShardLay
 
 fn server_error(message: &str) -> ServerError {
     ServerError::parse(message.to_owned(), SettingNameStyle::default())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn does_not_retry_message_after_later_one_was_written() {
-        let target = Target { shard: 0, stream_key: "s:0".to_owned(), fence: None, only_raises_fence: false };
-        let loading = || Err(CommandError::Rejected(server_error("LOADING wait")));
-        let added = Ok(Value::SimpleString("1-0".to_owned()));
-        let Ending { outcomes, stop } =
-            target.parse_pipeline(vec![Ok(Value::Nil), loading(), added, loading()]);
-        assert!(matches!(
-            outcomes[..],
-            [Err(PublishError::StaleRoute { .. }), Err(PublishError::Rejected { .. }), Ok(_)]
-        ));
-        assert!(matches!(stop, Stop::Retry(_)));
-        let Ending { outcomes, stop } = target.parse_pipeline(vec![Ok(Value::Nil), Ok(Value::Nil)]);
-        assert!(outcomes.is_empty() && matches!(stop, Stop::NoStream));
-    }
 }

@@ -20,7 +20,7 @@ use rsc_protocol::routing::ProducerRouting;
 use self::backoff::RoutingRetry;
 use self::cache::{CachedRouting, Refresh};
 pub(crate) use self::queues::MAX_BATCH_BYTES;
-use self::queues::{Lease, Queues, Route};
+use self::queues::{Lease, Queues};
 
 /// Timing settings of a producer.
 #[derive(Clone, Copy, Debug)]
@@ -112,8 +112,8 @@ pub struct Submission {
 pub struct Batch {
     /// The shard index.
     pub shard: u32,
-    /// The layout for the publish script, or `None` to use `XADD NOMKSTREAM`.
-    pub layout: Option<ShardLayout>,
+    /// The layout for the publish script.
+    pub layout: ShardLayout,
     /// The messages. Without any, the script only raises the shard's fence.
     pub publish_ids: Vec<u64>,
     /// The send deadline. After it, report [`BatchOutcome::Retry`] instead of sending.
@@ -253,7 +253,7 @@ impl ProducerState {
     /// Returns the shard count for new messages, if the routing is valid at `now`.
     #[must_use]
     pub fn shard_count(&self, now: Duration) -> Option<u32> {
-        self.current_lease(now).map(|lease| lease.route.shard_count)
+        self.current_lease(now).map(|lease| lease.layout.shard_count)
     }
 
     /// Returns the start and end of the cached routing's validity, even if it has expired.
@@ -301,18 +301,16 @@ impl ProducerState {
     fn current_lease(&self, now: Duration) -> Option<Lease> {
         let CachedRouting { routing, until, .. } =
             self.cached.as_ref().filter(|cached| now < cached.until)?;
-        let layout = self.layout();
-        let shard_count = layout.map_or(routing.shard_count, |layout| layout.shard_count);
+        let layout = self.layout()?;
         let fenced = routing.fenced && self.adopted.is_none();
-        Some(Lease { route: Route { shard_count, layout }, fenced, until: *until })
+        Some(Lease { layout, fenced, until: *until })
     }
 
     fn layout(&self) -> Option<ShardLayout> {
-        self.adopted.map(|adopted| adopted.layout).or_else(|| self.cached.as_ref()?.routing.layout)
+        self.adopted.map(|adopted| adopted.layout).or_else(|| Some(self.cached.as_ref()?.routing.layout))
     }
 
-    /// Adopts a fence's layout, unless routing has meanwhile caught up or turned ordering off
-    /// (producer rule 2).
+    /// Adopts a fence's layout, unless routing has meanwhile caught up (producer rule 2).
     fn adopt(&mut self, layout: ShardLayout) {
         if self.layout().is_some_and(|current| current.epoch < layout.epoch) {
             self.adopted = Some(Adopted { layout, after_request: self.refresh.last_request() });
@@ -324,7 +322,7 @@ impl ProducerState {
     /// A later request wins even with an older layout, because Redis may have lost the adopted one.
     /// If it has not, the fence rejects the next batch again.
     fn review_adoption(&mut self, request: u64) {
-        let routed = self.cached.as_ref().and_then(|cached| cached.routing.layout);
+        let routed = self.cached.as_ref().map(|cached| cached.routing.layout);
         self.adopted.take_if(|adopted| {
             request > adopted.after_request
                 || routed.is_none_or(|routed| routed.epoch >= adopted.layout.epoch)

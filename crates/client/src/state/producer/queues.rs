@@ -2,7 +2,7 @@
 //! resizes").
 //!
 //! A key's messages stay in submission order because every queue is sorted by publish ID, a shard
-//! has one batch in flight, and the route changes only while no shard has one.
+//! has one batch in flight, and the layout changes only while no shard has one.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -21,18 +21,10 @@ pub(crate) const MAX_BATCH_BYTES: usize = 1024 * 1024;
 
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
 
-/// Maps keys to shards.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Route {
-    pub(super) shard_count: u32,
-    /// `None` for an unordered stream.
-    pub(super) layout: Option<ShardLayout>,
-}
-
-/// The route that the producer may use now.
+/// The layout that the producer may use now.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Lease {
-    pub(super) route: Route,
+    pub(super) layout: ShardLayout,
     /// Whether every shard rejects older layouts.
     pub(super) fenced: bool,
     pub(super) until: Duration,
@@ -111,12 +103,12 @@ impl Shard {
 /// All messages without an outcome.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Queues {
-    /// The route of everything in `shards`.
-    route: Route,
+    /// The layout of everything in `shards`. `None` until the first routing has arrived.
+    layout: Option<ShardLayout>,
     unrouted: Queue,
     /// Only the shards that have work.
     shards: BTreeMap<u32, Shard>,
-    /// The shards whose fences this producer has raised to the layout of `route`.
+    /// The shards whose fences this producer has raised to `layout`.
     raised: BTreeSet<u32>,
     /// Once set, messages fail instead of waiting for routing or for a retry.
     pub(super) is_closed: bool,
@@ -211,10 +203,10 @@ impl Queues {
         let time = if self.is_closed && lease.is_none() { Duration::MAX } else { now };
         self.expire(time, lease.is_some(), actions);
         if let Some(lease) = lease
-            && self.switch_to(lease.route)
+            && self.switch_to(lease.layout)
         {
-            self.route_messages(lease.fenced, actions);
-            self.start_batches(lease.until, actions);
+            self.route_messages(lease, actions);
+            self.start_batches(lease, actions);
         }
     }
 
@@ -223,7 +215,7 @@ impl Queues {
         let unavailable = |index: Option<u32>| {
             index.filter(|_| has_routing).map_or(RouteError::RoutingUnavailable, RouteError::ShardUnavailable)
         };
-        // With valid routing, a message stays unrouted only while a batch delays a new route.
+        // With valid routing, a message stays unrouted only while a batch delays a new layout.
         let busy = self.shards.iter().find(|(_, shard)| shard.in_flight.is_some());
         self.unrouted.expire(time, unavailable(busy.map(|(index, _)| *index)), actions);
         self.shards.retain(|&index, shard| {
@@ -238,43 +230,43 @@ impl Queues {
         });
     }
 
-    /// Makes `route` the current route. Returns `false` while batches of another one are in flight
+    /// Makes `layout` the current layout. Returns `false` while batches of another one are in flight
     /// (producer rule 4).
-    fn switch_to(&mut self, route: Route) -> bool {
-        if self.route != route {
+    fn switch_to(&mut self, layout: ShardLayout) -> bool {
+        if self.layout != Some(layout) {
             if self.shards.values().any(|shard| shard.in_flight.is_some()) {
                 return false;
             }
             let shards = std::mem::take(&mut self.shards).into_values();
             self.unrouted.merge(shards.flat_map(|shard| shard.queued.0.into_iter().chain(shard.moved.0)));
             self.raised.clear();
-            self.route = route;
+            self.layout = Some(layout);
         }
         true
     }
 
     /// Queues each message at its shard, or at its previous shard until that is raised (producer
     /// rule 3).
-    fn route_messages(&mut self, fenced: bool, actions: &mut Vec<ProducerAction>) {
+    fn route_messages(&mut self, lease: Lease, actions: &mut Vec<ProducerAction>) {
+        let Lease { layout, fenced, .. } = lease;
         let is_raised = |index: &u32| fenced || self.raised.contains(index);
         let mut released = BTreeMap::<u32, Vec<Queued>>::new();
         for (_, shard) in self.shards.iter_mut().filter(|(index, _)| is_raised(index)) {
             for queued in shard.moved.0.drain(..) {
-                let index = shard_of(&queued.message.key, self.route.shard_count).unwrap_or_default();
+                let index = shard_of(&queued.message.key, layout.shard_count).unwrap_or_default();
                 released.entry(index).or_default().push(queued);
             }
         }
         for (index, messages) in released {
             self.shards.entry(index).or_default().queued.merge(messages);
         }
-        let unfenced = self.route.layout.filter(|_| !fenced);
         for queued in self.unrouted.0.drain(..) {
-            let Some(index) = shard_of(&queued.message.key, self.route.shard_count) else {
+            let Some(index) = shard_of(&queued.message.key, layout.shard_count) else {
                 actions.push(queued.fail(RouteError::NoShards));
                 continue;
             };
             let previous =
-                unfenced.and_then(|layout| shard_of(&queued.message.key, layout.previous_shard_count));
+                if fenced { None } else { shard_of(&queued.message.key, layout.previous_shard_count) };
             match previous.filter(|previous| *previous != index && !is_raised(previous)) {
                 Some(previous) => self.shards.entry(previous).or_default().moved.0.push_back(queued),
                 None => self.shards.entry(index).or_default().queued.0.push_back(queued),
@@ -282,7 +274,7 @@ impl Queues {
         }
     }
 
-    fn start_batches(&mut self, lease_end: Duration, actions: &mut Vec<ProducerAction>) {
+    fn start_batches(&mut self, lease: Lease, actions: &mut Vec<ProducerAction>) {
         for (&index, shard) in &mut self.shards {
             // A raise does not need the stream, so it does not wait for routing.
             let only_raises_fence = !shard.moved.0.is_empty();
@@ -297,9 +289,9 @@ impl Queues {
             });
             actions.push(ProducerAction::Send(Batch {
                 shard: index,
-                layout: self.route.layout,
+                layout: lease.layout,
                 publish_ids: batch.iter().map(|queued| queued.message.publish_id).collect(),
-                valid_until: lease_end.min(deadline),
+                valid_until: lease.until.min(deadline),
             }));
         }
     }

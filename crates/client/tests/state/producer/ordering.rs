@@ -21,11 +21,11 @@ struct Fixture {
     failures: Vec<(u64, RouteError)>,
 }
 
-/// The shard, epoch (0 if unordered) and publish IDs of each batch.
+/// The shard, epoch and publish IDs of each batch.
 type Sent = Vec<(u32, u64, Vec<u64>)>;
 
 impl Fixture {
-    fn new(layout: Option<ShardLayout>, fenced: bool) -> Self {
+    fn new(layout: ShardLayout, fenced: bool) -> Self {
         let producer = ProducerState::new(ProducerSettings::default());
         let mut fixture = Fixture { producer, now: 0.0, request: 0, failures: Vec::new() };
         fixture.handle(ProducerEvent::Tick);
@@ -39,9 +39,7 @@ impl Fixture {
         self.request = fetched(&actions).unwrap_or(self.request);
         self.failures.extend(failed(&actions));
         let batch = |action| match action {
-            ProducerAction::Send(batch) => {
-                Some((batch.shard, batch.layout.map_or(0, |layout| layout.epoch), batch.publish_ids))
-            }
+            ProducerAction::Send(batch) => Some((batch.shard, batch.layout.epoch, batch.publish_ids)),
             _ => None,
         };
         actions.into_iter().filter_map(batch).collect()
@@ -52,9 +50,8 @@ impl Fixture {
         self.handle(ProducerEvent::Tick)
     }
 
-    fn respond(&mut self, layout: Option<ShardLayout>, fenced: bool) -> Sent {
-        let mut event =
-            routing(self.request, layout.map_or(2, |layout| layout.shard_count), self.request, "a");
+    fn respond(&mut self, layout: ShardLayout, fenced: bool) -> Sent {
+        let mut event = routing(self.request, layout.shard_count, self.request, "a");
         if let ProducerEvent::Routing { routing, .. } = &mut event {
             routing.layout = layout;
             routing.fenced = fenced;
@@ -91,7 +88,7 @@ fn message(publish_id: u64, old: u32, new: u32) -> Submission {
 
 #[test]
 fn batches_messages_behind_the_batch_in_flight() {
-    let mut fixture = Fixture::new(None, false);
+    let mut fixture = Fixture::new(OLD, true);
     assert_eq!(fixture.publish(1, 0, 0), [(0, 0, vec![1])]);
     assert_eq!(fixture.publish(2, 0, 0), []);
     assert_eq!(fixture.publish(3, 1, 0), [(1, 0, vec![3])], "another shard does not wait");
@@ -101,7 +98,7 @@ fn batches_messages_behind_the_batch_in_flight() {
 
 #[test]
 fn limits_batches_by_count_and_size() {
-    let mut fixture = Fixture::new(Some(OLD), true);
+    let mut fixture = Fixture::new(OLD, true);
     let sizes = [1; 1_001].into_iter().chain([2 << 20, 600_000, 400_000, 100_000]);
     let template = message(0, 0, 0);
     let messages =
@@ -116,7 +113,7 @@ fn limits_batches_by_count_and_size() {
 
 #[test]
 fn retries_unsent_messages_before_newer_ones() {
-    let mut fixture = Fixture::new(Some(OLD), true);
+    let mut fixture = Fixture::new(OLD, true);
     fixture.handle(ProducerEvent::Publish(vec![message(1, 0, 0), message(2, 0, 0)]));
     fixture.publish(3, 0, 0);
     assert_eq!(fixture.reply(0, &[2], BatchOutcome::Retry), []);
@@ -128,18 +125,18 @@ fn retries_unsent_messages_before_newer_ones() {
 
 #[test]
 fn newer_messages_wait_behind_a_missing_stream() {
-    let mut fixture = Fixture::new(None, false);
+    let mut fixture = Fixture::new(OLD, true);
     fixture.publish(1, 0, 0);
     assert_eq!(fixture.reply(0, &[1], BatchOutcome::NoStream), []);
     assert_eq!(fixture.publish(2, 0, 0), []);
-    assert_eq!(fixture.respond(None, false), [(0, 0, vec![1, 2])]);
+    assert_eq!(fixture.respond(OLD, true), [(0, 10, vec![1, 2])]);
     fixture.reply(0, &[1, 2], BatchOutcome::NoStream);
     assert_eq!(fixture.failures, [(1, RouteError::StreamMissing(0))], "each message is retried once");
 }
 
 #[test]
 fn each_message_has_its_own_deadline() {
-    let mut fixture = Fixture::new(Some(OLD), true);
+    let mut fixture = Fixture::new(OLD, true);
     fixture.publish(1, 0, 0);
     fixture.tick(3.0);
     fixture.publish(2, 0, 0);
@@ -152,7 +149,7 @@ fn each_message_has_its_own_deadline() {
 
 #[test]
 fn adopts_rejection_without_extending_lease() {
-    let mut fixture = Fixture::new(Some(OLD), true);
+    let mut fixture = Fixture::new(OLD, true);
     fixture.adopt();
     assert_eq!(fixture.request, 2, "refreshes the routing");
     fixture.handle(ProducerEvent::Failed { request: 2, retry_after: None });
@@ -170,9 +167,9 @@ fn only_a_later_request_replaces_adopted_layout_with_older_one() {
     for is_unchanged in [false, true] {
         let respond = |fixture: &mut Fixture| match is_unchanged {
             true => fixture.handle(ProducerEvent::Unchanged { request: fixture.request }),
-            false => fixture.respond(Some(OLD), true),
+            false => fixture.respond(OLD, true),
         };
-        let mut fixture = Fixture::new(Some(OLD), true);
+        let mut fixture = Fixture::new(OLD, true);
         fixture.tick(15.0);
         fixture.adopt();
         fixture.now = 15.5;
@@ -186,7 +183,7 @@ fn only_a_later_request_replaces_adopted_layout_with_older_one() {
 
 #[test]
 fn raises_previous_shard_once_before_moving_key() {
-    let mut fixture = Fixture::new(Some(NEW), false);
+    let mut fixture = Fixture::new(NEW, false);
     assert_eq!(fixture.publish(1, 0, 2), [(0, 20, vec![])]);
     assert_eq!(fixture.publish(2, 0, 2), []);
     assert_eq!(fixture.publish(3, 1, 1), [(1, 20, vec![3])], "this key does not move");
@@ -197,18 +194,18 @@ fn raises_previous_shard_once_before_moving_key() {
 
 #[test]
 fn skips_raise_if_fenced_or_without_previous_shards() {
-    assert_eq!(Fixture::new(Some(NEW), true).publish(1, 0, 2), [(2, 20, vec![1])]);
+    assert_eq!(Fixture::new(NEW, true).publish(1, 0, 2), [(2, 20, vec![1])]);
     let from_zero = ShardLayout { previous_shard_count: 0, ..NEW };
-    assert_eq!(Fixture::new(Some(from_zero), false).publish(1, 0, 2), [(2, 20, vec![1])]);
-    let mut fixture = Fixture::new(Some(NEW), false);
+    assert_eq!(Fixture::new(from_zero, false).publish(1, 0, 2), [(2, 20, vec![1])]);
+    let mut fixture = Fixture::new(NEW, false);
     fixture.tick(15.0);
     fixture.publish(1, 0, 2);
-    assert_eq!(fixture.respond(Some(NEW), true), [(2, 20, vec![1])]);
+    assert_eq!(fixture.respond(NEW, true), [(2, 20, vec![1])]);
 }
 
 #[test]
 fn failed_raise_affects_only_keys_from_that_shard() {
-    let mut fixture = Fixture::new(Some(NEW), false);
+    let mut fixture = Fixture::new(NEW, false);
     fixture.publish(1, 0, 2);
     assert_eq!(fixture.reply(0, &[], BatchOutcome::Retry), []);
     assert_eq!(fixture.publish(2, 1, 2), [(1, 20, vec![])]);
@@ -220,7 +217,7 @@ fn failed_raise_affects_only_keys_from_that_shard() {
 
 #[test]
 fn adopts_layout_from_raise_and_raises_again() {
-    let mut fixture = Fixture::new(Some(NEW), false);
+    let mut fixture = Fixture::new(NEW, false);
     fixture.publish(1, 1, 2);
     fixture.done(1);
     fixture.done(2);
@@ -232,7 +229,7 @@ fn adopts_layout_from_raise_and_raises_again() {
 
 #[test]
 fn settles_all_batches_before_switching_and_resends_first() {
-    let mut fixture = Fixture::new(Some(OLD), true);
+    let mut fixture = Fixture::new(OLD, true);
     fixture.publish(1, 1, 1);
     fixture.publish(2, 0, 0);
     assert_eq!(fixture.reply(0, &[2], BatchOutcome::Fenced(NEW)), []);
@@ -242,23 +239,8 @@ fn settles_all_batches_before_switching_and_resends_first() {
 }
 
 #[test]
-fn settles_before_switching_between_ordered_and_unordered() {
-    for (from, to, outcome) in
-        [(None, Some(OLD), BatchOutcome::Retry), (Some(OLD), None, BatchOutcome::Fenced(NEW))]
-    {
-        let mut fixture = Fixture::new(from, true);
-        fixture.tick(15.0);
-        fixture.publish(1, 0, 0);
-        fixture.respond(to, true);
-        assert_eq!(fixture.publish(2, 1, 1), []);
-        let epoch = to.map_or(0, |layout| layout.epoch);
-        assert_eq!(fixture.reply(0, &[1], outcome), [(0, epoch, vec![1]), (1, epoch, vec![2])]);
-    }
-}
-
-#[test]
 fn fails_after_adopting_layout_without_shards() {
-    let mut fixture = Fixture::new(Some(OLD), true);
+    let mut fixture = Fixture::new(OLD, true);
     fixture.publish(1, 0, 0);
     assert_eq!(fixture.reply(0, &[1], BatchOutcome::Fenced(ShardLayout { shard_count: 0, ..NEW })), []);
     assert_eq!(fixture.failures, [(1, RouteError::NoShards)]);
@@ -266,7 +248,7 @@ fn fails_after_adopting_layout_without_shards() {
 
 #[test]
 fn close_sends_queued_messages_but_does_not_retry() {
-    let mut fixture = Fixture::new(Some(OLD), true);
+    let mut fixture = Fixture::new(OLD, true);
     fixture.publish(1, 0, 0);
     fixture.publish(2, 0, 0);
     fixture.handle(ProducerEvent::Close);

@@ -72,7 +72,7 @@ fn scale_and_delete_before_read(last_read: usize) {
         create(&coordinator, &orders(), 2).await;
         let reads = store.calls("index");
         store.block("index");
-        let request = ScaleRequest { ordered: Some(true), ..scale_request(3) };
+        let request = scale_request(3);
         let delete = async {
             for read in 1..last_read {
                 eventually("the read starts", async || store.calls("index") >= reads + read).await;

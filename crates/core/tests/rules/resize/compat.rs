@@ -3,8 +3,8 @@
 use crate::support::streams::*;
 use crate::support::{Fixture, START};
 use rsc_core::{Group, LoadError, load};
-use rsc_protocol::Timestamp;
 use rsc_protocol::resize::MigrationState;
+use rsc_protocol::{GroupKey, Timestamp};
 use serde_json::{Value, json};
 
 fn shards(shards: std::ops::Range<u32>) -> Value {
@@ -101,6 +101,35 @@ fn prepares_again_if_count_is_unchanged() {
             stream.settle();
             stream.assert_converged(to);
         }
+    }
+}
+
+/// A group whose layout stayed behind would never reach the epoch of the other groups' producers.
+#[test]
+fn groups_at_different_steps_arrive_at_one_layout() {
+    let steps = [
+        (4, "PREPARING", json!("m")),
+        (2, "DRAINING", json!("m")),
+        (2, "DEPRECATED", json!(null)),
+        (2, "ROLLING_BACK", json!("m")),
+        (4, "ROLLED_BACK", json!("m")),
+        (4, "ROLLED_BACK", json!(null)),
+    ];
+    let at_step = |(count, state, active): &(u32, &str, Value)| {
+        fixture_with(*count, 0..*count, json!({ "m": migration("m", 4, 2, state) }), active.clone())
+    };
+    for (one, other) in steps.iter().flat_map(|one| steps.iter().map(move |other| (one, other))) {
+        let mut mail = at_step(other);
+        let renamed = String::from_utf8_lossy(&mail.fields["aggregate"]).replace("billing", "mail");
+        mail.fields.insert("aggregate".to_owned(), renamed.into_bytes());
+        mail.key = GroupKey::new("orders", "mail").unwrap();
+        let mut stream = stream_of(at_step(one));
+        stream.provision(&mail.key, &(0..4).into()).unwrap();
+        stream.groups.push(mail);
+        stream.settle();
+        let groups = stream.loaded();
+        assert_eq!(groups[0].ordering.layout, groups[1].ordering.layout, "{one:?} and {other:?}");
+        assert_eq!(groups[0].ordering.layout.shard_count, groups[0].shard_count);
     }
 }
 

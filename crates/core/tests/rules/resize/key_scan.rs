@@ -133,8 +133,8 @@ fn a_message_does_not_hold_the_one_that_it_is_queued_behind() {
 }
 
 #[test]
-fn holds_no_keys_at_watermark_zero() {
+fn holds_keys_at_watermark_zero() {
     let mut model = Model::new(9, 99, &[&[(1, 0)]]);
     model.ordering.watermark = 0;
-    assert_eq!(model.round(), (0, vec![], Some(WaitCause::UnorderedHistory)));
+    assert_eq!(model.round(), (30, vec![(1, 0)], None));
 }

@@ -44,6 +44,8 @@ fn scale_out_provisions_before_activating() {
         "provisioned mail",
         "activate billing",
         "activate mail",
+        "fenced billing",
+        "fenced mail",
         "finish billing",
         "finish mail",
     ];
@@ -63,6 +65,8 @@ fn scale_in_drains_before_retiring() {
         "provisioned mail",
         "activate billing",
         "activate mail",
+        "fenced billing",
+        "fenced mail",
         "begin-drain billing",
         "begin-drain mail",
         "prove",

@@ -1,9 +1,8 @@
-//! The watermark and the replayed shards of a group whose stream is ordered.
+//! The watermark and the replayed shards of a group.
 
-use rsc_core::resize::plan_layouts;
 use rsc_core::{
-    Command, ControlChange, KeyOrder, LongPolls, MigrationSpec, MigrationStep, ParkedHeartbeat, ShardSet,
-    WatermarkRaise, decide_with_long_polls, load,
+    Command, ControlChange, KeyOrder, Layouts, LongPolls, MigrationSpec, MigrationStep, ParkedHeartbeat,
+    ShardSet, WatermarkRaise, decide_with_long_polls, load,
 };
 use rsc_protocol::HeartbeatRequest;
 use rsc_protocol::controls::{Position, Seek};
@@ -13,14 +12,14 @@ use rsc_protocol::resize::Retire;
 
 use crate::support::*;
 
-/// Completes an ordered migration that removes no shard.
+/// Completes a migration that removes no shard.
 fn resize(fixture: &mut Fixture, to_shard_count: u32, epoch: u64) {
     let (group, id) = (fixture.group(), format!("r{epoch}"));
     let spec = MigrationSpec {
         resharding_id: id.clone(),
         from_shard_count: group.shard_count,
         to_shard_count,
-        layouts: plan_layouts(&[group], to_shard_count, true, epoch),
+        layouts: Layouts::new(group.shard_count, to_shard_count, epoch),
         created_at: fixture.now,
         requested_by: "ops".into(),
         reason: "test".into(),
@@ -30,7 +29,6 @@ fn resize(fixture: &mut Fixture, to_shard_count: u32, epoch: u64) {
     };
     let migrate = |step| Command::Migrate { resharding_id: id.clone(), step };
     fixture.run(&[migrate(MigrationStep::Prepare { spec: spec.into(), catch_up: false })]);
-    assert_eq!(fixture.fields["schemaVersion"], b"3", "an older coordinator would ignore the layouts");
     fixture.run(
         &[MigrationStep::Provisioned, MigrationStep::Activate, MigrationStep::Fenced(epoch)].map(migrate),
     );
@@ -42,16 +40,15 @@ fn resize(fixture: &mut Fixture, to_shard_count: u32, epoch: u64) {
 fn waiting() -> Fixture {
     let mut fixture = Fixture::new(1);
     resize(&mut fixture, 1, 10);
-    assert_eq!(fixture.group().watermark(), Some(0), "new messages wait for those from before the switch");
     let finished = ordering(&fixture).raise_to(10);
     raise(&mut fixture, &finished);
     resize(&mut fixture, 2, 20);
-    assert_eq!(fixture.group().watermark(), Some(10));
+    assert_eq!(ordering(&fixture).watermark, 10);
     fixture
 }
 
 fn ordering(fixture: &Fixture) -> KeyOrder {
-    fixture.group().ordering.unwrap()
+    fixture.group().ordering
 }
 
 fn raise(fixture: &mut Fixture, raise: &WatermarkRaise) -> u64 {
@@ -95,7 +92,7 @@ fn rises_only_from_current_measurements_and_only_up_to_the_layout() {
     assert_eq!(raise(&mut fixture, &before_seek.raise_to(20)), 30);
     start_seek(&mut fixture, 0);
     finish_seek(&mut fixture);
-    assert_eq!(raise(&mut fixture, &before_seek.raise_to(30)), 0);
+    assert_eq!(raise(&mut fixture, &before_seek.raise_to(30)), before_seek.first_epoch);
 }
 
 #[test]

@@ -206,7 +206,7 @@ fn writes_all_fields_of_shared_format() {
         stored["targetAssignments"]["c"][0].as_object().unwrap().keys().collect::<Vec<_>>(),
         ["shardIndex"]
     );
-    assert_eq!(stored["schemaVersion"], json!(1));
+    assert_eq!(stored["schemaVersion"], json!(4));
     assert_eq!(stored["storeRevision"], json!(8));
     let instant = stored["members"]["c"]["memberLeaseExpiresAt"].as_str().unwrap();
     assert!(instant.ends_with('Z') && instant.contains('T'), "ISO-8601 UTC: {instant}");
@@ -320,89 +320,12 @@ fn accepts_flat_revoking_entry_and_raises_group_epoch() {
     );
 }
 
-/// Returns a group in a correction, in which `p` has synchronised but still drains held shards.
-fn group_in_correction() -> Fixture {
-    let (mut fixture, mut p, _) = lost_writes::lost_leave();
-    p.heartbeat(&mut fixture);
-    p.heartbeat_draining(&mut fixture);
-    fixture
-}
-
-/// Returns a group whose member `p` has twice failed to report its grant.
-fn group_with_unconfirmed_grant() -> Fixture {
-    let mut fixture = Fixture::new(1);
-    let mut p = Client::new("p", "p-1");
-    p.heartbeat(&mut fixture);
-    p.owned.clear();
-    p.heartbeat(&mut fixture);
-    fixture
-}
-
-/// Replaces a stored field name or value, which must occur, throughout the group's hash.
-fn rename(fixture: &mut Fixture, from: &str, to: &str) {
-    let mut found = false;
-    for value in fixture.fields.values_mut() {
-        let text = String::from_utf8(value.clone()).unwrap();
-        *value = text.replace(&format!("{from:?}"), &format!("{to:?}")).into_bytes();
-        found |= value != text.as_bytes();
-    }
-    assert!(found, "{from} is not stored");
-}
-
-/// Version 0.2.0 would drop or misread these fields under another name. A round trip would not
-/// notice such a change.
 #[test]
-fn writes_the_names_that_the_rules_of_0_2_0_need() {
-    let assert_written_as = |fixture: &mut Fixture, stored: &str, alias: &str| {
-        let group = fixture.group();
-        rename(fixture, stored, alias);
-        assert_eq!(fixture.group(), group, "{alias}");
-    };
-    let mut fixture = group_in_correction();
-    assert_written_as(&mut fixture, "moves", "followsLease");
-    assert_written_as(&mut fixture, "lostClaims", "divergentShards");
-    assert_written_as(&mut fixture, "synchronisedAtRound", "synchronisedInCorrection");
-    assert_written_as(&mut fixture, "correctionDebtUntil", "correctionPenaltyUntil");
-    assert_written_as(&mut fixture, "LOST_FUTURE", "LOST_WRITES"); // The alias is the HTTP API's name.
-
-    // An initiator is stored only until it has synchronised.
-    let (mut fixture, mut p, _) = lost_writes::lost_leave();
-    p.heartbeat(&mut fixture);
-    assert_written_as(&mut fixture, "correctionStarters", "correctionInitiators");
-}
-
-#[test]
-fn loads_the_former_names_of_0_2_0() {
-    let mut fixture = group_in_correction();
-    let group = fixture.group();
-    rename(&mut fixture, "sentVersion", "answeredVersion");
-    rename(&mut fixture, "sentToken", "answeredToken");
-    rename(&mut fixture, "sentInCorrection", "answeredAtRound");
-    let alias = "holdSetters";
-    rename(&mut fixture, "partiesWithHolds", alias);
-    assert_eq!(fixture.group(), group);
-
-    let mut fixture = group_with_unconfirmed_grant();
-    let group = fixture.group();
-    rename(&mut fixture, "hasHeartbeat", "heard");
-    rename(&mut fixture, "unconfirmedGrants", "unread");
-    rename(&mut fixture, "logged", "told");
-    assert_eq!(fixture.group(), group);
-}
-
-/// Version 0.2.0 keeps a member's unknown fields, and writes its own beside them.
-#[test]
-fn former_name_wins_if_both_are_stored() {
-    let mut fixture = group_with_unconfirmed_grant();
-    let later = Timestamp::from_millis(START + 7);
-    let mut stored = snapshot(&fixture);
-    stored["members"]["p"]["heard"] = json!(false);
-    stored["members"]["p"]["unread"] = json!({ "since": later });
-    fixture.fields.insert("aggregate".to_owned(), stored.to_string().into_bytes());
-
-    Client::new("q", "q-1").heartbeat(&mut fixture);
-    let member = &snapshot(&fixture)["members"]["p"];
-    assert_eq!(member["hasHeartbeat"], false);
-    assert_eq!(member["unconfirmedGrants"], json!({ "since": later }));
-    assert!(member.get("heard").is_none() && member.get("unread").is_none(), "{member}");
+fn first_lease_renewal_stores_the_adopted_group_in_full() {
+    let mut fixture = fixture_with(&foreign_snapshot());
+    let adopted = fixture.group().ordering;
+    let request = steady(&mut fixture, "a", &[0, 1]);
+    assert_eq!(fixture.send(request).metadata_version, VERSION);
+    assert_eq!(fixture.fields["schemaVersion"], b"4");
+    assert_eq!(snapshot(&fixture)["ordering"], json!(adopted));
 }

@@ -26,17 +26,38 @@ fn loads(fixture: &Fixture) -> bool {
 
 #[test]
 fn rejects_unsupported_schema() {
-    for found in ["0", "2", "1.0", "", "one"] {
+    for found in ["0", "5", "1.0", "", "one"] {
         let (mut fixture, _) = one_settled(2);
         set_field(&mut fixture.fields, "schemaVersion", found);
         assert!(matches!(load_error(&fixture), LoadError::Schema { found: actual } if actual == found));
     }
     let (mut fixture, _) = one_settled(2);
-    edit_snapshot(&mut fixture, |snapshot| snapshot["schemaVersion"] = json!(2));
-    assert!(matches!(load_error(&fixture), LoadError::Schema { found } if found == "2"));
+    edit_snapshot(&mut fixture, |snapshot| snapshot["schemaVersion"] = json!(5));
+    assert!(matches!(load_error(&fixture), LoadError::Schema { found } if found == "5"));
     // A newer schema is reported as such even if it does not parse.
     edit_snapshot(&mut fixture, |snapshot| snapshot["members"] = json!("elsewhere"));
-    assert!(matches!(load_error(&fixture), LoadError::Schema { found } if found == "2"));
+    assert!(matches!(load_error(&fixture), LoadError::Schema { found } if found == "5"));
+}
+
+/// These schemas have other names for the fields of shard holds, grants and corrections.
+#[test]
+fn rejects_obsolete_schemas() {
+    for schema in 1..=3 {
+        let (mut fixture, _) = one_settled(2);
+        edit_snapshot(&mut fixture, |snapshot| snapshot["schemaVersion"] = json!(schema));
+        assert!(matches!(load_error(&fixture), LoadError::ObsoleteSchema { found } if found == schema));
+        set_field(&mut fixture.fields, "schemaVersion", schema);
+        assert!(matches!(load_error(&fixture), LoadError::ObsoleteSchema { found } if found == schema));
+        let snapshot_len = fixture.fields["aggregate"].len() as u64;
+        assert_eq!(rsc_core::load_routing(&fixture.fields, snapshot_len), None);
+    }
+}
+
+#[test]
+fn rejects_current_schema_without_ordering() {
+    let (mut fixture, _) = one_settled(2);
+    edit_snapshot(&mut fixture, |snapshot| drop(snapshot["ordering"].take()));
+    assert!(matches!(load_error(&fixture), LoadError::MissingField("ordering")));
 }
 
 #[test]

@@ -142,7 +142,7 @@ fn rejects_inconsistent_delta() {
     for error in [
         rejected(|fields| drop(fields.remove("member:m1"))),
         rejected(|fields| edit(fields, "member:m1", |it| it["storeRevision"] = json!(1_000))),
-        rejected(|fields| edit(fields, "group", |it| drop(it["overlay"].take()))),
+        rejected(|fields| edit(fields, "group", |it| drop(it["checksum"].take()))),
         rejected(|fields| edit(fields, "aggregate", |it| it["storeRevision"] = json!(2))),
     ] {
         assert!(matches!(error, LoadError::DeltaChecksum), "{error}");

@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rsc_core::resize::{DrainCheck, Plan, StreamView, creation_time, plan_next};
-use rsc_core::{Command, Group, MigrationSpec, MigrationStep, Reply, Settings, ShardSet};
+use rsc_core::resize::{DrainCheck, Plan, StreamView, creation_time, next_epoch, plan_next};
+use rsc_core::{
+    Command, Group, Layouts, MigrationSpec, MigrationStep, Reply, Settings, ShardFence, ShardSet,
+};
 use rsc_protocol::resize::{MigrationState, Retire, RollbackNote};
 use rsc_protocol::{ErrorCode, GroupKey, MetadataVersion, Timestamp};
 
@@ -109,12 +111,15 @@ impl Stream {
     pub fn plan(&self, checks: &BTreeMap<u32, DrainCheck>) -> Plan {
         let groups = self.loaded();
         let fresh_id = format!("reshard-repair-{}", self.ids);
+        // This model has no shard fences, so there is never one to raise.
+        let end = groups.iter().map(|group| group.read_set().end()).fold(1, usize::max);
+        let fences = (0..).take(end).map(|shard| (shard, ShardFence::default())).collect();
         plan_next(&StreamView {
             groups: &groups,
             now: self.now,
             settings: &self.settings,
             checks,
-            fences: &BTreeMap::new(),
+            fences: &fences,
             fresh_id: &fresh_id,
         })
     }
@@ -275,7 +280,7 @@ impl Stream {
             deprecated_after: None,
             retire: Retire::Keep,
             repairs: false,
-            layouts: Default::default(),
+            layouts: Layouts::new(groups[0].shard_count, to, next_epoch(&groups, &BTreeMap::new(), self.now)),
         }
     }
 

@@ -56,7 +56,7 @@ end
 -- by a clock jump or a manual SET, would block the group. A running holder renews it anyway.
 local function busy(mutex, holder, remaining, ttl)
   if not remaining then
-    -- The holder may be version 0.2.0, which uses a TTL and expects its value to stay.
+    -- Another program has set the value, and may compare it when it unlocks.
     remaining = redis.call('PTTL', mutex)
     if remaining < 0 or remaining > tonumber(ttl) then
       redis.pcall('PEXPIRE', mutex, ttl)

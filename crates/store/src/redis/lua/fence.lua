@@ -36,16 +36,6 @@ local function first_message(start, stop)
   return redis.call('XRANGE', shard, start, stop, 'COUNT', 1)[1]
 end
 
--- Whether the fence has no stored ID yet, and its layout includes the shard.
-local function is_first_layout(fields)
-  for field in pairs(fields) do
-    if string.match(field, '^after:') then
-      return false
-    end
-  end
-  return tonumber(string.match(shard, '%d+$')) < (tonumber(fields.shardCount) or 0)
-end
-
 -- Stores the shard's last ID for the fence's epoch, and drops the epochs that have no messages left.
 local function record_boundary()
   local fields = to_table(read_fence())
@@ -54,11 +44,6 @@ local function record_boundary()
     return
   end
   local last = redis.call('XREVRANGE', shard, '+', '-', 'COUNT', 1)[1]
-  if last and is_first_layout(fields) then
-    -- Gives the earlier messages epoch 1. Those in removed shards keep epoch 0, and so come first.
-    fields['after:1'] = '0-0'
-    redis.call('HSET', fence, 'after:1', '0-0')
-  end
   fields[name] = last and last[1] or '0-0'
   redis.call('HSET', fence, name, fields[name])
   local epochs = {}
