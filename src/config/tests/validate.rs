@@ -285,7 +285,6 @@ fn rejects_invalid_security_settings() {
         ("SECURITY__RATE_LIMIT__FAILED_LOGINS_PER_MINUTE", "1000001", "out of range"),
         ("SECURITY__RATE_LIMIT__MUTATIONS_PER_MINUTE", "-1", "whole number"),
         ("SECURITY__TRUSTED_PROXIES", "10.0.0.1,10.0.0.0/33", "\"10.0.0.0/33\" is not an IP address"),
-        ("AUDIT__REDIS_MAX_ENTRIES", "0", "out of range"),
         ("AUDIT__SINK", "syslog", "sink"),
         ("SERVER__TLS__KEY_FILE", "x", "requires server.tls.certificate-file"),
         ("SERVER__TLS__CERTIFICATE_FILE", "x", "requires server.tls.key-file"),

@@ -100,7 +100,7 @@ async fn assert_audits_every_mutation(daemon: &Daemon, sink: &str) {
 
 #[tokio::test]
 async fn log_sink_records_every_mutation() {
-    let daemon = Daemon::memory().secure(USERS).start();
+    let daemon = Daemon::with_own_redis().secure(USERS).start();
     assert_audits_every_mutation(&daemon, "log").await;
 }
 

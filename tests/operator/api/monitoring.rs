@@ -263,7 +263,7 @@ async fn wrong_type_mutex_key_makes_group_unhealthy() {
             .collect();
         assert_eq!(healthy, [("bills", true), ("orders", false)], "{list}");
         let failing = &list["groups"][1];
-        assert_eq!(failing["errorCode"], "REDIS_UNAVAILABLE");
+        assert_eq!(failing["errorCode"], "REDIS_KEY_INVALID");
         assert!(failing["message"].as_str().unwrap().contains("holds a list, not a mutex"), "{failing}");
         assert_eq!(failing["shardCount"], 2, "metadata should still be shown: {failing}");
         let health = api.get("/coord/v1/monitoring/health").await.success();

@@ -119,7 +119,7 @@ async fn missing_shard_permission_degrades_health_until_granted() {
     let request = json!({"initialShardCount": 1, "requestedBy": "anna"});
     let response = api.post("/coord/v1/streams/fresh", &request).await;
     let message = response.expect_error(ErrorCode::ProvisioningFailed);
-    assert!(message.contains("XGROUP CREATE") && message.contains("fresh:*"), "{message}");
+    assert!(message.contains("has no access to 'fresh:*'"), "{message}");
     assert!(!message.contains("try again") && response.json().get("inDoubt").is_none(), "{response:?}");
     let reason = health_reason(&api).await;
     assert!(reason.contains("fresh:0") && reason.contains("ACL SETUSER"), "{reason}");

@@ -114,7 +114,8 @@ async fn startup_reports_key_missing_from_acl() {
         assert!(output.contains(named) && output.contains("'~redis-stream:coord:*'"), "{output}");
     }
     // With the log sink, access to the audit key is not required.
-    let keys = ["~redis-stream:coord:{*", "~redis-stream:coord:groups", "~orders:*"];
+    let keys =
+        ["~redis-stream:coord:{*", "~redis-stream:coord:groups", "~redis-stream:coord:streams", "~orders:*"];
     command(&redis, &[&["ACL", "SETUSER", "u", "reset", "on", ">hunter2", "+@all"], &keys[..]].concat())
         .await;
     let daemon = Daemon::redis(&redis).set("redis", "username", "u").set("redis", "password", "hunter2");
@@ -199,7 +200,7 @@ async fn degrades_and_recovers_from_runtime_errors() {
     // Revoke a permission.
     command(&redis, &["ACL", "SETUSER", "u", "-hset"]).await;
     let response = api.try_heartbeat(&group, &join_request("n")).await;
-    response.expect_error(ErrorCode::RedisUnavailable);
+    response.expect_error(ErrorCode::RedisCommandDenied);
     wait_until("the permission is logged", async || daemon.log().to_lowercase().contains("may not run hset"))
         .await;
     command(&redis, &["ACL", "SETUSER", "u", "+hset"]).await;
@@ -329,7 +330,10 @@ async fn health_tracks_revoked_permissions() {
         (
             &["-xgroup"],
             &["+xgroup"],
-            vec!["may not run XGROUP|CREATE on key orders:0", "'+xgroup|create' '~orders:*'"],
+            vec![
+                "may not run XGROUP|CREATE, XGROUP|SETID, XGROUP|DESTROY on key orders:0",
+                "'+xgroup|destroy' '~orders:*'",
+            ],
         ),
         (
             &["-xinfo", "-xack"],
@@ -371,7 +375,7 @@ async fn granted_permission_clears_write_error_without_another_write() {
     let (redis, daemon, group) = healthy_coordinator().await;
     let api = daemon.api();
     command(&redis, &["ACL", "SETUSER", "u", "-hset"]).await;
-    api.try_heartbeat(&group, &join_request("m")).await.expect_error(ErrorCode::RedisUnavailable);
+    api.try_heartbeat(&group, &join_request("m")).await.expect_error(ErrorCode::RedisCommandDenied);
     wait_for_reason(&api, &["may not run HSET"]).await;
     command(&redis, &["ACL", "SETUSER", "u", "+hset"]).await;
     wait_for_health(&api, "UP").await;
@@ -382,7 +386,9 @@ async fn granted_permission_clears_write_error_without_another_write() {
 async fn missing_shard_permission_only_warns_at_startup() {
     let (redis, _first, _) = healthy_coordinator().await;
     command(&redis, &["ACL", "SETUSER", "u", "-xgroup"]).await;
-    start_as_user(&redis).wait_for_log("may not run XGROUP|CREATE on key orders:0").await;
+    start_as_user(&redis)
+        .wait_for_log("may not run XGROUP|CREATE, XGROUP|SETID, XGROUP|DESTROY on key orders:0")
+        .await;
 }
 
 #[tokio::test]

@@ -8,6 +8,8 @@ use super::Fixture;
 const DLQ: &str = "orders:billing:dlq";
 const SETTINGS: &str = "redis-stream:coord:streams";
 const MUTEX: &str = "redis-stream:coord:{orders}:stream-mutex";
+/// The start of the command that deletes dead letters. The permission check sends `XDEL` too.
+const DELETION: &str = "XDEL\r\n$18\r\norders:billing:dlq";
 
 impl Fixture {
     /// Runs `command` on a second coordinator, and kills it when it sends Redis a command with `word`.
@@ -46,7 +48,7 @@ impl Fixture {
 async fn another_coordinator_finishes_a_redrive_for_the_failed_group_only() {
     let fixture = Fixture::new().await;
     fixture.fill(DLQ, 600);
-    let _crash = fixture.crash_during("dlq redrive orders billing --all --reason r", "XDEL").await;
+    let _crash = fixture.crash_during("dlq redrive orders billing --all --reason r", DELETION).await;
     assert_eq!((fixture.length("orders:0"), fixture.length(DLQ)), (500, 600));
     fixture.exec("XADD orders:billing:dlq * n newer");
     fixture.recover().await;
@@ -72,7 +74,7 @@ async fn resumes_a_purge_on_a_full_redis_but_not_from_a_backup() {
     fixture.expect("retention orders --window 2h --reason r", 0, &[]).await;
     let before: String = fixture.redis.query(&["HGET", SETTINGS, "orders"]);
     fixture.fill(DLQ, 3);
-    let _crash = fixture.crash_during("dlq purge orders billing 1-1 1-3 --reason r", "XDEL").await;
+    let _crash = fixture.crash_during("dlq purge orders billing 1-1 1-3 --reason r", DELETION).await;
     tool.run(&["backup", &file]).await.expect_success();
     fixture.exec("XDEL orders:billing:dlq 1-1");
     fixture.exec("CONFIG SET maxmemory 1");
@@ -92,7 +94,7 @@ async fn resumes_a_purge_on_a_full_redis_but_not_from_a_backup() {
 async fn drops_the_operation_of_a_deleted_group() {
     let fixture = Fixture::new().await;
     fixture.fill(DLQ, 1);
-    let _crash = fixture.crash_during("dlq purge orders billing --all --reason r", "XDEL").await;
+    let _crash = fixture.crash_during("dlq purge orders billing --all --reason r", DELETION).await;
     let stored: String = fixture.redis.query(&["HGET", SETTINGS, "orders"]);
     let body = json!({"requestedBy": "test", "reason": "test"});
     fixture.daemon.api().delete(&group_path(fixture.stream.group()), &body).await.success();

@@ -78,7 +78,9 @@ async fn a_rejected_removal_changes_nothing() {
     fixture.expect("delete orders foreign --from-redis --force --reason r", 0, &["from shard 1"]).await;
 
     fixture.exec("ACL SETUSER default -xgroup");
-    fixture.expect("delete orders mail --from-redis --reason r", 5, &["XGROUP DESTROY", "permission"]).await;
+    fixture
+        .expect("delete orders mail --from-redis --reason r", 5, &["XGROUP DESTROY", "REDIS_COMMAND_DENIED"])
+        .await;
     fixture.expect("settings orders mail", 0, &[]).await;
 }
 

@@ -331,10 +331,7 @@ fn renews_mutexes_during_slow_provisioning() {
         .await;
         let response = MemberState::new("m1").heartbeat(&other, &orders()).await.unwrap();
         assert_eq!(response.status, Status::Retry, "members cannot join before the streams exist");
-        assert_eq!(
-            code(other.routing().through_group(&orders()).await),
-            "COORDINATOR_STATE_MUTEX_UNAVAILABLE"
-        );
+        assert_eq!(code(other.routing().through_group(&orders()).await), "GROUP_NOT_READY");
         let parallel = other.groups().create(&key("orders", "audit"), group_request(None)).await;
         assert_eq!(code(parallel), "COORDINATOR_STATE_MUTEX_UNAVAILABLE");
         store.unblock("provision");
@@ -350,9 +347,9 @@ fn peer_completes_interrupted_creation() {
         let store = FaultyStore::new(server.store());
         let killed = start(long_lease("a"), &store);
         let other = start(long_lease("b"), &server.store());
-        store.block("provision");
+        store.block("create_fenced");
         let creation = spawn_create(&killed, 3);
-        eventually("the key is reserved", || async { store.calls("provision") == 1 }).await;
+        eventually("the key is reserved", || async { store.calls("create_fenced") == 1 }).await;
         store.set_disconnected(true);
         assert_eq!(consumer_groups(&server, 3), vec![Vec::<String>::new(); 3]);
         assert!(stored_group(&other, &orders()).await.provisioning_pending);
@@ -365,7 +362,7 @@ fn peer_completes_interrupted_creation() {
         .await;
         assert_eq!(consumer_groups(&server, 3), vec![vec!["billing"]; 3]);
         assert!(!stored_group(&other, &orders()).await.provisioning_pending);
-        store.unblock("provision");
+        store.unblock("create_fenced");
         assert!(creation.await.unwrap().is_err());
         stored_group(&other, &orders()).await;
     });

@@ -163,8 +163,8 @@ fn requests_queued_behind_deletion_find_no_group() {
 #[test]
 fn deletes_once_after_unknown_outcome() {
     in_system(async {
-        let server = RedisServer::start();
         for fault in [Fault::ReplyLost, Fault::RequestLost] {
+            let server = RedisServer::start();
             let store = FaultyStore::new(server.store());
             let coordinator = start(long_lease("a"), &store);
             create(&coordinator, &orders(), 4).await;
@@ -283,5 +283,26 @@ fn versions_increase_after_peer_deletes_missing_group() {
                 );
             }
         }
+    });
+}
+
+#[test]
+fn a_long_wait_for_a_mutex_is_not_a_timeout_of_redis() {
+    in_system(async {
+        let server = RedisServer::start();
+        let store = server.store_with(TIMEOUT);
+        let mut settings = settings("a");
+        settings.mutex_acquire_timeout = settings.admin_idle_timeout() * 2;
+        let coordinator = start(settings, &store);
+        create(&coordinator, &orders(), 1).await;
+        server.exec(&["SET", &Keys::default().mutex(&orders()), "other"]);
+        server.exec(&["SET", &Keys::default().stream_mutex("orders"), "other"]);
+        let groups = coordinator.groups();
+        let (existing, new) = (orders(), key("orders", "audit"));
+        let (deleted, created) = tokio::join!(
+            groups.delete(&existing, delete_request(true)),
+            groups.create(&new, group_request(None))
+        );
+        assert_eq!([code(deleted), code(created)], ["COORDINATOR_STATE_MUTEX_UNAVAILABLE"; 2]);
     });
 }

@@ -206,8 +206,10 @@ fn undoes_partially_prepared_migration() {
 fn scales_to_zero_rolls_back_and_scales_out() {
     in_system(async {
         let server = RedisServer::start();
-        let store = server.store();
-        let coordinator = start(fast_settings("one"), &store);
+        let mut settings = fast_settings("one");
+        // Each migration has to outlast the requests that follow its start.
+        settings.timing.publish_margin_ms = 1_500;
+        let coordinator = start(settings, &server.store());
         let groups = two_groups(&coordinator, 4).await;
         let mut member = MemberState::new("m1");
         member.heartbeat_ok(&coordinator, &groups[0]).await;

@@ -93,7 +93,7 @@ impl RedisStore {
         let groups: Vec<&GroupKey> =
             if groups.is_empty() { placeholder.iter().collect() } else { groups.iter().collect() };
         let global = |key, calls| KeyUsage { key, calls, stream_prefix: None };
-        let mut usage = vec![global(self.keys.groups(), INDEX), global(self.keys.streams(), STREAMS)];
+        let mut usage = vec![global(self.keys.groups(), INDEX)];
         if self.audit_enabled {
             usage.push(global(self.keys.audit(), AUDIT));
         }
@@ -112,6 +112,7 @@ impl RedisStore {
                 usage.push(self.usage(key, calls, prefix));
             }
         }
+        usage.push(global(self.keys.streams(), STREAMS));
         self.check_usages(&usage).await
     }
 
