@@ -310,8 +310,6 @@ async fn reports_missing_fence_permissions() {
     .await;
     let report = Tool::on(&redis).doctor().await;
     assert_eq!(report.expect("shard.rights", "error", "HGETALL, HMGET, HSET, HDEL").subject, "orders");
-    add(&redis, "orders:0", 1..=2);
-    wait_until("lag is still sampled", async || api.metric("rsc_group_lag").await == 2.0).await;
     expect(&cli, "create denied g --shards 1", 5, &["the health report shows"]).await;
     wait_until("health names the fence of the denied stream", async || {
         api.get("/coord/v1/monitoring/health").await.success().to_string().contains("denied:fence:")

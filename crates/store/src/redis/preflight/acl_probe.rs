@@ -202,10 +202,11 @@ fn shard_probes(stream_prefix: &str) -> Vec<(&'static str, String, Cmd)> {
         on_shard("XGROUP|CREATE", &["", "x"]),
         on_shard("XGROUP|SETID", &["", "x"]),
         on_shard("XGROUP|DESTROY", &[&unused]),
-        call_on(&format!("{stream_prefix}:{unused}"), "UNLINK", &[], &[]),
         on_fence("HGETALL", &[]),
         on_fence("HMGET", &[""]),
         on_fence("HSET", &["", "", ""]),
         on_fence("HDEL", &[""]),
+        // The fence's hash tag keeps this key on the shard's server.
+        call_on(&format!("{fence}:{unused}"), "UNLINK", &[], &[]),
     ]
 }
