@@ -105,7 +105,7 @@ impl CoordinatorError {
 
     /// Returns the error for a request that needs messages on the memory store.
     pub fn no_messages() -> Self {
-        Self::new(ErrorCode::StoreHasNoMessages, "this request needs messages, and the memory store has none")
+        Self::new(ErrorCode::StoreHasNoMessages, "the memory store has no messages")
             .with_hint("run the coordinator with --store redis")
     }
 
