@@ -1,20 +1,24 @@
-# Alerts for coordinators (job "rsc") and applications that use the Rust client.
+# Alerts for coordinators (job "rsc") and for the applications that export client metrics.
 # See deploy/README.md for setup and docs/reference/metrics.md for the metrics.
 # Each alert needs a test in rules_test.yml; run scripts/check-rules.
 #
 # Critical alerts should page: messages are not flowing, or data is at risk. Warnings can wait for
-# working hours, or explain a critical alert that fires with them.
+# working hours.
+#
+# One incident fires one alert, however many instances and clients see it. Causes come first and
+# have the shortest `for`, and `unless` keeps their symptoms quiet. Keep all rules in one group,
+# because Prometheus evaluates the rules of a group in order.
 #
 # `increase` misses a counter that first appears with a nonzero value, or reappears with the same
 # value after a restart. `max_over_time((x unless x offset 1m)[10m:30s]) > 0` covers both cases.
 #
-# All instances export the same group and member series, so rules aggregate them with max or min.
-#
 # Thresholds assume the default timing (lease 15 s, rebalance timeout 60 s, routing TTL 30 s).
 # Adjust them if you change [coordination] or [producer].
 groups:
-  - name: rsc-coordinators
+  - name: rsc
+    interval: 15s
     rules:
+      # Outages, which affect every group.
       - alert: RscDown
         expr: absent(up{job="rsc"} == 1)
         for: 15s
@@ -24,203 +28,131 @@ groups:
           summary: No coordinator is reachable
           description: Consumers stop when their leases expire (15 s), and producers when their routing expires (30 s).
           runbook_url: docs/runbooks/coordinator-unreachable.md
-      - alert: RscInstanceDown
-        expr: up{job="rsc"} == 0
-        for: 2m
-        labels:
-          severity: warning
-        annotations:
-          summary: Coordinator {{ $labels.instance }} is unreachable
-          description: Clients fail over to the remaining instances. Redundancy is reduced.
-          runbook_url: docs/runbooks/coordinator-unreachable.md#one-instance-is-down
-      - alert: RscDegraded
-        expr: rsc_degraded == 1
-        for: 2m
-        labels:
-          severity: warning
-        annotations:
-          summary: Coordinator {{ $labels.instance }} is degraded
-          description: GET /coord/v1/monitoring/health gives the reason, and rsc doctor suggests a fix.
-          runbook_url: docs/runbooks/other.md#health-is-degraded
-      - alert: RscShutdownStuck
-        expr: rsc_terminating == 1
-        for: 1m
-        labels:
-          severity: warning
-        annotations:
-          summary: Coordinator {{ $labels.instance }} has been shutting down for more than a minute
-          description: It rejects heartbeats and admin changes, and should have exited within server.shutdown-timeout (25 s).
-          runbook_url: docs/runbooks/rolling-update-stall.md#an-instance-does-not-exit
-      - alert: RscHeartbeatsRejected
-        expr: |
-          (
-              sum(rate(rsc_http_requests_total{route="heartbeat", status!="200"}[1m]))
-            + (sum(rate(rsc_heartbeat_total{status="RETRY"}[1m])) or vector(0))
-          )
-            / sum(rate(rsc_http_requests_total{route="heartbeat"}[1m])) > 0.1
-          or sum(rate(rsc_heartbeat_total{status="RETRY"}[1m]))
-            / sum(rate(rsc_http_requests_total{route="heartbeat"}[1m])) > 0.1
-        for: 1m
+      - alert: RscRedisUnreachable
+        expr: max(rsc_group_metrics_complete) == 0
+        for: 10s
         labels:
           severity: critical
         annotations:
-          summary: '{{ $value | humanizePercentage }} of heartbeats are rejected'
-          description: Members stop reading if they cannot renew their leases. See the error_code label of rsc_http_requests_total.
-          runbook_url: docs/runbooks/coordinator-unreachable.md#heartbeats-are-rejected
-      - alert: RscFrequentRejoins
-        expr: sum(rate(rsc_heartbeat_total{status=~"FENCED_MEMBER_EPOCH|UNKNOWN_MEMBER_ID"}[5m])) > 0.05
-        for: 5m
-        labels:
-          severity: warning
-        annotations:
-          summary: Members are repeatedly rejected as fenced or unknown
-          description: Two processes may share a member ID, or heartbeats are arriving after the lease expires.
-          runbook_url: docs/runbooks/member-expiry.md#members-are-fenced-repeatedly
-      - alert: RscQueueDepthHigh
-        expr: rsc_group_queue_depth > 1000
-        for: 1m
-        labels:
-          severity: warning
-        annotations:
-          summary: '{{ $value }} requests for {{ $labels.stream }}/{{ $labels.group }} are queued on {{ $labels.instance }}'
-          description: Requests arrive faster than they are committed. They are rejected once the queue is full.
-          runbook_url: docs/runbooks/other.md#requests-queue-up
-      - alert: RscIndexRefreshFails
-        expr: rate(rsc_index_refresh_total{outcome="failed"}[2m]) > 0
-        for: 5m
-        labels:
-          severity: warning
-        annotations:
-          summary: Coordinator {{ $labels.instance }} cannot read the group index
-          description: It cannot discover groups created by other instances or expire their members.
-          runbook_url: docs/runbooks/redis-commands-rejected.md
-
-  - name: rsc-groups
-    rules:
-      - alert: RscGroupUnhealthy
-        expr: min without (instance) (rsc_group_healthy) == 0
+          summary: No coordinator can read from Redis
+          description: They cannot renew leases, grant shards or export group metrics. Consumers stop when their leases expire.
+          runbook_url: docs/runbooks/coordinator-unreachable.md#redis-is-unreachable
+      - alert: RscRedisFull
+        expr: max(rsc_redis_out_of_memory) == 1
         for: 15s
         labels:
           severity: critical
         annotations:
-          summary: Metadata of {{ $labels.stream }}/{{ $labels.group }} is missing, corrupt or not writable
-          description: The group rejects all heartbeats. Its members stop when their leases expire.
-          runbook_url: docs/runbooks/metadata-lost-or-corrupt.md
-      - alert: RscGroupNotStable
-        expr: max without (instance) (sum without (state) (rsc_group_state{state=~"ASSIGNING|RECONCILING"})) == 1
-        for: 3m
-        labels:
-          severity: warning
-        annotations:
-          summary: '{{ $labels.stream }}/{{ $labels.group }} has been rebalancing for more than three minutes'
-          description: A member is slow to release shards, shards are under a shard hold, or members keep joining and leaving.
-          runbook_url: docs/runbooks/rolling-update-stall.md
-      - alert: RscDrainNotProgressing
-        expr: max without (instance) (rsc_group_drain_age_seconds) > 40
-        labels:
-          severity: warning
-        annotations:
-          summary: A member of {{ $labels.stream }}/{{ $labels.group }} has been draining revoked shards for {{ $value | humanizeDuration }}
-          description: After coordination.rebalance-timeout (60 s) the member is fenced, and its shards are blocked for up to one lease.
-          runbook_url: docs/runbooks/drain-not-progressing.md
-      - alert: RscRebalanceTimeout
+          summary: Redis has reached its memory limit
+          description: Consumers keep working, but nothing can be published. Trim the streams or raise maxmemory.
+          runbook_url: docs/runbooks/redis-commands-rejected.md#redis-is-full
+      - alert: RscRedisCommandsRejected
         expr: |
-          (increase(rsc_rebalance_timeout_total[10m]) > 0)
-          or max_over_time((rsc_rebalance_timeout_total unless rsc_rebalance_timeout_total offset 1m)[10m:30s]) > 0
+          sum (
+            rate(rsc_store_commit_total{outcome="not_applied"}[1m]) > 0
+            or rate(rsc_store_lock_total{outcome=~"rejected|unexpected"}[1m]) > 0
+          )
+          unless on () max_over_time(ALERTS{alertname=~"RscRedisUnreachable|RscRedisFull", alertstate="firing"}[5m])
+        for: 45s
         labels:
-          severity: warning
+          severity: critical
         annotations:
-          summary: A member was fenced for not releasing its shards in time
-          description: Its handlers may still be running while the next owner processes the same messages.
-          runbook_url: docs/runbooks/drain-not-progressing.md#the-member-was-fenced
-      - alert: RscLeaseExpired
-        expr: |
-          (increase(rsc_lease_expired_total[10m]) > 0)
-          or max_over_time((rsc_lease_expired_total unless rsc_lease_expired_total offset 1m)[10m:30s]) > 0
-        labels:
-          severity: warning
-        annotations:
-          summary: A member's lease expired
-          description: A consumer crashed, or could not reach a coordinator for a whole lease.
-          runbook_url: docs/runbooks/member-expiry.md
-      - alert: RscHeartbeatsLate
-        expr: max without (instance) (quantile_over_time(0.5, rsc_group_heartbeat_age_seconds[5m])) > 7.5
-        for: 2m
-        labels:
-          severity: warning
-        annotations:
-          summary: Heartbeats in {{ $labels.stream }}/{{ $labels.group }} are late
-          description: The median age of the oldest heartbeat is {{ $value | humanizeDuration }}. Members expire after 15 s.
-          runbook_url: docs/runbooks/member-expiry.md#heartbeats-are-late
-      - alert: RscLeaseNearExpiry
-        expr: min without (instance) (min_over_time(rsc_group_lease_remaining_seconds[5m])) < 6
-        for: 6m
-        labels:
-          severity: warning
-        annotations:
-          summary: A lease in {{ $labels.stream }}/{{ $labels.group }} came within {{ $value | humanizeDuration }} of expiring
-          description: Members repeatedly miss consecutive heartbeats and risk losing their shards.
-          runbook_url: docs/runbooks/member-expiry.md#heartbeats-are-late
-      - alert: RscShardsWithoutConsumer
-        expr: max without (instance) (sum without (state) (rsc_group_shards{state=~"UNOWNED|HELD|PENDING"})) > 0
-        for: 2m
-        labels:
-          severity: warning
-        annotations:
-          summary: '{{ $value }} shards of {{ $labels.stream }}/{{ $labels.group }} have no consumer'
-          description: The group is empty, or the shards are pending or under a shard hold. Silence this alert for intentionally idle groups.
-          runbook_url: docs/runbooks/member-expiry.md#a-shard-has-no-consumer
-      - alert: RscMigrationStuck
-        expr: max without (instance) (rsc_group_migration_age_seconds) > 1800
-        labels:
-          severity: warning
-        annotations:
-          summary: The resize of {{ $labels.stream }}/{{ $labels.group }} has been running for {{ $value | humanizeDuration }}
-          description: A removed shard may not be drained or released yet. Run rsc migrations to see the cause.
-          runbook_url: docs/runbooks/other.md#a-resize-is-stuck
-      - alert: RscOwnershipViolation
-        expr: |
-          (increase(rsc_ownership_violation_total[10m]) > 0)
-          or max_over_time((rsc_ownership_violation_total unless rsc_ownership_violation_total offset 1m)[10m:30s]) > 0
-        labels:
-          severity: warning
-        annotations:
-          summary: A member reported shards that it was not granted
-          description: The member was fenced. The client violates the protocol, or two processes share a member ID.
-          runbook_url: docs/runbooks/member-expiry.md#members-are-fenced-repeatedly
+          summary: Redis rejects commands from the coordinators
+          description: Common causes are ACLs, a read-only replica, a failed snapshot and disabled commands. Run rsc doctor.
+          runbook_url: docs/runbooks/redis-commands-rejected.md
 
-  - name: rsc-flow
-    rules:
-      - alert: RscMessagesNotFlowing
-        expr: max without (instance) (rsc_group_flow_problem{kind!~"MESSAGE_STUCK|TRIMMED|SAMPLE_STALE"}) == 1
+      # Present during an outage that has paged, and while clients recover from it.
+      - record: rsc:outage
+        expr: max(max_over_time(ALERTS{alertname=~"RscDown|RscRedisUnreachable|RscRedisFull|RscRedisCommandsRejected", alertstate="firing"}[5m]))
+
+      # Lost data. One loss usually affects many groups, so these alerts name none.
+      - alert: RscGroupUnavailable
+        expr: count(min by (stream, group) (rsc_group_healthy) == 0)
+        for: 15s
+        labels:
+          severity: critical
+        annotations:
+          summary: The metadata of {{ $value }} groups is missing, corrupt or cannot be locked
+          description: They reject all heartbeats, and their members stop when their leases expire. Run rsc groups to list them.
+          runbook_url: docs/runbooks/metadata-lost-or-corrupt.md
+      - alert: RscWritesLost
+        expr: |
+          count (
+            increase(rsc_metadata_loss_detected_total[10m]) > 0
+            or max_over_time((rsc_metadata_loss_detected_total unless rsc_metadata_loss_detected_total offset 1m)[10m:30s]) > 0
+            or increase(rsc_metadata_version_regression_total[10m]) > 0
+            or max_over_time((rsc_metadata_version_regression_total unless rsc_metadata_version_regression_total offset 1m)[10m:30s]) > 0
+          )
+          unless on () (
+            max_over_time(ALERTS{alertname="RscGroupUnavailable", alertstate="firing"}[15m])
+            unless ALERTS{alertname="RscGroupUnavailable", alertstate="firing"} offset 15m
+          )
+        for: 45s
+        labels:
+          severity: critical
+        annotations:
+          summary: Redis lost coordinator writes
+          description: A client or a coordinator has seen newer metadata than is stored. Members resynchronize automatically, but messages may also have been lost.
+          runbook_url: docs/runbooks/metadata-lost-or-corrupt.md#redis-lost-writes
+      - alert: RscMessagesLost
+        expr: |
+          max by (stream) (
+            rsc_group_problem{kind="TRIMMED"}
+            or (
+              rsc_group_problem{kind=~"SHARD_MISSING|STRANDED"}
+              unless on () ALERTS{alertname="RscWritesLost", alertstate="firing"}
+              unless on (stream, group) rsc_group_healthy == 0
+            )
+          )
         for: 1m
         labels:
           severity: critical
         annotations:
-          summary: Messages of {{ $labels.stream }}/{{ $labels.group }} are not flowing ({{ $labels.kind }})
-          description: Run rsc lag to see the shard, member and remedy, and rsc pending to see a failing message (runbook bad-message.md).
+          summary: Messages of {{ $labels.stream }} are lost or will not be read
+          description: A shard was trimmed or deleted, or written to after its removal. Run rsc lag to see the shards and the remedy.
           runbook_url: docs/runbooks/messages-not-flowing.md
-      - alert: RscMessageStuck
-        expr: max without (instance) (rsc_group_flow_problem{kind="MESSAGE_STUCK"}) == 1
+
+      # Problems of one group or stream.
+      - alert: RscMessagesNotFlowing
+        expr: |
+          max by (stream, group) (rsc_group_problem{kind=~"STALLED|MESSAGE_STUCK|NO_CONSUMER", severity="ERROR"})
+          unless on (stream, group) rsc_group_healthy == 0
+          unless on () rsc:outage
         for: 1m
         labels:
           severity: critical
         annotations:
-          summary: A message of {{ $labels.stream }}/{{ $labels.group }} is stuck
-          description: Run rsc pending to see the message, its key and its last error.
-          runbook_url: docs/runbooks/bad-message.md
-      - alert: RscUnreadMessagesTrimmed
-        expr: max without (instance) (rsc_group_flow_problem{kind="TRIMMED"}) == 1
+          summary: Messages of {{ $labels.stream }}/{{ $labels.group }} are not flowing
+          description: The group has no consumer, or a handler fails or hangs. Run rsc explain to see the shard, member and remedy.
+          runbook_url: docs/runbooks/messages-not-flowing.md
+
+      # The groups for which someone has been paged.
+      - record: rsc:paged_group
+        expr: |
+          max by (stream, group) (
+            max_over_time(ALERTS{alertname="RscMessagesNotFlowing", alertstate="firing"}[5m])
+            or min_over_time(rsc_group_healthy[5m]) == bool 0 > 0
+          )
+      - alert: RscResizeStuck
+        expr: |
+          max by (stream) (rsc_group_problem{kind="RESIZE_BLOCKED"})
+          unless on (stream) rsc:paged_group
+          unless on () rsc:outage
+        for: 5m
         labels:
           severity: critical
         annotations:
-          summary: Messages were trimmed before {{ $labels.stream }}/{{ $labels.group }} read them
-          description: They are lost. Run rsc lag to see the shards and the count.
-          runbook_url: docs/runbooks/messages-not-flowing.md#unread-messages-were-trimmed
+          summary: The resize of {{ $labels.stream }} is blocked
+          description: A consumer group is not draining a removed shard. Run rsc migrations to see which one, and the remedy.
+          runbook_url: docs/runbooks/other.md#a-resize-is-stuck
+
+      # A group that was stuck gets an hour to catch up.
       - alert: RscLagHigh
         expr: |
-          max without (instance) (rsc_group_oldest_unacked_age_seconds) > 900
-          unless max without (instance) (rsc_group_degraded) == 1
+          max by (stream, group) (rsc_group_oldest_unacked_age_seconds) > 900
+          unless on (stream, group) rsc_group_degraded == 1
+          unless on (stream, group) max_over_time(rsc:paged_group[1h])
+          unless on () max_over_time(rsc:outage[1h])
         for: 5m
         labels:
           severity: critical
@@ -228,25 +160,64 @@ groups:
           summary: '{{ $labels.stream }}/{{ $labels.group }} is {{ $value | humanizeDuration }} behind'
           description: Consumers make progress, but too slowly. Set the threshold to the delay that your application tolerates.
           runbook_url: docs/runbooks/messages-not-flowing.md#lag-is-high
-      - alert: RscDeadLetters
-        expr: max without (instance) (rsc_group_dead_letters) > 0
+      - alert: RscGroupNeedsAttention
+        expr: |
+          max by (stream, group, kind) (
+            rsc_group_problem{kind=~"MEMBER_MISBEHAVING|CORRECTION|DEAD_LETTERS"}
+            or (rsc_group_problem{kind="NO_CONSUMER"} unless on (stream, group) rsc_group_lag_sample_age_seconds)
+            or (
+              rsc_group_problem{kind="RESIZING"}
+              and on (stream, group) rsc_group_migration_age_seconds > 1800
+              unless on (stream) max_over_time(rsc_group_problem{kind="RESIZE_BLOCKED"}[5m])
+            )
+          )
+          unless on (stream, group) rsc:paged_group
+          unless on () rsc:outage
+        for: 2m
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.stream }}/{{ $labels.group }} has {{ $value }} dead letters'
-          description: These messages were not processed. Run rsc dlq list to see their errors, then redrive or purge them.
-          runbook_url: docs/runbooks/messages-not-flowing.md#messages-were-dead-lettered
-      - alert: RscLagSampleStale
-        expr: rsc_group_flow_problem{kind="SAMPLE_STALE"} == 1
-        for: 5m
+          summary: '{{ $labels.stream }}/{{ $labels.group }} needs attention ({{ $labels.kind }})'
+          description: Run rsc explain to see the problem and its remedy.
+          runbook_url: docs/runbooks/messages-not-flowing.md#other-problems
+      - alert: RscRebalanceStuck
+        expr: |
+          max by (stream, group) (
+            rsc_group_drain_age_seconds > 40
+            or (
+              rsc_group_state{state="RECONCILING"} == 1
+              and min_over_time(rsc_group_state{state="RECONCILING"}[3m]) == 1
+              and rsc_group_state{state="RECONCILING"} offset 3m
+            )
+          )
+          unless on (stream, group) rsc:paged_group
+          unless on () rsc:outage
         labels:
           severity: warning
         annotations:
-          summary: Coordinator {{ $labels.instance }} cannot sample the lag of {{ $labels.stream }}/{{ $labels.group }}
-          description: It cannot tell whether messages flow. Run rsc lag to see the error.
-          runbook_url: docs/runbooks/messages-not-flowing.md#the-sample-is-stale
+          summary: The rebalance of {{ $labels.stream }}/{{ $labels.group }} is not finishing
+          description: A member has been releasing shards for 40 s and is fenced after 60 s, or shards have been moving for three minutes. Run rsc explain.
+          runbook_url: docs/runbooks/drain-not-progressing.md
+      - alert: RscHeartbeatsLate
+        expr: |
+          max by (stream, group) (
+            quantile_over_time(0.5, rsc_group_heartbeat_age_seconds[5m]) > 7.5
+            or min_over_time(rsc_group_lease_remaining_seconds[5m]) < 6
+          )
+          unless on (stream, group) rsc:paged_group
+          unless on () rsc:outage
+        for: 6m
+        labels:
+          severity: warning
+        annotations:
+          summary: Heartbeats in {{ $labels.stream }}/{{ $labels.group }} are late
+          description: Members repeatedly miss heartbeats, and lose their shards after 15 s without one.
+          runbook_url: docs/runbooks/member-expiry.md#heartbeats-are-late
       - alert: RscRetentionHeldBack
-        expr: max without (instance) (rsc_retention_overdue_seconds) > 900
+        expr: |
+          max by (stream, group) (rsc_retention_overdue_seconds) > 900
+          unless on (stream, group) max_over_time(rsc:paged_group[1h])
+          unless on () rsc:outage
         for: 5m
         labels:
           severity: warning
@@ -255,293 +226,180 @@ groups:
           description: The stream grows until the group reads them or is removed. Run rsc retention to see the cause.
           runbook_url: docs/runbooks/other.md#retention-is-held-back
 
-  - name: rsc-loss
-    rules:
-      - alert: RscMetadataLossDetected
+      # Problems of the coordinators.
+      - alert: RscHeartbeatsRejected
         expr: |
-          (increase(rsc_metadata_loss_detected_total[10m]) > 0)
-          or max_over_time((rsc_metadata_loss_detected_total unless rsc_metadata_loss_detected_total offset 1m)[10m:30s]) > 0
+          (
+              (sum(rate(rsc_http_requests_total{route="heartbeat", status!="200"}[1m])) or vector(0))
+            + (sum(rate(rsc_heartbeat_total{status="RETRY"}[1m])) or vector(0))
+          )
+            / sum(rate(rsc_http_requests_total{route="heartbeat"}[1m])) > 0.1
+          unless on () max_over_time(ALERTS{alertname="RscGroupUnavailable", alertstate="firing"}[5m])
+          unless on () rsc:outage
+        for: 90s
         labels:
           severity: critical
         annotations:
-          summary: Redis lost coordinator writes
-          description: A client reported newer metadata than is stored. Members resynchronize automatically, but messages may also have been lost.
-          runbook_url: docs/runbooks/metadata-lost-or-corrupt.md#redis-lost-writes
-      - alert: RscMetadataVersionRegression
+          summary: '{{ $value | humanizePercentage }} of heartbeats are rejected'
+          description: Members stop reading if they cannot renew their leases. See the error_code label of rsc_http_requests_total.
+          runbook_url: docs/runbooks/coordinator-unreachable.md#heartbeats-are-rejected
+      - alert: RscInstanceDown
         expr: |
-          (increase(rsc_metadata_version_regression_total[10m]) > 0)
-          or max_over_time((rsc_metadata_version_regression_total unless rsc_metadata_version_regression_total offset 1m)[10m:30s]) > 0
+          (up{job="rsc"} == 0 or rsc_terminating == 1)
+          unless on () rsc:outage
+        for: 2m
         labels:
           severity: warning
         annotations:
-          summary: Coordinator {{ $labels.instance }} loaded metadata older than its last commit
-          description: Redis may have failed over or restored a snapshot. Member expiry is suspended for one lease.
-          runbook_url: docs/runbooks/metadata-lost-or-corrupt.md#redis-lost-writes
-      - alert: RscCorrectionStuck
-        expr: max without (instance) (rsc_group_correction_running) == 1
-        for: 1m
-        labels:
-          severity: warning
-        annotations:
-          summary: Metadata correction of {{ $labels.stream }}/{{ $labels.group }} has been running for more than a minute
-          description: It normally takes one or two leases. Admin changes are rejected and no shards are granted until it ends.
-          runbook_url: docs/runbooks/metadata-lost-or-corrupt.md#redis-lost-writes
-      - alert: RscMetadataMissing
+          summary: Coordinator {{ $labels.instance }} is unreachable or does not finish shutting down
+          description: Clients fail over to the remaining instances. Redundancy is reduced.
+          runbook_url: docs/runbooks/coordinator-unreachable.md#one-instance-is-down
+      - alert: RscDegraded
         expr: |
-          (increase(rsc_metadata_missing_total[10m]) > 0)
-          or max_over_time((rsc_metadata_missing_total unless rsc_metadata_missing_total offset 1m)[10m:30s]) > 0
+          max by (instance) (
+            rsc_degraded == 1
+            or rsc_group_metrics_complete == 0
+            or rsc_group_problem{kind="SAMPLE_STALE"}
+            or rate(rsc_redis_connect_total{outcome="failed"}[1m]) > 0
+            or rate(rsc_index_refresh_total{outcome="failed"}[1m]) > 0
+          )
+          unless on () rsc:outage
+        for: 2m
         labels:
           severity: warning
         annotations:
-          summary: A group's metadata is missing
-          description: The group was not deleted through the API. It is unavailable until it is restored or recreated.
-          runbook_url: docs/runbooks/metadata-lost-or-corrupt.md#metadata-is-missing
-      - alert: RscMetadataSchemaError
+          summary: Coordinator {{ $labels.instance }} is degraded
+          description: It lacks a Redis server, permission, command or replica. rsc health gives the reason, and rsc doctor suggests a fix.
+          runbook_url: docs/runbooks/other.md#health-is-degraded
+      - alert: RscCommitsSlow
         expr: |
-          (increase(rsc_metadata_corrupt_total[10m]) > 0)
-          or max_over_time((rsc_metadata_corrupt_total unless rsc_metadata_corrupt_total offset 1m)[10m:30s]) > 0
-        labels:
-          severity: warning
-        annotations:
-          summary: A group's metadata is unreadable
-          description: The key has invalid content, the wrong type, or an unsupported schema or storage format. The coordinator will not overwrite it.
-          runbook_url: docs/runbooks/metadata-lost-or-corrupt.md#metadata-is-corrupt
-      - alert: RscMetadataTtl
-        expr: |
-          (increase(rsc_metadata_ttl_found_total[10m]) > 0)
-          or max_over_time((rsc_metadata_ttl_found_total unless rsc_metadata_ttl_found_total offset 1m)[10m:30s]) > 0
-        labels:
-          severity: warning
-        annotations:
-          summary: A group's metadata key had a TTL
-          description: The next commit removes the TTL. Find what set it, because the group is lost if the key expires.
-          runbook_url: docs/runbooks/metadata-lost-or-corrupt.md#metadata-has-a-ttl
-      - alert: RscReplicaShortfall
-        expr: rsc_unreplicated_groups > 0
-        for: 1m
-        labels:
-          severity: warning
-        annotations:
-          summary: The last commits of {{ $value }} groups have not reached enough replicas
-          description: Shard handoffs wait for redis.wait-replicas acknowledgements. A failover could lose these commits.
-          runbook_url: docs/runbooks/other.md#replicas-lag-behind
-
-  - name: rsc-redis
-    rules:
-      - alert: RscRedisUnreachable
-        expr: rsc_group_metrics_complete == 0
-        for: 10s
-        labels:
-          severity: critical
-        annotations:
-          summary: Coordinator {{ $labels.instance }} cannot read from Redis
-          description: It cannot renew leases, grant shards or export group metrics. Consumers stop when their leases expire.
-          runbook_url: docs/runbooks/coordinator-unreachable.md#redis-is-unreachable
-      - alert: RscRedisConnectFails
-        expr: rate(rsc_redis_connect_total{outcome="failed"}[1m]) > 0
-        for: 1m
-        labels:
-          severity: warning
-        annotations:
-          summary: Coordinator {{ $labels.instance }} cannot connect to Redis
-          description: A server, cluster node or sentinel is unreachable or rejects the credentials. See the coordinator's log.
-          runbook_url: docs/runbooks/coordinator-unreachable.md#redis-is-unreachable
-      - alert: RscRedisCommandsRejected
-        expr: |
-          sum without (outcome, operation) (rate(rsc_store_commit_total{outcome="not_applied"}[1m])) > 0
-          or sum without (outcome) (rate(rsc_store_lock_total{outcome=~"rejected|unexpected"}[1m])) > 0
-        for: 30s
-        labels:
-          severity: critical
-        annotations:
-          summary: Redis rejects commands from coordinator {{ $labels.instance }}
-          description: Common causes are ACLs, the memory limit, a read-only replica and disabled commands. Run rsc doctor.
-          runbook_url: docs/runbooks/redis-commands-rejected.md
-      - alert: RscMutexSlow
-        expr: histogram_quantile(0.99, sum by (le) (rate(rsc_store_command_seconds_bucket{command="lock_and_load"}[5m]))) > 0.25
+          count (
+            histogram_quantile(0.99, sum by (le) (rate(rsc_store_command_seconds_bucket{command="lock_and_load"}[5m]))) > 0.25
+            or sum(rate(rsc_store_lock_total{outcome="busy"}[5m])) / sum(rate(rsc_store_lock_total[5m])) > 0.2
+            or sum(rate(rsc_txn_commit_total{outcome="conflict"}[5m])) / sum(rate(rsc_txn_commit_total[5m])) > 0.05
+            or max(rsc_group_queue_depth) > 1000
+          )
+          unless on () rsc:outage
         for: 10m
         labels:
           severity: warning
         annotations:
-          summary: Acquiring a group mutex takes {{ $value | humanizeDuration }} (99th percentile)
-          description: Redis or the network is slow. Heartbeats fail when latency reaches redis.command-timeout (1.5 s).
-          runbook_url: docs/runbooks/other.md#redis-is-slow
-      - alert: RscMutexBusy
-        expr: sum(rate(rsc_store_lock_total{outcome="busy"}[5m])) / sum(rate(rsc_store_lock_total[5m])) > 0.2
-        for: 10m
-        labels:
-          severity: warning
-        annotations:
-          summary: '{{ $value | humanizePercentage }} of lock attempts found the group mutex busy'
-          description: Instances are contending for the same groups, or one has stalled during a transaction.
-          runbook_url: docs/runbooks/other.md#lock-contention
-      - alert: RscRevisionConflicts
-        expr: sum(rate(rsc_txn_commit_total{outcome="conflict"}[5m])) / sum(rate(rsc_txn_commit_total[5m])) > 0.05
-        for: 10m
-        labels:
-          severity: warning
-        annotations:
-          summary: '{{ $value | humanizePercentage }} of commits failed with a conflict'
-          description: Transactions outlast the mutex TTL, or another program writes group metadata.
-          runbook_url: docs/runbooks/other.md#lock-contention
-      - alert: RscRedisTimeBehind
+          summary: Group transactions are slow, contended or queuing up
+          description: Heartbeats fail when latency reaches redis.command-timeout (1.5 s). The dashboard shows the mutex latency, conflicts and queues.
+          runbook_url: docs/runbooks/other.md#commits-are-slow
+      - alert: RscMetadataAtRisk
         expr: |
-          (increase(rsc_redis_time_behind_total[10m]) > 0)
-          or max_over_time((rsc_redis_time_behind_total unless rsc_redis_time_behind_total offset 1m)[10m:30s]) > 0
+          count (
+            increase(rsc_metadata_corrupt_total[10m]) > 0
+            or max_over_time((rsc_metadata_corrupt_total unless rsc_metadata_corrupt_total offset 1m)[10m:30s]) > 0
+            or increase(rsc_metadata_missing_total[10m]) > 0
+            or max_over_time((rsc_metadata_missing_total unless rsc_metadata_missing_total offset 1m)[10m:30s]) > 0
+            or increase(rsc_metadata_ttl_found_total[10m]) > 0
+            or max_over_time((rsc_metadata_ttl_found_total unless rsc_metadata_ttl_found_total offset 1m)[10m:30s]) > 0
+            or increase(rsc_redis_time_behind_total[10m]) > 0
+            or max_over_time((rsc_redis_time_behind_total unless rsc_redis_time_behind_total offset 1m)[10m:30s]) > 0
+          )
+          unless on () max_over_time(ALERTS{alertname=~"RscGroupUnavailable|RscWritesLost", alertstate="firing"}[15m])
+        for: 90s
         labels:
           severity: warning
         annotations:
-          summary: The Redis clock is behind the last metadata update
-          description: Replacing crashed consumers can take up to three leases. The clock was set back, or Redis failed over to a host whose clock is behind.
-          runbook_url: docs/runbooks/other.md#the-redis-clock-is-behind
-      - alert: RscHistoryNotWritten
+          summary: Group metadata had a TTL, was briefly unreadable, or is ahead of the Redis clock
+          description: The groups still work. Run rsc doctor, and see the coordinators' logs.
+          runbook_url: docs/runbooks/metadata-lost-or-corrupt.md#metadata-is-at-risk
+      - alert: RscRecordsLost
         expr: |
-          (increase(rsc_store_history_failed_total[10m]) > 0)
-          or max_over_time((rsc_store_history_failed_total unless rsc_store_history_failed_total offset 1m)[10m:30s]) > 0
+          count (
+            increase(rsc_store_history_failed_total[10m]) > 0
+            or max_over_time((rsc_store_history_failed_total unless rsc_store_history_failed_total offset 1m)[10m:30s]) > 0
+            or increase(rsc_audit_write_failures_total[10m]) > 0
+            or increase(rsc_log_lines_lost_total[10m]) > 0
+          )
+          unless on () max_over_time(rsc:outage[10m])
+        for: 90s
         labels:
           severity: warning
         annotations:
-          summary: Group history entries could not be written
-          description: Rebalancing continues, but history and events are incomplete. Check the history key's type and the XADD permission.
-          runbook_url: docs/runbooks/redis-commands-rejected.md
-
-  - name: rsc-faults
-    rules:
+          summary: Audit entries, history entries or log lines could not be written
+          description: The log may have the only copy of an audit entry. Save it before it is rotated.
+          runbook_url: docs/runbooks/other.md#records-are-missing
       - alert: RscInvariantViolation
         expr: |
-          (increase(rsc_invariant_violation_total[10m]) > 0)
-          or max_over_time((rsc_invariant_violation_total unless rsc_invariant_violation_total offset 1m)[10m:30s]) > 0
+          count (
+            increase(rsc_invariant_violation_total[10m]) > 0
+            or max_over_time((rsc_invariant_violation_total unless rsc_invariant_violation_total offset 1m)[10m:30s]) > 0
+          )
         labels:
           severity: critical
         annotations:
-          summary: Coordinator {{ $labels.instance }} violated invariant {{ $labels.invariant }}
+          summary: A coordinator violated an invariant
           description: This is a bug. Save the group metadata and the log before making changes.
           runbook_url: docs/runbooks/other.md#internal-errors
-      - alert: RscPanic
-        expr: |
-          (increase(rsc_decide_panic_total[10m]) > 0) or max_over_time((rsc_decide_panic_total unless rsc_decide_panic_total offset 1m)[10m:30s]) > 0
-          or (increase(rsc_http_panics_total[10m]) > 0) or max_over_time((rsc_http_panics_total unless rsc_http_panics_total offset 1m)[10m:30s]) > 0
-        labels:
-          severity: warning
-        annotations:
-          summary: Coordinator {{ $labels.instance }} panicked
-          description: This is a bug. The request failed, but the process is still running. The log has the location.
-          runbook_url: docs/runbooks/other.md#internal-errors
-      - alert: RscActorRestarted
-        expr: |
-          (increase(rsc_actor_restart_total[10m]) > 0)
-          or max_over_time((rsc_actor_restart_total unless rsc_actor_restart_total offset 1m)[10m:30s]) > 0
-        labels:
-          severity: warning
-        annotations:
-          summary: A group actor on coordinator {{ $labels.instance }} crashed and was restarted
-          description: This is a bug. The group continues from its stored metadata, with no data loss.
-          runbook_url: docs/runbooks/other.md#internal-errors
       - alert: RscInternalErrors
-        expr: sum without (route, method, status) (rate(rsc_http_requests_total{error_code="INTERNAL_ERROR"}[5m])) > 0
-        for: 1m
+        expr: |
+          count (
+            increase(rsc_decide_panic_total[10m]) > 0
+            or max_over_time((rsc_decide_panic_total unless rsc_decide_panic_total offset 1m)[10m:30s]) > 0
+            or increase(rsc_http_panics_total[10m]) > 0
+            or max_over_time((rsc_http_panics_total unless rsc_http_panics_total offset 1m)[10m:30s]) > 0
+            or increase(rsc_actor_restart_total[10m]) > 0
+            or max_over_time((rsc_actor_restart_total unless rsc_actor_restart_total offset 1m)[10m:30s]) > 0
+            or rate(rsc_http_requests_total{error_code="INTERNAL_ERROR"}[5m]) > 0
+          )
         labels:
           severity: warning
         annotations:
-          summary: Coordinator {{ $labels.instance }} is returning INTERNAL_ERROR
-          description: This is a bug. The log has the request IDs.
+          summary: A coordinator panicked or returned INTERNAL_ERROR
+          description: This is a bug. The request failed, but the groups continue from their stored metadata. The log has the details.
           runbook_url: docs/runbooks/other.md#internal-errors
-      - alert: RscAuditNotWritten
-        expr: increase(rsc_audit_write_failures_total[10m]) > 0
-        labels:
-          severity: warning
-        annotations:
-          summary: Coordinator {{ $labels.instance }} could not write audit entries to Redis
-          description: The log has the only copy. Save it before it is rotated.
-          runbook_url: docs/runbooks/other.md#audit-entries-are-missing
-      - alert: RscLogLinesLost
-        expr: increase(rsc_log_lines_lost_total[10m]) > 0
-        labels:
-          severity: warning
-        annotations:
-          summary: Coordinator {{ $labels.instance }} dropped log lines
-          description: Standard error is blocked or closed. With audit.sink = "log", audit entries may have been lost.
-          runbook_url: docs/runbooks/other.md#log-lines-are-missing
 
-  # These rules require the application to export the Rust client metrics.
-  - name: rsc-clients
-    rules:
-      - alert: RscClientRoutingNearExpiry
-        expr: rsc_client_producer_routing_valid_seconds < 10
-        labels:
-          severity: warning
-        annotations:
-          summary: Routing for {{ $labels.stream }} on producer {{ $labels.instance }} expires in {{ $value | humanizeDuration }}
-          description: The refresh due after 15 s has not succeeded. Publishing fails when the routing expires.
-          runbook_url: docs/runbooks/producer-routing-expiry.md
-      - alert: RscClientRoutingExpired
-        expr: rsc_client_producer_routing_valid_seconds == 0
-        labels:
-          severity: warning
-        annotations:
-          summary: Routing for {{ $labels.stream }} on producer {{ $labels.instance }} has expired
-          description: Publishing fails until the producer can refresh its routing from a coordinator.
-          runbook_url: docs/runbooks/producer-routing-expiry.md
-      - alert: RscClientRefreshFails
-        expr: rate(rsc_client_producer_refresh_total{outcome="failed"}[1m]) > 0
-        for: 30s
-        labels:
-          severity: warning
-        annotations:
-          summary: Producer {{ $labels.instance }} cannot refresh the routing for {{ $labels.stream }}
-          description: It keeps publishing until its cached routing expires (30 s).
-          runbook_url: docs/runbooks/producer-routing-expiry.md
+      # These rules need the client metrics of your applications.
       - alert: RscClientPublishFails
-        expr: sum without (reason) (rate(rsc_client_producer_failed_total{reason!~"closed|too_large|no_fields"}[1m])) > 0
-        for: 30s
+        expr: |
+          sum by (stream) (rate(rsc_client_producer_failed_total{reason!~"closed|too_large|no_fields"}[1m])) > 0
+          unless on (stream) min_over_time(rsc_group_healthy[5m]) == 0
+          unless on (stream) rsc_group_problem{kind="SHARD_MISSING"}
+          unless on () rsc:outage
+        for: 90s
         labels:
           severity: critical
         annotations:
-          summary: Producer {{ $labels.instance }} cannot publish to {{ $labels.stream }}
+          summary: Producers cannot publish to {{ $labels.stream }}
           description: Check the reason label of rsc_client_producer_failed_total, and see docs/guides/producing.md.
           runbook_url: docs/runbooks/producer-routing-expiry.md#publishing-fails-for-another-reason
-      - alert: RscClientHeartbeatLate
-        expr: rsc_client_heartbeat_age_seconds > 8
-        labels:
-          severity: warning
-        annotations:
-          summary: Consumer {{ $labels.member }} sent its last accepted heartbeat {{ $value | humanizeDuration }} ago
-          description: It stops reading when its lease expires, 13.5 s after that heartbeat.
-          runbook_url: docs/runbooks/coordinator-unreachable.md
-      - alert: RscClientHeartbeatsFail
-        expr: rate(rsc_client_heartbeat_failures_total[1m]) > 0
-        for: 1m
-        labels:
-          severity: warning
-        annotations:
-          summary: Heartbeats from consumer {{ $labels.member }} of {{ $labels.stream }}/{{ $labels.group }} are failing
-          description: The coordinators are unreachable or are rejecting its heartbeats.
-          runbook_url: docs/runbooks/coordinator-unreachable.md
-      - alert: RscClientWithoutLease
-        expr: rsc_client_lease_remaining_seconds == 0
-        for: 30s
-        labels:
-          severity: critical
-        annotations:
-          summary: Consumer {{ $labels.member }} of {{ $labels.stream }}/{{ $labels.group }} has no lease and is not reading
-          description: It could not renew its lease, or cannot join the group.
-          runbook_url: docs/runbooks/member-expiry.md
-      - alert: RscClientReadsFail
-        expr: rate(rsc_client_read_failures_total[1m]) > 0
-        for: 1m
-        labels:
-          severity: warning
-        annotations:
-          summary: Consumer {{ $labels.instance }} of {{ $labels.stream }}/{{ $labels.group }} cannot read from Redis
-          description: The consumer's log has the Redis error.
-          runbook_url: docs/runbooks/redis-commands-rejected.md#client-permissions
-      - alert: RscClientAcksExpired
+      - alert: RscClientRoutingStale
         expr: |
-          (increase(rsc_client_acks_expired_total[10m]) > 0)
-          or max_over_time((rsc_client_acks_expired_total unless rsc_client_acks_expired_total offset 1m)[10m:30s]) > 0
+          count by (stream) (
+            rsc_client_producer_routing_valid_seconds < 10
+            or rate(rsc_client_producer_refresh_total{outcome="failed"}[1m]) > 0
+          )
+          unless on (stream) min_over_time(rsc_group_healthy[5m]) == 0
+          unless on (stream) max_over_time(ALERTS{alertname="RscClientPublishFails", alertstate="firing"}[5m])
+          unless on () rsc:outage
+        for: 2m
         labels:
           severity: warning
         annotations:
-          summary: Consumer {{ $labels.instance }} of {{ $labels.stream }}/{{ $labels.group }} could not acknowledge messages before its lease expired
-          description: The next owner may process these messages again.
-          runbook_url: docs/runbooks/member-expiry.md#messages-were-handled-twice
+          summary: Producers cannot refresh the routing of {{ $labels.stream }}
+          description: Publishing fails whenever their cached routing expires (30 s).
+          runbook_url: docs/runbooks/producer-routing-expiry.md
+      - alert: RscClientConsumerFails
+        expr: |
+          count by (stream, group) (
+            rsc_client_lease_remaining_seconds == 0
+            or rsc_client_heartbeat_age_seconds > 8
+            or rate(rsc_client_heartbeat_failures_total[1m]) > 0
+            or rate(rsc_client_read_failures_total[1m]) > 0
+            or rate(rsc_client_acks_expired_total[1m]) > 0
+          )
+          unless on (stream, group) rsc:paged_group
+          unless on (stream) rsc_group_problem{kind="SHARD_MISSING"}
+          unless on () max_over_time(ALERTS{alertname="RscHeartbeatsRejected", alertstate="firing"}[5m])
+          unless on () rsc:outage
+        for: 3m
+        labels:
+          severity: warning
+        annotations:
+          summary: A consumer of {{ $labels.stream }}/{{ $labels.group }} cannot renew its lease, read or acknowledge
+          description: The other members take over its shards. Its log has the error.
+          runbook_url: docs/runbooks/member-expiry.md#a-consumer-fails

@@ -57,7 +57,7 @@ static ASSETS: LazyLock<Vec<Asset>> = LazyLock::new(|| {
         "console.js" SCRIPT, "api.js" SCRIPT, "live.js" SCRIPT, "clock.js" SCRIPT, "dom.js" SCRIPT,
         "format.js" SCRIPT, "login.js" SCRIPT, "overview.js" SCRIPT, "group.js" SCRIPT, "model.js" SCRIPT,
         "lag.js" SCRIPT, "ordering.js" SCRIPT,
-        "map.js" SCRIPT, "members.js" SCRIPT, "reasons.js" SCRIPT, "history.js" SCRIPT, "migrations.js" SCRIPT,
+        "map.js" SCRIPT, "members.js" SCRIPT, "problems.js" SCRIPT, "history.js" SCRIPT, "migrations.js" SCRIPT,
         "charts.js" SCRIPT, "messages.js" SCRIPT, "audit.js" SCRIPT, "actions.js" SCRIPT, "dialog.js" SCRIPT,
         "controls.js" SCRIPT,
         "create.js" SCRIPT, "json.js" SCRIPT, "status.js" SCRIPT, "streams.js" SCRIPT, "dead-letters.js" SCRIPT,

@@ -6,17 +6,18 @@ use rsc_coordinator::GroupSnapshot;
 use rsc_core::{Group, Hold, Member, Violation};
 use rsc_protocol::ShardSet;
 use rsc_protocol::diagnostics::{
-    Assignments, HoldRow, PendingRow, RevokeRow, ShardRow, ShardState, UnownedRow, ViolationRow, WaitsFor,
+    Assignments, HoldRow, PendingRow, RevokeRow, ShardRow, ShardState, UnownedRow, ViolationRow,
 };
+use rsc_protocol::lag::GroupLag;
 
 use super::deadlines::{Deadlines, hold_deadline};
-use super::reasons::reasons;
+use super::problems;
 use super::shard_state::{may_read, shard_rows};
 
-pub(crate) fn assignments(snapshot: &GroupSnapshot) -> Assignments {
+pub(crate) fn assignments(snapshot: &GroupSnapshot, lag: &GroupLag) -> Assignments {
     let group = &snapshot.group;
     let shards = shard_rows(snapshot);
-    let mut response = Assignments {
+    Assignments {
         stream_prefix: group.key.stream_prefix().to_owned(),
         consumer_group: group.key.consumer_group().to_owned(),
         metadata_version: group.metadata_version,
@@ -38,25 +39,13 @@ pub(crate) fn assignments(snapshot: &GroupSnapshot) -> Assignments {
         pending_shards: shards.iter().filter_map(|shard| pending_row(group, shard)).collect(),
         unowned_shards: shards.iter().filter_map(unowned_row).collect(),
         shards,
-        reasons: Vec::new(),
+        problems: problems(Ok(snapshot), lag),
         invariant_violations: group.validate().into_iter().map(violation_row).collect(),
-    };
-    response.reasons = reasons(snapshot, &response);
-    response
+    }
 }
 
 fn per_live_member(group: &Group, shards: fn(&Member) -> ShardSet) -> BTreeMap<String, ShardSet> {
     group.live_members().map(|(id, member)| (id.clone(), shards(member))).collect()
-}
-
-fn waits_for(shard: &ShardRow) -> WaitsFor {
-    match shard.state {
-        ShardState::Draining if shard.holder_member_id != shard.target_member_id => WaitsFor::Holder,
-        ShardState::Held => WaitsFor::Hold,
-        ShardState::Unowned => WaitsFor::Member,
-        ShardState::Paused => WaitsFor::Resume,
-        _ => WaitsFor::Heartbeat,
-    }
 }
 
 fn pending_row(group: &Group, shard: &ShardRow) -> Option<PendingRow> {
@@ -64,20 +53,27 @@ fn pending_row(group: &Group, shard: &ShardRow) -> Option<PendingRow> {
     if group.members.get(target).is_some_and(|member| may_read(member, shard.shard_index)) {
         return None;
     }
-    let waits_for = waits_for(shard);
-    let (held_by, until) = match waits_for {
-        WaitsFor::Holder => (shard.holder_member_id.clone(), shard.until),
-        WaitsFor::Hold => (shard.held_by.clone(), shard.until),
-        WaitsFor::Member | WaitsFor::Heartbeat | WaitsFor::Resume => (None, None),
+    let (held_by, until) = match shard.state {
+        ShardState::Draining if shard.holder_member_id != shard.target_member_id => {
+            (shard.holder_member_id.clone(), shard.until)
+        }
+        ShardState::Held => (shard.held_by.clone(), shard.until),
+        _ => (None, None),
     };
-    Some(PendingRow { shard_index: shard.shard_index, member_id: target.clone(), waits_for, held_by, until })
+    Some(PendingRow {
+        shard_index: shard.shard_index,
+        member_id: target.clone(),
+        state: shard.state,
+        held_by,
+        until,
+    })
 }
 
 fn unowned_row(shard: &ShardRow) -> Option<UnownedRow> {
     shard.holder_member_id.is_none().then(|| UnownedRow {
         shard_index: shard.shard_index,
         target_member_id: shard.target_member_id.clone(),
-        waits_for: waits_for(shard),
+        state: shard.state,
         until: shard.until,
     })
 }
@@ -92,7 +88,7 @@ fn hold_row(group: &Group, hold: &Hold) -> HoldRow {
     }
 }
 
-fn revoke_progress(snapshot: &GroupSnapshot) -> Vec<RevokeRow> {
+pub(super) fn revoke_progress(snapshot: &GroupSnapshot) -> Vec<RevokeRow> {
     let mut rows = Vec::new();
     for (id, member) in snapshot.group.live_members() {
         let mut draining = member.ownership().minus(&snapshot.group.target(id));

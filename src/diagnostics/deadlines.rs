@@ -16,7 +16,7 @@ pub(super) struct Deadlines {
     /// Whether the expiry grace period postpones the next deadline.
     pub(super) is_delayed: bool,
     /// Whether less than a third of the rebalance timeout remains, as in the
-    /// `RscDrainNotProgressing` alert.
+    /// `RscRebalanceStuck` alert.
     pub(super) is_drain_overdue: bool,
     /// Whether a grant has been unconfirmed for a full lease.
     pub(super) is_confirmation_overdue: bool,

@@ -3,11 +3,13 @@
 use rsc_coordinator::GroupSnapshot;
 use rsc_core::Member;
 use rsc_protocol::diagnostics::{GrantRow, MemberRow, Members, RevokingRow};
+use rsc_protocol::lag::GroupLag;
 
-use super::deadlines::{Deadlines, lease_remaining};
+use super::deadlines::lease_remaining;
+use super::problems;
 use super::shard_state::readable;
 
-pub(crate) fn members(snapshot: &GroupSnapshot) -> Members {
+pub(crate) fn members(snapshot: &GroupSnapshot, lag: &GroupLag) -> Members {
     let group = &snapshot.group;
     Members {
         stream_prefix: group.key.stream_prefix().to_owned(),
@@ -18,7 +20,7 @@ pub(crate) fn members(snapshot: &GroupSnapshot) -> Members {
         expiry_suspended_until: snapshot.expiry_suspended_until,
         blocked: snapshot.blocked.as_ref().map(ToString::to_string),
         served_by_other_instance: snapshot.is_served_by_other_instance,
-        warnings: group.warnings.iter().map(|warning| warning.message(group)).collect(),
+        problems: problems(Ok(snapshot), lag),
         members: group.members.iter().map(|(id, member)| member_row(snapshot, id, member)).collect(),
     }
 }
@@ -52,7 +54,6 @@ fn member_row(snapshot: &GroupSnapshot, id: &str, member: &Member) -> MemberRow 
         assigned_shards: assigned,
         target_shards: target,
         current_shards: member.current.clone(),
-        idle: !unconfirmed.is_empty() && Deadlines::of(snapshot, id).is_confirmation_overdue,
         unconfirmed_since: member.unconfirmed.filter(|_| !unconfirmed.is_empty()).map(|grants| grants.since),
         unconfirmed_shards: unconfirmed,
         granted_shards: granted.collect(),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use rsc_coordinator::GroupSnapshot;
 use rsc_core::{Group, Hold, Member};
-use rsc_protocol::diagnostics::{Reason, ShardRow, ShardState};
+use rsc_protocol::diagnostics::{ShardRow, ShardState};
 use rsc_protocol::{ShardSet, Timestamp};
 
 use super::deadlines::{Deadlines, hold_deadline};
@@ -40,24 +40,20 @@ fn classify(
         let owner = owner_id.and_then(|id| group.members.get(id));
         let revoking = owner.and_then(|owner| owner.revoking.get(&shard));
         let hold = holds.get(&shard).filter(|_| owner.is_none());
-        let (state, reason) = match owner {
+        let state = match owner {
             // A shard can return to its owner's target while the owner is still draining it.
-            Some(_) if owner_id != target || revoking.is_some() => {
-                (ShardState::Draining, Some(Reason::Draining))
-            }
-            Some(owner) if may_read(owner, shard) => {
-                (ShardState::Owned, (!owner.current.contains(shard)).then_some(Reason::NotConfirmed))
-            }
-            None if hold.is_some() => (ShardState::Held, Some(Reason::Hold)),
-            None if group.controls.is_seeking(shard) => (ShardState::Paused, Some(Reason::Seek)),
-            None if group.controls.is_paused(shard) => (ShardState::Paused, Some(Reason::Paused)),
-            None if target.is_none() => (ShardState::Unowned, Some(Reason::NoMember)),
-            _ => (ShardState::Pending, Some(Reason::Heartbeat)),
+            Some(_) if owner_id != target || revoking.is_some() => ShardState::Draining,
+            Some(owner) if may_read(owner, shard) => ShardState::Owned,
+            None if hold.is_some() => ShardState::Held,
+            None if group.controls.is_seeking(shard) || group.controls.is_paused(shard) => ShardState::Paused,
+            None if target.is_none() => ShardState::Unowned,
+            _ => ShardState::Pending,
         };
         ShardRow {
             shard_index: shard,
             state,
-            reason,
+            unconfirmed: state == ShardState::Owned
+                && owner.is_some_and(|owner| !owner.current.contains(shard)),
             target_member_id: target.map(str::to_owned),
             holder_member_id: owner_id.map(str::to_owned),
             held_by: hold.map(|hold| hold.member_id.clone()),

@@ -7,6 +7,8 @@ use rsc_core::{
 };
 use rsc_protocol::admin::{GroupState, MemberState};
 use rsc_protocol::diagnostics::ShardState;
+use rsc_protocol::lag::{Backlog, GroupLag};
+use rsc_protocol::problems::{Problem, ProblemKind, Severity};
 use rsc_protocol::{GroupKey, MetadataVersion, RevokingState, Timestamp};
 use serde_json::{Value, json};
 
@@ -77,11 +79,12 @@ fn snapshot(group: &Group) -> GroupSnapshot {
 }
 
 fn assignments(group: &Group) -> Value {
-    serde_json::to_value(super::assignments(&snapshot(group))).unwrap()
+    serde_json::to_value(super::assignments(&snapshot(group), &GroupLag::default())).unwrap()
 }
 
 fn first_member(group: &Group) -> Value {
-    serde_json::to_value(super::members(&snapshot(group))).unwrap()["members"][0].clone()
+    serde_json::to_value(super::members(&snapshot(group), &GroupLag::default())).unwrap()["members"][0]
+        .clone()
 }
 
 #[test]
@@ -101,10 +104,10 @@ fn shard_reassigned_to_draining_member_waits_for_heartbeat() {
     );
     assert_eq!(row["grantedShards"][1], json!({"shardIndex": 1, "metadataVersion": 1, "revoked": true}));
     let view = assignments(&group);
-    assert_eq!(view["pendingShards"], json!([{"shardIndex": 1, "memberId": "a", "waitsFor": "HEARTBEAT"}]));
+    assert_eq!(view["pendingShards"], json!([{"shardIndex": 1, "memberId": "a", "state": "DRAINING"}]));
     assert_eq!(view["unownedShards"], json!([]));
     // The shard is back in the member's target but still draining.
-    assert_eq!([&view["shards"][1]["state"], &view["shards"][1]["reason"]], ["DRAINING"; 2]);
+    assert_eq!(view["shards"][1]["state"], "DRAINING");
     assert!(shard_states(&group, NOW).eq([ShardState::Owned, ShardState::Draining]));
     assert_eq!(
         view["revokeProgress"],
@@ -130,14 +133,14 @@ fn longest_hold_sets_deadline() {
     assert_eq!(
         view["pendingShards"],
         json!([
-            {"shardIndex": 0, "memberId": "a", "waitsFor": "HOLD", "heldBy": "former", "until": until},
+            {"shardIndex": 0, "memberId": "a", "state": "HELD", "heldBy": "former", "until": until},
             // This shard's hold has expired.
-            {"shardIndex": 1, "memberId": "a", "waitsFor": "HEARTBEAT"},
+            {"shardIndex": 1, "memberId": "a", "state": "PENDING"},
         ])
     );
     assert_eq!(
         view["unownedShards"][0],
-        json!({"shardIndex": 0, "targetMemberId": "a", "waitsFor": "HOLD", "until": until})
+        json!({"shardIndex": 0, "targetMemberId": "a", "state": "HELD", "until": until})
     );
     assert_eq!(view["holds"].as_array().unwrap().len(), 4);
 }
@@ -155,21 +158,19 @@ fn handoff_deadline_includes_lease_after_fencing() {
     let view = assignments(&group);
     // Its last heartbeat may come right before it is fenced, and its lease is 1.5 s.
     let until = NOW.plus(61_500);
-    let waits =
-        json!({"shardIndex": 1, "memberId": "b", "waitsFor": "HOLDER", "heldBy": "a", "until": until});
+    let waits = json!({"shardIndex": 1, "memberId": "b", "state": "DRAINING", "heldBy": "a", "until": until});
     assert_eq!(view["pendingShards"], json!([waits]), "{view}");
     assert_eq!(view["unownedShards"], json!([]));
     let drains = json!({"memberId": "a", "shardIndex": 1, "state": null, "inFlight": null, "deadline": NOW.plus(60_000), "until": until});
     assert_eq!(view["revokeProgress"], json!([drains]));
-    assert_eq!(view["reasons"][0]["until"], json!(until));
+    assert_eq!(view["problems"][0]["until"], json!(until));
     assert_eq!(serde_json::to_value(&shard_rows(&snapshot(&group))[1]).unwrap()["until"], json!(until));
 
     // Without heartbeats, the wait ends when the lease expires.
     group.updated_at = NOW.plus(751);
     let view = assignments(&group);
-    let of = |row: &Value| (row["until"].clone(), row["silentSince"].clone());
-    for row in [&view["revokeProgress"][0], &view["reasons"][0]] {
-        assert_eq!(of(row), (json!(NOW.plus(1_500)), json!(NOW)), "{view}");
+    for (row, since) in [(&view["revokeProgress"][0], "silentSince"), (&view["problems"][0], "since")] {
+        assert_eq!([&row["until"], &row[since]], [&json!(NOW.plus(1_500)), &json!(NOW)], "{view}");
     }
     assert_eq!(view["pendingShards"][0]["until"], json!(NOW.plus(1_500)));
 }
@@ -180,7 +181,7 @@ fn remaining_lease_counts_from_read_time() {
     join(&mut group, "a", &[0, 1]);
     let left = |group: &Group, after| {
         let snapshot = GroupSnapshot { read_at: NOW.plus(after), ..snapshot(group) };
-        serde_json::to_value(super::members(&snapshot)).unwrap()["members"][0]["leaseRemainingMs"].clone()
+        serde_json::to_value(super::members(&snapshot, &GroupLag::default())).unwrap()["members"][0]["leaseRemainingMs"].clone()
     };
     assert_eq!([0, 1_000, 2_000].map(|after| left(&group, after)), [1_500, 500, 0]);
     member(&mut group, "a").state = MemberState::Fenced;
@@ -202,10 +203,13 @@ fn grace_period_delays_deadlines() {
             ..snapshot(&group)
         };
         let flat = serde_json::to_value(&shard_rows(&snapshot)[1]).unwrap()["until"].clone();
-        let view = serde_json::to_value(super::assignments(&snapshot)).unwrap();
+        let view = serde_json::to_value(super::assignments(&snapshot, &GroupLag::default())).unwrap();
         let of_shard = view["revokeProgress"][0]["until"].clone();
-        assert_eq!([&flat, &view["pendingShards"][0]["until"], &view["reasons"][0]["until"]], [&of_shard; 3]);
-        (of_shard, view["reasons"][0]["message"].as_str().unwrap().contains("expiry grace period"))
+        assert_eq!(
+            [&flat, &view["pendingShards"][0]["until"], &view["problems"][0]["until"]],
+            [&of_shard; 3]
+        );
+        (of_shard, view["problems"][0]["message"].as_str().unwrap().contains("expiry grace period"))
     };
     // No heartbeats: the lease ends at 1.5 s, but expiry waits for the grace period.
     assert_eq!(seen(1_600, 9_000), (json!(NOW.plus(9_000)), true));
@@ -222,7 +226,7 @@ fn reports_silent_member_in_stable_group() {
     member(&mut group, "a").current.extend([0, 1]);
     let reported = |after| {
         let snapshot = GroupSnapshot { read_at: NOW.plus(after), ..snapshot(&group) };
-        serde_json::to_value(super::assignments(&snapshot)).unwrap()["reasons"].clone()
+        serde_json::to_value(super::assignments(&snapshot, &GroupLag::default())).unwrap()["problems"].clone()
     };
     assert_eq!(reported(750), json!([]));
     let expiry = NOW.plus(1_500);
@@ -230,36 +234,39 @@ fn reports_silent_member_in_stable_group() {
          expire in 1s";
     assert_eq!(
         reported(751),
-        json!([{"reason": "SILENT", "memberId": "a", "shardIndexes": [0, 1], "until": expiry, "silentSince": NOW, "message": message}])
+        json!([{"kind": "MEMBER_SILENT", "severity": "WARNING", "memberId": "a", "shards": ShardSet::from([0, 1]),
+            "until": expiry, "since": NOW, "message": message}])
     );
 }
 
 #[test]
-fn held_shard_without_target_has_both_reasons() {
+fn held_shard_without_target_has_both_problems() {
     let mut group = group();
     group.holds = vec![hold(0, NOW.plus(9))];
     let view = assignments(&group);
     let until = NOW.plus(9);
-    let waits = json!([{"shardIndex": 0, "waitsFor": "HOLD", "until": until}, {"shardIndex": 1, "waitsFor": "MEMBER"}]);
+    let waits =
+        json!([{"shardIndex": 0, "state": "HELD", "until": until}, {"shardIndex": 1, "state": "UNOWNED"}]);
     assert_eq!(view["unownedShards"], waits);
-    let reported = reasons(&group);
+    let reported = problems(&group);
     let reported: Vec<_> = reported.iter().map(|row| (row.0.as_str(), &row.2[..])).collect();
-    assert_eq!(reported, [("HOLD", &[0][..]), ("NO_MEMBER", &[0, 1][..])]);
+    assert_eq!(reported, [("NO_CONSUMER", &[0, 1][..]), ("REBALANCING", &[0][..])]);
 }
 
-/// Returns `(reason, member id, shards, message)` for each reason.
-fn reasons(group: &Group) -> Vec<(String, String, Vec<u64>, String)> {
+/// Returns `(kind, member id, shards, message)` for each problem.
+fn problems(group: &Group) -> Vec<(String, String, Vec<u64>, String)> {
     let view = assignments(group);
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let row = |row: &Value| {
-        let shards = row["shardIndexes"].as_array().unwrap().iter().map(|it| it.as_u64().unwrap()).collect();
-        (text(&row["reason"]), text(&row["memberId"]), shards, text(&row["message"]))
+        let shards =
+            row["shards"].as_array().unwrap().iter().map(|it| it["shardIndex"].as_u64().unwrap()).collect();
+        (text(&row["kind"]), text(&row["memberId"]), shards, text(&row["message"]))
     };
-    view["reasons"].as_array().unwrap().iter().map(row).collect()
+    view["problems"].as_array().unwrap().iter().map(row).collect()
 }
 
 #[test]
-fn draining_reason_includes_in_flight_count_and_deadline() {
+fn draining_problem_includes_in_flight_count_and_deadline() {
     let mut group = group();
     join(&mut group, "a", &[0]);
     join(&mut group, "b", &[1]);
@@ -271,11 +278,11 @@ fn draining_reason_includes_in_flight_count_and_deadline() {
             "member \"a\" has not released shard 1 ({work}); it will be fenced in 1m, and the handoff \
              completes in 1m 2s at the latest"
         );
-        vec![("DRAINING".to_owned(), "a".to_owned(), vec![1], message)]
+        vec![("REBALANCING".to_owned(), "a".to_owned(), vec![1], message)]
     };
-    assert_eq!(reasons(&group), reported("drain progress not reported"));
+    assert_eq!(problems(&group), reported("drain progress not reported"));
     member(&mut group, "a").revoking.insert(1, Revoking { state: RevokingState::Draining, in_flight: 1 });
-    assert_eq!(reasons(&group), reported("1 message in flight"));
+    assert_eq!(problems(&group), reported("1 message in flight"));
 }
 
 #[test]
@@ -285,7 +292,7 @@ fn removed_shard_is_not_described_as_handoff() {
     let a = member(&mut group, "a");
     a.current.extend([0, 1, 5]);
     a.rebalance_deadline_at = Some(NOW.plus(60_000));
-    let reported = reasons(&group);
+    let reported = problems(&group);
     assert_eq!((reported.len(), &reported[0].2[..]), (1, &[5][..]), "{reported:?}");
     assert!(reported[0].3.ends_with("the removal completes in 1m 2s at the latest"), "{reported:?}");
     assert!(!reported[0].3.contains("handoff"), "{reported:?}");
@@ -306,9 +313,9 @@ fn unconfirmed_grant_gets_hint_after_one_lease() {
         live.member_lease_expires_at = at.plus(1_500);
         group.updated_at = at;
         assert_eq!(first_member(group)["unconfirmedSince"], json!(NOW));
-        let row = &assignments(group)["reasons"][0];
+        let row = &assignments(group)["problems"][0];
         assert_eq!(row["message"], "member \"a\" has not confirmed shards 0-1, granted 1s ago");
-        assert_eq!(first_member(group)["idle"] == true, row["hint"].is_string());
+        assert_eq!(row["severity"] == "WARNING", row["hint"].is_string());
         row["hint"].as_str().map(str::to_owned)
     };
     assert_eq!(reported(&mut group, 1_499), None);
@@ -329,14 +336,18 @@ fn slow_drain_gets_hint_in_last_third_unless_member_is_silent() {
             member.lease.member_lease_expires_at = NOW.plus(heartbeat + 15_000);
         }
         member(&mut group, "a").revoking.insert(0, Revoking { state: RevokingState::Draining, in_flight: 1 });
-        super::assignments(&snapshot(&group)).reasons.iter().filter(|row| row.hint.is_some()).count()
+        super::assignments(&snapshot(&group), &GroupLag::default())
+            .problems
+            .iter()
+            .filter(|row| row.hint.is_some())
+            .count()
     };
     assert_eq!([hints(40_000, 40_000), hints(41_000, 41_000)], [0, 2]);
     assert_eq!([hints(43_000, 36_000), hints(43_000, 35_000)], [2, 0]);
 }
 
 #[test]
-fn repeated_fencing_replaces_other_reasons() {
+fn repeated_fencing_replaces_other_problems() {
     let mut group = group();
     join(&mut group, "a", &[0]);
     join(&mut group, "b", &[1]);
@@ -355,10 +366,10 @@ fn repeated_fencing_replaces_other_reasons() {
     };
     group.warnings.push(warning);
     let view = assignments(&group);
-    let rows = view["reasons"].as_array().unwrap();
+    let rows = view["problems"].as_array().unwrap();
     assert_eq!(rows.len(), 1, "{rows:?}");
-    assert_eq!((&rows[0]["reason"], &rows[0]["until"]), (&json!("FENCED_AGAIN"), &Value::Null));
-    let message = rows[0]["message"].as_str().unwrap();
+    assert_eq!((&rows[0]["kind"], &rows[0]["until"]), (&json!("MEMBER_MISBEHAVING"), &Value::Null));
+    let message = ["message", "hint"].map(|field| rows[0][field].as_str().unwrap()).join("; ");
     for part in [
         "shards 0-1; shard 1 is granted to \"b\"",
         "stop its process (instance id \"i-1\")",
@@ -369,16 +380,17 @@ fn repeated_fencing_replaces_other_reasons() {
 }
 
 #[test]
-fn reasons_mention_missing_heartbeats() {
-    let mut group = group();
-    join(&mut group, "a", &[0, 1]);
-    let a = member(&mut group, "a");
-    a.granted.insert(1, Grant { metadata_version: MetadataVersion(1), revoked: false });
-    group.updated_at = NOW.plus(800);
-    let silence = "; its last heartbeat was 0s ago and it will expire in 1s";
-    let reported = reasons(&group);
-    assert_eq!(reported.iter().map(|row| row.0.as_str()).collect::<Vec<_>>(), ["HEARTBEAT", "NOT_CONFIRMED"]);
-    assert!(reported.iter().all(|row| row.3.ends_with(silence)), "{reported:?}");
+fn no_consumer_is_one_problem_whose_severity_follows_the_backlog() {
+    let listed = |lag: &GroupLag| {
+        let problems = super::problems(Ok(&snapshot(&group())), lag);
+        Vec::from_iter(problems.iter().map(|problem| (problem.kind, problem.severity)))
+    };
+    let mut lag = GroupLag::default();
+    assert_eq!(listed(&lag), [(ProblemKind::NoConsumer, Severity::Info)]);
+    lag.total = Some(Backlog { lag: 1, ..Backlog::default() });
+    assert_eq!(listed(&lag), [(ProblemKind::NoConsumer, Severity::Warning)]);
+    lag.problems.push(Problem::new(ProblemKind::NoConsumer, Severity::Error, [0].into(), String::new()));
+    assert_eq!(listed(&lag), [(ProblemKind::NoConsumer, Severity::Error)]);
 }
 
 #[test]
@@ -386,10 +398,10 @@ fn reports_holds_and_pending_grants() {
     let mut group = group();
     join(&mut group, "a", &[0, 1]);
     group.holds = vec![hold(0, NOW.plus(9))];
-    let reported = reasons(&group);
+    let reported = problems(&group);
     assert_eq!(
         reported.iter().map(|row| row.0.as_str()).collect::<Vec<_>>(),
-        ["HOLD", "HEARTBEAT"],
+        ["REBALANCING"; 2],
         "{reported:?}"
     );
     assert_eq!((reported[0].1.as_str(), &reported[0].2[..]), ("former", &[0][..]));
@@ -401,27 +413,27 @@ fn reports_holds_and_pending_grants() {
     a.granted.insert(0, Grant { metadata_version: MetadataVersion(1), revoked: false });
     a.granted.insert(1, Grant { metadata_version: MetadataVersion(1), revoked: false });
     a.current.insert(0);
-    let reported = reasons(&group);
+    let reported = problems(&group);
     assert_eq!(reported.len(), 1, "{reported:?}");
-    assert_eq!((reported[0].0.as_str(), &reported[0].2[..]), ("NOT_CONFIRMED", &[1][..]));
+    assert_eq!((reported[0].0.as_str(), &reported[0].2[..]), ("REBALANCING", &[1][..]));
 }
 
 #[test]
 fn reports_missing_members_and_delayed_grants() {
     let mut group = group();
-    let reported = reasons(&group);
+    let reported = problems(&group);
     assert_eq!(reported.len(), 1, "{reported:?}");
-    assert_eq!((reported[0].0.as_str(), &reported[0].2[..]), ("NO_MEMBER", &[0, 1][..]));
+    assert_eq!((reported[0].0.as_str(), &reported[0].2[..]), ("NO_CONSUMER", &[0, 1][..]));
 
     join(&mut group, "a", &[0, 1]);
     member(&mut group, "a").current.extend([0, 1]);
-    assert_eq!(reasons(&group), []);
+    assert_eq!(problems(&group), []);
     group.grants_from = Some(NOW.plus(1));
-    assert_eq!(reasons(&group)[0].0, "GRANTS_WAIT");
+    assert!(problems(&group)[0].3.contains("grants start in 1s"));
 }
 
 #[test]
-fn every_reconciling_group_has_a_reason() {
+fn every_reconciling_group_has_a_problem() {
     // Sample every seventh ownership combination of two members and two shards.
     let mut checked = 0;
     let mut unstable = 0;
@@ -456,7 +468,7 @@ fn every_reconciling_group_has_a_reason() {
         checked += 1;
         if group.derived_state() == GroupState::Reconciling {
             unstable += 1;
-            assert_ne!(reasons(&group), [], "{:?} {:?}", group.targets, group.members);
+            assert_ne!(problems(&group), [], "{:?} {:?}", group.targets, group.members);
         }
     }
     assert!(checked > 5_000 && unstable > 4_000, "{checked} {unstable}");
@@ -468,12 +480,12 @@ fn distinguishes_leaving_members_from_no_members() {
     join(&mut group, "a", &[]);
     member(&mut group, "a").state = rsc_protocol::admin::MemberState::Leaving;
     group.targets = Default::default();
-    let text = assignments(&group)["reasons"].to_string();
+    let text = assignments(&group)["problems"].to_string();
     assert!(text.contains("every live member is leaving") && !text.contains("no live member"), "{text}");
 }
 
 #[test]
-fn counts_in_flight_messages_per_reason() {
+fn counts_in_flight_messages_per_goal() {
     let mut group = group();
     join(&mut group, "a", &[]);
     // Shard 99 has been removed.
@@ -481,6 +493,7 @@ fn counts_in_flight_messages_per_reason() {
         let revoking = rsc_core::Revoking { state: rsc_protocol::RevokingState::Draining, in_flight };
         member(&mut group, "a").revoking.insert(shard, revoking);
     }
-    let rows = &assignments(&group)["reasons"];
-    assert_eq!([&rows[0]["inFlight"], &rows[1]["inFlight"]], [3, 4]);
+    let reported = problems(&group);
+    let drains: Vec<_> = reported.iter().filter(|row| row.0 == "REBALANCING").collect();
+    assert!(drains[0].3.contains("3 messages in") && drains[1].3.contains("4 messages in"), "{reported:?}");
 }

@@ -7,12 +7,15 @@ use rsc_coordinator::GroupHealth;
 use rsc_protocol::ErrorCode;
 use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::instance::{Health, HealthStatus, StoreHealth, UnhealthyGroup};
-use rsc_protocol::lag::LagList;
+use rsc_protocol::lag::GroupLag;
+use rsc_protocol::problems::{GroupProblems, Problem};
 use rsc_store::StoreError;
 
 use super::error::ApiError;
 use super::state::AppState;
 use crate::auth::Streams;
+use crate::diagnostics::MAX_LISTED_PROBLEMS;
+use crate::telemetry::group_metrics::InstanceState;
 
 const READY_TIMEOUT: Duration = Duration::from_secs(2);
 const GROUPS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -31,15 +34,20 @@ pub(crate) async fn check_ready(state: &AppState) -> Result<(), ApiError> {
     }
 }
 
-pub(crate) async fn is_degraded(state: &Data<AppState>) -> bool {
+/// Checks the instance for its metrics. The groups' problems have metrics of their own.
+pub(crate) async fn instance_state(state: &Data<AppState>) -> InstanceState {
     let shared = state.clone();
-    let check = move |_| async move { check_health(&shared, &Streams::default()).await.status };
-    state.coordinator.in_background(check).await.ok().is_none_or(|status| status == HealthStatus::Degraded)
+    let check = move |_| async move { check(&shared, &Streams::default()).await.1 };
+    state.coordinator.in_background(check).await.unwrap_or(InstanceState::UNKNOWN)
 }
 
 /// Checks the store, its permissions and the groups of `streams`, and reports the most likely root
 /// cause. Must run in the background, because it iterates over all groups in memory.
 pub(crate) async fn check_health(state: &AppState, streams: &Streams) -> Health {
+    check(state, streams).await.0
+}
+
+async fn check(state: &AppState, streams: &Streams) -> (Health, InstanceState) {
     let coordinator = &state.coordinator;
     let allows = |stream: &str| streams.allows(stream);
     let (groups, ready) = tokio::join!(
@@ -77,24 +85,36 @@ pub(crate) async fn check_health(state: &AppState, streams: &Streams) -> Health 
         Err(message) => (None, Vec::new(), Vec::new(), Some(explain(&message))),
     };
     let unreplicated_groups = coordinator.health().unreplicated_groups();
-    let mut flow = coordinator.lag().list(allows, MAX_DEGRADED_GROUPS);
-    flow.groups.retain(|group| group.status.is_degraded());
+    let lag = coordinator.lag().list(allows, MAX_DEGRADED_GROUPS);
+    let degraded_groups: Vec<GroupProblems> = lag.groups.into_iter().filter_map(errors_of).collect();
 
     // Redis errors can name the keys of any stream.
     let redact = |message: String| if streams.is_limited() { REDACTED.to_owned() } else { message };
     // A full Redis does not block existing groups, so it must not hide a problem that does.
     let out_of_memory = access.take_if(|access| access.is_out_of_memory).map(|access| access.message);
 
+    let write_error = coordinator.health().recent_write_error();
+    let instance = InstanceState {
+        is_degraded: !coordinator.is_terminating()
+            && (access.is_some()
+                || write_error.is_some()
+                || group_count.is_none()
+                || unreplicated_groups > 0
+                || ready.is_err()
+                || out_of_memory.is_some()),
+        is_out_of_memory: out_of_memory.is_some(),
+    };
+
     // Causes come before symptoms. An access problem that could not be rechecked may be outdated.
     let problems = [
         access.as_ref().filter(|access| access.is_current).map(|access| redact(access.message.clone())),
-        coordinator.health().recent_write_error().map(redact),
+        write_error.map(redact),
         group_problem,
         replication_problem(unreplicated_groups),
         ready.err().map(|error| explain(error.message())),
         access.map(|access| redact(access.message)),
         out_of_memory.clone(),
-        flow_problem(&flow),
+        degraded_groups.first().and_then(|group| describe_degraded(group, lag.degraded_count)),
     ];
     let (status, reason) = match problems.into_iter().flatten().next() {
         _ if coordinator.is_terminating() => {
@@ -103,7 +123,7 @@ pub(crate) async fn check_health(state: &AppState, streams: &Streams) -> Health 
         Some(problem) => (HealthStatus::Degraded, Some(problem)),
         None => (HealthStatus::Up, None),
     };
-    Health {
+    let health = Health {
         status,
         reason,
         instance_id: state.instance_id.clone(),
@@ -117,10 +137,11 @@ pub(crate) async fn check_health(state: &AppState, streams: &Streams) -> Health 
         },
         group_count,
         unhealthy_groups,
-        degraded_groups: flow.groups,
+        degraded_groups,
         missing,
         unreplicated_groups,
-    }
+    };
+    (health, instance)
 }
 
 fn unhealthy(group: GroupResponse) -> UnhealthyGroup {
@@ -132,12 +153,17 @@ fn unhealthy(group: GroupResponse) -> UnhealthyGroup {
     }
 }
 
-fn flow_problem(flow: &LagList) -> Option<String> {
-    let group = flow.groups.first()?;
-    let problem = group.problems.first()?;
-    let count = flow.degraded_count;
-    let name = format!("{}/{}", group.stream_prefix, group.consumer_group);
-    Some(format!("degraded groups: {count}; {name}: {}; {}", problem.message, problem.hint))
+/// Returns the errors in a group's sample, if it has any.
+fn errors_of(lag: GroupLag) -> Option<GroupProblems> {
+    let GroupLag { stream_prefix, consumer_group, problems, .. } = lag;
+    let problems: Vec<_> = problems.into_iter().filter(Problem::is_error).take(MAX_LISTED_PROBLEMS).collect();
+    (!problems.is_empty()).then_some(GroupProblems { stream_prefix, consumer_group, problems })
+}
+
+fn describe_degraded(first: &GroupProblems, count: usize) -> Option<String> {
+    let problem = first.problems.first()?;
+    let name = format!("{}/{}", first.stream_prefix, first.consumer_group);
+    Some(format!("degraded groups: {count}; {name}: {}", problem.message))
 }
 
 fn replication_problem(unreplicated_groups: usize) -> Option<String> {

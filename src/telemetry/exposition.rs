@@ -67,6 +67,11 @@ impl Labels<'_> {
         Labels { pairs, is_detail: self.is_detail || DETAIL_LABELS.contains(&name), ..*self }
     }
 
+    /// Adds a label whose value is the JSON name of an enum variant.
+    pub(super) fn with_variant(&self, name: &'static str, variant: impl Serialize) -> Self {
+        self.with(name, serde_json::to_value(variant).unwrap_or_default().as_str().unwrap_or_default())
+    }
+
     pub(super) fn set(&self, metric: &'static str, value: impl Into<f64>) {
         let Exposition { families, max_details, details } = self.exposition;
         if self.is_detail {
@@ -91,9 +96,8 @@ impl Labels<'_> {
     ) {
         let values: Vec<T> = values.into_iter().collect();
         for variant in variants {
-            let name = serde_json::to_value(variant).unwrap_or_default();
             let count = values.iter().filter(|value| *value == variant).count();
-            self.with(label, name.as_str().unwrap_or_default()).set(metric, count as f64);
+            self.with_variant(label, variant).set(metric, count as f64);
         }
     }
 }

@@ -9,16 +9,17 @@ use std::time::Duration;
 
 use metrics::gauge;
 use moka::future::Cache;
-use rsc_coordinator::{Coordinator, GroupOverview};
+use rsc_coordinator::{Coordinator, GroupOverview, GroupSnapshot};
 use rsc_core::{Group, HoldCause, Member};
 use rsc_protocol::admin::{GroupState, MemberState};
 use rsc_protocol::diagnostics::ShardState;
-use rsc_protocol::lag::{FlowStatus, GroupLag};
+use rsc_protocol::lag::GroupLag;
+use rsc_protocol::problems::Problem;
 use rsc_protocol::{GroupKey, Timestamp};
 
 use super::exposition::{Exposition, Labels};
 use crate::config::TelemetryConfig;
-use crate::diagnostics::{readable, shard_states};
+use crate::diagnostics::{problems, readable, shard_states};
 
 const CACHE_TTL: Duration = Duration::from_secs(1);
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -49,6 +50,18 @@ const HOLD_CAUSES: [HoldCause; 6] = [
     HoldCause::Other,
 ];
 
+/// The part of the health check that concerns this instance and its Redis, and no single group.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct InstanceState {
+    pub(crate) is_degraded: bool,
+    pub(crate) is_out_of_memory: bool,
+}
+
+impl InstanceState {
+    /// The state if the check does not finish.
+    pub(crate) const UNKNOWN: Self = InstanceState { is_degraded: true, is_out_of_memory: false };
+}
+
 /// Caches the parts of a scrape that query Redis, so that concurrent scrapes share one query.
 pub(crate) struct GroupMetrics {
     /// `telemetry.max-metric-groups`.
@@ -56,25 +69,27 @@ pub(crate) struct GroupMetrics {
     /// `telemetry.max-detail-series`.
     max_details: usize,
     text: Cache<(), Arc<str>>,
-    degraded: Cache<(), bool>,
+    instance: Cache<(), InstanceState>,
 }
 
 impl GroupMetrics {
     pub(crate) fn new(config: &TelemetryConfig) -> Self {
         let text = Cache::builder().max_capacity(1).time_to_live(CACHE_TTL).build();
-        let degraded = Cache::builder().max_capacity(1).time_to_live(CACHE_TTL).build();
+        let instance = Cache::builder().max_capacity(1).time_to_live(CACHE_TTL).build();
         GroupMetrics {
             max_groups: config.max_metric_groups as usize,
             max_details: config.max_detail_series as usize,
             text,
-            degraded,
+            instance,
         }
     }
 
-    /// Sets `rsc_degraded` from a health check. A timeout counts as degraded.
-    pub(crate) async fn update_degraded(&self, is_degraded: impl Future<Output = bool>) {
-        let result = tokio::time::timeout(SCRAPE_TIMEOUT, self.degraded.get_with((), is_degraded)).await;
-        gauge!("rsc_degraded").set(f64::from(result.unwrap_or(true)));
+    /// Sets the gauges of the instance from a health check.
+    pub(crate) async fn update_instance(&self, check: impl Future<Output = InstanceState>) {
+        let result = tokio::time::timeout(SCRAPE_TIMEOUT, self.instance.get_with((), check)).await;
+        let state = result.unwrap_or(InstanceState::UNKNOWN);
+        gauge!("rsc_degraded").set(f64::from(state.is_degraded));
+        gauge!("rsc_redis_out_of_memory").set(f64::from(state.is_out_of_memory));
     }
 
     /// Returns all series in Prometheus text format, or an empty string if Redis cannot be read.
@@ -85,7 +100,7 @@ impl GroupMetrics {
             let record = |overview: GroupOverview| {
                 record_group(&exposition.labels(), &overview, &coordinator.lag().group(&overview.key))
             };
-            let flow = |group: &GroupKey| coordinator.lag().flow(group);
+            let flow = |group: &GroupKey| coordinator.lag().severity(group);
             let omitted = coordinator.queries().overviews(max_groups, flow, record).await;
             let omitted =
                 omitted.inspect_err(|error| tracing::debug!(%error, "failed to read group metrics")).ok()?;
@@ -115,12 +130,13 @@ fn record_retention(labels: &Labels<'_>, coordinator: &Coordinator, limit: usize
 
 fn record_group(labels: &Labels<'_>, overview: &GroupOverview, lag: &GroupLag) {
     let key = &overview.key;
-    let now = overview.now;
     let labels = labels.with("stream", key.stream_prefix()).with("group", key.consumer_group());
-    labels.set("rsc_group_healthy", overview.metadata.is_ok());
+    labels.set("rsc_group_healthy", overview.snapshot.is_ok());
     labels.set("rsc_group_queue_depth", overview.actor.mailbox_depth as f64);
     record_lag(&labels, lag);
-    let Ok(group) = &overview.metadata else { return };
+    record_problems(&labels, &problems(overview.snapshot.as_ref(), lag));
+    let Ok(GroupSnapshot { group, read_at: now, .. }) = &overview.snapshot else { return };
+    let now = *now;
 
     labels.count_by("rsc_group_state", "state", &GROUP_STATES, [group.state]);
     labels.set("rsc_group_epoch", group.group_epoch.0 as f64);
@@ -143,21 +159,22 @@ fn record_group(labels: &Labels<'_>, overview: &GroupOverview, lag: &GroupLag) {
     record_members(&labels, group, now);
 }
 
+fn record_problems(labels: &Labels<'_>, problems: &[Problem]) {
+    labels.set("rsc_group_degraded", problems.iter().any(Problem::is_error));
+    for same in problems.chunk_by(|one, other| (one.severity, one.kind) == (other.severity, other.kind)) {
+        let Problem { kind, severity, .. } = same[0];
+        labels.with_variant("kind", kind).with_variant("severity", severity).set("rsc_group_problem", true);
+    }
+}
+
 fn record_lag(labels: &Labels<'_>, lag: &GroupLag) {
-    if lag.status == FlowStatus::Unknown {
-        return;
-    }
-    labels.set("rsc_group_degraded", lag.status.is_degraded());
-    for kind in lag.problems.chunk_by(|one, other| one.kind == other.kind).map(|same| same[0].kind) {
-        labels.count_by("rsc_group_flow_problem", "kind", &[kind], [kind]);
-    }
     if let Some(age) = lag.sample_age_ms {
         labels.set("rsc_group_lag_sample_age_seconds", age as f64 / 1_000.0);
     }
     // An outdated value would look like a group that keeps up.
-    let Some(total) = lag.total.filter(|_| lag.status != FlowStatus::Stale) else { return };
+    let Some(total) = lag.total.filter(|_| !lag.stale) else { return };
     labels.set("rsc_group_lag", total.lag as f64);
-    labels.set("rsc_group_lag_estimated", total.lag_is_estimate);
+    labels.set("rsc_group_lag_is_at_least", total.lag_is_at_least);
     labels.set("rsc_group_unread", total.unread as f64);
     labels.set("rsc_group_pending", total.pending as f64);
     labels.set("rsc_group_length", total.length as f64);

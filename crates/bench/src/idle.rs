@@ -4,7 +4,8 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use rsc_protocol::lag::{FlowStatus, GroupLag, LagList};
+use rsc_protocol::lag::{GroupLag, LagList};
+use rsc_protocol::problems::Problem;
 
 use crate::Program;
 use crate::deployment::{Deployment, Server};
@@ -91,7 +92,7 @@ async fn wait_until_sampled(port: u16, authorization: &str, groups: usize) -> Re
     loop {
         let list: LagList =
             serde_json::from_slice(connection.get("/coord/v1/monitoring/lag?limit=1", None).await?.body())?;
-        if list.group_count == groups && status(&mut connection, &last).await? == FlowStatus::Ok {
+        if list.group_count == groups && sample(&mut connection, &last).await?.total.is_some() {
             // Groups that were found late get their first sample in the next round.
             tokio::time::sleep(MEASUREMENT_PERIOD / 2).await;
             return Ok(());
@@ -105,7 +106,7 @@ async fn wait_until_degraded(port: u16, authorization: &str, names: &[String]) -
     let mut connection = Connection::open(port, Some(authorization)).await?;
     let started = Instant::now();
     for name in names {
-        while status(&mut connection, name).await? != FlowStatus::Degraded {
+        while !sample(&mut connection, name).await?.problems.iter().any(Problem::is_error) {
             ensure!(started.elapsed() < MAX_STALL_DELAY * 2, "the stall of {name} was not reported");
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -113,8 +114,7 @@ async fn wait_until_degraded(port: u16, authorization: &str, names: &[String]) -
     Ok(())
 }
 
-async fn status(connection: &mut Connection, name: &str) -> Result<FlowStatus> {
+async fn sample(connection: &mut Connection, name: &str) -> Result<GroupLag> {
     let path = format!("/coord/v1/monitoring/streams/{name}/groups/{name}/lag");
-    let lag: GroupLag = serde_json::from_slice(connection.get(&path, None).await?.body())?;
-    Ok(lag.status)
+    Ok(serde_json::from_slice(connection.get(&path, None).await?.body())?)
 }

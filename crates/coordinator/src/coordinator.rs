@@ -17,14 +17,13 @@ use crate::data::retention_holders::HeldRetention;
 use crate::data::{self, DataOperations};
 use crate::groups::GroupAdmin;
 use crate::health::Health;
-use crate::lag::sampler::{Sampler, Samples};
+use crate::lag::sampler::Sampler;
 use crate::query::routing::Routing;
 use crate::query::streams::StreamReader;
 use crate::query::{self, Queries};
-use crate::resize::Resizes;
 use crate::resize::drain::DrainChecker;
-use crate::resize::forecast::Forecaster;
 use crate::resize::watcher::Watches;
+use crate::resize::{Resizes, fence_check};
 use crate::stream::stream_lock::StreamLocks;
 
 /// A handle to the coordinator. Cheap to clone and usable from any thread.
@@ -78,7 +77,6 @@ impl Coordinator {
         let queries = Arc::new(Queries::new(Arc::clone(catalog), Arc::clone(&health)));
         let reader = Arc::new(StreamReader::new(Arc::clone(catalog)));
         let routing = Arc::new(Routing::new(Arc::clone(catalog)));
-        let samples = Arc::new(Samples::default());
         let resizes = Arc::new(Resizes {
             storage: Arc::clone(storage),
             catalog: Arc::clone(catalog),
@@ -88,11 +86,9 @@ impl Coordinator {
             tasks: tasks.clone(),
             health: Arc::clone(&health),
             drains: DrainChecker::new(Arc::clone(storage)),
-            forecaster: Forecaster::new(Arc::clone(storage), Arc::clone(&samples) as _),
-            known_problems: Arc::clone(&samples) as _,
             watches: Watches::default(),
         });
-        let sampler = Arc::new(Sampler::new(Arc::clone(catalog), Arc::clone(&resizes), samples));
+        let sampler = Arc::new(Sampler::new(Arc::clone(catalog)));
         let data = Arc::new(DataOperations {
             storage: Arc::clone(storage),
             catalog: Arc::clone(catalog),
@@ -135,13 +131,15 @@ impl Coordinator {
         coordinator
     }
 
-    /// Starts the health scan, the lag sampler and the worker that applies retention.
+    /// Starts the health scan, the lag sampler, the fence check and the worker that applies retention.
     fn start_background_work(&self) {
         let runtime = self.actors.runtime();
         let queries = Arc::clone(&self.queries);
         let sampler = Arc::clone(&self.sampler);
         spawn_until_shutdown(runtime, move || async move { query::health::scan(&queries).await });
         spawn_until_shutdown(runtime, move || sampler.run());
+        let resizes = Arc::clone(&self.resizes);
+        spawn_until_shutdown(runtime, move || fence_check::run(resizes));
         let data = Arc::clone(&self.data);
         runtime.background.spawn(move || data::worker::run(data));
     }

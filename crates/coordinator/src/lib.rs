@@ -51,7 +51,7 @@ pub use health::Health;
 pub use health::access::AccessProblem;
 pub use lag::sampler::Sampler;
 pub use query::Queries;
-pub use query::group::GroupSnapshot;
+pub use query::group::{GroupSnapshot, ListedGroup};
 pub use query::health::{GroupHealth, GroupOverview};
 pub use query::list::{GroupList, GroupQuery};
 pub use query::lookup::StreamFilter;

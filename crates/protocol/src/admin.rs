@@ -255,19 +255,19 @@ pub struct GroupResponse {
     /// Human-readable description of that error (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
-    /// Warnings about misbehaving consumers, which a `STABLE` group can have too. After a creation or
-    /// deletion, also about messages that stay unread (extension).
+    /// After a creation or deletion: warnings about messages that stay unread (extension).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
     /// The group's own timing, its pauses and its running seek (extension).
     #[serde(default, skip_serializing_if = "Controls::is_empty")]
     pub controls: Controls,
-    /// The latest lag sample, and whether messages flow. Only on monitoring routes (extension).
+    /// The latest lag sample. Only on monitoring routes (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub flow: Option<Box<crate::lag::GroupLag>>,
-    /// The one status to show for the group. Only on monitoring routes (extension).
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub status: Option<GroupStatus>,
+    /// The group's problems, most serious first. A list of groups has the first ten. Only on
+    /// monitoring routes (extension).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub problems: Vec<crate::problems::Problem>,
     /// Only after a deletion with `fromRedis` (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub removal: Option<Box<GroupRemoval>>,
@@ -280,40 +280,6 @@ pub struct GroupResponse {
     /// Whether this is only the plan of a creation or deletion (extension).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub dry_run: bool,
-}
-
-/// Sums up a group's health, message flow, controls and state. The first variant that applies wins.
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum GroupStatus {
-    /// The group rejects heartbeats.
-    Unhealthy,
-    /// A shard has a problem.
-    Degraded,
-    /// The lag sample is too old to judge.
-    Stale,
-    /// A seek is running.
-    Seeking,
-    /// Some or all shards are paused.
-    Paused,
-    /// An unacknowledged message is older than the stall timeout.
-    Behind,
-    /// The default dead-letter stream has messages.
-    DeadLetters,
-    /// A consumer misbehaves.
-    Warning,
-    /// A resize is running.
-    Resizing,
-    /// Shards are moving between members.
-    Rebalancing,
-    /// The group has no members.
-    NoConsumers,
-    /// None of the above.
-    Ok,
-    /// A status introduced by a newer version.
-    #[serde(other)]
-    Other,
 }
 
 /// The removal of a group's Redis consumer group (protocol: "Removing a group from Redis").

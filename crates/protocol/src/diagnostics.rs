@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::admin::{GroupState, MemberState};
+use crate::problems::Problem;
 use crate::{Epoch, MetadataVersion, RevokingState, ShardProgress, ShardSet, Timestamp};
 
-/// A group's shard ownership and the reasons why it is not stable.
+/// A group's shard ownership and its problems.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -61,17 +62,10 @@ pub struct Assignments {
     pub pending_shards: Vec<PendingRow>,
     /// Shards that no live member owns.
     pub unowned_shards: Vec<UnownedRow>,
-    /// Everything the group is waiting for, and warnings about consumers.
-    pub reasons: Vec<ReasonRow>,
+    /// The group's problems, most serious first.
+    pub problems: Vec<Problem>,
     /// Broken metadata invariants. Any entry indicates a bug.
     pub invariant_violations: Vec<ViolationRow>,
-}
-
-impl Assignments {
-    /// Returns the reasons that describe a misbehaving consumer.
-    pub fn warnings(&self) -> impl Iterator<Item = &ReasonRow> {
-        self.reasons.iter().filter(|row| row.reason.is_warning())
-    }
 }
 
 /// The state of one shard.
@@ -83,9 +77,9 @@ pub struct ShardRow {
     pub shard_index: u32,
     /// Its state.
     pub state: ShardState,
-    /// Why the target owner is not known to be reading it. Absent if it is.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub reason: Option<Reason>,
+    /// For `OWNED`: whether the owner has not yet reported owning it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unconfirmed: bool,
     /// The member that should own it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub target_member_id: Option<String>,
@@ -224,23 +218,6 @@ pub struct RevokeRow {
     pub silent_since: Option<Timestamp>,
 }
 
-/// The event that a shard is waiting for.
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum WaitsFor {
-    /// A member joining the group.
-    Member,
-    /// The current owner releasing the shard or expiring.
-    Holder,
-    /// The end of a hold.
-    Hold,
-    /// The target owner's next heartbeat.
-    Heartbeat,
-    /// The end of a pause or a seek.
-    Resume,
-}
-
 /// A shard that its target owner may not read yet.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -250,8 +227,8 @@ pub struct PendingRow {
     pub shard_index: u32,
     /// The target owner.
     pub member_id: String,
-    /// The event that ends the wait.
-    pub waits_for: WaitsFor,
+    /// The shard's state.
+    pub state: ShardState,
     /// The current owner, or the former owner if the shard is on hold.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub held_by: Option<String>,
@@ -270,103 +247,11 @@ pub struct UnownedRow {
     /// The target owner.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub target_member_id: Option<String>,
-    /// The event that ends the wait.
-    pub waits_for: WaitsFor,
+    /// The shard's state.
+    pub state: ShardState,
     /// The latest time at which the wait ends, if known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub until: Option<Timestamp>,
-}
-
-/// One condition that a group is waiting for, or a warning about a consumer.
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct ReasonRow {
-    /// The kind of condition.
-    pub reason: Reason,
-    /// The member concerned.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub member_id: Option<String>,
-    /// The affected shards. Empty for conditions of the whole group.
-    pub shard_indexes: Vec<u32>,
-    /// The latest time at which the condition ends, if known.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub until: Option<Timestamp>,
-    /// The member's last heartbeat, if more than half a lease ago.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub silent_since: Option<Timestamp>,
-    /// When the condition started, if known.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub since: Option<Timestamp>,
-    /// For `DRAINING`: messages in flight, if reported for all of the shards.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub in_flight: Option<u64>,
-    /// Human-readable description. Relative times count from `readAt`.
-    pub message: String,
-    /// Advice, present once the member is so overdue that evicting it is worth considering.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub hint: Option<String>,
-}
-
-impl ReasonRow {
-    /// Returns whether this row concerns the given member.
-    #[must_use]
-    pub fn is_about(&self, member_id: &str) -> bool {
-        self.member_id.as_deref() == Some(member_id)
-    }
-}
-
-/// Why a group or shard is not stable, or needs attention.
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum Reason {
-    /// The metadata cannot be written. No other reason is reported alongside this one.
-    Blocked,
-    /// Redis lost writes and members are being resynchronised.
-    Correction,
-    /// The group was recreated, and grants wait for the previous group's leases to expire.
-    GrantsWait,
-    /// A member must release shards.
-    Draining,
-    /// A former owner may still be reading.
-    Hold,
-    /// Shards will be granted with a member's next heartbeat.
-    Heartbeat,
-    /// A member was granted shards but has not reported owning them.
-    NotConfirmed,
-    /// No member is available to own the shards.
-    NoMember,
-    /// An operator paused the shards.
-    Paused,
-    /// The shards are unassigned while their cursors are moved.
-    Seek,
-    /// A member has sent no heartbeat for half a lease, and no other reason mentions that.
-    Silent,
-    /// A member keeps rejoining and being fenced for reporting shards that it was not granted.
-    FencedAgain,
-    /// A terminated member keeps reporting shards.
-    Zombie,
-    /// Several processes use the same member id.
-    DuplicateId,
-    /// A member reports shards with epoch 0 in every heartbeat.
-    KeepsJoining,
-    /// A member is repeatedly fenced by the rebalance timeout.
-    NeverDrains,
-    /// A reason introduced by a newer version.
-    #[serde(other)]
-    Other,
-}
-
-impl Reason {
-    /// Returns whether this describes a misbehaving consumer, which waiting will not fix.
-    #[must_use]
-    pub fn is_warning(self) -> bool {
-        matches!(
-            self,
-            Self::FencedAgain | Self::Zombie | Self::DuplicateId | Self::KeepsJoining | Self::NeverDrains
-        )
-    }
 }
 
 /// A broken metadata invariant.
@@ -405,9 +290,8 @@ pub struct Members {
     /// Whether another coordinator serves the group, so that deadlines are estimates.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub served_by_other_instance: bool,
-    /// Human-readable warnings about misbehaving consumers.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub warnings: Vec<String>,
+    /// The group's problems, most serious first.
+    pub problems: Vec<Problem>,
     /// The members, ordered by id.
     pub members: Vec<MemberRow>,
 }
@@ -459,9 +343,6 @@ pub struct MemberRow {
     /// Since when it has had unconfirmed grants.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unconfirmed_since: Option<Timestamp>,
-    /// Whether it has left grants unconfirmed for a full lease despite sending heartbeats.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub idle: bool,
     /// Shards that it was granted and has not released.
     pub granted_shards: Vec<GrantRow>,
     /// Shards that it reports as draining.

@@ -27,9 +27,9 @@ pub struct Health {
     pub group_count: Option<usize>,
     /// Groups that reject heartbeats until an operator repairs them.
     pub unhealthy_groups: Vec<UnhealthyGroup>,
-    /// The first 100 groups whose messages do not flow, or whose lag sample is stale.
+    /// The first 100 groups whose lag sample is stale or shows an error, with those problems.
     #[serde(default)]
-    pub degraded_groups: Vec<crate::lag::GroupLag>,
+    pub degraded_groups: Vec<crate::problems::GroupProblems>,
     /// Metadata keys that are in the index but do not exist.
     pub missing: Vec<String>,
     /// Groups on this instance whose grants are withheld until `redis.wait-replicas` replicas have

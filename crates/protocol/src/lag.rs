@@ -1,20 +1,21 @@
-//! Lag samples, message-flow health and shard repair (protocol: "Lag and message flow").
+//! Lag samples and shard repair (protocol: "Lag and message flow").
 
 use serde::{Deserialize, Serialize};
 
+use crate::problems::{Problem, ProblemKind};
 use crate::{ShardSet, Timestamp};
 
-/// The latest sample of a group's backlog, and what keeps its messages from flowing.
+/// The latest sample of a group's backlog.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct GroupLag {
     /// The stream prefix.
     pub stream_prefix: String,
     /// The consumer group.
     pub consumer_group: String,
-    /// Whether messages flow.
-    pub status: FlowStatus,
+    /// Whether the sample is too old to judge the group.
+    pub stale: bool,
     /// Milliseconds since the sample was taken; `null` if there is none.
     pub sample_age_ms: Option<u64>,
     /// Redis time of the sample; `null` if there is none or no shard exists.
@@ -45,8 +46,10 @@ pub struct GroupLag {
     /// Milliseconds for which samples have shown such shards, or 0.
     #[serde(default)]
     pub waiting_ms: u64,
-    /// Why the status is `DEGRADED` or `STALE`. A summary has only the first ten.
-    pub problems: Vec<FlowProblem>,
+    /// The group's problems, most serious first. A list of groups has the first ten. Absent if there
+    /// are none, and in the `flow` of a group summary.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub problems: Vec<Problem>,
     /// The assigned shards, in index order. Absent in a summary.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shards: Vec<ShardLag>,
@@ -60,32 +63,6 @@ pub struct Rate(pub f64);
 // JSON has no NaN, and a rate is never computed over an empty period.
 impl Eq for Rate {}
 
-/// Whether a group's messages flow.
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum FlowStatus {
-    /// At least one shard has a problem.
-    Degraded,
-    /// The sample is too old to judge.
-    Stale,
-    /// No shard is stuck, but an unacknowledged message is older than the stall timeout.
-    Behind,
-    /// Consumers keep up.
-    Ok,
-    /// The group has not been sampled yet, or sampling is disabled.
-    #[serde(other)]
-    Unknown,
-}
-
-impl FlowStatus {
-    /// Returns whether the group needs attention: it is `DEGRADED` or `STALE`.
-    #[must_use]
-    pub fn is_degraded(self) -> bool {
-        matches!(self, Self::Degraded | Self::Stale)
-    }
-}
-
 /// The messages that a group has not finished, in one shard or in all of them.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -93,8 +70,8 @@ impl FlowStatus {
 pub struct Backlog {
     /// Messages not yet acknowledged: `unread` plus `pending`.
     pub lag: u64,
-    /// Whether `unread`, and therefore `lag`, is an estimate.
-    pub lag_is_estimate: bool,
+    /// Whether `unread`, and therefore `lag`, is only a lower bound.
+    pub lag_is_at_least: bool,
     /// Messages not yet delivered to the group.
     #[serde(default)]
     pub unread: u64,
@@ -119,7 +96,7 @@ impl Backlog {
         let empty = Backlog { entries_added: Some(0), memory_bytes: Some(0), ..Backlog::default() };
         shards.into_iter().fold(empty, |sum, shard| Backlog {
             lag: sum.lag.saturating_add(shard.lag),
-            lag_is_estimate: sum.lag_is_estimate || shard.lag_is_estimate,
+            lag_is_at_least: sum.lag_is_at_least || shard.lag_is_at_least,
             unread: sum.unread.saturating_add(shard.unread),
             memory_bytes: sum.memory_bytes.zip(shard.memory_bytes).map(|(a, b)| a.saturating_add(b)),
             pending: sum.pending.saturating_add(shard.pending),
@@ -129,11 +106,11 @@ impl Backlog {
         })
     }
 
-    /// Formats the lag as `3 unprocessed messages` or `about 900 unprocessed messages`.
+    /// Formats the lag as `3 unprocessed messages` or `at least 1000 unprocessed messages`.
     #[must_use]
     pub fn describe(&self) -> String {
-        let about = if self.lag_is_estimate { "about " } else { "" };
-        format!("{about}{}", crate::pluralize(self.lag, "unprocessed message"))
+        let at_least = if self.lag_is_at_least { "at least " } else { "" };
+        format!("{at_least}{}", crate::pluralize(self.lag, "unprocessed message"))
     }
 }
 
@@ -155,57 +132,8 @@ pub struct ShardLag {
     /// Whether its oldest message waits until the group has finished those from before a resize.
     #[serde(default)]
     pub waiting: bool,
-    /// Its most serious problem, if any.
-    pub problem: Option<FlowProblemKind>,
-}
-
-/// A reason why messages do not flow.
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct FlowProblem {
-    /// The kind of problem.
-    pub kind: FlowProblemKind,
-    /// The affected shards. Empty for `SAMPLE_STALE`.
-    pub shards: ShardSet,
-    /// The member that owns them, if any.
-    pub member_id: Option<String>,
-    /// Human-readable description.
-    pub message: String,
-    /// The remedy.
-    pub hint: String,
-}
-
-/// The kinds of [`FlowProblem`], most serious first.
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum FlowProblemKind {
-    /// The shards could not be sampled recently.
-    SampleStale,
-    /// The shard's key is not a stream.
-    WrongType,
-    /// The shard's key does not exist.
-    KeyMissing,
-    /// The Redis consumer group does not exist on the shard.
-    GroupMissing,
-    /// Messages were removed from the shard before they were acknowledged.
-    Trimmed,
-    /// A seek has run for longer than the rebalance timeout plus the stall timeout.
-    SeekStalled,
-    /// A consumer group is not draining a shard that is being removed.
-    ScaleInStalled,
-    /// A removed shard has messages that no member will read.
-    Stranded,
-    /// The shard has a backlog and no owner.
-    NoConsumer,
-    /// The shard has a backlog and its owner acknowledges nothing, or its pause blocks other shards.
-    Stalled,
-    /// One message stays pending while later ones are acknowledged.
-    MessageStuck,
-    /// A kind introduced by a newer version.
-    #[serde(other)]
-    Other,
+    /// The kind of its first problem with the severity `ERROR`, if any.
+    pub problem: Option<ProblemKind>,
 }
 
 /// Response of `GET /monitoring/lag`.
@@ -215,12 +143,12 @@ pub enum FlowProblemKind {
 pub struct LagList {
     /// Number of matching groups, including those beyond the limit.
     pub group_count: usize,
-    /// How many of them are `DEGRADED` or `STALE`.
+    /// How many of them have a sample that is stale or shows an error.
     pub degraded_count: usize,
     /// The sum of their dead letters.
     #[serde(default)]
     pub dead_letters: u64,
-    /// Summaries, ordered by status, then by descending dead letters, then by descending lag.
+    /// Summaries: degraded groups, those that are behind, then by descending dead letters and lag.
     pub groups: Vec<GroupLag>,
 }
 

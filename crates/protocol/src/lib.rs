@@ -25,6 +25,7 @@ pub mod names;
 mod openapi;
 pub mod ordering;
 pub mod pending;
+pub mod problems;
 pub mod resize;
 pub mod routing;
 mod shard_set;

@@ -107,9 +107,9 @@ pub struct ShardOffsets {
     pub pending: Option<u64>,
     /// Messages that this group has not acknowledged: `undelivered` plus `pending`.
     pub lag: Option<u64>,
-    /// Whether `undelivered`, and therefore `lag`, is an estimate.
+    /// Whether `undelivered`, and therefore `lag`, is only a lower bound.
     #[serde(default)]
-    pub lag_is_estimate: bool,
+    pub lag_is_at_least: bool,
     /// Messages after this group's cursor.
     pub undelivered: Option<u64>,
     /// Total messages delivered to this group as reported by Redis. Approximate.
@@ -133,7 +133,7 @@ pub struct GroupOffsets {
     pub cursor: EntryId,
     /// Messages delivered and not acknowledged, including deleted ones.
     pub pending: u64,
-    /// Messages not yet acknowledged, possibly an estimate. `null` if the key has too many groups.
+    /// Messages not yet acknowledged, or a lower bound. `null` if the key has too many groups.
     pub lag: Option<u64>,
     /// Number of consumers registered in the group.
     pub consumers: u64,

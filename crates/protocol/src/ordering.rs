@@ -151,8 +151,8 @@ pub struct BlockingShard {
     pub paused: bool,
     /// Undelivered and pending messages from before the resize.
     pub remaining: u64,
-    /// Whether `remaining` is an estimate.
-    pub remaining_is_estimate: bool,
+    /// Whether `remaining` is only a lower bound.
+    pub remaining_is_at_least: bool,
 }
 
 /// Body of `POST /streams/{p}/groups/{g}/give-up-order`. Unknown fields are rejected.

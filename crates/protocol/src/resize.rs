@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::heartbeat::ShardRef;
+use crate::pluralize;
 use crate::time::Timestamp;
-use crate::{ShardSet, pluralize};
 
 /// The migration ID returned when the stream already has the requested count.
 pub const NOOP: &str = "noop";
@@ -195,9 +195,6 @@ pub struct MigrationResponse {
     /// Whether a rollback is still possible (extension).
     #[serde(default = "yes")]
     pub can_be_rolled_back: bool,
-    /// Consumer groups without readers that would block a rollback (extension).
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub rollback_blocked_by: Vec<UnreadGroup>,
     /// Warnings about messages that stay unread, in the response to a rollback (extension).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
@@ -223,24 +220,6 @@ pub struct RollbackNote {
     pub reason: String,
     /// Time of the request.
     pub requested_at: Timestamp,
-}
-
-/// A consumer group that has a backlog in shards being removed and no coordinated member to read
-/// it.
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct UnreadGroup {
-    /// The Redis consumer group.
-    pub consumer_group: String,
-    /// Whether the coordinator manages the group. An unmanaged group may have its own readers.
-    pub coordinated: bool,
-    /// The shards with a backlog.
-    pub shards: Vec<ShardRef>,
-    /// Number of undelivered or unacknowledged messages.
-    pub messages: u64,
-    /// Whether `messages` is a lower bound.
-    pub messages_is_at_least: bool,
 }
 
 /// The drain status of a removed shard.
@@ -288,13 +267,6 @@ pub struct DrainWait {
     pub pending_is_at_most: bool,
     /// Pending entries whose message was deleted. They do not block the drain.
     pub pending_deleted: u64,
-    /// When the drain stalled. Set while the lag sampler reports `SCALE_IN_STALLED` for this shard
-    /// and consumer group (extension).
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub stalled_since: Option<Timestamp>,
-    /// Whether the group has paused the shard, so that it drains only after a resume (extension).
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub paused: bool,
 }
 
 /// Response of `GET …/migrations`.
@@ -327,9 +299,6 @@ pub struct ScaleResponse {
     /// drain (extension).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
-    /// The groups that will wait after the resize. `warnings` has the same as text (extension).
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub waiting_groups: Vec<WaitingGroup>,
 }
 
 /// Response of a scale request with `dryRun`.
@@ -362,79 +331,16 @@ pub struct ScalePlan {
     pub producer_cache_wait_ms: u64,
     /// Assignment changes per group.
     pub groups: Vec<GroupPlan>,
-    /// Consumer groups without readers that would block the migration (extension).
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub blocked_by: Vec<UnreadGroup>,
     /// Reasons why the request would be rejected now, if any.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub refusals: Vec<String>,
-    /// Warnings about key order, and about messages that an unmanaged consumer group would miss
-    /// (extension).
+    /// Warnings about key order, and about messages that a consumer group would miss or has yet to
+    /// finish (extension).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
-    /// The groups that will wait after the resize. `warnings` has the same as text (extension).
+    /// The current problems of the stream's groups, which can delay the resize (extension).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub waiting_groups: Vec<WaitingGroup>,
-}
-
-/// A group that will not finish its older messages promptly (protocol: "Waiting groups").
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct WaitingGroup {
-    /// The group.
-    pub consumer_group: String,
-    /// The extent of the wait.
-    pub scope: WaitScope,
-    /// The shards that have them, with one row per reason.
-    pub causes: Vec<WaitingShards>,
-}
-
-/// Shards whose messages a group will not finish promptly, for the same reason.
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct WaitingShards {
-    /// Why the messages remain.
-    pub reason: WaitReason,
-    /// The shards.
-    pub shards: ShardSet,
-    /// Their undelivered and pending messages. A large count can be an estimate.
-    pub messages: u64,
-}
-
-/// Why a group will not finish a shard's messages promptly.
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum WaitReason {
-    /// A seek is moving the shard's cursor.
-    Seeking,
-    /// The shard is paused.
-    Paused,
-    /// The group has no active member.
-    NoConsumer,
-    /// A message stays pending while later ones are acknowledged.
-    MessageStuck,
-    /// The shard's owner acknowledges nothing.
-    Stalled,
-    /// The messages are many or old. Unknown reasons are also read as this one.
-    #[serde(other)]
-    Backlog,
-}
-
-/// The extent of the wait until a group has finished its messages from before a resize.
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum WaitScope {
-    /// The newer messages of the same keys.
-    BlockedKeys,
-    /// All newer messages if the older ones have more keys than can be held, or else as `BLOCKED_KEYS`.
-    GroupIfManyKeys,
-    /// All newer messages. Unknown scopes are also read as this one.
-    #[serde(other)]
-    Group,
+    pub group_problems: Vec<crate::problems::GroupProblems>,
 }
 
 /// The effect of a resize on one group's assignment.

@@ -24,7 +24,8 @@ spec:
         serverAddress: http://prometheus-operated.monitoring:9090
         # Every coordinator exports the same group, so take the maximum rather than the sum.
         query: max(rsc_group_lag{stream="orders", group="billing"})
-        # Unacknowledged messages per consumer.
+        # Unacknowledged messages per consumer. Keep it at most 1000: a longer backlog can be reported
+        # as at least 1000 per shard.
         threshold: "1000"
         # A stale sample has no series. Treat that as an error rather than as no lag.
         ignoreNullValues: "false"

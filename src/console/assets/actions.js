@@ -6,8 +6,7 @@ import { count, duration, plural, ranges, shards } from "./format.js";
 import { checkField, Dialog, field, textField } from "./dialog.js";
 import { chip } from "./map.js";
 import { migrationTitle } from "./model.js";
-
-const REMOVAL_NOTE = "Removing it gives up its position and backlog on every shard, not only the removed ones.";
+import { problemLine } from "./problems.js";
 
 const REQUESTER_KEY = "rsc-requested-by";
 const MAX_MEMBERS = 20;
@@ -171,32 +170,10 @@ export function showWarnings(texts) {
   dialog.element.querySelector(".cancel").textContent = "Close";
 }
 
-/** Renders the consumer groups that would block a resize. */
-function blockers(rows) {
-  if (!rows?.length) return null;
-  return h(
-    "div",
-    { class: "error" },
-    rows.map((row) => {
-      const backlog = `${row.messagesIsAtLeast ? "at least " : ""}${plural(row.messages, "message")} left in ${shards(row.shards.map((item) => item.shardIndex))}`;
-      return h(
-        "p",
-        {},
-        row.coordinated
-          ? [
-              "The resize would stall: ",
-              isolated(row.consumerGroup),
-              ` has no consumers and ${backlog}. Start a consumer, or delete the group and remove it from Redis. `,
-              REMOVAL_NOTE,
-            ]
-          : [
-              "The resize would wait for the unmanaged group ",
-              isolated(row.consumerGroup),
-              ` to read the ${backlog}. If it has no consumers, remove it with rsc delete --from-redis. `,
-              REMOVAL_NOTE,
-            ],
-      );
-    }),
+/** Renders the problems of the groups that a resize affects. */
+function groupProblems({ groupProblems = [] }) {
+  return groupProblems.map(({ consumerGroup, problems }) =>
+    problems.map((problem) => problemLine(problem, [isolated(consumerGroup), ": "])),
   );
 }
 
@@ -260,8 +237,8 @@ function showPlan(result, tags) {
     same
       ? h("p", { class: "error" }, "The stream already has this many shards.")
       : [
-          blockers(result.blockedBy),
           warnings(result),
+          groupProblems(result),
           h(
             "dl",
             { class: "pairs" },
@@ -317,7 +294,6 @@ export function rollBack({ group, migration, session, onDone }) {
         h("span", { class: "name" }, migration.reshardingId),
         ` (${migrationTitle(migration)}). Rollback is possible until a shard key is deleted or the resize completes.`,
       ),
-      blockers(migration.rollbackBlockedBy),
       audit.fields,
       plan.element,
     ],
@@ -473,7 +449,7 @@ export function removeGroup({ group, liveMembers, backlog, session, onDone }) {
         ? h(
             "p",
             { class: "error" },
-            `The group leaves ${backlog.lagIsEstimate ? "about " : ""}${plural(backlog.lag, "unprocessed message")}.`,
+            `The group leaves ${backlog.lagIsAtLeast ? "at least " : ""}${plural(backlog.lag, "unprocessed message")}.`,
           )
         : null,
       name.element,

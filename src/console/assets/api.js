@@ -127,11 +127,12 @@ export function get(endpoint, options) {
 }
 
 /** Fetches all pages of a list and concatenates their arrays. */
-export async function getAll(endpoint, options) {
+export async function getAll(endpoint, options, query = {}) {
   const all = {};
+  const parameters = new URLSearchParams({ limit: PAGE_SIZE, ...query });
   let after = "";
   for (;;) {
-    const { next, ...page } = await get(`${endpoint}?limit=${PAGE_SIZE}${after}`, options);
+    const { next, ...page } = await get(`${endpoint}?${parameters}${after}`, options);
     for (const [name, value] of Object.entries(page)) {
       all[name] = Array.isArray(value) ? (all[name] ?? []).concat(value) : value;
     }

@@ -91,7 +91,7 @@ export class Charts {
 
   /** Adds a point for each new sample, and a gap while there is no current one. */
   update(flow) {
-    const total = flow.status === "STALE" ? null : flow.total;
+    const total = flow.stale ? null : flow.total;
     const { previous } = this;
     if (total && previous?.total && flow.sampledAt === previous.sampledAt) return;
     const at = performance.now() - (total ? flow.sampleAgeMs : 0);

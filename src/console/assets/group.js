@@ -7,7 +7,7 @@ import { ago, amount, count, duration, millis, plural, rate, tick } from "./form
 import { groupModel, MemberTags } from "./model.js";
 import { ShardMap } from "./map.js";
 import { leaseSummary, Members } from "./members.js";
-import { Reasons } from "./reasons.js";
+import { Problems } from "./problems.js";
 import { History } from "./history.js";
 import { Migrations } from "./migrations.js";
 import { OrderWait, giveUpOrder } from "./ordering.js";
@@ -45,7 +45,9 @@ export class GroupPage {
     this.errorBox = h("div", { role: "alert" });
     this.messages = new Messages(this.group);
     this.map = new ShardMap(this.tags, { onOpen: (shard) => this.messages.open(shard) });
-    this.reasons = new Reasons(this.tags, { onRepair: write ? () => actions.repair(this.context()) : null });
+    this.problems = new Problems(this.tags, {
+      onRepair: write ? () => actions.repair(this.context()) : null,
+    });
     this.orderWait = new OrderWait(this.tags, {
       onGiveUp: write ? (epoch) => giveUpOrder(this.context(), epoch) : null,
     });
@@ -125,7 +127,7 @@ export class GroupPage {
         "div",
         { class: "watch" },
         panel("Shards", this.map.element, null, { class: "panel shards" }),
-        panel("Status", [this.reasons.element, this.orderWait.element], null, { class: "panel why" }),
+        panel("Status", [this.problems.element, this.orderWait.element], null, { class: "panel why" }),
       ),
       panel("Blocked and busy keys", this.pending.element),
       h(
@@ -247,17 +249,12 @@ export class GroupPage {
     this.body.hidden = false;
     this.showHead(actor, assignments);
     this.map.update(this.model);
-    this.reasons.update(
-      assignments,
-      this.model,
-      summary.activeMigration && !this.model.isBlocked ? this.migrations.stalled : [],
-      flow.problems,
-    );
+    this.problems.update(assignments);
     this.orderWait.update(ordering);
     this.pending.refresh({ signal });
     this.charts.update(flow);
     this.shardTable.update(flow);
-    this.members.update(this.model, { reasons: assignments.reasons });
+    this.members.update(this.model, assignments);
     replace(this.memberNote, leaseSummary(this.model));
     this.members.tick();
     const more = Promise.all([
@@ -330,7 +327,7 @@ export class GroupPage {
   tick() {
     if (!this.model) return;
     this.members.tick();
-    this.reasons.tick();
+    this.problems.tick();
     tick(this.head);
     tick(this.details);
     tick(this.memberNote);
@@ -406,7 +403,7 @@ function headOf({
   groupEpoch,
   assignmentEpoch,
   updatedAt,
-  metadataCorrection,
+  problems,
   grantedAssignments,
 }) {
   return {
@@ -416,7 +413,7 @@ function headOf({
     groupEpoch,
     assignmentEpoch,
     updatedAt,
-    metadataSyncInProgress: Boolean(metadataCorrection),
+    problems,
     liveMembers: Object.keys(grantedAssignments).length,
   };
 }

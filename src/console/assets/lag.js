@@ -1,22 +1,22 @@
-// Renders lag samples: status, problems and the sortable shard table.
+// Renders lag samples and the sortable shard table.
 
 import { h, badge, button, replace, table } from "./dom.js";
 import { ago, amount, count, duration, plural, rate } from "./format.js";
 import { namedChip } from "./map.js";
-import { lagText, PROBLEMS } from "./model.js";
+import { lagText, problemLabel } from "./model.js";
 
 const PAGE_SIZE = 25;
 
 export function lagOf(backlog) {
   return backlog
-    ? h("span", { class: "number", title: backlog.lagIsEstimate ? "estimate" : null }, lagText(backlog))
+    ? h("span", { class: "number", title: backlog.lagIsAtLeast ? "at least" : null }, lagText(backlog))
     : amount(null);
 }
 
 /** Renders the lag, and its parts if there is any. */
 export function lagWithParts(backlog) {
   if (!backlog?.lag) return lagOf(backlog);
-  const parts = `(${count(backlog.unread)}\u{a0}unread, ${count(backlog.pending)}\u{a0}pending)`;
+  const parts = `(${backlog.lagIsAtLeast ? "≥\u{a0}" : ""}${count(backlog.unread)}\u{a0}unread, ${count(backlog.pending)}\u{a0}pending)`;
   return [lagOf(backlog), " ", h("small", {}, parts)];
 }
 
@@ -39,10 +39,6 @@ export function oldestOf(backlog) {
 /** Renders the age of the sample. It keeps counting if the coordinator stops responding. */
 export function sampleAge(flow, receivedAt) {
   return flow?.total ? ago(receivedAt - flow.sampleAgeMs) : amount(null, { reason: "not sampled yet" });
-}
-
-export function needsRepair({ kind }) {
-  return kind === "KEY_MISSING" || kind === "GROUP_MISSING";
 }
 
 /** Sort values by column name. Unknown values sort as the lowest. */
@@ -111,14 +107,14 @@ export class ShardTable {
           [
             String(shardIndex),
             " ",
-            problem ? badge(PROBLEMS[problem] ?? problem, "bad") : null,
+            problem ? badge(problemLabel(problem), "bad") : null,
             paused ? badge("paused", "off") : null,
             waiting ? badge("waiting", "busy") : null,
             hot ? badge("hot", "busy") : null,
           ],
           owner === null ? h("span", { class: "muted" }, "none") : namedChip(this.tags, owner),
           lagOf(backlog),
-          amount(backlog?.unread),
+          amount(backlog?.unread, { atLeast: backlog?.lagIsAtLeast }),
           amount(backlog?.pending),
           amount(backlog?.length),
           oldestOf(backlog),

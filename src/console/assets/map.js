@@ -1,7 +1,7 @@
 // The shard map: one element per shard, or a single canvas for large groups.
 
 import { h, button, isolated, setText, setAttribute, replace } from "./dom.js";
-import { CAUSES, COLOURS, lagText, PROBLEMS, REASONS, STATES } from "./model.js";
+import { CAUSES, COLOURS, lagText, problemLabel, STATES } from "./model.js";
 import { amount, count, countdown, duration } from "./format.js";
 import { storeNow } from "./clock.js";
 
@@ -109,7 +109,7 @@ export class ShardMap {
     const from = memberId === null ? null : this.tags.of(memberId);
     const moves = shard.state === "DRAINING" && shard.target !== null && shard.target !== shard.holder;
     const to = moves ? this.tags.of(shard.target) : null;
-    const key = `${shard.state}|${from?.text}|${to?.text}|${shard.reason}`;
+    const key = `${shard.state}|${from?.text}|${to?.text}|${shard.isUnconfirmed}`;
     setText(cell.index, String(shard.index));
     setText(cell.tag, from === null ? "–" : to ? `${from.text}→${to.text}` : from.text);
     setText(cell.note, note(shard));
@@ -121,7 +121,7 @@ export class ShardMap {
     const changed = cell.shown !== "";
     cell.shown = key;
     setAttribute(element, "data-state", shard.state);
-    setAttribute(element, "data-unconfirmed", shard.reason === "NOT_CONFIRMED" ? "" : null);
+    setAttribute(element, "data-unconfirmed", shard.isUnconfirmed ? "" : null);
     setAttribute(element, "data-colour", from ? from.colour : null);
     setAttribute(element, "data-to", to ? to.colour : null);
     if (changed) {
@@ -302,7 +302,7 @@ export class ShardMap {
               row("Free in at most", countdown(shard.until, "any moment")),
             ]
           : null,
-        shard.reason === "PAUSED"
+        shard.state === "PAUSED" && shard.problem?.kind !== "SEEKING"
           ? row(
               "Resumes",
               shard.until === null ? "on request" : ["in ", countdown(shard.until, "any moment")],
@@ -326,7 +326,7 @@ export class ShardMap {
               row("Free in", countdown(shard.until, "any moment")),
             ]
           : null,
-        shard.reason ? row("Reason", REASONS[shard.reason] || shard.reason) : null,
+        shard.problem ? row("Problem", shard.problem.message) : null,
       ),
     );
   }
@@ -349,7 +349,7 @@ function note(shard) {
   if (shard.state === "HELD")
     return shard.until === null ? "shard hold" : `shard hold ${duration(shard.until - storeNow())}`;
   if (shard.state === "OWNED" && shard.isRemoved) return shard.isReplayed ? "replaying" : "being removed";
-  return PROBLEMS[shard.sample?.problem] ?? REASONS[shard.reason] ?? "";
+  return shard.problem ? problemLabel(shard.problem.kind) : "";
 }
 
 function flowMark({ sample }) {

@@ -37,11 +37,11 @@ export class Members {
     this.element = h("div", {}, this.body, this.pager);
   }
 
-  update(model, { reasons }) {
+  update(model, { problems }) {
     this.reportedShards = new Map(
-      reasons
-        .filter((row) => row.reason === "ZOMBIE" || row.reason === "FENCED_AGAIN")
-        .map((row) => [row.memberId, row.shardIndexes]),
+      problems
+        .filter((row) => row.kind === "MEMBER_MISBEHAVING")
+        .map((row) => [row.memberId, row.shards.map((shard) => shard.shardIndex)]),
     );
     this.model = model;
     this.show();

@@ -1,10 +1,11 @@
 // The progress of resizes and the backlog of each removed shard.
 
 import { h, badge, button, replace, table } from "./dom.js";
-import { get, monitoringPath, path } from "./api.js";
-import { ago, amount, count, countdown, millis, ranges, shards, time, timeText } from "./format.js";
+import { get, getAll, monitoringPath } from "./api.js";
+import { ago, amount, count, countdown, millis, ranges, time } from "./format.js";
 import { namedChip } from "./map.js";
 import { migrationState, migrationTitle } from "./model.js";
+import { problemLine } from "./problems.js";
 
 const MAX_ROWS = 50;
 const STEPS = ["PREPARING", "ACTIVE", "DRAINING", "DEPRECATED"];
@@ -27,19 +28,18 @@ function describeWait(wait) {
 
 export class Migrations {
   constructor(group, tags, { canWrite, onRollback, onRemoveGroup }) {
-    Object.assign(this, { group, tags, canWrite, onRollback, onRemoveGroup, stalled: [] });
+    Object.assign(this, { group, tags, canWrite, onRollback, onRemoveGroup });
     this.element = h("div", { class: "migrations" }, h("p", { class: "placeholder" }, "Loading…"));
   }
 
   async refresh(options) {
     const found = await get(monitoringPath(this.group, "migrations"), options);
-    const unowned = await this.unownedInOtherGroups(found, options);
     const running = found.migrations.find((row) => row.reshardingId === found.activeReshardingId);
-    this.stalled = this.describeStalls(running?.drain ?? []);
-    const renderKey = JSON.stringify([found, [...unowned]]);
+    const awaited = running ? await this.readAwaitedGroups(running, options) : [];
+    const renderKey = JSON.stringify([found, awaited]);
     if (renderKey === this.renderKey) return;
     this.renderKey = renderKey;
-    this.unowned = unowned;
+    this.awaited = awaited;
     const rows = [...found.migrations].reverse();
     replace(
       this.element,
@@ -49,32 +49,18 @@ export class Migrations {
     );
   }
 
-  /**
-   * Finds removed shards that have no owner in other groups, as "index group" strings.
-   * Only a group's own migration status names its owners.
-   */
-  async unownedInOtherGroups({ migrations, activeReshardingId: id }, options) {
-    const running = (found) => found.migrations.find((row) => row.reshardingId === id)?.drain ?? [];
-    const waits = id ? running({ migrations }).flatMap((row) => row.waitsFor) : [];
-    const others = new Set(
-      waits
-        .filter((wait) => wait.coordinated && wait.consumerGroup !== this.group.name)
-        .map((wait) => wait.consumerGroup),
-    );
-    const unowned = await Promise.all(
-      [...others].map(async (name) => {
-        try {
-          const rows = running(await get(monitoringPath({ ...this.group, name }, "migrations"), options));
-          return rows
-            .filter((row) => row.owner === null && !row.nextOwner)
-            .map((row) => `${row.shardIndex} ${name}`);
-        } catch (error) {
-          if (options?.signal?.aborted) throw error;
-          return []; // It may have been deleted.
-        }
-      }),
-    );
-    return new Set(unowned.flat());
+  /** Returns the problems of the other groups whose backlog the migration is waiting for. */
+  async readAwaitedGroups({ drain }, options) {
+    const names = new Set(drain.flatMap((row) => row.waitsFor).map((wait) => wait.consumerGroup));
+    names.delete(this.group.name);
+    if (!names.size) return [];
+    const { groups } = await getAll("monitoring/groups", options, { stream: this.group.stream });
+    return groups
+      .filter((group) => names.has(group.consumerGroup))
+      .map(({ consumerGroup, problems = [] }) => ({
+        consumerGroup,
+        problems: problems.filter(({ kind }) => kind !== "RESIZING"),
+      }));
   }
 
   row(row, isActive) {
@@ -145,6 +131,13 @@ export class Migrations {
           )
         : null,
       row.drain.length ? this.drain(row) : null,
+      isActive
+        ? this.awaited.map(({ consumerGroup, problems }) =>
+            problems.map((problem) =>
+              problemLine(problem, [h("span", { class: "name" }, consumerGroup), ": "]),
+            ),
+          )
+        : null,
     );
   }
 
@@ -159,48 +152,11 @@ export class Migrations {
     ];
   }
 
-  /** Returns whether this group's owner of the shard is making no progress. */
-  isStalled(row, wait) {
-    return (
-      Boolean(wait.stalledSince) &&
-      wait.consumerGroup === this.group.name &&
-      row.owner !== null &&
-      !row.nextOwner
-    );
-  }
-
-  stallHint({ owner }) {
-    return `check consumer ${owner} first, because evicting it during a slow message causes redelivery. If it is stuck, stop its process${this.canWrite ? " and evict it" : ""}.`;
-  }
-
-  /** Returns one message per stalled member. */
-  describeStalls(rows) {
-    const found = new Map();
-    for (const row of rows) {
-      const wait = row.waitsFor.find((item) => this.isStalled(row, item));
-      if (!wait) continue;
-      const item = found.get(row.owner) ?? { row, numbers: [], since: 0 };
-      item.numbers.push(row.shardIndex);
-      item.since = Math.max(item.since, millis(wait.stalledSince));
-      found.set(row.owner, item);
-    }
-    return [...found.values()].map(
-      ({ row, numbers, since }) =>
-        `No progress on ${shards(numbers)} since ${timeText(since)}: ${this.stallHint(row)}`,
-    );
-  }
-
   /** Merges rows that differ only in shard and counts. `numbers` lists the merged shards. */
   mergeSimilar(rows, retired) {
     const found = new Map();
     for (const row of rows) {
-      const waits = row.waitsFor.map((wait) => [
-        wait.consumerGroup,
-        wait.reason,
-        wait.stalledSince,
-        wait.paused,
-        this.unowned.has(`${row.shardIndex} ${wait.consumerGroup}`),
-      ]);
+      const waits = row.waitsFor.map((wait) => [wait.consumerGroup, wait.reason]);
       const key = JSON.stringify([
         row.owner,
         row.nextOwner,
@@ -228,43 +184,13 @@ export class Migrations {
     return [...found.values()];
   }
 
-  /** Renders advice for a backlog that may need operator action. */
-  hint(row, wait) {
-    if (wait.reason === "GROUP_MISSING" || wait.reason === "WRONG_TYPE") return null;
-    if (!wait.coordinated) {
-      const remove = button("Remove from Redis", () => this.onRemoveGroup(wait.consumerGroup), {
-        class: "small",
-        "data-key": `remove-${row.shardIndex}-${wait.consumerGroup}`,
-      });
-      return h(
-        "small",
-        {},
-        "Let its consumers finish, or remove it if it has none. ",
-        this.canWrite ? remove : null,
-      );
-    }
-    if (wait.paused) return h("small", {}, "Paused in this group: the drain continues after a resume.");
-    if (this.isStalled(row, wait))
-      return h(
-        "small",
-        { class: "alarm-text" },
-        "No progress since ",
-        time(wait.stalledSince),
-        `: ${this.stallHint(row)}`,
-      );
-    const isOwn = wait.consumerGroup === this.group.name;
-    const isUnowned = isOwn
-      ? row.owner === null && !row.nextOwner
-      : this.unowned.has(`${row.shardIndex} ${wait.consumerGroup}`);
-    return isUnowned
-      ? h(
-          "small",
-          { class: "alarm-text" },
-          "No consumers: start one, or delete the group ",
-          h("a", { href: `#/group/${path(this.group.stream, wait.consumerGroup)}` }, wait.consumerGroup),
-          " and remove it from Redis",
-        )
-      : null;
+  /** Offers to remove a consumer group that no coordinator manages, and that has no page of its own. */
+  removeButton(row, wait) {
+    if (wait.coordinated || !this.canWrite || wait.reason === "WRONG_TYPE") return null;
+    return button("Remove from Redis", () => this.onRemoveGroup(wait.consumerGroup), {
+      class: "small",
+      "data-key": `remove-${row.shardIndex}-${wait.consumerGroup}`,
+    });
   }
 
   /** Renders the table of removed shards that are still being drained. */
@@ -292,7 +218,9 @@ export class Migrations {
   backlog(row, isRetired) {
     if (row.empty) return badge(row.owner !== null && isRetired ? "empty" : "no backlog", "good");
     if (!row.waitsFor.length) return "not checked yet";
-    const items = row.waitsFor.map((wait) => h("li", {}, describeWait(wait), this.hint(row, wait)));
+    const items = row.waitsFor.map((wait) =>
+      h("li", {}, describeWait(wait), " ", this.removeButton(row, wait)),
+    );
     return h("ul", { class: "plain" }, items);
   }
 }

@@ -1,4 +1,4 @@
-// View models and labels. Shard states and reasons come from the API and are not derived here.
+// View models and labels. Shard states and problems come from the API and are not derived here.
 
 import { count, millis, plural } from "./format.js";
 
@@ -11,38 +11,10 @@ export const STATES = {
   PAUSED: "paused",
 };
 
-export const REASONS = {
-  BLOCKED: "writes blocked",
-  CORRECTION: "metadata correction",
-  GRANTS_WAIT: "former members' leases",
-  DRAINING: "draining",
-  HOLD: "shard hold",
-  HEARTBEAT: "next heartbeat",
-  NOT_CONFIRMED: "not confirmed",
-  NO_MEMBER: "no member",
-  PAUSED: "paused",
-  SEEK: "seeking",
-  SILENT: "missing heartbeats",
-  FENCED_AGAIN: "repeatedly fenced",
-  ZOMBIE: "fenced but still reading",
-  DUPLICATE_ID: "duplicate member id",
-  KEEPS_JOINING: "rejoins on every heartbeat",
-  NEVER_DRAINS: "never releases shards",
-};
-
-export const PROBLEMS = {
-  SAMPLE_STALE: "stale sample",
-  WRONG_TYPE: "wrong key type",
-  KEY_MISSING: "key missing",
-  GROUP_MISSING: "Redis group missing",
-  TRIMMED: "unprocessed messages trimmed",
-  SEEK_STALLED: "seek stalled",
-  SCALE_IN_STALLED: "scale-in stalled",
-  STRANDED: "messages stranded",
-  NO_CONSUMER: "no consumer",
-  STALLED: "no progress",
-  MESSAGE_STUCK: "message stuck",
-};
+/** Turns a kind such as NO_CONSUMER into "no consumer". */
+export function problemLabel(kind) {
+  return kind.toLowerCase().replaceAll("_", " ");
+}
 
 /** Causes of member terminations and of holds. */
 export const CAUSES = {
@@ -66,9 +38,9 @@ export function migrationTitle({ kind, fromShardCount, toShardCount }) {
   return kind === "REPAIR" ? `repair to ${target}` : `${count(fromShardCount)} → ${target}`;
 }
 
-/** Formats a backlog's lag, marking an estimate with "~". */
+/** Formats a backlog's lag, marking a lower bound with "≥". */
 export function lagText(backlog) {
-  return `${backlog?.lagIsEstimate ? "~" : ""}${count(backlog?.lag)}`;
+  return `${backlog?.lagIsAtLeast ? "≥ " : ""}${count(backlog?.lag)}`;
 }
 
 /** Compares two stream entry IDs, for sorting. */
@@ -117,6 +89,12 @@ const index = (shard) => shard.shardIndex;
 export function groupModel(assignments, members, flow, ordering) {
   const replaying = new Set(ordering?.replaying.map(index));
   const samples = new Map(flow.shards?.map((row) => [row.shardIndex, row]));
+  // The problems are sorted, so each shard keeps its most serious one.
+  const problems = new Map(
+    assignments.problems
+      .toReversed()
+      .flatMap((problem) => problem.shards.map((shard) => [index(shard), problem])),
+  );
   // Deadlines are not enforced while writes are blocked, so no timers are shown.
   const isBlocked = Boolean(assignments.blocked);
   const withoutDeadlines = isBlocked
@@ -130,7 +108,8 @@ export function groupModel(assignments, members, flow, ordering) {
     return {
       index: row.shardIndex,
       state: row.state,
-      reason: row.reason,
+      isUnconfirmed: Boolean(row.unconfirmed),
+      problem: problems.get(row.shardIndex),
       holder: row.holderMemberId ?? null,
       target: row.targetMemberId ?? null,
       heldFor: row.heldBy,

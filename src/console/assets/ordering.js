@@ -7,17 +7,6 @@ import { confirmPlan } from "./actions.js";
 import { namedChip } from "./map.js";
 
 const MAX_ROWS = 25;
-const WAIT_CAUSES = {
-  TOO_MANY_KEYS: "too many keys have older messages",
-  TOO_MANY_MESSAGES: "there are too many older messages",
-  MESSAGE_WITHOUT_KEY: "an older message has no key",
-  NOT_SCANNED: "the keys of the older messages are not known yet",
-};
-
-function describeScope({ waitCause, heldKeyCount }) {
-  if (waitCause) return `All keys wait because ${WAIT_CAUSES[waitCause] ?? waitCause}.`;
-  return `This delays ${plural(heldKeyCount, "key")}. Other keys continue.`;
-}
 
 export class OrderWait {
   /** `onGiveUp` gets the epoch of the displayed wait. It is null for users who may not write. */
@@ -33,21 +22,16 @@ export class OrderWait {
     const blocking = status?.waitingFor ?? [];
     const rows = blocking
       .slice(0, MAX_ROWS)
-      .map(({ shardIndex, owner, paused, remaining, remainingIsEstimate }) => [
+      .map(({ shardIndex, owner, paused, remaining, remainingIsAtLeast }) => [
         String(shardIndex),
         paused ? "paused" : owner === null ? "none" : namedChip(this.tags, owner),
-        `${remainingIsEstimate ? "~" : ""}${count(remaining)}`,
+        `${remainingIsAtLeast ? "≥ " : ""}${count(remaining)}`,
       ]);
     replace(
       this.element,
       rows.length
         ? [
-            h(
-              "p",
-              { class: "message" },
-              `To keep key order across a resize, newer messages wait for ${plural(blocking.length, "shard")}.`,
-            ),
-            h("p", { class: "muted" }, describeScope(status)),
+            h("p", { class: "message" }, `Newer messages wait for ${plural(blocking.length, "shard")}.`),
             table("Shards that the group is waiting for", ["Shard", "Owner", "Messages left"], rows),
             blocking.length > MAX_ROWS
               ? h("p", { class: "muted" }, `and ${count(blocking.length - MAX_ROWS)} more`)

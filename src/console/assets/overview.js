@@ -1,10 +1,11 @@
 // The start page. It says whether anything is behind or stuck, and lists the groups, worst first.
 
 import { h, badge, button, fact, replace, setAttribute, setText, table } from "./dom.js";
-import { get, getAll, monitoringPath, path } from "./api.js";
+import { get, getAll, path } from "./api.js";
 import { amount, count, duration, plural, rate, tick, unknown } from "./format.js";
 import { storeNow } from "./clock.js";
 import { deadLettersOf, lagOf, lagWithParts, oldestOf, sampleAge } from "./lag.js";
+import { problemLine } from "./problems.js";
 import { isBroken, statusOf, statusRank } from "./status.js";
 import { createStream } from "./create.js";
 import { canWrite } from "./login.js";
@@ -20,8 +21,6 @@ export class OverviewPage {
   constructor({ session }) {
     this.title = "Groups";
     this.page = 0;
-    /** Migration blockers by group name. */
-    this.blockers = new Map();
     this.missing = [];
     this.instance = h("div", { class: "instance" });
     this.verdict = h("div", { class: "verdict", hidden: true }, h("strong", { role: "status" }), h("div"));
@@ -120,33 +119,6 @@ export class OverviewPage {
       this.missing = list.missing;
     }
     this.show();
-    this.readBlockers();
-  }
-
-  /** Finds the groups that block a resize, with one request per resizing stream. */
-  async readBlockers() {
-    if (this.readingBlockers || !this.groups) return;
-    this.readingBlockers = true;
-    const resizing = this.groups.filter((group) => group.healthy && group.activeMigration);
-    const withoutMembers = new Set(resizing.filter((group) => group.liveMembers === 0).map(name));
-    // Any group's migration lists the backlogs of all groups of its stream.
-    const onePerStream = new Map(resizing.map((group) => [group.streamPrefix, group]));
-    const blockers = new Map();
-    for (const group of onePerStream.values()) {
-      const migration = await this.readRunningMigration(group);
-      if (migration) addBlockers(blockers, group, migration, withoutMembers);
-    }
-    this.readingBlockers = false;
-    if (this.abort.signal.aborted) return;
-    this.blockers = blockers;
-    this.show();
-  }
-
-  /** Returns nothing if the resize has ended or the request fails. */
-  async readRunningMigration(group) {
-    const endpoint = monitoringPath({ stream: group.streamPrefix, name: group.consumerGroup }, "migrations");
-    const list = await get(endpoint, { signal: this.abort.signal }).catch(() => null);
-    return list?.migrations.find((row) => row.reshardingId === list.activeReshardingId);
   }
 
   event() {
@@ -163,19 +135,13 @@ export class OverviewPage {
     const found = this.groups
       .filter((group) => !wanted || name(group).toLowerCase().includes(wanted))
       .sort(
-        (a, b) =>
-          this.sortRank(a) - this.sortRank(b) || backlog(b) - backlog(a) || (name(a) < name(b) ? -1 : 1),
+        (a, b) => statusRank(a) - statusRank(b) || backlog(b) - backlog(a) || (name(a) < name(b) ? -1 : 1),
       );
     const pages = Math.max(1, Math.ceil(found.length / PAGE_SIZE));
     this.page = Math.min(this.page, pages - 1);
     this.shown = found.slice(this.page * PAGE_SIZE, (this.page + 1) * PAGE_SIZE);
     this.search.hidden = this.groups.length <= 8 && !wanted;
-    const renderKey = JSON.stringify([
-      this.shown,
-      this.shown.map((group) => this.blockers.get(name(group))),
-      pages,
-      wanted,
-    ]);
+    const renderKey = JSON.stringify([this.shown, pages, wanted]);
     if (renderKey === this.renderKey) return;
     this.renderKey = renderKey;
     const columns = [
@@ -268,12 +234,7 @@ export class OverviewPage {
         h("span", { class: "name" }, group.consumerGroup),
         h("small", {}, " of ", group.streamPrefix),
       ),
-      [
-        statusOf(group),
-        group.healthy
-          ? [problems(flow), warning(group), this.blocker(group)]
-          : h("p", { class: "error" }, group.message),
-      ],
+      [statusOf(group), problemLines(group)],
       rate(flow?.publishRate),
       rate(flow?.ackRate),
       lagWithParts(flow?.total),
@@ -296,56 +257,38 @@ export class OverviewPage {
     ];
   }
 
-  /** Explains why a group's messages or its resize are not moving, if that is the case. */
-  blocker(group) {
-    const blocker = this.blockers.get(name(group));
-    if (blocker) return h("p", { class: "error" }, describeBlocker(blocker));
-    const lag = group.flow?.total?.lag;
-    // A degraded group already shows its problems.
-    if (!lag || group.liveMembers > 0 || isBroken(group)) return null;
-    return h(
-      "p",
-      { class: "message" },
-      `No consumers: ${plural(lag, "message is", "messages are")} waiting.`,
-    );
-  }
-
-  /** Sorts by status, except that a group that blocks a resize or is corrected follows the broken ones. */
-  sortRank(group) {
-    const needsAttention = this.blockers.has(name(group)) || group.metadataSyncInProgress;
-    return needsAttention && !isBroken(group) ? statusRank({ status: "STALE" }) + 0.5 : statusRank(group);
-  }
-
   /** Answers "is anything behind or stuck?". Never says no without current samples. */
   showVerdict() {
     const groups = this.groups ?? [];
-    const withStatus = (status) =>
-      groups.filter((group) => group.healthy && (group.flow?.status ?? "UNKNOWN") === status);
+    const having = (kind) =>
+      groups.filter(({ problems = [] }) => problems.some((item) => item.kind === kind));
+    const isDegraded = (group) => isBroken(group) && group.healthy && !group.flow.stale;
+    const isUnsampled = ({ healthy, flow }) => healthy && !flow.total && !flow.stale;
     // The most severe finding comes first and decides the colour.
     const findings = [
-      { items: withStatus("DEGRADED"), kind: "bad", one: "is degraded", many: "are degraded" },
+      { items: groups.filter(isDegraded), kind: "bad", one: "is degraded", many: "are degraded" },
       {
-        items: groups.filter((group) => !group.healthy),
+        items: having("UNAVAILABLE"),
         kind: "bad",
         one: "is unavailable",
         many: "are unavailable",
       },
       { items: this.missing, kind: "bad", one: "has no metadata", many: "have no metadata" },
-      { items: withStatus("STALE"), kind: "bad", one: "has a stale sample", many: "have stale samples" },
+      { items: having("SAMPLE_STALE"), kind: "bad", one: "has a stale sample", many: "have stale samples" },
       {
-        items: groups.filter(hasLostMessages),
+        items: having("TRIMMED"),
         kind: "bad",
         one: "lost messages to trimming",
         many: "lost messages to trimming",
       },
-      { items: withStatus("BEHIND"), kind: "busy", one: "is behind", many: "are behind" },
+      { items: having("BEHIND"), kind: "busy", one: "is behind", many: "are behind" },
       {
-        items: groups.filter((group) => group.flow?.deadLetters),
+        items: having("DEAD_LETTERS"),
         kind: "busy",
         one: "has dead letters",
         many: "have dead letters",
       },
-      { items: withStatus("UNKNOWN"), kind: null, one: "is not sampled", many: "are not sampled" },
+      { items: groups.filter(isUnsampled), kind: null, one: "is not sampled", many: "are not sampled" },
     ].filter(({ items }) => items.length);
 
     let kind = "good";
@@ -403,42 +346,6 @@ export class OverviewPage {
   }
 }
 
-/** Adds to `blockers`, by group name, each group whose backlog keeps `migration` from completing. */
-function addBlockers(blockers, group, migration, withoutMembers) {
-  const waits = migration.drain.flatMap((row) => row.waitsFor);
-  // An unmanaged group has no row, so report it on the group that was queried.
-  const unmanaged = waits.find((wait) => !wait.coordinated && wait.undelivered + wait.pending > 0);
-  if (unmanaged) blockers.set(name(group), { unmanaged: unmanaged.consumerGroup });
-  for (const wait of waits.filter((wait) => wait.coordinated)) {
-    const key = name({ streamPrefix: group.streamPrefix, consumerGroup: wait.consumerGroup });
-    const earlier = blockers.get(key) ?? {};
-    const blocker = {
-      backlog: (earlier.backlog ?? 0) + wait.undelivered + wait.pending,
-      isAtLeast: earlier.isAtLeast || wait.undeliveredIsAtLeast,
-      hasNoMembers: withoutMembers.has(key),
-      isPaused: earlier.isPaused || wait.paused,
-      canRollBack: migration.canBeRolledBack && migration.state !== "ROLLING_BACK",
-    };
-    const isStuck = blocker.hasNoMembers || blocker.isPaused || wait.stalledSince;
-    if (blocker.backlog && isStuck) blockers.set(key, blocker);
-  }
-}
-
-function describeBlocker(blocker) {
-  if (blocker.unmanaged) {
-    const group = h("span", { class: "name" }, blocker.unmanaged);
-    return ["The resize is waiting for the unmanaged group ", group, ". Open the group for details."];
-  }
-  if (blocker.isPaused) return "The group is paused, so the resize continues after a resume.";
-  if (!blocker.hasNoMembers) return "The resize has stalled. Open the group for details.";
-  const messages = `${blocker.isAtLeast ? "at least " : ""}${plural(blocker.backlog, "message")}`;
-  const rollBack = blocker.canRollBack ? ", roll back," : "";
-  return (
-    `No consumers, so the resize is blocked by ${messages} in removed shards. ` +
-    `Start a consumer${rollBack} or delete the group and remove it from Redis.`
-  );
-}
-
 /** Renders the sums over all sampled groups, with the age of the oldest sample. */
 function totals(groups, receivedAt) {
   const sampled = groups.filter((group) => group.flow?.total);
@@ -448,7 +355,7 @@ function totals(groups, receivedAt) {
   const onePerStream = [...new Map(sampled.map((group) => [group.streamPrefix, group.flow])).values()];
   const total = {
     lag: flows.reduce((sum, flow) => sum + flow.total.lag, 0),
-    lagIsEstimate: flows.some((flow) => flow.total.lagIsEstimate),
+    lagIsAtLeast: flows.some((flow) => flow.total.lagIsAtLeast),
   };
   const dead = { deadLetters: sumOf(flows, "deadLetters"), deadLetterRate: sumOf(flows, "deadLetterRate") };
   const oldest = flows.reduce((oldest, flow) => (flow.sampleAgeMs > oldest.sampleAgeMs ? flow : oldest));
@@ -469,26 +376,17 @@ function sumOf(flows, field) {
   return known.length ? known.reduce((sum, value) => sum + value) : null;
 }
 
-function hasLostMessages({ flow }) {
-  return flow?.problems.some(({ kind }) => kind === "TRIMMED");
-}
-
 /** Renders the first problems. A loss of messages is never left out. */
-function problems(flow) {
-  const loss = flow?.problems.find(({ kind }) => kind === "TRIMMED");
-  return flow?.problems
+function problemLines({ problems = [] }) {
+  const loss = problems.find(({ kind }) => kind === "TRIMMED");
+  return problems
     .filter((problem, at) => at < MAX_PROBLEMS || problem === loss)
-    .map(({ message, hint }) => h("p", { class: "error" }, `${message}. Hint: ${hint}.`));
+    .map((problem) => problemLine(problem));
 }
 
-/** Only groups that are behind sort by backlog, so that the other rows stay in place. */
-function backlog({ flow }) {
-  return flow?.total && flow.status !== "OK" ? flow.total.lag : 0;
-}
-
-function warning({ warnings = [] }) {
-  if (!warnings.length) return null;
-  return h("p", { class: "error" }, "A consumer is misbehaving. Open the group for details.");
+/** Only groups that have a problem sort by backlog, so that the other rows stay in place. */
+function backlog({ flow, problems }) {
+  return problems ? (flow.total?.lag ?? 0) : 0;
 }
 
 /** Links a metadata key to its group, unless extra colons make the names ambiguous. */

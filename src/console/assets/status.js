@@ -1,57 +1,33 @@
-// The one status of a group, which the coordinator decides.
+// The status of a group: the kind of its most serious problem.
 
 import { h, badge } from "./dom.js";
+import { problemLabel } from "./model.js";
 
-/** The label and colour of each status, most urgent first. */
-const STATUSES = {
-  UNHEALTHY: ["unavailable", "bad"],
-  DEGRADED: ["degraded", "bad"],
-  STALE: ["stale", "bad"],
-  SEEKING: ["seeking", "busy"],
-  PAUSED: ["paused", "busy"],
-  BEHIND: ["behind", "busy"],
-  DEAD_LETTERS: ["dead letters", "busy"],
-  WARNING: ["needs attention", "busy"],
-  RESIZING: ["resizing", "off"],
-  REBALANCING: ["rebalancing", "off"],
-  NO_CONSUMERS: ["no consumers", "off"],
-  OK: ["ok", "good"],
-};
+/** The colour of each severity, most urgent first. */
+const COLOURS = { ERROR: "bad", WARNING: "busy", INFO: "off" };
+
+export function colourOf({ severity }) {
+  return COLOURS[severity];
+}
 
 /** Returns a number that is lower for a more urgent status. */
-export function statusRank(group) {
-  return Object.keys(STATUSES).indexOf(group.status);
+export function statusRank({ problems = [] }) {
+  const severities = Object.keys(COLOURS);
+  return problems.length ? severities.indexOf(problems[0].severity) : severities.length;
 }
 
 export function isBroken(group) {
-  return STATUSES[group.status]?.[1] === "bad";
+  return statusRank(group) === 0;
 }
 
-function pauseLabel({ controls }) {
-  if (!controls?.pauses?.length) return null;
-  return controls.pauses.some((pause) => !pause.shards && !pause.resumed) ? "paused" : "partly paused";
-}
-
-function labelAndKind(group) {
-  if (!group.healthy) return [group.errorCode || "UNHEALTHY", "bad"];
-  if (group.status === "PAUSED") return [pauseLabel(group) ?? "paused", "busy"];
-  // Nothing shows that messages flow.
-  if (group.status === "OK" && !group.flow?.total) return ["not sampled", "off"];
-  return STATUSES[group.status] ?? ["unknown", "off"];
-}
-
-/** Renders the status as a badge, followed in plain text by what else is going on. */
-export function statusOf(group, size = "") {
-  const [label, kind] = labelAndKind(group);
-  const others = [
-    group.controls?.seek && "seeking",
-    pauseLabel(group),
-    group.warnings?.length && "needs attention",
-    group.activeMigration && "resizing",
-    group.metadataSyncInProgress && "metadata correction",
-  ].filter((text) => text && text !== label);
+/** Renders the status as a badge, followed in plain text by the other kinds of problem. */
+export function statusOf({ problems = [], errorCode, flow }, size = "") {
+  // Without a sample, nothing shows that messages flow.
+  if (!problems.length)
+    return flow?.total ? badge("ok", `${size} good`) : badge("not sampled", `${size} off`);
+  const [first, ...others] = new Set(problems.map(({ kind }) => problemLabel(kind)));
   return [
-    badge(label, `${size} ${kind}`),
+    badge(errorCode ?? first, `${size} ${colourOf(problems[0])}`),
     others.length ? [" ", h("span", { class: "muted" }, others.join(", "))] : null,
   ];
 }

@@ -2,9 +2,11 @@
 
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
+use rsc_protocol::ErrorCode;
 use rsc_protocol::lag::RepairRequest;
 
 use crate::auth::Streams;
+use crate::diagnostics;
 use crate::http::error::ApiError;
 use crate::http::extract::body::JsonBody;
 use crate::http::extract::names::{GroupPath, StreamPath};
@@ -25,7 +27,9 @@ pub(crate) async fn list(
     let includes =
         move |stream: &str| streams.allows(stream) && wanted.as_ref().is_none_or(|wanted| wanted == stream);
     background_json(&state.coordinator, move |coordinator| async move {
-        Ok(coordinator.lag().list(includes, limit))
+        let mut list = coordinator.lag().list(includes, limit);
+        diagnostics::add_problems(&coordinator, &mut list).await;
+        Ok(list)
     })
     .await
 }
@@ -35,11 +39,14 @@ pub(crate) async fn group(
     GroupPath(group): GroupPath,
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
-    let lag = state.coordinator.lag().group(&group);
-    if lag.total.is_none() {
-        // Distinguishes an unknown group from one that has not been sampled yet.
-        state.coordinator.queries().summary(&group).await?;
-    }
+    let mut lag = state.coordinator.lag().group(&group);
+    let snapshot = match state.coordinator.queries().listed(&group).await {
+        Ok(listed) => listed.snapshot,
+        // The last sample is still of use while Redis is unavailable.
+        Err(error) if lag.total.is_some() && error.code != ErrorCode::GroupNotFound => Err(error),
+        Err(error) => return Err(error.into()),
+    };
+    lag.problems = diagnostics::problems(snapshot.as_ref(), &lag);
     Ok(json_response(HttpResponse::Ok(), &lag))
 }
 

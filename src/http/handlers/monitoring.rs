@@ -48,9 +48,7 @@ pub(crate) async fn groups(
     let query =
         GroupQuery { stream: parameter("stream"), after: parameter("after"), limit: query.optional_limit()? };
     background_json(&state.coordinator, move |coordinator| async move {
-        let mut list = coordinator.queries().list(&query, &|stream| streams.allows(stream)).await?;
-        list.groups.iter_mut().for_each(|group| coordinator.lag().complete_group(group));
-        Ok(list)
+        Ok(diagnostics::group_list(&coordinator, &query, &|stream| streams.allows(stream)).await?)
     })
     .await
 }
@@ -60,9 +58,8 @@ pub(crate) async fn summary(
     GroupPath(group): GroupPath,
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
-    let mut summary = state.coordinator.queries().summary(&group).await?;
-    state.coordinator.lag().complete_group(&mut summary);
-    Ok(json_response(HttpResponse::Ok(), &summary))
+    let listed = state.coordinator.queries().listed(&group).await?;
+    Ok(json_response(HttpResponse::Ok(), &diagnostics::summary(&state.coordinator, listed)))
 }
 
 /// `GET …/members`.
@@ -71,7 +68,8 @@ pub(crate) async fn members(
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
     let snapshot = state.coordinator.queries().snapshot(&group).await?;
-    Ok(json_response(HttpResponse::Ok(), &diagnostics::members(&snapshot)))
+    let lag = state.coordinator.lag().summary(&group);
+    Ok(json_response(HttpResponse::Ok(), &diagnostics::members(&snapshot, &lag)))
 }
 
 /// `GET …/assignments`.
@@ -80,7 +78,8 @@ pub(crate) async fn assignments(
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
     let snapshot = state.coordinator.queries().snapshot(&group).await?;
-    Ok(json_response(HttpResponse::Ok(), &diagnostics::assignments(&snapshot)))
+    let lag = state.coordinator.lag().summary(&group);
+    Ok(json_response(HttpResponse::Ok(), &diagnostics::assignments(&snapshot, &lag)))
 }
 
 /// `GET …/actor`.

@@ -7,7 +7,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::http::error::ApiError;
-use crate::http::health::{check_ready, is_degraded};
+use crate::http::health::{check_ready, instance_state};
 use crate::http::response::json_response;
 use crate::http::state::AppState;
 
@@ -41,8 +41,8 @@ pub(crate) async fn readyz(state: Data<AppState>) -> Result<HttpResponse, ApiErr
 
 /// `GET /metrics`.
 pub(crate) async fn metrics(state: Data<AppState>) -> HttpResponse {
-    let degraded = state.group_metrics.update_degraded(is_degraded(&state));
-    let (groups, ()) = tokio::join!(state.group_metrics.text(&state.coordinator), degraded);
+    let instance = state.group_metrics.update_instance(instance_state(&state));
+    let (groups, ()) = tokio::join!(state.group_metrics.text(&state.coordinator), instance);
     metrics::counter!("rsc_log_lines_lost_total").absolute(rsc_cli::process::log_writer::lost());
     let mut text = state.metrics.render();
     if !text.ends_with('\n') {

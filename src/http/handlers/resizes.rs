@@ -2,12 +2,14 @@
 
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
-use rsc_coordinator::{RollbackOutcome, ScaleOutcome};
+use rsc_coordinator::{GroupQuery, RollbackOutcome, ScaleOutcome};
 use rsc_protocol::GroupKey;
 use rsc_protocol::ordering::GiveUpOrderRequest;
+use rsc_protocol::problems::GroupProblems;
 use rsc_protocol::resize::{MigrationResponse, RollbackRequest, ScaleRequest};
 use serde_json::{Value, json};
 
+use crate::diagnostics;
 use crate::http::error::ApiError;
 use crate::http::extract::body::JsonBody;
 use crate::http::extract::names::{GroupPath, MigrationPath, StreamPath};
@@ -51,7 +53,14 @@ async fn scale(
             }
             json_response(HttpResponse::Accepted(), &response)
         }
-        ScaleOutcome::Planned(plan) => json_response(HttpResponse::Ok(), &plan),
+        ScaleOutcome::Planned(mut plan) => {
+            let query = GroupQuery { stream: Some(stream_prefix.to_owned()), ..GroupQuery::default() };
+            let list = state.coordinator.in_background(move |coordinator| async move {
+                diagnostics::group_list(&coordinator, &query, &|_| true).await
+            });
+            plan.group_problems = GroupProblems::of(list.await??.groups);
+            json_response(HttpResponse::Ok(), &plan)
+        }
     })
 }
 

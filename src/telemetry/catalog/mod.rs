@@ -70,7 +70,9 @@ const SERVER: &[Metric] = define! {
     Counter rsc_audit_entries_total(outcome) "Audit entries logged.";
     Counter rsc_audit_write_failures_total() "Audit entries that could not be written to Redis.";
     Gauge rsc_build_info(version) "Always 1.";
-    Gauge rsc_degraded() "1 if the health check reports `DEGRADED` or takes longer than 3 s.";
+    Gauge rsc_degraded()
+        "1 if the health check finds a problem of this instance or its Redis, or takes longer than 3 s. Problems of groups do not count.";
+    Gauge rsc_redis_out_of_memory() "1 while Redis is at `maxmemory`, so that nothing can be published.";
     Gauge rsc_group_metrics_complete()
         "0 if this scrape has no group and member series because Redis could not be read within 3 \
          s.";
@@ -140,16 +142,16 @@ const GROUPS: &[Metric] = define! {
     Gauge rsc_group_correction_running() "1 during a metadata correction after Redis lost writes.";
     Gauge rsc_group_migration_running() "1 while the stream is being resized.";
     Gauge rsc_group_migration_age_seconds() "Age of the running resize, or 0.";
+    Gauge rsc_group_problem(kind, severity)
+        "1 for each kind and severity of problem that the group has, such as `STALLED` and `ERROR`.";
+    Gauge rsc_group_degraded() "1 if the group has a problem with the severity `ERROR`.";
     Gauge rsc_group_queue_depth() "Requests queued for the group on this instance.";
 };
 
 const LAG: &[Metric] = define! {
-    Gauge rsc_group_degraded() "1 if messages do not flow, or the lag sample is stale.";
-    Gauge rsc_group_flow_problem(kind)
-        "1 for each kind of problem that the group has, such as `STALLED` or `SAMPLE_STALE`.";
     Gauge rsc_group_lag_sample_age_seconds() "Time since the group was last sampled.";
     Gauge rsc_group_lag() "Messages not yet acknowledged: the unread and the pending ones.";
-    Gauge rsc_group_lag_estimated() "1 if the lag of any shard is an estimate.";
+    Gauge rsc_group_lag_is_at_least() "1 if the lag of any shard is only a lower bound.";
     Gauge rsc_group_unread() "Messages not yet delivered.";
     Gauge rsc_group_pending() "Messages delivered and not acknowledged.";
     Gauge rsc_group_length() "Messages stored in the group's shards.";

@@ -30,7 +30,7 @@ export default async function ({ page, url, until, ask }) {
   await confirm("Pause");
   await paused(1);
   await shows(".group-head", /partly paused/i);
-  await shows(".reasons", /resumes in[^]*shard 1 is paused until 2/i);
+  await shows(".problems", /ends in[^]*shard 1 is paused until 2/i);
   await fill("Resume", {});
   await confirm("Resume");
   await paused(0);

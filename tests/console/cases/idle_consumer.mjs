@@ -14,8 +14,8 @@ export default async function ({ page, url, ask, until }) {
   };
   const idle = startHeartbeats([lazy], 200);
   await page.goto(`${url}/console#/group/orders/billing`);
-  const reasonText = async (reason) => (await page.locator(`.reasons li[data-reason="${reason}"]`).allInnerTexts()).join(" ").replace(/\s+/g, " ");
-  await until("the duration and hint are shown", async () => /not confirmed .*lazy.*for \d+ s.*check it, or evict it/i.test(await reasonText("NOT_CONFIRMED")));
+  const reasonText = async (reason) => (await page.locator(`.problems li[data-problem="${reason}"]`).allInnerTexts()).join(" ").replace(/\s+/g, " ");
+  await until("the duration and hint are shown", async () => /lazy.*for \d+ s.*not confirmed.*check it, or evict it/i.test(await reasonText("REBALANCING")));
   const row = (await page.locator(".members tr", { hasText: "lazy" }).innerText()).replace(/\s+/g, " ");
   assert.match(row, /0 shards target 4 granted 0–3, not reading yet, for \d+ s/);
   await idle.stop();
@@ -27,11 +27,10 @@ export default async function ({ page, url, ask, until }) {
   await ask("XADD orders:2");
   await ask("XADD orders:3");
   await call(url, "POST", "streams/orders/scale", { targetShardCount: 2, requestedBy: "test", reason: "test" });
-  await until("the stall is shown", async () => /No progress on shards 2, 3 since .*check consumer lazy first/.test(await reasonText("STALLED")));
-  assert.equal(await page.locator('.reasons li[data-reason="STALLED"]').count(), 1, "once for both shards");
+  await until("the stall is shown", async () => /"lazy" is not draining shards 2-3.*check the consumer first/.test(await reasonText("RESIZE_BLOCKED")));
+  assert.equal(await page.locator('.problems li[data-problem="RESIZE_BLOCKED"]').count(), 1, "once for both shards");
   assert.match((await page.locator(".migration.active tbody tr").allInnerTexts()).join(" | ").replace(/\s+/g, " "), /^2, 3 [^|]*2 undelivered, 0 pending[^|]*$/);
-  assert.match((await page.locator(".migration.active").innerText()).replace(/\s+/g, " "), /No progress since .*check consumer lazy/);
   await page.goto(`${url}/console#/`);
-  await until("the overview shows the stall", async () => /The resize has stalled/.test(await page.locator("main").innerText()));
+  await until("the overview shows the stall", async () => /the resize is blocked/.test(await page.locator("main").innerText()));
   await heartbeats.stop();
 }

@@ -15,13 +15,13 @@ export default async function ({ page, url, ask, until }) {
   await ask("backlog");
   await says(/^1 group is degraded\s*Published.*Total lag\s+14,093/s);
   const first = page.locator(".groups tbody tr").first();
-  assert.match(await first.innerText(), /orders[\s\S]*degraded[\s\S]*shards 1-2 of member "worker-a": no progress[\s\S]*restart it[\s\S]*14,093/);
+  assert.match(await first.innerText(), /orders[\s\S]*stalled[\s\S]*shards 1-2 of member "worker-a": no progress[\s\S]*restart it[\s\S]*14,093/);
   assert.equal(await first.locator(".badge").count(), 1);
   await first.locator("a").click();
   await until("the actor is one click away", async () => /Actor\s+\w+/.test(await page.locator(".coordination").innerText()));
-  assert.deepEqual(await page.locator(".group-head .badge").allInnerTexts(), ["degraded"]);
-  assert.match(await page.locator(".group-head").innerText(), /^degraded\s+Published.*Acknowledged.*Lag\s+14,093 \(14,093\sunread, 0\spending/s);
-  await until("the map marks the shard", async () => /no progress\s+hot: 14,090/.test(await page.locator('#shard-1[data-flow="degraded"]').innerText()));
+  assert.deepEqual(await page.locator(".group-head .badge").allInnerTexts(), ["stalled"]);
+  assert.match(await page.locator(".group-head").innerText(), /^stalled\s+Published.*Acknowledged.*Lag\s+14,093 \(14,093\sunread, 0\spending/s);
+  await until("the map marks the shard", async () => /stalled\s+hot: 14,090/.test(await page.locator('#shard-1[data-flow="degraded"]').innerText()));
   assert.equal(await page.locator("#shard-0[data-flow]").count(), 0);
 
   const order = () => page.locator(".shard-lag tbody tr").evaluateAll((rows) => rows.map((row) => row.dataset.row).join());
@@ -39,7 +39,7 @@ export default async function ({ page, url, ask, until }) {
   await dialog.getByRole("button", { name: "Show plan" }).click();
   await until("the plan is shown", async () => (await dialog.innerText()).includes("Recreate billing on shard 0"));
   await dialog.getByRole("button", { name: "Repair", exact: true }).click();
-  await page.locator('[data-problem="KEY_MISSING"]').waitFor({ state: "detached" });
+  await page.locator('[data-problem="SHARD_MISSING"]').waitFor({ state: "detached" });
   await page.getByRole("button", { name: "Delete group" }).click();
   assert.match(await dialog.innerText(), /leaves 14,093 unprocessed messages/);
 

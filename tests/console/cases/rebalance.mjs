@@ -15,15 +15,15 @@ export default async function ({ page, url, until }) {
     const found = await cells();
     return found.length === 6 && condition(found);
   });
-  await all("all shards are unowned", (found) => found.every((cell) => cell.state === "UNOWNED" && cell.note === "no member"));
-  await until("the reason is shown", async () => (await page.locator(".reasons").innerText()).includes("start a consumer"));
+  await all("all shards are unowned", (found) => found.every((cell) => cell.state === "UNOWNED" && cell.note === "no consumer"));
+  await until("the reason is shown", async () => (await page.locator(".problems").innerText()).includes("start a consumer"));
 
   const [a, b] = [new Member(url, "worker-a"), new Member(url, "worker-b")];
   await a.beat();
   await all("it is granted", (found) => found.every((cell) => cell.state === "OWNED" && cell.tag === "A" && cell.unconfirmed));
   await settle(url, [a]);
   await all("A reads everything", (found) => found.every((cell) => cell.state === "OWNED" && cell.tag === "A" && !cell.unconfirmed));
-  await until("it is stable", async () => (await page.locator(".reasons").innerText()).startsWith("Stable"));
+  await until("it is stable", async () => (await page.locator(".problems").innerText()).startsWith("Stable"));
 
   // A second member joins, so half of the shards are drained and moved.
   a.inFlight = 7;
@@ -32,19 +32,19 @@ export default async function ({ page, url, until }) {
   await a.beat();
   assert.equal(a.draining.size, 3);
   await all("three drain", (found) => found.filter((cell) => cell.state === "DRAINING" && cell.tag === "A→B" && cell.note === "7 in flight").length === 3 && found.filter((cell) => cell.state === "OWNED" && cell.tag === "A").length === 3);
-  const reason = page.locator('.reasons li[data-reason="DRAINING"]');
-  await until("the member and in-flight count are shown", async () => /worker-a/.test(await reason.innerText()) && /in flight\s+21/.test(await reason.innerText()));
+  const reason = page.locator('.problems li[data-problem="REBALANCING"]', { hasText: "has not released" });
+  await until("the member and in-flight count are shown", async () => /worker-a/.test(await reason.innerText()) && /21 messages in flight/.test(await reason.innerText()));
   assert.match(await reason.innerText(), /fenced in/);
   await until("the header shows the rebalance", async () => (await page.locator(".group-head").innerText()).includes("rebalancing"));
 
   a.finish();
   await a.beat();
-  await all("three wait for the next heartbeat", (found) => found.filter((cell) => cell.state === "PENDING" && cell.tag === "B" && cell.note === "next heartbeat").length === 3);
+  await all("three wait for the next heartbeat", (found) => found.filter((cell) => cell.state === "PENDING" && cell.tag === "B" && cell.note === "rebalancing").length === 3);
   await b.beat();
   await all("three are granted", (found) => found.filter((cell) => cell.state === "OWNED" && cell.tag === "B" && cell.unconfirmed).length === 3);
   await settle(url, [a, b]);
   await all("all grants are confirmed", (found) => found.every((cell) => cell.state === "OWNED" && !cell.unconfirmed) && found.filter((cell) => cell.tag === "B").length === 3);
-  await until("it is stable again", async () => (await page.locator(".reasons").innerText()).startsWith("Stable"));
+  await until("it is stable again", async () => (await page.locator(".problems").innerText()).startsWith("Stable"));
   await until("the history lists each step", async () => {
     const history = await page.locator(".timeline").innerText();
     return ["worker-b joined", "released", "was granted", "new target"].every((text) => history.replace(/\s+/g, " ").includes(text));

@@ -15,20 +15,20 @@ export default async function ({ page, url, until }) {
   a.inFlight = 3;
   a.neverRejoins = true;
   const heartbeats = startHeartbeats([b, a], 200);
-  const reason = page.locator('.reasons li[data-reason="DRAINING"]');
+  const reason = page.locator('.problems li[data-problem="REBALANCING"]', { hasText: "has not released" });
   const reasonText = async () => (await reason.innerText()).replace(/\s+/g, " ");
   await until("the drain details are shown", async () => {
     const text = await reasonText();
-    return text.includes("stubborn") && /shards \d/.test(text) && text.includes("in flight 6") && /for \d+ s/.test(text) && /fenced in \d+ s/.test(text);
+    return text.includes("stubborn") && /shards \d/.test(text) && text.includes("6 messages in flight") && /fenced in \d+s/.test(text);
   });
   assert.match(await page.locator(".coordination").innerText(), /RECONCILING/);
   // Fencing happens after 20 s, followed by a hold for the 8 s lease.
-  const [, fenced, free] = /fenced in (\d+) s free in at most (\d+) s/.exec(await reasonText());
+  const [, fenced, free] = /fenced in (\d+)s.*completes in (\d+)s/.exec(await reasonText());
   assert.ok(Math.abs(free - fenced - 8) <= 1, `${fenced} ${free}`);
   assert.match(await reasonText(), /the handoff completes in/);
   // The hint appears only near the deadline.
   assert.doesNotMatch(await reasonText(), /evict/i);
-  const left = async () => Number(/fenced in (\d+) s/.exec(await reasonText())?.[1] ?? NaN);
+  const left = async () => Number(/fenced in (\d+)s/.exec(await reasonText())?.[1] ?? NaN);
   const before = await left();
   assert.ok(before <= 21, `${before} s`);
   await until("the countdown advances", async () => (await left()) < before);
@@ -41,7 +41,7 @@ export default async function ({ page, url, until }) {
   assert.ok((await left()) <= 8);
 
   // The member is fenced.
-  const hold = page.locator('.reasons li[data-reason="HOLD"]');
+  const hold = page.locator('.problems li[data-problem="REBALANCING"]', { hasText: "shard hold" });
   await until("it is on hold", async () => (await page.locator('.cells .cell[data-state="HELD"]').count()) >= 2);
   await until("the hold's member and deadline are shown", async () => /stubborn[\s\S]*at most\s+\d+ s/.test(await hold.innerText()));
   await until("the other one reads everything", async () => (await page.locator(".cells .cell").evaluateAll((all) => all.every((cell) => cell.dataset.state === "OWNED" && cell.querySelector(".tag").textContent === "B"))));
@@ -58,7 +58,7 @@ export default async function ({ page, url, until }) {
     return b.draining.size > 0;
   });
   const others = startHeartbeats([c], 200);
-  await until("the missing heartbeats are shown", async () => /worker-b[\s\S]*no heartbeat for \d+ s free in at most \d+ s/.test(await reasonText()));
+  await until("the missing heartbeats are shown", async () => /"worker-b" has stopped sending heartbeats/.test(await page.locator(".problems").innerText()));
   assert.doesNotMatch(await reasonText(), /fenced in|SIGKILL/);
   assert.match(await page.locator(".members tr", { hasText: "worker-b" }).innerText(), /no heartbeats: expires in/);
   await others.stop();

@@ -23,8 +23,8 @@ export default async function ({ page, url, until }) {
   const cell = page.locator('.cells .cell[data-state="DRAINING"]');
   await cell.first().waitFor();
   assert.match(await cell.locator(".note").first().innerText(), /^\? in flight/);
-  const reason = page.locator('.reasons li[data-reason="DRAINING"]');
-  await until("the in-flight count is unknown", async () => /in flight\s+unknown/.test(await reason.innerText()));
+  const reason = page.locator('.problems li[data-problem="REBALANCING"]', { hasText: "has not released" });
+  await until("the in-flight count is unknown", async () => /drain progress not reported/.test(await reason.innerText()));
   assert.equal(await page.locator(".members .unknown").first().innerText(), "unknown");
   await cell.first().click();
   assert.match(await page.locator(".detail").innerText(), /In flight\s+unknown/);

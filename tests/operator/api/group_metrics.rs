@@ -113,7 +113,7 @@ async fn reports_corrupt_group_and_redis_outage() {
     assert!(!series(&api, "rsc_http_requests_total").await.is_empty());
 }
 
-/// After a restart the group is known only from the index. The `RscGroupUnhealthy` alert relies on
+/// After a restart the group is known only from the index. The `RscGroupUnavailable` alert relies on
 /// this.
 #[tokio::test]
 async fn missing_metadata_is_unhealthy_after_restart() {

@@ -2,7 +2,8 @@
 
 use std::time::Instant;
 
-use rsc_protocol::lag::{FlowProblem, FlowProblemKind as Kind, FlowStatus, GroupLag};
+use rsc_protocol::lag::GroupLag;
+use rsc_protocol::problems::{Problem, ProblemKind as Kind};
 use rsc_protocol::resize::MigrationState;
 use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_testkit::{
@@ -39,10 +40,21 @@ async fn sample(api: &Api, group: &GroupKey, condition: impl Fn(&GroupLag) -> bo
     found.unwrap()
 }
 
-async fn problem(api: &Api, group: &GroupKey, kind: Kind) -> FlowProblem {
-    let lag = sample(api, group, |lag| lag.problems.iter().any(|problem| problem.kind == kind)).await;
-    assert!(lag.status.is_degraded(), "{lag:?}");
-    lag.problems.into_iter().find(|problem| problem.kind == kind).unwrap()
+/// Returns whether the group has been sampled, and is neither degraded nor behind.
+fn flows(lag: &GroupLag) -> bool {
+    lag.total.is_some()
+        && !lag.problems.iter().any(|problem| problem.is_error() || problem.kind == Kind::Behind)
+}
+
+/// Waits for an error that satisfies `condition`.
+async fn error(api: &Api, group: &GroupKey, condition: impl Fn(&Problem) -> bool) -> Problem {
+    let is_wanted = |problem: &Problem| problem.is_error() && condition(problem);
+    let lag = sample(api, group, |lag| lag.problems.iter().any(is_wanted)).await;
+    lag.problems.into_iter().find(is_wanted).unwrap()
+}
+
+async fn problem(api: &Api, group: &GroupKey, kind: Kind) -> Problem {
+    error(api, group, |problem| problem.kind == kind).await
 }
 
 /// Creates `orders` with three shards and these groups. Member `m1` owns the first group's shards.
@@ -62,15 +74,18 @@ async fn hung_consumer_shows_in_every_view() {
     run(&redis, "XREADGROUP GROUP billing m1 COUNT 10 STREAMS orders:1 >").await;
 
     let billing = stream.group();
-    let lag =
-        sample(&api, billing, |lag| lag.status == FlowStatus::Degraded && lag.total.unwrap().pending == 10)
-            .await;
+    let lag = sample(&api, billing, |lag| {
+        lag.problems.iter().any(Problem::is_error) && lag.total.unwrap().pending == 10
+    })
+    .await;
     let (total, stalled) = (lag.total.unwrap(), &lag.problems[0]);
-    assert_eq!((total.lag, total.unread, total.lag_is_estimate), (14_100, 14_090, false));
+    assert_eq!((total.lag, total.unread, total.lag_is_at_least), (14_100, 14_090, false));
     assert!((900..600_000).contains(&total.oldest_unacked_age_ms), "{total:?}");
     assert_eq!((stalled.kind, stalled.member_id.as_deref()), (Kind::Stalled, Some("m1")));
     assert_eq!(lag.shards.iter().map(|shard| shard.hot).collect::<Vec<_>>(), [false, true, false]);
-    assert!(problem(&api, &stream.groups[1], Kind::NoConsumer).await.hint.contains("start a consumer"));
+    assert!(
+        problem(&api, &stream.groups[1], Kind::NoConsumer).await.hint.unwrap().contains("start a consumer")
+    );
 
     wait_until("health names both groups", async || {
         let health = api.get(HEALTH).await.success();
@@ -84,12 +99,19 @@ async fn hung_consumer_shows_in_every_view() {
     {
         wait_until(metric, async || api.metric(metric).await == sum).await;
     }
+    assert_eq!(api.metric("rsc_degraded").await, 0.0, "the coordinator itself has no problem");
     let cli = Cli::for_daemon(&daemon);
-    for command in
-        ["lag", "lag orders billing", "group orders billing", "groups", "explain orders billing --shard 1"]
-    {
+    for command in [
+        "health",
+        "scale orders 4 --reason r --dry-run",
+        "lag",
+        "lag orders billing",
+        "group orders billing",
+        "groups",
+        "explain orders billing --shard 1",
+    ] {
         let text = cli.run(&command.split(' ').collect::<Vec<_>>()).await.expect_success().stdout;
-        for part in ["14100", "shard 1 of member \"m1\": no progress", "restart it"] {
+        for part in ["14100", "STALLED: shard 1 of member \"m1\": no progress", "restart it"] {
             assert!(text.contains(part), "{command}: {part} is missing in\n{text}");
         }
     }
@@ -103,7 +125,7 @@ async fn hung_consumer_shows_in_every_view() {
     );
 
     run(&redis, "XGROUP SETID orders:1 idle $").await;
-    sample(&api, &stream.groups[1], |lag| lag.status == FlowStatus::Ok).await;
+    sample(&api, &stream.groups[1], flows).await;
 }
 
 #[tokio::test]
@@ -116,10 +138,11 @@ async fn repair_restores_keys_and_groups_without_skipping() {
     run(&redis, "XREADGROUP GROUP other a NOACK STREAMS orders:2 >").await;
     run(&redis, "DEL orders:1").await;
     run(&redis, "XGROUP DESTROY orders:2 billing").await;
-    for (kind, shard) in [(Kind::KeyMissing, "1"), (Kind::GroupMissing, "2")] {
-        let found = problem(&api, stream.group(), kind).await;
+    for (cause, shard) in [("key does not exist", "1"), ("group does not exist", "2")] {
+        let found = error(&api, stream.group(), |problem| problem.message.contains(cause)).await;
+        assert_eq!(found.kind, Kind::ShardMissing);
         assert_eq!((found.shards.to_string().as_str(), found.member_id.as_deref()), (shard, Some("m1")));
-        assert!(found.hint.contains("rsc repair shards orders"), "{found:?}");
+        assert!(found.hint.as_ref().unwrap().contains("rsc repair shards orders"), "{found:?}");
     }
     let cli = Cli::for_daemon(&daemon);
     let repair = async |flags: &[&str]| {
@@ -129,16 +152,16 @@ async fn repair_restores_keys_and_groups_without_skipping() {
     assert!(plan.contains("\"billing\" at the start of shards 1-2, with 5 messages"), "{plan}");
     run(&redis, "RENAME orders:0 saved").await;
     run(&redis, "SET orders:0 text").await;
-    problem(&api, stream.group(), Kind::WrongType).await;
+    error(&api, stream.group(), |problem| problem.message.contains("not a stream")).await;
     assert!(repair(&[]).await.stderr.contains("orders:0 holds a string"));
     assert!(!redis.exists("orders:1"), "neither a dry run nor a rejected repair changes anything");
     run(&redis, "RENAME saved orders:0").await;
 
     repair(&[]).await.expect_success();
     let lag =
-        sample(&api, stream.group(), |lag| lag.problems.iter().all(|it| it.kind == Kind::Stalled)).await;
+        sample(&api, stream.group(), |lag| lag.problems.iter().all(|it| it.kind != Kind::ShardMissing)).await;
     assert_eq!(lag.total.unwrap().lag, 5);
-    let other = sample(&api, &stream.groups[1], |lag| lag.status == FlowStatus::Ok).await;
+    let other = sample(&api, &stream.groups[1], flows).await;
     assert_eq!(other.total.unwrap().lag, 0, "existing cursors stay");
     let audit = api.get("/coord/v1/monitoring/audit").await.success();
     let entry = &audit["entries"][0]["entry"];
@@ -164,11 +187,11 @@ async fn two_coordinators_sample_and_repair_a_cluster() {
         cluster.command_for::<String>(&key, &["XADD", &key, "*", "a", "b"]);
     }
     cluster.command_for::<u64>("orders:4", &["DEL", "orders:4"]);
-    assert_eq!(problem(&other.api(), &group, Kind::KeyMissing).await.shards.to_string(), "4");
+    assert_eq!(problem(&other.api(), &group, Kind::ShardMissing).await.shards.to_string(), "4");
     let body = json!({"requestedBy": "test", "reason": "test"});
     one.api().post("/coord/v1/streams/orders/repair", &body).await.success();
-    let total = sample(&other.api(), &group, |lag| lag.status == FlowStatus::Ok).await.total.unwrap();
-    assert_eq!((total.lag, total.lag_is_estimate), (5, false));
+    let total = sample(&other.api(), &group, flows).await.total.unwrap();
+    assert_eq!((total.lag, total.lag_is_at_least), (5, false));
 }
 
 #[tokio::test]
@@ -228,7 +251,7 @@ async fn reports_trimming_of_pending_messages() {
     run(&redis, "XTRIM orders:1 MAXLEN 10").await;
     let lag = sample(&api, stream.group(), |lag| lag.total.is_some_and(|total| total.length == 58)).await;
     let trimmed = lag.problems.iter().find(|problem| problem.kind == Kind::Trimmed).unwrap();
-    assert_eq!((lag.status, trimmed.shards.len()), (FlowStatus::Degraded, 2), "{lag:?}");
+    assert_eq!((trimmed.is_error(), trimmed.shards.len()), (true, 2), "{lag:?}");
     assert!(trimmed.message.ends_with("trimming removed at least 90 pending messages"), "{lag:?}");
 }
 
@@ -245,13 +268,13 @@ async fn reports_stalled_scale_in_and_late_messages() {
     let expected =
         "waits for group \"legacy\", which is unmanaged, to finish 250 unprocessed messages in shard 2";
     assert!(accepted.warnings[0].contains(expected), "{accepted:?}");
-    let stalled = problem(&api, stream.group(), Kind::ScaleInStalled).await;
+    let stalled = problem(&api, stream.group(), Kind::ResizeBlocked).await;
     assert!(stalled.message.contains("\"legacy\" is not draining shard 2"), "{stalled:?}");
     run(&redis, "XGROUP DESTROY orders:2 legacy").await;
     stream.wait_for(&accepted.resharding_id, MigrationState::Deprecated).await;
-    sample(&api, stream.group(), |lag| lag.status == FlowStatus::Ok).await;
+    sample(&api, stream.group(), flows).await;
     add(&redis, "orders:2", 1).await;
-    assert!(problem(&api, stream.group(), Kind::Stranded).await.hint.contains("rsc scale orders 3"));
+    assert!(problem(&api, stream.group(), Kind::Stranded).await.hint.unwrap().contains("rsc scale orders 3"));
 }
 
 #[tokio::test]
@@ -265,7 +288,7 @@ async fn paused_shard_is_not_stuck_until_resumed() {
     add(&redis, "orders:1", 1).await;
     assert_eq!(problem(&api, &group, Kind::NoConsumer).await.shards.to_string(), "1");
     run(&redis, "XGROUP SETID orders:1 orders $").await;
-    assert!(sample(&api, &group, |lag| lag.status == FlowStatus::Behind).await.shards[0].paused);
+    assert!(sample(&api, &group, flows).await.shards[0].paused);
     cli.run(&["resume", "orders", "orders", "--reason", "test"]).await.expect_success();
     assert_eq!(problem(&api, &group, Kind::NoConsumer).await.shards.to_string(), "0");
 }
@@ -276,15 +299,18 @@ async fn stale_sample_is_not_healthy() {
     let daemon = daemon(&redis).start();
     let api = daemon.api();
     let group = api.create_stream("orders", 2).await;
-    sample(&api, &group, |lag| lag.status == FlowStatus::Ok).await;
+    sample(&api, &group, flows).await;
     run(&redis, "ACL SETUSER default -xinfo").await;
-    let lag = sample(&api, &group, |lag| lag.status == FlowStatus::Stale).await;
-    assert!(lag.sample_age_ms.unwrap() >= 1_000 && lag.problems[0].hint.contains("rsc doctor"), "{lag:?}");
-    assert_eq!(api.get(HEALTH).await.success()["degradedGroups"][0]["status"], "STALE");
+    let lag = sample(&api, &group, |lag| lag.stale).await;
+    assert!(
+        lag.sample_age_ms.unwrap() >= 1_000 && lag.problems[0].hint.as_ref().unwrap().contains("rsc doctor"),
+        "{lag:?}"
+    );
+    assert_eq!(api.get(HEALTH).await.success()["degradedGroups"][0]["problems"][0]["kind"], "SAMPLE_STALE");
     let metrics = String::from_utf8(api.get("/metrics").await.body).unwrap();
     assert!(metrics.contains("kind=\"SAMPLE_STALE\"") && !metrics.contains("rsc_group_lag{"), "{metrics}");
     run(&redis, "ACL SETUSER default +@all").await;
-    sample(&api, &group, |lag| lag.status == FlowStatus::Ok).await;
+    sample(&api, &group, flows).await;
 }
 
 #[tokio::test]
@@ -355,7 +381,7 @@ async fn dead_letters_and_stream_size_show_in_every_view() {
     let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
     let stream = consumed_stream(&api, &["billing"]).await;
     sample(&api, stream.group(), |lag| lag.dead_letters == Some(0)).await;
-    assert_eq!(api.get(&monitoring_path(stream.group())).await.success()["status"], "OK");
+    assert_eq!(api.get(&monitoring_path(stream.group())).await.success().get("problems"), None);
     add(&redis, "orders:0", 500).await;
     run(&redis, "XREADGROUP GROUP billing m1 NOACK STREAMS orders:0 >").await;
     add(&redis, "orders:billing:dlq", 500).await;
@@ -368,7 +394,10 @@ async fn dead_letters_and_stream_size_show_in_every_view() {
 
     wait_until("the metric", async || api.metric("rsc_group_dead_letters").await == 500.0).await;
     assert_eq!(api.get("/coord/v1/monitoring/lag").await.success()["deadLetters"], 500);
-    assert_eq!(api.get(&monitoring_path(stream.group())).await.success()["status"], "DEAD_LETTERS");
+    assert_eq!(
+        api.get(&monitoring_path(stream.group())).await.success()["problems"][0]["kind"],
+        "DEAD_LETTERS"
+    );
     let listed = &api.get("/coord/v1/monitoring/streams").await.success()["streams"][0];
     assert!(listed["length"] == 500 && listed["memoryBytes"].as_u64() > Some(500), "{listed}");
     assert!(listed["publishRate"].is_number(), "{listed}");
@@ -402,7 +431,7 @@ async fn one_coordinator_watches_the_idle_streams_for_both() {
     let group = one.api().create_stream("orders", 2).await;
     wait_until("it watches", async || redis.exists("redis-stream:coord:active-streams")).await;
     let other = start();
-    sample(&other.api(), &group, |lag| lag.status == FlowStatus::Ok).await;
+    sample(&other.api(), &group, flows).await;
     sample(&other.api(), &GroupKey::new("quiet", "quiet").unwrap(), |lag| lag.total.is_some()).await;
 
     let samples = || redis.call_count("xinfo|stream");

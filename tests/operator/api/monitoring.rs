@@ -21,7 +21,7 @@ async fn shows_each_stage_of_handoff() {
 
     let empty = view(&api, &group, "assignments").await;
     assert_eq!((&empty["targetAssignment"], &empty["currentAssignments"]), (&json!({}), &json!({})));
-    assert_eq!(empty["unownedShards"][3], json!({"shardIndex": 3, "waitsFor": "MEMBER"}));
+    assert_eq!(empty["unownedShards"][3], json!({"shardIndex": 3, "state": "UNOWNED"}));
     assert_eq!(view(&api, &group, "members").await["members"], json!([]));
 
     let mut first = Member::new(&api, &group, "a");
@@ -52,8 +52,8 @@ async fn shows_each_stage_of_handoff() {
     assert_eq!(before_revoke["pendingShards"].as_array().unwrap().len(), 2);
     let pending = &before_revoke["pendingShards"][0];
     assert_eq!(
-        (&pending["memberId"], &pending["waitsFor"], &pending["heldBy"], pending["shardIndex"].as_u64()),
-        (&json!("b"), &json!("HOLDER"), &json!("a"), Some(moved[0].into()))
+        (&pending["memberId"], &pending["state"], &pending["heldBy"], pending["shardIndex"].as_u64()),
+        (&json!("b"), &json!("DRAINING"), &json!("a"), Some(moved[0].into()))
     );
     assert_eq!(before_revoke["revokeProgress"][0]["state"], Value::Null, "{before_revoke}");
     assert!(before_revoke["revokeProgress"][0]["deadline"].is_string(), "{before_revoke}");
@@ -90,8 +90,8 @@ async fn shows_each_stage_of_handoff() {
     first.finish_drains();
     first.heartbeat().await;
     let free = view(&api, &group, "assignments").await;
-    assert_eq!(free["pendingShards"][0]["waitsFor"], "HEARTBEAT", "{free}");
-    let unowned = json!({"shardIndex": moved[0], "targetMemberId": "b", "waitsFor": "HEARTBEAT"});
+    assert_eq!(free["pendingShards"][0]["state"], "PENDING", "{free}");
+    let unowned = json!({"shardIndex": moved[0], "targetMemberId": "b", "state": "PENDING"});
     assert_eq!(free["unownedShards"][0], unowned);
     let mut both = [first, second];
     heartbeat_until_stable(&api, &group, &mut both).await;
@@ -123,10 +123,10 @@ async fn shows_hold_for_superseded_incarnation() {
         "{view}"
     );
     let pending = &view["pendingShards"][0];
-    assert_eq!((&pending["waitsFor"], &pending["until"]), (&json!("HOLD"), &hold["until"]), "{view}");
+    assert_eq!((&pending["state"], &pending["until"]), (&json!("HELD"), &hold["until"]), "{view}");
     assert_eq!(
-        (&view["unownedShards"][1]["waitsFor"], &view["invariantViolations"]),
-        (&json!("HOLD"), &json!([]))
+        (&view["unownedShards"][1]["state"], &view["invariantViolations"]),
+        (&json!("HELD"), &json!([]))
     );
 }
 
@@ -215,7 +215,7 @@ async fn health_reports_corrupt_and_missing_groups() {
         "{actor}"
     );
     let mut summary = api.get(&monitoring_path(&fine)).await.json();
-    for field in ["flow", "status"] {
+    for field in ["flow", "problems"] {
         assert!(summary.as_object_mut().unwrap().remove(field).is_some(), "{field}");
     }
     assert_eq!(summary, api.get(&group_path(&fine)).await.json());

@@ -199,7 +199,7 @@ async fn responses_match_schemas() {
     redis.command::<i64>(&["DEL", "p:1"]).await;
     wait_until("the sample has a problem", async || {
         let lag = api.get("/coord/v1/monitoring/streams/p/groups/g/lag").await;
-        contract.check_as("group_lag", 200, &lag)["status"] == "DEGRADED"
+        contract.check_as("group_lag", 200, &lag)["problems"][0]["severity"] == "ERROR"
     })
     .await;
     contract.check_as("lag", 200, &api.get("/coord/v1/monitoring/lag").await);

@@ -4,8 +4,9 @@ use std::time::{Duration, Instant};
 
 use rsc_protocol::hash::key_hash;
 use rsc_protocol::keys::{Keys, fence_key};
-use rsc_protocol::lag::{FlowProblemKind, GroupLag};
+use rsc_protocol::lag::GroupLag;
 use rsc_protocol::ordering::{HeldKey, OrderStatus, WaitCause};
+use rsc_protocol::problems::ProblemKind;
 use rsc_protocol::resize::{MigrationKind, MigrationState};
 use rsc_protocol::{ErrorCode, GroupKey, HeartbeatRequest};
 use rsc_testkit::{
@@ -17,6 +18,11 @@ use serde_json::{Value, json};
 fn daemon(redis: &RedisServer) -> DaemonBuilder {
     let daemon = Daemon::redis(redis).long_lease().short_routing_ttl();
     daemon.set("lag", "sample-interval", "50ms").set("lag", "stall-timeout", "1s")
+}
+
+fn start_without_monitoring(redis: &RedisServer) -> Daemon {
+    let daemon = Daemon::redis(redis).long_lease().short_routing_ttl();
+    daemon.set("lag", "sample-interval", "0s").start()
 }
 
 /// Runs `rsc` and checks its exit code and parts of its output, which it returns.
@@ -103,16 +109,22 @@ async fn shows_the_wait_and_gives_up_one_resize_at_a_time() {
     redis.exec(&["XACK", "orders:0", "g", "1-0", "2-0"]);
 
     let wait = "wait for shard 0 of member \"m\" (3 messages left)";
-    expect(&cli, "explain orders g", 0, &[wait, &format!("give-up-order orders g --epoch {first}")]).await;
+    expect(&cli, "explain orders g", 0, &[wait, &format!("epoch {first}"), "rsc give-up-order orders g"])
+        .await;
     expect(&cli, "scale orders 4 --reason r --wait --timeout 1ms", 1, &[wait]).await;
     wait_until("only the blocking shard is stalled", async || {
         let lag: GroupLag = api.get(&format!("{}/lag", monitoring_path(group))).await.parse();
-        let kinds: Vec<_> = lag.problems.iter().map(|it| (it.kind, it.shards.to_string())).collect();
-        kinds == [(FlowProblemKind::MessageStuck, "0".to_owned())]
-            || kinds == [(FlowProblemKind::Stalled, "0".to_owned())]
+        let kinds: Vec<_> = lag
+            .problems
+            .iter()
+            .filter(|it| it.is_error())
+            .map(|it| (it.kind, it.shards.to_string()))
+            .collect();
+        kinds == [(ProblemKind::MessageStuck, "0".to_owned())]
+            || kinds == [(ProblemKind::Stalled, "0".to_owned())]
     })
     .await;
-    expect(&cli, "lag orders g", 0, &["waiting", "blocks the group", "rsc give-up-order"]).await;
+    expect(&cli, "lag orders g", 0, &["waiting", "newer messages wait for this", "rsc give-up-order"]).await;
     wait_until("the wait is scraped", async || api.metric("rsc_group_order_wait_shards").await == 1.0).await;
 
     let path = format!("{}/give-up-order", group_path(group));
@@ -188,11 +200,7 @@ async fn holds_only_blocked_keys_through_several_resizes() {
     let second = epoch();
     await_held_keys(&mut member, second, &[("a", first), ("b", first)]).await;
     expect(&cli, "explain orders g", 0, &["newer messages of 2 keys wait", "other keys continue"]).await;
-    wait_until("health counts the keys", async || {
-        let lag = api.get(&format!("{}/lag", monitoring_path(group))).await.success().to_string();
-        lag.contains("2 keys wait") && !lag.contains("blocks the group")
-    })
-    .await;
+    expect(&cli, "lag orders g", 0, &["KEY_ORDER_WAIT", "2 keys wait"]).await;
 
     // Shard 3 cannot drain, so the next resize replaces the scale-in.
     add_keyed(&redis, 0, &["b"], 1);
@@ -226,7 +234,7 @@ async fn counts_only_older_messages_of_a_large_backlog() {
     add(&redis, "orders:0", 30_001..=50_000);
     add(&redis, "orders:1", 301..=900);
     let rows = status(&api, stream.group()).await.waiting_for;
-    assert!(rows[0].remaining.abs_diff(30_000) < 300 && rows[0].remaining_is_estimate, "{rows:?}");
+    assert!((1_000..=30_000).contains(&rows[0].remaining) && rows[0].remaining_is_at_least, "{rows:?}");
     assert_eq!((rows[1].remaining, rows.len()), (300, 2));
 }
 
@@ -245,13 +253,13 @@ async fn replayed_shard_is_not_stranded() {
     assert_eq!(offsets["unreadDeprecatedShards"], json!([]));
     assert_eq!(Tool::on(&redis).doctor().await.level("shard.unread"), None);
     let plan = stream.plan(1).await;
-    assert!(plan.shards_to_drain.is_empty() && plan.blocked_by.is_empty(), "{plan:?}");
+    assert!(plan.shards_to_drain.is_empty() && plan.warnings.is_empty(), "{plan:?}");
 }
 
 #[tokio::test]
-async fn sampler_restores_a_lost_fence() {
+async fn restores_a_lost_fence_without_monitoring() {
     let redis = RedisServer::start();
-    let start = || daemon(&redis).start();
+    let start = || start_without_monitoring(&redis);
     let first = start();
     let stream = Stream::create(&first.api(), "orders", 2, &["g"]).await;
     resize(&stream, 3).await;
@@ -266,9 +274,9 @@ async fn sampler_restores_a_lost_fence() {
 }
 
 #[tokio::test]
-async fn sampler_repairs_a_resize_that_the_metadata_lost() {
+async fn repairs_a_lost_resize_without_monitoring() {
     let redis = RedisServer::start();
-    let start = || daemon(&redis).start();
+    let start = || start_without_monitoring(&redis);
     let first = start();
     let mut stream = Stream::create(&first.api(), "orders", 2, &["g"]).await;
     let key = Keys::default().metadata(stream.group());

@@ -80,8 +80,8 @@ async fn offsets_report_every_shard_and_group() {
     assert!(first.memory_bytes.unwrap() > 100, "{first:?}");
     assert_eq!((first.entries_added, first.entries_read), (Some(5), Some(2)));
     assert_eq!((text(first.cursor).as_deref(), first.pending), (Some("2-0"), Some(1)));
-    assert_eq!((first.undelivered, first.lag_is_estimate), (Some(2), false));
-    assert_eq!((first.lag, first.lag_is_estimate), (Some(3), false), "despite XDEL");
+    assert_eq!(first.undelivered, Some(2));
+    assert_eq!((first.lag, first.lag_is_at_least), (Some(3), false), "despite XDEL");
     let groups: Vec<_> =
         first.groups.iter().map(|row| (row.consumer_group.as_str(), row.pending, row.lag)).collect();
     assert_eq!(groups, [("audit", 0, Some(4)), ("foreign", 0, Some(0)), ("orders", 1, Some(3))]);

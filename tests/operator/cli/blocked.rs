@@ -38,11 +38,11 @@ async fn expect_cause_reported(cli: &Cli, cause: &str) {
     }
     let groups = stdout_of(cli, &["groups"]).await;
     let row = groups.lines().find(|line| line.starts_with("orders  g")).unwrap();
-    assert!(row.contains("UNHEALTHY"), "{groups}");
+    assert!(row.contains("UNAVAILABLE"), "{groups}");
     let explained = cli.run(&["explain", "orders", "g", "--output", "json"]).await.json();
     assert_eq!(
-        (&explained["stable"], &explained["reasons"][0]["reason"]),
-        (&false.into(), &"BLOCKED".into())
+        (&explained["stable"], &explained["problems"][0]["kind"]),
+        (&false.into(), &"UNAVAILABLE".into())
     );
 }
 

@@ -147,14 +147,14 @@ async fn paused_shard_is_reported_as_paused_and_delays_a_scale_in() {
     expect(&cli, "pause orders g --shard 1 --for 1h --reason poison", 0, "shard 1 is paused until 2").await;
     heartbeat_until_stable(&api, stream.group(), &mut members).await;
     let assignments = api.checked_assignments(stream.group()).await;
-    let (shard, reasons) = (&assignments["shards"][1], assignments["reasons"].as_array().unwrap());
-    assert_eq!((&shard["state"], reasons.len()), (&json!("PAUSED"), 1), "{assignments}");
-    assert!(shard["until"].is_string() && shard["until"] == reasons[0]["until"], "{assignments}");
+    let (shard, problems) = (&assignments["shards"][1], assignments["problems"].as_array().unwrap());
+    assert_eq!((&shard["state"], problems.len()), (&json!("PAUSED"), 1), "{assignments}");
+    assert!(shard["until"].is_string() && shard["until"] == problems[0]["until"], "{assignments}");
     expect(&cli, "groups", 0, "PAUSED").await;
     expect(&cli, "explain orders g", 0, "1 member reads 1 shard, with 1 paused").await;
     let id = stream.scale(1).await;
     stream.wait_for(&id, MigrationState::Draining).await;
-    expect(&cli, "explain orders g", 0, "the drain waits for rsc resume").await;
+    expect(&cli, "explain orders g", 0, "to continue, run rsc resume orders g").await;
     expect(&cli, "resume orders g", 0, "no shard is paused").await;
     assert_eq!(members[0].heartbeat().await.assignment.assigned_shards.len(), 2);
 }

@@ -133,10 +133,10 @@ async fn explains_expiry_delayed_by_grace_period() {
     let daemon = start();
     let cli = Cli::for_daemon(&daemon);
     let silent = "member \"alone\" has stopped sending heartbeats";
-    expect(&cli, &[], &["is stable: 1 member reads 2 shards", silent, "expiry grace period"]).await;
+    expect(&cli, &[], &["needs attention: 1 member reads 2 shards", silent, "expiry grace period"]).await;
     expect(&cli, &["--member", "alone"], &[silent, "expiry grace period"]).await;
     let view = daemon.api().get(&format!("{}/assignments", rsc_testkit::monitoring_path(&group))).await;
-    let until: Timestamp = serde_json::from_value(view.success()["reasons"][0]["until"].clone()).unwrap();
+    let until: Timestamp = serde_json::from_value(view.success()["problems"][0]["until"].clone()).unwrap();
     assert!(until >= restarted_at.plus(LEASE_MS), "{until} {restarted_at}");
     let members = cli.run(&["members", "orders", "g"]).await.expect_success().stdout;
     assert!(members.contains("resumes expiring and fencing members in "), "{members}");

@@ -16,7 +16,7 @@ async fn reports_readiness_and_liveness() {
     proxy.set_upstream(None);
     wait_until("the Redis outage is detected", async || cli.run(&["health"]).await.code == 5).await;
     let run = cli.run(&["health", "--output", "json"]).await;
-    assert_eq!((run.code, &run.json()["coordinators"][0]["healthy"]), (5, &false.into()), "{run:?}");
+    assert_eq!((run.code, &run.json()["coordinators"][0]["ready"]), (5, &false.into()), "{run:?}");
     assert!(run.stderr.contains("not ready") && run.stderr.contains(&daemon.url()), "{run:?}");
     let run = cli.run(&["health", "--live"]).await.expect_success();
     assert_eq!(run.stdout, format!("{} is alive\n", daemon.url()));

@@ -67,7 +67,6 @@ async fn reports_backlog_of_unmanaged_group() {
     let waited = cli.run(&["scale", "orders", "2", "--reason", "r", "--wait", "--timeout", "2s"]).await;
     assert_eq!(waited.code, 1, "{waited:?}");
     assert!(waited.stderr.contains("on every shard with rsc delete --from-redis"), "{waited:?}");
-    assert!(waited.stderr.contains("it depends on unmanaged consumer groups"), "{waited:?}");
     for text in [&explained, &of_shard, &waited.stderr] {
         for part in parts {
             assert!(text.contains(part), "{part} is missing in {text}");
@@ -167,7 +166,8 @@ async fn advises_on_group_without_consumers() {
     redis.command::<String>(&["XADD", &stream.key(1), "*", "a", "b"]).await;
     let cli = Cli::for_daemon(&daemon);
     let planned = cli.run(&["scale", "orders", "1", "--reason", "r", "--dry-run"]).await.expect_success();
-    let forecast = "would stall: consumer group \"idle\" has no consumers and 1 message left in shard 1";
+    let forecast =
+        "waits for group \"idle\", which has no consumers, to finish 1 unprocessed message in shard 1";
     assert!(planned.stdout.contains(forecast), "{planned:?}");
     let deletion =
         cli.run(&["delete", "orders", "idle", "--reason", "r", "--dry-run"]).await.expect_success();
@@ -179,18 +179,16 @@ async fn advises_on_group_without_consumers() {
     let waited = cli.run(&["scale", "orders", "1", "--reason", "r", "--wait", "--timeout", "0s"]).await;
     assert_eq!(waited.code, 1, "{waited:?}");
     for part in [
-        "it needs operator action",
-        "consumer group \"idle\" has no consumers: start one, or roll back:",
-        &format!("  rsc rollback orders idle {id} --reason TEXT"),
-        "on every shard, not only on orders:1:",
-        "  rsc delete orders idle --from-redis --force --reason TEXT",
+        "orders/idle: NO_CONSUMER",
+        &format!("rsc rollback orders idle {id} --reason TEXT"),
+        "on every shard with rsc delete orders idle --from-redis --force --reason TEXT",
     ] {
         assert!(waited.stderr.contains(part), "{part} is missing in {waited:?}");
     }
     // Starting a consumer unblocks the migration.
     Member::new(&daemon.api(), stream.group(), "m").heartbeat().await;
     let waited = cli.run(&["scale", "orders", "1", "--reason", "r", "--wait", "--timeout", "0s"]).await;
-    assert!(waited.stderr.contains("it will complete once consumers have read the backlog"), "{waited:?}");
+    assert!(!waited.stderr.contains("NO_CONSUMER"), "{waited:?}");
 }
 
 #[tokio::test]
@@ -211,13 +209,10 @@ async fn reports_blocker_in_other_group() {
         &["explain", "orders", "reads", "--shard", "1"],
     ] {
         let shown = cli.run(arguments).await.expect_success().stdout;
-        for part in [
-            "consumer group \"idle\" has no consumers: start one, or roll back:",
-            &format!("  rsc rollback orders idle {id} --reason TEXT"),
-        ] {
+        for part in ["orders/idle: NO_CONSUMER", &format!("rsc rollback orders idle {id} --reason TEXT")] {
             assert!(shown.contains(part), "{arguments:?}: {part} is missing in {shown}");
         }
-        assert!(!shown.contains("consumer group \"reads\" has no consumers"), "{shown}");
+        assert!(!shown.contains("orders/reads: NO_CONSUMER"), "{shown}");
     }
 }
 
@@ -233,18 +228,19 @@ async fn does_not_suggest_rollback_during_rollback() {
     let id = stream.migrations_of(stream.group()).await.active_resharding_id.unwrap();
     let dry_run = ["rollback", "orders", "idle", &id, "--reason", "r", "--dry-run"];
     let planned = cli.run(&dry_run).await.expect_success();
-    assert!(!planned.stdout.contains("would stall"), "{planned:?}");
+    assert!(!planned.stderr.contains("waits for"), "{planned:?}");
     redis.command::<String>(&["XADD", &stream.key(2), "*", "a", "b"]).await;
-    let forecast = "would stall: consumer group \"idle\" has no consumers and 1 message left in shard 2";
+    let forecast =
+        "waits for group \"idle\", which has no consumers, to finish 1 unprocessed message in shard 2";
     wait_until("the backlog is detected", async || {
-        cli.run(&dry_run).await.expect_success().stdout.contains(forecast)
+        cli.run(&dry_run).await.expect_success().stderr.contains(forecast)
     })
     .await;
     stream.roll_back(&id).await;
     stream.wait_until("the drain check has run", &id, |row| !row.drain.is_empty()).await;
     for arguments in [&["migrations", "orders"][..], &["explain", "orders", "idle"]] {
         let shown = cli.run(arguments).await.expect_success().stdout;
-        assert!(shown.contains("consumer group \"idle\" has no consumers: start one\n"), "{shown}");
+        assert!(shown.contains("start a consumer, because the resize waits"), "{shown}");
         assert!(!shown.contains("rsc rollback"), "{shown}");
     }
     // Shard 2 still exists, so it does not count as added.

@@ -12,8 +12,7 @@ const EVIL: &str = "x\u{1b}[2J\u{9b}31m\u{202e}y";
 /// Removes the fields that depend on the time of the request.
 fn without_times(mut response: Value) -> Value {
     if let Some(response) = response.as_object_mut() {
-        response
-            .retain(|name, _| !["readAt", "expirySuspendedUntil", "flow", "status"].contains(&name.as_str()));
+        response.retain(|name, _| !["readAt", "expirySuspendedUntil", "flow"].contains(&name.as_str()));
         for group in response.get_mut("groups").and_then(Value::as_array_mut).into_iter().flatten() {
             group["flow"] = Value::Null;
         }
@@ -37,7 +36,7 @@ async fn prints_tables_and_api_responses() {
     let (of_group, monitored) = (group_path(&group), monitoring_path(&group));
     let all = "/coord/v1/monitoring";
     for (arguments, path, shown) in [
-        (vec!["groups"], format!("{all}/groups"), vec!["STREAM", "billing", "OK", "NO_CONSUMERS"]),
+        (vec!["groups"], format!("{all}/groups"), vec!["STREAM", "billing", "OK", "NO_CONSUMER"]),
         (vec!["group", "orders", "billing"], of_group, vec!["STABLE", "2 live", "4 of them owned"]),
         (vec!["members", "orders", "billing"], format!("{monitored}/members"), vec!["m1", "m2", "ACTIVE"]),
         (vec!["assignments", "orders", "billing"], format!("{monitored}/assignments"), vec!["OWNED"]),

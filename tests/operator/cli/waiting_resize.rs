@@ -1,6 +1,7 @@
 //! A resize that has to wait: the warning before it, and the commands that unblock it.
 
-use rsc_protocol::resize::{MigrationState, WaitReason, WaitScope, WaitingGroup};
+use rsc_protocol::problems::{GroupProblems, ProblemKind};
+use rsc_protocol::resize::MigrationState;
 use rsc_testkit::{Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable, wait_until};
 use serde_json::json;
 
@@ -25,8 +26,8 @@ fn deliver(redis: &RedisServer, group: &str, shard: u32) {
     redis.exec(&["XREADGROUP", "GROUP", group, "m", "STREAMS", &format!("orders:{shard}"), ">"]);
 }
 
-fn reasons(group: &WaitingGroup) -> Vec<(WaitReason, Vec<u32>)> {
-    group.causes.iter().map(|cause| (cause.reason, cause.shards.iter().collect())).collect()
+fn kinds(group: &GroupProblems) -> Vec<(ProblemKind, Vec<u32>)> {
+    group.problems.iter().map(|problem| (problem.kind, problem.shards.iter().collect())).collect()
 }
 
 #[tokio::test]
@@ -38,36 +39,45 @@ async fn says_which_groups_will_wait_and_why() {
     let stream = Stream::create(&api, "orders", 4, &["busy", "idle"]).await;
     run(&cli, "pause orders busy --shard 0 --reason r").await;
     heartbeat_until_stable(&api, stream.group(), &mut [Member::new(&api, stream.group(), "m")]).await;
-    assert_eq!(stream.plan(8).await.waiting_groups, []);
+    let waits = async |count| {
+        let warnings = stream.plan(count).await.warnings;
+        Vec::from_iter(warnings.into_iter().filter(|warning| warning.contains("will wait")))
+    };
+    assert_eq!(waits(8).await, [""; 0]);
 
     publish(&redis, 0, 3);
     publish(&redis, 1, 3);
     publish(&redis, 2, 1);
     deliver(&redis, "busy", 2);
-    let expected =
-        [(WaitReason::Paused, vec![0]), (WaitReason::MessageStuck, vec![2]), (WaitReason::Stalled, vec![1])];
+    let expected = [
+        (ProblemKind::Stalled, vec![1]),
+        (ProblemKind::MessageStuck, vec![2]),
+        (ProblemKind::Paused, vec![0]),
+    ];
     wait_until("the stuck shards are recognized", async || {
         // Later messages overtake the first one of shard 2.
         let id = publish(&redis, 2, 1);
         deliver(&redis, "busy", 2);
         redis.exec(&["XACK", "orders:2", "busy", &id]);
-        reasons(&stream.plan(8).await.waiting_groups[0]) == expected
+        kinds(&stream.plan(8).await.group_problems[0]) == expected
     })
     .await;
-    let [busy, idle] = stream.plan(8).await.waiting_groups.try_into().unwrap();
-    assert_eq!((busy.scope, idle.scope), (WaitScope::BlockedKeys, WaitScope::Group));
-    assert_eq!(reasons(&idle), [(WaitReason::NoConsumer, vec![0, 1, 2])]);
+    assert_eq!(kinds(&stream.plan(8).await.group_problems[1]), [(ProblemKind::NoConsumer, vec![0, 1, 2])]);
+    let [busy, idle] = waits(8).await.try_into().unwrap();
+    assert!(
+        busy.contains("only their keys wait") && idle.ends_with("the whole group waits"),
+        "{busy}\n{idle}"
+    );
     publish(&redis, 3, 1_000);
-    assert_eq!(stream.plan(8).await.waiting_groups[0].scope, WaitScope::GroupIfManyKeys);
-    assert_eq!(stream.plan(4).await.waiting_groups, [], "the count does not change");
+    assert!(waits(8).await[0].contains("the whole group waits while these have more than"));
+    assert_eq!(waits(4).await, [""; 0], "the count does not change");
 
-    for line in ["scale orders 8 --reason r --dry-run", "scale orders 8 --reason r"] {
-        let shown = run(&cli, line).await;
-        for part in ["group \"busy\" will wait", "shard 0 is paused with 3", "it has no consumer"] {
-            assert!(shown.contains(part), "{line}: {shown}");
-        }
-        assert!(!shown.contains("all live members keep key order"), "{shown}");
+    let planned = run(&cli, "scale orders 8 --reason r --dry-run").await;
+    for part in ["group \"busy\" will wait", "orders/busy: PAUSED: shard 0", "orders/idle: NO_CONSUMER"] {
+        assert!(planned.contains(part), "{planned}");
     }
+    assert!(!planned.contains("all live members keep key order"), "{planned}");
+    assert!(run(&cli, "scale orders 8 --reason r").await.contains("group \"busy\" will wait"));
 }
 
 #[tokio::test]

@@ -30,7 +30,7 @@ async fn warns_about_repeatedly_fenced_member() {
         "member \"reader1\" was fenced ",
         " times since 20",
         "may be reading shards 0-5; shards 3-5 are granted to \"reader2\", so two consumers may be reading",
-        "Waiting or evicting will not help: ",
+        "waiting or evicting will not help: ",
         &instance,
         "Other members take over",
     ];

@@ -70,7 +70,7 @@ fn alerts_and_dashboard_use_documented_metrics() {
     expressions(&dashboard(), &mut queries);
     assert!(queries.len() > 50, "only {} expressions found in the dashboard", queries.len());
     for (file, text) in [(RULES, read(RULES)), (TESTS, read(TESTS)), (DASHBOARD, queries.join("\n"))] {
-        // There are no recording rules, so every `rsc_` name is a metric.
+        // Recording rules start with `rsc:`, so every `rsc_` name is a metric.
         let used = metrics(&text);
         assert!(used.len() > 30, "only {} metrics found in {file}", used.len());
         let unknown: Vec<_> = used.difference(&known).collect();
@@ -88,8 +88,9 @@ fn keda_example_uses_a_documented_metric() {
 fn every_alert_links_to_a_runbook_section() {
     let rules = read(RULES);
     let urls: Vec<_> = values(&rules, "runbook_url: ").collect();
-    assert!(urls.len() > 40, "only {} runbooks found", urls.len());
+    assert!((20..=25).contains(&urls.len()), "{} alerts; merge some before adding more", urls.len());
     for block in rules.split("- alert: ").skip(1) {
+        let block = block.split("- record: ").next().unwrap();
         for key in ["expr: ", "severity: ", "summary: ", "description: ", "runbook_url: docs/runbooks/"] {
             assert_eq!(block.matches(key).count(), 1, "{key} in alert {}", block.lines().next().unwrap());
         }

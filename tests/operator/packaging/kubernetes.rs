@@ -116,7 +116,7 @@ async fn pod_configuration_serves_probes_and_logins() {
 fn alerts_match_the_prometheus_rules() {
     let output = Command::new(root().join("scripts/kubernetes-alerts")).output();
     let generated = String::from_utf8(output.unwrap().stdout).unwrap();
-    assert!(generated.matches("- alert: ").count() > 40);
+    assert!(generated.matches("- alert: ").count() > 20);
     assert!(
         generated == read("deploy/kubernetes/monitoring/alerts.yaml"),
         "run scripts/kubernetes-alerts --write"

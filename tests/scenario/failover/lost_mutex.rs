@@ -36,9 +36,12 @@ impl Fixture {
     async fn new() -> Self {
         let redis = RedisServer::start();
         let proxies = [Proxy::start(redis.port()), Proxy::start(redis.port())];
-        // The tests count script calls, so the lag sampler must make none.
+        // The tests count script calls, so the lag sampler and the fence check must make none.
         let daemon = |proxy: &Proxy| Daemon::builder(&["--redis-url", &proxy.redis_url()]);
-        let start = |proxy: &Proxy| configure(daemon(proxy)).set("lag", "sample-interval", "0s").start();
+        let start = |proxy: &Proxy| {
+            let quiet = configure(daemon(proxy)).set("lag", "sample-interval", "0s");
+            quiet.set("coordination", "index-refresh-interval", "1h").start()
+        };
         let daemons = proxies.each_ref().map(start);
         let api = daemons[0].api();
         let group = api.create_stream("orders", 12).await;

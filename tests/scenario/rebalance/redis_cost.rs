@@ -140,9 +140,14 @@ async fn idle_groups_are_only_polled() {
         })
         .await;
     }
-    let before = Usage::of(&redis).await;
-    wait_until("the index was polled ten times", async || {
+    let mut before = Usage::of(&redis).await;
+    wait_until("the index was polled ten times without any script", async || {
         let now = Usage::of(&redis).await;
+        if now.calls.get("evalsha") != before.calls.get("evalsha") {
+            // The shard fences are checked every 5 s, so measure between two checks.
+            before = now;
+            return false;
+        }
         let calls = now.calls_since(&before);
         // Each index poll also reads each group's version.
         let (index_polls, version_polls) =

@@ -108,10 +108,8 @@ pub(crate) async fn of_adoption(catalog: &Catalog, prefix: &str, target: u32) ->
     })
 }
 
-/// Warns about the consumer groups that miss messages at the `planned` or the current shard count.
-///
-/// Without a plan, also warns about those that block the drain. A plan lists them separately,
-/// unless they are paused.
+/// Warns about the consumer groups that miss messages at the `planned` or the current shard count,
+/// and about those that will not drain the removed shards.
 pub(crate) async fn of_resize(catalog: &Catalog, prefix: &str, planned: Option<u32>) -> Vec<String> {
     or_failure(resize_warnings(catalog, prefix, planned).await)
 }
@@ -141,13 +139,18 @@ async fn resize_warnings(catalog: &Catalog, prefix: &str, planned: Option<u32>) 
                 shell_quote(name)
             ));
         }
-        if planned.is_none()
-            && group.is_none_or(|group| group.live_members().next().is_none())
+        if group.is_none_or(|group| group.live_members().next().is_none())
             && let Some(left) =
                 unread(&samples, name, |shard, exists| exists && is_removed(shard) && !is_paused(shard))
         {
-            let state = if group.is_some() { "has no consumers" } else { "is unmanaged" };
-            warnings.push(format!("the resize waits for group {name:?}, which {state}, to finish {left}"));
+            let (state, remedy, flags) = match group {
+                Some(_) => ("has no consumers", "start a consumer", "--from-redis --force"),
+                None => ("is unmanaged", "let its consumers finish", "--from-redis"),
+            };
+            warnings.push(format!(
+                "the resize waits for group {name:?}, which {state}, to finish {left}; {remedy}, or give \
+                 up its position and backlog on every shard with rsc delete {flags}"
+            ));
         }
         if group.is_some() {
             continue;

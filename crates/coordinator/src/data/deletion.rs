@@ -245,7 +245,7 @@ fn count_unread<'a>(
         let mut undelivered = counted.undelivered;
         if counted.undelivered_is_lower_bound {
             match group.undelivered {
-                Some(measured) if !measured.is_estimate => undelivered = measured.count,
+                Some(measured) if !measured.is_at_least => undelivered = measured.count,
                 _ => total.undelivered_is_at_least = true,
             }
         }

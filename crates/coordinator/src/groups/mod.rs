@@ -141,7 +141,9 @@ impl GroupAdmin {
         let evicted = Evicted::preview(&group, member_id)?;
         let warnings = group.warnings.iter().filter(|warning| warning.member_id == member_id);
         Ok(EvictResponse {
-            warnings: warnings.map(|warning| warning.message(&group)).collect(),
+            warnings: warnings
+                .map(|warning| format!("{}; {}", warning.message(&group), warning.hint()))
+                .collect(),
             dry_run: true,
             ..evict_response(key, member_id, &evicted)
         })

@@ -1,60 +1,63 @@
-//! Decides which shards have a problem, and describes it with a hint. Performs no I/O.
+//! Finds the errors that samples show, and describes each with a hint. Performs no I/O.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use rsc_core::ShardSet;
 use rsc_protocol::keys::shard_key;
-use rsc_protocol::lag::{Backlog, FlowProblem, FlowProblemKind as Kind};
+use rsc_protocol::lag::Backlog;
+use rsc_protocol::problems::{Problem, ProblemKind as Kind, Severity};
 use rsc_protocol::{GroupKey, pluralize, shell_quote};
 
 use super::drains::StalledDrain;
 use super::sampler::Sample;
-use super::shard::{Advances, Head, ShardState};
+use super::shard::{Advances, Fault, Head, ShardState};
 use crate::stream::shell_arguments;
 
-/// Lists a group's problems, most serious first, with one row per kind and owner.
-pub(super) fn find(key: &GroupKey, sample: &Sample, timeout: Duration) -> Vec<FlowProblem> {
+/// Lists a group's errors, most serious first, with one row per kind and owner.
+pub(super) fn find(key: &GroupKey, sample: &Sample, timeout: Duration) -> Vec<Problem> {
     let Sample { group, shards, at, wait, drains, .. } = sample;
     let advances = advances_by_member(sample);
     let mut rows: BTreeMap<_, Vec<(u32, &ShardState)>> = BTreeMap::new();
     for (index, state) in shards {
         let owner = group.owner(*index);
         let fault = if group.read_set.contains(*index) { state.fault } else { None };
+        let missing = fault.map(|_| Kind::ShardMissing);
         let trimmed = state.trimmed.is_some().then_some(Kind::Trimmed);
         let stall =
             state.head.as_deref().and_then(|head| stall_kind(sample, *index, head, &advances, timeout));
         // A pause that only holds up a scale-in is reported with that.
         let stall = stall.filter(|_| !group.paused.contains(*index) || wait.blocking.contains(*index));
-        for kind in [fault, trimmed, stall].into_iter().flatten() {
+        for kind in [missing, trimmed, stall].into_iter().flatten() {
             let blocks = kind != Kind::Trimmed && wait.blocking.contains(*index);
-            rows.entry((kind, owner, blocks)).or_default().push((*index, state));
+            rows.entry((kind, fault, owner, blocks)).or_default().push((*index, state));
         }
     }
     let mut problems = Vec::new();
-    let mut has_described_wait = false;
-    for ((kind, owner, blocks), shards) in rows {
-        let mut problem = describe(key, kind, owner, &shards, *at);
+    for ((kind, fault, owner, blocks), shards) in rows {
+        let (mut message, mut hint) = match fault {
+            Some(fault) => describe_fault(key, fault, &shards),
+            None => describe(key, kind, owner, &shards, *at),
+        };
         if kind == Kind::NoConsumer && group.has_members {
-            problem.hint = format!("run rsc explain {} to see why no member has it", shell_arguments(key));
+            hint = "the group has members, so its other problems say why none reads these shards".to_owned();
         }
         if blocks {
-            // The description is about the whole group, so it is given once.
-            let effect = if has_described_wait {
-                "newer messages wait for this too".to_owned()
-            } else {
-                wait.describe()
-            };
-            has_described_wait = true;
-            problem.message += &format!("; {effect}");
-            problem.hint += &format!(
+            message += "; newer messages wait for this to keep key order";
+            hint += &format!(
                 "; to give up that order, run rsc give-up-order {} --reason TEXT",
                 shell_arguments(key)
             );
         }
-        problems.push(problem);
+        let shards: ShardSet = shards.iter().map(|(index, _)| *index).collect();
+        let place = match owner {
+            Some(id) => format!("{} of member {id:?}", shards.describe()),
+            None => shards.describe(),
+        };
+        let problem = Problem::new(kind, Severity::Error, shards, format!("{place}: {message}"));
+        problems.push(Problem { member_id: owner.map(str::to_owned), ..problem.with_hint(hint) });
     }
-    problems.extend(drains.iter().map(|drain| stalled_scale_in(key, sample, drain)));
+    problems.extend(drains.iter().map(|drain| stalled_scale_in(sample, drain)));
     problems.extend(stalled_seek(key, sample, timeout));
     problems.sort_by_key(|problem| problem.kind);
     problems
@@ -129,19 +132,34 @@ fn describe_trimmed(states: &[(u32, &ShardState)]) -> String {
     parts.join(" and ")
 }
 
+fn describe_backlog(states: &[(u32, &ShardState)]) -> String {
+    Backlog::sum(states.iter().filter_map(|(_, state)| state.backlog)).describe()
+}
+
+/// Returns the message and the hint for shards that the group cannot read at all.
+fn describe_fault(key: &GroupKey, fault: Fault, states: &[(u32, &ShardState)]) -> (String, String) {
+    let repair = format!("run rsc repair shards {} --reason TEXT", shell_quote(key.stream_prefix()));
+    match fault {
+        Fault::WrongType => ("the key is not a stream".to_owned(), format!("rename the key, then {repair}")),
+        Fault::KeyMissing => (
+            "the key does not exist, so its messages are lost".to_owned(),
+            format!("restore the key from a backup, or {repair}"),
+        ),
+        Fault::GroupMissing => {
+            (format!("the Redis consumer group does not exist, with {}", describe_backlog(states)), repair)
+        }
+    }
+}
+
+/// Returns the message and the hint for shards that lost messages or make no progress.
 fn describe(
     key: &GroupKey,
     kind: Kind,
     owner: Option<&str>,
     states: &[(u32, &ShardState)],
     now: Instant,
-) -> FlowProblem {
-    let shards: ShardSet = states.iter().map(|(index, _)| *index).collect();
-    let place = match owner {
-        Some(id) => format!("{} of member {id:?}", shards.describe()),
-        None => shards.describe(),
-    };
-    let backlog = Backlog::sum(states.iter().filter_map(|(_, state)| state.backlog)).describe();
+) -> (String, String) {
+    let backlog = describe_backlog(states);
     let heads = || states.iter().filter_map(|(index, state)| Some((*index, state.head.as_deref()?)));
     let seconds = heads().map(|(_, head)| (now - head.since).as_secs()).min().unwrap_or(0);
     let oldest = heads().filter_map(|(index, head)| Some((head.pending_id?, index))).min();
@@ -152,14 +170,7 @@ fn describe(
         None => String::new(),
     };
     let stream = shell_quote(key.stream_prefix());
-    let repair = format!("run rsc repair shards {stream} --reason TEXT");
-    let (message, hint) = match kind {
-        Kind::WrongType => ("the key is not a stream".to_owned(), format!("rename the key, then {repair}")),
-        Kind::KeyMissing => (
-            "the key does not exist, so its messages are lost".to_owned(),
-            format!("restore the key from a backup, or {repair}"),
-        ),
-        Kind::GroupMissing => (format!("the Redis consumer group does not exist, with {backlog}"), repair),
+    match kind {
         Kind::Trimmed => {
             let count = describe_trimmed(states);
             let hint = "publish the messages again, and raise or remove the MAXLEN or MINID limit";
@@ -169,7 +180,7 @@ fn describe(
             format!("{backlog} arrived after the scale-in and will not be read"),
             format!(
                 "stop the producer that uses the old shard count, then run rsc scale {stream} {} --reason TEXT",
-                shards.last().unwrap_or(0).saturating_add(1)
+                states.last().map_or(0, |(index, _)| *index).saturating_add(1)
             ),
         ),
         Kind::NoConsumer => (
@@ -194,52 +205,51 @@ fn describe(
                 shell_arguments(key)
             ),
         ),
-    };
-    FlowProblem {
-        kind,
-        shards,
-        member_id: owner.map(str::to_owned),
-        message: format!("{place}: {message}"),
-        hint,
     }
 }
 
 /// Reports a seek that has outlasted the time that members have to release their shards.
-fn stalled_seek(key: &GroupKey, sample: &Sample, timeout: Duration) -> Option<FlowProblem> {
+fn stalled_seek(key: &GroupKey, sample: &Sample, timeout: Duration) -> Option<Problem> {
     let (_, shards) = sample.group.seek.as_ref()?;
     let elapsed = sample.at - sample.seeking_since;
     let names = shell_arguments(key);
-    (elapsed > sample.group.rebalance_timeout.saturating_add(timeout)).then(|| FlowProblem {
-        kind: Kind::SeekStalled,
-        shards: shards.clone(),
-        member_id: None,
-        message: format!("{}: the seek has not finished after {}s", shards.describe(), elapsed.as_secs()),
-        hint: format!("run rsc explain {names} and check the coordinator's log, or run rsc seek {names} --cancel --reason TEXT"),
+    (elapsed > sample.group.rebalance_timeout.saturating_add(timeout)).then(|| {
+        let message =
+            format!("{}: the seek has not finished after {}s", shards.describe(), elapsed.as_secs());
+        Problem::new(Kind::Stalled, Severity::Error, shards.clone(), message)
+            .with_hint(format!("check the coordinator's log, or run rsc seek {names} --cancel --reason TEXT"))
     })
 }
 
 /// Reports a stalled drain on the group that causes it, or on every group if that is unmanaged.
-fn stalled_scale_in(key: &GroupKey, sample: &Sample, drain: &StalledDrain) -> FlowProblem {
-    let StalledDrain { consumer_group: name, is_coordinated, shards, .. } = drain;
+fn stalled_scale_in(sample: &Sample, drain: &StalledDrain) -> Problem {
+    let StalledDrain { consumer_group: name, is_coordinated, shards, since } = drain;
     let group = &sample.group;
     let owner = if *is_coordinated { shards.iter().find_map(|shard| group.owner(shard)) } else { None };
     let (reader, hint) = match owner {
         _ if *is_coordinated && shards.iter().any(|shard| group.paused.contains(shard)) => {
             (format!("group {name:?}, which is paused,"), "resume it with rsc resume")
         }
-        Some(id) => (format!("member {id:?}"), "fix or restart the member"),
-        None if *is_coordinated => (format!("group {name:?}, which has no consumer,"), "start a consumer"),
+        Some(id) => (
+            format!("member {id:?}"),
+            "check the consumer first, because evicting it during a slow message causes redelivery; if it \
+             is stuck, stop its process and evict it with rsc evict",
+        ),
+        None if *is_coordinated => (
+            format!("group {name:?}, which has no consumer,"),
+            "start a consumer, roll the resize back, or give up the group's position and backlog on every \
+             shard with rsc delete --from-redis --force",
+        ),
         None => (
             format!("unmanaged consumer group {name:?}"),
             "check its consumers; if nothing reads it any more, give up its position and backlog on every \
              shard with rsc delete --from-redis",
         ),
     };
-    FlowProblem {
-        kind: Kind::ScaleInStalled,
-        shards: shards.clone(),
+    let message = format!("the resize is blocked: {reader} is not draining {}", shards.describe());
+    Problem {
         member_id: owner.map(str::to_owned),
-        message: format!("the scale-in is stalled: {reader} is not draining {}", shards.describe()),
-        hint: format!("{hint}; see rsc migrations {}", shell_quote(key.stream_prefix())),
+        since: Some(*since),
+        ..Problem::new(Kind::ResizeBlocked, Severity::Error, shards.clone(), message).with_hint(hint)
     }
 }

@@ -7,22 +7,21 @@ use std::time::{Duration, Instant};
 use dashmap::DashMap;
 use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
+use rsc_actors::LagSettings;
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::Storage;
 use rsc_actors::storage::catalog::Catalog;
-use rsc_actors::{LagSettings, WatchStream};
 use rsc_core::{Group, KeyOrder, Settings, ShardSet};
-use rsc_protocol::lag::{Backlog, FlowProblem};
+use rsc_protocol::lag::Backlog;
+use rsc_protocol::problems::Problem;
 use rsc_protocol::{GroupKey, StoreRevision, Timestamp};
 use rsc_store::{SampleOptions, ShardSample};
 
 use super::drains::{self, StalledDrain, Unmanaged};
-use super::ordering::{Wait, has_lost_writes};
+use super::ordering::Wait;
 use super::problems;
 use super::rates::{Interval, Rates};
 use super::shard::{ShardState, Throughput};
-use crate::resize::Resizes;
-use crate::resize::forecast::KnownProblems;
 use crate::stream::groups::load_group;
 use crate::stream::samples::{MAX_CONCURRENT_READS, sample_shards};
 
@@ -35,9 +34,8 @@ const TRIMMED_REPORT_TIMEOUTS: u32 = 10;
 pub struct Sampler {
     pub(super) storage: Arc<Storage>,
     catalog: Arc<Catalog>,
-    resizes: Arc<Resizes>,
     pub(super) settings: LagSettings,
-    pub(super) groups: Arc<Samples>,
+    pub(super) groups: DashMap<GroupKey, Entry>,
     /// The time until which past reads have used up the budget.
     spent_until: Mutex<Instant>,
 }
@@ -55,23 +53,7 @@ pub(super) struct Readings<'r> {
     pub(super) dead_letters: Option<u64>,
 }
 
-/// The latest sample of each group.
-pub(crate) type Samples = DashMap<GroupKey, Entry>;
-
-impl KnownProblems for Samples {
-    fn problems(&self, group: &GroupKey, timeout: Duration) -> Vec<FlowProblem> {
-        let sample = self.get(group).and_then(|entry| entry.sample.clone());
-        sample.map(|sample| super::problems::find(group, &sample, timeout)).unwrap_or_default()
-    }
-
-    fn drain_stalled_since(&self, group: &GroupKey, reader: &str, shard: u32) -> Option<Timestamp> {
-        let sample = self.get(group)?.sample.clone()?;
-        let drain = sample.drains.iter().find(|drain| drain.consumer_group == reader)?;
-        drain.shards.contains(shard).then_some(drain.since)
-    }
-}
-
-pub(crate) struct Entry {
+pub(super) struct Entry {
     /// When the sampler first saw the group.
     added_at: Instant,
     pub(super) sample: Option<Arc<Sample>>,
@@ -111,7 +93,8 @@ pub(super) struct Sample {
     pub(super) changed_at: Option<Instant>,
     pub(super) unmanaged: Unmanaged,
     pub(super) drains: Vec<StalledDrain>,
-    pub(super) problems: Vec<FlowProblem>,
+    /// The errors that the samples show.
+    pub(super) problems: Vec<Problem>,
 }
 
 /// The part of a group's metadata that the sampler needs. Reloaded when the revision changes.
@@ -179,13 +162,12 @@ impl SampledGroup {
 }
 
 impl Sampler {
-    pub(crate) fn new(catalog: Arc<Catalog>, resizes: Arc<Resizes>, samples: Arc<Samples>) -> Self {
+    pub(crate) fn new(catalog: Arc<Catalog>) -> Self {
         Sampler {
             storage: Arc::clone(&catalog.storage),
             settings: catalog.storage.settings.lag,
             catalog,
-            groups: samples,
-            resizes,
+            groups: DashMap::new(),
             spent_until: Mutex::new(Instant::now()),
         }
     }
@@ -253,8 +235,7 @@ impl Sampler {
             }
             self.spend(1).await;
         }
-        let states: Vec<_> = groups.iter().map(|(_, group)| (&group.ordering, &group.read_set)).collect();
-        let options = SampleOptions { fence: true, until: None };
+        let options = SampleOptions::default();
         let coordinated: Vec<String> = keys.iter().map(|key| key.consumer_group().to_owned()).collect();
         // A scale-in also waits for unmanaged consumer groups, so all groups are sampled then.
         let is_scaling_in = groups.iter().any(|(_, group)| !group.removed.is_empty());
@@ -262,9 +243,6 @@ impl Sampler {
         let at = Instant::now();
         let samples = sample_shards(messages, prefix, &shards, names, options, |cost| self.spend(cost)).await;
         let samples = samples.map_err(|error| CoordinatorError::store(&error))?;
-        if has_lost_writes(&states, &samples) {
-            self.resizes.watch(WatchStream { prefix: prefix.to_owned(), immediately: false });
-        }
         for (key, group) in groups {
             let mut wait = Wait::default();
             if group.ordering.is_waiting() {
@@ -364,7 +342,7 @@ impl Sample {
             shards.push((*index, state));
         }
         let unreadable = Backlog {
-            lag_is_estimate: true,
+            lag_is_at_least: true,
             entries_added: Some(0),
             memory_bytes: Some(0),
             ..Backlog::default()
@@ -420,12 +398,12 @@ impl Sample {
     fn interval_since(&self, previous: &Sample) -> Interval {
         let readable = self.shards.iter().filter(|(_, state)| state.fault.is_none());
         let shards: Option<Vec<_>> = readable.map(|(_, state)| state.throughput).collect();
-        let sum = |count: fn(&Throughput) -> u64| {
-            Some(shards.as_ref()?.iter().map(count).fold(0, u64::saturating_add))
+        let sum = |count: fn(&Throughput) -> Option<u64>| {
+            shards.as_ref()?.iter().try_fold(0_u64, |sum, shard| Some(sum.saturating_add(count(shard)?)))
         };
         Interval {
             length: self.at - previous.at,
-            published: sum(|shard| shard.published),
+            published: sum(|shard| Some(shard.published)),
             acknowledged: sum(|shard| shard.acknowledged),
             dead_lettered: self
                 .dead_letters
@@ -460,9 +438,9 @@ fn shards_exempt_from_stall(group: &SampledGroup, wait: &Wait, previous: Option<
 }
 
 /// Logs the first problem of each new kind, and the recovery.
-fn log_changes(group: &GroupKey, before: &[FlowProblem], now: &[FlowProblem]) {
+fn log_changes(group: &GroupKey, before: &[Problem], now: &[Problem]) {
     let first_of_each_kind = now.chunk_by(|one, other| one.kind == other.kind).filter_map(<[_]>::first);
-    for FlowProblem { kind, message, hint, .. } in first_of_each_kind {
+    for Problem { kind, message, hint, .. } in first_of_each_kind {
         if before.iter().all(|problem| problem.kind != *kind) {
             tracing::warn!(%group, ?kind, problem = message, hint, "group is degraded");
         }

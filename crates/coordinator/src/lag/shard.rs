@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use rsc_actors::runtime::time::millis;
 
 use rsc_protocol::Timestamp;
-use rsc_protocol::lag::{Backlog, FlowProblemKind};
+use rsc_protocol::lag::Backlog;
 use rsc_protocol::monitoring::EntryId;
 use rsc_store::{GroupSample, ShardSample, StreamSample};
 
@@ -18,8 +18,7 @@ const NEW_GROUP_MS: i64 = 60_000;
 pub(super) struct ShardState {
     /// `None` if the key is missing or not a stream.
     pub(super) backlog: Option<Backlog>,
-    /// Why the group cannot read the shard at all.
-    pub(super) fault: Option<FlowProblemKind>,
+    pub(super) fault: Option<Fault>,
     /// `None` while the group has nothing to process.
     pub(super) head: Option<Box<Head>>,
     pub(super) trimmed: Option<Box<Trimmed>>,
@@ -27,6 +26,8 @@ pub(super) struct ShardState {
     /// The messages published and acknowledged since the previous sample, if the samples show them.
     pub(super) throughput: Option<Throughput>,
     first_id: Option<EntryId>,
+    /// Whether counting stopped early and nothing else shows the lag, so that its change is unknown.
+    is_count_capped: bool,
     /// The last known [`GroupSample::skipped`].
     skipped: Option<u64>,
     /// The last [`GroupSample::trimmed_pending`].
@@ -35,11 +36,20 @@ pub(super) struct ShardState {
     removed_id: EntryId,
 }
 
+/// The reason why a group cannot read a shard at all.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Fault {
+    WrongType,
+    KeyMissing,
+    GroupMissing,
+}
+
 /// Numbers of messages between two samples.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 pub(super) struct Throughput {
     pub(super) published: u64,
-    pub(super) acknowledged: u64,
+    /// `None` if the change of the lag is unknown.
+    pub(super) acknowledged: Option<u64>,
 }
 
 /// The oldest message that the group has not finished.
@@ -84,13 +94,13 @@ impl ShardState {
     ) -> Self {
         let broken = |fault, backlog| ShardState { fault: Some(fault), backlog, ..ShardState::default() };
         let stream = match sample {
-            ShardSample::Absent => return broken(FlowProblemKind::KeyMissing, None),
-            ShardSample::OtherType(_) => return broken(FlowProblemKind::WrongType, None),
+            ShardSample::Absent => return broken(Fault::KeyMissing, None),
+            ShardSample::OtherType(_) => return broken(Fault::WrongType, None),
             ShardSample::Stream(stream) => stream,
         };
         let mut backlog = backlog(stream, name);
         let Some(group) = stream.groups.get(name) else {
-            return broken(FlowProblemKind::GroupMissing, Some(backlog));
+            return broken(Fault::GroupMissing, Some(backlog));
         };
         // A repair or a rewind puts the cursor before messages that were removed long ago.
         let is_reset =
@@ -112,23 +122,40 @@ impl ShardState {
             // The oldest message was not read, because it may be large.
             backlog.oldest_unacked_age_ms = millis(at - head.since).unsigned_abs();
         }
+        let skipped = group.skipped.or(previous.and_then(|previous| previous.skipped));
+        let from_counters = unread_from_counters(stream, group, skipped);
+        if let Some(unread) = from_counters {
+            backlog.unread = unread;
+            backlog.lag = unread.saturating_add(group.pending);
+        }
+        let is_count_capped = group.unread_is_at_least && from_counters.is_none();
+        let throughput = match previous {
+            Some(previous) => previous.throughput(stream, &backlog, lost, is_count_capped),
+            None => Some(Throughput { published: 0, acknowledged: Some(0) }),
+        };
         ShardState {
             backlog: Some(backlog),
             fault: None,
-            throughput: previous
-                .map_or(Some(Throughput::default()), |previous| previous.throughput(stream, &backlog, lost)),
+            throughput,
+            is_count_capped,
             first_id: stream.first_id,
             head: head.map(Box::new),
             trimmed,
             trimmed_pending: group.trimmed_pending,
             cursor: group.cursor,
-            skipped: group.skipped.or(previous.and_then(|previous| previous.skipped)),
+            skipped,
             removed_id,
         }
     }
 
     /// Compares this state with a later sample, before which trimming removed `lost` unread messages.
-    fn throughput(&self, stream: &StreamSample, now: &Backlog, lost: u64) -> Option<Throughput> {
+    fn throughput(
+        &self,
+        stream: &StreamSample,
+        now: &Backlog,
+        lost: u64,
+        is_count_capped: bool,
+    ) -> Option<Throughput> {
         let before = self.backlog?;
         let is_untrimmed =
             before.length == 0 || (self.first_id.is_some() && self.first_id == stream.first_id);
@@ -138,14 +165,15 @@ impl ShardState {
             None => return None,
         };
         let acknowledged = published.saturating_add(before.lag).saturating_sub(now.lag).saturating_sub(lost);
-        Some(Throughput { published, acknowledged })
+        let is_known = !self.is_count_capped && !is_count_capped;
+        Some(Throughput { published, acknowledged: is_known.then_some(acknowledged) })
     }
 
     /// Starts the stall timeout when the oldest message was published, if the shard had no backlog
     /// `gap` ago and nothing has been acknowledged since. An idle shard is sampled rarely.
     pub(super) fn backdate(&mut self, previous: &ShardState, gap: Duration) {
         let has_acked = self.cursor != previous.cursor
-            && self.throughput.is_none_or(|throughput| throughput.acknowledged > 0);
+            && self.throughput.is_none_or(|throughput| throughput.acknowledged != Some(0));
         if let (Some(head), Some(backlog)) = (&mut self.head, self.backlog)
             && previous.head.is_none()
             && previous.fault.is_none()
@@ -182,6 +210,14 @@ impl Head {
         let has_acked = group.pending < backlog.pending || (has_read && group.pending == backlog.pending);
         Some(Head { next_id, is_overtaken: head.is_overtaken || has_acked, ..**head })
     }
+}
+
+/// Returns a higher number of unread messages than was counted, if Redis's own figure gives one.
+///
+/// That figure can include `skipped` messages, so it is used only if an earlier sample measured those.
+fn unread_from_counters(stream: &StreamSample, group: &GroupSample, skipped: Option<u64>) -> Option<u64> {
+    let unread = group.reported_unread?.checked_sub(skipped?)?;
+    (group.unread_is_at_least && (group.unread..stream.length).contains(&unread)).then_some(unread)
 }
 
 /// Returns the newest message that is known to be missing from the start of the stream.
@@ -239,7 +275,7 @@ fn count_trimmed(
     // Without counters, a message was trimmed if it was next in line and is gone undelivered.
     let expected = previous.head.as_ref().and_then(|head| head.next_id);
     let unread =
-        previous.backlog.filter(|backlog| !backlog.lag_is_estimate).map_or(0, |backlog| backlog.unread);
+        previous.backlog.filter(|backlog| !backlog.lag_is_at_least).map_or(0, |backlog| backlog.unread);
     let decrease = unread.saturating_sub(group.unread);
     if group.unread > 0 && group.next_id.is_none() {
         // The next message was not read, because it may be large.

@@ -3,10 +3,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use rsc_protocol::lag::FlowProblemKind::{self, MessageStuck, SeekStalled, Stalled, Trimmed};
 use rsc_protocol::lag::Rate;
 use rsc_protocol::monitoring::EntryId;
-use rsc_protocol::ordering::WaitCause;
+use rsc_protocol::problems::ProblemKind::{self, MessageStuck, Stalled, Trimmed};
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{GroupSample, ShardSample, StreamSample};
 
@@ -34,11 +33,11 @@ fn at(cursor: u64, pending: &[u64]) -> GroupSample {
 fn problems<const N: usize>(
     rounds: u64,
     script: impl Fn(u64) -> [GroupSample; N],
-) -> Vec<(FlowProblemKind, String)> {
+) -> Vec<(ProblemKind, String)> {
     kinds(&last_sample(SampledGroup::owned_by("m", N as u32), rounds, script))
 }
 
-fn kinds(sample: &Sample) -> Vec<(FlowProblemKind, String)> {
+fn kinds(sample: &Sample) -> Vec<(ProblemKind, String)> {
     sample.problems.iter().map(|problem| (problem.kind, problem.shards.to_string())).collect()
 }
 
@@ -71,7 +70,6 @@ fn sample_waiting<const N: usize>(
                 last_generated_id: Some(id(1_000)),
                 entries_added: None,
                 max_deleted_id: None,
-                fence_epoch: None,
                 groups: [("g".to_owned(), group)].into(),
                 cost: 1,
             })
@@ -89,7 +87,7 @@ fn sample_waiting<const N: usize>(
     sample.unwrap()
 }
 
-fn on(kind: FlowProblemKind, shards: &str) -> Vec<(FlowProblemKind, String)> {
+fn on(kind: ProblemKind, shards: &str) -> Vec<(ProblemKind, String)> {
     vec![(kind, shards.to_owned())]
 }
 
@@ -156,7 +154,7 @@ fn reports_seek_after_rebalance_and_stall_timeouts_but_never_a_pause() {
         kinds(&last_sample(group, rounds, |_| [at(5, &[])]))
     };
     assert_eq!(run(true, 19), []);
-    assert_eq!(run(true, 20), on(SeekStalled, "0"));
+    assert_eq!(run(true, 20), on(Stalled, "0"));
     assert_eq!(run(false, 20), []);
 }
 
@@ -168,9 +166,9 @@ fn excludes_paused_shards_from_the_unpaused_age() {
     assert_eq!((sample.total.oldest_unacked_age_ms, sample.oldest_unpaused_age_ms), (4_900, 4_100));
 }
 
-/// Shard 1 waits for shard 0, and so does the whole group.
+/// Shard 1 waits for shard 0.
 fn group_wait() -> Wait {
-    Wait { blocking: [0].into(), delayed: [1].into(), held_key_count: 0, cause: Some(WaitCause::TooManyKeys) }
+    Wait { blocking: [0].into(), delayed: [1].into() }
 }
 
 #[test]
@@ -183,8 +181,8 @@ fn reports_the_blocking_shard_and_starts_other_timeouts_when_the_wait_ends() {
     let run = |rounds| sample_waiting(SampledGroup::owned_by("m", 2), rounds, wait, script);
     let waiting = run(10);
     assert_eq!(kinds(&waiting), on(Stalled, "0"));
-    assert!(waiting.problems[0].message.contains("blocks the group"), "{:?}", waiting.problems);
-    assert!(waiting.problems[0].hint.ends_with("rsc give-up-order orders g --reason TEXT"));
+    assert!(waiting.problems[0].message.contains("newer messages wait"), "{:?}", waiting.problems);
+    assert!(waiting.problems[0].hint.as_ref().unwrap().ends_with("rsc give-up-order orders g --reason TEXT"));
     assert_eq!((waiting.at - waiting.waiting_since).as_secs(), 45);
     assert_eq!(kinds(&run(15)), []);
     assert_eq!(kinds(&run(16)), on(Stalled, "1"));
@@ -216,4 +214,21 @@ fn reports_a_stall_without_the_id_of_a_large_message() {
     let unknown = |_| [GroupSample { next_id: None, ..at(5, &[]) }];
     let sample = last_sample(SampledGroup::owned_by("m", 1), 7, unknown);
     assert_eq!((kinds(&sample), sample.total.oldest_unacked_age_ms), (on(Stalled, "0"), 30_000));
+}
+
+#[test]
+fn raises_a_lower_bound_only_if_the_error_of_the_redis_counters_is_known() {
+    let run = |skipped: Option<u64>| {
+        let script = |round: u64| {
+            let exact = at(round * 50, &[]);
+            let reported_unread = Some(exact.unread + 7);
+            let capped = GroupSample { unread: 100, unread_is_at_least: true, reported_unread, ..exact };
+            [if round == 0 { GroupSample { skipped, ..exact } } else { capped }]
+        };
+        let sample = last_sample(SampledGroup::owned_by("m", 1), 3, script);
+        assert!(sample.total.lag_is_at_least);
+        (sample.total.lag, sample.rates.ack())
+    };
+    assert_eq!(run(Some(7)), (900, Some(Rate(10.0))));
+    assert_eq!(run(None), (100, None));
 }

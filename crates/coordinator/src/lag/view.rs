@@ -6,19 +6,21 @@ use std::time::Duration;
 
 use rsc_actors::runtime::time::millis;
 use rsc_core::ShardSet;
-use rsc_protocol::GroupKey;
-use rsc_protocol::admin::{GroupResponse, GroupState, GroupStatus};
-use rsc_protocol::lag::{FlowProblem, FlowProblemKind, FlowStatus, GroupLag, LagList, ShardLag};
+use rsc_protocol::lag::{GroupLag, LagList, Rate, ShardLag};
+use rsc_protocol::problems::{Problem, ProblemKind, Severity};
 use rsc_protocol::streams::StreamSummary;
+use rsc_protocol::{GroupKey, pluralize};
 
 use super::sampler::{Entry, Sample, Sampler};
+use crate::stream::shell_arguments;
 
-const MAX_SUMMARY_PROBLEMS: usize = 10;
 /// A shard with fewer unacknowledged messages is never hot.
 const MIN_HOT_BACKLOG: u64 = 100;
 
 impl Sampler {
     /// Returns a group's latest lag sample from memory (protocol: "Lag and message flow").
+    ///
+    /// Its `problems` are only those that samples show.
     #[must_use]
     pub fn group(&self, group: &GroupKey) -> GroupLag {
         self.view(group, true)
@@ -30,18 +32,23 @@ impl Sampler {
         self.view(group, false)
     }
 
-    /// Returns a group's latest sample, with its shards and all its problems if `is_detailed`.
+    /// Returns a group's latest sample, with its shards if `is_detailed`.
     fn view(&self, key: &GroupKey, is_detailed: bool) -> GroupLag {
         let entry = self.groups.get(key);
         let sample = entry.as_ref().and_then(|entry| entry.sample.as_deref());
-        let status = entry.as_ref().map_or(FlowStatus::Unknown, |entry| self.status(entry));
-        let stale = if status == FlowStatus::Stale { entry.as_deref().map(stale_problem) } else { None };
-        let sampled_problems = sample.into_iter().flat_map(|sample| &sample.problems).cloned();
-        let problems = stale.into_iter().chain(sampled_problems);
+        let stale = entry.as_deref().filter(|entry| self.is_stale(entry));
+        let mut problems = Vec::from_iter(stale.map(stale_problem));
+        if let Some(sample) = sample {
+            problems.extend(sample.problems.iter().cloned());
+            if problems.is_empty() {
+                problems.extend(behind(sample, self.settings.stall_timeout));
+            }
+            problems.extend(dead_letters(key, sample));
+        }
         GroupLag {
             stream_prefix: key.stream_prefix().to_owned(),
             consumer_group: key.consumer_group().to_owned(),
-            status,
+            stale: stale.is_some(),
             sample_age_ms: sample.map(|sample| millis(sample.at.elapsed()).unsigned_abs()),
             sampled_at: sample.and_then(|sample| sample.redis_time),
             total: sample.map(|sample| sample.total),
@@ -52,7 +59,7 @@ impl Sampler {
             oldest_unpaused_age_ms: sample.map_or(0, |sample| sample.oldest_unpaused_age_ms),
             waiting_for: sample.map(|sample| sample.wait.blocking.clone()).unwrap_or_default(),
             waiting_ms: sample.map_or(0, |sample| millis(sample.at - sample.waiting_since).unsigned_abs()),
-            problems: problems.take(if is_detailed { usize::MAX } else { MAX_SUMMARY_PROBLEMS }).collect(),
+            problems,
             shards: sample.filter(|_| is_detailed).map(shard_rows).unwrap_or_default(),
         }
     }
@@ -64,11 +71,11 @@ impl Sampler {
             .map(|entry| {
                 let backlog = entry.sample.as_ref().map(|sample| sample.total.lag);
                 let dead_letters = entry.sample.as_ref().and_then(|sample| sample.dead_letters).unwrap_or(0);
-                (self.status(&entry), Reverse(dead_letters), Reverse(backlog), entry.key().clone())
+                (self.severity_of(&entry), Reverse(dead_letters), Reverse(backlog), entry.key().clone())
             })
             .collect();
         let group_count = ranks.len();
-        let degraded_count = ranks.iter().filter(|(status, ..)| status.is_degraded()).count();
+        let degraded_count = ranks.iter().filter(|(severity, ..)| *severity == Severity::Error).count();
         let dead_letters = ranks.iter().map(|(_, Reverse(count), ..)| *count).fold(0, u64::saturating_add);
         if limit < ranks.len() {
             ranks.select_nth_unstable(limit);
@@ -79,18 +86,11 @@ impl Sampler {
         LagList { group_count, degraded_count, dead_letters, groups }
     }
 
-    /// Adds the latest sample and the resulting status to a group's summary.
-    pub fn complete_group(&self, group: &mut GroupResponse) {
-        let key = GroupKey::new(&group.stream_prefix, &group.consumer_group).ok();
-        group.flow = key.map(|key| Box::new(self.summary(&key)));
-        group.status = Some(group_status(group));
-    }
-
     /// Adds a stream's size and publish rate, from the first of its groups with a current sample.
     pub fn complete_stream(&self, stream: &mut StreamSummary) {
         let keys =
             stream.consumer_groups.iter().filter_map(|name| GroupKey::new(&stream.stream_prefix, name).ok());
-        let is_current = |lag: &GroupLag| !matches!(lag.status, FlowStatus::Stale | FlowStatus::Unknown);
+        let is_current = |lag: &GroupLag| lag.total.is_some() && !lag.stale;
         if let Some(lag) = keys.map(|key| self.summary(&key)).find(is_current) {
             stream.length = lag.total.map(|total| total.length);
             stream.memory_bytes = lag.total.and_then(|total| total.memory_bytes);
@@ -98,64 +98,73 @@ impl Sampler {
         }
     }
 
-    /// Returns whether a group's messages are flowing.
-    pub fn flow(&self, key: &GroupKey) -> FlowStatus {
-        self.groups.get(key).map_or(FlowStatus::Unknown, |entry| self.status(&entry))
+    /// Ranks a group by its sample: `ERROR` if it is degraded, and `WARNING` if it is behind.
+    pub fn severity(&self, key: &GroupKey) -> Severity {
+        self.groups.get(key).map_or(Severity::Info, |entry| self.severity_of(&entry))
     }
 
-    fn status(&self, entry: &Entry) -> FlowStatus {
-        let timeout = self.settings.stall_timeout;
+    fn severity_of(&self, entry: &Entry) -> Severity {
         match &entry.sample {
-            _ if entry.age() > timeout.max(self.settings.sample_interval * 3) => FlowStatus::Stale,
-            None => FlowStatus::Unknown,
-            Some(sample) if !sample.problems.is_empty() => FlowStatus::Degraded,
-            Some(sample) if Duration::from_millis(sample.total.oldest_unacked_age_ms) > timeout => {
-                FlowStatus::Behind
+            _ if self.is_stale(entry) => Severity::Error,
+            Some(sample) if !sample.problems.is_empty() => Severity::Error,
+            Some(sample) if is_late(sample.oldest_unpaused_age_ms, self.settings.stall_timeout) => {
+                Severity::Warning
             }
-            Some(_) => FlowStatus::Ok,
+            _ => Severity::Info,
         }
     }
-}
 
-fn group_status(group: &GroupResponse) -> GroupStatus {
-    let flow = group.flow.as_deref();
-    match flow.map(|flow| flow.status) {
-        _ if !group.healthy => GroupStatus::Unhealthy,
-        Some(FlowStatus::Degraded) => GroupStatus::Degraded,
-        Some(FlowStatus::Stale) => GroupStatus::Stale,
-        _ if group.controls.seek.is_some() => GroupStatus::Seeking,
-        _ if !group.controls.pauses.is_empty() => GroupStatus::Paused,
-        Some(FlowStatus::Behind) => GroupStatus::Behind,
-        _ if flow.is_some_and(|flow| flow.dead_letters > Some(0)) => GroupStatus::DeadLetters,
-        _ if !group.warnings.is_empty() => GroupStatus::Warning,
-        _ if group.active_migration.is_some() => GroupStatus::Resizing,
-        _ => match group.state {
-            GroupState::Assigning | GroupState::Reconciling => GroupStatus::Rebalancing,
-            GroupState::Empty => GroupStatus::NoConsumers,
-            GroupState::Stable => GroupStatus::Ok,
-        },
+    fn is_stale(&self, entry: &Entry) -> bool {
+        entry.age() > self.settings.stall_timeout.max(self.settings.sample_interval * 3)
     }
 }
 
-fn stale_problem(entry: &Entry) -> FlowProblem {
+fn is_late(age_ms: u64, timeout: Duration) -> bool {
+    Duration::from_millis(age_ms) > timeout
+}
+
+/// Reports the unpaused shards whose oldest message is older than `timeout`.
+fn behind(sample: &Sample, timeout: Duration) -> Option<Problem> {
+    let Sample { group, oldest_unpaused_age_ms, .. } = sample;
+    let late = sample.shards.iter().filter(|(index, state)| {
+        group.read_set.contains(*index)
+            && !group.paused.contains(*index)
+            && state.backlog.is_some_and(|backlog| is_late(backlog.oldest_unacked_age_ms, timeout))
+    });
+    let shards: ShardSet = late.map(|(index, _)| *index).collect();
+    if shards.is_empty() {
+        return None;
+    }
+    let seconds = oldest_unpaused_age_ms / 1_000;
+    let message = format!("{} up to {seconds}s behind", shards.describe_with_verb());
+    let problem = Problem::new(ProblemKind::Behind, Severity::Warning, shards, message);
+    Some(problem.with_hint("if the lag keeps growing, add consumers or concurrency, or speed up the handler"))
+}
+
+fn dead_letters(key: &GroupKey, sample: &Sample) -> Option<Problem> {
+    let count = sample.dead_letters.filter(|count| *count > 0)?;
+    let mut message = format!("the group has {}", pluralize(count, "dead letter"));
+    if let Some(Rate(rate)) = sample.rates.dead_letter().filter(|Rate(rate)| *rate > 0.0) {
+        message += &format!(", {rate:.1} more per second");
+    }
+    let hint = format!("run rsc dlq list {}, then redrive or purge them", shell_arguments(key));
+    Some(Problem::new(ProblemKind::DeadLetters, Severity::Warning, ShardSet::new(), message).with_hint(hint))
+}
+
+fn stale_problem(entry: &Entry) -> Problem {
     let seconds = entry.age().as_secs();
     let (cause, hint) = match &entry.error {
         Some(error) => (format!(": {error}"), "run rsc doctor"),
         None => (String::new(), "check that Redis responds quickly, or raise lag.max-reads-per-second"),
     };
-    FlowProblem {
-        kind: FlowProblemKind::SampleStale,
-        shards: ShardSet::new(),
-        member_id: None,
-        message: format!("lag has not been sampled for {seconds}s{cause}"),
-        hint: hint.to_owned(),
-    }
+    let message = format!("lag has not been sampled for {seconds}s{cause}");
+    Problem::new(ProblemKind::SampleStale, Severity::Error, ShardSet::new(), message).with_hint(hint)
 }
 
 fn shard_rows(sample: &Sample) -> Vec<ShardLag> {
     let Sample { group, total, .. } = sample;
     // The problems are sorted, so each shard keeps its most serious one.
-    let mut kinds: BTreeMap<u32, FlowProblemKind> = BTreeMap::new();
+    let mut kinds: BTreeMap<u32, ProblemKind> = BTreeMap::new();
     for problem in &sample.problems {
         for shard in problem.shards.iter() {
             kinds.entry(shard).or_insert(problem.kind);

@@ -36,6 +36,28 @@ pub struct GroupSnapshot {
     pub is_served_by_other_instance: bool,
 }
 
+/// A group's summary and the metadata behind it.
+#[derive(Clone, Debug)]
+pub struct ListedGroup {
+    /// The group's name.
+    pub key: GroupKey,
+    /// The summary, without lag and problems.
+    pub summary: GroupResponse,
+    /// The metadata, or the reason why it is unusable.
+    pub snapshot: Result<GroupSnapshot>,
+}
+
+impl ListedGroup {
+    pub(super) fn of(snapshot: GroupSnapshot) -> Self {
+        let summary = group_response(&snapshot.group, snapshot.blocked.clone());
+        ListedGroup { key: snapshot.group.key.clone(), summary, snapshot: Ok(snapshot) }
+    }
+
+    pub(super) fn damaged(key: GroupKey, error: CoordinatorError) -> Self {
+        ListedGroup { summary: unhealthy_response(&key, None, &error), key, snapshot: Err(error) }
+    }
+}
+
 impl Queries {
     /// Reads a group's current metadata from the store, without locking or writing.
     ///
@@ -53,24 +75,28 @@ impl Queries {
         match self.catalog.presence(group).await? {
             Presence::Healthy { group: found, now, invalid_mutex } => {
                 let blocked = blocked::write_blocker(&self.health, group, invalid_mutex).await;
-                // Heartbeats cannot be stored while writes are blocked. Freeze the clock so that
-                // members do not appear overdue.
-                let actor = self.catalog.registry.stats(group);
-                let is_blocked = blocked.is_some() || actor.is_some_and(|stats| stats.error.is_some());
-                let read_at = if is_blocked { found.updated_at } else { now.max(found.updated_at) };
-                let (expiry_suspended_until, is_served_by_other_instance) =
-                    expiry_status(&self.catalog, &found, read_at);
-                Ok(GroupSnapshot {
-                    group: *found,
-                    read_at,
-                    expiry_suspended_until,
-                    is_served_by_other_instance,
-                    blocked,
-                })
+                Ok(self.snapshot_of(*found, now, blocked))
             }
             Presence::Unhealthy(error) => Err(error),
             Presence::Absent(_) => Err(CoordinatorError::not_found(group)),
         }
+    }
+
+    /// Adds the context to metadata that was read at about `now`.
+    pub(super) fn snapshot_of(
+        &self,
+        group: Group,
+        now: Timestamp,
+        blocked: Option<CoordinatorError>,
+    ) -> GroupSnapshot {
+        // Heartbeats cannot be stored while writes are blocked. Freeze the clock so that members do
+        // not appear overdue.
+        let actor = self.catalog.registry.stats(&group.key);
+        let is_blocked = blocked.is_some() || actor.is_some_and(|stats| stats.error.is_some());
+        let read_at = if is_blocked { group.updated_at } else { now.max(group.updated_at) };
+        let (expiry_suspended_until, is_served_by_other_instance) =
+            expiry_status(&self.catalog, &group, read_at);
+        GroupSnapshot { group, read_at, expiry_suspended_until, is_served_by_other_instance, blocked }
     }
 
     /// Summarizes a group. Missing or corrupt metadata is reported as an unhealthy group.
@@ -78,11 +104,20 @@ impl Queries {
     /// # Errors
     /// `GROUP_NOT_FOUND`, `REDIS_UNAVAILABLE`.
     pub async fn summary(&self, group: &GroupKey) -> Result<GroupResponse> {
+        Ok(self.listed(group).await?.summary)
+    }
+
+    /// Like [`Self::summary`], with the metadata behind the summary.
+    ///
+    /// # Errors
+    /// `GROUP_NOT_FOUND`, `REDIS_UNAVAILABLE`.
+    pub async fn listed(&self, group: &GroupKey) -> Result<ListedGroup> {
         match self.catalog.presence(group).await? {
-            Presence::Healthy { group: found, invalid_mutex, .. } => {
-                Ok(group_response(&found, blocked::write_blocker(&self.health, group, invalid_mutex).await))
+            Presence::Healthy { group: found, now, invalid_mutex } => {
+                let blocked = blocked::write_blocker(&self.health, group, invalid_mutex).await;
+                Ok(ListedGroup::of(self.snapshot_of(*found, now, blocked)))
             }
-            Presence::Unhealthy(error) => Ok(unhealthy_response(group, None, &error)),
+            Presence::Unhealthy(error) => Ok(ListedGroup::damaged(group.clone(), error)),
             Presence::Absent(_) => Err(CoordinatorError::not_found(group)),
         }
     }

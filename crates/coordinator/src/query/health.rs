@@ -12,10 +12,11 @@ use rsc_actors::ActorStatus;
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::index_cache::Entry;
 use rsc_core::Group;
-use rsc_protocol::lag::FlowStatus;
-use rsc_protocol::{GroupKey, Timestamp};
+use rsc_protocol::GroupKey;
+use rsc_protocol::problems::Severity;
 
 use super::Queries;
+use super::group::GroupSnapshot;
 use super::last_reads::{LastRead, Row, Urgency};
 use super::list::{GroupList, to_list};
 use super::lookup::{
@@ -34,9 +35,7 @@ pub struct GroupOverview {
     /// The group's name.
     pub key: GroupKey,
     /// The metadata, or the reason why it is unusable.
-    pub metadata: Result<Group>,
-    /// The approximate store time of the read. Never earlier than the group's last write.
-    pub now: Timestamp,
+    pub snapshot: Result<GroupSnapshot>,
     /// The actor's status.
     pub actor: ActorStatus,
 }
@@ -135,7 +134,7 @@ impl Queries {
     pub async fn overviews(
         &self,
         limit: usize,
-        flow: impl Fn(&GroupKey) -> FlowStatus,
+        flow: impl Fn(&GroupKey) -> Severity,
         mut visit: impl FnMut(GroupOverview),
     ) -> Result<usize> {
         let failed = |error| store_error(&self.storage, error);
@@ -147,13 +146,13 @@ impl Queries {
         // Ties keep their order, so that successive scrapes select the same groups.
         entries.sort_by_cached_key(|entry| {
             let urgency = urgency(self, entry);
-            let flow = entry.candidates.iter().map(&flow).fold(FlowStatus::Ok, FlowStatus::min);
+            let flow = entry.candidates.iter().map(&flow).fold(Severity::Info, Severity::min);
             (urgency != Urgency::Unhealthy, flow, urgency)
         });
         let mut visit = |key: GroupKey, metadata: Result<Group>| {
             let actor = self.catalog.registry.status(&key, &self.storage.settings.instance_id);
-            let now = metadata.as_ref().map_or(clock, |group| clock.max(group.updated_at));
-            visit(GroupOverview { key, metadata, now, actor });
+            let snapshot = metadata.map(|group| self.snapshot_of(group, clock, None));
+            visit(GroupOverview { key, snapshot, actor });
         };
         let omitted = entries.len().saturating_sub(limit);
         let mut lookups = pin!(lookup_all(self, entries.into_iter().take(limit)));

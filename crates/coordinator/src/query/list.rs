@@ -7,10 +7,13 @@ use std::time::Duration;
 use futures_util::TryStreamExt;
 use rsc_actors::error::Result;
 use rsc_protocol::GroupKey;
+use rsc_protocol::admin::GroupResponse;
 
 use super::Queries;
+use super::group::ListedGroup;
 use super::last_reads::Row;
-use super::lookup::{StreamFilter, is_visible, lookup, lookup_all, may_be_visible, store_error};
+use super::lookup::{EntryState, StreamFilter, is_visible, lookup, lookup_all, may_be_visible, store_error};
+use crate::health::blocked;
 
 pub use rsc_protocol::instance::GroupList;
 
@@ -31,9 +34,16 @@ pub struct GroupQuery {
 impl Queries {
     /// Summarizes the groups that match `query`, in the streams that `allows` accepts.
     ///
+    /// `summarize` gets each group in turn, so that the list does not keep its metadata.
+    ///
     /// # Errors
     /// `REDIS_UNAVAILABLE`.
-    pub async fn list(&self, query: &GroupQuery, allows: StreamFilter<'_>) -> Result<GroupList> {
+    pub async fn list(
+        &self,
+        query: &GroupQuery,
+        allows: StreamFilter<'_>,
+        summarize: impl Fn(ListedGroup) -> GroupResponse,
+    ) -> Result<GroupList> {
         // Reading the index again for every page would make a complete listing quadratic.
         let index = match query.after {
             Some(_) => self.catalog.index.recent().await,
@@ -44,6 +54,7 @@ impl Queries {
         let entries = index.select(stream, query.after.as_deref());
         let is_large = query.limit.is_none() && entries.len() > LARGE_LIST;
         let _permit = if is_large { self.full_lists.acquire().await.ok() } else { None };
+        let now = self.storage.store.ping().await.map_err(|error| store_error(&self.storage, error))?;
 
         let mut lookups =
             pin!(lookup_all(self, entries.iter().filter(|entry| may_be_visible(entry, allows))));
@@ -58,7 +69,17 @@ impl Queries {
             if !in_stream || !is_visible(entry, found.owner(), allows) {
                 continue;
             }
-            let Some(row) = found.into_row(&self.health).await else { continue };
+            let row = match found {
+                EntryState::Group(group, invalid_mutex) => {
+                    let blocked = blocked::write_blocker(&self.health, &group.key, invalid_mutex).await;
+                    Row::Group(Box::new(summarize(ListedGroup::of(self.snapshot_of(*group, now, blocked)))))
+                }
+                EntryState::Damaged(key, error) => {
+                    Row::Group(Box::new(summarize(ListedGroup::damaged(key, error))))
+                }
+                EntryState::Missing(key, _) => Row::Missing(key),
+                EntryState::Absent => continue,
+            };
             if query.limit.is_some_and(|limit| rows.len() >= limit) {
                 next = last;
                 break;

@@ -10,9 +10,7 @@ use rsc_protocol::ordering::{BlockingShard, OrderStatus};
 use rsc_store::{CountRange, MessageStore, SampleOptions, ShardSample, StoreError};
 
 const MAX_CONCURRENT_SHARDS: usize = 8;
-/// A shard's estimate is replaced by an exact count if it is at most this.
-const MAX_EXACT_COUNT: u64 = 10_000;
-/// The time for the exact counts of all shards.
+/// The time for counting the pending messages of all shards.
 const COUNT_BUDGET: Duration = Duration::from_millis(200);
 
 /// Returns the `next_epoch` and `waiting_for` of a waiting group, without owners and pauses.
@@ -43,29 +41,23 @@ async fn count_until(
     deadline: Instant,
 ) -> Result<BlockingShard, StoreError> {
     let name = key.consumer_group();
-    let options = SampleOptions { until, ..SampleOptions::default() };
+    let options = SampleOptions { until };
     let sample = messages.sample_shard(key.stream_prefix(), shard_index, &[name.to_owned()], options).await?;
-    let row = |remaining, remaining_is_estimate| BlockingShard {
+    let row = |remaining, remaining_is_at_least| BlockingShard {
         shard_index,
         remaining,
-        remaining_is_estimate,
+        remaining_is_at_least,
         ..BlockingShard::default()
     };
     let ShardSample::Stream(stream) = sample else { return Ok(row(0, false)) };
     // A missing Redis consumer group would be recreated at the start of the shard.
     let Some(group) = stream.groups.get(name) else { return Ok(row(stream.length, true)) };
     let until = until.or(stream.last_generated_id).unwrap_or(EntryId::MAX);
-    let (range, uncounted) = match group.cursor > until {
-        // Later messages were delivered, and stay pending while they wait.
-        true => (CountRange { after: EntryId::MIN, until, pending: true }, 0),
-        false => (CountRange { after: group.cursor, until, pending: false }, group.pending),
-    };
-    let estimate = group.unread.saturating_add(group.pending);
-    let is_countable = group.unread <= MAX_EXACT_COUNT && !stream.has_large_messages;
-    if !range.pending && (!group.unread_is_estimate || !is_countable) {
-        return Ok(row(estimate, group.unread_is_estimate));
+    if group.cursor <= until {
+        return Ok(row(group.unread.saturating_add(group.pending), group.unread_is_at_least));
     }
+    // Later messages were delivered, and stay pending while they wait.
+    let range = CountRange { after: EntryId::MIN, until, pending: true };
     let (counted, is_complete) = messages.count(key, shard_index, range, deadline).await?;
-    let counted = counted.saturating_add(uncounted);
-    Ok(if is_complete { row(counted, false) } else { row(counted.max(estimate), true) })
+    Ok(row(counted, !is_complete))
 }

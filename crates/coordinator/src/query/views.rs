@@ -82,7 +82,7 @@ fn fill_offsets(row: &mut ShardOffsets, view: &StreamView, name: &str, groups: &
         row.cursor = Some(own.cursor);
         row.pending = Some(own.pending);
         row.lag = lag(own);
-        row.lag_is_estimate = undelivered.is_estimate;
+        row.lag_is_at_least = undelivered.is_at_least;
         row.entries_read = own.entries_read;
         row.undelivered = Some(undelivered.count);
     }
@@ -118,8 +118,6 @@ pub(crate) fn drain_wait(groups: &[Group], blocker: &DrainBlocker) -> DrainWait 
         pending: blocker.pending,
         pending_is_at_most: blocker.pending_is_upper_bound,
         pending_deleted: blocker.dangling,
-        stalled_since: None,
-        paused: false,
     }
 }
 

@@ -16,14 +16,13 @@ use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
 use rsc_store::MutexToken;
 
 use super::drain::group_names;
-use super::forecast::Forecast;
 use super::preconditions::{
     check_groups, check_no_correction, check_no_seek, check_resumable, check_target, migration_conflict,
     migration_in_the_way, migration_not_found, rollback_not_allowed,
 };
 use super::reconcile::{PassResult, commit_step, new_migration_id, reconcile};
 use super::status::describe_wait;
-use super::{Resizes, dry_run, key_order};
+use super::{Resizes, dry_run, forecast, key_order};
 use crate::admin::validate::check_reason;
 use crate::admin::warnings;
 use crate::health::blocked;
@@ -132,8 +131,7 @@ async fn check_and_scale(
     if request.dry_run {
         blocked::ensure_writable(&resizes.health, &groups).await?;
         let mut plan = dry_run::plan(resizes, prefix, &groups, target, request).await?;
-        plan.waiting_groups = forecast.groups;
-        plan.warnings.extend(forecast.warnings);
+        plan.warnings.extend(forecast);
         return Ok(ScaleOutcome::Planned(plan));
     }
     let token = resizes.locks.lock(prefix).await?;
@@ -149,17 +147,16 @@ async fn check_and_scale(
         Err(error) => error.log_admin_failure("scale", prefix, requested_by),
     }
     let mut response = result?;
-    response.waiting_groups = forecast.groups;
-    response.warnings.extend(forecast.warnings);
+    response.warnings.extend(forecast);
     Ok(ScaleOutcome::Done(response))
 }
 
 /// Predicts the waits that follow if `groups` change to `shard_count`.
-async fn forecast(resizes: &Resizes, groups: &[Group], shard_count: u32) -> Forecast {
+async fn forecast(resizes: &Resizes, groups: &[Group], shard_count: u32) -> Vec<String> {
     if changes_nothing(groups, shard_count) {
-        return Forecast::default();
+        return Vec::new();
     }
-    resizes.forecaster.of_change(groups, shard_count).await
+    forecast::warnings(&resizes.storage, groups).await
 }
 
 /// The action that a scale request leads to.
@@ -331,7 +328,6 @@ fn response(prefix: &str, id: &str, target: u32, groups: &[Group]) -> ScaleRespo
         target_shard_count: target,
         affected_consumer_groups: group_names(groups),
         migrations: rows.collect(),
-        waiting_groups: Vec::new(),
         warnings: Vec::new(),
     }
 }
@@ -361,7 +357,7 @@ fn noop(prefix: &str, count: u32, groups: &[Group]) -> ScaleResponse {
         waits_until: None,
         drain: Vec::new(),
         can_be_rolled_back: false,
-        rollback_blocked_by: Vec::new(),
+
         warnings: Vec::new(),
         dry_run: false,
     };
@@ -418,11 +414,8 @@ async fn roll_back_locked(
     {
         return Err(rollback_not_allowed(migration));
     }
-    let warnings = if is_repeat {
-        Vec::new()
-    } else {
-        forecast(resizes, &groups, migration.from_shard_count).await.warnings
-    };
+    let warnings =
+        if is_repeat { Vec::new() } else { forecast(resizes, &groups, migration.from_shard_count).await };
     if request.dry_run {
         blocked::ensure_writable(&resizes.health, &groups).await?;
         if published && !is_repeat {

@@ -1,7 +1,5 @@
 //! Dry runs of scale requests.
 
-use std::collections::BTreeMap;
-
 use rsc_actors::error::Result;
 use rsc_actors::runtime::timeout::report_progress;
 use rsc_actors::storage::provision::check_provision;
@@ -11,7 +9,6 @@ use rsc_protocol::resize::{MigrationKind, ScalePlan, ScaleRequest};
 
 use super::commands::{Decision, decide, new_migration};
 use super::drain::group_names;
-use super::status::unconsumed_groups;
 use super::{Resizes, key_order};
 
 /// Describes the effect of a scale request, and lists the preconditions that would reject it.
@@ -45,11 +42,6 @@ pub(super) async fn plan(
     }
     let refs = |shards: ShardSet| shards.iter().map(|shard_index| ShardRef { shard_index }).collect();
     let to_drain = read.minus(&wanted);
-    let found = if to_drain.is_empty() {
-        BTreeMap::new()
-    } else {
-        resizes.drains.check(prefix, &to_drain, groups).await?
-    };
     let routing_ttl_ms = groups.iter().map(|group| group.max_routing_cache_ttl_ms).max().unwrap_or(0);
     Ok(ScalePlan {
         dry_run: true,
@@ -65,9 +57,8 @@ pub(super) async fn plan(
         producer_cache_wait_ms: routing_ttl_ms
             .saturating_add(resizes.storage.settings.timing.publish_margin_ms),
         groups: groups.iter().map(|group| planning::plan_group(group, target)).collect(),
-        blocked_by: unconsumed_groups(groups, &found),
         warnings: if from == target { Vec::new() } else { key_order::warnings(groups) },
-        waiting_groups: Vec::new(),
+        group_problems: Vec::new(),
         refusals: decision.as_ref().err().into_iter().map(ToString::to_string).collect(),
     })
 }

@@ -8,7 +8,8 @@
 pub(crate) mod commands;
 pub(crate) mod drain;
 mod dry_run;
-pub(crate) mod forecast;
+pub(crate) mod fence_check;
+mod forecast;
 mod key_order;
 mod preconditions;
 mod reconcile;
@@ -23,7 +24,6 @@ use rsc_actors::storage::Storage;
 use rsc_actors::storage::catalog::Catalog;
 
 use self::drain::DrainChecker;
-use self::forecast::{Forecaster, KnownProblems};
 use self::watcher::Watches;
 use crate::admin::task::AdminTasks;
 use crate::health::Health;
@@ -39,7 +39,5 @@ pub struct Resizes {
     pub(crate) tasks: AdminTasks,
     pub(crate) health: Arc<Health>,
     pub(crate) drains: DrainChecker,
-    pub(crate) forecaster: Forecaster,
-    pub(crate) known_problems: Arc<dyn KnownProblems>,
     pub(crate) watches: Watches,
 }

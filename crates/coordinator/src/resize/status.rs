@@ -1,13 +1,12 @@
 //! Reports the status of migrations and the drain progress of removed shards.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use rsc_actors::error::Result;
 use rsc_core::resize::{Action, Plan, StreamView, plan_next};
-use rsc_core::{Group, Migration, MigrationStep, ShardSet};
-use rsc_protocol::resize::{DrainRow, MigrationResponse, MigrationsResponse, UnreadGroup};
-use rsc_protocol::{GroupKey, ShardRef, Timestamp};
+use rsc_core::{Group, Migration, MigrationStep};
+use rsc_protocol::resize::{DrainRow, MigrationResponse, MigrationsResponse};
+use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::DrainStatus;
 
 use super::Resizes;
@@ -101,65 +100,7 @@ async fn explain(
             Some(drain_row(group, &groups, shard, owner, statuses.get(&shard)?, migration.draining_since))
         })
         .collect();
-    for shard in &mut row.drain {
-        mark_stalled_readers(resizes, group, &groups, shard);
-    }
-    let added = ShardSet::from(migration.from_shard_count..migration.to_shard_count);
-    let can_roll_back = !migration.state.is_rollback() && row.can_be_rolled_back;
-    // Only a group without members can block a rollback, so skip the check if there is none.
-    if can_roll_back && !added.is_empty() && !groups.iter().all(has_active_members) {
-        let statuses = resizes.drains.check_cached(prefix, &added, &groups).await?;
-        row.rollback_blocked_by = unconsumed_groups(&groups, &statuses);
-    }
     Ok(())
-}
-
-/// Marks the consumer groups that a removed shard waits for as paused or stalled.
-fn mark_stalled_readers(resizes: &Resizes, group: &Group, groups: &[Group], shard: &mut DrainRow) {
-    let index = shard.shard_index;
-    for blocker in &mut shard.waits_for {
-        let name = blocker.consumer_group.as_str();
-        let reader = groups.iter().find(|group| group.key.consumer_group() == name);
-        blocker.paused = reader.is_some_and(|group| group.controls.is_paused(index));
-        let is_draining = shard.since.is_some();
-        if is_draining && !blocker.paused {
-            let sampled = &reader.unwrap_or(group).key;
-            blocker.stalled_since = resizes.known_problems.drain_stalled_since(sampled, name, index);
-        }
-    }
-}
-
-fn has_active_members(group: &Group) -> bool {
-    group.live_members().next().is_some()
-}
-
-/// Returns the consumer groups that have a backlog in the checked shards but no active members.
-///
-/// A paused shard does not count, because its backlog is being kept on purpose.
-pub(super) fn unconsumed_groups(groups: &[Group], statuses: &BTreeMap<u32, DrainStatus>) -> Vec<UnreadGroup> {
-    let mut unconsumed_groups: BTreeMap<&str, UnreadGroup> = BTreeMap::new();
-    for (shard, check) in statuses {
-        let DrainStatus::NotEmpty { blockers } = check else { continue };
-        for blocker in blockers.iter().filter(|blocker| blocker.undelivered > 0 || blocker.pending > 0) {
-            let coordinated =
-                groups.iter().find(|group| group.key.consumer_group() == blocker.consumer_group);
-            if coordinated.is_some_and(|group| has_active_members(group) || group.controls.is_paused(*shard))
-            {
-                continue;
-            }
-            let row = unconsumed_groups.entry(&blocker.consumer_group).or_insert_with(|| UnreadGroup {
-                consumer_group: blocker.consumer_group.clone(),
-                coordinated: coordinated.is_some(),
-                shards: Vec::new(),
-                messages: 0,
-                messages_is_at_least: false,
-            });
-            row.shards.push(ShardRef { shard_index: *shard });
-            row.messages = row.messages.saturating_add(blocker.undelivered).saturating_add(blocker.pending);
-            row.messages_is_at_least |= blocker.undelivered_is_lower_bound;
-        }
-    }
-    unconsumed_groups.into_values().collect()
 }
 
 fn drain_row(

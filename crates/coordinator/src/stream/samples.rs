@@ -61,7 +61,7 @@ pub(crate) fn backlog(stream: &StreamSample, group: &str) -> Backlog {
     let oldest = group.oldest_pending_id.into_iter().chain(group.next_id).min();
     Backlog {
         lag: group.unread.saturating_add(group.pending),
-        lag_is_estimate: group.unread_is_estimate,
+        lag_is_at_least: group.unread_is_at_least,
         unread: group.unread,
         pending: group.pending,
         oldest_unacked_age_ms: oldest.map_or(0, |id| unix_millis(stream.now).saturating_sub(id.milliseconds)),

@@ -238,6 +238,6 @@ impl crate::Coordinator {
 
     /// Summarizes all groups.
     async fn all_groups(&self) -> Result<crate::GroupList, CoordinatorError> {
-        self.queries().list(&crate::GroupQuery::default(), &|_| true).await
+        self.queries().list(&crate::GroupQuery::default(), &|_| true, |group| group.summary).await
     }
 }

@@ -281,7 +281,6 @@ impl Migration {
             waits_until: None,
             drain: Vec::new(),
             can_be_rolled_back: !self.is_irreversible(),
-            rollback_blocked_by: Vec::new(),
             warnings: Vec::new(),
             dry_run: false,
         }

@@ -82,15 +82,10 @@ impl Warning {
         }
     }
 
-    /// Describes the misbehaviour, its effect on `group`, and how to stop it.
+    /// Describes the misbehaviour and its effect on `group`.
     #[must_use]
     pub fn message(&self, group: &Group) -> String {
         let Warning { member_id: id, since, last, times, .. } = self;
-        let instance = match &self.instance_id {
-            Some(instance_id) => format!(" (instance id {instance_id:?})"),
-            None => String::new(),
-        };
-        let hint = format!("Waiting or evicting will not help: stop its process{instance}");
         let shards = match self.more_shards {
             _ if self.shards.is_empty() => "nonexistent shards".to_owned(),
             0 => self.shards.describe(),
@@ -99,24 +94,44 @@ impl Warning {
         let other_ids = if self.has_other_ids { ", under this id and others" } else { "" };
         match self.kind {
             WarningKind::KeepsJoining => format!(
-                "member {id:?} joins with every heartbeat (memberEpoch 0) instead of sending its assigned epoch, so its reports are ignored ({times} times from {since} to {last}). It reports reading {shards}{}. {hint} and fix the client",
+                "member {id:?} joins with every heartbeat (memberEpoch 0) instead of sending its assigned epoch, so its reports are ignored ({times} times from {since} to {last}). It reports reading {shards}{}",
                 self.other_readers(group)
             ),
             WarningKind::NeverDrains => format!(
-                "member {id:?} was fenced {times} times from {since} to {last} for not releasing shards in time, and may block rebalancing again after each rejoin. Check for hung handlers or stop its process{instance}"
+                "member {id:?} was fenced {times} times from {since} to {last} for not releasing shards in time, and may block rebalancing again after each rejoin"
             ),
             WarningKind::Zombie => format!(
-                "a process of {id:?} is no longer a member but has not stopped: it was rejected {times} times from {since} to {last} and still reports reading {shards}{}. {hint}",
+                "a process of {id:?} is no longer a member but has not stopped: it was rejected {times} times from {since} to {last} and still reports reading {shards}{}",
                 self.other_readers(group)
             ),
             WarningKind::FencedAgain => format!(
-                "member {id:?} was fenced {times} times since {since}{other_ids}, last at {last}, for reporting shards it does not own. It may be reading {shards}{}. {hint}. Other members take over when its lease expires",
+                "member {id:?} was fenced {times} times since {since}{other_ids}, last at {last}, for reporting shards it does not own. It may be reading {shards}{}. Other members take over when its lease expires",
                 self.other_readers(group)
             ),
             WarningKind::DuplicateId => format!(
-                "member id {id:?} is used by more than one process, or its process is in a crash loop: {times} joins from {since} to {last} conflicted with another process{instance}. Each takeover puts its shards under a shard hold for up to one lease. Waiting or evicting will not help: give each process a unique member id, or fix the crash"
+                "member id {id:?} is used by more than one process, or its process is in a crash loop: {times} joins from {since} to {last} conflicted with another process. Each takeover puts its shards under a shard hold for up to one lease"
             ),
         }
+    }
+
+    /// Says how to stop the misbehaviour.
+    #[must_use]
+    pub fn hint(&self) -> String {
+        let instance = match &self.instance_id {
+            Some(instance_id) => format!(" (instance id {instance_id:?})"),
+            None => String::new(),
+        };
+        let remedy = match self.kind {
+            WarningKind::NeverDrains => {
+                return format!("check for hung handlers or stop its process{instance}");
+            }
+            WarningKind::KeepsJoining => format!("stop its process{instance} and fix the client"),
+            WarningKind::Zombie | WarningKind::FencedAgain => format!("stop its process{instance}"),
+            WarningKind::DuplicateId => {
+                format!("give each process a unique member id, or fix the crash{instance}")
+            }
+        };
+        format!("waiting or evicting will not help: {remedy}")
     }
 
     /// Describes the members that own the reported shards, as a clause to append to the message.
@@ -135,24 +150,6 @@ impl Warning {
         }
         let more = if shared.next().is_some() { ", and more to others" } else { "" };
         format!("; {}{more}, so two consumers may be reading", named.join(", "))
-    }
-}
-
-impl Group {
-    /// Describes the stored warnings, and members that have ignored their grants for a full lease.
-    pub(crate) fn warning_messages(&self) -> Vec<String> {
-        let idle = self.live_members().filter_map(|(id, member)| {
-        let since = member.unconfirmed?.since;
-        let is_idle = member.lease.last_heartbeat_at.since(since) >= millis(member.lease.member_lease_ttl_ms);
-        (is_idle && self.warnings.iter().all(|warning| warning.member_id != *id)).then(|| {
-            format!("member {id:?} sends heartbeats but has not read its granted shards since {since}: check that consumer")
-        })
-    });
-        self.warnings
-            .iter()
-            .map(|warning| warning.message(self))
-            .chain(idle.take(MAX_WARNINGS_PER_KIND))
-            .collect()
     }
 }
 

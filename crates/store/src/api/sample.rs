@@ -8,8 +8,6 @@ use rsc_protocol::monitoring::EntryId;
 /// Optional parts of a sample.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SampleOptions {
-    /// Also read [`StreamSample::fence_epoch`].
-    pub fence: bool,
     /// Count only the messages up to and including this ID as [`GroupSample::unread`].
     pub until: Option<EntryId>,
 }
@@ -44,8 +42,6 @@ pub struct StreamSample {
     pub entries_added: Option<u64>,
     /// The highest ID that `XDEL` has removed, or `0-0`. `None` before Redis 7, and with large messages.
     pub max_deleted_id: Option<EntryId>,
-    /// The epoch of the shard's fence, or 0 without one. `None` if it was not or could not be read.
-    pub fence_epoch: Option<u64>,
     /// The requested groups that exist on the stream.
     pub groups: BTreeMap<String, GroupSample>,
     /// The work done in Redis: 1 per group, plus 1 per ten messages or 16 KiB counted.
@@ -59,8 +55,10 @@ pub struct GroupSample {
     pub cursor: EntryId,
     /// Number of messages after the cursor.
     pub unread: u64,
-    /// Whether `unread` is an estimate.
-    pub unread_is_estimate: bool,
+    /// Whether `unread` is only a lower bound.
+    pub unread_is_at_least: bool,
+    /// Redis's own figure for `unread`, if it has one. It can include [`Self::skipped`].
+    pub reported_unread: Option<u64>,
     /// Number of pending entries, including those whose message was deleted.
     pub pending: u64,
     /// The first message after the cursor. May be unknown with large messages.

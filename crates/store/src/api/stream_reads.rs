@@ -152,8 +152,8 @@ pub struct GroupView {
 pub struct Undelivered {
     /// Measured like [`GroupSample::unread`](crate::GroupSample::unread).
     pub count: u64,
-    /// Whether `count` is an estimate.
-    pub is_estimate: bool,
+    /// Whether `count` is only a lower bound.
+    pub is_at_least: bool,
 }
 
 /// A range of messages to read.

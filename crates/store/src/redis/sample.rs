@@ -12,18 +12,18 @@ use crate::api::sample::{GroupSample, ShardSample, StreamSample};
 use crate::api::types::StoreError;
 
 impl RedisStore {
-    /// Samples a shard and optionally its fence, calling the script again for the groups that it deferred.
+    /// Samples a shard, calling the script again for the groups that it deferred.
     pub(super) async fn sample(
         &self,
-        keys: &[&str],
+        key: &str,
         groups: &[String],
         until: Option<EntryId>,
     ) -> Result<ShardSample, StoreError> {
-        let (mut sample, mut deferred) = self.sample_once(keys, groups, until).await?;
+        let (mut sample, mut deferred) = self.sample_once(key, groups, until).await?;
         while let ShardSample::Stream(stream) = &mut sample
             && !deferred.is_empty()
         {
-            match self.sample_once(keys, &deferred, until).await? {
+            match self.sample_once(key, &deferred, until).await? {
                 (ShardSample::Stream(more), rest) => {
                     stream.groups.extend(more.groups);
                     stream.cost += more.cost;
@@ -37,13 +37,13 @@ impl RedisStore {
 
     async fn sample_once(
         &self,
-        keys: &[&str],
+        key: &str,
         groups: &[String],
         until: Option<EntryId>,
     ) -> Result<(ShardSample, Vec<String>), StoreError> {
         let until = until.map(|id| id.to_string()).unwrap_or_default();
         let arguments: Vec<&[u8]> = [&until].into_iter().chain(groups).map(String::as_bytes).collect();
-        let reply = self.run_with_cache(ConnectionRole::Bulk, &SCRIPTS.sample, keys, &arguments).await?;
+        let reply = self.run_with_cache(ConnectionRole::Bulk, &SCRIPTS.sample, &[key], &arguments).await?;
         let mut items = list(reply)?.into_iter();
         let mut next = || items.next().ok_or_else(|| unexpected("truncated shard sample"));
         match text(next()?)?.as_str() {
@@ -60,7 +60,6 @@ impl RedisStore {
             last_generated_id: optional(next()?, parse_id)?,
             entries_added: optional(next()?, number)?,
             max_deleted_id: optional(next()?, parse_id)?,
-            fence_epoch: optional(next()?, text)?.and_then(|epoch| epoch.parse().ok()),
             groups: list(next()?)?.into_iter().map(parse_group).collect::<Result<_, _>>()?,
             cost: number(next()?)?,
         };
@@ -73,18 +72,20 @@ fn parse_group(value: Value) -> Result<(String, GroupSample), StoreError> {
         name,
         cursor,
         unread,
-        is_estimate,
+        is_at_least,
         pending,
         next_id,
         oldest_pending_id,
         is_at_start,
         skipped,
         trimmed,
+        reported_unread,
     ] = row(value)?;
     let sample = GroupSample {
         cursor: parse_id(cursor)?,
         unread: number(unread)?,
-        unread_is_estimate: number(is_estimate)? != 0,
+        unread_is_at_least: number(is_at_least)? != 0,
+        reported_unread: optional(reported_unread, number)?,
         pending: number(pending)?,
         next_id: optional(next_id, parse_id)?,
         oldest_pending_id: optional(oldest_pending_id, parse_id)?,

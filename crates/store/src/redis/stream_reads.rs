@@ -9,7 +9,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use redis::{Cmd, Value};
 use rsc_core::ShardSet;
 use rsc_protocol::GroupKey;
-use rsc_protocol::keys::{dead_letter_key, fence_key, shard_key};
+use rsc_protocol::keys::{dead_letter_key, shard_key};
 use rsc_protocol::monitoring::EntryId;
 use rsc_redis::{CommandError, ConnectionRole, KeyHint, Reply, WrongTypeError};
 use tokio::time::Instant;
@@ -77,15 +77,7 @@ impl StreamReads for RedisStore {
         groups: &[String],
         options: SampleOptions,
     ) -> Result<ShardSample, StoreError> {
-        let key = shard_key(stream_prefix, shard);
-        if options.fence {
-            match self.sample(&[&key, &fence_key(stream_prefix, shard)], groups, options.until).await {
-                // The lag does not depend on a fence that is damaged or in a migrating slot.
-                Err(StoreError::Rejected(error)) if !error.is_command_unavailable() => {}
-                result => return result,
-            }
-        }
-        self.sample(&[&key], groups, options.until).await
+        self.sample(&shard_key(stream_prefix, shard), groups, options.until).await
     }
 
     async fn shard_counters(
@@ -304,15 +296,15 @@ fn parse_shard_view(value: Value) -> Result<ShardView, StoreError> {
 }
 
 fn parse_group_view(value: Value) -> Result<GroupView, StoreError> {
-    let [name, consumers, pending, cursor, read, undelivered, is_estimate] = row(value)?;
-    let is_estimate = number(is_estimate)? != 0;
+    let [name, consumers, pending, cursor, read, undelivered, is_at_least] = row(value)?;
+    let is_at_least = number(is_at_least)? != 0;
     Ok(GroupView {
         consumer_group: text(name)?,
         consumers: number(consumers)?,
         pending: number(pending)?,
         cursor: parse_id(cursor)?,
         entries_read: optional(read, |read| Ok(number(read).ok()))?.flatten(),
-        undelivered: optional(undelivered, number)?.map(|count| Undelivered { count, is_estimate }),
+        undelivered: optional(undelivered, number)?.map(|count| Undelivered { count, is_at_least }),
     })
 }
 

@@ -41,7 +41,7 @@ async fn counts_exactly_near_either_end_despite_deletions() {
     let server = start();
     let lag = async || {
         let sample = billing(&server).await;
-        (sample.unread, sample.unread_is_estimate)
+        (sample.unread, sample.unread_is_at_least)
     };
     assert_eq!(lag().await, (0, false));
     add(&server, 14_090, 1, 1, 1);
@@ -63,29 +63,25 @@ async fn counts_exactly_near_either_end_despite_deletions() {
 }
 
 #[tokio::test]
-async fn estimates_long_backlogs_at_bounded_cost() {
-    // Each case is a list of `add` arguments. The group has read the first 5,000 messages.
-    for (name, runs) in [
-        ("steady", &[(20_000, 1, 7, 1)][..]),
-        ("one millisecond", &[(20_000, 1, 1, 20_000)]),
-        ("burst after a pause", &[(4_990, 1, 10, 1), (15_010, 9_000_000, 1, 400)]),
-        ("burst, then a trickle", &[(19_900, 1, 1, 50), (100, 60_000, 60_000, 1)]),
-    ] {
-        let server = start();
-        runs.iter().for_each(|&(count, from, step, per_ms)| add(&server, count, from, step, per_ms));
-        run(&server, "XREADGROUP GROUP billing a COUNT 5000 NOACK STREAMS orders:0 >");
-        if server.reports_lag("orders:0") {
-            let sample = billing(&server).await;
-            assert_eq!((sample.unread, sample.unread_is_estimate), (15_000, false), "{name}");
-        }
-        // After this, no version of Redis knows the lag.
-        run(&server, "XADD orders:0 99000000-0 a b");
-        run(&server, "XDEL orders:0 99000000-0");
-        let found = stream(&server, &[]).await;
-        let sample = found.groups["billing"];
-        assert!(sample.unread_is_estimate && sample.unread.abs_diff(15_000) <= 1_500, "{name}: {sample:?}");
-        assert!(found.cost <= 130, "{name}: cost {}", found.cost);
+async fn gives_a_lower_bound_of_a_long_backlog_at_bounded_cost() {
+    let server = start();
+    add(&server, 20_000, 1, 7, 1);
+    run(&server, "XREADGROUP GROUP billing a COUNT 5000 NOACK STREAMS orders:0 >");
+    if server.reports_lag("orders:0") {
+        let sample = billing(&server).await;
+        assert_eq!((sample.unread, sample.unread_is_at_least), (15_000, false));
     }
+    // After this, no version of Redis knows the lag.
+    run(&server, "XADD orders:0 99000000-0 a b");
+    run(&server, "XDEL orders:0 99000000-0");
+    let found = stream(&server, &[]).await;
+    let sample = found.groups["billing"];
+    assert_eq!((sample.unread, sample.unread_is_at_least), (1_000, true));
+    assert!(found.cost <= 130, "cost {}", found.cost);
+
+    run(&server, "XREADGROUP GROUP billing a COUNT 14001 NOACK STREAMS orders:0 >");
+    let sample = billing(&server).await;
+    assert_eq!((sample.unread, sample.unread_is_at_least), (999, false));
 }
 
 #[tokio::test]
@@ -130,7 +126,7 @@ async fn never_reads_a_large_message_that_the_counters_cover() {
         run(&server, "CONFIG RESETSTAT");
         let sample = billing(&server).await;
         assert_eq!((sample.unread, sample.pending), expected, "{command}");
-        assert!(!sample.unread_is_estimate && copy_time(&server) < COPY_MICROSECONDS, "{command}");
+        assert!(!sample.unread_is_at_least && copy_time(&server) < COPY_MICROSECONDS, "{command}");
     };
     check("PING", (5, 0)).await;
     check("XREADGROUP GROUP billing a STREAMS orders:0 >", (0, 5)).await;

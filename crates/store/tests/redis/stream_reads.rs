@@ -56,7 +56,7 @@ async fn describes_stream_and_groups() {
     assert_eq!((audit.consumer_group.as_str(), audit.cursor, audit.pending), ("audit", id("5-0"), 0));
     assert_eq!((audit.undelivered.unwrap().count, audit.consumers), (0, 0));
     assert_eq!((billing.cursor, billing.pending, billing.consumers), (id("2-0"), 2, 1));
-    assert_eq!(billing.undelivered, Some(Undelivered { count: 3, is_estimate: false }));
+    assert_eq!(billing.undelivered, Some(Undelivered { count: 3, is_at_least: false }));
     let checked = stream(&store, true).await;
     let [blocker] = &checked.backlog[..] else { panic!("{checked:?}") };
     assert_eq!(
@@ -67,7 +67,7 @@ async fn describes_stream_and_groups() {
     // Redis can no longer compute the lag after this deletion.
     run(&server, &format!("XDEL {KEY} 5-0"));
     let info = stream(&store, false).await;
-    assert_eq!(info.groups[1].undelivered, Some(Undelivered { count: 2, is_estimate: false }));
+    assert_eq!(info.groups[1].undelivered, Some(Undelivered { count: 2, is_at_least: false }));
     assert_eq!((info.last_id, info.last_generated_id), (Some(id("4-0")), id("5-0")));
 }
 

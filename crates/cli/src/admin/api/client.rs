@@ -8,7 +8,7 @@ use reqwest::header::{ACCEPT, CONTENT_TYPE, DATE};
 use reqwest::{Method, RequestBuilder, Response, StatusCode};
 use rsc_client::http::{Decoded, NoSuccess, Probe, TransportError, client_builder, decode, parse_base_url};
 use rsc_protocol::auth::{LoginRequest, LoginResponse, SessionResponse};
-use rsc_protocol::instance::GroupList;
+use rsc_protocol::instance::{GroupList, Health};
 use rsc_protocol::{ErrorCode, Timestamp};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -31,6 +31,8 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(20);
 const EVENT_STREAM: &str = "text/event-stream";
 /// Must exceed the 2 s that `/readyz` waits for the store.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Short enough for a container's health check, which does not depend on the report.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(4);
 
 #[derive(Clone)]
 enum Credentials {
@@ -221,6 +223,17 @@ impl Client {
     pub(crate) async fn probe(&self, name: &str) -> Vec<(String, CommandResult)> {
         let probes = self.coordinators.iter().map(|coordinator| self.probe_one(coordinator, name));
         self.addresses().zip(join_all(probes).await).collect()
+    }
+
+    /// Requests the health report of the coordinator with this position, or says why there is none.
+    pub(crate) async fn health(&self, position: usize) -> Result<Health, String> {
+        let coordinator = &self.coordinators[position];
+        let url = api_url(&coordinator.url, &["monitoring", "health"], &[]).map_err(|error| error.message)?;
+        match coordinator.call(coordinator.authorize(self.http.get(url).timeout(HEALTH_TIMEOUT))).await {
+            Ok(body) => Ok(body.value),
+            Err(Failure::Unavailable(reason) | Failure::OutcomeUnknown(reason)) => Err(reason),
+            Err(Failure::Rejected(error)) => Err(coordinator.with_login_hint(error).message),
+        }
     }
 
     async fn probe_one(&self, coordinator: &Coordinator, name: &str) -> CommandResult {

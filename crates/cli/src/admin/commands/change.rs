@@ -7,7 +7,6 @@ use rsc_protocol::resize::MigrationResponse;
 use rsc_protocol::{ErrorCode, ShardSet, pluralize};
 use serde_json::json;
 
-use super::migrations::predicted_blockers;
 use super::mutation::{Mutation, Outcome};
 use super::status::has_metadata;
 use crate::admin::api::client::Client;
@@ -168,11 +167,7 @@ fn describe_rollback_plan(row: &MigrationResponse) -> String {
     }
     let change = row.kind.describe(row.to_shard_count, row.from_shard_count);
     let stream = &row.stream_prefix;
-    let mut parts = vec![format!(
-        "migration {id} of stream {stream} ({state}) would be rolled back from {change} in all groups"
-    )];
-    parts.extend(predicted_blockers(&row.rollback_blocked_by));
-    parts.join("; ")
+    format!("migration {id} of stream {stream} ({state}) would be rolled back from {change} in all groups")
 }
 
 fn describe_rollback(row: &MigrationResponse, was_running: bool) -> String {

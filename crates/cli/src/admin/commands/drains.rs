@@ -1,7 +1,6 @@
 //! Summarises the backlog of removed shards, merging similar shards into one line.
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 use rsc_protocol::resize::{DrainRow, DrainWait};
 use rsc_protocol::{ShardSet, Timestamp};
@@ -18,10 +17,6 @@ impl<'r> ShardKeys<'r> {
         self.0.insert(shard.shard_index, &shard.stream_key);
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
     /// Selects the singular (`one`) or plural (`many`) form by shard count.
     pub(crate) fn verb(&self, one: &'static str, many: &'static str) -> &'static str {
         if self.0.len() == 1 { one } else { many }
@@ -34,16 +29,6 @@ impl<'r> ShardKeys<'r> {
         match self.0.values().next_back() {
             Some(last) if self.0.len() > 1 => format!("{} ({first} to {last})", shards.describe()),
             _ => format!("{} ({first})", shards.describe()),
-        }
-    }
-}
-
-/// Formats the shards as `orders:2` or `shards 2-9 (orders:2 to orders:9)`.
-impl fmt::Display for ShardKeys<'_> {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.0.values().next() {
-            Some(key) if self.0.len() == 1 => formatter.write_str(key),
-            _ => formatter.write_str(&self.named()),
         }
     }
 }
@@ -72,8 +57,6 @@ struct LineKey<'r> {
     draining_since: Option<Timestamp>,
     consumer_group: &'r str,
     reason: &'r str,
-    stalled_since: Option<Timestamp>,
-    paused: bool,
 }
 
 impl<'r> DrainSummary<'r> {
@@ -84,8 +67,6 @@ impl<'r> DrainSummary<'r> {
             draining_since: shard.since,
             consumer_group: &wait.consumer_group,
             reason: &wait.reason,
-            stalled_since: wait.stalled_since,
-            paused: wait.paused,
         };
         let position = *self.positions.entry(key).or_insert(self.lines.len());
         match self.lines.get_mut(position) {
@@ -110,7 +91,7 @@ impl<'r> DrainSummary<'r> {
 }
 
 /// Formats a time as `2026-12-01T12:00:00.000Z (5s ago)`.
-pub(crate) fn past_time(at: Timestamp, now: Timestamp) -> String {
+fn past_time(at: Timestamp, now: Timestamp) -> String {
     format!("{at} ({})", ago(at, now))
 }
 
@@ -122,12 +103,7 @@ fn describe_line(DrainLine { keys, reader, since, wait }: &DrainLine<'_>, now: T
         }
         None => format!("{} waiting to drain", keys.verb("is", "are")),
     };
-    let stalled = wait
-        .stalled_since
-        .map(|since| format!("; no progress since {}", past_time(since, now)))
-        .unwrap_or_default();
-    let paused = if wait.paused { "; paused in that group, so the drain waits for rsc resume" } else { "" };
-    format!("  {}{reader} {drains}: {}{stalled}{paused}", keys.named(), describe_drain_backlog(wait, keys))
+    format!("  {}{reader} {drains}: {}", keys.named(), describe_drain_backlog(wait, keys))
 }
 
 pub(crate) fn describe_reader(shard: &DrainRow) -> String {

@@ -1,25 +1,26 @@
-//! `rsc explain`: prints the coordinator's reasons that concern a group, shard or member.
+//! `rsc explain`: prints the coordinator's problems that concern a group, shard or member.
 
 use clap::Args;
 use rsc_protocol::admin::{GroupState, MemberState};
-use rsc_protocol::diagnostics::{Assignments, MemberRow, Members, ReasonRow, ShardRow, ShardState};
-use rsc_protocol::lag::{FlowProblem, GroupLag};
+use rsc_protocol::diagnostics::{Assignments, MemberRow, Members, ShardRow, ShardState};
+use rsc_protocol::lag::GroupLag;
 use rsc_protocol::monitoring::{HistoryEntry, HistoryResponse};
 use rsc_protocol::ordering::{BlockingShard, OrderStatus};
+use rsc_protocol::problems::{GroupProblems, Problem, ProblemKind, Severity};
 use rsc_protocol::resize::{MigrationResponse, MigrationsResponse};
 use rsc_protocol::{ShardSet, pluralize};
 use serde_json::{Value, json};
 
-use super::lag::{describe_backlog, describe_dead_letters, describe_problem, describe_sample};
-use super::migrations::{describe_blockers, fetch_related};
+use super::lag::{describe_backlog, describe_sample};
+use super::migrations::describe_progress;
 use super::ordering::describe_key_order_wait;
+use super::problems;
 use super::status::find_member;
 use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::args::{CommonArguments, GroupArguments};
 use crate::admin::error::{CommandError, CommandResult, Exit};
-use crate::admin::output::format::{escaped, migration_state, wire_name};
+use crate::admin::output::format::{escaped, wire_name};
 use crate::admin::output::screen::Screen;
-use crate::admin::output::shell::shell_command;
 use crate::admin::output::transitions::{describe_entry, describe_termination, is_about_shard, transitions};
 use crate::process::time::{ago, due};
 
@@ -47,7 +48,7 @@ pub(crate) async fn explain(client: &Client, screen: &Screen, arguments: &Explai
     let details = GroupDetails::fetch(client, stream, group).await?;
     let GroupDetails { assignments, members, .. } = &details;
     let shard = arguments.shard.map(|index| details.find_shard(index)).transpose()?;
-    let member = arguments.member.as_ref().map(|id| find_member(members, assignments, id)).transpose()?;
+    let member = arguments.member.as_ref().map(|id| find_member(members, id)).transpose()?;
 
     let mut lines = match (shard, member) {
         (None, None) => details.explain_group(),
@@ -71,7 +72,7 @@ pub(crate) async fn explain(client: &Client, screen: &Screen, arguments: &Explai
             "shardIndex": arguments.shard,
             "memberId": arguments.member,
             "explanation": lines,
-            "reasons": assignments.reasons,
+            "problems": assignments.problems,
             "flow": details.lag,
             "ordering": details.ordering,
             "history": events,
@@ -94,8 +95,8 @@ struct GroupDetails {
     /// The wait for key order, or `None` if it could not be read.
     ordering: Option<OrderStatus>,
     migration: Option<MigrationResponse>,
-    /// The running migration's status in the other groups that it is waiting for.
-    related: Vec<MigrationResponse>,
+    /// The problems of the other groups whose backlog the running migration is waiting for.
+    awaited: Vec<GroupProblems>,
 }
 
 impl GroupDetails {
@@ -108,7 +109,15 @@ impl GroupDetails {
         let list: MigrationsResponse = client.fetch(&path("migrations")).await?;
         let active = list.active_resharding_id.as_ref();
         let migration = list.migrations.into_iter().find(|row| Some(&row.resharding_id) == active);
-        let related = fetch_related(client, migration.as_slice()).await;
+        let mut awaited = Vec::new();
+        if let Some(migration) = &migration {
+            let waits = || migration.drain.iter().flat_map(|shard| &shard.waits_for);
+            awaited = problems::fetch_for_resize(client, stream).await;
+            awaited.retain(|other| {
+                other.consumer_group != group
+                    && waits().any(|wait| wait.consumer_group == other.consumer_group)
+            });
+        }
         Ok(GroupDetails {
             name: format!("{stream}/{group}"),
             assignments,
@@ -116,7 +125,7 @@ impl GroupDetails {
             lag,
             ordering,
             migration,
-            related,
+            awaited,
         })
     }
 
@@ -128,43 +137,23 @@ impl GroupDetails {
         })
     }
 
-    /// Formats the group-wide reasons and those that match `filter`.
-    fn reasons(&self, filter: impl Fn(&ReasonRow) -> bool) -> Vec<String> {
-        let Assignments { stream_prefix, consumer_group, reasons, .. } = &self.assignments;
-        let is_group_wide = |row: &ReasonRow| row.member_id.is_none() && row.shard_indexes.is_empty();
-        let mut lines = Vec::new();
-        for row in reasons.iter().filter(|row| is_group_wide(row) || filter(row)) {
-            lines.push(format!("- {}", row.message));
-            if let (Some(hint), Some(id)) = (&row.hint, &row.member_id) {
-                let evict = shell_command("evict", &[stream_prefix, consumer_group, id], "--reason TEXT");
-                lines.extend([format!("  hint: {hint}:"), format!("  {evict}")]);
-            }
-        }
-        lines
+    /// Formats the problems of the whole group and those that match `filter`.
+    fn problems(&self, filter: impl Fn(&Problem) -> bool) -> Vec<String> {
+        let is_group_wide = |problem: &Problem| problem.member_id.is_none() && problem.shards.is_empty();
+        let all = self.assignments.problems.iter();
+        problems::describe(all.filter(|problem| is_group_wide(problem) || filter(problem)))
     }
 
-    /// Formats the group-wide message-flow problems and those that match `filter`.
-    fn problems(&self, filter: impl Fn(&FlowProblem) -> bool) -> Vec<String> {
-        let problems =
-            self.lag.problems.iter().filter(|problem| problem.shards.is_empty() || filter(problem));
-        problems.map(describe_problem).flat_map(|[message, hint]| [format!("- {message}"), hint]).collect()
-    }
-
-    /// Formats the blocking shards that match `filter`, and the command that gives up key order.
+    /// Formats the backlog that newer messages wait for, in the shards that match `filter`.
     fn waits(&self, filter: impl Fn(&BlockingShard) -> bool) -> Vec<String> {
-        let Some(status @ OrderStatus { next_epoch: Some(epoch), .. }) = &self.ordering else {
-            return Vec::new();
-        };
-        let mut lines: Vec<_> =
-            describe_key_order_wait(status, filter).iter().map(|line| format!("- {line}")).collect();
-        if !lines.is_empty() {
-            let names = [self.assignments.stream_prefix.as_str(), &self.assignments.consumer_group];
-            let command = shell_command("give-up-order", &names, &format!("--epoch {epoch} --reason TEXT"));
-            lines.extend([
-                "  hint: to give up key order for this resize, run:".to_owned(),
-                format!("  {command}"),
-            ]);
-        }
+        let Some(status) = &self.ordering else { return Vec::new() };
+        describe_key_order_wait(status, filter).iter().map(|line| format!("- {line}")).collect()
+    }
+
+    /// Formats the progress of a running migration, and the problems of the groups that it waits for.
+    fn resize(&self, migration: MigrationResponse) -> Vec<String> {
+        let mut lines = describe_progress(&[migration], self.assignments.read_at);
+        lines.extend(problems::describe_groups(&self.awaited));
         lines
     }
 
@@ -172,11 +161,10 @@ impl GroupDetails {
         let GroupDetails { name, assignments, .. } = self;
         let live = self.members.live().count() as u64;
         let state = format!("{}, with {}", wire_name(assignments.state), pluralize(live, "live member"));
-        if let Some(cause) = &assignments.blocked {
-            return vec![
-                format!("{name} is unavailable: {cause}"),
-                format!("- last persisted state: {state}"),
-            ];
+        if assignments.blocked.is_some() {
+            let mut lines = vec![format!("{name} is unavailable; its last persisted state is {state}")];
+            lines.extend(self.problems(|_| true));
+            return lines;
         }
         let headline = if assignments.state == GroupState::Stable {
             self.describe_stable_group(live)
@@ -187,9 +175,7 @@ impl GroupDetails {
         if self.lag.total.is_some_and(|total| total.lag > 0) {
             lines.push(format!("- backlog: {}", describe_sample(&self.lag)));
         }
-        lines.extend(describe_dead_letters(&self.lag).map(|line| format!("- {line}")));
         lines.extend(self.problems(|_| true));
-        lines.extend(self.reasons(|_| true));
         lines.extend(self.waits(|_| true));
         if let Some(ordering) = &self.ordering
             && !ordering.replaying.is_empty()
@@ -197,13 +183,7 @@ impl GroupDetails {
             lines.push(format!("- replaying removed {}", ordering.replaying.describe()));
         }
         if let Some(migration) = &self.migration {
-            lines.push(format!(
-                "migration {} ({}) is {}",
-                migration.resharding_id,
-                migration.kind.describe(migration.from_shard_count, migration.to_shard_count),
-                migration_state(migration)
-            ));
-            lines.extend(describe_blockers(self.migration.as_slice(), &self.related, assignments.read_at));
+            lines.extend(self.resize(migration.clone()));
         }
         for row in &assignments.invariant_violations {
             lines.push(format!("invariant violated: {}: {} (run rsc doctor)", row.invariant, row.detail));
@@ -213,14 +193,10 @@ impl GroupDetails {
 
     /// Returns a line such as `orders/billing is stable but degraded: 2 members read 8 shards`.
     fn describe_stable_group(&self, live_members: u64) -> String {
-        let caveat = if self.lag.status.is_degraded() {
-            " but degraded"
-        } else if self.assignments.warnings().next().is_some() {
-            " but needs attention"
-        } else if !self.blocking_shards().is_empty() {
-            " but waiting"
-        } else {
-            ""
+        let caveat = match self.assignments.problems.first().map(|problem| problem.severity) {
+            Some(Severity::Error) => " but degraded",
+            Some(Severity::Warning) => " but needs attention",
+            Some(Severity::Info) | None => "",
         };
         let all_shards = &self.assignments.shards;
         let paused = all_shards.iter().filter(|shard| shard.state == ShardState::Paused).count();
@@ -254,11 +230,14 @@ impl GroupDetails {
         {
             lines.push(format!("- backlog: {}", describe_backlog(&self.lag, row.backlog)));
         }
-        lines.extend(self.problems(|problem| problem.shards.contains(index)));
         let involved = [&shard.holder_member_id, &shard.target_member_id, &shard.held_by];
-        lines.extend(self.reasons(|row| {
-            row.shard_indexes.contains(&index)
-                || (row.reason.is_warning() && involved.contains(&&row.member_id))
+        lines.extend(self.problems(|problem| match problem.kind {
+            _ if problem.shards.contains(index) => true,
+            ProblemKind::MemberMisbehaving | ProblemKind::MemberSilent => {
+                involved.contains(&&problem.member_id)
+            }
+            // Its shards are those that the others wait for.
+            kind => kind == ProblemKind::KeyOrderWait,
         }));
         // A shard that does not block the group waits for those that do.
         let is_blocking = self.blocking_shards().iter().any(|row| row.shard_index == index);
@@ -276,8 +255,7 @@ impl GroupDetails {
         if let Some(migration) = self.migration.as_ref().map(only_this_shard)
             && !migration.drain.is_empty()
         {
-            let related: Vec<_> = self.related.iter().map(only_this_shard).collect();
-            lines.extend(describe_blockers(&[migration], &related, self.assignments.read_at));
+            lines.extend(self.resize(migration));
         }
         lines
     }
@@ -317,11 +295,10 @@ impl GroupDetails {
             let age = member.terminated_at.map(|at| format!(" ({})", ago(at, now))).unwrap_or_default();
             lines.push(format!("- it {}{age}; it may rejoin", describe_termination(member.termination)));
         }
-        lines.extend(self.problems(|problem| problem.member_id.as_ref() == Some(id)));
-        lines.extend(self.waits(|row| row.owner.as_ref() == Some(id)));
-        lines.extend(self.reasons(|row| {
-            row.is_about(id) || row.shard_indexes.iter().any(|shard| target.contains(*shard))
+        lines.extend(self.problems(|problem| {
+            problem.is_about(id) || problem.shards.iter().any(|shard| target.contains(shard))
         }));
+        lines.extend(self.waits(|row| row.owner.as_ref() == Some(id)));
         lines
     }
 }

@@ -1,18 +1,23 @@
-//! `rsc health`: turns `/readyz` or `/livez` into an exit code, for container health checks.
+//! `rsc health`: shows readiness and problems. Only readiness decides the exit code, because
+//! restarting a container does not fix the problems of a group.
 
 use clap::Args;
+use futures_util::future::join_all;
+use rsc_protocol::instance::Health;
 use serde_json::json;
 
+use super::problems;
 use crate::admin::api::client::Client;
 use crate::admin::args::CommonArguments;
 use crate::admin::error::{CommandError, CommandResult};
-use crate::admin::output::format::escaped;
+use crate::admin::output::format::{escaped, wire_name};
 use crate::admin::output::screen::Screen;
 
-/// Check whether coordinators are ready.
+/// Check whether coordinators are ready, and show their problems.
 ///
-/// Exits with 0 if every listed coordinator is ready. Exits with 5 if any is unreachable, is
-/// shutting down or cannot reach Redis.
+/// Exits with 0 if every listed coordinator is ready, even if it reports problems. Exits with 5 if
+/// any is unreachable, is shutting down or cannot reach Redis. Showing problems needs a login if
+/// the coordinator requires one.
 #[derive(Args, Clone, Debug)]
 pub struct HealthArguments {
     /// Check only that the process responds, regardless of Redis
@@ -22,23 +27,64 @@ pub struct HealthArguments {
     pub(crate) common: CommonArguments,
 }
 
+/// A coordinator's health report.
+enum Report {
+    NotRequested,
+    Unknown { reason: String },
+    Known(Box<Health>),
+}
+
 pub(crate) async fn health(client: &Client, screen: &Screen, arguments: &HealthArguments) -> CommandResult {
     let probe = if arguments.live { "livez" } else { "readyz" };
     let status = if arguments.live { "alive" } else { "ready" };
     let results = client.probe(probe).await;
+    let reports = results.iter().enumerate().map(|(position, (_, result))| async move {
+        if arguments.live || result.is_err() {
+            return Report::NotRequested;
+        }
+        match client.health(position).await {
+            Ok(health) => Report::Known(Box::new(health)),
+            Err(reason) => Report::Unknown { reason },
+        }
+    });
+    let reports = join_all(reports).await;
     if screen.is_json() {
-        let rows = results.iter().map(|(coordinator, result)| {
+        let rows = results.iter().zip(&reports).map(|((coordinator, result), report)| {
             let reason = result.as_ref().err().map(ToString::to_string);
-            json!({"coordinator": coordinator, "healthy": result.is_ok(), "message": reason})
+            let health = if let Report::Known(health) = report { Some(health) } else { None };
+            json!({"coordinator": coordinator, status: result.is_ok(), "message": reason, "health": health})
         });
         screen.json(&json!({"coordinators": rows.collect::<Vec<_>>()}).to_string())?;
     } else {
-        for (coordinator, _) in results.iter().filter(|(_, result)| result.is_ok()) {
-            screen.print(&escaped(&format!("{coordinator} is {status}")))?;
+        for ((coordinator, _), report) in
+            results.iter().zip(&reports).filter(|((_, result), _)| result.is_ok())
+        {
+            problems::print(screen, &describe(&format!("{coordinator} is {status}"), report))?;
         }
     }
     let errors: Vec<CommandError> = results.into_iter().filter_map(|(_, result)| result.err()).collect();
     let Some(first) = errors.first() else { return Ok(()) };
     let lines: Vec<String> = errors.iter().map(|reason| format!("not {status}: {reason}")).collect();
     Err(CommandError::new(first.exit, lines.join("\n")))
+}
+
+/// Continues `readiness` with the report, as escaped lines.
+fn describe(readiness: &str, report: &Report) -> Vec<String> {
+    let health = match report {
+        Report::NotRequested => return vec![escaped(readiness)],
+        Report::Unknown { reason } => {
+            let reason = reason.replace('\n', "; ");
+            return vec![escaped(&format!("{readiness}; its problems are unknown: {reason}"))];
+        }
+        Report::Known(health) => health,
+    };
+    let Some(reason) = &health.reason else { return vec![escaped(readiness)] };
+    let mut lines = vec![escaped(&format!("{readiness}, but {}: {reason}", wire_name(health.status)))];
+    for group in &health.unhealthy_groups {
+        let name = format!("{}/{}", group.stream_prefix, group.consumer_group);
+        let message = group.message.as_deref().unwrap_or_default();
+        lines.push(escaped(&format!("error: {name}: UNAVAILABLE: {message}")));
+    }
+    lines.extend(problems::describe_groups(&health.degraded_groups));
+    lines
 }

@@ -4,13 +4,12 @@ use std::cmp::Reverse;
 
 use clap::{Args, ValueEnum};
 use reqwest::Method;
-use rsc_protocol::lag::{
-    Backlog, FlowProblem, FlowStatus, GroupLag, LagList, Rate, RepairResponse, ShardLag,
-};
+use rsc_protocol::lag::{Backlog, GroupLag, LagList, Rate, RepairResponse, ShardLag};
 use rsc_protocol::pluralize;
 use serde_json::json;
 
 use super::mutation::{Mutation, Outcome};
+use super::problems;
 use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::args::{ChangeArguments, CommonArguments};
 use crate::admin::error::CommandResult;
@@ -18,14 +17,13 @@ use crate::admin::output::format::{
     Field, NONE, duration, escaped, field, or_none, or_unknown, plain, state, unknown, wire_name,
 };
 use crate::admin::output::screen::Screen;
-use crate::admin::output::shell::shell_command;
 use crate::admin::output::table::TableBuilder;
 
 /// Show which groups or shards are behind or stuck.
 ///
 /// Lists groups, worst first, or the shards of one group. LAG counts every message that is not
 /// acknowledged: UNREAD plus PENDING. The values come from the coordinator's latest sample.
-/// Estimates start with ~.
+/// A count such as >=1000 means at least 1000.
 #[derive(Args, Clone, Debug)]
 pub struct LagArguments {
     /// Only groups of this stream
@@ -102,8 +100,7 @@ pub(crate) async fn lag(client: &Client, screen: &Screen, arguments: &LagArgumen
     let mut table =
         TableBuilder::new(screen, &names).optional(&["LENGTH", "UNREAD", "IN/S", "PENDING", "ACK/S", "DEAD"]);
     for group in &list.groups {
-        let names =
-            [field(&group.stream_prefix), field(&group.consumer_group), state(&wire_name(group.status))];
+        let names = [field(&group.stream_prefix), field(&group.consumer_group), status(group)];
         let rest = [
             rate(group.publish_rate),
             rate(group.ack_rate),
@@ -116,11 +113,24 @@ pub(crate) async fn lag(client: &Client, screen: &Screen, arguments: &LagArgumen
     if list.group_count > list.groups.len() {
         screen.print(&format!("showing {} of {} groups", list.groups.len(), list.group_count))?;
     }
-    list.groups.iter().try_for_each(|group| print_problems(screen, group, true))
+    for group in &list.groups {
+        let lines = problems::describe_named(&group.stream_prefix, &group.consumer_group, &group.problems);
+        problems::print(screen, &lines)?;
+    }
+    Ok(())
+}
+
+/// Returns the group's status, which is not `OK` without a sample.
+fn status(group: &GroupLag) -> Field {
+    if group.total.is_none() && group.problems.is_empty() {
+        unknown()
+    } else {
+        problems::status(&group.problems)
+    }
 }
 
 fn print_shards(screen: &Screen, mut group: GroupLag, sort: Option<Column>) -> CommandResult {
-    screen.print(&escaped(&format!("{}: {}", wire_name(group.status), describe_sample(&group))))?;
+    screen.print(&escaped(&format!("{}: {}", status(&group).text, describe_sample(&group))))?;
     if let Some(column) = sort {
         let value = |backlog: Backlog| match column {
             Column::Lag => backlog.lag,
@@ -144,7 +154,7 @@ fn print_shards(screen: &Screen, mut group: GroupLag, sort: Option<Column>) -> C
     if !table.is_empty() {
         table.print()?;
     }
-    print_problems(screen, &group, false)
+    problems::print(screen, &problems::describe(&group.problems))
 }
 
 /// Returns the most important remark about a shard.
@@ -163,7 +173,7 @@ fn note(shard: &ShardLag) -> Field {
 /// All are unknown if there is no `backlog`, because it has not been sampled.
 pub(crate) fn backlog_fields(backlog: Option<Backlog>) -> [Field; 5] {
     let Some(backlog) = backlog else { return std::array::from_fn(|_| unknown()) };
-    let about = if backlog.lag_is_estimate { "~" } else { "" };
+    let at_least = if backlog.lag_is_at_least { ">=" } else { "" };
     let oldest = if backlog.lag == 0 {
         plain(NONE)
     } else if backlog.oldest_unacked_age_ms == 0 {
@@ -171,8 +181,8 @@ pub(crate) fn backlog_fields(backlog: Option<Backlog>) -> [Field; 5] {
     } else {
         plain(millis(backlog.oldest_unacked_age_ms))
     };
-    let estimated = |count: u64| plain(format!("{about}{count}"));
-    [estimated(backlog.lag), estimated(backlog.unread), plain(backlog.pending), plain(backlog.length), oldest]
+    let bounded = |count: u64| plain(format!("{at_least}{count}"));
+    [bounded(backlog.lag), bounded(backlog.unread), plain(backlog.pending), plain(backlog.length), oldest]
 }
 
 /// Formats messages per second.
@@ -180,18 +190,8 @@ pub(crate) fn rate(rate: Option<Rate>) -> Field {
     or_unknown(rate.map(|Rate(rate)| format!("{rate:.*}", usize::from(rate > 0.0 && rate < 10.0))))
 }
 
-/// Describes a group's dead letters, if it has any.
-pub(crate) fn describe_dead_letters(group: &GroupLag) -> Option<String> {
-    let count = pluralize(group.dead_letters.filter(|count| *count > 0)?, "dead letter");
-    let growth = group.dead_letter_rate.filter(|growth| growth.0 > 0.0);
-    let growth =
-        growth.map(|growth| format!(", {} more per second", rate(Some(growth)).text)).unwrap_or_default();
-    let list = shell_command("dlq list", &[&group.stream_prefix, &group.consumer_group], "");
-    Some(format!("{count}{growth}: see {list}"))
-}
-
 pub(crate) fn sample_age(group: &GroupLag) -> Field {
-    let stale = if group.status == FlowStatus::Stale { ", stale" } else { "" };
+    let stale = if group.stale { ", stale" } else { "" };
     or_unknown(group.sample_age_ms.map(|age| format!("{} ago{stale}", millis(age))))
 }
 
@@ -209,30 +209,13 @@ pub(crate) fn describe_backlog(group: &GroupLag, backlog: Option<Backlog>) -> St
     if group.total.is_none() {
         return "lag has not been sampled".to_owned();
     }
-    let [lag, unread, pending, _, age] = backlog_fields(backlog).map(|field| field.text);
+    let [lag, unread, pending, _, age] =
+        backlog_fields(backlog).map(|field| field.text.replace(">=", "at least "));
     let oldest = if age == NONE { String::new() } else { format!(", the oldest {age} old") };
     format!(
         "lag {lag}: {unread} unread and {pending} pending messages{oldest} (sampled {})",
         sample_age(group).text
     )
-}
-
-/// Returns the message of a problem and a line with its hint.
-pub(crate) fn describe_problem(problem: &FlowProblem) -> [String; 2] {
-    [problem.message.clone(), format!("  hint: {}", problem.hint)]
-}
-
-/// Prints a group's dead letters and problems, preceded by its name if `is_named`.
-pub(crate) fn print_problems(screen: &Screen, group: &GroupLag, is_named: bool) -> CommandResult {
-    let name =
-        if is_named { format!("{}/{}: ", group.stream_prefix, group.consumer_group) } else { String::new() };
-    if let Some(dead_letters) = describe_dead_letters(group) {
-        screen.print(&escaped(&format!("warning: {name}{dead_letters}")))?;
-    }
-    group.problems.iter().map(describe_problem).try_for_each(|[message, hint]| {
-        screen.print(&escaped(&format!("degraded: {name}{message}")))?;
-        screen.print(&escaped(&hint))
-    })
 }
 
 pub(crate) async fn repair(

@@ -14,6 +14,7 @@ pub(crate) mod migrations;
 mod mutation;
 pub(crate) mod ordering;
 pub(crate) mod pending;
+mod problems;
 pub(crate) mod scale;
 pub(crate) mod status;
 pub(crate) mod streams;

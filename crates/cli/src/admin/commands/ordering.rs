@@ -12,6 +12,7 @@ use super::mutation::{Mutation, Outcome};
 use crate::admin::api::client::Client;
 use crate::admin::args::{ChangeArguments, CommonArguments, GroupArguments};
 use crate::admin::error::CommandResult;
+use crate::admin::output::format::at_least;
 use crate::admin::output::screen::Screen;
 
 /// Give up key order for one resize of a waiting group.
@@ -81,23 +82,12 @@ pub(super) fn describe_key_order_wait(
     status: &OrderStatus,
     filter: impl Fn(&BlockingShard) -> bool,
 ) -> Vec<String> {
+    let Some(epoch) = status.next_epoch else { return Vec::new() };
     let shards = describe_shards(status.waiting_for.iter().filter(|shard| filter(shard)));
-    let describe = |shards: &String| match status.wait_cause {
-        Some(cause) => {
-            format!(
-                "to keep key order, newer messages wait for {shards}; all keys wait because {}",
-                cause.describe()
-            )
-        }
-        None if status.held_key_count > 0 => {
-            let keys = pluralize(status.held_key_count as u64, "key");
-            format!("to keep key order, newer messages of {keys} wait for {shards}; other keys continue")
-        }
-        None => format!("to keep key order, newer messages wait for {shards}"),
-    };
-    // The cause and the keys are those of the whole group, so only the first line names them.
-    let others = shards.iter().skip(1).map(|shards| format!("they also wait for {shards}"));
-    shards.first().map(describe).into_iter().chain(others).collect()
+    shards
+        .iter()
+        .map(|shards| format!("newer messages wait for {shards}, from before epoch {epoch}"))
+        .collect()
 }
 
 /// The older messages that are left in some shards.
@@ -105,7 +95,7 @@ pub(super) fn describe_key_order_wait(
 struct Remaining {
     shards: ShardSet,
     messages: u64,
-    is_estimate: bool,
+    is_at_least: bool,
 }
 
 /// The member that is expected to finish a shard's older messages, or why there is none.
@@ -128,15 +118,15 @@ fn describe_shards<'s>(shards: impl IntoIterator<Item = &'s BlockingShard>) -> V
         let remaining = by_reader.entry(reader).or_default();
         remaining.shards.insert(shard.shard_index);
         remaining.messages = remaining.messages.saturating_add(shard.remaining);
-        remaining.is_estimate |= shard.remaining_is_estimate;
+        remaining.is_at_least |= shard.remaining_is_at_least;
     }
     by_reader.iter().map(|(reader, remaining)| describe_remaining(reader, remaining)).collect()
 }
 
 fn describe_remaining(reader: &Reader<'_>, remaining: &Remaining) -> String {
     let shards = remaining.shards.describe();
-    let about = if remaining.is_estimate { "about " } else { "" };
-    let left = format!("{about}{} left", pluralize(remaining.messages, "message"));
+    let left =
+        format!("{}{} left", at_least(remaining.is_at_least), pluralize(remaining.messages, "message"));
     match reader {
         Reader::NoOwner => format!("{shards} (no owner, {left})"),
         Reader::Member(member_id) => format!("{shards} of member {member_id:?} ({left})"),

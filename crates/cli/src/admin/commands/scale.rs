@@ -7,14 +7,16 @@ use clap::{Args, ValueEnum};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use reqwest::Method;
 use rsc_protocol::ordering::OrderStatus;
+use rsc_protocol::problems::GroupProblems;
 use rsc_protocol::resize::{
     MigrationResponse, MigrationState, NOOP, Retire, ScalePlan, ScaleRequest, ScaleResponse,
 };
 use rsc_protocol::{ErrorCode, ShardRef, ShardSet, Timestamp, pluralize};
 
-use super::migrations::{Blockers, awaits_release, describe_blockers, fetch_warnings, predicted_blockers};
+use super::migrations::{awaits_release, describe_progress};
 use super::mutation::{WOULD_BE_REJECTED, print_warnings, would_be_rejected};
 use super::ordering::describe_key_order_wait;
+use super::problems;
 use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::args::{ChangeArguments, CommonArguments};
 use crate::admin::error::{CommandError, CommandResult, Exit, api_error};
@@ -106,6 +108,7 @@ pub(crate) async fn scale(client: &Client, screen: &Screen, arguments: &ScaleArg
             client.mutate(Method::POST, &path, &arguments.request(client, true)?).await?.value;
         // Also prompt on a conflict: it may clear, and the request could then remove shards.
         if !plan.shards_to_drain.is_empty() || !plan.refusals.is_empty() || !plan.warnings.is_empty() {
+            problems::describe_groups(&plan.group_problems).iter().for_each(|line| print_line(line));
             confirm(&summary(&plan))?;
         }
     }
@@ -161,7 +164,6 @@ fn concerns(plan: &ScalePlan) -> Vec<String> {
     if plan.from_shard_count > 0 && plan.target_shard_count == 0 {
         concerns.push("publishing would fail because the stream would have no shards".to_owned());
     }
-    concerns.extend(predicted_blockers(&plan.blocked_by));
     concerns.extend(plan.warnings.iter().cloned());
     concerns
 }
@@ -209,6 +211,7 @@ fn print_plan(screen: &Screen, plan: &ScalePlan) -> CommandResult {
     for concern in &concerns {
         screen.print(&escaped(concern))?;
     }
+    problems::print(screen, &problems::describe_groups(&plan.group_problems))?;
     // Without this condition, the line would read as an all-clear below a warning.
     if concerns.is_empty() {
         screen
@@ -273,7 +276,7 @@ impl ResizeWaiter<'_> {
         let started = Instant::now();
         let mut last_response = Instant::now();
         let mut rows = self.accepted.migrations.clone();
-        let mut warnings = Vec::new();
+        let mut found = Vec::new();
         let mut waits = Vec::new();
         loop {
             match self.poll().await {
@@ -287,8 +290,8 @@ impl ResizeWaiter<'_> {
                     if is_finished && waiting.iter().all(|(_, status)| !status.has_consumers) {
                         return Ok(waits);
                     }
-                    warnings = fetch_warnings(self.client, &rows).await;
-                    progress.show(&rows, &[warnings.as_slice(), &waits].concat());
+                    found = problems::fetch_for_resize(self.client, &self.arguments.stream).await;
+                    progress.show(&rows, &waits, &found);
                 }
                 Err(error)
                     if error.exit == Exit::Unreachable && last_response.elapsed() < UNREACHABLE_TIMEOUT =>
@@ -299,7 +302,7 @@ impl ResizeWaiter<'_> {
             }
             let remaining = self.arguments.timeout.unwrap_or(Duration::MAX).saturating_sub(started.elapsed());
             if remaining.is_zero() {
-                return Err(self.timeout_error(&rows, &warnings, &waits));
+                return Err(self.timeout_error(&rows, &waits, &found));
             }
             tokio::time::sleep(remaining.min(POLL_INTERVAL)).await;
         }
@@ -342,20 +345,20 @@ impl ResizeWaiter<'_> {
     fn timeout_error(
         &self,
         rows: &[MigrationResponse],
-        warnings: &[String],
         waits: &[String],
+        found: &[GroupProblems],
     ) -> CommandError {
         let subject = match self.accepted.resharding_id.as_str() {
             NOOP => "the last resize".to_owned(),
             id => format!("migration {id}"),
         };
         let mut lines = vec![format!(
-            "{subject} did not complete within {}; {}",
-            humantime::format_duration(self.arguments.timeout.unwrap_or_default()),
-            Blockers::of(rows).outlook(!warnings.is_empty())
+            "{subject} did not complete within {}, and was not cancelled",
+            humantime::format_duration(self.arguments.timeout.unwrap_or_default())
         )];
-        lines.extend([warnings, waits].concat());
-        lines.extend(describe_blockers(rows, &[], local_time()));
+        lines.extend(describe_progress(rows, local_time()));
+        lines.extend_from_slice(waits);
+        lines.extend(problems::describe_groups(found));
         CommandError::failed(lines.join("\n"))
     }
 }
@@ -421,13 +424,18 @@ impl Progress {
         Progress { bar, width: usize::from(width.unwrap_or(80)), last_printed: Vec::new() }
     }
 
-    fn show(&mut self, rows: &[MigrationResponse], warnings: &[String]) {
+    fn show(&mut self, rows: &[MigrationResponse], waits: &[String], found: &[GroupProblems]) {
         let (done, all) = drained(rows);
-        let lines_at = |now| [warnings, &describe_blockers(rows, &[], now)].concat();
-        let lines = lines_at(local_time());
+        let lines_at = |now| [&describe_progress(rows, now), waits].concat();
+        let lines = [lines_at(local_time()), problems::describe_groups(found)].concat();
         let Some(bar) = &self.bar else {
-            // Compare at a fixed time, so that a countdown alone is not a change.
-            let status = lines_at(Timestamp::MAX);
+            // Compare at a fixed time and without messages, so that a countdown alone is not a change.
+            let mut status = lines_at(Timestamp::MAX);
+            for group in found {
+                for problem in &group.problems {
+                    status.push(format!("{} {:?} {}", group.consumer_group, problem.kind, problem.shards));
+                }
+            }
             if self.last_printed != status {
                 let head = if all > 0 {
                     vec![format!("{done} of {} drained", pluralize(all, "shard"))]

@@ -1,22 +1,22 @@
 //! `rsc groups`, `group`, `members`, `assignments`.
 
-use std::fmt;
-
 use clap::Args;
 use rsc_protocol::admin::{GroupResponse, GroupState};
-use rsc_protocol::diagnostics::{Assignments, MemberRow, Members, Reason, ShardRow, ShardState, Termination};
+use rsc_protocol::diagnostics::{Assignments, MemberRow, Members, ShardRow, ShardState, Termination};
+use rsc_protocol::problems::{Problem, ProblemKind};
 use rsc_protocol::resize::{MigrationResponse, MigrationsResponse};
 use rsc_protocol::{ErrorCode, MetadataVersion, ShardSet, Timestamp};
 
 use super::controls::format_millis;
-use super::lag::{backlog_fields, print_problems, rate, sample_age};
+use super::lag::{backlog_fields, rate, sample_age};
 use super::migrations::{describe_change, describe_migration_wait};
+use super::problems;
 use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::args::{CommonArguments, GroupArguments};
 use crate::admin::error::{CommandError, CommandResult, api_error};
 use crate::admin::output::format::{
-    Field, NONE, UNKNOWN, duration, escaped, field, migration_state, or_none, or_unknown, plain, ranges,
-    state, wire_name,
+    NONE, UNKNOWN, duration, escaped, field, migration_state, or_none, or_unknown, plain, ranges, state,
+    wire_name,
 };
 use crate::admin::output::screen::Screen;
 use crate::admin::output::shell::shell_command;
@@ -57,15 +57,6 @@ fn describe_state(group: &GroupResponse, state: GroupState) -> String {
     wire_name(state) + note
 }
 
-/// Returns the group's status. Only the monitoring routes report it.
-fn status(group: &GroupResponse) -> Field {
-    match group.status {
-        Some(status) => state(&wire_name(status)),
-        None if group.healthy => state(&wire_name(group.state)),
-        None => state("UNHEALTHY"),
-    }
-}
-
 pub(crate) async fn groups(client: &Client, screen: &Screen, _: &GroupsArguments) -> CommandResult {
     let list = client.groups(None).await?;
     if screen.is_json() {
@@ -84,7 +75,7 @@ pub(crate) async fn groups(client: &Client, screen: &Screen, _: &GroupsArguments
         table.row([
             field(&group.stream_prefix),
             field(&group.consumer_group),
-            status(group),
+            problems::status(&group.problems),
             or_unknown(has_metadata.then_some(group.shard_count)),
             or_unknown(has_metadata.then_some(group.live_members)),
             lag,
@@ -97,18 +88,9 @@ pub(crate) async fn groups(client: &Client, screen: &Screen, _: &GroupsArguments
     } else {
         table.print()?;
     }
-    for group in list.groups.iter().filter(|group| !group.healthy) {
-        let reason = group.message.as_deref().unwrap_or("heartbeats are being rejected");
-        screen.print(&escaped(&format!("{}/{}: {reason}", group.stream_prefix, group.consumer_group)))?;
-    }
-    for flow in list.groups.iter().filter_map(|group| group.flow.as_ref()) {
-        print_problems(screen, flow, true)?;
-    }
-    for GroupResponse { stream_prefix, consumer_group, warnings, .. } in &list.groups {
-        print_warnings(
-            screen,
-            warnings.iter().map(|warning| format!("{stream_prefix}/{consumer_group}: {warning}")),
-        )?;
+    for group in &list.groups {
+        let lines = problems::describe_named(&group.stream_prefix, &group.consumer_group, &group.problems);
+        problems::print(screen, &lines)?;
     }
     for key in &list.missing {
         screen.print(&escaped(&format!("{key} is indexed but its metadata is missing: run rsc doctor")))?;
@@ -147,7 +129,7 @@ fn print_group_table(
 ) -> CommandResult {
     let title = escaped(&format!("{}/{}", group.stream_prefix, group.consumer_group));
     let mut table = TableBuilder::new(screen, &["GROUP", &title]).wrappable(&[(&title, 0)]);
-    table.row([plain("status"), status(group)]);
+    table.row([plain("status"), problems::status(&group.problems)]);
     table.row([plain("state"), plain(describe_state(group, assignments.state))]);
     table.row([plain("shards"), plain(describe_shard_counts(assignments))]);
 
@@ -194,34 +176,14 @@ fn describe_shard_counts(assignments: &Assignments) -> String {
     }
 }
 
-/// Prints a group's problems and what it is waiting for.
+/// Prints a group's problems and what its resize is waiting for.
 fn print_group_notes(
     screen: &Screen,
     group: &GroupResponse,
     assignments: &Assignments,
     running: Option<&MigrationResponse>,
 ) -> CommandResult {
-    if let Some(flow) = &group.flow {
-        print_problems(screen, flow, false)?;
-    }
-    for row in &assignments.reasons {
-        // This reason repeats `group.message`, which is printed below.
-        if row.reason == Reason::Blocked && group.message.is_some() {
-            continue;
-        }
-        let kind = if row.reason.is_warning() { "warning" } else { "waiting" };
-        let hint = row.hint.as_ref().map(|hint| format!("; {hint}")).unwrap_or_default();
-        screen.print(&escaped(&format!("{kind}: {}{hint}", row.message)))?;
-    }
-    if let Some(flow) = &group.flow
-        && !flow.waiting_for.is_empty()
-    {
-        let shards = flow.waiting_for.describe();
-        screen.print(&format!(
-            "waiting: to keep key order, newer messages wait for {shards}; see rsc explain"
-        ))?;
-    }
-    print_blocked(screen, group.message.as_deref())?;
+    problems::print(screen, &problems::describe(&group.problems))?;
     if let Some(running) = running
         && !running.waits_for.is_empty()
     {
@@ -238,16 +200,7 @@ pub(crate) async fn members(client: &Client, screen: &Screen, key: &GroupArgumen
     }
     let members: Members = response.value;
     member_table(screen, &members)?;
-    print_warnings(screen, &members.warnings)?;
-    print_blocked(screen, members.blocked.as_deref())
-}
-
-fn print_warnings(screen: &Screen, warnings: impl IntoIterator<Item: fmt::Display>) -> CommandResult {
-    warnings.into_iter().try_for_each(|warning| screen.print(&escaped(&format!("warning: {warning}"))))
-}
-
-fn print_blocked(screen: &Screen, reason: Option<&str>) -> CommandResult {
-    reason.map_or(Ok(()), |reason| screen.print(&escaped(&format!("unhealthy: {reason}"))))
+    problems::print(screen, &problems::describe(&members.problems))
 }
 
 fn member_table(screen: &Screen, members: &Members) -> CommandResult {
@@ -293,11 +246,6 @@ fn member_table(screen: &Screen, members: &Members) -> CommandResult {
         ]);
     }
     table.print()?;
-    for member in members.live().filter(|member| member.idle) {
-        let id = &member.member_id;
-        let shards = member.unconfirmed_shards.describe();
-        print_warnings(screen, [format!("member {id:?} has not started reading {shards}: see rsc explain")])?;
-    }
     let delays_expiry = |end: &Timestamp| members.live().any(|member| member.member_lease_expires_at < *end);
     print_grace_period(screen, members.expiry_suspended_until.filter(delays_expiry), members.read_at)
 }
@@ -335,7 +283,7 @@ pub(crate) async fn assignments(client: &Client, screen: &Screen, key: &GroupArg
             or_none(shard.target_member_id.as_ref()),
             or_none(shard.holder_member_id.as_ref()),
             state(&wire_name(shard.state)),
-            or_none(waits_for(shard)),
+            or_none(waits_for(shard, &assignments.problems)),
             if shard.state == ShardState::Draining { or_unknown(shard.in_flight) } else { plain(NONE) },
             or_none(shard.until.map(|until| duration(until.since(now).max(0)))),
         ]);
@@ -344,8 +292,7 @@ pub(crate) async fn assignments(client: &Client, screen: &Screen, key: &GroupArg
     if assignments.revoke_progress.iter().any(|shard| shard.until.is_some()) {
         print_grace_period(screen, assignments.expiry_suspended_until, now)?;
     }
-    print_blocked(screen, assignments.blocked.as_deref())?;
-    print_warnings(screen, assignments.warnings().map(|row| &row.message))?;
+    problems::print(screen, &problems::describe(&assignments.problems))?;
     for violation in &assignments.invariant_violations {
         screen
             .print(&escaped(&format!("invariant violated: {}: {}", violation.invariant, violation.detail)))?;
@@ -354,36 +301,30 @@ pub(crate) async fn assignments(client: &Client, screen: &Screen, key: &GroupArg
 }
 
 /// Returns the value of the WAITS FOR column, or `None` if the shard is not waiting.
-fn waits_for(shard: &ShardRow) -> Option<String> {
-    Some(match shard.reason? {
-        Reason::NoMember => "a member".to_owned(),
-        Reason::Paused => "resume".to_owned(),
-        Reason::Seek => "seek".to_owned(),
-        Reason::Draining => "release".to_owned(),
-        Reason::Hold => format!("shard hold for {}", shard.held_by.as_ref()?),
-        Reason::Heartbeat => "heartbeat".to_owned(),
-        Reason::NotConfirmed => "confirmation".to_owned(),
-        other => wire_name(other),
+fn waits_for(shard: &ShardRow, problems: &[Problem]) -> Option<String> {
+    let is_seek = |problem: &Problem| {
+        problem.kind == ProblemKind::Seeking && problem.shards.contains(shard.shard_index)
+    };
+    Some(match shard.state {
+        ShardState::Owned if shard.unconfirmed => "confirmation".to_owned(),
+        ShardState::Owned => return None,
+        ShardState::Unowned => "a member".to_owned(),
+        ShardState::Paused if problems.iter().any(is_seek) => "seek".to_owned(),
+        ShardState::Paused => "resume".to_owned(),
+        ShardState::Draining => "release".to_owned(),
+        ShardState::Held => format!("shard hold for {}", shard.held_by.as_ref()?),
+        ShardState::Pending => "heartbeat".to_owned(),
     })
 }
 
-/// Looks up a member. The error includes warnings, because a process can outlive its membership.
-pub(crate) fn find_member<'a>(
-    members: &'a Members,
-    assignments: &Assignments,
-    id: &str,
-) -> CommandResult<&'a MemberRow> {
+/// Looks up a member. The error includes its problems, because a process can outlive its membership.
+pub(crate) fn find_member<'a>(members: &'a Members, id: &str) -> CommandResult<&'a MemberRow> {
     members.members.iter().find(|member| member.member_id == id).ok_or_else(|| {
         let stream = &members.stream_prefix;
         let group = &members.consumer_group;
         let see = shell_command("members", &[stream, group], "");
-        let warnings = warning_suffix(assignments, id);
-        let message = format!("group {stream}/{group} has no member {id:?}: see {see}{warnings}");
-        api_error(ErrorCode::NotFound, &escaped(&message))
+        let mut lines = vec![escaped(&format!("group {stream}/{group} has no member {id:?}: see {see}"))];
+        lines.extend(problems::describe(members.problems.iter().filter(|problem| problem.is_about(id))));
+        api_error(ErrorCode::NotFound, &lines.join("\n"))
     })
-}
-
-/// Returns the warnings about a member, each prefixed with "; ".
-fn warning_suffix(assignments: &Assignments, id: &str) -> String {
-    assignments.warnings().filter(|row| row.is_about(id)).map(|row| format!("; {}", row.message)).collect()
 }

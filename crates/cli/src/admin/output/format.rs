@@ -56,9 +56,9 @@ pub(crate) fn or_none(value: Option<impl AsRef<str>>) -> Field {
 pub(crate) fn state(text: &str) -> Field {
     let tone = match text {
         "STABLE" | "ACTIVE" | "OWNED" | "yes" | "DONE" | "OK" => Tone::Good,
-        "EMPTY" | "NO_CONSUMERS" | "COMPLETED" | "ROLLED_BACK" | "EXPIRED" | "LEFT" | "PLANNED" => Tone::Dim,
+        "EMPTY" | "COMPLETED" | "ROLLED_BACK" | "EXPIRED" | "LEFT" | "PLANNED" => Tone::Dim,
         "FENCED" | "no" | "FAILED" | "UNKNOWN" | "UNANSWERED" | "UNOWNED" | "REFUSED" => Tone::Bad,
-        "UNHEALTHY" | "DEGRADED" | "STALE" | "FAILING" => Tone::Bad,
+        "FAILING" => Tone::Bad,
         _ => Tone::Waiting,
     };
     Field { text: escaped(text), tone }

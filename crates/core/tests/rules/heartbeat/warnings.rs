@@ -105,7 +105,7 @@ fn limits_warnings_and_writes_for_many_ids() {
         (MAX_WARNINGS_PER_KIND, MAX_WARNINGS_PER_KIND)
     );
     assert!(fixture.fields["aggregate"].len() < 10_000);
-    assert!(fixture.group().response().warnings[0].contains("shards 0-63, and 936 more"));
+    assert!(fixture.group().warnings[0].message(&fixture.group()).contains("shards 0-63, and 936 more"));
 }
 
 #[test]
@@ -134,7 +134,7 @@ fn recognises_renamed_member_by_shards() {
         bad.owned = vec![0, 1];
         send_ignoring_responses(&mut fixture, &mut tracker, &mut bad, 1, 1_000);
     }
-    let text = fixture.group().response().warnings.concat();
+    let text = fixture.group().warnings[0].message(&fixture.group());
     assert!(
         text.contains("\"bad2\" was fenced 3 times") && text.contains("under this id and others"),
         "{text}"

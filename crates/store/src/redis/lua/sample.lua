@@ -1,24 +1,24 @@
 -- Samples the backlog of consumer groups in one shard. Follows measure.lua.
--- KEYS: 1 shard stream, optionally 2 its fence
+-- KEYS: 1 shard stream
 -- ARGV: 1 the last ID that counts as unread, or '', then the groups to measure, or none for all
 -- Returns { 'stream', time, length, memory, has large messages, first ID, last generated ID, entries
--- added, max deleted ID, fence epoch, rows, cost, deferred groups }. Each row is: { name, cursor,
--- unread, is estimate, pending, next ID, oldest pending ID, is at start, skipped, trimmed pending }
+-- added, max deleted ID, rows, cost, deferred groups }. Each row is: { name, cursor, unread, is lower
+-- bound, pending, next ID, oldest pending ID, is at start, skipped, trimmed pending, reported unread }
 
 -- The search for the oldest pending message skips at most this many runs of dangling entries.
 local MAX_DANGLING_RUNS = 4
 
--- Returns the part of `unread` up to the ID `last`, and whether that is an estimate.
-local function limit_unread(cursor, last, unread, is_estimate)
-  local counted, is_partial, _, newest = count(cursor, last)
+-- Returns the part of `unread` up to the ID `last`, and whether that is only a lower bound.
+local function limit_unread(cursor, last, unread, is_at_least)
+  local counted, is_partial = count(cursor, last, MAX_UNREAD_COUNT)
   if not is_partial then
     return counted, false
   end
   local later, has_more_later = count(last)
   if not has_more_later then
-    return math.max(unread - later, counted), is_estimate
+    return math.max(unread - later, counted), is_at_least
   end
-  return math.max(math.min(counted + extrapolate(newest, last, counted), unread - later), counted), true
+  return counted, true
 end
 
 local function oldest_pending_id(name)
@@ -46,20 +46,21 @@ end
 -- Returns the row of one consumer group.
 local function measure(group)
   local cursor = group['last-delivered-id']
-  local unread, is_estimate, next_id = measure_unread(group)
+  local unread, is_at_least, next_id = measure_unread(group)
   local is_at_start = unread == length
   -- Messages that were neither delivered nor are still there.
   local read = group['entries-read'] or (cursor == '0-0' and 0)
-  local skipped = added and read and (is_at_start or not is_estimate) and added - read - unread
+  local skipped = added and read and (is_at_start or not is_at_least) and added - read - unread
   if not skipped or skipped < 0 or skipped > added - length then
     skipped = false
   end
+  local reported = group.lag and group.lag >= 0 and group.lag
   if ARGV[1] ~= '' then
-    unread, is_estimate = limit_unread(cursor, ARGV[1], unread, is_estimate)
+    unread, is_at_least = limit_unread(cursor, ARGV[1], unread, is_at_least)
   end
-  return { group.name, cursor, unread, is_estimate and 1 or 0, group.pending, next_id,
+  return { group.name, cursor, unread, is_at_least and 1 or 0, group.pending, next_id,
     group.pending > 0 and oldest_pending_id(group.name), is_at_start and 1 or 0, skipped,
-    trimmed_pending(group) }
+    trimmed_pending(group), reported or false }
 end
 
 local wanted, rows, deferred = {}, {}, {}
@@ -75,7 +76,6 @@ for _, group in ipairs(all_groups) do
     end
   end
 end
-local epoch = KEYS[2] and (redis.call('HMGET', KEYS[2], 'epoch')[1] or '0')
 return with_cache({ 'stream', time_ms(), length, shard_memory(), has_large_messages and 1 or 0,
   first_id or false, stream['last-generated-id'] or false, added or false,
-  stream['max-deleted-entry-id'] or false, epoch or false, rows, math.floor(cost), deferred })
+  stream['max-deleted-entry-id'] or false, rows, math.floor(cost), deferred })

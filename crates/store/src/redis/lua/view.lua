@@ -2,15 +2,15 @@
 -- KEYS: 1 shard stream
 -- ARGV: 1 group that must be measured, 2 '1' to include drain blockers
 -- Returns { 'stream', length, first ID, last ID, last generated ID, entries added, memory, groups,
--- blockers }. Each group is: { name, consumers, pending, cursor, entries read, unread, is estimate }
+-- blockers }. Each group is: { name, consumers, pending, cursor, entries read, unread, is lower bound }
 local groups = {}
 for i, group in ipairs(all_groups) do
-  local unread, is_estimate = false, false
+  local unread, is_at_least = false, false
   if group.name == ARGV[1] or cost < cost_limit then
-    unread, is_estimate = measure_unread(group)
+    unread, is_at_least = measure_unread(group)
   end
   groups[i] = { group.name, group.consumers, group.pending, group['last-delivered-id'],
-    group['entries-read'] or false, unread, is_estimate and 1 or 0 }
+    group['entries-read'] or false, unread, is_at_least and 1 or 0 }
 end
 local blockers = {}
 if ARGV[2] == '1' then

@@ -1,0 +1,61 @@
+//! Prints the problems that the coordinator has found. No command derives any of its own.
+
+use rsc_protocol::problems::{GroupProblems, Problem, ProblemKind, Severity};
+
+use crate::admin::api::client::Client;
+use crate::admin::error::CommandResult;
+use crate::admin::output::format::{Field, Tone, escaped, state, wire_name};
+use crate::admin::output::screen::Screen;
+
+/// Returns a group's status: the kind of its most serious problem, or `OK`.
+pub(super) fn status(problems: &[Problem]) -> Field {
+    let Some(problem) = problems.first() else { return state("OK") };
+    let tone = match problem.severity {
+        Severity::Error => Tone::Bad,
+        Severity::Warning => Tone::Waiting,
+        Severity::Info => Tone::Dim,
+    };
+    Field { text: wire_name(problem.kind), tone }
+}
+
+/// Returns an escaped line for each problem, which starts with `prefix`, and one for its hint.
+fn lines<'p>(prefix: &str, problems: impl IntoIterator<Item = &'p Problem>) -> Vec<String> {
+    let mut lines = Vec::new();
+    for Problem { kind, severity, message, hint, .. } in problems {
+        let severity = wire_name(severity).to_lowercase();
+        lines.push(escaped(&format!("{severity}: {prefix}{}: {message}", wire_name(kind))));
+        lines.extend(hint.iter().map(|hint| escaped(&format!("  hint: {hint}"))));
+    }
+    lines
+}
+
+/// Describes the problems of the one group that a command is about, as escaped lines.
+pub(super) fn describe<'p>(problems: impl IntoIterator<Item = &'p Problem>) -> Vec<String> {
+    lines("", problems)
+}
+
+/// Describes the problems of one of several groups, as escaped lines.
+pub(super) fn describe_named(stream: &str, group: &str, problems: &[Problem]) -> Vec<String> {
+    lines(&format!("{stream}/{group}: "), problems)
+}
+
+/// Describes the problems of several groups, as escaped lines.
+pub(super) fn describe_groups(groups: &[GroupProblems]) -> Vec<String> {
+    let describe =
+        |group: &GroupProblems| describe_named(&group.stream_prefix, &group.consumer_group, &group.problems);
+    groups.iter().flat_map(describe).collect()
+}
+
+pub(super) fn print(screen: &Screen, lines: &[String]) -> CommandResult {
+    lines.iter().try_for_each(|line| screen.print(line))
+}
+
+/// Fetches the problems of a stream's groups, which can delay its resize. Best effort.
+pub(super) async fn fetch_for_resize(client: &Client, stream: &str) -> Vec<GroupProblems> {
+    let mut groups = client.groups(Some(stream)).await.unwrap_or_default().groups;
+    for group in &mut groups {
+        // The caller shows the resize itself in more detail.
+        group.problems.retain(|problem| problem.kind != ProblemKind::Resizing);
+    }
+    GroupProblems::of(groups)
+}

@@ -1,0 +1,100 @@
+//! Finds streams whose shard fences disagree with their metadata (protocol: "Ordered streams").
+//!
+//! A Redis server that loses writes can lose a resize or the raise of a fence without any heartbeat
+//! showing it. The next pass of the stream's watcher repairs both.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use rsc_actors::WatchStream;
+use rsc_core::{Group, ShardFence, ShardSet};
+use rsc_protocol::GroupKey;
+use rsc_store::MessageStore;
+
+use super::Resizes;
+use crate::stream::groups::load_group;
+
+/// Rounds are one index refresh interval apart, and at least this long.
+const MIN_INTERVAL: Duration = Duration::from_secs(5);
+/// The most groups, members and fences that one round reads for the groups that have members.
+const READS_WITH_MEMBERS: usize = 4_000;
+/// The same for the other groups. There can be very many, and no consumer waits for their repair.
+const READS_WITHOUT_MEMBERS: usize = 400;
+
+/// Checks some streams in each round, forever.
+pub(crate) async fn run(resizes: Arc<Resizes>) {
+    let Ok(messages) = resizes.storage.messages() else { return };
+    let registry = &resizes.catalog.registry;
+    let mut with_members = Rotation::new(READS_WITH_MEMBERS);
+    let mut without_members = Rotation::new(READS_WITHOUT_MEMBERS);
+    loop {
+        tokio::time::sleep(resizes.storage.settings.index_refresh_interval.max(MIN_INTERVAL)).await;
+        let has_members = |group: &GroupKey| registry.stats(group).is_some_and(|actor| actor.has_members);
+        let (consumed, others): (Vec<_>, Vec<_>) = registry.groups().into_iter().partition(has_members);
+        with_members.advance(&resizes, messages, &consumed).await;
+        without_members.advance(&resizes, messages, &others).await;
+    }
+}
+
+/// Checks streams in turn. Each round continues where the last one ended.
+struct Rotation {
+    reads_per_round: usize,
+    unchecked: BTreeSet<String>,
+}
+
+impl Rotation {
+    fn new(reads_per_round: usize) -> Self {
+        Rotation { reads_per_round, unchecked: BTreeSet::new() }
+    }
+
+    /// Runs one round. Once all streams have been checked, it starts again with those of `groups`.
+    async fn advance(&mut self, resizes: &Arc<Resizes>, messages: &dyn MessageStore, groups: &[GroupKey]) {
+        if self.unchecked.is_empty() {
+            self.unchecked.extend(groups.iter().map(|group| group.stream_prefix().to_owned()));
+        }
+        let mut reads = 0;
+        while reads < self.reads_per_round
+            && let Some(prefix) = self.unchecked.pop_first()
+        {
+            reads += check(resizes, messages, prefix).await;
+        }
+    }
+}
+
+/// Starts watching a stream if Redis has lost some of its writes. Returns the number of reads.
+async fn check(resizes: &Arc<Resizes>, messages: &dyn MessageStore, prefix: String) -> usize {
+    let mut groups = Vec::new();
+    let mut shards = ShardSet::new();
+    let mut reads = 0;
+    for key in resizes.catalog.registry.groups_of(&prefix) {
+        reads += 1;
+        // The health check reports a group that cannot be loaded.
+        let Ok(group) = load_group(&resizes.catalog, &key).await else { continue };
+        reads += group.members.len();
+        if !group.provisioning_pending {
+            shards.extend(group.read_set().iter());
+            groups.push(group);
+        }
+    }
+    match messages.fences(&prefix, &shards, None, None).await {
+        Ok(fences) if has_lost_writes(&groups, &fences) => {
+            resizes.watch(WatchStream { prefix, immediately: false });
+        }
+        Ok(_) => {}
+        Err(error) => tracing::debug!(prefix, %error, "failed to check the shard fences"),
+    }
+    reads + shards.len()
+}
+
+/// Returns whether a fence is newer than every group's layout, or older than a layout that raised it.
+fn has_lost_writes(groups: &[Group], fences: &BTreeMap<u32, ShardFence>) -> bool {
+    let newest = groups.iter().map(|group| group.ordering.layout.epoch).max().unwrap_or(0);
+    groups.iter().any(|group| {
+        let ordering = &group.ordering;
+        let read_set = group.read_set();
+        let existing = fences.iter().filter(|(shard, fence)| fence.exists && read_set.contains(**shard));
+        let mut epochs = existing.map(|(_, fence)| fence.layout.map_or(0, |layout| layout.epoch));
+        epochs.any(|epoch| epoch > newest || (ordering.fenced && epoch < ordering.layout.epoch))
+    })
+}

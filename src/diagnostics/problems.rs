@@ -1,0 +1,148 @@
+//! Builds the one list of a group's problems (protocol: "Problems"). Performs no I/O.
+//!
+//! The metadata shows who reads which shard, and the lag sample shows whether that works.
+
+use rsc_cli::admin::shell_command;
+use rsc_coordinator::{CoordinatorError, GroupSnapshot};
+use rsc_core::Group;
+use rsc_protocol::lag::GroupLag;
+use rsc_protocol::problems::{Problem, ProblemKind, Severity};
+use rsc_protocol::{ShardSet, pluralize};
+
+use super::ownership;
+
+/// Lists a group's problems, most serious first. `lag` has those that the sampler found.
+pub(crate) fn problems(snapshot: Result<&GroupSnapshot, &CoordinatorError>, lag: &GroupLag) -> Vec<Problem> {
+    let mut problems = lag.problems.clone();
+    match snapshot {
+        Err(error) | Ok(GroupSnapshot { blocked: Some(error), .. }) => {
+            // A stale sample has the same cause.
+            problems.retain(|problem| problem.kind != ProblemKind::SampleStale);
+            let message = error.to_string();
+            problems.push(Problem::new(ProblemKind::Unavailable, Severity::Error, ShardSet::new(), message));
+        }
+        Ok(snapshot) => {
+            let group = &snapshot.group;
+            add_no_consumer(group, lag, &mut problems);
+            problems.extend(correction(group));
+            problems.extend(pauses(group));
+            problems.extend(seek(group));
+            problems.extend(resize(group));
+            problems.extend(key_order_wait(group, lag));
+            problems.extend(ownership::problems(snapshot));
+        }
+    }
+    problems.sort_by_key(|problem| (problem.severity, problem.kind));
+    problems
+}
+
+/// Formats an `rsc` command that takes the stream, the group and `more` names.
+pub(super) fn command(group: &Group, subcommand: &str, more: &[&str], flags: &str) -> String {
+    let names = [&[group.key.stream_prefix(), group.key.consumer_group()], more].concat();
+    shell_command(subcommand, &names, flags)
+}
+
+/// Reports the shards that no member can be assigned. The sampler makes that an error once messages
+/// have waited for the stall timeout.
+fn add_no_consumer(group: &Group, lag: &GroupLag, problems: &mut Vec<Problem>) {
+    let mut unassigned = group.read_set().to_set().minus(&group.paused_shards());
+    let targets: ShardSet = group.targets.iter().flat_map(|(_, target)| target.iter()).collect();
+    unassigned = unassigned.minus(&targets).minus(&group.owners().into_keys().collect());
+    if unassigned.is_empty() {
+        return;
+    }
+    let hint = no_consumer_hint(group);
+    if let Some(sampled) = problems.iter_mut().find(|problem| problem.kind == ProblemKind::NoConsumer) {
+        sampled.hint = Some(hint);
+        return;
+    }
+    let cause = match group.live_members().next() {
+        Some(_) => "every live member is leaving",
+        None => "there is no live member",
+    };
+    let mut message = format!("{} unassigned because {cause}", unassigned.describe_with_verb());
+    let mut severity = Severity::Info;
+    if let Some(backlog) = lag.total.filter(|backlog| backlog.lag > 0) {
+        message += &format!("; the group has {}", backlog.describe());
+        severity = Severity::Warning;
+    }
+    problems.push(Problem::new(ProblemKind::NoConsumer, severity, unassigned, message).with_hint(hint));
+}
+
+fn no_consumer_hint(group: &Group) -> String {
+    let Some(migration) = group.active_migration().filter(|migration| !migration.removed().is_empty()) else {
+        return "start a consumer, or delete the group if it is no longer needed".to_owned();
+    };
+    let mut hint = "start a consumer, because the resize waits for the group's backlog".to_owned();
+    if !migration.state.is_rollback() && !migration.is_irreversible() {
+        let roll_back = command(group, "rollback", &[&migration.resharding_id], "--reason TEXT");
+        hint += &format!("; or run {roll_back}");
+    }
+    let delete = command(group, "delete", &[], "--from-redis --force --reason TEXT");
+    format!("{hint}; or give up the group's position and backlog on every shard with {delete}")
+}
+
+fn correction(group: &Group) -> Option<Problem> {
+    let correction = group.metadata_correction.as_ref()?;
+    let message = format!(
+        "Redis lost writes (stored version {}, reported version {}); grants and admin changes are \
+         suspended until all members have resynchronised",
+        correction.target_metadata_version, correction.observed_metadata_version
+    );
+    Some(Problem::new(ProblemKind::Correction, Severity::Warning, ShardSet::new(), message))
+}
+
+fn pauses(group: &Group) -> impl Iterator<Item = Problem> {
+    group.controls.pauses.iter().map(|pause| {
+        let shards = group.read_set().iter().filter(|shard| pause.covers(*shard)).collect();
+        let problem = Problem::new(ProblemKind::Paused, Severity::Info, shards, pause.to_string());
+        let hint = format!("to continue, run {}", command(group, "resume", &[], ""));
+        Problem { since: Some(pause.since), until: pause.until, ..problem.with_hint(hint) }
+    })
+}
+
+fn seek(group: &Group) -> Option<Problem> {
+    let seek = group.controls.seek.as_ref()?;
+    let phase = match (seek.moved_at, group.ready_seek()) {
+        (Some(_), _) if seek.cancelled => "it was cancelled and ends in a few seconds",
+        (Some(_), _) => "the cursors are moved and it ends in a few seconds",
+        (None, Some(_)) => "moving the cursors",
+        (None, None) => "waiting until no member can be reading",
+    };
+    let shards = seek.shards();
+    let message = format!("{} paused for a seek to {}: {phase}", shards.describe_with_verb(), seek.to);
+    Some(Problem::new(ProblemKind::Seeking, Severity::Info, shards, message))
+}
+
+fn resize(group: &Group) -> Option<Problem> {
+    let migration = group.active_migration()?;
+    let change = migration.kind().describe(migration.from_shard_count, migration.to_shard_count);
+    let message = format!("migration {} ({change}) is {}", migration.resharding_id, migration.state.as_str());
+    let problem = Problem::new(ProblemKind::Resizing, Severity::Info, migration.removed(), message);
+    Some(Problem { since: Some(migration.created_at), ..problem })
+}
+
+fn key_order_wait(group: &Group, lag: &GroupLag) -> Option<Problem> {
+    let ordering = &group.ordering;
+    if !ordering.is_waiting() {
+        return None;
+    }
+    let message = match ordering.group_wait_cause() {
+        Some(cause) => {
+            format!("to keep key order across a resize, all keys wait because {}", cause.describe())
+        }
+        None => format!(
+            "to keep key order across a resize, newer messages of {} wait; other keys continue, except in \
+             consumers that keep shard order",
+            pluralize(ordering.held_keys().len() as u64, "key")
+        ),
+    };
+    let hint = format!(
+        "this ends once the older messages are finished; to give up their order, run {}",
+        command(group, "give-up-order", &[], "--reason TEXT")
+    );
+    Some(
+        Problem::new(ProblemKind::KeyOrderWait, Severity::Info, lag.waiting_for.clone(), message)
+            .with_hint(hint),
+    )
+}

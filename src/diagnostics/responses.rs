@@ -1,0 +1,52 @@
+//! Adds the list of problems to the responses that summarize groups.
+
+use futures_util::{StreamExt, stream};
+use rsc_coordinator::{Coordinator, CoordinatorError, GroupList, GroupQuery, ListedGroup, StreamFilter};
+use rsc_protocol::GroupKey;
+use rsc_protocol::admin::GroupResponse;
+use rsc_protocol::lag::LagList;
+
+use super::problems;
+
+/// The most problems of one group in a response about several groups.
+pub(crate) const MAX_LISTED_PROBLEMS: usize = 10;
+const MAX_CONCURRENT_READS: usize = 8;
+
+/// Completes a group's summary with its lag sample and its problems.
+pub(crate) fn summary(coordinator: &Coordinator, group: ListedGroup) -> GroupResponse {
+    let mut lag = coordinator.lag().summary(&group.key);
+    let problems = problems(group.snapshot.as_ref(), &lag);
+    lag.problems.clear();
+    GroupResponse { flow: Some(Box::new(lag)), problems, ..group.summary }
+}
+
+/// Summarizes the groups that match `query`, in the streams that `allows` accepts.
+pub(crate) async fn group_list(
+    coordinator: &Coordinator,
+    query: &GroupQuery,
+    allows: StreamFilter<'_>,
+) -> Result<GroupList, CoordinatorError> {
+    let summarize = |group| {
+        let mut summary = summary(coordinator, group);
+        summary.problems.truncate(MAX_LISTED_PROBLEMS);
+        summary
+    };
+    coordinator.queries().list(query, allows, summarize).await
+}
+
+/// Reads the metadata of the listed groups, and completes their problems.
+pub(crate) async fn add_problems(coordinator: &Coordinator, list: &mut LagList) {
+    // During an outage the samples are still shown, without waiting for each group's read to fail.
+    let store_time = &coordinator.queries().store_time().await;
+    stream::iter(&mut list.groups)
+        .for_each_concurrent(MAX_CONCURRENT_READS, |lag| async move {
+            let Ok(key) = GroupKey::new(&lag.stream_prefix, &lag.consumer_group) else { return };
+            let snapshot = match store_time {
+                Ok(_) => coordinator.queries().snapshot(&key).await,
+                Err(error) => Err(error.clone()),
+            };
+            lag.problems = problems(snapshot.as_ref(), lag);
+            lag.problems.truncate(MAX_LISTED_PROBLEMS);
+        })
+        .await;
+}
