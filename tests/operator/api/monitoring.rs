@@ -284,7 +284,7 @@ async fn reports_compatibility() {
     assert_eq!(
         found,
         json!({
-            "version": env!("CARGO_PKG_VERSION"), "protocolVersions": [1], "schemaVersion": 3, "layoutVersion": 3,
+            "version": env!("CARGO_PKG_VERSION"), "protocolVersions": [1], "schemaVersion": 4, "layoutVersion": 3,
             "hash": "murmur3_32", "longPolling": true, "defaultShardCount": 12, "maxShardCount": 10_000
         })
     );

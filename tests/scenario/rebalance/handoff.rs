@@ -53,7 +53,7 @@ async fn repeats_drain_after_lost_response() {
     // The revocation is stored, but `a` does not receive the response.
     heartbeat_and_disconnect(daemon.address(), &group, &a.request()).await;
     wait_until("the revocation is stored", async || {
-        stored_grants(&redis, &group, "a").await.iter().any(|grant| grant["leftOut"] == true)
+        stored_grants(&redis, &group, "a").await.iter().any(|grant| grant["revoked"] == true)
     })
     .await;
     assert_eq!(a.owned, BTreeSet::from([0, 1]));

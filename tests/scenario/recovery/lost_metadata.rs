@@ -187,11 +187,11 @@ async fn rejects_revision_mismatch() {
 #[tokio::test]
 async fn rejects_newer_schema() {
     let corrupt = async |redis: &RedisServer, key: &str, mut snapshot: Value| {
-        snapshot["schemaVersion"] = json!(2);
+        snapshot["schemaVersion"] = json!(5);
         snapshot["members"] = json!("an incompatible format");
         write_fields(redis, key, &["aggregate", &snapshot.to_string()]).await;
     };
-    expect_rejected_and_preserved(corrupt, "schemaVersion 2 is not supported").await;
+    expect_rejected_and_preserved(corrupt, "schemaVersion 5 is not supported").await;
 }
 
 #[tokio::test]

@@ -23,7 +23,7 @@ fn uses_shared_field_names() {
         assert!(active.contains_key(name), "{name}: {active:?}");
     }
     assert!(active["requestedAt"].is_string());
-    assert_eq!(snapshot["correctionStarters"][0]["memberId"], "p", "stored outside metadataCorrection");
+    assert_eq!(snapshot["correctionInitiators"][0]["memberId"], "p", "stored outside metadataCorrection");
 }
 
 #[test]

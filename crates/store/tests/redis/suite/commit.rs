@@ -101,7 +101,7 @@ pub(crate) async fn full_write_sets_all_fields_and_unlocks(fixture: &Backend) {
     for (name, text) in [
         ("aggregate", "{\"storeRevision\":2}"),
         ("revision", "2"),
-        ("schemaVersion", "1"),
+        ("schemaVersion", "4"),
         ("layoutVersion", "2"),
         ("updatedAt", "2023-11-14T22:13:20.000Z"),
         ("liveRevision", &second.live_revision.to_string()),

@@ -46,7 +46,7 @@ pub(crate) async fn create_keeps_the_mutex(fixture: &Backend) {
     for (name, text) in [
         ("aggregate", "{\"storeRevision\":1}"),
         ("revision", "1"),
-        ("schemaVersion", "1"),
+        ("schemaVersion", "4"),
         ("layoutVersion", "2"),
         ("liveRevision", "1"),
         ("writeId", &version.write_id),
