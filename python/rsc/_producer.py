@@ -27,13 +27,16 @@ class Published:
 
 @dataclass(frozen=True, slots=True)
 class ProducerHealth:
-    """The state of a producer's routing. It says nothing about Redis."""
+    """The state of a producer's routing and Redis permissions."""
 
     can_route: bool
+    """Whether there is valid routing and no `permission_error`. Redis may be unreachable."""
     shard_count: int | None
     valid_for: float
     """Seconds until the routing expires."""
     last_refresh_error: str | None
+    permission_error: str | None
+    """Names the required commands that Redis denies or lacks. Nothing is published meanwhile."""
 
 
 class BaseProducer(Client[_native.Producer]):
@@ -88,8 +91,10 @@ class BaseProducer(Client[_native.Producer]):
         self._stream = stream
 
     def health(self) -> ProducerHealth:
-        """Returns the state of the routing, without any I/O."""
-        return ProducerHealth(*self._native.health() if self._native else (False, None, 0.0, None))
+        """Returns the state of the routing and the permissions, without any I/O."""
+        if not self._native:
+            return ProducerHealth(False, None, 0.0, None, None)
+        return ProducerHealth(*self._native.health())
 
     def __repr__(self) -> str:
         return f"<rsc.{type(self).__name__} {self._stream!r}>"

@@ -34,6 +34,8 @@ impl Settings {
     }
 }
 
+/// The fields of `ProducerHealth` in Python.
+type Health = (bool, Option<u32>, f64, Option<String>, Option<String>);
 /// A key and its fields.
 type Outgoing<'py> = (Bytes<'py>, Vec<(Bytes<'py>, Bytes<'py>)>);
 type Bytes<'py> = Bound<'py, pyo3::types::PyBytes>;
@@ -113,11 +115,13 @@ impl Producer {
         }))
     }
 
-    fn health(&self) -> Result<(bool, Option<u32>, f64, Option<String>), Failure> {
-        let Some(producer) = self.lifecycle.get()?.client() else { return Ok((false, None, 0.0, None)) };
+    fn health(&self) -> Result<Health, Failure> {
+        let Some(producer) = self.lifecycle.get()?.client() else { return Ok(Health::default()) };
         let health = producer.health();
-        let error = health.last_refresh_error.as_ref().map(ToString::to_string);
-        Ok((health.can_route(), health.shard_count, health.valid_for.as_secs_f64(), error))
+        let refresh_error = health.last_refresh_error.as_ref().map(ToString::to_string);
+        let permission_error = health.permission_error.as_ref().map(ToString::to_string);
+        let valid_for = health.valid_for.as_secs_f64();
+        Ok((health.can_route(), health.shard_count, valid_for, refresh_error, permission_error))
     }
 
     fn stop(&self) -> Result<(), Failure> {

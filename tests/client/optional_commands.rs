@@ -1,11 +1,11 @@
 //! The coordinator, the clients and the tools work with only the essential Redis commands.
 
-use rsc_client::consumer::{AckMode, Consumer};
+use rsc_client::consumer::Consumer;
 use rsc_client::producer::Producer;
 use rsc_testkit::{Daemon, RedisServer, Stream, Tool, wait_until};
 use serde_json::json;
 
-use crate::support::{EventLog, add_message, consumer_builder, recording_handler, wait_until_acked};
+use crate::support::{EventLog, consumer_builder, recording_handler};
 
 /// The commands that are optional for every component (docs/operations/redis.md).
 const OPTIONAL: [&str; 10] =
@@ -59,47 +59,4 @@ async fn works_with_optional_commands_denied() {
     let redis = RedisServer::start();
     deny(&redis, &OPTIONAL);
     exercise(&redis).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn consumer_needs_only_four_commands() {
-    let coordinator_redis = RedisServer::start();
-    let daemon = Daemon::redis(&coordinator_redis).long_lease().start();
-    Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
-    let (redis, log) = (RedisServer::start(), EventLog::default());
-    redis.exec(&["XGROUP", "CREATE", "orders:0", "g", "0", "MKSTREAM"]);
-    // A crashed consumer has left two messages pending, one of them deleted.
-    let deleted = add_message(&redis, 0, 1).await;
-    add_message(&redis, 0, 2).await;
-    redis.exec(&["XREADGROUP", "GROUP", "g", "dead", "STREAMS", "orders:0", ">"]);
-    redis.exec(&["XDEL", "orders:0", &deleted]);
-    add_message(&redis, 0, 3).await;
-    let rules = "ACL SETUSER app on >pw ~* +xreadgroup +xpending +xclaim +xack";
-    redis.exec(&rules.split(' ').collect::<Vec<_>>());
-    let builder = || {
-        let url = format!("redis://app:pw@127.0.0.1:{}", redis.port());
-        consumer_builder(&daemon, &redis, &log, "a").redis(url)
-    };
-
-    let consumer = builder().start(recording_handler(&log)).await.unwrap();
-    log.wait_for_messages(2).await;
-    assert_eq!(log.numbers(), [2, 3]);
-    let health = consumer.health().await;
-    assert!(health.is_ok() && health.shards[0].lag.is_none(), "{health:?}");
-    assert_eq!(consumer.stop().await.abandoned, [0; 0]);
-    // Redis 6.2 keeps the entry of the deleted message.
-    redis.exec(&["XACK", "orders:0", "g", &deleted]);
-    wait_until_acked(&redis, 1).await;
-
-    // Support for `XACKDEL` is detected without any further permission.
-    match builder().ack_mode(AckMode::XackDel).start(recording_handler(&log)).await {
-        Ok(consumer) => {
-            assert!(redis.has_command("XACKDEL").await);
-            consumer.stop().await;
-        }
-        Err(error) => {
-            assert!(!redis.has_command("XACKDEL").await, "{error}");
-            assert!(matches!(error, rsc_client::StartError::Unsupported { .. }), "{error}");
-        }
-    }
 }

@@ -2,7 +2,7 @@
 //!
 //! `scripts/test servers` repeats these tests on each supported server.
 
-use rsc_client::consumer::{AckMode, BoxError, FailureMode, Message};
+use rsc_client::consumer::{AckMode, BoxError, Consumer, FailureMode, Message};
 use rsc_client::producer::Producer;
 use rsc_testkit::{Daemon, RedisServer, Stream, wait_until};
 
@@ -32,10 +32,12 @@ impl Fixture {
         self.redis.command(&["XLEN", "orders:0"]).await
     }
 
-    /// Creates an ACL user and returns its URL.
+    /// Creates or replaces an ACL user and returns its URL.
     async fn user(&self, permissions: &str) -> String {
         let expected: Vec<&str> = permissions.split_whitespace().collect();
-        self.redis.command::<()>(&[&["ACL", "SETUSER", "app", "on", ">pw"], &expected[..]].concat()).await;
+        self.redis
+            .command::<()>(&[&["ACL", "SETUSER", "app", "reset", "on", ">pw"], &expected[..]].concat())
+            .await;
         format!("redis://app:pw@127.0.0.1:{}", self.redis.port())
     }
 
@@ -44,12 +46,6 @@ impl Fixture {
         let rows: Vec<Vec<redis::Value>> = self.redis.command(&["ACL", "LOG"]).await;
         rows.iter().map(|row| format!("{row:?}")).collect()
     }
-}
-
-/// Extracts the permissions from the `ACL SETUSER` example in a guide.
-fn documented(text: &str) -> String {
-    let line = text.lines().find_map(|line| line.strip_prefix("ACL SETUSER ")).unwrap();
-    line.split_once(">secret ").unwrap().1.to_owned()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -82,45 +78,6 @@ async fn deletes_on_ack_only_if_asked_and_supported() {
     wait_until_acked(redis, 1).await;
     assert_eq!(fixture.length().await, if can { 1 } else { 11 });
     consumer.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn falls_back_to_xack_without_xackdel_permission() {
-    let fixture = Fixture::new().await;
-    let (redis, log) = (&fixture.redis, &fixture.log);
-    if !redis.has_command("XACKDEL").await {
-        eprintln!("skipped: {} has no XACKDEL", redis.version().await);
-        return;
-    }
-    let url = fixture.user("~* +@all -xackdel").await;
-    let consumer = consumer_builder(&fixture.daemon, redis, log, "a")
-        .redis(&url)
-        .ack_mode(AckMode::Auto)
-        .start(recording_handler(log))
-        .await
-        .unwrap();
-    for number in 0..10 {
-        add_message(redis, 0, number).await;
-    }
-    log.wait_for_messages(10).await;
-    wait_until_acked(redis, 1).await;
-    assert_eq!(fixture.length().await, 10);
-    let denied = fixture.denied().await;
-    assert!(denied.len() == 2, "XACKDEL is tried once in the script and once alone: {denied:?}");
-    assert!(denied.iter().all(|entry| entry.contains("xackdel")), "{denied:?}");
-    consumer.stop().await;
-    // `AckMode::XackDel` does not fall back.
-    let strict = consumer_builder(&fixture.daemon, redis, log, "b")
-        .redis(&url)
-        .ack_mode(AckMode::XackDel)
-        .drain_timeout(ms(500))
-        .start(recording_handler(log))
-        .await
-        .unwrap();
-    add_message(redis, 0, 10).await;
-    log.wait_for_messages(11).await;
-    let stopped = strict.stop().await;
-    assert_eq!((stopped.abandoned, pending_entries(redis, 0).await.len()), (vec![0], 1));
 }
 
 /// A handler that fails at the first delivery.
@@ -161,13 +118,6 @@ async fn uses_xnack_if_supported() {
     log.wait_for_messages(2).await;
     wait_until_acked(redis, 1).await;
     consumer.stop().await;
-    // Without the permission, the message stays pending and is still redelivered.
-    let consumer = builder(fixture.user("~* +@all -xnack").await).await.unwrap();
-    add_message(redis, 0, 2).await;
-    log.wait_for_messages(4).await;
-    wait_until_acked(redis, 1).await;
-    assert_eq!(log.numbers(), [1, 1, 2, 2]);
-    consumer.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -187,17 +137,43 @@ async fn skips_deleted_pending_message() {
     consumer.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn documented_permissions_are_sufficient() {
-    let fixture = Fixture::new().await;
-    let (redis, log) = (&fixture.redis, &fixture.log);
-    let mut permissions = documented(include_str!("../../docs/guides/consuming.md"));
-    for (command, permission) in [("XACKDEL", " +xackdel"), ("XNACK", " +xnack")] {
-        if redis.has_command(command).await {
-            permissions += permission;
+/// Returns the rules of a user in `users.acl`, one per item, with those for the newer commands.
+async fn shipped_rules(redis: &RedisServer, user: &str) -> Vec<String> {
+    let users = include_str!("../../deploy/redis/users.acl");
+    let line = users.lines().find(|line| line.starts_with(&format!("user {user} "))).unwrap();
+    let rules = line.split_once("_PASSWORD ").unwrap().1;
+    assert!(
+        include_str!("../../docs/operations/redis.md").contains(&format!(">secret {rules}\n")),
+        "{rules}"
+    );
+    // Redis 6.2 has no selectors.
+    let rules = rules.replace("(~orders:receipt:* +get +set)", "+get +set");
+    let mut rules: Vec<String> = rules.split(' ').map(str::to_owned).collect();
+    for command in ["xackdel", "xnack"] {
+        if user == "orders-consumer" && redis.has_command(command).await {
+            rules.push(format!("+{command}"));
         }
     }
-    let url = fixture.user(&permissions).await;
+    rules
+}
+
+/// Returns each required command, and the rules without it.
+fn without_each_command(rules: &[String]) -> Vec<(String, String)> {
+    let optional = ["client|setname", "info", "cluster|slots", "asking"];
+    let commands = rules.iter().filter_map(|rule| rule.strip_prefix('+'));
+    let without = |command: &str| {
+        let others: Vec<&str> =
+            rules.iter().map(String::as_str).filter(|rule| rule[1..] != *command).collect();
+        (command.to_uppercase(), others.join(" "))
+    };
+    commands.filter(|command| !optional.contains(command)).map(without).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shipped_permissions_are_sufficient_for_a_consumer() {
+    let fixture = Fixture::new().await;
+    let (redis, log) = (&fixture.redis, &fixture.log);
+    let url = fixture.user(&shipped_rules(redis, "orders-consumer").await.join(" ")).await;
     // Simulate a crashed consumer with two pending messages, one of them deleted.
     let deleted = add_message(redis, 0, 100).await;
     add_message(redis, 0, 0).await;
@@ -230,33 +206,117 @@ async fn documented_permissions_are_sufficient() {
     wait_for_heartbeats(&consumer, 1).await;
     consumer.stop().await;
     assert_eq!(fixture.denied().await, [""; 0]);
-    // Repeat for the producer.
-    let permissions = documented(include_str!("../../docs/guides/producing.md"));
-    for (more, capacity) in [("", None), (" +xlen", Some(1_000))] {
-        let url = fixture.user(&format!("reset on >pw {permissions}{more}")).await;
-        let mut builder =
-            Producer::builder().coordinator(fixture.daemon.url()).redis(url).stream("orders").group("g");
-        if let Some(capacity) = capacity {
-            builder = builder.capacity(capacity);
+}
+
+async fn wait_for_denial(consumer: &Consumer, expected: &str) {
+    wait_until(&format!("health says {expected}"), async || {
+        let health = consumer.health().await;
+        !health.is_ok() && health.to_string().contains(expected) && consumer.owned_shards().is_empty()
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn consumer_handles_nothing_until_it_has_every_command() {
+    let fixture = Fixture::new().await;
+    let redis = &fixture.redis;
+    let rules = shipped_rules(redis, "orders-consumer").await;
+    let mut cases = without_each_command(&rules);
+    cases.push(("orders:fence:".to_owned(), "~orders:0 ~orders:g:dlq +@all".to_owned()));
+    cases.push(("orders:g:dlq".to_owned(), "~orders:0 ~orders:fence:* +@all".to_owned()));
+    for (expected, restricted) in cases {
+        let log = EventLog::default();
+        add_message(redis, 0, 1).await;
+        let mut builder = consumer_builder(&fixture.daemon, redis, &log, "a").max_deliveries(2);
+        if expected == "XNACK" {
+            builder = builder.failure_mode(FailureMode::Xnack);
         }
-        let producer = builder.start().await.unwrap();
-        producer.publish("key", [("number", "1")]).await.unwrap();
-        producer.close().await;
-        assert_eq!(fixture.denied().await, [""; 0]);
+        let builder = builder.ack_mode(AckMode::Auto).redis(fixture.user(&restricted).await);
+        let consumer = builder.start(recording_handler(&log)).await.unwrap();
+        wait_for_denial(&consumer, &format!(" {expected}")).await;
+        assert_eq!(log.all(), [], "{expected}");
+        fixture.user(&rules.join(" ")).await;
+        log.wait_for_messages(1).await;
+        wait_until_acked(redis, 1).await;
+        consumer.stop().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn permission_errors_link_to_client_guides() {
+async fn consumer_releases_its_shards_while_a_command_is_revoked() {
     let fixture = Fixture::new().await;
-    let url = fixture.user("~* +@all -xadd -evalsha").await;
-    let builder =
-        Producer::builder().coordinator(fixture.daemon.url()).redis(url).stream("orders").group("g");
-    let producer = builder.start().await.unwrap();
-    let error = producer.publish("key", [("number", "1")]).await.unwrap_err();
-    assert!(!error.may_be_published() && !error.is_retryable());
-    let error = error.to_string();
-    assert!(error.contains("NOPERM") && error.contains("docs/guides/producing.md"), "{error}");
-    assert!(error.contains("docs/guides/consuming.md"), "{error}");
-    assert!(!error.contains("operations/redis.md"), "{error}");
+    let (redis, log) = (&fixture.redis, &fixture.log);
+    let builder = consumer_builder(&fixture.daemon, redis, log, "a").redis(fixture.user("~* +@all").await);
+    let consumer = builder.start(recording_handler(log)).await.unwrap();
+    // The first two fail an acknowledgement, and the last is found by the periodic check.
+    for (number, command) in [(10, "EVAL"), (20, "XACK"), (30, "XRANGE")] {
+        add_message(redis, 0, number).await;
+        wait_until("the consumer works", async || log.numbers().contains(&number)).await;
+        wait_until_acked(redis, 1).await;
+        fixture.user(&format!("~* +@all -{command}")).await;
+        add_message(redis, 0, number + 1).await;
+        wait_for_denial(&consumer, &format!("run {command} on")).await;
+        if command != "XRANGE" && log.numbers().contains(&(number + 1)) {
+            assert_eq!(pending_entries(redis, 0).await.len(), 1, "nothing is acknowledged unfenced");
+        }
+        fixture.user("~* +@all").await;
+        wait_until("the consumer is healthy", async || consumer.health().await.is_ok()).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn consumer_waits_for_a_damaged_fence() {
+    let fixture = Fixture::new().await;
+    let (redis, log) = (&fixture.redis, &fixture.log);
+    redis.exec(&["SET", "orders:fence:{orders:0}", "damaged"]);
+    add_message(redis, 0, 1).await;
+    let consumer =
+        consumer_builder(&fixture.daemon, redis, log, "a").start(recording_handler(log)).await.unwrap();
+    wait_until("health names the fence", async || {
+        consumer.health().await.to_string().contains("orders:fence:{orders:0} is not a shard fence")
+    })
+    .await;
+    assert_eq!(log.numbers(), [0; 0]);
+    redis.exec(&["DEL", "orders:fence:{orders:0}"]);
+    log.wait_for_messages(1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn producer_publishes_nothing_until_it_has_every_command() {
+    let fixture = Fixture::new().await;
+    let rules = shipped_rules(&fixture.redis, "orders-producer").await;
+    for (command, restricted) in without_each_command(&rules) {
+        let builder = Producer::builder().coordinator(fixture.daemon.url()).stream("orders").capacity(1_000);
+        let producer = builder.redis(fixture.user(&restricted).await).start().await.unwrap();
+        let assert_denied = async || {
+            let length = fixture.length().await;
+            let error = producer.publish("key", [("number", "1")]).await.unwrap_err();
+            assert!(error.to_string().contains(&format!("run {command} on")), "{command}: {error}");
+            assert!(!error.may_be_published() && !producer.health().can_route(), "{command}");
+            assert_eq!(fixture.length().await, length, "{command}");
+        };
+        assert!(producer.health().permission_error.is_some(), "{command}");
+        assert_denied().await;
+        fixture.user(&rules.join(" ")).await;
+        wait_until("the producer is healthy", async || producer.health().can_route()).await;
+        producer.publish("key", [("number", "1")]).await.unwrap();
+        fixture.user(&restricted).await;
+        // Few batches use these, so only the periodic check notices.
+        if command == "EVAL" || command == "HSET" {
+            wait_until("the producer is unhealthy", async || !producer.health().can_route()).await;
+        }
+        assert_denied().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clients_name_a_renamed_command() {
+    let redis = RedisServer::start_without(&["XRANGE", "HMGET"]);
+    let log = EventLog::default();
+    let fixture = Fixture::new().await;
+    let consumer = consumer_builder(&fixture.daemon, &redis, &log, "a").start(recording_handler(&log)).await;
+    wait_for_denial(&consumer.unwrap(), "has no command XRANGE").await;
+    let builder = Producer::builder().coordinator(fixture.daemon.url()).redis(redis.url()).stream("orders");
+    let error = builder.start().await.unwrap().publish("key", [("number", "1")]).await.unwrap_err();
+    assert!(error.to_string().contains("has no command HMGET"), "{error}");
 }

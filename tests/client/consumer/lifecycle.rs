@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rsc_client::consumer::{AckMode, BoxError, Consumer, FailureMode, Message, Shard};
 use rsc_client::{ConnectionSettings, RedisMode};
@@ -339,28 +339,6 @@ async fn stops_promptly_if_never_joined() {
     wait_until("a heartbeat fails", async || consumer.health().await.member.last_error.is_some()).await;
     let stopped = tokio::time::timeout(rsc_testkit::DEADLINE, consumer.stop()).await.unwrap();
     assert_eq!((stopped.drained.len(), stopped.abandoned.len()), (0, 0));
-}
-
-#[tokio::test]
-async fn drain_times_out_without_xack_permission() {
-    let (redis, daemon, _stream, log) = setup(1).await;
-    add_message(&redis, 0, 1).await;
-    redis.command::<String>(&["ACL", "SETUSER", "app", "on", ">pw", "~*", "+@all", "-xack"]).await;
-    let consumer = consumer_builder(&daemon, &redis, &log, "a")
-        .redis(format!("redis://app:pw@127.0.0.1:{}", redis.port()))
-        .ack_mode(AckMode::Xack)
-        .drain_timeout(ms(500))
-        .start(recording_handler(&log))
-        .await
-        .unwrap();
-    log.wait_for_messages(1).await;
-    let started = Instant::now();
-    let stopped = consumer.stop().await;
-    let elapsed = started.elapsed();
-    assert_eq!((stopped.drained.len(), stopped.abandoned.as_slice()), (0, &[0][..]));
-    assert!(elapsed < Duration::from_secs(8), "stopping took {elapsed:?}");
-    assert_eq!(pending_entries(&redis, 0).await.len(), 1);
-    assert_eq!(log.numbers(), [1]);
 }
 
 #[tokio::test]

@@ -165,30 +165,6 @@ async fn explains_damaged_fence() {
 }
 
 #[tokio::test]
-async fn names_missing_script_permissions() {
-    let redis = start_redis();
-    let url = format!("redis://app:pw@127.0.0.1:{}", redis.port());
-    let needed = ["+xadd", "+evalsha", "+eval", "+type", "+hmget", "+hset"];
-    let attempt = async |permissions: &[&str]| {
-        redis.exec(&[&["ACL", "SETUSER", "app", "reset", "on", ">pw", "~orders:*"], permissions].concat());
-        redis.exec(&["SCRIPT", "FLUSH"]);
-        redis.exec(&["DEL", FENCE]);
-        let producer = builder(&redis, SINGLE).await.redis(&url).start().await.unwrap();
-        publish(&producer, "key", 0).await
-    };
-    for missing in needed {
-        let permissions: Vec<&str> = needed.into_iter().filter(|name| *name != missing).collect();
-        let error = attempt(&permissions).await.unwrap_err();
-        assert!(
-            error.to_string().contains("needs +evalsha") && !error.may_be_published(),
-            "{missing}: {error}"
-        );
-    }
-    attempt(&needed).await.unwrap();
-    assert_eq!(numbers(&redis).len(), 1);
-}
-
-#[tokio::test]
 async fn reports_full_shard_and_full_memory() {
     let redis = start_redis();
     let producer = builder(&redis, SINGLE).await.capacity(2).start().await.unwrap();

@@ -55,13 +55,6 @@ impl Fixture {
     }
 }
 
-/// Creates a user with these commands on the stream's keys, and returns its URL.
-fn user(redis: &RedisServer, commands: &str) -> String {
-    let rules = format!("ACL SETUSER app on >pw ~orders:* {commands}");
-    redis.exec(&rules.split(' ').collect::<Vec<_>>());
-    format!("redis://app:pw@127.0.0.1:{}", redis.port())
-}
-
 #[tokio::test]
 async fn lost_reply_is_replaced_by_the_stored_one() {
     let fixture = Fixture::new(SINGLE, |builder| builder).await;
@@ -172,20 +165,6 @@ async fn late_request_writes_nothing() {
     assert_eq!(numbers(&fixture.redis), [0, 1, 2]);
 }
 
-/// Rule 3. Otherwise the script would append the message, and be unable to record that.
-#[tokio::test]
-async fn missing_permission_fails_before_any_message() {
-    let redis = start_redis();
-    let url = user(&redis, "+@all");
-    let producer = builder(&redis, SINGLE).await.redis(url).start().await.unwrap();
-    publish(&producer, "key", 0).await.unwrap();
-    user(&redis, "-set");
-    redis.exec(&["CONFIG", "RESETSTAT"]);
-    publish(&producer, "key", 1).await.unwrap();
-    assert_eq!(numbers(&redis), [0, 1]);
-    assert_eq!(redis.call_count("eval"), 1, "the script without a receipt wrote the message");
-}
-
 /// Rule 4. `LOADING` and the like say nothing about the first call.
 #[tokio::test]
 async fn error_reply_to_a_resend_is_no_answer() {
@@ -257,33 +236,4 @@ async fn each_producer_has_a_receipt_that_its_clones_share() {
     let other = builder(&fixture.redis, SINGLE).await.start().await.unwrap();
     publish(&other, "key", 2).await.unwrap();
     assert_eq!((numbers(&fixture.redis), fixture.receipts().len()), (vec![0, 1, 2], 2));
-}
-
-#[tokio::test]
-async fn user_without_the_permissions_publishes_once_without_a_receipt() {
-    let redis = start_redis();
-    user(&redis, "+xadd +evalsha +eval +type +hmget +hset");
-    let proxy = Proxy::start(redis.port());
-    let url = format!("redis://app:pw@127.0.0.1:{}", proxy.port());
-    let producer = builder(&redis, SINGLE).await.redis(url).start().await.unwrap();
-    publish(&producer, "key", 0).await.unwrap();
-    let fixture = Fixture { redis, proxy, producer };
-    let outcomes = fixture.publish_and_lose_reply(async || ()).await;
-    assert!(matches!(outcomes[0], Err(PublishError::Indeterminate { .. })), "{outcomes:?}");
-    assert_eq!((numbers(&fixture.redis), fixture.receipts().len()), (vec![0, 1, 2, 3], 0));
-}
-
-#[tokio::test]
-async fn shipped_user_has_receipts() {
-    let users = include_str!("../../../deploy/redis/users.acl");
-    let redis = start_redis();
-    let rules = users.lines().find_map(|line| line.split_once("PRODUCER_PASSWORD ")).unwrap().1;
-    let (rules, selector) = rules.split_at(rules.find('(').unwrap());
-    let url = user(&redis, rules.trim_end());
-    // Redis 6.2 has no selectors, and cannot load the file.
-    if redis.try_query::<()>(&["ACL", "SETUSER", "app", selector]).is_ok() {
-        let producer = builder(&redis, SINGLE).await.redis(url).start().await.unwrap();
-        publish(&producer, "key", 0).await.unwrap();
-        assert!(redis.query::<Vec<redis::Value>>(&["ACL", "LOG"]).is_empty());
-    }
 }

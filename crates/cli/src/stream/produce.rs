@@ -271,6 +271,9 @@ async fn produce(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {
 fn readiness(producer: Producer) -> impl Fn() -> Result<(), String> {
     move || {
         let health = producer.health();
+        if let Some(error) = &health.permission_error {
+            return Err(error.to_string());
+        }
         match &health.last_refresh_error {
             _ if health.can_route() => Ok(()),
             Some(error) => Err(format!("no shard to route to: {error}")),

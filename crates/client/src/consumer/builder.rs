@@ -19,13 +19,14 @@ use super::incarnation::Incarnation;
 use super::message::{BoxError, DecodeError, Handler, Message};
 use super::metrics::Metrics;
 use super::options::{AckMode, FailureMode, Options, Order};
+use super::permissions;
 use super::runtime::callbacks::RebalanceEvent;
 use super::runtime::worker;
 use crate::clock::Clock;
 use crate::credentials::Credentials;
 use crate::error::StartError;
 use crate::transport::coordinator::{CoordinatorClient, CoordinatorSettings};
-use crate::transport::redis::{Capabilities, Redis};
+use crate::transport::redis::Redis;
 
 const MAX_CONCURRENCY: u32 = 1_000;
 const MAX_READ_AHEAD: usize = 10_000;
@@ -316,9 +317,12 @@ impl ConsumerBuilder {
     /// with [`AckMode::XackDel`] or [`FailureMode::Xnack`] does this call wait until Redis answers.
     /// Drop the future to stop waiting.
     ///
+    /// While Redis denies a command that the consumer needs, it stays out of its group and handles
+    /// nothing. Its [health](Consumer::health) and log name the command.
+    ///
     /// # Errors
     /// Fails if a setting is invalid, Redis rejects the configuration (wrong mode or password), or
-    /// it lacks a required command.
+    /// it is too old for the [`ack_mode`](Self::ack_mode) or [`failure_mode`](Self::failure_mode).
     ///
     /// # Panics
     /// Panics if called outside a tokio runtime.
@@ -405,7 +409,8 @@ impl ConsumerBuilder {
         }
         self.options.clamp_durations();
         let (redis, runtime) = Redis::with_runtime(&settings, self.options.command_timeout)?;
-        let use_xackdel = self.detect_xackdel(&redis, &group).await?.into();
+        let is_connected = self.connect(&redis, &group).await?;
+        let use_xackdel = (self.options.ack_mode != AckMode::Xack).into();
         let incarnation = self.incarnation(&group, runtime.handle()).await?;
         self.options.member_id.clone_from(&incarnation.member_id);
         let context = Context {
@@ -419,10 +424,13 @@ impl ConsumerBuilder {
             use_xackdel,
             last_attempt: Arc::new(Semaphore::new(1)),
             keyless_notice: Once::new(),
-            unfenced_warning: Once::new(),
             background: runtime.handle().clone(),
             application: Handle::current(),
         };
+        // A consumer that cannot work must not take shards from the others. Each shard is checked again.
+        if is_connected && let Ok(denial) = permissions::check(&context, 0).await {
+            context.redis_activity.set_denial(denial);
+        }
         Ok(Receiver(Consumer::spawn(runtime, context, coordinator, incarnation, self.callbacks)))
     }
 
@@ -475,15 +483,15 @@ impl ConsumerBuilder {
         Ok(())
     }
 
-    /// Checks that Redis has the required commands, and returns whether to use `XACKDEL`.
-    async fn detect_xackdel(&self, redis: &Redis, group: &GroupKey) -> Result<bool, StartError> {
+    /// Connects, and checks that Redis is new enough for the modes. Returns whether it is reachable.
+    async fn connect(&self, redis: &Redis, group: &GroupKey) -> Result<bool, StartError> {
         let needs_xackdel = self.options.ack_mode == AckMode::XackDel;
         let needs_xnack = self.options.failure_mode == FailureMode::Xnack;
         let mut has_warned = false;
         let capabilities = loop {
             let found = match redis.connect().await {
                 Err(error @ RedisClientError::Misconfigured(_)) => return Err(error.into()),
-                _ if self.options.ack_mode == AckMode::Xack && !needs_xnack => return Ok(false),
+                connected if !needs_xackdel && !needs_xnack => return Ok(connected.is_ok()),
                 Err(error) => Err(error),
                 Ok(()) => redis
                     .capabilities(&shard_key(group.stream_prefix(), 0))
@@ -492,16 +500,12 @@ impl ConsumerBuilder {
             };
             match found {
                 Ok(capabilities) => break capabilities,
-                Err(error) if needs_xackdel || needs_xnack => {
+                Err(error) => {
                     if !std::mem::replace(&mut has_warned, true) {
                         let command = if needs_xackdel { "XACKDEL" } else { "XNACK" };
                         tracing::warn!(command, %error, "waiting for Redis to check for a required command");
                     }
                     tokio::time::sleep(DETECTION_RETRY_DELAY).await;
-                }
-                Err(error) => {
-                    tracing::warn!(%error, "failed to detect Redis capabilities; assuming XACKDEL support");
-                    break Capabilities { xackdel: true, xnack: false };
                 }
             }
         };
@@ -513,7 +517,7 @@ impl ConsumerBuilder {
                 return Err(StartError::Unsupported { command, since });
             }
         }
-        Ok(capabilities.xackdel && self.options.ack_mode != AckMode::Xack)
+        Ok(true)
     }
 }
 

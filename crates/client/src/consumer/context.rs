@@ -9,11 +9,12 @@ use parking_lot::Mutex;
 use rsc_protocol::GroupKey;
 use rsc_redis::{CommandError, ConnectionRole, RedisClientError};
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 
 use super::metrics::Metrics;
 use super::options::Options;
 use crate::clock::Clock;
+use crate::transport::permissions::Denial;
 use crate::transport::redis::Redis;
 
 /// A command that returns messages gets this many command timeouts in addition to its own.
@@ -34,8 +35,6 @@ pub(crate) struct Context {
     pub(crate) last_attempt: Arc<Semaphore>,
     /// Limits the notice about messages without a key to one.
     pub(crate) keyless_notice: Once,
-    /// Limits the warning about unfenced acknowledgements to one.
-    pub(crate) unfenced_warning: Once,
     pub(crate) metrics: Metrics,
     /// Runs heartbeats, reads, acknowledgements and the Redis connections.
     pub(crate) background: Handle,
@@ -57,7 +56,13 @@ impl Context {
     ) -> Vec<Result<Value, CommandError>> {
         let extra_timeouts = if role == ConnectionRole::Default { 0 } else { EXTRA_BULK_TIMEOUTS };
         let extra_time = self.options.command_timeout * extra_timeouts;
-        self.redis.send_on(role, key, commands, send_within, extra_time).await
+        let replies = self.redis.send_on(role, key, commands, send_within, extra_time).await;
+        let is_denied =
+            |reply: &_| matches!(reply, Err(CommandError::Rejected(error)) if error.is_command_unavailable());
+        if replies.iter().any(is_denied) {
+            self.redis_activity.command_denied.notify_one();
+        }
+        replies
     }
 }
 
@@ -66,7 +71,10 @@ impl Context {
 pub(crate) struct RedisActivity {
     has_succeeded: AtomicBool,
     has_failed: AtomicBool,
-    error: Mutex<Option<RedisClientError>>,
+    outage: Mutex<Option<RedisClientError>>,
+    denial: Mutex<Option<Denial>>,
+    /// Makes the watchdog check the permissions at once.
+    pub(crate) command_denied: Notify,
 }
 
 impl RedisActivity {
@@ -85,11 +93,30 @@ impl RedisActivity {
 
     /// Returns the error for which the consumer has left its group, until Redis works again.
     pub(crate) fn error(&self) -> Option<RedisClientError> {
-        self.error.lock().clone()
+        self.denial().map(|denial| denial.to_error()).or_else(|| self.outage.lock().clone())
     }
 
-    /// Replaces the error, and returns whether there was one.
-    pub(crate) fn set_error(&self, error: Option<RedisClientError>) -> bool {
-        std::mem::replace(&mut *self.error.lock(), error).is_some()
+    /// Replaces the error of the probes, and returns whether there was one.
+    pub(crate) fn set_outage(&self, error: Option<RedisClientError>) -> bool {
+        std::mem::replace(&mut *self.outage.lock(), error).is_some()
+    }
+
+    pub(crate) fn denial(&self) -> Option<Denial> {
+        self.denial.lock().clone()
+    }
+
+    /// Replaces the result of the permission check, and logs a change.
+    pub(crate) fn set_denial(&self, denial: Option<Denial>) {
+        let error = denial.as_ref().map(Denial::to_string);
+        let previous = std::mem::replace(&mut *self.denial.lock(), denial);
+        if previous.map(|previous| previous.to_string()) == error {
+            return;
+        }
+        match error {
+            Some(error) => {
+                tracing::error!(error, "required Redis command is missing; staying out of the group")
+            }
+            None => tracing::info!("required Redis commands are available; joining the group"),
+        }
     }
 }

@@ -9,6 +9,7 @@ use rsc_redis::{CommandError, RedisClientError};
 use super::entries;
 use super::lease::Phase;
 use super::runtime::member::Member;
+use super::shard::fence;
 use super::shard::session::ShardSession;
 use super::shard::slot::FailedMessage;
 
@@ -29,7 +30,7 @@ pub struct MemberHealth {
     /// The member ID.
     pub member_id: String,
     /// Time until the lease expires; zero without a lease, while the consumer is suspended, and while
-    /// Redis is unusable.
+    /// Redis is unusable or denies a required command.
     pub lease_remaining: Duration,
     /// Time since the last successful heartbeat was sent, if any.
     pub since_heartbeat: Option<Duration>,
@@ -62,7 +63,7 @@ pub struct ShardHealth {
     pub is_stalled: bool,
     /// The oldest message that is being retried, once it has been failing for `stalled_after`.
     pub failing: Option<FailingMessage>,
-    /// The error from querying `lag`, if any.
+    /// The error from querying `lag`, or the damage to the shard's fence.
     pub last_error: Option<RedisClientError>,
 }
 
@@ -149,8 +150,7 @@ pub(super) fn member(member: &Member) -> MemberHealth {
 pub(super) async fn shard(session: &ShardSession) -> ShardHealth {
     let context = &session.context;
     let (lag, last_error) = match lag(session).await {
-        Ok(lag) => (lag, None),
-        Err(error) if error.is_command_unavailable() => (None, None),
+        Ok(lag) => (lag, fence::damage(session)),
         Err(error) => (None, Some(error)),
     };
     let now = context.clock.now();
@@ -198,11 +198,7 @@ async fn lag(session: &ShardSession) -> Result<Option<u64>, RedisClientError> {
     // The range leaves out delivered messages, because Redis copies the payload of what it returns.
     let mut last = ::redis::cmd("XREVRANGE");
     last.arg(key).arg("+").arg(entries::range_after(group.last_delivered)).arg("COUNT").arg(1);
-    let last = match query(last).await {
-        Ok(reply) => entries::parse_entries(reply)?.pop(),
-        Err(_) if group.lag.is_some() => return Ok(group.lag),
-        Err(error) => return Err(error),
-    };
+    let last = entries::parse_entries(query(last).await?)?.pop();
     let has_unread = last.is_some_and(|last| last.position > group.last_delivered);
     Ok(Some(if has_unread { group.lag.unwrap_or(1) } else { 0 }))
 }

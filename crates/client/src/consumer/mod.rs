@@ -41,8 +41,8 @@
 //! `docs/reference/metrics.md` lists them. Install the recorder before starting the consumer.
 
 // From the bottom up: `options`, `entries`, `lease`, `message`, `metrics` and `context` are data;
-// `identity_file` and `incarnation` keep the IDs; `shard` does the Redis I/O; `runtime` runs the tasks;
-// `health`, `handle`, `builder` and `message_builder` are the API.
+// `identity_file` and `incarnation` keep the IDs; `permissions` and `shard` do the Redis I/O; `runtime`
+// runs the tasks; `health`, `handle`, `builder` and `message_builder` are the API.
 mod builder;
 mod context;
 mod entries;
@@ -55,6 +55,7 @@ mod message;
 mod message_builder;
 mod metrics;
 mod options;
+mod permissions;
 mod runtime;
 mod shard;
 

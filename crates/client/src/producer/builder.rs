@@ -154,7 +154,6 @@ impl ProducerBuilder {
     ///
     /// Publishing to a full shard fails with [`StreamFull`](super::PublishError::StreamFull).
     /// `XACK` frees no capacity, so consumed messages must be deleted with `XACKDEL` or trimmed.
-    /// Requires the Redis permissions `EVAL` and `XLEN`.
     pub fn capacity(mut self, messages: u64) -> Self {
         self.capacity = Some(messages);
         self
@@ -171,6 +170,9 @@ impl ProducerBuilder {
     /// Starts the producer, and waits for the first Redis connection and routing response.
     ///
     /// If Redis or the coordinators are unreachable, the producer starts and keeps retrying.
+    /// While Redis denies a command that it needs, every message fails with
+    /// [`Misconfigured`](super::PublishError::Misconfigured), which names the command.
+    ///
     /// Requires a tokio runtime with timers enabled.
     ///
     /// # Errors
@@ -196,16 +198,21 @@ impl ProducerBuilder {
         let coordinator = CoordinatorClient::new(&self.coordinator, stream, group)?;
         let (redis, io_runtime) = Redis::with_runtime(&settings, self.command_timeout)?;
         let routing = ProducerSettings { seed: rand::random(), ..self.routing };
-        match redis.connect().await {
-            Ok(()) => {}
+        let is_connected = match redis.connect().await {
+            Ok(()) => true,
             Err(error @ RedisClientError::Misconfigured(_)) => return Err(error.into()),
             Err(error) => {
-                tracing::warn!(stream, %error, "Redis is unreachable; will retry on publish")
+                tracing::warn!(stream, %error, "Redis is unreachable; will retry on publish");
+                false
             }
-        }
+        };
         let (inbox, inputs) = mpsc::unbounded_channel();
         let (fetch, fetches) = watch::channel(Fetch::default());
         let shared = Arc::new(Shared::new(stream, group, routing, xadd, self.command_timeout, inbox));
+        if is_connected {
+            // Without an answer, the first batch checks again.
+            let _ = shared.permissions.check(&redis, 0).await;
+        }
         let sender = io_runtime.handle().spawn(sender::run(Arc::clone(&shared), redis, inputs, fetch));
         let sender = (sender, io_runtime);
         refresh::start(Arc::clone(&shared), coordinator, routing.request_timeout, fetches, sender)?;

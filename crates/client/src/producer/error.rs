@@ -84,7 +84,7 @@ pub enum PublishError {
         /// The field name.
         name: String,
     },
-    /// Redis returned an error such as `WRONGTYPE`, `NOPERM` or `READONLY`.
+    /// Redis returned an error such as `WRONGTYPE` or `READONLY`.
     #[error("message not published to {stream_key}: {cause}")]
     Rejected {
         /// The shard's stream key.
@@ -92,7 +92,8 @@ pub enum PublishError {
         /// The error reply.
         cause: Box<ServerError>,
     },
-    /// Redis cannot be used with the configured mode, password or certificates.
+    /// Redis cannot be used with the configured mode, password or certificates, or it denies a required
+    /// command.
     #[error("message not published to {stream_key}: {cause}")]
     Misconfigured {
         /// The shard's stream key.

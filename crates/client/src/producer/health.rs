@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
+use rsc_redis::RedisClientError;
+
 use crate::error::RequestError;
 
-/// The state of a producer's routing.
+/// The state of a producer's routing and Redis permissions.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Health {
@@ -16,14 +18,18 @@ pub struct Health {
     pub routing_age: Option<Duration>,
     /// The error from the last routing request, if it failed.
     pub last_refresh_error: Option<RequestError>,
+    /// Names the required commands that Redis denies or lacks, if any. Nothing is published meanwhile.
+    pub permission_error: Option<RedisClientError>,
     /// Whether [`close`](super::Producer::close) was called.
     pub is_closed: bool,
 }
 
 impl Health {
-    /// Returns whether a message can be routed now. Does not check Redis.
+    /// Returns whether a message can be routed now, and no Redis command is known to be missing.
+    ///
+    /// It does not check whether Redis is reachable.
     #[must_use]
     pub fn can_route(&self) -> bool {
-        !self.is_closed && self.shard_count.is_some_and(|count| count > 0)
+        !self.is_closed && self.permission_error.is_none() && self.shard_count.is_some_and(|count| count > 0)
     }
 }

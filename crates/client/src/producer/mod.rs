@@ -43,6 +43,7 @@ mod error;
 mod health;
 mod message;
 mod metrics;
+mod permissions;
 mod publish;
 mod receipt;
 mod refresh;
@@ -116,7 +117,7 @@ impl Producer {
         publish::publish(&self.0.shared, messages).await
     }
 
-    /// Returns the state of the producer's routing.
+    /// Returns the state of the producer's routing and Redis permissions.
     #[must_use]
     pub fn health(&self) -> Health {
         self.0.shared.health()

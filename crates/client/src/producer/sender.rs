@@ -52,6 +52,7 @@ pub(super) async fn run(
     let mut inputs = Vec::new();
     let mut in_flight = FuturesUnordered::new();
     let mut timer = pin!(sleep(Duration::ZERO));
+    let mut permission_checks = pin!(shared.permissions.watch(&redis));
     let mut is_open = true;
     while is_open || !sender.calls.is_empty() {
         let mut has_fired = false;
@@ -62,6 +63,7 @@ pub(super) async fn run(
                 inputs.extend(input);
             }
             () = &mut timer => has_fired = true,
+            never = &mut permission_checks => match never {},
         }
         // Take everything else that is ready, so that it shares the next batches.
         while let Some(Some(reply)) = in_flight.next().now_or_never() {

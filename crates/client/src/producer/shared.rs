@@ -11,6 +11,7 @@ use super::command::XaddOptions;
 use super::error::PublishError;
 use super::health::Health;
 use super::metrics::Metrics;
+use super::permissions::Permissions;
 use super::publish::Call;
 use crate::clock::Clock;
 use crate::error::RequestError;
@@ -29,6 +30,7 @@ pub(super) struct Shared {
     pub(super) stream: String,
     pub(super) xadd: XaddOptions,
     pub(super) metrics: Metrics,
+    pub(super) permissions: Permissions,
     /// How long a batch can be in flight, which includes recovering a lost reply.
     pub(super) max_batch_time: Duration,
     /// How long a call can take while the sender task is running: the wait in the queue, then a batch.
@@ -64,6 +66,7 @@ impl Shared {
         Shared {
             clock: Clock::new(),
             metrics: Metrics::new(stream, group),
+            permissions: Permissions::new(stream, xadd.capacity.is_some()),
             stream: stream.to_owned(),
             xadd,
             max_batch_time,
@@ -165,6 +168,7 @@ impl Shared {
             valid_for: until.saturating_sub(now),
             routing_age: state.machine.lease().map(|_| now.saturating_sub(sent_at)),
             last_refresh_error: state.refresh_error.clone(),
+            permission_error: self.permissions.denial().map(|denial| denial.to_error()),
             is_closed: state.is_closed,
         }
     }

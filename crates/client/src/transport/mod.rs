@@ -2,5 +2,6 @@
 
 mod affinity;
 pub(crate) mod coordinator;
+pub(crate) mod permissions;
 pub(crate) mod redis;
 mod tokens;

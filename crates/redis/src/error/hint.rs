@@ -166,10 +166,7 @@ impl Hint {
             Self::GrantPermission if style == SettingNameStyle::ConfigKeys => {
                 "grant the missing permission (see docs/operations/redis.md, or run rsc doctor)".to_owned()
             }
-            Self::GrantPermission => {
-                "grant the missing permission (see docs/guides/consuming.md and docs/guides/producing.md)"
-                    .to_owned()
-            }
+            Self::GrantPermission => "grant the missing permission (see docs/operations/redis.md)".to_owned(),
             Self::Text(text) => (*text).to_owned(),
         }
     }

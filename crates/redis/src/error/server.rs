@@ -68,7 +68,7 @@ impl ServerError {
     /// Returns whether the user lacks an ACL permission. Inside scripts, Redis has no code for this.
     #[must_use]
     pub fn is_permission_denied(&self) -> bool {
-        ["NOPERM", "can't run this command", "ACL failure in script"]
+        ["NOPERM", "can't run this command", "can't access at least one of the keys", "ACL failure in script"]
             .iter()
             .any(|text| self.message.contains(text))
     }
@@ -286,6 +286,6 @@ mod tests {
         assert!(display("READONLY x", StructFields).contains("ConnectionSettings::urls"));
         assert!(display("NOPERM x", ConfigKeys).contains("docs/operations/redis.md"));
         let for_clients = display("NOPERM x", CliFlags);
-        assert!(for_clients.contains("docs/guides/consuming.md") && !for_clients.contains("operations"));
+        assert!(for_clients.contains("docs/operations/redis.md") && !for_clients.contains("doctor"));
     }
 }

@@ -1,22 +1,25 @@
 //! Looks after slow handlers, and takes the member out of its group while it cannot use Redis.
 //!
-//! Heartbeats do not depend on Redis, so without this a consumer that has lost its password or its
-//! route to Redis, or that uses the wrong database, would keep shards that it cannot read.
+//! Heartbeats do not depend on Redis, so without this a consumer that has lost its password, a
+//! permission or its route to Redis, or that uses the wrong database, would keep shards that it cannot
+//! work on.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::{join, select_ok};
+use futures_util::future::{join, join3, select_ok};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::EntryId;
 use rsc_redis::{CommandError, ConnectionRole, ErrorDetail, RedisClientError, ServerError};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::member::{Command, Member};
 use crate::consumer::context::Context;
+use crate::consumer::permissions;
 use crate::consumer::shard::key_queue::Disposition;
 use crate::consumer::shard::{acks, claims, reader};
+use crate::transport::permissions::{CHECK_INTERVAL, RECHECK_INTERVAL};
 
 /// Redis is probed after a failed command, or when none has succeeded for this share of the lease.
 /// Idle readers send a command every half lease.
@@ -42,11 +45,11 @@ const END_OF_HISTORY: &str = "9000000000000000000-0";
 )]
 struct ShardsMissing(ServerError);
 
-/// Runs both checks until the member terminates.
+/// Runs all checks until the member terminates.
 pub(crate) async fn run(member: Arc<Member>) {
     tokio::select! {
         _ = member.terminated() => {}
-        _ = join(watch_handlers(&member), watch_redis(&member)) => {}
+        _ = join3(watch_handlers(&member), watch_permissions(&member), watch_redis(&member)) => {}
     }
 }
 
@@ -75,6 +78,36 @@ async fn watch_handlers(member: &Member) {
     }
 }
 
+/// Keeps the member out of its group while it lacks a command.
+async fn watch_permissions(member: &Member) {
+    let context = &member.context;
+    let activity = &context.redis_activity;
+    loop {
+        while let Some(denial) = activity.denial() {
+            sleep(RECHECK_INTERVAL).await;
+            if let Ok(denial) = permissions::check(context, denial.shard).await {
+                activity.set_denial(denial);
+            }
+            if activity.denial().is_none() {
+                member.send(Command::Rejoin);
+            }
+        }
+        let was_denied = timeout(CHECK_INTERVAL, activity.command_denied.notified()).await.is_ok();
+        let mut shards: Vec<u32> = member.all_sessions().iter().map(|session| session.lease.index).collect();
+        if !was_denied {
+            // Shards rarely differ, so one stands for all. A member without any checks the first.
+            shards = vec![shards.first().copied().unwrap_or(0)];
+        }
+        for shard in shards {
+            if let Ok(Some(denial)) = permissions::check(context, shard).await {
+                activity.set_denial(Some(denial));
+                member.send(Command::Leave);
+                break;
+            }
+        }
+    }
+}
+
 async fn watch_redis(member: &Member) {
     let context = &member.context;
     let mut last_success = context.clock.now();
@@ -84,6 +117,10 @@ async fn watch_redis(member: &Member) {
     loop {
         let lease = member.lease.duration();
         sleep(lease.mul_f64(INTERVAL).min(MAX_INTERVAL)).await;
+        if context.redis_activity.denial().is_some() {
+            failing_since = None;
+            continue;
+        }
         let now = context.clock.now();
         let (has_succeeded, has_failed) = context.redis_activity.take();
         if context.redis_activity.error().is_none() {
@@ -111,7 +148,7 @@ async fn watch_redis(member: &Member) {
             Ok(()) => {
                 last_success = context.clock.now();
                 failing_since = None;
-                if context.redis_activity.set_error(None) {
+                if context.redis_activity.set_outage(None) {
                     tracing::info!(member = member.id(), "Redis is usable again; rejoining the group");
                     member.send(Command::Rejoin);
                 }
@@ -129,7 +166,7 @@ async fn watch_redis(member: &Member) {
             }
         }
         let error = explain(failure);
-        if failing_for >= lease.mul_f64(OUTAGE) && !context.redis_activity.set_error(Some(error.clone())) {
+        if failing_for >= lease.mul_f64(OUTAGE) && !context.redis_activity.set_outage(Some(error.clone())) {
             tracing::error!(member = member.id(), %error, "cannot use Redis; releasing all shards");
             member.send(Command::Leave);
         }
@@ -159,11 +196,5 @@ async fn probe(context: &Context, key: &str, timeout: Duration) -> Result<(), Co
         context.redis.send_with_timeout(ConnectionRole::Default, key, &writes, timeout),
     )
     .await;
-    // Otherwise only a real acknowledgement would discover that `XACKDEL` is unavailable.
-    if let Some(Err(CommandError::Rejected(error))) = writes.last()
-        && error.is_command_unavailable()
-    {
-        acks::fall_back_to_xack(context, &error.message);
-    }
     reads.into_iter().chain(writes).try_for_each(|reply| reply.map(drop))
 }

@@ -10,7 +10,6 @@ use std::time::Duration;
 use ::redis::Cmd;
 use rsc_protocol::backoff::Backoff;
 use rsc_protocol::monitoring::EntryId;
-use rsc_redis::CommandError;
 use tokio::time::{sleep, timeout};
 
 use super::claims::{self, describe_failure, is_shard_missing};
@@ -18,7 +17,7 @@ use super::fence;
 use super::key_queue::Disposition;
 use super::session::ShardSession;
 use crate::consumer::context::Context;
-use crate::consumer::options::{AckMode, FailureMode};
+use crate::consumer::options::FailureMode;
 
 const MAX_ACK_BATCH: usize = 512;
 /// How long an acknowledgement may wait for others to join it.
@@ -82,21 +81,9 @@ async fn send_with_retry(session: &ShardSession, disposition: Disposition, ids: 
             Ok(()) => return true,
             Err(failure) => failure,
         };
-        if let CommandError::Rejected(server_error) = &failure {
-            let error = &server_error.message;
-            let is_unavailable = server_error.is_command_unavailable();
-            if is_unavailable && disposition == Disposition::LeavePending {
-                // The messages are redelivered even without `XNACK`.
-                tracing::warn!(stream, error, "XNACK unavailable; failed messages stay pending");
-                return true;
-            }
-            if is_unavailable && fall_back_to_xack(context, error) {
-                continue;
-            }
-            if is_shard_missing(&failure) {
-                tracing::error!(stream, error, "acknowledgement rejected");
-                return false;
-            }
+        if is_shard_missing(&failure) {
+            tracing::error!(stream, error = %failure.into_error(), "acknowledgement rejected");
+            return false;
         }
         context.redis_activity.record_failure();
         if backoff.retries() == 0 && session.lease.is_valid() {
@@ -135,14 +122,4 @@ pub(crate) fn command(context: &Context, key: &str, disposition: Disposition, id
     }
     command.arg(ids);
     command
-}
-
-/// Switches from `XACKDEL` to `XACK` if the ack mode allows it, and returns whether it switched.
-pub(crate) fn fall_back_to_xack(context: &Context, error: &str) -> bool {
-    let switched =
-        context.options.ack_mode == AckMode::Auto && context.use_xackdel.swap(false, Ordering::Relaxed);
-    if switched {
-        tracing::warn!(error, "XACKDEL unavailable; using XACK, which keeps messages in the stream");
-    }
-    switched
 }

@@ -24,8 +24,6 @@ const MIN_BLOCK: Duration = Duration::from_millis(1);
 pub(super) const MAX_BLOCK: Duration = Duration::from_secs(5);
 /// The delay before watching again after a failure, or when no connection is free.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// The delay before trying again if `XREAD` is denied or disabled.
-const UNAVAILABLE_DELAY: Duration = Duration::from_secs(60);
 
 /// The watchers of one consumer.
 #[derive(Default)]
@@ -114,7 +112,6 @@ impl Watcher {
     async fn run(self: Arc<Self>) {
         let Context { redis, options, .. } = &*self.context;
         let mut last_arrival = Instant::now();
-        let mut has_warned = false;
         loop {
             let (idle, is_complete) = self.watch_idle_shards();
             if idle.is_empty() {
@@ -136,14 +133,10 @@ impl Watcher {
                     last_arrival = Instant::now();
                     arrivals.iter().for_each(|(key, id)| self.wake(key, *id));
                 }
-                Err(failure) => {
+                Err(_) => {
                     // The readers poll meanwhile, and report errors that also affect them.
                     self.unwatch_all();
-                    let error = failure.into_error();
-                    if error.is_command_unavailable() && !std::mem::replace(&mut has_warned, true) {
-                        tracing::warn!(%error, "XREAD unavailable; polling for new messages");
-                    }
-                    sleep(if error.is_command_unavailable() { UNAVAILABLE_DELAY } else { RETRY_DELAY }).await;
+                    sleep(RETRY_DELAY).await;
                 }
             }
         }

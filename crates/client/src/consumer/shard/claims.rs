@@ -213,11 +213,7 @@ pub(super) async fn ack_deleted(session: &ShardSession, missing: &[EntryId]) -> 
     let queries: Vec<Cmd> = missing.iter().map(query).collect();
     let mut deleted = Vec::new();
     for (id, found) in missing.iter().zip(pipeline(session, ConnectionRole::Bulk, &queries).await) {
-        let found = match found {
-            // The entry stays pending, which blocks neither reading nor a drain.
-            Err(CommandError::Rejected(error)) if error.is_command_unavailable() => return Ok(()),
-            found => entries::parse_entries(found?).map_err(CommandError::Unknown)?,
-        };
+        let found = entries::parse_entries(found?).map_err(CommandError::Unknown)?;
         deleted.extend(found.is_empty().then_some(*id));
     }
     let Some(id) = deleted.first() else { return Ok(()) };

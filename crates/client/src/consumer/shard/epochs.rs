@@ -1,7 +1,6 @@
 //! Finds the epoch that each message has to wait for (protocol: "Key order across resizes").
 
 use rsc_protocol::keys::fence_key;
-use rsc_redis::CommandError;
 
 use super::claims;
 use super::session::ShardSession;
@@ -59,10 +58,6 @@ async fn fence_epoch(session: &ShardSession) -> Option<u64> {
             redis_activity.record_success();
             session.record_empty_read();
             rsc_redis::text(reply).ok().and_then(|epoch| epoch.parse().ok())
-        }
-        Err(CommandError::Rejected(error)) if error.is_command_unavailable() => {
-            session.record_empty_read();
-            Some(u64::MAX)
         }
         Err(_) => {
             redis_activity.record_failure();

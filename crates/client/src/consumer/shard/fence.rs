@@ -15,10 +15,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use ::redis::{Arg, Cmd, Value};
 use rsc_protocol::keys::fence_key;
 use rsc_protocol::ordering::OWNER_FIELD_PREFIX;
-use rsc_redis::{CommandError, ServerError};
+use rsc_redis::{CommandError, KeyHint, RedisClientError, WrongTypeError};
 
 use super::claims;
 use super::session::ShardSession;
+use crate::consumer::permissions;
 
 /// Runs a command if the fence names this owner, or the owner that the caller expects to replace.
 ///
@@ -29,7 +30,7 @@ use super::session::ShardSession;
 /// script write at `maxmemory`. The source has no comments because every call sends it.
 const SCRIPT: &str = "\
 local owner = redis.pcall('HGET', KEYS[2], ARGV[2]) or ''
-if type(owner) == 'table' then return redis.error_reply('NOFENCE ' .. owner.err) end
+if type(owner) == 'table' then return redis.error_reply((owner.err:gsub('^WRONGTYPE', 'NOFENCE'))) end
 if owner ~= ARGV[3] then
   if owner ~= ARGV[4] then return owner end
   redis.call('XPENDING', KEYS[1], ARGV[1], '-', '+', 1)
@@ -42,54 +43,60 @@ return 1";
 /// A session's entry in the fence of its shard.
 pub(super) struct Owner {
     id: String,
-    /// False once Redis has refused the script. The session then acknowledges without it.
-    is_fenced: AtomicBool,
+    /// Whether the fence's key had the wrong type when the script last ran.
+    is_damaged: AtomicBool,
 }
 
 impl Owner {
     pub(super) fn new() -> Self {
-        Owner { id: format!("{:016x}", rand::random::<u64>()), is_fenced: AtomicBool::new(true) }
-    }
-
-    pub(super) fn is_fenced(&self) -> bool {
-        self.is_fenced.load(Ordering::Relaxed)
+        Owner { id: format!("{:016x}", rand::random::<u64>()), is_damaged: AtomicBool::new(false) }
     }
 }
 
 /// Records the session as the shard's owner. This must succeed before it reads or claims.
+///
+/// A session that lacks a command would find out only after it has handled messages, so it fails here.
 pub(super) async fn take_over(session: &ShardSession) -> Result<(), CommandError> {
-    match run_as_owner(session, None).await {
-        Err(CommandError::Rejected(error)) if may_prevent_script(&error) => {
-            stop_fencing(session, &error);
-            Ok(())
-        }
-        result => result,
+    let context = &session.context;
+    if let Some(denial) = permissions::check(context, session.lease.index).await? {
+        context.redis_activity.command_denied.notify_one();
+        return Err(CommandError::NotSent(denial.to_error()));
     }
+    run_as_owner(session, None).await
 }
 
 /// Sends a command that Redis runs only while no other session has taken over the shard.
 pub(super) async fn send(session: &ShardSession, command: &Cmd) -> Result<(), CommandError> {
-    if !session.owner.is_fenced() {
-        return claims::send(session, command).await.map(drop);
-    }
-    match run_as_owner(session, Some(command)).await {
-        Err(CommandError::Rejected(error)) if may_prevent_script(&error) => {
-            // If the command itself is unavailable, this fails too and the fence stays in use.
-            claims::send(session, command).await?;
-            stop_fencing(session, &error);
-            Ok(())
-        }
-        result => result,
-    }
+    run_as_owner(session, Some(command)).await
+}
+
+/// Returns the error that stops the session if another client has overwritten its fence.
+pub(crate) fn damage(session: &ShardSession) -> Option<RedisClientError> {
+    session.owner.is_damaged.load(Ordering::Relaxed).then(|| damaged_fence(session))
+}
+
+fn damaged_fence(session: &ShardSession) -> RedisClientError {
+    let key = fence_key(session.context.group.stream_prefix(), session.lease.index);
+    WrongTypeError { key, found: None, expected: "a shard fence", hint: KeyHint::Delete }.into()
 }
 
 /// Runs the script until it succeeds. The end of the lease ends the loop, because nothing is sent then.
 async fn run_as_owner(session: &ShardSession, command: Option<&Cmd>) -> Result<(), CommandError> {
     let mut expected = session.owner.id.clone().into_bytes();
-    while let Value::BulkString(owner) = claims::send(session, &script(session, &expected, command)).await? {
-        expected = owner;
+    loop {
+        match claims::send(session, &script(session, &expected, command)).await {
+            Ok(Value::BulkString(owner)) => expected = owner,
+            Ok(_) => {
+                session.owner.is_damaged.store(false, Ordering::Relaxed);
+                return Ok(());
+            }
+            Err(CommandError::Rejected(error)) if error.code == "NOFENCE" => {
+                session.owner.is_damaged.store(true, Ordering::Relaxed);
+                return Err(CommandError::NotSent(damaged_fence(session)));
+            }
+            Err(failure) => return Err(failure),
+        }
     }
-    Ok(())
 }
 
 fn script(session: &ShardSession, expected_owner: &[u8], command: Option<&Cmd>) -> Cmd {
@@ -104,20 +111,4 @@ fn script(session: &ShardSession, expected_owner: &[u8], command: Option<&Cmd>) 
         }
     }
     script
-}
-
-fn may_prevent_script(error: &ServerError) -> bool {
-    error.is_command_unavailable() || error.code == "NOFENCE"
-}
-
-fn stop_fencing(session: &ShardSession, error: &ServerError) {
-    session.owner.is_fenced.store(false, Ordering::Relaxed);
-    session.context.unfenced_warning.call_once(|| {
-        tracing::warn!(
-            stream = session.key(),
-            error = error.message,
-            hint = "allow +eval +hget +hset on the shards and their fences",
-            "cannot fence acknowledgements; a late one can reorder a key"
-        );
-    });
 }

@@ -11,7 +11,7 @@ pub(crate) mod budget;
 pub(crate) mod buffer;
 pub(crate) mod claims;
 mod epochs;
-mod fence;
+pub(crate) mod fence;
 mod fetcher;
 pub(crate) mod key_queue;
 mod left_pending;

@@ -62,20 +62,12 @@ pub(crate) struct Reader<'a> {
     last_error_kind: Option<String>,
     /// All pending messages up to this ID were read by us or seen in a full scan.
     known_up_to: EntryId,
-    cursor: Cursor,
+    /// The group's last delivered ID, after which new messages arrive, if it is known.
+    cursor: Option<EntryId>,
     /// When to check again that the message which waits for the watermark still exists.
     check_awaited_at: Duration,
     /// The earliest time for the next warning about the limit on parked messages.
     warn_at: Duration,
-}
-
-/// The group's last delivered ID, after which new messages arrive.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Cursor {
-    Unknown,
-    At(EntryId),
-    /// `XINFO` is denied or disabled, so the next message has to be found by polling.
-    Unavailable,
 }
 
 impl<'a> Reader<'a> {
@@ -94,7 +86,7 @@ impl<'a> Reader<'a> {
             last_error_kind: None,
             redelivery: Redelivery::new(context),
             known_up_to: EntryId::MIN,
-            cursor: Cursor::Unknown,
+            cursor: None,
             check_awaited_at: Duration::ZERO,
             warn_at: Duration::ZERO,
         }
@@ -271,7 +263,7 @@ impl<'a> Reader<'a> {
             return Ok(true);
         };
         self.known_up_to = last;
-        self.cursor = Cursor::At(last);
+        self.cursor = Some(last);
         self.poll_interval.reset();
         let messages = slots.len();
         context.metrics.read(messages);
@@ -298,44 +290,36 @@ impl<'a> Reader<'a> {
     /// Waits until the shard may have a new message, or a redelivery scan is due.
     async fn wait_for_message(&mut self) -> Result<(), CommandError> {
         let context = &self.session.context;
-        if self.cursor == Cursor::Unknown {
+        if self.cursor.is_none() {
             self.cursor = self.query_cursor().await?;
         }
         let poll = self.poll_interval.next_delay();
         // Reading regularly also detects a moved cursor and an unreachable Redis.
         let until_scan = self.redelivery.until_due(context);
         let max = MAX_BLOCK.min(until_scan).min(self.session.lease.member.duration() / 2);
-        let Cursor::At(after) = self.cursor else {
+        let Some(after) = self.cursor else {
             self.session.lease.while_reading(tokio::time::sleep(poll.min(max))).await;
             return Ok(());
         };
         if self.session.lease.while_reading(self.arrivals.wait(after, poll, max)).await == Some(true) {
             // The next read sets the cursor again, unless another client has moved it.
-            self.cursor = Cursor::Unknown;
+            self.cursor = None;
         }
         Ok(())
     }
 
-    async fn query_cursor(&self) -> Result<Cursor, CommandError> {
+    async fn query_cursor(&self) -> Result<Option<EntryId>, CommandError> {
         let session = self.session;
-        let groups = match claims::send(session, ::redis::cmd("XINFO").arg("GROUPS").arg(session.key())).await
-        {
-            Err(CommandError::Rejected(error)) if error.is_command_unavailable() => {
-                return Ok(Cursor::Unavailable);
-            }
-            groups => groups?,
-        };
+        let groups = claims::send(session, ::redis::cmd("XINFO").arg("GROUPS").arg(session.key())).await?;
         let group = entries::parse_group(groups, session.context.group.consumer_group());
-        Ok(group
-            .map_err(CommandError::Unknown)?
-            .map_or(Cursor::Unknown, |group| Cursor::At(group.last_delivered)))
+        Ok(group.map_err(CommandError::Unknown)?.map(|group| group.last_delivered))
     }
 
     /// Backs off after a failure. If the command may have run, schedules a full scan.
     async fn recover(&mut self, failure: CommandError) {
         let context = &self.session.context;
         let stream = self.session.key();
-        self.cursor = Cursor::Unknown;
+        self.cursor = None;
         if matches!(failure, CommandError::Unknown(_)) {
             self.batch_size = (self.batch_size / 2).max(1);
             self.growth = 2;

@@ -25,9 +25,11 @@ const REPEAT_AFTER: usize = 10;
 
 /// Drops the skips whose message is no longer pending, and returns the others.
 ///
-/// The keys are the shard and its fence. The arguments are the group and the field. The empty `XACK`
-/// lets the script write at `maxmemory`.
+/// The keys are the shard and its fence. The arguments are the group and the field. The first `XPENDING`
+/// fails if the command is denied, which would make every skip look finished. The empty `XACK` lets the
+/// script write at `maxmemory`.
 const PRUNE_SCRIPT: &str = "
+redis.call('XPENDING', KEYS[1], ARGV[1], '-', '+', 1)
 local stored = redis.call('HGET', KEYS[2], ARGV[2])
 local skips = table.concat(pending_skips(KEYS[1], ARGV[1], stored), ' ')
 if stored and skips ~= stored then
@@ -42,13 +44,7 @@ return skips";
 /// precedes the first read, after which a skip from before a seek would match a replayed message.
 pub(super) async fn start(session: &ShardSession) -> Result<(), CommandError> {
     let (applied, _) = join(apply_skips(session), store(session, &session.empty_report().encode())).await;
-    match applied {
-        // The fence is denied or damaged, which must not stop the shard.
-        Err(CommandError::Rejected(error)) if error.is_command_unavailable() || error.code == "WRONGTYPE" => {
-            Ok(())
-        }
-        applied => applied,
-    }
+    applied
 }
 
 /// Runs beside the shard's reader, which reports any trouble with Redis.
@@ -96,19 +92,12 @@ async fn forget_acknowledged(session: &ShardSession, round: usize) -> Result<(),
     Ok(())
 }
 
-/// Stores a report, unless the session cannot run scripts and so could not follow a skip.
 async fn store(session: &ShardSession, report: &str) -> Result<(), CommandError> {
-    if !session.owner.is_fenced() {
-        return Ok(());
-    }
     let (key, field) = fence_field(session, REPORT_FIELD_PREFIX);
     fence::send(session, ::redis::cmd("HSET").arg(key).arg(field).arg(report)).await
 }
 
 async fn apply_skips(session: &ShardSession) -> Result<(), CommandError> {
-    if !session.owner.is_fenced() {
-        return Ok(());
-    }
     let (key, field) = fence_field(session, SKIP_FIELD_PREFIX);
     let stored = claims::send(session, ::redis::cmd("HGET").arg(&key).arg(&field)).await?;
     let mut skips = String::new();

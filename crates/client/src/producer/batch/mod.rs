@@ -10,9 +10,7 @@ use ::redis::{Cmd, Value, from_redis_value};
 use rsc_protocol::keys::{fence_key, shard_key};
 use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::shell_quote;
-use rsc_redis::{
-    CommandError, ConnectionRole, Hint, RedisClientError, ServerError, SettingNameStyle, unexpected,
-};
+use rsc_redis::{CommandError, ConnectionRole, RedisClientError, ServerError, SettingNameStyle, unexpected};
 use thiserror::Error;
 
 use super::command::{Lua, PUBLISH_SCRIPT};
@@ -98,11 +96,6 @@ pub(super) enum Stop {
 /// Explains an error of the publish script.
 #[derive(Debug, Error)]
 enum Diagnosis {
-    #[error(
-        "publishing needs +evalsha +eval +type +hmget +hset +xadd on {} and {}; {}",
-        .0, .1, Hint::GrantPermission.render(SettingNameStyle::default())
-    )]
-    Permissions(String, String),
     #[error("find out what wrote the key, then DEL {}; the next publish restores it", shell_quote(.0))]
     DamagedFence(String),
 }
@@ -138,18 +131,43 @@ impl<'a> Request<'a> {
 
     /// Sends the batch. Ends within [`Shared::max_batch_time`].
     pub(super) async fn send(self, mut receipt: Receipt) -> Reply {
-        let Ending { outcomes, stop } = if self.target.only_raises_fence {
-            self.send_without_receipt().await
-        } else if self.messages.is_empty() {
-            Ending::without_outcomes(Stop::Done)
-        } else {
-            self.append(&mut receipt).await
+        let Ending { outcomes, stop } = match self.check_permissions().await {
+            Err(error) => Ending::without_outcomes(self.target.classify(error)),
+            Ok(()) if self.target.only_raises_fence => self.send_without_receipt().await,
+            Ok(()) if self.messages.is_empty() => Ending::without_outcomes(Stop::Done),
+            Ok(()) => self.append(&mut receipt).await,
         };
+        let stop = self.name_missing_commands(stop).await;
         let timed_out = self.time_to_send().is_zero();
         Reply { shard: self.target.shard, publish_ids: self.publish_ids, outcomes, stop, timed_out, receipt }
     }
 
-    /// Appends the messages, with a receipt if Redis allows it.
+    /// Fails while Redis denies a required command, even one that this batch could do without.
+    async fn check_permissions(&self) -> Result<(), CommandError> {
+        match self.shared.permissions.check_unless_granted(self.redis, self.target.shard).await {
+            Ok(Some(denial)) => Err(CommandError::NotSent(denial.to_error())),
+            // The batch has its own way to deal with an error reply, such as that of a slot migration.
+            Ok(None) | Err(CommandError::Rejected(_)) => Ok(()),
+            Err(CommandError::NotSent(error) | CommandError::Unknown(error)) => {
+                Err(CommandError::NotSent(error))
+            }
+        }
+    }
+
+    /// Replaces the error for a denied command, which Redis does not always name inside a script.
+    async fn name_missing_commands(&self, stop: Stop) -> Stop {
+        if !matches!(&stop, Stop::Failed(PublishError::Rejected { cause, .. }) if cause.is_command_unavailable())
+        {
+            return stop;
+        }
+        let check = self.shared.permissions.check(self.redis, self.target.shard);
+        match tokio::time::timeout(self.time_to_end(), check).await {
+            Ok(Ok(Some(denial))) => self.target.classify(CommandError::NotSent(denial.to_error())),
+            _ => stop,
+        }
+    }
+
+    /// Appends the messages, with a receipt unless Redis cannot store one.
     async fn append(&self, receipt: &mut Receipt) -> Ending {
         let Shared { clock, metrics, receipt_warned, .. } = self.shared;
         let mut receipt_error = None;
@@ -284,11 +302,7 @@ impl Target {
             CommandError::Rejected(error) if is_transient_code(&error.code) => {
                 Stop::Retry(PublishError::Rejected { stream_key, cause: error.into() })
             }
-            CommandError::Rejected(mut error) => {
-                if error.is_permission_denied() {
-                    error.diagnosis =
-                        Some(Arc::new(Diagnosis::Permissions(stream_key.clone(), self.fence_key.clone())));
-                }
+            CommandError::Rejected(error) => {
                 Stop::Failed(PublishError::Rejected { stream_key, cause: error.into() })
             }
             CommandError::NotSent(error @ RedisClientError::Misconfigured(_)) => {

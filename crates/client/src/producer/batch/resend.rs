@@ -24,22 +24,10 @@ const MAX_SENDS: u32 = 3;
 /// Why a batch cannot have a receipt. None of its messages was written.
 #[derive(Debug, Error)]
 pub(super) enum ReceiptUnavailable {
-    #[error("{}; receipts need +get +set on STREAM:receipt:*, as well as +evalsha +eval", .0.message)]
-    Denied(Box<ServerError>),
     #[error(transparent)]
     Rejected(Box<ServerError>),
     #[error("redis evicts receipts as soon as they are written; raise maxmemory")]
     Evicted,
-}
-
-impl ReceiptUnavailable {
-    fn new(error: ServerError) -> Self {
-        if error.is_command_unavailable() {
-            ReceiptUnavailable::Denied(error.into())
-        } else {
-            ReceiptUnavailable::Rejected(error.into())
-        }
-    }
 }
 
 impl Request<'_> {
@@ -54,8 +42,10 @@ impl Request<'_> {
             if is_new {
                 match self.run(&RECEIPT_SCRIPT, &receipt.create(), Limit::SendDeadline).await {
                     Ok(_) => receipt.written(started),
-                    Err(CommandError::Rejected(error)) if !is_transient_code(&error.code) => {
-                        return Err(ReceiptUnavailable::new(error));
+                    Err(CommandError::Rejected(error))
+                        if !is_transient_code(&error.code) && !error.is_command_unavailable() =>
+                    {
+                        return Err(ReceiptUnavailable::Rejected(error.into()));
                     }
                     // No message has been sent yet.
                     Err(CommandError::Unknown(error)) => return Ok(self.fail(CommandError::NotSent(error))),
@@ -72,10 +62,8 @@ impl Request<'_> {
                 }
                 Err(CommandError::Unknown(cause)) => return Ok(self.recover(receipt, &call, cause).await),
                 // A cluster answers `TRYAGAIN` while the keys of a slot are on two nodes.
-                Err(CommandError::Rejected(error))
-                    if error.is_command_unavailable() || error.code == "TRYAGAIN" =>
-                {
-                    return Err(ReceiptUnavailable::new(error));
+                Err(CommandError::Rejected(error)) if error.code == "TRYAGAIN" => {
+                    return Err(ReceiptUnavailable::Rejected(error.into()));
                 }
                 Err(error) => return Ok(self.fail(error)),
             }

@@ -1,0 +1,98 @@
+//! The Redis commands that a producer needs. Without any of them, it publishes nothing.
+
+use std::convert::Infallible;
+
+use parking_lot::Mutex;
+use rsc_protocol::keys::{fence_key, receipt_key, shard_key};
+use rsc_redis::CommandError;
+use tokio::time::{Instant, sleep};
+
+use crate::transport::permissions::{CHECK_INTERVAL, Check, Command, Denial, KEY, RECHECK_INTERVAL};
+use crate::transport::redis::Redis;
+
+const TYPE: Command = Command::new("type", &[KEY]);
+const XLEN: Command = Command::new("xlen", &[KEY]);
+const FENCE_COMMANDS: [Command; 3] = [TYPE, Command::new("hmget", &[KEY, ""]), Command::HSET];
+/// `SET` has an invalid option.
+const RECEIPT_COMMANDS: [Command; 2] = [Command::new("get", &[KEY]), Command::new("set", &[KEY, "", ""])];
+
+/// What the producer knows about its permissions.
+pub(super) struct Permissions {
+    stream: String,
+    has_capacity: bool,
+    state: Mutex<State>,
+}
+
+#[derive(Clone)]
+enum State {
+    Unchecked,
+    Granted,
+    Denied(Denial),
+}
+
+impl Permissions {
+    pub(super) fn new(stream: &str, has_capacity: bool) -> Self {
+        Permissions { stream: stream.to_owned(), has_capacity, state: Mutex::new(State::Unchecked) }
+    }
+
+    /// Returns the result of the last check.
+    pub(super) fn denial(&self) -> Option<Denial> {
+        match &*self.state.lock() {
+            State::Denied(denial) => Some(denial.clone()),
+            State::Unchecked | State::Granted => None,
+        }
+    }
+
+    /// Like [`check`](Self::check), but sends nothing if the last check has passed.
+    pub(super) async fn check_unless_granted(
+        &self,
+        redis: &Redis,
+        shard: u32,
+    ) -> Result<Option<Denial>, CommandError> {
+        let state = self.state.lock().clone();
+        match state {
+            State::Granted => Ok(None),
+            State::Unchecked => self.check(redis, shard).await,
+            State::Denied(denial) => self.check(redis, denial.shard).await,
+        }
+    }
+
+    /// Returns and records the commands that the producer lacks in order to publish to `shard`.
+    ///
+    /// # Errors
+    /// Fails if Redis gives no answer.
+    pub(super) async fn check(&self, redis: &Redis, shard: u32) -> Result<Option<Denial>, CommandError> {
+        let stream = self.stream.as_str();
+        let mut commands = vec![Command::XADD, TYPE];
+        commands.extend(self.has_capacity.then_some(XLEN));
+        let key = shard_key(stream, shard);
+        let fence = fence_key(stream, shard);
+        let receipt = receipt_key(stream, shard, 0);
+        let check = Check::new(&key, &commands).and(&fence, &FENCE_COMMANDS).and(&receipt, &RECEIPT_COMMANDS);
+        let denial = Denial::new(shard, check.with_evalsha().run(redis).await?);
+        let state = denial.clone().map_or(State::Granted, State::Denied);
+        let was_denied = matches!(std::mem::replace(&mut *self.state.lock(), state), State::Denied(_));
+        match &denial {
+            Some(error) if !was_denied => {
+                tracing::error!(stream, %error, "required Redis command is missing; publishing nothing");
+            }
+            None if was_denied => tracing::info!(stream, "required Redis commands are available"),
+            _ => {}
+        }
+        Ok(denial)
+    }
+
+    /// Repeats the check, because an application may publish nothing while its health is bad.
+    pub(super) async fn watch(&self, redis: &Redis) -> Infallible {
+        let mut checked_at = Instant::now();
+        loop {
+            sleep(RECHECK_INTERVAL).await;
+            let denial = self.denial();
+            if denial.is_some() || checked_at.elapsed() >= CHECK_INTERVAL {
+                checked_at = Instant::now();
+                // Without an answer, the last result stays.
+                let _ = self.check(redis, denial.map_or(0, |denial| denial.shard)).await;
+            }
+        }
+    }
+}
