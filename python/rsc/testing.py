@@ -264,7 +264,7 @@ class Stream:
         self._wait(timeout, lambda: False)
 
     def dead_letters(self) -> list[Message]:
-        """Returns the messages in the group's default dead-letter stream, oldest first.
+        """Returns the messages in the group's dead-letter stream, oldest first.
 
         Each has its original ID, key and fields, its `delivery_count` and its `last_error`.
         """

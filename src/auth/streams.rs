@@ -29,17 +29,6 @@ impl Streams {
         !self.is_limited() || possible_streams(&group.hash_tag()).all(|stream| self.allows(stream))
     }
 
-    /// Whether a Redis key belongs to an allowed stream (protocol: "Dead letters").
-    pub(crate) fn allows_key(&self, key: &str) -> bool {
-        match key.rsplit_once(':') {
-            Some((tag, "dlq")) if tag.contains(':') => {
-                possible_streams(tag).all(|stream| self.allows(stream))
-            }
-            Some((stream, _)) => self.allows(stream),
-            None => self.allows(key),
-        }
-    }
-
     /// Returns a forbidden stream whose keys the new `group` would occupy, if any.
     ///
     /// The keys of `a` + `b:c` are reserved for the longer stream `a:b`, so that stream names can
@@ -59,17 +48,6 @@ fn possible_streams(tag: &str) -> impl Iterator<Item = &str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn attributes_keys_to_streams() {
-        let streams = Streams::new(Some(&["orders*", "a", "x:y", "shop:*"].map(str::to_owned)));
-        for key in ["orders-dead", "a:dead", "a:dlq", "a:g:dlq", "x:y:dead"] {
-            assert!(streams.allows_key(key), "{key}");
-        }
-        for key in ["dead", "a-dead", "a:b:0", "a:b:g:dlq", "x:y:dlq", "shop:0", "redis-stream:coord:audit"] {
-            assert!(!streams.allows_key(key), "{key}");
-        }
-    }
 
     #[test]
     fn matches_whole_names() {

@@ -55,7 +55,7 @@ pub(super) fn table() -> Vec<Route> {
         data(REDRIVE, &group("/dead-letters/redrive")).post(streams::change_dead_letters),
         data("purge_dead_letters", &group("/dead-letters/purge")).post(streams::change_dead_letters),
         Route::new("dead_letters", &monitored("/dead-letters"), Access::Messages)
-            .query(&["deadLetterKey", "after", "limit"])
+            .query(&["after", "limit"])
             .get(streams::dead_letters),
         Route::new("pending", &monitored("/pending"), Access::Messages).get(stream_reads::pending),
         data("skip", &group("/skip")).post(streams::skip),

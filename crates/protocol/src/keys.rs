@@ -156,7 +156,7 @@ pub fn receipt_key(stream_prefix: &str, shard: u32, producer_id: u128) -> String
     format!("{stream_prefix}:receipt:{{{stream_prefix}:{shard}}}:{producer_id:032x}")
 }
 
-/// The default dead-letter stream of a group, such as `orders:billing:dlq`.
+/// The dead-letter stream of a group, such as `orders:billing:dlq`.
 #[must_use]
 pub fn dead_letter_key(group: &GroupKey) -> String {
     format!("{}:{}:dlq", group.stream_prefix(), group.consumer_group())

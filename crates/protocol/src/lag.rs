@@ -30,7 +30,7 @@ pub struct GroupLag {
     #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<f64>))]
     pub ack_rate: Option<Rate>,
-    /// Messages in the group's default dead-letter stream; `null` if unknown.
+    /// Messages in the group's dead-letter stream; `null` if unknown.
     #[serde(default)]
     pub dead_letters: Option<u64>,
     /// The growth of `deadLetters` per second; `null` if unknown.

@@ -100,14 +100,6 @@ pub fn check_key_prefix(name: &str) -> Result<(), NameError> {
     check("key prefix", name, false)
 }
 
-/// Checks the key of a dead-letter stream: same rules as a stream prefix.
-///
-/// # Errors
-/// Returns the first violated rule.
-pub fn check_dead_letter_key(name: &str) -> Result<(), NameError> {
-    check("deadLetterKey", name, false)
-}
-
 /// Identifies a group by its validated stream prefix and consumer group name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GroupKey {

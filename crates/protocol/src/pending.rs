@@ -226,7 +226,7 @@ pub struct SkipResponse {
     pub owner: Option<String>,
     /// Whether that member reported that the message's handler has been running for a while.
     pub is_running: bool,
-    /// The group's default dead-letter stream, or `null` if the message had been trimmed or deleted,
+    /// The group's dead-letter stream, or `null` if the message had been trimmed or deleted,
     /// so that there is nothing to keep.
     pub dead_letter_key: Option<String>,
     /// The dead letter's ID in that stream. `null` in a dry run.

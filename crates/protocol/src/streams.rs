@@ -118,7 +118,7 @@ pub struct DeleteStreamRequest {
     pub requested_by: String,
     /// The reason, for the audit log. Must not be blank.
     pub reason: String,
-    /// Also delete the shards and the groups' default dead-letter streams.
+    /// Also delete the shards and the groups' dead-letter streams.
     #[serde(default)]
     pub delete_data: bool,
     /// Delete the stream even if it has active members, a migration, unreadable metadata or, with
@@ -147,7 +147,7 @@ pub struct DeleteStreamResponse {
     pub shard_keys: u64,
     /// Messages in all shards.
     pub messages: u64,
-    /// Messages in the groups' default dead-letter streams.
+    /// Messages in the groups' dead-letter streams.
     pub dead_letters: u64,
     /// The Redis consumer groups, coordinated or not, that have not finished reading.
     pub unread: Vec<UnreadMessages>,
@@ -198,9 +198,6 @@ pub struct DeadLetterRequest {
     /// Select these IDs of the dead-letter stream. All of them must exist.
     #[serde(default)]
     pub ids: Vec<EntryId>,
-    /// The Redis key, if it is not the group's default dead-letter stream.
-    #[serde(default)]
-    pub dead_letter_key: Option<String>,
     /// Count the selected dead letters, and change nothing.
     #[serde(default)]
     pub dry_run: bool,
@@ -217,7 +214,4 @@ pub struct DeadLetterResponse {
     pub dry_run: bool,
     /// Number of dead letters redriven or purged.
     pub count: u64,
-    /// Number of dead letters that `all` skipped because they may belong to another group.
-    #[serde(default)]
-    pub skipped: u64,
 }

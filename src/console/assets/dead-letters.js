@@ -16,21 +16,11 @@ const ACTIONS = [
   },
   { name: "Purge", done: "purged", text: "The dead letters are deleted permanently." },
 ];
-const skipped = (result) =>
-  result.skipped
-    ? ` Skipped ${plural(result.skipped, "dead letter")} without rsc-group, which may belong to another group. List them and select them one by one.`
-    : "";
 
 export class DeadLetters {
   constructor(group, session) {
     this.group = group;
     this.session = session;
-    this.key = h("input", {
-      id: "dead-letter-key",
-      type: "text",
-      placeholder: `${group.stream}:${group.name}:dlq`,
-      autocomplete: "off",
-    });
     this.result = h("div", { "aria-live": "polite" });
     const submit = (event) => {
       event.preventDefault();
@@ -42,9 +32,8 @@ export class DeadLetters {
       h(
         "form",
         { class: "line", on: { submit } },
-        h("label", {}, "Redis key ", this.key),
         h("button", { type: "submit" }, "List"),
-        this.buttons(" all", () => ({ all: true, deadLetterKey: this.key.value || null })),
+        this.buttons(" all", () => ({ all: true })),
       ),
       this.result,
     );
@@ -72,13 +61,9 @@ export class DeadLetters {
                 `${plural(plan.count, "dead letter")} would be ${done} from `,
                 isolated(plan.deadLetterKey),
                 ".",
-                skipped(plan),
               ),
             onDone: (result) =>
-              replace(
-                this.result,
-                h("p", {}, `${plural(result.count, "dead letter")} ${done}.`, skipped(result)),
-              ),
+              replace(this.result, h("p", {}, `${plural(result.count, "dead letter")} ${done}.`)),
           }),
         { class: suffix ? "" : "small" },
       ),
@@ -86,19 +71,13 @@ export class DeadLetters {
   }
 
   async load(after) {
-    const query = new URLSearchParams({
-      limit: LIMIT,
-      ...(after && { after }),
-      ...(this.key.value && { deadLetterKey: this.key.value }),
-    });
+    const query = new URLSearchParams({ limit: LIMIT, ...(after && { after }) });
     try {
-      const { messages, next, deadLetterKey } = await get(
-        `${monitoringPath(this.group, "dead-letters")}?${query}`,
-      );
+      const { messages, next } = await get(`${monitoringPath(this.group, "dead-letters")}?${query}`);
       if (!messages.length && next) return await this.load(next);
       const rows = messages.map((message) => [
         ...messageCells(message),
-        this.buttons("", () => ({ ids: [message.id], deadLetterKey })),
+        this.buttons("", () => ({ ids: [message.id] })),
       ]);
       replace(
         this.result,

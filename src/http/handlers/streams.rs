@@ -13,7 +13,6 @@ use crate::http::extract::body::JsonBody;
 use crate::http::extract::names::{GroupPath, StreamPath};
 use crate::http::extract::query::Query;
 use crate::http::middleware::audit::record_change;
-use crate::http::middleware::scope::{check_dead_letter_key, streams_of};
 use crate::http::response::json_response;
 use crate::http::route_spec::{REDRIVE, RouteSpec};
 use crate::http::state::AppState;
@@ -91,11 +90,8 @@ pub(crate) async fn dead_letters(
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
     let query = Query::of(&http)?;
-    let key = query.get("deadLetterKey");
-    check_dead_letter_key(&group, key, &streams_of(&http))?;
-    let key = key.map(str::to_owned);
     let after = query.entry_id("after")?;
-    let list = state.coordinator.data().dead_letters(&group, key, after, query.limit()?).await?;
+    let list = state.coordinator.data().dead_letters(&group, after, query.limit()?).await?;
     Ok(json_response(HttpResponse::Ok(), &list))
 }
 
@@ -106,7 +102,6 @@ pub(crate) async fn change_dead_letters(
     state: Data<AppState>,
     JsonBody(request): JsonBody<DeadLetterRequest>,
 ) -> Result<HttpResponse, ApiError> {
-    check_dead_letter_key(&group, request.dead_letter_key.as_deref(), &streams_of(&http))?;
     let is_redrive = RouteSpec::name_of(&http) == REDRIVE;
     let action = if is_redrive { DeadLetterAction::Redrive } else { DeadLetterAction::Purge };
     let response = state.coordinator.data().change_dead_letters(&group, action, request).await?;

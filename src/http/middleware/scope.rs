@@ -4,7 +4,6 @@ use std::future::{Ready, ready};
 
 use actix_web::dev::Payload;
 use actix_web::{FromRequest, HttpMessage, HttpRequest};
-use rsc_protocol::keys::dead_letter_key;
 use rsc_protocol::{ErrorCode, GroupKey};
 
 use crate::auth::{Caller, Streams};
@@ -77,18 +76,6 @@ pub(crate) fn check_new_group(group: &GroupKey, streams: &Streams) -> Result<(),
         "group {name:?} needs a name without a colon: its Redis keys are reserved for stream {other:?}, \
          which the user may not access"
     )))
-}
-
-/// Checks that the caller may use `key`, if given, as the dead-letter stream of `group`.
-pub(crate) fn check_dead_letter_key(
-    group: &GroupKey,
-    key: Option<&str>,
-    streams: &Streams,
-) -> Result<(), ApiError> {
-    match key.filter(|key| *key != dead_letter_key(group) && !streams.allows_key(key)) {
-        None => Ok(()),
-        Some(_) => Err(forbidden("deadLetterKey is outside the streams that the user may access".to_owned())),
-    }
 }
 
 /// Replaces the message of `GROUP_KEY_COLLISION`, which names the other group, for limited users.

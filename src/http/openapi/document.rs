@@ -331,7 +331,6 @@ fn in_query(route: &RouteSpec, name: &str) -> (&'static str, Value) {
             json!({"type": "string", "pattern": r"^(\(?[0-9]+-[0-9]+|[0-9]+)$"}),
         ),
         "key" => ("Return only messages with this `rsc-key`. A page can be empty and have a `next`.", text),
-        "deadLetterKey" => ("Redis key, if it is not the group's default dead-letter stream.", text),
         "stream" => ("Filter by stream prefix.", text),
         "group" => ("Filter by consumer group.", text),
         "lastEventId" => ("Alternative to the Last-Event-ID header.", message_id()),

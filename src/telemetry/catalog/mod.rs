@@ -157,7 +157,7 @@ const LAG: &[Metric] = define! {
     Gauge rsc_group_length() "Messages stored in the group's shards.";
     Gauge rsc_group_publish_rate() "Messages added per second, over the last six samples.";
     Gauge rsc_group_ack_rate() "Messages acknowledged per second, over the last six samples.";
-    Gauge rsc_group_dead_letters() "Messages in the group's default dead-letter stream.";
+    Gauge rsc_group_dead_letters() "Messages in the group's dead-letter stream.";
     Gauge rsc_group_dead_letter_rate() "Growth of that stream per second, over the last six samples.";
     Gauge rsc_group_oldest_unacked_age_seconds()
         "Age of the oldest undelivered or pending message outside paused shards, or 0.";

@@ -181,19 +181,3 @@ async fn colliding_names_give_no_access_to_other_streams() {
     let groups = fixture.monitor("shop", "groups").await.success();
     assert_eq!(groups["groups"].as_array().unwrap().len(), 1, "{groups}");
 }
-
-#[tokio::test]
-async fn dead_letter_keys_give_no_access_to_other_streams() {
-    let fixture = Fixture::new(&[("a", "g")]).await;
-    for (key, is_allowed) in [("a:dead", true), ("secret:0", false), ("a:b:g:dlq", false)] {
-        fixture.redis.exec(&["XADD", key, "*", "rsc-stream", "a:0", "rsc-group", "g", "n", "1"]);
-        let listed =
-            fixture.monitor("shop", &format!("streams/a/groups/g/dead-letters?deadLetterKey={key}")).await;
-        let body = json!({"requestedBy": "t", "reason": "r", "all": true, "deadLetterKey": key});
-        let path = "/coord/v1/streams/a/groups/g/dead-letters/purge";
-        let purged = fixture.send("shop", Method::POST, path, Some(body)).await;
-        let expected = if is_allowed { StatusCode::OK } else { StatusCode::FORBIDDEN };
-        assert_eq!((listed.status, purged.status), (expected, expected), "{key}");
-        assert_eq!(fixture.redis.query::<u64>(&["XLEN", key]), u64::from(!is_allowed), "{key}");
-    }
-}

@@ -91,24 +91,16 @@ async fn ignores_dead_letters_that_arrive_during_a_redrive() {
 }
 
 #[tokio::test]
-async fn touches_only_own_entries_of_another_key() {
+async fn touches_only_its_own_entries() {
     let fixture = Fixture::new().await;
     for fields in [
-        "n 1",
         "rsc-stream orders:x:0",
         "rsc-stream orders:0 rsc-group mail",
         "rsc-stream orders:0 rsc-group billing n own",
     ] {
-        fixture.exec(&format!("XADD dead * {fields}"));
+        fixture.exec(&format!("XADD {DLQ} * {fields}"));
     }
-    fixture.expect("dlq list orders billing --dead-letter-key dead --limit 1", 0, &["n=own"]).await;
-    let purge = "dlq purge orders billing --all --reason r --dead-letter-key";
-    fixture.exec("XADD dead 9999999999999-0 rsc-stream orders:0 n unknown");
-    fixture.expect(&format!("{purge} dead"), 0, &["1 dead letter purged", "skipped 1 dead letter"]).await;
-    let by_id = "dlq purge orders billing 9999999999999-0 --reason r --dead-letter-key dead";
-    fixture.expect(by_id, 0, &["1 dead letter purged"]).await;
-    assert_eq!(fixture.length("dead"), 3);
-    for key in ["orders:0", "redis-stream:coord:groups", "redis-stream:coord:{orders:mail}:history"] {
-        fixture.expect(&format!("{purge} {key}"), 2, &["INVALID_REQUEST"]).await;
-    }
+    fixture.expect("dlq list orders billing --limit 1", 0, &["n=own"]).await;
+    fixture.expect("dlq purge orders billing --all --reason r", 0, &["1 dead letter purged"]).await;
+    assert_eq!(fixture.length(DLQ), 2);
 }

@@ -64,7 +64,7 @@ async fn deletes_data_only_on_request() {
 async fn deletes_the_data_of_groups_that_were_deleted_earlier() {
     let fixture = Fixture::new().await;
     let api = fixture.daemon.api();
-    // An unmanaged reader has the same default dead-letter key as a group of another stream.
+    // An unmanaged reader has the same dead-letter key as a group of another stream.
     fixture.exec("XGROUP CREATE orders:0 eu:g 0");
     api.create_group(&rsc_protocol::GroupKey::new("orders:eu", "g").unwrap(), 1).await;
     let kept = ["orders:7", "orders:eu:0", "orders:eu:g:dlq"];

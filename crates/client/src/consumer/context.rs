@@ -57,8 +57,7 @@ impl Context {
         let extra_timeouts = if role == ConnectionRole::Default { 0 } else { EXTRA_BULK_TIMEOUTS };
         let extra_time = self.options.command_timeout * extra_timeouts;
         let replies = self.redis.send_on(role, key, commands, send_within, extra_time).await;
-        let is_denied =
-            |reply: &_| matches!(reply, Err(CommandError::Rejected(error)) if error.is_command_unavailable());
+        let is_denied = |reply: &Result<Value, CommandError>| matches!(reply, Err(CommandError::Rejected(error)) if error.is_command_unavailable());
         if replies.iter().any(is_denied) {
             self.redis_activity.command_denied.notify_one();
         }

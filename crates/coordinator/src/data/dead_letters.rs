@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use rsc_actors::error::{CoordinatorError, InDoubt, Result};
@@ -11,7 +10,6 @@ use rsc_protocol::envelope::{self, dead_letter};
 use rsc_protocol::hash::shard_of;
 use rsc_protocol::keys::{dead_letter_key, shard_key};
 use rsc_protocol::monitoring::EntryId;
-use rsc_protocol::names::check_dead_letter_key;
 use rsc_protocol::ordering::{MAX_PUBLISH_FIELDS, ShardLayout};
 use rsc_protocol::streams::{DeadLetterList, DeadLetterRequest, DeadLetterResponse};
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
@@ -35,14 +33,12 @@ const MAX_CONCURRENT_APPENDS: usize = 32;
 const HEADER_FIELDS: [&str; 5] =
     [dead_letter::STREAM, dead_letter::ID, dead_letter::DELIVERIES, dead_letter::GROUP, dead_letter::ERROR];
 
-/// The dead letters of one group, in a Redis stream that other groups may share.
+/// The dead letters of one group.
 struct Queue {
     data: Arc<DataOperations>,
     group: GroupKey,
     created_at: Timestamp,
     key: String,
-    /// Dead letters that were not selected because they may belong to another group.
-    skipped: AtomicU64,
 }
 
 /// The dead letters that a change has finished with, and the first reason why there are others.
@@ -60,19 +56,18 @@ struct ShardBatch {
 }
 
 impl DataOperations {
-    /// Lists a group's dead letters in `key`, or in its default dead-letter stream.
+    /// Lists a group's dead letters.
     ///
     /// # Errors
     /// Same as [`Queries::metadata`](crate::Queries::metadata), plus
-    /// `INVALID_REQUEST` for an unusable key.
+    /// `INVALID_REQUEST` if the key is not a stream.
     pub async fn dead_letters(
         self: &Arc<Self>,
         group: &GroupKey,
-        key: Option<String>,
         after: Option<EntryId>,
         limit: usize,
     ) -> Result<DeadLetterList> {
-        let queue = Queue::open(self, group, key).await?;
+        let queue = Queue::open(self, group).await?;
         let lowest = match after {
             Some(after) => after.next(),
             None => Some(EntryId::MIN),
@@ -108,12 +103,12 @@ impl DataOperations {
         action: DeadLetterAction,
         request: DeadLetterRequest,
     ) -> Result<DeadLetterResponse> {
-        let DeadLetterRequest { requested_by, reason, all, ids, dead_letter_key, dry_run } = request;
+        let DeadLetterRequest { requested_by, reason, all, ids, dry_run } = request;
         check_reason(&requested_by, &reason, "the dead letters are changed")?;
         if all != ids.is_empty() {
             return Err(CoordinatorError::invalid("exactly one of all and ids is required"));
         }
-        let queue = Queue::open(self, group, dead_letter_key).await?;
+        let queue = Queue::open(self, group).await?;
         let in_doubt = (!dry_run).then(|| InDoubt::DeadLetters(group.clone()));
         let operation = async move {
             let change = queue.plan(action, ids.into_iter().collect()).await?;
@@ -122,8 +117,7 @@ impl DataOperations {
             } else {
                 queue.store_and_apply(change, requested_by, reason).await?
             };
-            let skipped = queue.skipped.into_inner();
-            Ok(DeadLetterResponse { count, skipped, dead_letter_key: queue.key, dry_run })
+            Ok(DeadLetterResponse { count, dead_letter_key: queue.key, dry_run })
         };
         self.tasks.run_detached(in_doubt, operation).await
     }
@@ -137,17 +131,15 @@ pub(super) async fn resume(
     change: &DeadLetterChange,
 ) -> Result<()> {
     let group = GroupKey::new(prefix, &change.consumer_group).map_err(CoordinatorError::from_validation)?;
-    let queue = Queue::open(data, &group, Some(change.key.clone())).await?;
+    let queue = Queue::open(data, &group).await?;
     queue.apply(change, token.clone()).await.map(drop)
 }
 
-/// Returns whether an entry of the Redis stream at `key` is a dead letter of `group`.
-pub(super) fn is_dead_letter_of(group: &GroupKey, key: &str, message: &StreamMessage) -> bool {
+/// Returns whether an entry of the dead-letter stream of `group` belongs to it.
+pub(super) fn is_dead_letter_of(group: &GroupKey, message: &StreamMessage) -> bool {
     let (header, _original) = split(message);
-    let is_own_stream = match field(header, dead_letter::STREAM) {
-        Some(source) => shard_index(group, source).is_some(),
-        None => key == dead_letter_key(group),
-    };
+    let is_own_stream =
+        field(header, dead_letter::STREAM).is_none_or(|source| shard_index(group, source).is_some());
     let name = group.consumer_group().as_bytes();
     is_own_stream && field(header, dead_letter::GROUP).is_none_or(|found| found == name)
 }
@@ -158,20 +150,11 @@ fn range_of(change: &DeadLetterChange) -> MessageRange {
 }
 
 impl Queue {
-    async fn open(data: &Arc<DataOperations>, group: &GroupKey, key: Option<String>) -> Result<Self> {
+    async fn open(data: &Arc<DataOperations>, group: &GroupKey) -> Result<Self> {
         data.storage.messages()?;
-        if let Some(key) = key.as_deref().filter(|key| *key != dead_letter_key(group)) {
-            check_dead_letter_key(key).map_err(CoordinatorError::from_validation)?;
-            if shard_index(group, key.as_bytes()).is_some() {
-                return Err(CoordinatorError::invalid(format!(
-                    "deadLetterKey {key} is a shard of the stream"
-                )));
-            }
-        }
         let created_at = load_group(&data.catalog, group).await?.created_at;
-        let key = key.unwrap_or_else(|| dead_letter_key(group));
-        let skipped = AtomicU64::new(0);
-        Ok(Queue { data: Arc::clone(data), group: group.clone(), created_at, key, skipped })
+        let key = dead_letter_key(group);
+        Ok(Queue { data: Arc::clone(data), group: group.clone(), created_at, key })
     }
 
     /// Reads a page in order to apply `action`. Only a redrive needs all of a very large message.
@@ -191,7 +174,7 @@ impl Queue {
 
     /// Returns whether an entry is a dead letter of this group. No other entry is shown or changed.
     fn owns(&self, message: &StreamMessage) -> bool {
-        is_dead_letter_of(&self.group, &self.key, message)
+        is_dead_letter_of(&self.group, message)
     }
 
     /// Selects `ids`, or all current dead letters if there are none.
@@ -203,7 +186,6 @@ impl Queue {
         Ok(DeadLetterChange {
             consumer_group: self.group.consumer_group().to_owned(),
             created_at: self.created_at,
-            key: self.key.clone(),
             action,
             last_id: *ids.last().unwrap_or(&end),
             ids,
@@ -278,12 +260,6 @@ impl Queue {
         let MessagePage { mut messages, more, .. } = self.read(range, action).await?;
         let lowest = messages.last().filter(|_| more).and_then(|last| last.id.next());
         messages.retain(|message| self.owns(message) && (ids.is_empty() || ids.contains(&message.id)));
-        // In a custom key, a dead letter that names no group may belong to another one.
-        if ids.is_empty() && self.key != dead_letter_key(&self.group) {
-            let found = messages.len();
-            messages.retain(|message| field(split(message).0, dead_letter::GROUP).is_some());
-            self.skipped.fetch_add((found - messages.len()) as u64, Ordering::Relaxed);
-        }
         Ok((messages, lowest.map(|lowest| MessageRange { lowest, ..range })))
     }
 

@@ -257,7 +257,7 @@ fn group_keys<'a>(prefix: &str, names: impl IntoIterator<Item = &'a String>) -> 
     names.into_iter().filter_map(|name| GroupKey::new(prefix, name).ok()).collect()
 }
 
-/// One page of a group's default dead-letter stream.
+/// One page of a group's dead-letter stream.
 struct DeadLetterPage {
     /// The group's dead letters.
     own: Vec<EntryId>,
@@ -274,7 +274,7 @@ async fn read_dead_letters(storage: &Storage, group: &GroupKey, lowest: EntryId)
     let page =
         storage.messages()?.preview_stream(&key, &range).await.map_err(failed("read dead letters", &key))?;
     report_progress();
-    let own = page.messages.iter().filter(|message| is_dead_letter_of(group, &key, message));
+    let own = page.messages.iter().filter(|message| is_dead_letter_of(group, message));
     let own: Vec<EntryId> = own.map(|message| message.id).collect();
     let next = page.messages.last().filter(|_| page.more).and_then(|last| last.id.next());
     Ok(DeadLetterPage { has_others: own.len() < page.messages.len(), own, next })

@@ -43,7 +43,7 @@ struct Skip {
 }
 
 impl DataOperations {
-    /// Copies a pending message to the group's default dead-letter stream and has it acknowledged.
+    /// Copies a pending message to the group's dead-letter stream and has it acknowledged.
     ///
     /// # Errors
     /// Same as [`Queries::metadata`](crate::Queries::metadata), plus `NOT_FOUND` if the message is not

@@ -161,8 +161,6 @@ pub struct DeadLetterChange {
     pub consumer_group: String,
     /// The group's creation time, which tells it from a later group with the same name.
     pub created_at: Timestamp,
-    /// The key of the dead-letter stream.
-    pub key: String,
     /// The change to apply.
     pub action: DeadLetterAction,
     /// The selected IDs, or none to select all up to `last_id`.

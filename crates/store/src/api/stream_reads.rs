@@ -49,7 +49,7 @@ pub trait StreamReads: Send + Sync + 'static {
         shards: &ShardSet,
     ) -> Result<BTreeMap<u32, ShardCounters>, StoreError>;
 
-    /// Returns the length of a group's default dead-letter stream, or `None` if the key has another type.
+    /// Returns the length of a group's dead-letter stream, or `None` if the key has another type.
     async fn dead_letter_count(&self, group: &GroupKey) -> Result<Option<u64>, StoreError>;
 
     /// Returns the last list of [`Self::set_active_streams`], unless it has expired or is unreadable.

@@ -33,9 +33,6 @@ pub enum DlqCommand {
 struct QueueArguments {
     #[command(flatten)]
     group: GroupArguments,
-    /// Redis key of the dead-letter stream [default: STREAM:GROUP:dlq]
-    #[arg(long, value_name = "KEY")]
-    dead_letter_key: Option<String>,
     #[command(flatten)]
     common: CommonArguments,
 }
@@ -86,31 +83,24 @@ pub(crate) async fn dlq(client: &Client, screen: &Screen, command: &DlqCommand) 
     };
     let SelectionArguments { queue, ids, all, reason, change } = arguments;
     let path = ["streams", &queue.group.stream, "groups", &queue.group.group, "dead-letters", action];
-    let body = json!({"ids": ids, "all": all, "deadLetterKey": queue.dead_letter_key, "reason": reason});
-    let describe = |DeadLetterResponse { dead_letter_key, dry_run, count, skipped }| {
+    let body = json!({"ids": ids, "all": all, "reason": reason});
+    let describe = |DeadLetterResponse { dead_letter_key, dry_run, count }| {
         let count = pluralize(count, "dead letter");
         let would_be = if dry_run { "would be " } else { "" };
-        let mut lines = vec![format!("{count} {would_be}{done} from {dead_letter_key}")];
-        if skipped > 0 {
-            let skipped = pluralize(skipped, "dead letter");
-            lines.push(format!(
-                "skipped {skipped} without rsc-group, which may belong to another group; select by ID"
-            ));
-        }
+        let lines = vec![format!("{count} {would_be}{done} from {dead_letter_key}")];
         Outcome { lines, rejection: None }
     };
     Mutation { method: Method::POST, path: &path, body }.run(client, screen, change, describe).await
 }
 
 async fn list(client: &Client, screen: &Screen, arguments: &ListArguments) -> CommandResult {
-    let QueueArguments { group, dead_letter_key, .. } = &arguments.queue;
+    let QueueArguments { group, .. } = &arguments.queue;
     let path = monitoring_path(&group.stream, &group.group, &["dead-letters"]);
     let mut after = arguments.after;
-    // In a shared key, a page can hold only the dead letters of other groups.
+    // A page can hold only entries that are not dead letters of this group.
     let page = loop {
         let mut query = vec![("limit", arguments.limit.to_string())];
         query.extend(after.map(|id| ("after", id.to_string())));
-        query.extend(dead_letter_key.clone().map(|key| ("deadLetterKey", key)));
         let page: DeadLetterList = client.get(&path, &query).await?.value;
         after = page.next;
         if after.is_none() || !page.messages.is_empty() {

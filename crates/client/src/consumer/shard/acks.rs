@@ -82,7 +82,8 @@ async fn send_with_retry(session: &ShardSession, disposition: Disposition, ids: 
             Err(failure) => failure,
         };
         if is_shard_missing(&failure) {
-            tracing::error!(stream, error = %failure.into_error(), "acknowledgement rejected");
+            let error = failure.into_error();
+            tracing::error!(stream, %error, "acknowledgement rejected");
             return false;
         }
         context.redis_activity.record_failure();
