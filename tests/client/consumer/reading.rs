@@ -178,9 +178,11 @@ async fn acks_only_after_dead_letter_is_stored() {
     add_message(&redis, 0, 8).await;
     redis.exec(&["SET", "orders:g:dlq", "not a stream"]);
     let builder = |id| consumer_builder(&daemon, &redis, &log, id).max_retry_delay(ms(50)).max_deliveries(2);
-    let appends = redis.call_count("xadd");
     let consumer = builder("a").start(failing_handler(&log, 7)).await.unwrap();
-    wait_until("storing has failed twice", async || redis.call_count("xadd") >= appends + 2).await;
+    wait_until("storing has failed twice", async || {
+        redis.info("errorstats").unwrap().get("errorstat_WRONGTYPE").is_some_and(|count| count != "count=1")
+    })
+    .await;
     assert_eq!(log.numbers().iter().filter(|number| **number == 7).count(), 2, "the delivery limit is 2");
     consumer.stop().await;
     assert_eq!(pending_entries(&redis, 0).await.len(), 2, "both stay pending while storing fails");
