@@ -16,7 +16,7 @@ const FENCE_COMMANDS: [Command; 3] = [TYPE, Command::new("hmget", &[KEY, ""]), C
 /// `SET` has an invalid option.
 const RECEIPT_COMMANDS: [Command; 2] = [Command::new("get", &[KEY]), Command::new("set", &[KEY, "", ""])];
 
-/// What the producer knows about its permissions.
+/// The result of the last permission check.
 pub(super) struct Permissions {
     stream: String,
     has_capacity: bool,
