@@ -1,7 +1,7 @@
 SHELL := bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := dev
-.PHONY: help dev test verify check lint fix docs redis properties simulate chaos delivery soak \
+.PHONY: help dev test verify check lint fix docs redis properties simulate chaos delivery parking soak \
   fuzz bench container-test kubernetes-test release-test check-macos
 
 CARGO ?= cargo
@@ -71,6 +71,10 @@ delivery: redis ## Account for every message through crashes and random operatio
 	MESSAGES=$(MESSAGES) ROUNDS=$(ROUNDS) $(CARGO) test --locked --release --test client -- \
 	  --ignored --nocapture --test-threads 1 delivery::crashes::long_run delivery::operations::long_run
 
+parking: redis ## Run the scheduler on many random schedules, and park a million messages
+	$(CARGO) test --locked --release --workspace --lib -- --ignored schedule_tests
+	$(CARGO) test --locked --release --workspace --test client -- --ignored consumer::parking
+
 SOAK_MINUTES ?= 30
 soak: redis ## Look for loss and leaks on a cluster with failovers (SOAK_MINUTES, TEST_SEED)
 	SOAK_MINUTES=$(SOAK_MINUTES) scripts/python soak
@@ -91,6 +95,7 @@ bench: redis ## Measure message throughput and heartbeat cost (BENCH_SECONDS)
 	target/release/rsc-bench reads
 	target/release/rsc-bench isolation
 	target/release/rsc-bench blocked-keys
+	target/release/rsc-bench busy-key
 	scripts/install-tools bench
 	target/release/rsc-bench sidecar
 	scripts/python bench

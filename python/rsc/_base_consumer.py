@@ -34,8 +34,6 @@ current: contextvars.ContextVar[_native.Consumer] = contextvars.ContextVar("rsc.
 WORKER_GRACE = 1.0
 # The interval of the check for handlers to cancel or replace. A timer per message would cost more.
 CHECK_INTERVAL = 0.05
-# With `max_deliveries`, receiving takes a round trip to Redis, which a timeout must leave time for.
-_MIN_COUNTED_TIMEOUT = 0.1
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +107,7 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
         retry_delay: Duration | None = None,
         max_retry_delay: Duration | None = None,
         failure_mode: Literal["retry-in-place", "leave-pending", "xnack"] = "retry-in-place",
+        retry_for: Duration | None = None,
         max_deliveries: int | None = None,
         ack_mode: Literal["xack", "xackdel", "auto"] = "xack",
         drain_timeout: Duration | None = None,
@@ -144,7 +143,9 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
             retry_delay: The first delay after a failure (0.25 s). It doubles with each attempt.
             max_retry_delay: The longest delay after a failure (30 s).
             failure_mode: Only with `retry-in-place` does a key wait for its failed message.
-            max_deliveries: Dead-letters a message after this many failures. Default: never.
+            retry_for: Dead-letters a message once it has been failing for this long. Choose a time
+                that outlasts an outage of your database, such as an hour. Default: no limit.
+            max_deliveries: Dead-letters a message after this many failures. Prefer `retry_for`.
             ack_mode: `xackdel` deletes acknowledged messages, and `auto` does so if Redis can.
             drain_timeout: How long handlers may run after a revocation or stop (30 s).
             read_ahead: The limit of buffered messages per shard. Default: 128, growing to 10000.
@@ -186,6 +187,7 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
                 handler_timeout=handler_timeout,
                 retry_delay=retry_delay,
                 max_retry_delay=max_retry_delay,
+                retry_for=retry_for,
                 drain_timeout=drain_timeout,
                 stalled_after=stalled_after,
             ),
@@ -194,7 +196,6 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
         self._group_name = GroupName(stream, group)
         self._concurrency = concurrency
         self._overdue = OverdueHandlers(concurrency)
-        self._min_timeout = 0.0 if max_deliveries is None else _MIN_COUNTED_TIMEOUT
         self._deliveries = weakref.WeakValueDictionary[int, Delivery]()
         # What `run` raises after the drain, such as a handler's `SystemExit`.
         self._fatal: BaseException | None = None
@@ -238,7 +239,7 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
     def _receive_timeout(self, timeout: Duration | None) -> float:
         if timeout is None:
             return float("inf")
-        return max(check.seconds("timeout", timeout), self._min_timeout)
+        return check.seconds("timeout", timeout)
 
     def _deliver(self, batches: list[_native.Batch], owner: int) -> list[Delivery]:
         deliveries = [pulled(batch, owner, self._group_name) for batch in batches]

@@ -72,8 +72,8 @@ class Consumer(BaseConsumer[None]):
     ) -> StopReport:
         """Like `run`, but passes up to `max_messages` available messages to each call.
 
-        Messages with the same key are in order. If a batch fails, its messages are delivered again
-        one per call, so that only the faulty ones are retried or dead-lettered.
+        Messages with the same key are in order. If a batch fails, it is halved until the faulty
+        messages are alone, and only those are retried after a delay or dead-lettered.
         """
         return self._run(handler, check.count("max_messages", max_messages), handle_signals)
 

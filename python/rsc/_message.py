@@ -367,6 +367,25 @@ def _leaves(error: BaseException) -> list[BaseException]:
     return [error]
 
 
+def _is_permanent(error: BaseException | str) -> bool:
+    """Searches the errors that a traceback of `error` would show."""
+    unvisited = [] if isinstance(error, str) else [error]
+    visited = set[int]()
+    while unvisited:
+        link = unvisited.pop()
+        if isinstance(link, Permanent):
+            return True
+        if id(link) in visited:
+            continue
+        visited.add(id(link))
+        if isinstance(link, BaseExceptionGroup):
+            unvisited.extend(link.exceptions)
+        earlier = link.__cause__ if link.__suppress_context__ else link.__context__
+        if earlier is not None:
+            unvisited.append(earlier)
+    return False
+
+
 def describe(error: BaseException | str) -> str:
     """Formats an error for logs and dead letters, as valid UTF-8."""
     if isinstance(error, BaseExceptionGroup):
@@ -385,4 +404,4 @@ def fail(batch: _native.Batch, error: BaseException | str) -> None:
         delays = [cause.delay for cause in declined if cause.delay is not None]
         batch.decline(max(delays, default=None))
     else:
-        batch.fail(describe(error), any(isinstance(cause, Permanent) for cause in causes))
+        batch.fail(describe(error), _is_permanent(error))

@@ -93,8 +93,8 @@ class BatchPublishError(PublishError):
 class Permanent(Exception):
     """Raised by a handler for a failure that no retry can fix.
 
-    The message is dead-lettered immediately. Without `max_deliveries`, it is retried at the longest
-    interval, so that it is never lost.
+    The message is dead-lettered immediately, also if this exception is the cause or the context of
+    the one that the handler raises.
     """
 
 

@@ -292,7 +292,7 @@ class Stream:
                     f"group {self.group} has not consumed stream {self.name} after {seconds:g} s"
                 )
                 error.add_note(
-                    "hint: a failing message is retried until max_deliveries; see the log"
+                    "hint: a failing message is retried until retry_for has passed; see the log"
                 )
                 raise error
             time.sleep(_POLL_INTERVAL)

@@ -33,6 +33,7 @@ struct Settings {
     callbacks: Vec<String>,
     member_id: Option<String>,
     state_dir: Option<PathBuf>,
+    retry_for: Option<Duration>,
     max_deliveries: Option<u64>,
     read_ahead: Option<usize>,
     max_buffer_bytes: Option<usize>,
@@ -60,7 +61,7 @@ impl Settings {
                 "xnack" => FailureMode::Xnack,
                 _ => FailureMode::RetryInPlace,
             });
-        apply!(builder, self, member_id, state_dir, max_deliveries, read_ahead, max_buffer_bytes);
+        apply!(builder, self, member_id, state_dir, retry_for, max_deliveries, read_ahead, max_buffer_bytes);
         apply!(builder, self, max_connections, retry_delay, max_retry_delay, drain_timeout, stalled_after);
         calls.rebalances(builder, &self.callbacks)
     }

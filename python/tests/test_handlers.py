@@ -85,7 +85,7 @@ def test_dead_letters_a_permanent_failure_in_a_task_group(stream: Stream) -> Non
     def handle(_: rsc.Message) -> None:
         raise ExceptionGroup("tasks failed", [rsc.Permanent("no amount")])
 
-    with running(stream.consumer(max_deliveries=3), handle):
+    with running(stream.consumer(), handle):
         wait_until(stream.is_consumed)
     [letter] = stream.dead_letters()
     assert letter[b"rsc-deliveries"] == b"1" and b"no amount" in letter[b"rsc-error"]
@@ -124,6 +124,26 @@ def test_context_variables_of_a_task_do_not_reach_the_next_message(stream: Strea
     with running(stream.async_consumer(), handle):
         wait_until(stream.is_consumed)
     assert seen == [-1, -1, -1]
+
+
+def test_finds_a_permanent_error_in_the_chain(stream: Stream) -> None:
+    stream.publish("abc")
+
+    def handle(message: rsc.Message) -> None:
+        if message.delivery_count > 1:
+            return
+        try:
+            raise rsc.Permanent("no amount")
+        except rsc.Permanent as error:
+            if number(message) == 0:
+                raise RuntimeError("cannot bill") from error
+            if number(message) == 1:
+                raise RuntimeError("cannot roll back")  # noqa: B904
+            raise RuntimeError("try again") from None
+
+    with running(stream.consumer(retry_for=3600), handle):
+        wait_until(stream.is_consumed)
+    assert [letter[b"n"] for letter in stream.dead_letters()] == [b"0", b"1"]
 
 
 def test_dead_letters_only_the_faulty_messages_of_a_batch(stream: Stream, kind: str) -> None:

@@ -39,6 +39,21 @@ def test_settles_deliveries(stream: Stream) -> None:
         consumer.receive()
 
 
+def test_polling_without_a_timeout_gets_retries(stream: Stream) -> None:
+    stream.publish("a")
+    counts: list[int] = []
+
+    def poll() -> bool:
+        for delivery in consumer.receive(timeout=0):
+            counts.append(delivery.delivery_count)
+            delivery.fail("not yet")
+        return len(counts) == 3
+
+    with stream.consumer(retry_delay=0.01) as consumer:
+        wait_until(poll)
+    assert counts == [1, 2, 3]
+
+
 def test_rejects_the_ack_of_a_lost_shard(new_stream: Callable[..., Stream]) -> None:
     stream = new_stream(lease=SHORT_LEASE)
     stream.publish("a")

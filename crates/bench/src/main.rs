@@ -2,6 +2,7 @@
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "prints benchmark results")]
 
 mod blocked_keys;
+mod busy_key;
 mod deployment;
 mod growth;
 mod http;
@@ -68,6 +69,8 @@ enum Command {
     },
     /// Check that blocked keys leave the other keys their rate, before and after a resize.
     BlockedKeys(Program),
+    /// Check that a key with a long backlog delays no other key, and keeps its own rate.
+    BusyKey(Program),
     /// Check the sidecar's rate with a Node application, and the takeover after its crash. Needs wrk.
     Sidecar {
         #[command(flatten)]
@@ -131,6 +134,7 @@ fn main() -> anyhow::Result<()> {
         Command::Reads { program, groups } => reads::run(&program, groups),
         Command::Isolation { program, seconds } => isolation::run(&program, Duration::from_secs(seconds)),
         Command::BlockedKeys(program) => blocked_keys::run(&program),
+        Command::BusyKey(program) => busy_key::run(&program),
         Command::Sidecar { program, messages } => sidecar::run(&program, messages),
         Command::Messages { program, messages } => messages::run(&program, messages),
         Command::Publish { program, messages } => messages::bulk::run(&program, messages),

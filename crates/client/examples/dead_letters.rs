@@ -1,7 +1,7 @@
 //! A consumer that moves messages it cannot handle to the dead-letter stream. Ctrl-C stops it.
 //!
-//! Order 13 is dead-lettered at once, and order 42 after three attempts. The later orders of their
-//! keys then continue. `rsc dlq list orders billing` shows both with their errors.
+//! Order 13 is dead-lettered at once, and `rsc dlq list orders billing` shows it with its error. Order
+//! 42 fails twice and then succeeds, while the later orders of its key wait.
 //!
 //! ```text
 //! cargo run -p redis-stream-coordinator-client --example dead_letters -- orders billing
@@ -11,6 +11,8 @@
 //! stream and publish the messages.
 #![expect(clippy::print_stdout, reason = "the example prints its results")]
 
+use std::time::Duration;
+
 use rsc_client::consumer::{BoxError, Consumer, Message, Permanent};
 
 async fn charge(message: Message) -> Result<(), BoxError> {
@@ -19,7 +21,7 @@ async fn charge(message: Message) -> Result<(), BoxError> {
     println!("order {number}, attempt {}", message.delivery_count());
     match number {
         13 => Err(Permanent::new("the customer does not exist").into()),
-        42 => Err("the payment timed out".into()),
+        42 if message.delivery_count() < 3 => Err("the payment timed out".into()),
         _ => Ok(()),
     }
 }
@@ -37,7 +39,7 @@ async fn main() -> Result<(), BoxError> {
         .redis(redis)
         .stream(stream)
         .group(group)
-        .max_deliveries(3)
+        .retry_for(Duration::from_secs(60 * 60))
         .start(charge)
         .await?;
     consumer.run_until_signal().await?;

@@ -69,6 +69,7 @@ spec:
             - orders
             - billing
             - --forward=http://127.0.0.1:3000/orders
+            - --retry-for=1h
             - --status-listen=0.0.0.0:9102
             - --user=app
             - --redis-url=redis://redis.databases:6379

@@ -25,6 +25,6 @@ if __name__ == "__main__":
         "ledger",
         coordinator=ledger.COORDINATOR,
         redis=ledger.REDIS,
-        max_deliveries=20,
+        retry_for=3600,
     ) as consumer:
         consumer.run_batches(handle, 100)

@@ -2,6 +2,7 @@
 
 mod connections;
 mod exactly_once;
+mod fairness;
 mod lease;
 mod lifecycle;
 mod long_poll;
@@ -16,6 +17,7 @@ mod redis_failures;
 mod regrant;
 mod resizes;
 mod resources;
+mod retries;
 #[cfg(target_os = "linux")]
 mod sigterm;
 mod skip;

@@ -200,9 +200,11 @@ async fn message_left_pending_behind_many_parked_ones_is_redelivered() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn backlog_of_a_slow_handler_is_read_once_and_not_ahead_of_the_budget() {
+async fn even_backlog_of_a_slow_handler_is_read_once_and_not_ahead_of_the_budget() {
     let (redis, daemon, _stream, log) = setup(1).await;
-    add(&redis, "slow", 0..1_000, 10_000);
+    for number in 0..200 {
+        add(&redis, &format!("slow-{}", number % 20), number..number + 1, 10_000);
+    }
     let seen = log.clone();
     let handler = move |message: Message| {
         seen.record_delivery(&message);
@@ -211,11 +213,11 @@ async fn backlog_of_a_slow_handler_is_read_once_and_not_ahead_of_the_budget() {
             Ok::<(), BoxError>(())
         }
     };
-    let builder = consumer_builder(&daemon, &redis, &log, "a").concurrency(4).max_buffer_bytes(1_000_000);
+    let builder = consumer_builder(&daemon, &redis, &log, "a").concurrency(4).max_buffer_bytes(300_000);
     let consumer = builder.start(handler).await.unwrap();
-    log.wait_for_messages(30).await;
+    log.wait_for_messages(120).await;
     wait_for_heartbeats(&consumer, 1).await;
-    assert!(pending_entries(&redis, 0).await.len() <= 100);
+    assert!(pending_entries(&redis, 0).await.len() <= 30);
     assert_eq!(redis.call_count("xclaim"), 0);
 }
 

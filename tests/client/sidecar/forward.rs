@@ -217,6 +217,25 @@ async fn is_a_member_only_while_the_application_listens() {
 }
 
 #[tokio::test]
+async fn crash_of_the_application_dead_letters_only_its_cause() {
+    let forwarding = Forwarding::new().await;
+    forwarding.publish("innocent", json!(["hold"])).await;
+    let application = forwarding.start_application();
+    let _sidecar = forwarding.start_sidecar(&["--max-deliveries", "1"]);
+    forwarding.requests(1).await;
+    forwarding.publish("poison", json!(["crash"])).await;
+    application.wait().await;
+    forwarding.wait_for_member("EXPIRED").await;
+
+    let mut application = forwarding.start_application();
+    forwarding.requests(3).await;
+    application.signal(Signal::USR2);
+    application.wait().await;
+    wait_until_acked(&forwarding.fixture.redis, 1).await;
+    assert_eq!(Vec::from_iter(forwarding.dead_letters().await.into_keys()), ["poison"]);
+}
+
+#[tokio::test]
 async fn refused_request_is_no_delivery_and_running_one_keeps_its_shard() {
     let forwarding = Forwarding::new().await;
     forwarding.publish("running", json!(["hold"])).await;

@@ -43,6 +43,20 @@ async fn redrives_original_fields_to_the_current_shard() {
 }
 
 #[tokio::test]
+async fn redrives_a_message_once_however_often_it_was_stored() {
+    let fixture = Fixture::new().await;
+    // The copies of the first messages are in another page.
+    let script = "for copy = 1, 2 do for id = 1, 300 do
+        redis.call('XADD', KEYS[1], '*', 'rsc-stream', 'orders:0', 'rsc-id', id .. '-0', 'rsc-error', copy, 'n', 1)
+        end end";
+    fixture.redis.exec(&["EVAL", script, "1", DLQ]);
+    fixture.exec("XADD orders:billing:dlq * rsc-stream orders:0 rsc-id 1-0 n other");
+    fixture.exec("XADD orders:billing:dlq * rsc-stream orders:1 rsc-id 1-0 n 1");
+    fixture.expect("dlq redrive orders billing --all --reason r", 0, &["602 dead letters redriven"]).await;
+    assert_eq!([fixture.length("orders:0"), fixture.length("orders:1"), fixture.length(DLQ)], [301, 1, 0]);
+}
+
+#[tokio::test]
 async fn keeps_dead_letters_that_were_not_appended() {
     let fixture = Fixture::new().await;
     fixture.exec("XADD orders:billing:dlq * rsc-stream orders:1 n 1");

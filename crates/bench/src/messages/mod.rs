@@ -202,6 +202,7 @@ impl Target {
             .coordinator(&self.coordinator)
             .credentials(Credentials::basic("bench", "bench"));
         let builder = builder.redis(self.redis.clone()).stream(&self.stream).group(GROUP);
+        let builder = builder.retry_for(Duration::from_secs(60 * 60));
         let handler = move |message: Message| {
             recorder.count(message.fields());
             std::future::ready(Ok::<(), BoxError>(()))
@@ -294,7 +295,7 @@ impl Recorder {
     }
 }
 
-fn percentile(mut values: Vec<u64>, rank: usize) -> u64 {
+pub(crate) fn percentile(mut values: Vec<u64>, rank: usize) -> u64 {
     values.sort_unstable();
     values.get(values.len() * rank / 100).copied().unwrap_or_default()
 }

@@ -124,7 +124,11 @@ pub struct ConsumeArguments {
     /// Timeout of a Redis command
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = humantime::parse_duration)]
     command_timeout: Duration,
-    /// Move a message to STREAM:GROUP:dlq after N failed deliveries [default: retry forever]
+    /// Move a message to STREAM:GROUP:dlq once it has been failing for this long, such as 1h
+    /// [default: no limit]
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    retry_for: Option<Duration>,
+    /// Move a message there after N failed deliveries; prefer --retry-for [default: no limit]
     #[arg(long, value_name = "N")]
     max_deliveries: Option<u64>,
     /// Exit after handling N messages [default: no limit]
@@ -445,6 +449,9 @@ fn builder(arguments: &ConsumeArguments) -> ConsumerBuilder {
     }
     if let Some(messages) = arguments.read_ahead {
         builder = builder.read_ahead(messages);
+    }
+    if let Some(duration) = arguments.retry_for {
+        builder = builder.retry_for(duration);
     }
     if let Some(max_deliveries) = arguments.max_deliveries {
         builder = builder.max_deliveries(max_deliveries);

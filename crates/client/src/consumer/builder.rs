@@ -10,7 +10,6 @@ use rsc_protocol::keys::shard_key;
 use rsc_protocol::names::check_member_id;
 use rsc_redis::{CommandError, ConnectionSettings, RedisClientError};
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
 
 use super::context::{Context, RedisActivity};
 use super::handle::{Callbacks, Consumer, Receiver, Shard};
@@ -20,6 +19,7 @@ use super::message::{BoxError, DecodeError, Handler, Message};
 use super::metrics::Metrics;
 use super::options::{AckMode, FailureMode, Options, Order};
 use super::permissions;
+use super::retry::RetryPolicy;
 use super::runtime::callbacks::RebalanceEvent;
 use super::runtime::worker;
 use crate::clock::Clock;
@@ -30,6 +30,8 @@ use crate::transport::redis::Redis;
 
 const MAX_CONCURRENCY: u32 = 1_000;
 const MAX_READ_AHEAD: usize = 10_000;
+/// A `max_deliveries` that gives up sooner than this causes a warning.
+const SHORT_LIMIT: Duration = Duration::from_secs(60);
 /// The delay between attempts to ask Redis for a required command.
 const DETECTION_RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -67,6 +69,7 @@ impl Consumer {
                 retry_delay: Duration::from_millis(250),
                 drain_timeout: Duration::from_secs(30),
                 max_retry_delay: Duration::from_secs(30),
+                retry_for: None,
                 max_deliveries: None,
                 ack_mode: AckMode::default(),
                 failure_mode: FailureMode::default(),
@@ -226,11 +229,25 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Moves a message to the group's dead-letter stream, `{stream}:{group}:dlq`, after this many
-    /// unsuccessful deliveries or a [`Permanent`](super::Permanent) error. Default: retry forever.
+    /// Dead-letters a message when an attempt fails and it has been failing for this long. Default: it
+    /// is retried without a limit.
     ///
-    /// A dead letter also has the source, the attempts and the last error (protocol: "Message
-    /// envelope"). A crash between the write and the acknowledgement duplicates it.
+    /// Choose a time that outlasts an outage of whatever the handler depends on, such as an hour. Time
+    /// that the message spends behind its key, paused or [declined](struct@super::Declined) does not
+    /// count, and a handoff can only make it longer. A message that crashes the process is dead-lettered
+    /// after five crashes in a row (protocol: "Retries").
+    ///
+    /// Dead letters go to the stream `{stream}:{group}:dlq`, with their source, attempts and last error.
+    pub fn retry_for(mut self, duration: Duration) -> Self {
+        self.options.retry_for = Some(duration);
+        self
+    }
+
+    /// Dead-letters a message after this many unsuccessful deliveries. Default: no limit.
+    ///
+    /// Prefer [`retry_for`](Self::retry_for): with the default delays, an outage of one second uses up
+    /// three deliveries of every message. This limit also costs each delivery a round trip to Redis.
+    /// If both are set, the first one that is reached applies.
     pub fn max_deliveries(mut self, max_deliveries: u64) -> Self {
         self.options.max_deliveries = Some(max_deliveries);
         self
@@ -343,8 +360,8 @@ impl ConsumerBuilder {
     /// Like [`start`](Self::start), but passes from 1 to `max` available messages to each call.
     ///
     /// A batch can span shards. Messages with the same key are in order, and are never in two
-    /// running batches. If a batch of several messages fails, each of them is delivered again in a
-    /// batch of its own, so that only the faulty ones are retried or dead-lettered.
+    /// running batches. If a batch fails, it is halved until the faulty messages are alone, and only
+    /// those are retried after a delay or dead-lettered. Batches grow again as they succeed.
     ///
     /// # Errors
     /// See [`start`](Self::start). `max` must be at least 1.
@@ -408,6 +425,8 @@ impl ConsumerBuilder {
             "rsc-consumer".clone_into(&mut settings.client_name);
         }
         self.options.clamp_durations();
+        let retries = self.options.retry_policy();
+        warn_if_limit_is_short(&retries);
         let (redis, runtime) = Redis::with_runtime(&settings, self.options.command_timeout)?;
         let is_connected = self.connect(&redis, &group).await?;
         let use_xackdel = (self.options.ack_mode != AckMode::Xack).into();
@@ -420,9 +439,9 @@ impl ConsumerBuilder {
             consumer_name: format!("{}:{:08x}", self.options.member_id, rand::random::<u32>()),
             metrics: Metrics::new(&group, &self.options.member_id),
             group,
+            retries,
             options: self.options,
             use_xackdel,
-            last_attempt: Arc::new(Semaphore::new(1)),
             keyless_notice: Once::new(),
             background: runtime.handle().clone(),
             application: Handle::current(),
@@ -471,6 +490,7 @@ impl ConsumerBuilder {
             return Err(StartError::invalid_setting("max_deliveries", "must be at least 1"));
         }
         for (name, duration) in [
+            ("retry_for", options.retry_for.unwrap_or(Duration::MAX)),
             ("handler_timeout", options.handler_timeout),
             ("retry_delay", options.retry_delay),
             ("max_retry_delay", options.max_retry_delay),
@@ -518,6 +538,19 @@ impl ConsumerBuilder {
             }
         }
         Ok(true)
+    }
+}
+
+fn warn_if_limit_is_short(retries: &RetryPolicy) {
+    let Some(max_deliveries) = retries.max_deliveries else { return };
+    let gives_up_after = retries.total_delay(max_deliveries.saturating_sub(1));
+    if gives_up_after < SHORT_LIMIT {
+        tracing::warn!(
+            max_deliveries,
+            ?gives_up_after,
+            hint = "set retry_for instead",
+            "a short outage of the handler's dependencies will dead-letter messages"
+        );
     }
 }
 

@@ -1,19 +1,21 @@
 //! The settings and connections that every task of a consumer needs.
 
+use std::sync::Once;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use ::redis::{Cmd, Value};
 use parking_lot::Mutex;
 use rsc_protocol::GroupKey;
+use rsc_protocol::monitoring::EntryId;
 use rsc_redis::{CommandError, ConnectionRole, RedisClientError};
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::Notify;
 
 use super::metrics::Metrics;
 use super::options::Options;
-use crate::clock::Clock;
+use super::retry::RetryPolicy;
+use crate::clock::{Clock, wall_millis};
 use crate::transport::permissions::Denial;
 use crate::transport::redis::Redis;
 
@@ -29,10 +31,9 @@ pub(crate) struct Context {
     /// messages from those that a previous process left pending.
     pub(crate) consumer_name: String,
     pub(crate) options: Options,
+    pub(crate) retries: RetryPolicy,
     /// Whether to acknowledge with `XACKDEL` rather than `XACK`.
     pub(crate) use_xackdel: AtomicBool,
-    /// Held while a message that may have crashed a consumer has its last attempt.
-    pub(crate) last_attempt: Arc<Semaphore>,
     /// Limits the notice about messages without a key to one.
     pub(crate) keyless_notice: Once,
     pub(crate) metrics: Metrics,
@@ -43,6 +44,14 @@ pub(crate) struct Context {
 }
 
 impl Context {
+    /// See [`RetryPolicy::min_failing_time`].
+    ///
+    /// The message's age limits the result, because the other session may have had shorter delays.
+    pub(crate) fn min_failing_time(&self, id: EntryId, failures: u64) -> Duration {
+        let age = Duration::from_millis(wall_millis().saturating_sub(id.milliseconds));
+        self.retries.min_failing_time(failures).min(age)
+    }
+
     /// Pipelines commands on a shard. Nothing is sent once `send_within` returns zero.
     ///
     /// Commands that return messages use [`ConnectionRole::Bulk`], where they cannot delay

@@ -158,7 +158,7 @@ pub(super) async fn shard(session: &ShardSession) -> ShardHealth {
     let since_read = now.saturating_sub(progress.read_at);
     let since_handled = now.saturating_sub(progress.handled_at);
     let is_lasting =
-        |failed: &FailedMessage| now.saturating_sub(failed.failure.since) >= context.options.stalled_after;
+        |failed: &FailedMessage| failed.failure.failing_time.at(now) >= context.options.stalled_after;
     let failing = session.oldest_failure().filter(is_lasting).map(|failed| FailingMessage {
         id: failed.id.to_string(),
         deliveries: failed.attempts,

@@ -1,5 +1,6 @@
 //! The message passed to a handler, and the errors a handler can return.
 
+use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,23 +15,40 @@ use super::lease::ShardLease;
 use crate::clock::MAX_DURATION;
 
 /// A type-erased handler error.
-pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
+pub type BoxError = Box<dyn Error + Send + Sync>;
 
 /// A type-erased handler that takes a `T`.
 pub(super) type Handler<T> = Arc<dyn Fn(T) -> BoxFuture<'static, Result<(), BoxError>> + Send + Sync>;
 
+/// An error chain is followed this far, in case it has a cycle.
+const MAX_CHAIN_LENGTH: usize = 64;
+
+/// Returns an error followed by its sources.
+pub(super) fn chain(error: &BoxError) -> impl Iterator<Item = &(dyn Error + 'static)> {
+    let first: &(dyn Error + 'static) = &**error;
+    std::iter::successors(Some(first), |error| (*error).source()).take(MAX_CHAIN_LENGTH)
+}
+
 /// A handler error that no retry can fix. The message is dead-lettered immediately.
 ///
-/// Without a dead-letter policy, the message is retried at the longest interval, so that it is never
-/// lost.
+/// It has that effect anywhere in the chain of an error's sources, for example inside an `anyhow::Error`.
+#[derive(Debug, Error)]
+#[error("{0}")]
+pub struct Permanent(#[source] PermanentMark);
+
+/// The source of a [`Permanent`]. A transparent wrapper hides the error that it wraps, but not its source.
 #[derive(Debug, Error)]
 #[error(transparent)]
-pub struct Permanent(BoxError);
+struct PermanentMark(BoxError);
 
 impl Permanent {
     /// Marks `error` as permanent.
     pub fn new(error: impl Into<BoxError>) -> Self {
-        Permanent(error.into())
+        Permanent(PermanentMark(error.into()))
+    }
+
+    pub(super) fn is_in(error: &BoxError) -> bool {
+        chain(error).any(|link| link.is::<PermanentMark>())
     }
 }
 
@@ -40,14 +58,22 @@ impl Permanent {
 /// [`Declined::after`] to choose when it comes back. Later messages with the same key wait, in every
 /// [`FailureMode`](super::FailureMode), and the handler is free for other keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("the handler declined the message")]
+#[error("{mark}")]
 pub struct Declined {
+    #[source]
+    mark: DeclinedMark,
+}
+
+/// The source of a [`struct@Declined`]; see [`PermanentMark`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+#[error("the handler declined the message")]
+struct DeclinedMark {
     delay: Duration,
 }
 
 /// Declines a message for 100 ms.
 #[expect(non_upper_case_globals, reason = "it is used like a unit struct")]
-pub const Declined: Declined = Declined { delay: Duration::from_millis(100) };
+pub const Declined: Declined = Declined { mark: DeclinedMark { delay: Duration::from_millis(100) } };
 
 impl Declined {
     /// Declines a message for `delay`, which is limited to between 1 ms and ten years.
@@ -56,13 +82,17 @@ impl Declined {
     /// next owner delivers the message immediately.
     #[must_use]
     pub fn after(delay: Duration) -> Self {
-        Declined { delay: delay.clamp(Duration::from_millis(1), MAX_DURATION) }
+        Declined { mark: DeclinedMark { delay: delay.clamp(Duration::from_millis(1), MAX_DURATION) } }
     }
 
     /// Returns the time until the message is delivered again.
     #[must_use]
     pub fn delay(&self) -> Duration {
-        self.delay
+        self.mark.delay
+    }
+
+    pub(super) fn find_in(error: &BoxError) -> Option<Self> {
+        chain(error).find_map(|link| link.downcast_ref()).map(|mark| Declined { mark: *mark })
     }
 }
 
@@ -143,8 +173,8 @@ impl Message {
         std::str::from_utf8(self.entry.reserved(envelope::TRACESTATE)?).ok()
     }
 
-    /// Returns the error of the previous attempt, if that failed in this consumer and was retried
-    /// in place.
+    /// Returns the error of the previous attempt, if that was retried in place. After a handoff, it
+    /// only says whether that attempt failed or crashed.
     #[must_use]
     pub fn last_error(&self) -> Option<&str> {
         self.last_error.as_deref()
@@ -158,8 +188,8 @@ impl Message {
 
     /// Returns the number of deliveries, including this one.
     ///
-    /// The count is exact if a dead-letter policy is configured. Otherwise it can include reads
-    /// that never reached a handler.
+    /// The count is exact with [`max_deliveries`](super::ConsumerBuilder::max_deliveries). Otherwise,
+    /// after a crash, it can include a read that never reached a handler.
     #[must_use]
     pub fn delivery_count(&self) -> u64 {
         self.delivery_count

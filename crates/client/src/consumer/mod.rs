@@ -40,9 +40,9 @@
 //! The consumer reports `rsc_client_*` metrics through the `metrics` facade.
 //! `docs/reference/metrics.md` lists them. Install the recorder before starting the consumer.
 
-// From the bottom up: `options`, `entries`, `lease`, `message`, `metrics` and `context` are data;
-// `identity_file` and `incarnation` keep the IDs; `permissions` and `shard` do the Redis I/O; `runtime`
-// runs the tasks; `health`, `handle`, `builder` and `message_builder` are the API.
+// From the bottom up: `options`, `retry`, `entries`, `lease`, `message`, `metrics` and `context` are
+// data; `identity_file` and `incarnation` keep the IDs; `permissions` and `shard` do the Redis I/O;
+// `runtime` runs the tasks; `health`, `handle`, `builder` and `message_builder` are the API.
 mod builder;
 mod context;
 mod entries;
@@ -56,6 +56,7 @@ mod message_builder;
 mod metrics;
 mod options;
 mod permissions;
+mod retry;
 mod runtime;
 mod shard;
 

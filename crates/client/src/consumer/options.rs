@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::retry::RetryPolicy;
 use crate::clock::MAX_DURATION;
 
 /// The command used to acknowledge messages.
@@ -57,6 +58,7 @@ pub(crate) struct Options {
     pub(crate) retry_delay: Duration,
     pub(crate) drain_timeout: Duration,
     pub(crate) max_retry_delay: Duration,
+    pub(crate) retry_for: Option<Duration>,
     pub(crate) max_deliveries: Option<u64>,
     pub(crate) ack_mode: AckMode,
     pub(crate) failure_mode: FailureMode,
@@ -67,6 +69,16 @@ pub(crate) struct Options {
 }
 
 impl Options {
+    pub(crate) fn retry_policy(&self) -> RetryPolicy {
+        let is_in_place = self.failure_mode == FailureMode::RetryInPlace;
+        RetryPolicy {
+            first_delay: if is_in_place { self.retry_delay } else { self.max_retry_delay },
+            max_delay: self.max_retry_delay,
+            retry_for: self.retry_for,
+            max_deliveries: self.max_deliveries,
+        }
+    }
+
     /// Caps values such as `Duration::MAX` to keep deadline arithmetic from overflowing.
     pub(crate) fn clamp_durations(&mut self) {
         for duration in [

@@ -41,7 +41,7 @@ pub(super) async fn check(context: &Context, shard: u32) -> Result<Option<Denial
     if options.ack_mode == AckMode::Auto {
         fall_back_to_xack(context, &mut missing);
     }
-    if missing.is_empty() && options.max_deliveries.is_some() {
+    if missing.is_empty() {
         missing = Check::new(&dead_letter_key(group), &[Command::XADD]).run(redis).await?;
     }
     Ok(Denial::new(shard, missing))

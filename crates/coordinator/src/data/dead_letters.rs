@@ -1,6 +1,7 @@
 //! Lists, redrives and purges a group's dead letters (protocol: "Dead letters").
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -30,6 +31,8 @@ use crate::stream::stream_lock;
 const BATCH_SIZE: usize = 500;
 /// Shards that a redrive appends to concurrently.
 const MAX_CONCURRENT_APPENDS: usize = 32;
+/// The most messages that a redrive remembers, to recognize their further dead letters. They take 35 MB.
+const MAX_REMEMBERED: usize = 900_000;
 const HEADER_FIELDS: [&str; 5] =
     [dead_letter::STREAM, dead_letter::ID, dead_letter::DELIVERIES, dead_letter::GROUP, dead_letter::ERROR];
 
@@ -46,6 +49,44 @@ struct Queue {
 struct Changed {
     ids: Vec<EntryId>,
     error: Option<CoordinatorError>,
+}
+
+/// Identifies the message that a dead letter is a copy of.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct Origin {
+    shard: u32,
+    id: EntryId,
+    /// Tells apart the messages of a stream that was deleted and created again.
+    fields_hash: u64,
+}
+
+/// The messages that a redrive has published.
+///
+/// A consumer stores a dead letter again if Redis did not answer, or if it crashed before the
+/// acknowledgement.
+#[derive(Default)]
+struct Published {
+    origins: HashSet<Origin>,
+    hasher: RandomState,
+}
+
+impl Published {
+    /// Returns `None` if the dead letter does not name its message.
+    fn origin_of(&self, group: &GroupKey, dead_letter: &StreamMessage) -> Option<Origin> {
+        let (header, original) = split(dead_letter);
+        Some(Origin {
+            shard: shard_index(group, field(header, dead_letter::STREAM)?)?,
+            id: str::from_utf8(field(header, dead_letter::ID)?).ok()?.parse().ok()?,
+            fields_hash: self.hasher.hash_one(original),
+        })
+    }
+
+    /// Forgets all messages if there are too many.
+    fn limit_size(&mut self) {
+        if self.origins.len() >= MAX_REMEMBERED {
+            self.origins.clear();
+        }
+    }
 }
 
 /// The messages that a redrive appends to one shard, and the IDs of their dead letters.
@@ -236,8 +277,9 @@ impl Queue {
     async fn apply(&self, change: &DeadLetterChange, token: MutexToken) -> Result<u64> {
         let mut count = 0;
         let mut rest = Some(range_of(change));
+        let mut published = Published::default();
         while let Some(range) = rest {
-            let result = self.change_batch(change, range, &token, &mut count).await;
+            let result = self.change_batch(change, range, &token, &mut count, &mut published).await;
             rest = result.map_err(|error| if count == 0 { error } else { self.in_doubt(error) })?;
         }
         Ok(count)
@@ -270,6 +312,7 @@ impl Queue {
         range: MessageRange,
         token: &MutexToken,
         count: &mut u64,
+        published: &mut Published,
     ) -> Result<Option<MessageRange>> {
         // Deleting a group does not take the stream mutex.
         if load_group(&self.data.catalog, &self.group).await?.created_at != change.created_at {
@@ -279,7 +322,9 @@ impl Queue {
         let (selected, rest) = self.select(range, &change.ids, Some(change.action)).await?;
         stream_lock::renew(&self.data.storage, self.group.stream_prefix(), token).await?;
         let Changed { ids: done, error } = match change.action {
-            DeadLetterAction::Redrive if !selected.is_empty() => self.append(selected).await?,
+            DeadLetterAction::Redrive if !selected.is_empty() => {
+                self.append_once(selected, published).await?
+            }
             _ => Changed { ids: selected.iter().map(|message| message.id).collect(), error: None },
         };
         // A dead letter is deleted only after Redis has confirmed its copy.
@@ -291,6 +336,36 @@ impl Queue {
             deleted.map_err(failed("delete dead letters with XDEL", &self.key))?;
         }
         error.map_or(Ok(rest), Err)
+    }
+
+    /// Like [`Self::append`], but publishes a message only for the first of its dead letters.
+    async fn append_once(
+        &self,
+        dead_letters: Vec<StreamMessage>,
+        published: &mut Published,
+    ) -> Result<Changed> {
+        let mut first_copies = Vec::new();
+        let mut origins_by_id = BTreeMap::new();
+        let mut origins = HashSet::new();
+        let mut further_copies = Vec::new();
+        for dead_letter in dead_letters {
+            match published.origin_of(&self.group, &dead_letter) {
+                Some(origin) if published.origins.contains(&origin) || !origins.insert(origin) => {
+                    further_copies.push((dead_letter.id, origin));
+                }
+                origin => {
+                    origins_by_id.extend(origin.map(|origin| (dead_letter.id, origin)));
+                    first_copies.push(dead_letter);
+                }
+            }
+        }
+        let mut changed = self.append(first_copies).await?;
+        published.origins.extend(changed.ids.iter().filter_map(|id| origins_by_id.get(id)));
+        // A further copy stays for as long as the first one does.
+        further_copies.retain(|(_, origin)| published.origins.contains(origin));
+        changed.ids.extend(further_copies.into_iter().map(|(id, _)| id));
+        published.limit_size();
+        Ok(changed)
     }
 
     /// Publishes the original messages as a producer would now.

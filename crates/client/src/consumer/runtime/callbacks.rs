@@ -14,7 +14,7 @@ use thiserror::Error;
 use tokio::sync::Notify;
 
 use crate::consumer::lease::ShardLease;
-use crate::consumer::message::BoxError;
+use crate::consumer::message::{BoxError, chain};
 
 /// Returns a future that runs the application's callback for an event, if it has one.
 pub(crate) type RebalanceListener =
@@ -45,6 +45,10 @@ pub enum Interrupted {
     /// It was cancelled. The delivery is counted, but is not a failure.
     #[error("cancelled because the shard was lost or its drain timed out")]
     Cancelled,
+    /// The process that ran it has died with this error. Other messages may be to blame, so the message
+    /// is dead-lettered only after the same has happened while it ran alone.
+    #[error("crashed: {0}")]
+    Crashed(String),
 }
 
 tokio::task_local! {
@@ -68,7 +72,7 @@ pub(super) async fn run_isolated<T: Send + 'static>(
     }
 }
 
-/// Runs a handler, or stores a dead letter.
+/// Runs a handler.
 ///
 /// Cancels it after `timeout`, or if one of its shards is lost or runs out of time for draining.
 ///
@@ -104,7 +108,7 @@ pub(super) async fn run_while_owned(
 /// Formats an application error with its sources, skipping those that it already includes.
 pub(super) fn error_chain(error: &BoxError) -> String {
     let mut text = error.to_string();
-    for source in std::iter::successors(error.source(), |error| error.source()) {
+    for source in chain(error).skip(1) {
         if !text.contains(&source.to_string()) {
             text = format!("{text}: {source}");
         }

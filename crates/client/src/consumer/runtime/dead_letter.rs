@@ -1,61 +1,61 @@
 //! Stores a message that cannot be processed, and only then acknowledges it.
+//!
+//! A lost reply or a crash can store a dead letter twice. A redrive publishes it only once (protocol:
+//! "Dead letters").
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use rsc_protocol::envelope::{self, dead_letter};
 use rsc_protocol::keys::dead_letter_key;
-use rsc_redis::{CommandError, KeyHint, RedisClientError, WrongTypeError};
+use rsc_redis::{CommandError, ConnectionRole, KeyHint, RedisClientError, WrongTypeError};
 
-use super::callbacks::{error_chain, run_while_owned};
-use super::delivery::Attempt;
+use super::attempt::Attempt;
 use crate::consumer::context::Context;
-use crate::consumer::message::{BoxError, Message};
+use crate::consumer::message::Message;
 use crate::consumer::shard::key_queue::Disposition;
 
 /// The maximum number of characters of an error that a dead letter stores.
 const MAX_ERROR_LENGTH: usize = 1_024;
-/// The delay after a failure to store a dead letter, unless `max_retry_delay` is shorter.
-const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The delay before a dead letter is sent again when Redis has not answered.
+const RESEND_DELAY: Duration = Duration::from_secs(1);
 
-/// Dead-letters the message in a new task. Its key stays blocked until that succeeds.
+/// Dead-letters the message in a new task. Its key waits for the result.
 pub(super) fn spawn(attempt: Attempt) {
-    let context = Arc::clone(&attempt.taken.session.context);
-    context.application.clone().spawn(async move {
-        let message = attempt.dead_letter();
-        let storing = store(Arc::clone(&context), message.clone());
-        let result = run_while_owned(&[&message.lease], context.options.handler_timeout, storing).await;
-        let stream = message.stream_key();
-        let id = message.id();
-        match result {
-            Ok(()) => {
-                context.metrics.dead_letter();
-                let deliveries = message.delivery_count();
-                let error = message.last_error();
-                tracing::warn!(stream, id, deliveries, error, "message dead-lettered");
-                attempt.settle(Disposition::Ack);
-            }
-            // The shard's next owner stores the dead letter.
-            Err(_) if !message.is_current() => {}
-            Err(error) => {
-                tracing::error!(
-                    stream,
-                    id,
-                    error = error_chain(&error),
-                    "failed to store dead letter; retrying"
-                );
-                attempt.retry_dead_letter(RETRY_DELAY.min(context.options.max_retry_delay));
-            }
-        }
-    });
+    attempt.taken.session.context.background.clone().spawn(run(attempt));
 }
 
-async fn store(context: Arc<Context>, message: Message) -> Result<(), BoxError> {
-    Ok(append(&context, &message).await?)
+async fn run(attempt: Attempt) {
+    let context = &attempt.taken.session.context;
+    let message = attempt.message(attempt.taken.slot.attempts.count);
+    let key = dead_letter_key(&context.group);
+    let result = tokio::select! {
+        biased;
+        // The shard's next owner decides again.
+        () = message.lease.cancelled() => return,
+        result = append(context, &key, &message) => result,
+    };
+    let stream = message.stream_key();
+    let id = message.id();
+    let Err(failure) = result else {
+        context.metrics.dead_letter();
+        let deliveries = message.delivery_count();
+        tracing::warn!(stream, id, deliveries, error = message.last_error(), "message dead-lettered");
+        return attempt.settle(Disposition::Ack);
+    };
+    let is_refused = matches!(failure, CommandError::Rejected(_));
+    if message.is_current() {
+        let error = explain(failure, &key);
+        tracing::error!(stream, id, %error, "failed to store dead letter; retrying");
+    }
+    if is_refused {
+        attempt.resume_retries();
+    } else {
+        // The dead letter may exist, so a success of the handler would have a redrive repeat it.
+        attempt.settle(Disposition::Retry(RESEND_DELAY));
+    }
 }
 
-async fn append(context: &Context, message: &Message) -> Result<(), RedisClientError> {
-    let key = &dead_letter_key(&context.group);
+async fn append(context: &Context, key: &str, message: &Message) -> Result<(), CommandError> {
     let error: String = message.last_error().unwrap_or_default().chars().take(MAX_ERROR_LENGTH).collect();
     let mut command = redis::cmd("XADD");
     command.arg(key).arg("*");
@@ -67,16 +67,22 @@ async fn append(context: &Context, message: &Message) -> Result<(), RedisClientE
     for (name, value) in envelope.chain(message.fields()) {
         command.arg(name).arg(value);
     }
-    // Add the key to the error, because Redis does not name it.
-    match context.redis.command(key, &command).await {
-        Ok(_) => Ok(()),
-        Err(CommandError::Rejected(error)) if error.code == "WRONGTYPE" => Err(WrongTypeError {
+    // The longer timeout of this role outlasts a short stall, which would otherwise store a second copy.
+    let mut replies =
+        context.send(ConnectionRole::Bulk, key, &[command], &|| message.lease.remaining()).await;
+    replies.pop().unwrap_or_else(|| Err(CommandError::missing_reply())).map(drop)
+}
+
+/// Adds the key to the error, because Redis does not name it.
+fn explain(failure: CommandError, key: &str) -> RedisClientError {
+    match failure {
+        CommandError::Rejected(error) if error.code == "WRONGTYPE" => WrongTypeError {
             key: key.to_owned(),
             found: None,
             expected: "a stream for dead letters",
             hint: KeyHint::Rename,
         }
-        .into()),
-        Err(failure) => Err(failure.with_key(key).into_error()),
+        .into(),
+        failure => failure.with_key(key).into_error(),
     }
 }

@@ -77,7 +77,7 @@ impl Member {
         let suspension = context.options.suspended_because.clone();
         let suspension = suspension.map(|reason| Suspension { reason, cancels_handlers: false });
         Member {
-            ready: Arc::new(ReadyQueue::new(Arc::clone(&lease))),
+            ready: Arc::new(ReadyQueue::new(Arc::clone(&lease), context.options.handler_timeout)),
             budget: Arc::new(Budget::new(context.options.max_buffer_bytes)),
             context: Arc::new(context),
             lease,

@@ -4,6 +4,7 @@
 //! dedicated thread. Workers and callbacks run on the application runtime, so they cannot delay a
 //! heartbeat.
 
+mod attempt;
 pub(super) mod callbacks;
 mod dead_letter;
 pub(super) mod delivery;

@@ -18,6 +18,7 @@ use super::member::{Command, Member};
 use crate::consumer::context::Context;
 use crate::consumer::permissions;
 use crate::consumer::shard::key_queue::Disposition;
+use crate::consumer::shard::records::Record;
 use crate::consumer::shard::{acks, claims, reader};
 use crate::transport::permissions::{CHECK_INTERVAL, RECHECK_INTERVAL};
 
@@ -30,6 +31,8 @@ const OUTAGE: f64 = 0.75;
 const PROBE_TIMEOUT: f64 = 0.25;
 const INTERVAL: f64 = 0.1;
 const MAX_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest interval between two checks for keys that keep others waiting.
+const MAX_KEY_INTERVAL: Duration = Duration::from_millis(250);
 /// After this many leases, missing shards may have been removed by a resize and never come back.
 const MISSING_FOR_LEASES: u32 = 10;
 /// The maximum number of shards probed.
@@ -57,12 +60,14 @@ async fn watch_handlers(member: &Member) {
     let context = &member.context;
     let threshold = context.options.stalled_after;
     loop {
-        sleep((threshold / 4).clamp(Duration::from_millis(10), MAX_INTERVAL)).await;
+        sleep((threshold / 4).clamp(Duration::from_millis(10), MAX_KEY_INTERVAL)).await;
+        // The ready queue has no timers for the waits that end with time.
+        member.ready.wake();
         let now = context.clock.now();
-        let mut failing_since = now;
+        let mut failing_for = Duration::ZERO;
         let mut parked = 0;
         for session in member.all_sessions() {
-            session.block_stuck_keys();
+            session.park_slow_keys();
             parked += session.parked();
             let slow = now.checked_sub(threshold).map(|deadline| session.take_slow(deadline));
             for id in slow.unwrap_or_default() {
@@ -71,10 +76,10 @@ async fn watch_handlers(member: &Member) {
                 tracing::warn!(stream, %id, threshold_ms, "handler is still running; its key is blocked");
             }
             if let Some(failed) = session.oldest_failure() {
-                failing_since = failing_since.min(failed.failure.since);
+                failing_for = failing_for.max(failed.failure.failing_time.at(now));
             }
         }
-        context.metrics.buffer(member.budget.used(), parked, now - failing_since);
+        context.metrics.buffer(member.budget.used(), parked, failing_for);
     }
 }
 
@@ -189,7 +194,7 @@ async fn probe(context: &Context, key: &str, timeout: Duration) -> Result<(), Co
     let mut pending = claims::command("XPENDING", context, key);
     pending.arg("-").arg("+").arg(1);
     let reads = [reader::read_command(context, key, 1, END_OF_HISTORY), pending];
-    let mut writes = claims::claim_commands(context, key, [(no_message, 0)].into_iter());
+    let mut writes = claims::claim_commands(context, key, [(no_message, Record::READ)].into_iter());
     writes.push(acks::command(context, key, Disposition::Ack, &[no_message]));
     let (reads, writes) = join(
         context.redis.send_with_timeout(ConnectionRole::Bulk, key, &reads, timeout),

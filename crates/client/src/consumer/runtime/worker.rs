@@ -8,7 +8,7 @@ use super::callbacks::run_while_owned;
 use super::delivery::{Delivery, receive};
 use super::member::Member;
 use crate::consumer::message::{Handler, Message};
-use crate::consumer::shard::ready::BatchLimits;
+use crate::consumer::shard::turns::BatchLimits;
 use crate::trace_context;
 
 /// Handles one message at a time until the consumer stops.

@@ -6,8 +6,8 @@
 //! A message whose turn is far away is *parked*: it stays pending in Redis, and the buffer keeps only
 //! its ID until the [fetcher](super::fetcher) loads it again (ADR 0032). That happens if
 //!
-//! - its key is *blocked*: the first message waits for a retry or for the watermark, or its handler
-//!   does not return. The reader then goes on, to find other keys.
+//! - its key is *blocked*: the first message waits for a retry or for the watermark, its handler does
+//!   not return, or its backlog keeps other keys waiting. The reader then goes on, to find other keys.
 //! - its whole shard waits, or it does not fit into the shard's share of the budget. The reader then
 //!   stops, because it could only park more.
 
@@ -25,28 +25,23 @@ use rsc_protocol::pending::{KeyReport, KeyState};
 use super::key_queue::{Disposition, KeyQueue, Status};
 use super::report_rows::{self, Candidate, Source};
 use super::slot::{FailedMessage, Ledger, Parked, Slot};
+use super::turns::{Batch, Lane};
+use crate::consumer::retry::Attempts;
 use crate::state::{Admission, Watermarks};
 
 /// A queue with parked messages needs about as much memory as this many of them.
 const QUEUE_WEIGHT: usize = 10;
 /// A key that is not blocked is reported if it has at least this many messages.
 const MIN_BUSY_LENGTH: usize = 10;
+/// A key is busy if it has more than the shard's unblocked messages divided by this number.
+const BUSY_SHARE: usize = 4;
+/// A busy key is parked after this time. Parking reads its messages twice, which a burst does not justify.
+const PARK_BUSY_AFTER: Duration = Duration::from_millis(1_500);
 
 /// The hash of a partition key, or `None` for messages that are processed in shard order.
 ///
 /// A collision only makes two keys wait for each other.
 pub(crate) type QueueId = Option<u64>;
-
-/// A place in the order of the ready queues.
-///
-/// The oldest message goes first. A retry goes after everything that is buffered by then, so that blocked
-/// keys cannot occupy all handlers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Rank {
-    id: EntryId,
-    /// Orders the retries that follow the same message.
-    retry: u64,
-}
 
 /// A message that has not entered its queue yet.
 #[derive(Debug)]
@@ -77,17 +72,17 @@ pub(super) struct FetchPlan {
 pub(super) struct FetchRequest {
     queue_id: QueueId,
     pub(super) id: EntryId,
-    pub(super) attempts: u64,
+    pub(super) attempts: Attempts,
 }
 
 /// The messages of one shard that have been read but not finished.
 #[derive(Debug)]
 pub(super) struct Buffer {
     queues: HashMap<QueueId, KeyQueue>,
-    /// The queues whose first message can be handed out.
-    ready: BinaryHeap<Reverse<(Rank, QueueId)>>,
-    /// The rank after those of all buffered messages and all retries so far.
-    last_rank: Rank,
+    /// The ready queues of [`Lane::Fresh`], by the ID of their first message.
+    fresh: BinaryHeap<Reverse<(EntryId, QueueId)>>,
+    /// The ready queues of [`Lane::Behind`], in the order they became ready.
+    behind: VecDeque<QueueId>,
     /// The queues that wait for a retry, earliest first.
     delayed: BinaryHeap<Reverse<(Duration, QueueId)>>,
     /// The queues that need parked messages, in the order they asked.
@@ -110,8 +105,8 @@ impl Buffer {
     pub(super) fn new(watermarks: Watermarks, max_window: usize) -> Self {
         Buffer {
             queues: HashMap::default(),
-            ready: BinaryHeap::new(),
-            last_rank: Rank { id: EntryId::MIN, retry: 0 },
+            fresh: BinaryHeap::new(),
+            behind: VecDeque::new(),
             delayed: BinaryHeap::new(),
             to_fetch: VecDeque::new(),
             waiting: VecDeque::new(),
@@ -130,7 +125,6 @@ impl Buffer {
     pub(super) fn push(&mut self, key: Option<&[u8]>, slot: Slot, share: usize) {
         let queue_id = key.map(|key| self.hasher.hash_one(key));
         let id = slot.entry.position;
-        self.last_rank.id = self.last_rank.id.max(id);
         let fits = self.ledger.read.bytes == 0 || self.bytes() + slot.entry.size <= share;
         let is_waiting_parked = matches!(self.waiting.front(), Some((_, Arrival::Parked(_))));
         // A redelivered message passes the newer ones, which may be waiting for it.
@@ -190,7 +184,7 @@ impl Buffer {
     /// Applies a change to a queue, and then schedules the next step of that queue.
     ///
     /// The queue is created if it is missing, and removed if it ends up empty. Otherwise it joins
-    /// `ready` if its first message is in memory and may start, and `to_fetch` if it needs parked ones.
+    /// its lane if its first message is in memory and may start, and `to_fetch` if it needs parked ones.
     fn update_queue<T>(
         &mut self,
         queue_id: QueueId,
@@ -213,15 +207,16 @@ impl Buffer {
                     entry.remove();
                     return result;
                 }
+                (Some(Admission::Start), Some(slot)) if slot.is_early => {
+                    self.delayed.push(Reverse((slot.attempts.retry_at, queue_id)));
+                    queue.status = Status::Delayed;
+                    queue.block(&mut self.ledger);
+                }
                 (Some(Admission::Start), Some(slot)) => {
-                    // A retry queues up behind all buffered messages; see `Rank`.
-                    let rank = if queue.is_retrying() {
-                        self.last_rank.retry += 1;
-                        self.last_rank
-                    } else {
-                        Rank { id: slot.entry.position, retry: 0 }
-                    };
-                    self.ready.push(Reverse((rank, queue_id)));
+                    match queue.lane() {
+                        Lane::Fresh => self.fresh.push(Reverse((slot.entry.position, queue_id))),
+                        Lane::Behind => self.behind.push_back(queue_id),
+                    }
                     queue.status = Status::Ready;
                 }
                 (Some(Admission::Start), None) => queue.status = Status::Fetching,
@@ -263,28 +258,61 @@ impl Buffer {
     /// Replaces the watermarks. Lower ones also apply to the messages that are already buffered.
     pub(super) fn set_watermarks(&mut self, watermarks: &Watermarks) {
         self.watermarks = watermarks.clone();
-        self.ready.clear();
-        self.update_queues(
-            |_, queue| matches!(queue.status, Status::Fetching | Status::Ready | Status::Held),
-            |queue, _| queue.status = Status::Fetching,
-        );
+        self.withdraw(|_, queue| queue.admission(watermarks) != Some(Admission::Start));
+        self.update_queues(|_, queue| queue.status != Status::Delayed, |_, _| {});
     }
 
-    /// Returns the message that [`Self::take`] would hand out first.
-    pub(super) fn peek(&self) -> Option<&Slot> {
-        let Reverse((_, queue_id)) = self.ready.peek()?;
-        self.queues.get(queue_id)?.slots.front()
+    /// Takes the ready queues that `filter` selects out of their lanes. The caller must update them.
+    fn withdraw(&mut self, filter: impl Fn(QueueId, &KeyQueue) -> bool) {
+        let queues = &mut self.queues;
+        let mut stays = |queue_id: QueueId| {
+            let Some(queue) = queues.get_mut(&queue_id) else { return false };
+            if filter(queue_id, queue) {
+                queue.status = Status::Fetching;
+            }
+            queue.status == Status::Ready
+        };
+        self.fresh.retain(|Reverse((_, queue_id))| stays(*queue_id));
+        self.behind.retain(|queue_id| stays(*queue_id));
     }
 
-    pub(super) fn has_ready(&self) -> bool {
-        !self.ready.is_empty()
+    pub(super) fn has_ready(&self, lane: Lane) -> bool {
+        self.next_ready(lane).is_some()
     }
 
-    /// Passes up to `max` consecutive messages of the next ready queue to `hand_out`.
-    pub(super) fn take(&mut self, max: usize, now: Duration, mut hand_out: impl FnMut(QueueId, Slot)) {
-        let Some(Reverse((_, queue_id))) = self.ready.pop() else { return };
-        let Some(queue) = self.queues.get_mut(&queue_id) else { return };
-        queue.take(max, now, &self.watermarks, |slot| hand_out(queue_id, slot));
+    fn next_ready(&self, lane: Lane) -> Option<QueueId> {
+        match lane {
+            Lane::Fresh => self.fresh.peek().map(|Reverse((_, queue_id))| *queue_id),
+            Lane::Behind => self.behind.front().copied(),
+        }
+    }
+
+    /// Passes ready messages of the batch's lane to `hand_out`, for as long as `batch` accepts them.
+    ///
+    /// The last argument of `hand_out` says whether the message is the first of its queue.
+    pub(super) fn take(
+        &mut self,
+        batch: &mut Batch,
+        now: Duration,
+        mut hand_out: impl FnMut(QueueId, Slot, bool),
+    ) {
+        while let Some(queue_id) = self.next_ready(batch.lane)
+            && let Some(queue) = self.queues.get_mut(&queue_id)
+        {
+            let mut is_first = true;
+            let hand_out = |slot| hand_out(queue_id, slot, std::mem::take(&mut is_first));
+            if !queue.take(batch, now, &self.watermarks, hand_out) {
+                return;
+            }
+            match batch.lane {
+                Lane::Fresh => drop(self.fresh.pop()),
+                Lane::Behind => drop(self.behind.pop_front()),
+            }
+            if !queue.parked.is_empty() {
+                // The key's next batch is fetched while this one runs.
+                self.update_queue(queue_id, |_, _, _| {});
+            }
+        }
     }
 
     /// Records the result for a message from [`Self::take`]. See [`KeyQueue::settle`].
@@ -324,6 +352,33 @@ impl Buffer {
             queue_id.is_some() && matches!(queue.status, Status::Running { since, .. } if since <= deadline)
         };
         self.update_queues(is_stuck, KeyQueue::block_behind_handler);
+    }
+
+    /// Parks the keys whose backlog has kept other keys waiting for a while. Call it regularly.
+    ///
+    /// `is_full` says that the shard cannot read on, so that the other keys may still be in Redis. A
+    /// backlog that is even across keys is left alone, because reading on would only find more of it.
+    pub(super) fn park_busy_keys(&mut self, is_full: bool, now: Duration) {
+        let is_candidate = |queue_id: &QueueId, queue: &KeyQueue| queue_id.is_some() && !queue.is_blocked;
+        let unblocked = self.queues.iter().filter(|(queue_id, queue)| is_candidate(queue_id, queue));
+        let total: usize = unblocked.map(|(_, queue)| queue.len()).sum();
+        let mut is_any_due = false;
+        let is_due = |_: QueueId, queue: &KeyQueue| {
+            queue.busy_since.is_some_and(|since| now.saturating_sub(since) >= PARK_BUSY_AFTER)
+        };
+        for (queue_id, queue) in &mut self.queues {
+            let length = queue.len();
+            let is_long = length > self.max_window || length * BUSY_SHARE > total;
+            let are_others_ready = self.fresh.len() > usize::from(queue.status == Status::Ready);
+            let delays_others = (is_full && length > 1) || (are_others_ready && length >= MIN_BUSY_LENGTH);
+            let is_busy = is_candidate(queue_id, queue) && is_long && delays_others;
+            queue.busy_since = is_busy.then(|| queue.busy_since.unwrap_or(now));
+            is_any_due |= is_due(*queue_id, queue);
+        }
+        if is_any_due {
+            self.withdraw(is_due);
+            self.update_queues(is_due, KeyQueue::park_backlog);
+        }
     }
 
     /// Returns whether a queue needs parked messages.
@@ -388,18 +443,18 @@ impl Buffer {
         removed
     }
 
-    /// Returns whether a parked message has a delivery count in Redis that is too high.
+    /// Returns whether a parked message has a record in Redis that is out of date.
     pub(super) fn has_miscounted(&self) -> bool {
         !self.ledger.miscounted.is_empty()
     }
 
     /// Removes and returns the attempts of those messages.
-    pub(super) fn take_miscounted(&mut self) -> Vec<(EntryId, u64)> {
+    pub(super) fn take_miscounted(&mut self) -> Vec<(EntryId, Attempts)> {
         std::mem::take(&mut self.ledger.miscounted)
     }
 
     /// Puts back the result of [`Self::take_miscounted`], which could not be stored.
-    pub(super) fn restore_miscounted(&mut self, miscounted: Vec<(EntryId, u64)>) {
+    pub(super) fn restore_miscounted(&mut self, miscounted: Vec<(EntryId, Attempts)>) {
         self.ledger.miscounted.splice(..0, miscounted);
     }
 
@@ -417,7 +472,8 @@ impl Buffer {
 
     /// Returns whether every key is busy, so that only further reading can find work.
     pub(super) fn is_blocked_by_keys(&self) -> bool {
-        self.ready.is_empty() && self.waiting.is_empty() && !self.queues.contains_key(&None)
+        let has_ready = Lane::ALL.into_iter().any(|lane| self.has_ready(lane));
+        !has_ready && self.waiting.is_empty() && !self.queues.contains_key(&None)
     }
 
     /// Returns whether every new message would have to wait for a parked one, whatever its key.
@@ -521,13 +577,13 @@ impl Buffer {
         if queue.is_handed_out(position) {
             return Removal::HandedOut;
         }
-        if position == 0 {
-            self.ready.retain(|Reverse((_, other))| *other != queue_id);
-            self.delayed.retain(|Reverse((_, other))| *other != queue_id);
-        }
         if queue.len() == 1 && queue.is_listed {
             // A new queue of the same key would be listed twice.
             self.to_fetch.retain(|other| *other != queue_id);
+        }
+        if position == 0 {
+            self.withdraw(|other, _| other == queue_id);
+            self.delayed.retain(|Reverse((_, other))| *other != queue_id);
         }
         self.update_queue(queue_id, |queue, _, ledger| queue.remove(position, ledger));
         self.admit();
@@ -570,8 +626,8 @@ impl Buffer {
         report_rows::select(candidates)
     }
 
-    /// Removes all messages. Returns the attempts of those whose delivery count in Redis is too high.
-    pub(super) fn clear(&mut self) -> Vec<(EntryId, u64)> {
+    /// Removes all messages. Returns the attempts of those whose record in Redis is out of date.
+    pub(super) fn clear(&mut self) -> Vec<(EntryId, Attempts)> {
         self.park_waiting();
         let mut miscounted = self.take_miscounted();
         miscounted.extend(self.queues.values().flat_map(|queue| &queue.slots).filter_map(Slot::miscount));

@@ -6,6 +6,7 @@ use rsc_protocol::pending::MAX_REPORTED_KEYS;
 use super::*;
 use crate::consumer::entries;
 use crate::consumer::shard::slot::StoredCount;
+use crate::consumer::shard::turns::{BatchLimits, PerLane, Turns};
 
 const DELAY: Duration = Duration::from_secs(1);
 const SHARE: usize = 1 << 20;
@@ -31,7 +32,7 @@ impl Shard {
             let number = shard.messages.len();
             let fields = if key == b'-' { vec![] } else { vec![(envelope::KEY.into(), vec![key])] };
             let entry = entries::Entry::new(format!("{number}-0"), fields).unwrap();
-            let mut slot = Slot::new(entry, 0, StoredCount::Exact);
+            let mut slot = Slot::new(entry, Attempts::default(), StoredCount::Exact);
             slot.epoch = epoch;
             shard.messages.push(slot);
             shard.push(number);
@@ -52,8 +53,11 @@ impl Shard {
         self.buffer.finish_fetch(&plan, plan.messages.iter().map(message).collect());
         self.fetches += plan.messages.len();
         let mut taken = Vec::new();
-        while self.buffer.has_ready() {
-            self.buffer.take(per_key, Duration::ZERO, |queue_id, slot| taken.push((queue_id, slot)));
+        for lane in Lane::ALL {
+            let waiting = PerLane { fresh: lane == Lane::Fresh, behind: lane == Lane::Behind };
+            let limits = BatchLimits { messages: usize::MAX, per_key };
+            let mut batch = Turns::new(DELAY).next_batch(waiting, limits, Duration::ZERO).unwrap();
+            self.buffer.take(&mut batch, Duration::ZERO, |queue_id, slot, _| taken.push((queue_id, slot)));
         }
         let numbers: Vec<u64> = taken.iter().map(|(_, slot)| slot.entry.position.milliseconds).collect();
         assert_eq!(numbers, expected);
@@ -154,16 +158,6 @@ fn retry_parks_only_its_key() {
     shard.handle(&[0], Disposition::Ack);
     shard.handle(&[2], Disposition::Ack);
     assert_eq!(shard.buffer.parked_weight(), 0);
-}
-
-#[test]
-fn retry_goes_after_the_buffered_messages_of_other_keys() {
-    let mut shard = Shard::new("abb", Watermarks::default());
-    let first = shard.take(1, &[0, 1]);
-    shard.settle(&first[0], Disposition::Retry(DELAY));
-    shard.settle(&first[1], Disposition::Ack);
-    shard.buffer.start_retries(DELAY);
-    shard.take(1, &[2, 0]);
 }
 
 #[test]

@@ -1,14 +1,11 @@
-//! Claims pending messages and maintains delivery counts (protocol: "Client requirements").
+//! Claims pending messages and maintains their [records] (protocol: "Client requirements").
 //!
 //! A message needs claiming if a previous owner left it, the reply to our read was lost, or we left
 //! it pending after a failure. We use `XPENDING` and `XCLAIM` because `XAUTOCLAIM` would also claim
 //! our own in-flight messages and does not return delivery counts.
-//!
-//! `XREADGROUP` sets a message's count to 1 even if it never reaches a handler. With a delivery
-//! limit, attempts are counted on top of that 1, so reading alone cannot dead-letter a message.
-//! Without a limit, the 1 stands for the first attempt, which saves a round trip.
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 use std::time::Duration;
 
 use ::redis::{Cmd, Value};
@@ -17,15 +14,20 @@ use rsc_protocol::monitoring::EntryId;
 use rsc_redis::{CommandError, ConnectionRole};
 
 use super::buffer::FetchRequest;
+use super::records::{self, Record};
 use super::session::ShardSession;
-use super::slot::{Slot, StoredCount};
+use super::slot::{FailingTime, Failure, Isolation, Slot, StoredCount};
 use crate::consumer::context::Context;
 use crate::consumer::entries::{self, Entry, PendingEntry};
 use crate::consumer::options::FailureMode;
+use crate::consumer::retry::Attempts;
 
 /// The number of rows per `XPENDING` call.
 const PAGE_SIZE: usize = 128;
-/// The most delivery counts that one round trip resets.
+/// The errors of attempts that ended in another session.
+const CRASH_ERROR: &str = "the process crashed while handling the message";
+const EARLIER_ERROR: &str = "an attempt failed before the shard's last handoff";
+/// The most records that one round trip corrects.
 const MAX_RELEASE_SIZE: usize = 1_024;
 /// The delay between two removals of idle consumer names grows within this range.
 const MIN_CLEANUP_DELAY: Duration = Duration::from_secs(1);
@@ -84,8 +86,12 @@ impl PendingScan {
         let mut candidates = Vec::new();
         for row in rows {
             // The idle time is negative after `XNACK` or if the Redis clock went back.
-            let is_idle = self.is_full() || row.idle >= min_idle_ms || row.consumer.is_empty();
-            let is_candidate = is_idle && session.may_claim(row.id);
+            let is_due = if self.is_full() {
+                !is_left_pending(&session.context, &row)
+            } else {
+                row.idle >= min_idle_ms || row.consumer.is_empty()
+            };
+            let is_candidate = is_due && session.may_claim(row.id);
             if is_candidate && candidates.len() == max {
                 return Ok((candidates, false));
             }
@@ -100,25 +106,50 @@ impl PendingScan {
     }
 }
 
-/// Wraps a message that was just read for the first time.
-pub(super) fn new_slot(context: &Context, entry: Entry) -> Slot {
-    claimed_slot(context, entry, 0)
+/// Returns whether a message has failed in a mode that lets its key continue, and is not due again.
+fn is_left_pending(context: &Context, row: &PendingEntry) -> bool {
+    if context.options.failure_mode == FailureMode::RetryInPlace {
+        return false;
+    }
+    let now = context.clock.now();
+    let attempts = records::attempts_of(row, &context.consumer_name, &context.retries, now);
+    attempts.crashes == 0 && attempts.retry_at > now
 }
 
-/// Wraps a message that had the delivery count `count` before we read or claimed it.
-fn claimed_slot(context: &Context, entry: Entry, count: u64) -> Slot {
-    let attempts = count.saturating_sub(count_offset(context));
-    let has_limit = context.options.max_deliveries.is_some();
-    // Reading or claiming has raised a count of 0 to 1.
-    let stored_count = if count == 0 && !has_limit { StoredCount::Ahead } else { StoredCount::Exact };
-    let mut slot = Slot::new(entry, attempts, stored_count);
-    // It may have crashed its previous owner, and must not use up the attempts of others.
-    slot.is_isolated = has_limit && attempts > 0;
+/// Wraps a message that was just read for the first time.
+pub(super) fn new_slot(context: &Context, entry: Entry) -> Slot {
+    claimed_slot(context, entry, Attempts::default())
+}
+
+/// Wraps a message that was just read or claimed after `attempts`.
+fn claimed_slot(context: &Context, entry: Entry, attempts: Attempts) -> Slot {
+    if attempts.count == 0 {
+        let is_read_counted = context.retries.max_deliveries.is_none();
+        return Slot::new(
+            entry,
+            attempts,
+            if is_read_counted { StoredCount::Ahead } else { StoredCount::Exact },
+        );
+    }
+    let mut slot = Slot::new(entry, attempts, StoredCount::Exact);
+    slot.is_early = attempts.retry_at > context.clock.now();
     slot
 }
 
-fn count_offset(context: &Context) -> u64 {
-    u64::from(context.options.max_deliveries.is_some())
+/// Derives the last error and the isolation of a message from the attempts in other sessions.
+fn inherit_failure(context: &Context, slot: &mut Slot) {
+    let failing_for = || context.min_failing_time(slot.entry.position, slot.attempts.failures());
+    if context.retries.must_run_alone(&slot.attempts) {
+        slot.blame_for_crash(CRASH_ERROR.into(), failing_for(), &context.retries);
+    } else if slot.attempts.failures() > 0 {
+        // In the other modes, this session may know more; see `LeftPending`.
+        if context.options.failure_mode == FailureMode::RetryInPlace {
+            let failing_time = FailingTime::stopped_at(failing_for());
+            slot.failure =
+                Some(Arc::new(Failure { error: EARLIER_ERROR.into(), is_final: false, failing_time }));
+        }
+        slot.isolation = Isolation::BatchOf(1);
+    }
 }
 
 /// Returns the rows of those `ids` that are pending and may be claimed.
@@ -153,12 +184,15 @@ fn pending_query(session: &ShardSession, id: EntryId) -> Cmd {
 /// Claims the messages of `rows` and returns those that still exist, in order.
 pub(super) async fn claim(session: &ShardSession, rows: &[PendingEntry]) -> Result<Vec<Slot>, CommandError> {
     let context = &session.context;
-    let counts: Vec<(EntryId, u64)> = rows.iter().map(|row| (row.id, row.count)).collect();
-    let slots = claim_with_counts(session, &counts).await?;
+    let now = context.clock.now();
+    let attempts_of = |row| records::attempts_of(row, &context.consumer_name, &context.retries, now);
+    let messages: Vec<(EntryId, Attempts)> = rows.iter().map(|row| (row.id, attempts_of(row))).collect();
+    let mut slots = claim_with_attempts(session, &messages).await?;
+    slots.iter_mut().for_each(|slot| inherit_failure(context, slot));
     // Both lists are in ID order.
     let is_foreign = |slot: &&Slot| {
         let index = rows.binary_search_by_key(&slot.entry.position, |row| row.id);
-        index.is_ok_and(|index| rows[index].consumer != context.consumer_name)
+        index.is_ok_and(|index| !records::is_own(&rows[index], &context.consumer_name))
     };
     let foreign = slots.iter().filter(is_foreign).count();
     context.metrics.claimed(foreign, slots.len() - foreign);
@@ -170,24 +204,31 @@ pub(super) async fn fetch(
     session: &ShardSession,
     requests: &[FetchRequest],
 ) -> Result<Vec<Slot>, CommandError> {
-    let offset = count_offset(&session.context);
-    let counts: Vec<(EntryId, u64)> =
-        requests.iter().map(|request| (request.id, request.attempts.saturating_add(offset))).collect();
-    let slots = claim_with_counts(session, &counts).await?;
+    let messages: Vec<(EntryId, Attempts)> =
+        requests.iter().map(|request| (request.id, request.attempts)).collect();
+    let slots = claim_with_attempts(session, &messages).await?;
     session.context.metrics.claimed(0, slots.len());
     Ok(slots)
 }
 
-/// Claims messages, given with their delivery counts, and returns those that still exist, in order.
-async fn claim_with_counts(
+/// Claims messages, given with their attempts, and returns those that still exist, in order.
+async fn claim_with_attempts(
     session: &ShardSession,
-    counts: &[(EntryId, u64)],
+    messages: &[(EntryId, Attempts)],
 ) -> Result<Vec<Slot>, CommandError> {
     let context = &session.context;
-    // Keep each message's count. Otherwise a message that repeatedly crashes the process would also
-    // push the prefetched messages behind it to the delivery limit.
-    let claims =
-        claim_commands(context, session.key(), counts.iter().map(|(id, count)| (*id, (*count).max(1))));
+    let now = context.clock.now();
+    // A claim is not an attempt. Otherwise a message that repeatedly crashes the process would also
+    // push the prefetched messages behind it to the limit.
+    let record_of = |attempts: &Attempts| match attempts.count {
+        0 => Record::READ,
+        _ => Record::waiting(attempts, &context.retries, now),
+    };
+    let claims = claim_commands(
+        context,
+        session.key(),
+        messages.iter().map(|(id, attempts)| (*id, record_of(attempts))),
+    );
     let mut claimed = HashMap::new();
     for reply in pipeline(session, ConnectionRole::Bulk, &claims).await {
         let entries = entries::parse_entries(reply?).map_err(CommandError::Unknown)?;
@@ -195,9 +236,9 @@ async fn claim_with_counts(
     }
     let mut slots = Vec::new();
     let mut missing = Vec::new();
-    for (id, count) in counts {
+    for (id, attempts) in messages {
         match claimed.remove(id) {
-            Some(entry) => slots.push(claimed_slot(context, entry, *count)),
+            Some(entry) => slots.push(claimed_slot(context, entry, *attempts)),
             None => missing.push(*id),
         }
     }
@@ -234,16 +275,14 @@ pub(super) async fn is_no_longer_pending(session: &ShardSession, id: EntryId) ->
     replies.iter().any(|reply| matches!(reply, Ok(Value::Array(rows)) if rows.is_empty()))
 }
 
-/// Stores the number of attempts of each message in Redis.
+/// Stores the record of each message in Redis.
 ///
 /// The count is set rather than incremented, so repeating the call cannot inflate it.
-pub(crate) async fn store_attempts(
+pub(crate) async fn store_records(
     session: &ShardSession,
-    attempts: impl Iterator<Item = (EntryId, u64)>,
+    records: impl Iterator<Item = (EntryId, Record)>,
 ) -> Result<(), CommandError> {
-    let offset = count_offset(&session.context);
-    let counts = attempts.map(|(id, attempts)| (id, attempts.saturating_add(offset)));
-    let mut claims = claim_commands(&session.context, session.key(), counts);
+    let mut claims = claim_commands(&session.context, session.key(), records);
     for claim in &mut claims {
         claim.arg("JUSTID");
     }
@@ -253,41 +292,50 @@ pub(crate) async fn store_attempts(
         .try_for_each(|reply| reply.map(|_| ()))
 }
 
-/// Leaves messages pending with the number of attempts that they really had.
+/// Records that messages have had these attempts, and that none is running.
 pub(super) async fn try_release(
     session: &ShardSession,
-    attempts: &[(EntryId, u64)],
+    attempts: &[(EntryId, Attempts)],
 ) -> Result<(), CommandError> {
+    let context = &session.context;
     for chunk in attempts.chunks(MAX_RELEASE_SIZE) {
-        store_attempts(session, chunk.iter().copied()).await?;
+        let now = context.clock.now();
+        let records =
+            chunk.iter().map(|(id, attempts)| (*id, Record::waiting(attempts, &context.retries, now)));
+        store_records(session, records).await?;
     }
     Ok(())
 }
 
 /// Like [`try_release`], for a caller that cannot try again.
-pub(super) async fn release(session: &ShardSession, attempts: &[(EntryId, u64)]) {
+pub(crate) async fn release(session: &ShardSession, attempts: &[(EntryId, Attempts)]) {
     if let Err(failure) = try_release(session, attempts).await {
         let error = failure.into_error();
-        tracing::debug!(stream = session.key(), %error, "failed to reset delivery counts");
+        tracing::debug!(stream = session.key(), %error, "failed to record attempts");
     }
 }
 
-/// Builds one `XCLAIM` for each distinct delivery count.
+/// Builds one `XCLAIM` for each distinct record.
 pub(crate) fn claim_commands(
     context: &Context,
     key: &str,
-    counts: impl Iterator<Item = (EntryId, u64)>,
+    records: impl Iterator<Item = (EntryId, Record)>,
 ) -> Vec<Cmd> {
-    let mut by_count: BTreeMap<u64, Vec<EntryId>> = BTreeMap::new();
-    for (id, count) in counts {
-        by_count.entry(count.min(i64::MAX.unsigned_abs())).or_default().push(id);
+    let mut by_record: BTreeMap<Record, Vec<EntryId>> = BTreeMap::new();
+    for (id, record) in records {
+        by_record.entry(record).or_default().push(id);
     }
-    let claim = |(count, ids): (u64, Vec<EntryId>)| {
+    let claim = |(record, ids): (Record, Vec<EntryId>)| {
         let mut claim = command("XCLAIM", context, key);
-        claim.arg(&context.consumer_name).arg(0).arg(ids).arg("RETRYCOUNT").arg(count);
+        claim.arg(record.consumer_name(&context.consumer_name)).arg(0).arg(ids);
+        claim
+            .arg("IDLE")
+            .arg(record.idle_ms)
+            .arg("RETRYCOUNT")
+            .arg(record.count.min(i64::MAX.unsigned_abs()));
         claim
     };
-    by_count.into_iter().map(claim).collect()
+    by_record.into_iter().map(claim).collect()
 }
 
 /// Periodically deletes other consumer names that have been idle for a lease and have no pending

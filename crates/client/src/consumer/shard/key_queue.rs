@@ -7,6 +7,7 @@ use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::KeyState;
 
 use super::slot::{FailedMessage, Ledger, Parked, Pool, Slot};
+use super::turns::{Batch, Lane};
 use crate::state::{Admission, Watermarks};
 
 /// The window of a key that has finished no message since it was blocked.
@@ -46,6 +47,8 @@ pub(super) struct KeyQueue {
     /// Whether the key is blocked, or is still catching up after that. Otherwise, only a lack of
     /// memory has parked its messages.
     pub(super) is_blocked: bool,
+    /// The time since which the key's backlog has kept other keys waiting.
+    pub(super) busy_since: Option<Duration>,
     pub(super) slots: VecDeque<Slot>,
     /// The later messages, in ID order.
     pub(super) parked: VecDeque<Parked>,
@@ -62,6 +65,7 @@ impl KeyQueue {
             status: Status::Fetching,
             is_listed: false,
             is_blocked: false,
+            busy_since: None,
             slots: VecDeque::new(),
             parked: VecDeque::new(),
             taken: VecDeque::new(),
@@ -95,6 +99,7 @@ impl KeyQueue {
     /// Marks the key as blocked, and parks every message that is not handed out.
     pub(super) fn block(&mut self, ledger: &mut Ledger) {
         self.is_blocked = true;
+        self.busy_since = None;
         self.window = RETRY_WINDOW;
         while self.slots.len() > self.taken.len()
             && let Some(slot) = self.slots.pop_back()
@@ -102,6 +107,18 @@ impl KeyQueue {
             self.insert_parked(ledger.park(&slot));
         }
         self.slots.shrink_to_fit();
+    }
+
+    /// Parks the backlog of a key that makes progress. Its messages are fetched at full speed.
+    pub(super) fn park_backlog(&mut self, ledger: &mut Ledger) {
+        self.block(ledger);
+        self.window = usize::MAX;
+    }
+
+    /// Returns the lane in which the first message waits for its turn.
+    pub(super) fn lane(&self) -> Lane {
+        let is_behind = self.is_blocked || self.slots.front().is_some_and(Slot::is_retry);
+        if is_behind { Lane::Behind } else { Lane::Fresh }
     }
 
     /// Blocks a key whose handler does not return.
@@ -114,26 +131,26 @@ impl KeyQueue {
         }
     }
 
-    /// Passes up to `max` consecutive messages to `hand_out`. The queue must be ready.
+    /// Passes the consecutive messages that `batch` accepts to `hand_out`, and returns whether there
+    /// were any. The queue must be ready.
     pub(super) fn take(
         &mut self,
-        max: usize,
+        batch: &mut Batch,
         now: Duration,
         watermarks: &Watermarks,
         mut hand_out: impl FnMut(Slot),
-    ) {
-        self.status = Status::Running { since: now, is_reported: false };
-        for slot in self.slots.iter().take(max) {
+    ) -> bool {
+        for slot in self.slots.iter().take(batch.limits.per_key) {
             let is_first = self.taken.is_empty();
-            if !is_first && (slot.is_isolated || slot.admission(watermarks) != Admission::Start) {
+            let may_start = is_first || (!slot.is_early && slot.admission(watermarks) == Admission::Start);
+            if !may_start || !batch.try_add(slot) {
                 break;
             }
             hand_out(slot.clone());
             self.taken.push_back(None);
-            if slot.is_isolated {
-                break;
-            }
+            self.status = Status::Running { since: now, is_reported: false };
         }
+        !self.taken.is_empty()
     }
 
     /// Records the result for a message from [`Self::take`]. `slot` replaces its history.
@@ -178,16 +195,17 @@ impl KeyQueue {
         }
     }
 
-    /// Returns the parked messages that should be fetched now, to have at most `max` in memory.
+    /// Returns the parked messages that should be fetched now, to have at most `max` of them in memory
+    /// besides those that are handed out.
     pub(super) fn next_to_fetch<'a>(
         &'a self,
         max: usize,
         watermarks: &'a Watermarks,
     ) -> impl Iterator<Item = &'a Parked> {
-        let window = self.window.min(max);
+        let free = self.window.min(max + self.taken.len()).saturating_sub(self.slots.len());
         // Wait until half of the window is free, to keep fetches large.
-        let is_due = self.status != Status::Delayed && self.slots.len() <= window / 2;
-        let count = if is_due { window - self.slots.len() } else { 0 };
+        let is_due = self.status != Status::Delayed && free * 2 >= self.window.min(max);
+        let count = if is_due { free } else { 0 };
         self.parked.iter().take(count).take_while(|parked| parked.admission(watermarks) == Admission::Start)
     }
 
@@ -244,8 +262,8 @@ impl KeyQueue {
     /// Returns the ID and the attempts of the first message.
     pub(super) fn first(&self) -> Option<(EntryId, u64)> {
         match self.slots.front() {
-            Some(slot) => Some((slot.entry.position, slot.attempts)),
-            None => self.parked.front().map(|parked| (parked.id, parked.attempts())),
+            Some(slot) => Some((slot.entry.position, slot.attempts.count)),
+            None => self.parked.front().map(|parked| (parked.id, parked.attempts().count)),
         }
     }
 

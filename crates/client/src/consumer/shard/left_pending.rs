@@ -2,17 +2,22 @@
 
 use std::collections::BTreeMap;
 
+use foldhash::HashMap;
 use rsc_protocol::envelope;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::{KeyReport, KeyState, MAX_REPORTED_KEYS, shorten_error, shorten_key};
 
 use super::key_queue::Disposition;
-use super::slot::Slot;
+use super::slot::{FailingTime, Slot};
+
+/// Beyond this many messages, the failing time is estimated from the attempts.
+const MAX_FAILING_TIMES: usize = 10_000;
 
 /// A report row for each of the oldest messages that failed and were left pending.
 #[derive(Debug, Default)]
 pub(super) struct LeftPending {
     rows: BTreeMap<EntryId, KeyReport>,
+    failing_times: HashMap<EntryId, FailingTime>,
 }
 
 impl LeftPending {
@@ -30,13 +35,16 @@ impl LeftPending {
                     id,
                     state: KeyState::Failing,
                     key: slot.entry.reserved(envelope::KEY).map(shorten_key),
-                    attempts: slot.attempts,
+                    attempts: slot.attempts.count,
                     last_error: Some(shorten_error(&failure.error).to_owned()),
                     queue_length: 1,
                 };
                 self.rows.insert(id, report);
                 if self.rows.len() > MAX_REPORTED_KEYS {
                     self.rows.pop_last();
+                }
+                if self.failing_times.len() < MAX_FAILING_TIMES {
+                    self.failing_times.insert(id, failure.failing_time);
                 }
             }
             _ => {}
@@ -45,6 +53,11 @@ impl LeftPending {
 
     pub(super) fn forget(&mut self, id: EntryId) {
         self.rows.remove(&id);
+        self.failing_times.remove(&id);
+    }
+
+    pub(super) fn failing_time(&self, id: EntryId) -> Option<FailingTime> {
+        self.failing_times.get(&id).copied()
     }
 
     pub(super) fn rows(&self) -> impl Iterator<Item = &KeyReport> {

@@ -2,8 +2,8 @@
 //!
 //! Each shard has a [`session`], which a [`reader`] fills and [`acks`] empties. Its [`buffer`]
 //! decides which messages may be processed next, and parks the others for the [`fetcher`]. All sessions
-//! share one [`budget`], one [`ready`] queue and the [`arrivals`] watcher. [`reports`] tells
-//! operators about blocked keys.
+//! share one [`budget`], the [`arrivals`] watcher and one [`ready`] queue, in which keys get their
+//! [`turns`]. [`records`] keeps the attempts in Redis, and [`reports`] tells operators about blocked keys.
 
 pub(crate) mod acks;
 pub(crate) mod arrivals;
@@ -17,9 +17,11 @@ pub(crate) mod key_queue;
 mod left_pending;
 pub(crate) mod reader;
 pub(crate) mod ready;
+pub(crate) mod records;
 mod redelivery;
 mod report_rows;
 pub(crate) mod reports;
 pub(crate) mod session;
 mod skips;
 pub(crate) mod slot;
+pub(crate) mod turns;

@@ -217,6 +217,7 @@ impl<'a> Reader<'a> {
         let (rows, is_complete) = scan.advance(self.session, count, EntryId::MAX).await?;
         let slots = claims::claim(self.session, &rows).await?;
         self.scan = (!is_complete).then_some(scan);
+        self.session.set_has_unread(true);
         self.expects_messages = true;
         self.known_up_to = self.known_up_to.max(scan.after);
         // Deleted messages count too, so that a trimmed backlog is passed quickly.
@@ -258,6 +259,7 @@ impl<'a> Reader<'a> {
             claims::release(session, &miscounted).await;
             return Ok(false);
         }
+        session.set_has_unread(slots.len() == count);
         let Some(last) = slots.last().map(|slot| slot.entry.position) else {
             session.record_empty_read();
             return Ok(true);

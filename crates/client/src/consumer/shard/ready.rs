@@ -10,18 +10,12 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::session::{ShardSession, Taken};
+use super::turns::{Batch, BatchLimits, Lane, PerLane, Turn, Turns};
 use crate::consumer::lease::MemberLease;
 
 /// How long one shard is served before the next. Switching after every message would spread fast
 /// handlers over all shards and shrink each acknowledgement to a single message.
 const TIME_SLICE: Duration = Duration::from_millis(1);
-
-/// The limits of one batch.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct BatchLimits {
-    pub(crate) messages: usize,
-    pub(crate) per_key: usize,
-}
 
 pub(crate) struct ReadyQueue {
     lease: Arc<MemberLease>,
@@ -31,8 +25,14 @@ pub(crate) struct ReadyQueue {
     is_closed: AtomicBool,
 }
 
-#[derive(Default)]
 struct State {
+    lanes: PerLane<Rotation>,
+    turns: Turns,
+}
+
+/// The sessions that have a message ready in one lane.
+#[derive(Default)]
+struct Rotation {
     sessions: VecDeque<Weak<ShardSession>>,
     /// When the first session's time slice ends, if it has started.
     slice_end: Option<Duration>,
@@ -48,10 +48,10 @@ impl Drop for Idle<'_> {
 }
 
 impl ReadyQueue {
-    pub(crate) fn new(lease: Arc<MemberLease>) -> Self {
+    pub(crate) fn new(lease: Arc<MemberLease>, handler_timeout: Duration) -> Self {
         ReadyQueue {
             lease,
-            state: Mutex::default(),
+            state: Mutex::new(State { lanes: PerLane::default(), turns: Turns::new(handler_timeout) }),
             changed: Notify::new(),
             idle_receivers: 0.into(),
             is_closed: false.into(),
@@ -59,9 +59,33 @@ impl ReadyQueue {
     }
 
     /// Appends a session. The caller must not hold the session's lock.
-    pub(super) fn push(&self, session: Weak<ShardSession>) {
-        self.state.lock().sessions.push_back(session);
+    pub(super) fn push(&self, lane: Lane, session: Weak<ShardSession>) {
+        self.state.lock().lanes[lane].sessions.push_back(session);
         self.wake();
+    }
+
+    /// Ends the turn of one message. The caller must not hold a session's lock.
+    pub(super) fn finish(&self, turn: Turn, now: Duration) {
+        let may_start_others = self.state.lock().turns.finish(turn, now);
+        if may_start_others {
+            self.wake();
+        }
+    }
+
+    /// See [`Turns::stop_expecting_read`].
+    pub(super) fn stop_expecting_read(&self) {
+        self.state.lock().turns.stop_expecting_read();
+        self.wake();
+    }
+
+    /// See [`Turns::grow_retry_batches`].
+    pub(crate) fn grow_retry_batches(&self) {
+        self.state.lock().turns.grow_retry_batches();
+    }
+
+    /// See [`Turns::reset_retry_batches`].
+    pub(crate) fn reset_retry_batches(&self) {
+        self.state.lock().turns.reset_retry_batches();
     }
 
     /// Makes a waiting receiver check the queue again.
@@ -84,11 +108,9 @@ impl ReadyQueue {
     }
 
     /// Waits for at least one message. Returns `None` once the queue is closed. Cancel-safe.
-    pub(crate) async fn next(&self, limits: BatchLimits) -> Option<Vec<Taken>> {
-        let mut batch = Vec::new();
+    pub(crate) async fn next(&self, limits: BatchLimits) -> Option<(Turn, Vec<Taken>)> {
         while !self.is_closed() {
-            self.take(limits, &mut batch);
-            if !batch.is_empty() {
+            if let Some(batch) = self.take(limits) {
                 return Some(batch);
             }
             // A `wake` since `take` has either woken another receiver or left a permit.
@@ -102,27 +124,66 @@ impl ReadyQueue {
         None
     }
 
-    fn take(&self, limits: BatchLimits, batch: &mut Vec<Taken>) {
+    fn take(&self, limits: BatchLimits) -> Option<(Turn, Vec<Taken>)> {
         let mut state = self.state.lock();
         // After a process pause, a receiver may run before the heartbeat loop notices the expiry.
         let now = self.lease.clock.now();
         if !self.lease.is_valid_at(now) {
-            return;
+            return None;
         }
-        while let Some(session) = state.sessions.front() {
-            let has_more = session.upgrade().is_some_and(|session| session.take(limits, now, batch));
+        let mut taken = Vec::new();
+        // A lane can turn out to be empty, because its sessions were revoked or their keys blocked.
+        let turn = loop {
+            let waiting = state.waiting();
+            let mut batch = state.turns.next_batch(waiting, limits, now)?;
+            state.lanes[batch.lane].fill(&mut batch, now, &mut taken);
+            match state.turns.start(&batch, now) {
+                Some(turn) => {
+                    if batch.lane == Lane::Fresh && taken.iter().any(|taken| taken.session.has_unread()) {
+                        state.turns.expect_read(now);
+                    }
+                    break turn;
+                }
+                None if batch.waits_to_run_alone() => return None,
+                None => {}
+            }
+        };
+        let waiting = state.waiting();
+        drop(state);
+        if waiting.fresh || waiting.behind {
+            self.wake();
+        }
+        Some((turn, taken))
+    }
+}
+
+impl State {
+    fn waiting(&self) -> PerLane<bool> {
+        PerLane {
+            fresh: !self.lanes.fresh.sessions.is_empty(),
+            behind: !self.lanes.behind.sessions.is_empty(),
+        }
+    }
+}
+
+impl Rotation {
+    /// Adds messages to `taken` until `batch` accepts no more, or no session has any.
+    fn fill(&mut self, batch: &mut Batch, now: Duration, taken: &mut Vec<Taken>) {
+        while let Some(session) = self.sessions.front() {
+            let has_more = session.upgrade().is_some_and(|session| session.take(batch, now, taken));
             if !has_more {
-                state.sessions.pop_front();
-                state.slice_end = None;
+                self.sessions.pop_front();
+                self.slice_end = None;
                 continue;
             }
-            // The session still has work, so the batch is complete.
-            if now >= *state.slice_end.get_or_insert(now + TIME_SLICE) {
-                state.sessions.rotate_left(1);
-                state.slice_end = Some(now + TIME_SLICE);
+            // The session still has work, so the batch is complete. It stays first if it got nothing.
+            let has_had_turn =
+                taken.last().is_some_and(|last| Arc::as_ptr(&last.session) == session.as_ptr());
+            if has_had_turn && now >= *self.slice_end.get_or_insert(now + TIME_SLICE) {
+                self.sessions.rotate_left(1);
+                self.slice_end = Some(now + TIME_SLICE);
             }
-            drop(state);
-            return self.wake();
+            return;
         }
     }
 }

@@ -13,7 +13,7 @@ use rsc_protocol::keys::fence_key;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::{REPORT_FIELD_PREFIX, SKIP_FIELD_PREFIX, SKIPS_LUA, parse_skips};
 use rsc_redis::CommandError;
-use tokio::time::sleep;
+use tokio::time::timeout;
 
 use super::session::ShardSession;
 use super::{claims, fence};
@@ -53,7 +53,7 @@ pub(crate) async fn run(session: &ShardSession) -> Infallible {
     let mut stored = empty.clone();
     let mut rounds = 0_usize;
     loop {
-        sleep(INTERVAL).await;
+        let _ = timeout(INTERVAL, session.wake_reports.notified()).await;
         let is_idle = !session.has_unfinished() && stored == empty;
         // A drained shard keeps its last report, whose errors are still of use.
         let is_drained = session.lease.phase() != Phase::Reading && session.progress().running == 0;

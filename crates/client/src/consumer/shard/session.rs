@@ -1,7 +1,7 @@
 //! The state of one shard, shared by its reader, its fetcher, its ack task and the receivers.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Once, Weak};
 use std::time::Duration;
 
@@ -17,13 +17,15 @@ use super::buffer::{Buffer, FetchPlan, QueueId, Removal};
 use super::fence::Owner;
 use super::key_queue::Disposition;
 use super::left_pending::LeftPending;
-use super::ready::{BatchLimits, ReadyQueue};
+use super::ready::ReadyQueue;
 use super::skips::{Cause, Skips};
-use super::slot::{FailedMessage, Slot};
+use super::slot::{FailedMessage, FailingTime, Isolation, Slot};
+use super::turns::{Batch, Lane, PerLane, Turn};
 use crate::consumer::context::Context;
 use crate::consumer::entries::Entry;
 use crate::consumer::lease::{Phase, ShardLease};
 use crate::consumer::options::Order;
+use crate::consumer::retry::Attempts;
 use crate::state::Watermarks;
 
 /// The message size assumed before the first read, in bytes.
@@ -49,8 +51,8 @@ pub(crate) struct Taken {
 #[derive(Debug)]
 struct State {
     buffer: Buffer,
-    /// Whether the session is in the ready queue.
-    is_queued: bool,
+    /// Whether the session is in each lane of the ready queue.
+    is_queued: PerLane<bool>,
     /// Finished messages that Redis has not yet confirmed, in the order they finished.
     finished: Vec<(EntryId, Disposition)>,
     /// All messages in `buffer`, including the parked ones, and in `finished`.
@@ -90,12 +92,15 @@ pub(crate) struct ShardSession {
     pub(super) deletion_warning: Once,
     pub(super) owner: Owner,
     pub(super) budget: Arc<Budget>,
-    pub(super) ready: Arc<ReadyQueue>,
+    pub(crate) ready: Arc<ReadyQueue>,
+    /// Whether the last read or claim stopped before the end of the shard.
+    has_unread: AtomicBool,
     state: Mutex<State>,
     /// Signals free buffer space or the progress of a drain.
     pub(super) wake_reader: Notify,
     pub(super) wake_fetcher: Notify,
     pub(super) wake_acks: Notify,
+    pub(super) wake_reports: Notify,
     is_finished: watch::Sender<bool>,
     this: Weak<Self>,
 }
@@ -112,7 +117,7 @@ impl ShardSession {
         let progress = Progress { read_at: now, handled_at: now, ..Progress::default() };
         let state = State {
             buffer: Buffer::new(watermarks, context.options.read_ahead),
-            is_queued: false,
+            is_queued: PerLane::default(),
             finished: Vec::new(),
             tracked_ids: HashSet::default(),
             retry_at: HashMap::default(),
@@ -130,10 +135,12 @@ impl ShardSession {
             owner: Owner::new(),
             budget,
             ready,
+            has_unread: AtomicBool::new(false),
             state: Mutex::new(state),
             wake_reader: Notify::new(),
             wake_fetcher: Notify::new(),
             wake_acks: Notify::new(),
+            wake_reports: Notify::new(),
             is_finished: watch::Sender::new(false),
             this: Weak::clone(this),
         })
@@ -155,12 +162,15 @@ impl ShardSession {
         let wake_fetcher = state.buffer.needs_fetch()
             || state.buffer.has_miscounted()
             || state.buffer.next_retry() != next_retry;
-        let enqueue = state.buffer.has_ready() && !std::mem::replace(&mut state.is_queued, true);
+        let new_lanes = Lane::ALL.map(|lane| {
+            let is_new = state.buffer.has_ready(lane) && !std::mem::replace(&mut state.is_queued[lane], true);
+            is_new.then_some(lane)
+        });
         let wake_reader = self.capacity_of(&state) > 0
             || (state.progress.running == 0 && self.lease.phase() == Phase::Draining);
         drop(state);
-        if enqueue {
-            self.ready.push(Weak::clone(&self.this));
+        for lane in new_lanes.into_iter().flatten() {
+            self.ready.push(lane, Weak::clone(&self.this));
         }
         if wake_reader {
             self.wake_reader.notify_one();
@@ -215,6 +225,16 @@ impl ShardSession {
         self.state.lock().progress.is_reading = is_reading;
     }
 
+    pub(super) fn has_unread(&self) -> bool {
+        self.has_unread.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_has_unread(&self, has_unread: bool) {
+        if self.has_unread.swap(has_unread, Ordering::Relaxed) && !has_unread {
+            self.ready.stop_expecting_read();
+        }
+    }
+
     /// Returns how many messages to read, and the expected size of each in bytes.
     pub(super) fn capacity(&self) -> (usize, usize) {
         let state = self.state.lock();
@@ -256,6 +276,7 @@ impl ShardSession {
         let context = &self.context;
         let largest = slots.iter().map(|slot| slot.entry.size).max().unwrap_or(1);
         let share = self.budget.share();
+        let may_crash = slots.iter().any(|slot| slot.isolation == Isolation::Alone);
         self.update(|state| {
             state.progress.read_at = context.clock.now();
             state.message_size = largest.max(state.message_size / 8);
@@ -274,6 +295,10 @@ impl ShardSession {
                 }
             }
         });
+        // The process may not live until the next regular report.
+        if may_crash {
+            self.wake_reports.notify_one();
+        }
     }
 
     /// Returns the key that orders a message, or `None` if it is processed in shard order.
@@ -291,14 +316,20 @@ impl ShardSession {
         key
     }
 
-    /// Blocks the keys whose handlers do not return, if their messages keep idle receivers from work.
-    pub(crate) fn block_stuck_keys(&self) {
-        let Some(deadline) = self.context.clock.now().checked_sub(STUCK_AFTER) else { return };
+    /// Parks the keys that keep others waiting: those with a long backlog, and those whose handler does
+    /// not return while their messages keep idle receivers from work.
+    pub(crate) fn park_slow_keys(&self) {
+        let now = self.context.clock.now();
         self.update(|state| {
             let is_full = self.capacity_of(state) == 0 || state.buffer.needs_fetch();
-            if is_full && self.ready.has_idle_receivers() {
+            if let Some(deadline) = now.checked_sub(STUCK_AFTER)
+                && is_full
+                && self.ready.has_idle_receivers()
+            {
                 state.buffer.block_stuck_keys(deadline);
             }
+            // A full buffer has room for a moment whenever a message finishes.
+            state.buffer.park_busy_keys(is_full || self.has_unread(), now);
         });
     }
 
@@ -318,12 +349,12 @@ impl ShardSession {
     }
 
     /// See [`Buffer::take_miscounted`].
-    pub(super) fn take_miscounted(&self) -> Vec<(EntryId, u64)> {
+    pub(super) fn take_miscounted(&self) -> Vec<(EntryId, Attempts)> {
         self.state.lock().buffer.take_miscounted()
     }
 
     /// See [`Buffer::restore_miscounted`].
-    pub(super) fn restore_miscounted(&self, miscounted: Vec<(EntryId, u64)>) {
+    pub(super) fn restore_miscounted(&self, miscounted: Vec<(EntryId, Attempts)>) {
         self.state.lock().buffer.restore_miscounted(miscounted);
     }
 
@@ -381,35 +412,38 @@ impl ShardSession {
         !state.tracked_ids.contains(&id) && state.retry_at.get(&id).is_none_or(|until| now >= *until)
     }
 
-    /// Adds ready messages to `batch`. Returns whether the session stays in the ready queue.
-    pub(super) fn take(self: &Arc<Self>, limits: BatchLimits, now: Duration, batch: &mut Vec<Taken>) -> bool {
+    /// Adds the ready messages that `batch` accepts to `taken`. Returns whether the session stays in
+    /// the batch's lane of the ready queue.
+    pub(super) fn take(self: &Arc<Self>, batch: &mut Batch, now: Duration, taken: &mut Vec<Taken>) -> bool {
         let mut guard = self.state.lock();
         let State { buffer, progress, is_queued, .. } = &mut *guard;
         // Reading the phase under the lock ensures that a drain sees every message handed out.
         let is_reading = self.lease.phase() == Phase::Reading;
-        while is_reading && batch.len() < limits.messages && buffer.has_ready() {
-            if let Some(first) = batch.first()
-                && (first.slot.is_isolated || buffer.peek().is_some_and(|slot| slot.is_isolated))
-            {
-                break;
-            }
-            let first = batch.len();
-            buffer.take(limits.per_key.min(limits.messages - batch.len()), now, |queue, slot| {
+        if is_reading {
+            buffer.take(batch, now, |queue, slot, is_first| {
                 progress.running += 1;
                 progress.handled_at = now;
                 progress.last_delivered = progress.last_delivered.max(Some(slot.entry.position));
-                batch.push(Taken { session: Arc::clone(self), queue, slot, is_first: batch.len() == first });
+                taken.push(Taken { session: Arc::clone(self), queue, slot, is_first });
             });
         }
-        *is_queued = is_reading && buffer.has_ready();
+        is_queued[batch.lane] = is_reading && buffer.has_ready(batch.lane);
+        if buffer.needs_fetch() {
+            self.wake_fetcher.notify_one();
+        }
         if self.capacity_of(&guard) > 0 {
             self.wake_reader.notify_one();
         }
-        guard.is_queued
+        guard.is_queued[batch.lane]
     }
 
-    /// Records the result for a message from [`Self::take`].
-    pub(crate) fn settle(&self, queue: QueueId, slot: Slot, disposition: Disposition) {
+    /// Returns how long a message has been failing, if this session has left it pending before.
+    pub(crate) fn failing_time_of(&self, id: EntryId) -> Option<FailingTime> {
+        self.state.lock().left_pending.failing_time(id)
+    }
+
+    /// Records the result for a message from [`Self::take`], and ends its turn.
+    pub(crate) fn settle(&self, queue: QueueId, slot: Slot, disposition: Disposition, turn: Turn) {
         let now = self.context.clock.now();
         let wake_acks = self.update(|state| {
             state.progress.running -= 1;
@@ -427,13 +461,14 @@ impl ShardSession {
             }
             finished_before == 0 || self.is_ack_due_in(state)
         });
+        self.ready.finish(turn, now);
         if wake_acks {
             self.wake_acks.notify_one();
         }
     }
 
     /// See [`Buffer::clear`].
-    pub(super) fn clear_buffer(&self) -> Vec<(EntryId, u64)> {
+    pub(super) fn clear_buffer(&self) -> Vec<(EntryId, Attempts)> {
         self.update(|state| {
             state.tracked_ids = state.finished.iter().map(|(id, _)| *id).collect();
             state.buffer.clear()

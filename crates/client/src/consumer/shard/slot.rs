@@ -8,6 +8,7 @@ use rsc_protocol::hash::key_hash;
 use rsc_protocol::monitoring::EntryId;
 
 use crate::consumer::entries::Entry;
+use crate::consumer::retry::{Attempts, RetryPolicy};
 use crate::state::{Admission, Watermarks};
 
 /// The length in bytes to which the error of a parked message is cut. An error may quote the payload.
@@ -19,13 +20,24 @@ pub(crate) struct Slot {
     pub(crate) entry: Arc<Entry>,
     /// The epoch that the watermark must reach before the message starts.
     pub(super) epoch: u64,
-    /// The number of attempts that have ended.
-    pub(crate) attempts: u64,
+    pub(crate) attempts: Attempts,
+    /// Whether the message was claimed before its [retry](Attempts::retry_at) was due.
+    pub(super) is_early: bool,
     pub(crate) stored_count: StoredCount,
     pub(crate) failure: Option<Arc<Failure>>,
-    /// Whether the message must be delivered in a batch of its own.
-    pub(crate) is_isolated: bool,
+    pub(crate) isolation: Isolation,
     pub(super) pool: Pool,
+}
+
+/// The company in which a message may have its next attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Isolation {
+    None,
+    /// It was in a batch that was not handled, so its next one has at most this size, unless other
+    /// retries have been handled since.
+    BatchOf(usize),
+    /// It may have crashed the process, so no other message runs beside it.
+    Alone,
 }
 
 /// How the delivery count in Redis relates to [`Slot::attempts`].
@@ -35,17 +47,28 @@ pub(crate) enum StoredCount {
     Exact,
     /// It already includes the next attempt.
     Ahead,
+    /// It includes the next attempt, because a receiver has recorded that and was then cancelled.
+    Started,
     /// It may include an attempt that does not count.
     Unknown,
 }
 
 /// The last error of a message.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Failure {
     pub(crate) error: Arc<str>,
-    pub(crate) is_permanent: bool,
-    /// The time of the message's first failure in this session.
-    pub(crate) since: Duration,
+    /// Whether the message is to be dead-lettered instead of handled again.
+    pub(crate) is_final: bool,
+    pub(crate) failing_time: FailingTime,
+}
+
+/// Measures how long a message has been failing. It is stopped while the message waits for
+/// something other than its own retry.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FailingTime {
+    /// The time that was measured before `running_since`.
+    before: Duration,
+    running_since: Option<Duration>,
 }
 
 /// A message whose last attempt failed.
@@ -82,9 +105,9 @@ pub(super) struct Parked {
 
 #[derive(Debug)]
 struct History {
-    attempts: u64,
+    attempts: Attempts,
     failure: Option<Arc<Failure>>,
-    is_isolated: bool,
+    isolation: Isolation,
 }
 
 /// The messages of one [`Pool`].
@@ -101,20 +124,36 @@ pub(super) struct Ledger {
     pub(super) fetched: Usage,
     stuck: Usage,
     pub(super) parked: usize,
-    /// The attempts of parked messages whose delivery count in Redis is still too high.
-    pub(super) miscounted: Vec<(EntryId, u64)>,
+    /// The attempts of parked messages whose record in Redis is still out of date.
+    pub(super) miscounted: Vec<(EntryId, Attempts)>,
+}
+
+impl FailingTime {
+    pub(crate) fn stopped_at(total: Duration) -> Self {
+        FailingTime { before: total, running_since: None }
+    }
+
+    pub(crate) fn running_from(total: Duration, now: Duration) -> Self {
+        FailingTime { before: total, running_since: Some(now) }
+    }
+
+    pub(crate) fn at(&self, now: Duration) -> Duration {
+        let running = self.running_since.map_or(Duration::ZERO, |since| now.saturating_sub(since));
+        self.before.saturating_add(running)
+    }
 }
 
 impl Slot {
     /// Wraps a message that was just read or claimed.
-    pub(super) fn new(entry: Entry, attempts: u64, stored_count: StoredCount) -> Self {
+    pub(super) fn new(entry: Entry, attempts: Attempts, stored_count: StoredCount) -> Self {
         Slot {
             entry: Arc::new(entry),
             epoch: 0,
             attempts,
+            is_early: false,
             stored_count,
             failure: None,
-            is_isolated: false,
+            isolation: Isolation::None,
             pool: Pool::Read,
         }
     }
@@ -126,14 +165,33 @@ impl Slot {
         watermarks.admit(self.entry.reserved(envelope::KEY), self.epoch)
     }
 
-    /// Returns the ID and the attempts, if the delivery count in Redis may be too high.
-    pub(super) fn miscount(&self) -> Option<(EntryId, u64)> {
+    /// Returns whether the message has failed, or was in a batch that was not handled.
+    pub(super) fn is_retry(&self) -> bool {
+        self.failure.is_some() || self.isolation != Isolation::None
+    }
+
+    /// Returns whether the message is to be dead-lettered instead of handled.
+    pub(crate) fn is_final(&self) -> bool {
+        self.failure.as_ref().is_some_and(|failure| failure.is_final)
+    }
+
+    /// Applies the policy to a message whose attempts end with a crash.
+    pub(crate) fn blame_for_crash(&mut self, error: Arc<str>, failing_for: Duration, policy: &RetryPolicy) {
+        let is_final = policy.gives_up_after_crash(&self.attempts);
+        let failing_time = FailingTime::stopped_at(failing_for);
+        self.failure = Some(Arc::new(Failure { error, is_final, failing_time }));
+        let must_run_alone = !is_final && policy.must_run_alone(&self.attempts);
+        self.isolation = if must_run_alone { Isolation::Alone } else { Isolation::BatchOf(1) };
+    }
+
+    /// Returns the ID and the attempts, if the record in Redis may be out of date.
+    pub(super) fn miscount(&self) -> Option<(EntryId, Attempts)> {
         (self.stored_count != StoredCount::Exact).then_some((self.entry.position, self.attempts))
     }
 
     pub(super) fn failed(&self) -> Option<FailedMessage> {
         let failure = self.failure.clone()?;
-        Some(FailedMessage { id: self.entry.position, attempts: self.attempts, failure })
+        Some(FailedMessage { id: self.entry.position, attempts: self.attempts.count, failure })
     }
 }
 
@@ -147,13 +205,13 @@ impl Parked {
         self.size as usize
     }
 
-    pub(super) fn attempts(&self) -> u64 {
-        self.history.as_ref().map_or(0, |history| history.attempts)
+    pub(super) fn attempts(&self) -> Attempts {
+        self.history.as_ref().map(|history| history.attempts).unwrap_or_default()
     }
 
     pub(super) fn failed(&self) -> Option<FailedMessage> {
         let failure = self.history.as_ref()?.failure.clone()?;
-        Some(FailedMessage { id: self.id, attempts: self.attempts(), failure })
+        Some(FailedMessage { id: self.id, attempts: self.attempts().count, failure })
     }
 }
 
@@ -180,11 +238,11 @@ impl Ledger {
         self.remove(slot);
         self.parked += 1;
         self.miscounted.extend(slot.miscount());
-        let has_history = slot.attempts > 0 || slot.is_isolated;
+        let has_history = slot.attempts.count > 0 || slot.is_retry();
         let history = has_history.then(|| History {
             attempts: slot.attempts,
             failure: slot.failure.as_ref().map(shorten),
-            is_isolated: slot.is_isolated,
+            isolation: slot.isolation,
         });
         Parked {
             id: slot.entry.position,
@@ -201,7 +259,7 @@ impl Ledger {
         fetched.pool = Pool::Fetched;
         if let Some(history) = parked.history {
             fetched.failure = history.failure;
-            fetched.is_isolated = history.is_isolated;
+            fetched.isolation = history.isolation;
         }
         self.parked -= 1;
         self.add(&fetched);

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use reqwest::header::CONTENT_TYPE;
-use rsc_client::consumer::{BoxError, Consumer, Declined, Message};
+use rsc_client::consumer::{BoxError, Consumer, Declined, Interrupted, Message};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -27,6 +27,8 @@ pub(crate) const WAITING: &str = "waiting for the application";
 
 /// The interval at which an application without running requests is checked.
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
+/// A dying process can close a connection this much earlier than its port.
+const CRASH_CHECK_DELAY: Duration = Duration::from_millis(20);
 /// Allows two SYN retransmissions, which occur when the application's accept queue is full.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Far below any server's keep-alive timeout. A request that crosses the server's closing of an idle
@@ -103,8 +105,24 @@ impl Application {
                 }
                 Err(Declined.into())
             }
-            Err(error) => Err(format!("no response from the application: {}", root_cause(error)).into()),
+            Err(error) => {
+                let error = format!("no response from the application: {}", root_cause(error));
+                Err(if self.has_crashed().await { Interrupted::Crashed(error).into() } else { error.into() })
+            }
         }
+    }
+
+    /// Returns whether the application's port has closed too, after it closed a connection.
+    ///
+    /// A crash ends every running request, so it says little about the message of any one of them.
+    async fn has_crashed(&self) -> bool {
+        let is_refused =
+            async || self.probe().await.is_err_and(|error| error.kind() != io::ErrorKind::TimedOut);
+        if is_refused().await {
+            return true;
+        }
+        sleep(CRASH_CHECK_DELAY).await;
+        is_refused().await
     }
 
     /// Keeps `consumer` in its group only while the application accepts connections.

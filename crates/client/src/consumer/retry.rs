@@ -1,0 +1,185 @@
+//! Decides when a message is retried, and when it is dead-lettered (protocol: "Retries").
+//!
+//! Everything here follows from a message's [`Attempts`], which Redis keeps in its pending entry. A
+//! shard's next owner therefore comes to the same decisions as the previous one.
+
+use std::time::Duration;
+
+use rsc_protocol::backoff::Backoff;
+
+/// A message runs alone once the process has crashed during this many of its attempts in a row.
+const CRASHES_UNTIL_ALONE: u8 = 3;
+/// With a limit, this many crashes in a row dead-letter a message. It ran alone in the last two, so
+/// that one crash with another cause is not enough.
+pub(crate) const MAX_CRASHES: u8 = CRASHES_UNTIL_ALONE + 2;
+/// [`Attempts::interrupted`] stops at this number, because each value is a consumer name in Redis.
+pub(crate) const MAX_INTERRUPTED: u8 = 99;
+/// The wait of a message that has kept crashing the process. Meanwhile other keys make progress, and
+/// the shard's report names the message.
+const CRASH_DELAY: Duration = Duration::from_secs(2);
+/// A retry can come early by its delay divided by this number.
+const STEPS_PER_DELAY: u32 = 5;
+
+/// The attempts to handle one message that have ended.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Attempts {
+    pub(crate) count: u64,
+    /// How many of them ended without a failure, because they were cancelled or the process crashed.
+    pub(crate) interrupted: u8,
+    /// How many of the latest ones in a row ended with a crash.
+    pub(crate) crashes: u8,
+    /// The time on the consumer's clock before which the next attempt must not start.
+    pub(crate) retry_at: Duration,
+}
+
+impl Attempts {
+    pub(crate) fn failures(&self) -> u64 {
+        self.count.saturating_sub(self.interrupted.into())
+    }
+
+    pub(crate) fn add_failure(&mut self) {
+        self.count = self.count.saturating_add(1);
+        self.crashes = 0;
+    }
+
+    /// Counts an attempt that ended with neither a failure nor a crash.
+    pub(crate) fn add_interruption(&mut self) {
+        self.add_failure();
+        self.interrupted = (self.interrupted + 1).min(MAX_INTERRUPTED);
+    }
+
+    pub(crate) fn add_crash(&mut self) {
+        let crashes = (self.crashes + 1).min(MAX_CRASHES);
+        self.add_interruption();
+        self.crashes = crashes;
+    }
+}
+
+/// The options that concern retries. See their [`ConsumerBuilder`](super::ConsumerBuilder) methods.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RetryPolicy {
+    /// The delay after the first failure.
+    pub(crate) first_delay: Duration,
+    pub(crate) max_delay: Duration,
+    pub(crate) retry_for: Option<Duration>,
+    pub(crate) max_deliveries: Option<u64>,
+}
+
+impl RetryPolicy {
+    /// Returns the full delay after a message has failed this many times.
+    pub(crate) fn delay(&self, failures: u64) -> Duration {
+        let Some(retries) = failures.checked_sub(1) else { return Duration::ZERO };
+        Backoff::new(self.first_delay, self.max_delay).delay_after(retries.try_into().unwrap_or(u32::MAX))
+    }
+
+    /// Returns the sum of the full delays after this many failures.
+    pub(crate) fn total_delay(&self, failures: u64) -> Duration {
+        let mut total = Duration::ZERO;
+        for failure in 1..=failures {
+            let delay = self.delay(failure);
+            if delay == self.max_delay {
+                let remaining = u32::try_from(failures - failure + 1).unwrap_or(u32::MAX);
+                return total.saturating_add(delay.saturating_mul(remaining));
+            }
+            total += delay;
+        }
+        total
+    }
+
+    /// Returns the time of the retry after a failure at `now`.
+    ///
+    /// It is rounded down to a step, so that keys that failed at about the same time are retried
+    /// together and fill a batch. The clocks of two consumers have different steps.
+    pub(crate) fn retry_at(&self, failures: u64, now: Duration) -> Duration {
+        let delay = self.delay(failures);
+        let due = now.saturating_add(delay);
+        let step = (delay / STEPS_PER_DELAY).as_nanos().max(1);
+        let excess = u64::try_from(due.as_nanos() % step).unwrap_or(0);
+        due - Duration::from_nanos(excess)
+    }
+
+    /// Returns the time of the next attempt of a message that was found crashed at `now`.
+    pub(crate) fn retry_at_after_crash(&self, attempts: &Attempts, now: Duration) -> Duration {
+        let is_delayed = attempts.crashes >= CRASHES_UNTIL_ALONE && !self.gives_up_after_crash(attempts);
+        if is_delayed { now + CRASH_DELAY } else { Duration::ZERO }
+    }
+
+    /// Returns the least time that a message has been failing once it has waited after each failure.
+    ///
+    /// It replaces a measurement for the failures that another session has seen.
+    pub(crate) fn min_failing_time(&self, failures: u64) -> Duration {
+        self.total_delay(failures) / STEPS_PER_DELAY * (STEPS_PER_DELAY - 1)
+    }
+
+    /// Returns whether to dead-letter a message whose attempt has just failed.
+    pub(crate) fn gives_up_after_failure(&self, attempts: &Attempts, failing_for: Duration) -> bool {
+        self.max_deliveries.is_some_and(|max| attempts.count >= max)
+            || self.retry_for.is_some_and(|max| failing_for >= max)
+    }
+
+    /// Returns whether to dead-letter a message because of its crashes.
+    ///
+    /// That implies that [`must_run_alone`](Self::must_run_alone) held for the last of them.
+    pub(crate) fn gives_up_after_crash(&self, attempts: &Attempts) -> bool {
+        let has_limit = self.max_deliveries.is_some() || self.retry_for.is_some();
+        let has_used_deliveries = self.max_deliveries.is_some_and(|max| attempts.count >= max);
+        (has_limit && attempts.crashes >= MAX_CRASHES) || (has_used_deliveries && attempts.crashes >= 2)
+    }
+
+    /// Returns whether nothing else may run beside the next attempt, so that a crash can be blamed on it.
+    pub(crate) fn must_run_alone(&self, attempts: &Attempts) -> bool {
+        let is_last_delivery = self.max_deliveries.is_some_and(|max| attempts.count.saturating_add(1) >= max);
+        attempts.crashes >= CRASHES_UNTIL_ALONE || (attempts.crashes > 0 && is_last_delivery)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DEFAULTS: RetryPolicy = RetryPolicy {
+        first_delay: Duration::from_millis(250),
+        max_delay: Duration::from_secs(30),
+        retry_for: None,
+        max_deliveries: None,
+    };
+
+    #[test]
+    fn next_owner_never_overestimates_the_failing_time() {
+        for start in (0..100).map(|step| Duration::from_millis(step * 317)) {
+            let mut now = start;
+            for failures in 1..200 {
+                now = DEFAULTS.retry_at(failures, now);
+                assert!(DEFAULTS.min_failing_time(failures) <= now - start);
+                assert!(now - start <= DEFAULTS.total_delay(failures));
+            }
+        }
+        assert_eq!(DEFAULTS.total_delay(9), Duration::from_millis(91_750));
+        assert!(DEFAULTS.total_delay(u64::MAX) > Duration::from_secs(1 << 32));
+    }
+
+    #[test]
+    fn gives_up_only_after_a_crash_while_running_alone() {
+        let hour = Some(Duration::from_secs(3_600));
+        for (retry_for, max_deliveries, earlier_failures, expected_crashes) in [
+            (None, None, 0, None),
+            (hour, None, 0, Some(5)),
+            (hour, None, 50, Some(5)),
+            (None, Some(1), 0, Some(2)),
+            (None, Some(3), 0, Some(3)),
+            (None, Some(3), 2, Some(2)),
+            (None, Some(100), 0, Some(5)),
+        ] {
+            let policy = RetryPolicy { retry_for, max_deliveries, ..DEFAULTS };
+            let mut attempts = Attempts { count: earlier_failures, ..Attempts::default() };
+            let crashes = (1..200).find(|_| {
+                let ran_alone = policy.must_run_alone(&attempts);
+                attempts.add_crash();
+                let gives_up = policy.gives_up_after_crash(&attempts);
+                assert!(ran_alone || !gives_up, "{policy:?}: {attempts:?}");
+                gives_up
+            });
+            assert_eq!(crashes, expected_crashes, "{policy:?}");
+        }
+    }
+}

@@ -1,0 +1,331 @@
+//! When a failing message is retried and when it is dead-lettered (protocol: "Retries").
+
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use futures_util::FutureExt;
+use rsc_client::consumer::{BoxError, Declined, FailureMode, Message, Permanent};
+use rsc_testkit::{Proxy, RedisServer, wait_until};
+
+use crate::support::{
+    EventLog, add_keyed, consumer_builder, failing_handler, ms, number, pending_entries, setup,
+    wait_until_acked,
+};
+
+const HOUR: Duration = Duration::from_secs(3_600);
+
+/// Returns the `number` field of each dead letter, in ascending order.
+fn dead_letters(redis: &RedisServer) -> Vec<u64> {
+    let letters: Vec<(String, Vec<String>)> = redis.query(&["XRANGE", "orders:g:dlq", "-", "+"]);
+    let mut numbers: Vec<u64> =
+        letters.iter().map(|(_, fields)| fields.last().unwrap().parse().unwrap()).collect();
+    numbers.sort_unstable();
+    numbers
+}
+
+/// Appends `messages` messages that take turns among `keys` keys.
+async fn add_among_keys(redis: &RedisServer, messages: usize, keys: usize) {
+    let keys: Vec<String> = (0..messages).map(|number| (number % keys).to_string()).collect();
+    add_keyed(redis, keys.iter().map(String::as_str)).await;
+}
+
+/// The database of a handler, which is down until `recover` is called.
+#[derive(Clone, Default)]
+struct Database {
+    is_up: Arc<AtomicBool>,
+    failures: Arc<AtomicUsize>,
+    written: EventLog,
+}
+
+impl Database {
+    fn write(&self, messages: &[Message]) -> std::future::Ready<Result<(), &'static str>> {
+        if !self.is_up.load(Ordering::Relaxed) {
+            self.failures.fetch_add(1, Ordering::Relaxed);
+            return std::future::ready(Err("connection refused"));
+        }
+        messages.iter().for_each(|message| self.written.record_delivery(message));
+        std::future::ready(Ok(()))
+    }
+
+    fn handler(&self) -> impl Fn(Message) -> std::future::Ready<Result<(), &'static str>> + use<> {
+        let database = self.clone();
+        move |message| database.write(&[message])
+    }
+
+    async fn recover_after(&self, failures: usize) {
+        wait_until("the handler has failed", async || self.failures.load(Ordering::Relaxed) >= failures)
+            .await;
+        self.is_up.store(true, Ordering::Relaxed);
+    }
+
+    /// Waits until all of `add_among_keys` is written, and checks that each key is in order.
+    async fn expect_in_order(&self, messages: usize, keys: usize) {
+        self.written.wait_for_messages(messages).await;
+        let mut numbers = self.written.numbers();
+        numbers.sort_by_key(|number| number % keys as u64);
+        assert_eq!(numbers.len(), messages);
+        assert!(numbers.is_sorted_by_key(|number| (number % keys as u64, *number)), "{numbers:?}");
+    }
+}
+
+#[tokio::test]
+async fn retry_for_outlasts_an_outage_and_a_handoff() {
+    let (redis, daemon, _stream, log) = setup(1).await;
+    add_among_keys(&redis, 200, 20).await;
+    let database = Database::default();
+    let builder = |id| consumer_builder(&daemon, &redis, &log, id).retry_delay(ms(5)).retry_for(HOUR);
+    let first = builder("a").start(database.handler()).await.unwrap();
+    wait_until("all keys fail", async || database.failures.load(Ordering::Relaxed) >= 100).await;
+    first.stop().await;
+    let _second = builder("b").start(database.handler()).await.unwrap();
+    database.recover_after(140).await;
+    database.expect_in_order(200, 20).await;
+    assert_eq!(dead_letters(&redis), [0; 0]);
+}
+
+#[tokio::test]
+async fn retry_for_counts_neither_the_wait_behind_a_key_nor_a_decline() {
+    for mode in [FailureMode::RetryInPlace, FailureMode::LeavePending] {
+        let (redis, daemon, _stream, log) = setup(1).await;
+        add_keyed(&redis, ["a", "a", "b"]).await;
+        let seen = log.clone();
+        let has_declined = AtomicBool::new(false);
+        let handler = move |message: Message| {
+            seen.record_delivery(&message);
+            let result: Result<(), BoxError> = match (number(&message), message.delivery_count()) {
+                (2, 2) if !has_declined.swap(true, Ordering::Relaxed) => {
+                    Err(Declined::after(ms(2_000)).into())
+                }
+                (0, _) | (_, 1) | (2, 2) => Err("out of stock".into()),
+                _ => Ok(()),
+            };
+            std::future::ready(result)
+        };
+        let builder = consumer_builder(&daemon, &redis, &log, "a").failure_mode(mode);
+        let started = Instant::now();
+        let _consumer = builder.max_retry_delay(ms(20)).retry_for(ms(1_900)).start(handler).await.unwrap();
+        wait_until("a message is dead-lettered", async || !dead_letters(&redis).is_empty()).await;
+        assert!(started.elapsed() >= ms(1_900));
+        wait_until_acked(&redis, 1).await;
+        assert_eq!(dead_letters(&redis), [0], "{mode:?}");
+    }
+}
+
+#[tokio::test]
+async fn frequent_handoffs_keep_the_delays_and_do_not_postpone_the_limit() {
+    let (redis, daemon, _stream, log) = setup(1).await;
+    add_keyed(&redis, ["a"]).await;
+    let failed_at = Arc::new(Mutex::new(Vec::new()));
+    // Each consumer sees one failure. The delays are at least 0.16, 0.32 and 0.64 s.
+    for life in 1..=4 {
+        let times = Arc::clone(&failed_at);
+        let handler = move |_| {
+            times.lock().unwrap().push(Instant::now());
+            std::future::ready(Err::<(), _>("out of stock"))
+        };
+        let builder = consumer_builder(&daemon, &redis, &log, &format!("life-{life}"));
+        let consumer = builder.retry_delay(ms(200)).retry_for(ms(1_100)).start(handler).await.unwrap();
+        wait_until("the handler fails", async || {
+            failed_at.lock().unwrap().len() >= life || !dead_letters(&redis).is_empty()
+        })
+        .await;
+        consumer.stop().await;
+    }
+    assert_eq!(dead_letters(&redis), [0]);
+    let failed_at = failed_at.lock().unwrap();
+    let delays: Vec<Duration> = failed_at.windows(2).map(|pair| pair[1] - pair[0]).collect();
+    assert!(delays.iter().sum::<Duration>() >= ms(1_100), "{delays:?}");
+    assert!(delays.iter().zip([155, 315, 635]).all(|(delay, least)| *delay >= ms(least)), "{delays:?}");
+}
+
+#[tokio::test]
+async fn permanent_error_is_dead_lettered_at_once_by_default_however_it_is_wrapped() {
+    let (redis, daemon, _stream, log) = setup(1).await;
+    add_keyed(&redis, ["a"; 4]).await;
+    let seen = log.clone();
+    let handler = move |message: Message| {
+        seen.record_delivery(&message);
+        let permanent = Permanent::new("unknown product");
+        std::future::ready(Err::<(), BoxError>(match number(&message) {
+            0 => permanent.into(),
+            1 => anyhow::Error::new(permanent).into(),
+            2 => anyhow::Error::new(permanent).context("cannot bill").into(),
+            _ => std::io::Error::other(permanent).into(),
+        }))
+    };
+    let _consumer = consumer_builder(&daemon, &redis, &log, "a").start(handler).await.unwrap();
+    wait_until("all are dead-lettered", async || dead_letters(&redis) == [0, 1, 2, 3]).await;
+    assert_eq!(log.numbers(), [0, 1, 2, 3]);
+}
+
+#[tokio::test]
+async fn success_ends_a_message_whose_dead_letter_does_not_fit() {
+    let (redis, daemon, _stream, log) = setup(1).await;
+    add_among_keys(&redis, 100, 10).await;
+    redis.exec(&["CONFIG", "SET", "maxmemory", "1"]);
+    let database = Database::default();
+    let builder = consumer_builder(&daemon, &redis, &log, "a").max_retry_delay(ms(20)).max_deliveries(2);
+    let _consumer = builder.start(database.handler()).await.unwrap();
+    database.recover_after(50).await;
+    database.expect_in_order(100, 10).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn batches_recover_after_an_outage() {
+    const KEYS: usize = 2_000;
+    let (redis, daemon, _stream, log) = setup(1).await;
+    add_among_keys(&redis, KEYS, KEYS).await;
+    let database = Database::default();
+    let calls = Arc::new(AtomicUsize::new(0));
+    let handler = {
+        let database = database.clone();
+        let calls = Arc::clone(&calls);
+        move |batch: Vec<Message>| {
+            calls.fetch_add(1, Ordering::Relaxed);
+            database.write(&batch)
+        }
+    };
+    let _consumer = consumer_builder(&daemon, &redis, &log, "a").start_batched(100, handler).await.unwrap();
+    // Halving takes two calls per message, and the first retry a third.
+    database.recover_after(3 * KEYS).await;
+    database.expect_in_order(KEYS, KEYS).await;
+    let calls = calls.load(Ordering::Relaxed) - database.failures.load(Ordering::Relaxed);
+    assert!(calls <= KEYS / 20, "{calls} calls");
+}
+
+#[tokio::test]
+async fn batch_is_halved_until_the_faulty_messages_are_alone() {
+    let (redis, daemon, _stream, log) = setup(1).await;
+    add_among_keys(&redis, 1_000, 1_000).await;
+    let calls = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&calls);
+    let handler = move |batch: Vec<Message>| {
+        counted.fetch_add(1, Ordering::Relaxed);
+        let is_faulty = batch.iter().any(|message| number(message) % 400 == 7);
+        std::future::ready(if is_faulty { Err(Permanent::new("unknown product")) } else { Ok(()) })
+    };
+    let _consumer = consumer_builder(&daemon, &redis, &log, "a").start_batched(100, handler).await.unwrap();
+    wait_until("the faulty messages are dead-lettered", async || dead_letters(&redis).len() >= 3).await;
+    wait_until_acked(&redis, 1).await;
+    assert_eq!(dead_letters(&redis), [7, 407, 807]);
+    assert!(calls.load(Ordering::Relaxed) < 150, "{calls:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn receiver_that_never_waits_gets_its_retries() {
+    let (redis, daemon, _stream, log) = setup(1).await;
+    add_keyed(&redis, ["a"]).await;
+    let receiver = consumer_builder(&daemon, &redis, &log, "a").retry_delay(ms(1)).subscribe().await.unwrap();
+    for count in 1..=3 {
+        let mut batch = None;
+        wait_until("the message is delivered", async || {
+            batch = receiver.receive(10).now_or_never().flatten();
+            batch.is_some()
+        })
+        .await;
+        let delivery = batch.unwrap().remove(0);
+        assert_eq!(delivery.delivery_count(), count);
+        delivery.fail("out of stock");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn handler_does_not_get_a_message_whose_dead_letter_may_exist() {
+    let (redis, daemon, _stream, log) = setup(1).await;
+    add_keyed(&redis, ["a"]).await;
+    let proxy = Proxy::start(redis.port());
+    let mut storing = proxy.lose_replies_to("rsc-deliveries");
+    let builder = consumer_builder(&daemon, &redis, &log, "a").redis(proxy.redis_url()).max_deliveries(1);
+    let _consumer = builder.command_timeout(ms(300)).start(failing_handler(&log, 0)).await.unwrap();
+    storing.reached().await;
+    storing.release();
+    wait_until("it is acknowledged", async || pending_entries(&redis, 0).await.is_empty()).await;
+    assert_eq!(log.numbers(), [0]);
+}
+
+/// Dropping a consumer acts like a crash, and with `state_dir` its successor need not wait for the lease.
+#[cfg(target_os = "linux")]
+mod crashes {
+    use rsc_client::consumer::ConsumerBuilder;
+    use rsc_protocol::monitoring::FieldText;
+    use rsc_protocol::pending::{KeyState, PendingResponse};
+    use tokio::sync::Notify;
+
+    use super::*;
+
+    /// Restarts a consumer whenever it gets a fatal message, until `is_done`. Returns the number of crashes.
+    async fn crash_loop(
+        builder: impl Fn() -> ConsumerBuilder,
+        is_fatal: fn(u64) -> bool,
+        mut is_done: impl AsyncFnMut(usize) -> bool,
+    ) -> usize {
+        let directory = tempfile::tempdir().unwrap();
+        for crashes in 0.. {
+            let crash = Arc::new(Notify::new());
+            let trigger = Arc::clone(&crash);
+            let handler = move |message: Message| {
+                let trigger = Arc::clone(&trigger);
+                async move {
+                    tokio::time::sleep(ms(5)).await;
+                    if is_fatal(number(&message)) {
+                        trigger.notify_one();
+                        std::future::pending::<()>().await;
+                    }
+                    Ok::<(), BoxError>(())
+                }
+            };
+            let consumer =
+                builder().concurrency(16).state_dir(directory.path()).start(handler).await.unwrap();
+            tokio::select! {
+                () = crash.notified() => drop(consumer),
+                () = wait_until("the loop is done", async || is_done(crashes).await) => return crashes,
+            }
+            wait_until("the identity file is free", async || {
+                let file = std::fs::read_dir(directory.path()).unwrap().next().unwrap().unwrap().path();
+                std::fs::File::open(file).unwrap().try_lock().is_ok()
+            })
+            .await;
+        }
+        unreachable!()
+    }
+
+    #[tokio::test]
+    async fn only_the_messages_that_crash_the_process_are_dead_lettered() {
+        let (redis, daemon, _stream, log) = setup(1).await;
+        add_among_keys(&redis, 160, 160).await;
+        let builder = || consumer_builder(&daemon, &redis, &log, "a").max_deliveries(3);
+        let is_done =
+            async |_| dead_letters(&redis).len() >= 8 && pending_entries(&redis, 0).await.is_empty();
+        let crashes = crash_loop(builder, |number| number % 20 == 3, is_done).await;
+        assert_eq!(dead_letters(&redis), Vec::from_iter((3..160).step_by(20)));
+        assert!(crashes <= 3 * 8, "{crashes}");
+    }
+
+    #[tokio::test]
+    async fn retry_for_gives_up_after_five_crashes() {
+        let (redis, daemon, _stream, log) = setup(1).await;
+        add_among_keys(&redis, 20, 20).await;
+        let builder = || consumer_builder(&daemon, &redis, &log, "a").retry_for(HOUR);
+        let is_done =
+            async |_| !dead_letters(&redis).is_empty() && pending_entries(&redis, 0).await.is_empty();
+        assert_eq!(crash_loop(builder, |number| number == 3, is_done).await, 5);
+        assert_eq!(dead_letters(&redis), [3]);
+    }
+
+    #[tokio::test]
+    async fn message_that_keeps_crashing_the_process_is_reported() {
+        let (redis, daemon, _stream, log) = setup(1).await;
+        let ids = add_keyed(&redis, ["fatal"]).await;
+        let mut pending = PendingResponse::default();
+        let is_reported = async |_| {
+            pending = daemon.api().get("/coord/v1/monitoring/streams/orders/groups/g/pending").await.parse();
+            pending.keys.iter().any(|row| row.state == KeyState::Failing)
+        };
+        crash_loop(|| consumer_builder(&daemon, &redis, &log, "a"), |_| true, is_reported).await;
+        let row = &pending.keys[0];
+        assert_eq!((row.id.to_string(), &row.key), (ids[0].clone(), &Some(FieldText("fatal".into()))));
+        assert_eq!(row.last_error.as_deref(), Some("the process crashed while handling the message"));
+        assert_eq!(pending.blocked_keys, 1);
+    }
+}
