@@ -160,17 +160,17 @@ impl Buffer {
 
     /// Returns whether a message can enter its queue without mixing messages with and without a key.
     fn may_enter(&self, queue_id: QueueId, id: EntryId) -> bool {
-        let has_keyless_queue = self.queues.contains_key(&None);
-        if queue_id.is_some() {
-            return !has_keyless_queue;
-        }
-        if self.queues.len() == usize::from(has_keyless_queue) {
-            return true;
-        }
         // A redelivered message must not wait for newer ones that the watermark holds because of it.
         let is_newer_and_held = |queue: &KeyQueue| {
             queue.status == Status::Held && queue.parked.front().is_some_and(|parked| parked.id > id)
         };
+        let keyless_queue = self.queues.get(&None);
+        if queue_id.is_some() {
+            return keyless_queue.is_none_or(is_newer_and_held) || mutant!(PassKeyless);
+        }
+        if self.queues.len() == usize::from(keyless_queue.is_some()) {
+            return true;
+        }
         self.parked_queues == self.queues.len() && self.queues.values().all(is_newer_and_held)
     }
 
@@ -207,7 +207,7 @@ impl Buffer {
                     entry.remove();
                     return result;
                 }
-                (Some(Admission::Start), Some(slot)) if slot.is_early => {
+                (Some(Admission::Start), Some(slot)) if slot.is_early && !mutant!(StartEarly) => {
                     self.delayed.push(Reverse((slot.attempts.retry_at, queue_id)));
                     queue.status = Status::Delayed;
                     queue.block(&mut self.ledger);
@@ -258,7 +258,9 @@ impl Buffer {
     /// Replaces the watermarks. Lower ones also apply to the messages that are already buffered.
     pub(super) fn set_watermarks(&mut self, watermarks: &Watermarks) {
         self.watermarks = watermarks.clone();
-        self.withdraw(|_, queue| queue.admission(watermarks) != Some(Admission::Start));
+        if !mutant!(KeepReadyWhenHeld) {
+            self.withdraw(|_, queue| queue.admission(watermarks) != Some(Admission::Start));
+        }
         self.update_queues(|_, queue| queue.status != Status::Delayed, |_, _| {});
     }
 
@@ -329,7 +331,9 @@ impl Buffer {
         if let Some(delay) = delay {
             self.delayed.push(Reverse((now.saturating_add(delay), queue_id)));
         }
-        self.admit();
+        if !mutant!(ForgetWaiting) {
+            self.admit();
+        }
     }
 
     /// Returns the time of the earliest retry.
@@ -344,6 +348,8 @@ impl Buffer {
         {
             self.update_queue(queue_id, |queue, _, _| queue.status = Status::Fetching);
         }
+        // A queue that is now held no longer keeps a redelivered message waiting.
+        self.admit();
     }
 
     /// Blocks the keys whose handlers have been running since `deadline` or earlier.
@@ -577,15 +583,19 @@ impl Buffer {
         if queue.is_handed_out(position) {
             return Removal::HandedOut;
         }
-        if queue.len() == 1 && queue.is_listed {
-            // A new queue of the same key would be listed twice.
+        let is_only_parked = queue.parked.len() == 1 && position == queue.slots.len();
+        if is_only_parked && queue.is_listed {
+            // The queue may end before the next fetch. A new one of the same key would be listed twice.
             self.to_fetch.retain(|other| *other != queue_id);
         }
         if position == 0 {
             self.withdraw(|other, _| other == queue_id);
-            self.delayed.retain(|Reverse((_, other))| *other != queue_id);
+            self.delayed.retain(|Reverse((_, other))| *other != queue_id || mutant!(KeepDelayOfRemoved));
         }
-        self.update_queue(queue_id, |queue, _, ledger| queue.remove(position, ledger));
+        self.update_queue(queue_id, |queue, _, ledger| {
+            queue.is_listed &= !is_only_parked;
+            queue.remove(position, ledger);
+        });
         self.admit();
         Removal::Removed
     }
@@ -659,6 +669,9 @@ impl FetchPlan {
     }
 }
 
+#[cfg(test)]
+#[path = "schedule_tests/mod.rs"]
+pub(super) mod schedule_tests;
 #[cfg(test)]
 #[path = "buffer_tests.rs"]
 mod tests;

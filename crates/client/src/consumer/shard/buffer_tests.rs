@@ -245,3 +245,17 @@ fn redelivered_message_passes_the_messages_that_wait_for_it() {
         shard.take(1, &[]);
     }
 }
+
+#[test]
+fn redelivered_message_passes_those_that_a_lower_watermark_holds() {
+    for keys in ["1a2-", "1-2a"] {
+        let mut shard = Shard::new(keys, Watermarks::default());
+        shard.handle(&[0], Disposition::LeavePending);
+        shard.handle(&[1], Disposition::Retry(DELAY));
+        shard.push(0);
+        shard.buffer.set_watermarks(&Watermarks::new(Some(1), None));
+        shard.buffer.start_retries(DELAY);
+        shard.handle(&[0], Disposition::Ack);
+        shard.take(1, &[]);
+    }
+}

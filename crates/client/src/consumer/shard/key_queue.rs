@@ -76,7 +76,7 @@ impl KeyQueue {
     /// Appends a message, and parks it unless its turn can come soon.
     pub(super) fn push(&mut self, slot: Slot, watermarks: &Watermarks, ledger: &mut Ledger) {
         self.is_blocked |= slot.admission(watermarks) != Admission::Start;
-        if self.is_blocked || !self.parked.is_empty() {
+        if self.is_blocked || (!self.parked.is_empty() && !mutant!(PassParked)) {
             self.insert_parked(ledger.park(&slot));
         } else {
             self.slots.push_back(slot);
@@ -225,7 +225,9 @@ impl KeyQueue {
     pub(super) fn remove_parked(&mut self, id: EntryId, ledger: &mut Ledger) -> bool {
         let Ok(index) = self.parked.binary_search_by_key(&id, |parked| parked.id) else { return false };
         self.parked.remove(index);
-        ledger.parked -= 1;
+        if !mutant!(CountDeleted) {
+            ledger.parked -= 1;
+        }
         self.record_progress();
         true
     }

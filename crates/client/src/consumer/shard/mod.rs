@@ -5,6 +5,22 @@
 //! share one [`budget`], the [`arrivals`] watcher and one [`ready`] queue, in which keys get their
 //! [`turns`]. [`records`] keeps the attempts in Redis, and [`reports`] tells operators about blocked keys.
 
+/// Whether the named rule is deliberately broken, to test the scheduler's tests. Otherwise always false.
+#[cfg(test)]
+macro_rules! mutant {
+    ($name:ident) => {{
+        use $crate::consumer::shard::buffer::schedule_tests::mutants::{Mutant, is_active};
+        is_active(Mutant::$name)
+    }};
+}
+
+#[cfg(not(test))]
+macro_rules! mutant {
+    ($name:ident) => {
+        false
+    };
+}
+
 pub(crate) mod acks;
 pub(crate) mod arrivals;
 pub(crate) mod budget;

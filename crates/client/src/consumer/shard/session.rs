@@ -335,10 +335,12 @@ impl ShardSession {
 
     /// Starts the retries that are due, and selects up to `max` messages to fetch.
     pub(super) fn start_retries_and_plan_fetch(&self, max: usize) -> FetchPlan {
-        // `update` would wake the fetcher itself. It is not needed, because a delayed queue has no
-        // message in memory: nothing becomes ready here, and no total changes.
+        let now = self.context.clock.now();
+        if self.next_retry().is_some_and(|due| due <= now) {
+            self.update(|state| state.buffer.start_retries(now));
+        }
+        // `update` would wake the fetcher itself. It is not needed, because a plan changes no total.
         let mut state = self.state.lock();
-        state.buffer.start_retries(self.context.clock.now());
         // Handlers must not get far ahead of the acknowledgements.
         let max = if state.finished.len() > self.context.options.read_ahead { 0 } else { max };
         let plan = state.buffer.plan_fetch(max, self.budget.share());

@@ -123,7 +123,7 @@ impl Turns {
         now: Duration,
     ) -> Option<Batch> {
         let has_timed_out = |since: Duration| now.saturating_sub(since) >= self.handler_timeout;
-        let mut may_run_alone = self.running.fresh + self.running.behind == 0;
+        let mut may_run_alone = self.running.fresh + self.running.behind == 0 || mutant!(StartBesideOthers);
         let lane = match self.exclusion {
             Exclusion::Running { since } if !has_timed_out(since) => return None,
             Exclusion::Awaited { since } if waiting.behind => {
@@ -148,6 +148,9 @@ impl Turns {
     }
 
     fn next_lane(&mut self, waiting: PerLane<bool>, now: Duration) -> Option<Lane> {
+        if waiting.fresh && mutant!(FreshFirst) {
+            return Some(Lane::Fresh);
+        }
         if waiting.fresh {
             return Some(if waiting.behind && self.balance > 0.0 { Lane::Behind } else { Lane::Fresh });
         }
@@ -214,7 +217,9 @@ impl Turns {
 
     /// Notes that a batch with retries was handled.
     pub(super) fn grow_retry_batches(&mut self) {
-        self.retry_size = self.retry_size.saturating_mul(2);
+        if !mutant!(KeepBatchesSmall) {
+            self.retry_size = self.retry_size.saturating_mul(2);
+        }
     }
 
     /// Notes that a batch was not handled. Each retry then keeps to its own limit again, which lets a

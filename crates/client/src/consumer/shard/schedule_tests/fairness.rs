@@ -1,0 +1,225 @@
+//! Waiting times and rates, with default options and a round trip to Redis of 1 ms (ADR 0051).
+
+use std::ops::Range;
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use super::handler::Call;
+use super::workload::{Key, Message, Setup, millis, seconds};
+use super::world::World;
+use crate::consumer::retry::RetryPolicy;
+use crate::consumer::shard::turns::BatchLimits;
+
+/// The keys from this one on are healthy and not busy.
+const FIRST_HEALTHY_KEY: Key = 10_000;
+const BATCHES: BatchLimits = BatchLimits { messages: 100, per_key: 100 };
+
+fn world(setup: Setup, messages: impl IntoIterator<Item = Message>) -> World {
+    World::new(setup, messages.into_iter().collect(), StdRng::seed_from_u64(0))
+}
+
+/// Returns options with which a failing key is always waiting for its turn.
+fn without_backoff(concurrency: usize) -> Setup {
+    let setup = Setup::default();
+    let retries = RetryPolicy { first_delay: millis(1), max_delay: millis(1), ..setup.retries };
+    Setup { concurrency, retries, ..setup }
+}
+
+fn failing_keys(count: usize, handling_time: Duration) -> impl Iterator<Item = Message> {
+    (0..count).map(move |key| Message { fails_until: Duration::MAX, ..Message::new(key, handling_time) })
+}
+
+/// Returns healthy messages that keep `concurrency` handlers busy for `length`.
+fn backlog(length: Duration, concurrency: usize, handling_time: Duration) -> impl Iterator<Item = Message> {
+    let count = length.div_duration_f64(handling_time) as usize * concurrency;
+    (0..count).map(move |index| Message::new(FIRST_HEALTHY_KEY + index % 1_000, handling_time))
+}
+
+/// Returns ten healthy messages per second.
+fn light_traffic(length: Duration) -> impl Iterator<Item = Message> {
+    (0..length.as_secs() * 10).map(|index| Message {
+        published_at: millis(index * 100),
+        ..Message::new(FIRST_HEALTHY_KEY + index as Key, millis(5))
+    })
+}
+
+fn is_healthy(message: &Message) -> bool {
+    message.key >= Some(FIRST_HEALTHY_KEY)
+}
+
+impl World {
+    fn calls_with(&self, filter: impl Fn(&Message) -> bool) -> impl Iterator<Item = &Call> {
+        self.calls.iter().filter(move |call| filter(&self.messages[call.numbers[0]]))
+    }
+
+    /// Returns the longest wait of a healthy message that was published at `since` or later.
+    fn longest_healthy_wait(&self, since: Duration) -> Duration {
+        let mut started_at = vec![self.now; self.messages.len()];
+        for call in self.calls_with(is_healthy) {
+            started_at[call.numbers[0]] = call.started_at;
+        }
+        let starts = self.messages.iter().zip(started_at);
+        let measured = starts.filter(|(message, _)| is_healthy(message) && message.published_at >= since);
+        measured.map(|(message, started_at)| started_at.saturating_sub(message.published_at)).max().unwrap()
+    }
+
+    /// Returns the average number of handlers that ran the selected messages during `period`.
+    fn handlers_used(&self, period: &Range<Duration>, filter: impl Fn(&Message) -> bool) -> f64 {
+        let overlap =
+            |call: &Call| call.ends_at.min(period.end).saturating_sub(call.started_at.max(period.start));
+        let total: Duration = self.calls_with(filter).map(overlap).sum();
+        total.div_duration_f64(period.end - period.start)
+    }
+}
+
+#[test]
+fn healthy_messages_wait_for_one_timeout_at_most() {
+    // A single handler needs a few turns for the backlog that has built up during the first attempts.
+    for (keys, concurrency, catch_up_time) in [(120, 16, Duration::ZERO), (10, 1, seconds(15))] {
+        let messages = failing_keys(keys, seconds(5)).chain(light_traffic(seconds(300)));
+        let mut world = world(Setup { concurrency, ..Setup::default() }, messages);
+        world.run_until(seconds(300));
+        let first_failure =
+            |key| world.calls_with(|message| message.key == Some(key)).next().unwrap().ends_at;
+        let wait = world.longest_healthy_wait((0..keys).map(first_failure).max().unwrap() + catch_up_time);
+        println!("{keys} keys that time out, {concurrency} handlers: healthy messages wait {wait:?}");
+        assert!(wait <= millis(5_500));
+    }
+}
+
+#[test]
+pub(super) fn retry_does_not_wait_for_a_backlog() {
+    for concurrency in [16, 1] {
+        let failing_once = Message { fails_until: millis(200), ..Message::new(0, millis(50)) };
+        let messages = backlog(seconds(60), concurrency, millis(50));
+        let mut world =
+            world(Setup { concurrency, ..Setup::default() }, [failing_once].into_iter().chain(messages));
+        world.run_until(seconds(2));
+        let calls: Vec<&Call> = world.calls_with(|message| !is_healthy(message)).collect();
+        assert_eq!(calls.len(), 2);
+        let wait = calls[1].started_at - calls[0].ends_at;
+        println!("{concurrency} handlers: the retry starts {wait:?} after the failure");
+        assert!(wait <= millis(350));
+    }
+}
+
+#[test]
+fn both_lanes_get_equal_handler_time() {
+    let period = seconds(10)..seconds(30);
+    for concurrency in [1, 16] {
+        // Sixteen slow fresh handlers earn the other keys more credit than the second they may save.
+        for (fresh_time, behind_time, min_share) in [(20, 20, 0.48), (20, 200, 0.48), (200, 20, 0.4)] {
+            // Real handlers do not all return at the same instant.
+            let mut rng = StdRng::seed_from_u64(0);
+            let vary = |message: Message| Message {
+                handling_time: message.handling_time.mul_f64(rng.random_range(0.5..1.5)),
+                ..message
+            };
+            let fresh = backlog(period.end, concurrency, millis(fresh_time)).map(vary);
+            let messages = failing_keys(concurrency * 4, millis(behind_time)).chain(fresh);
+            let mut world = world(without_backoff(concurrency), messages);
+            world.run_until(period.end);
+            let share = |healthy: bool| {
+                world.handlers_used(&period, |message| is_healthy(message) == healthy) / concurrency as f64
+            };
+            let shares = [share(true), share(false)];
+            println!("{concurrency} handlers, {fresh_time} ms and {behind_time} ms: {shares:.3?}");
+            assert!(shares.iter().all(|share| *share >= min_share));
+        }
+    }
+}
+
+#[test]
+fn one_lane_alone_gets_all_handler_time() {
+    let period = seconds(2)..seconds(5);
+    for concurrency in [1, 16] {
+        let fresh: Vec<Message> = backlog(seconds(6), concurrency, millis(20)).collect();
+        for messages in [fresh, failing_keys(64, millis(20)).collect()] {
+            let mut world = world(without_backoff(concurrency), messages);
+            world.run_until(period.end);
+            assert!(world.handlers_used(&period, |_| true) >= 0.99 * concurrency as f64);
+        }
+    }
+}
+
+#[test]
+fn hung_fresh_handler_does_not_starve_fresh_keys() {
+    let hung = Message::new(FIRST_HEALTHY_KEY - 1, seconds(20));
+    let others = failing_keys(16, millis(20)).chain(backlog(seconds(30), 4, millis(20)));
+    let mut world = world(without_backoff(4), [hung].into_iter().chain(others));
+    world.run_until(seconds(30));
+    let while_hung = world.handlers_used(&(seconds(5)..seconds(20)), is_healthy);
+    let afterwards = world.handlers_used(&(seconds(20)..seconds(25)), is_healthy);
+    println!("fresh keys use {while_hung:.2} of 3 handlers, and then {afterwards:.2} of 4");
+    assert!(while_hung >= 1.4 && afterwards >= 1.8);
+}
+
+#[test]
+fn busy_keys_are_parked_and_keep_their_rate() {
+    let period = seconds(1)..seconds(10);
+    for concurrency in [1, 16] {
+        for keys in 1..=3_usize {
+            let busy = (0..20_000).map(|index| Message::new(index % keys, millis(5)));
+            let setup = Setup { shards: 1, concurrency, ..Setup::default() };
+            let mut world = world(setup, busy.chain(light_traffic(period.end)));
+            world.run_until(period.end);
+            let parked_at = world.first_parked_at.unwrap();
+            let wait = world.longest_healthy_wait(seconds(4));
+            let rate =
+                world.handlers_used(&period, |message| !is_healthy(message)) / keys.min(concurrency) as f64;
+            println!(
+                "{keys} keys, {concurrency} handlers: parked at {parked_at:?}, {rate:.3}, others wait {wait:?}"
+            );
+            assert!(parked_at <= millis(2_100) && wait <= millis(20) && rate >= 0.9);
+        }
+    }
+}
+
+#[test]
+fn even_backlog_is_not_parked() {
+    let mut rng = StdRng::seed_from_u64(0);
+    for concurrency in [1, 16] {
+        for keys in [50, 1_000] {
+            let messages = (0..10_000).map(|_| Message::new(rng.random_range(0..keys), millis(20)));
+            let mut world = world(Setup { shards: 1, concurrency, ..Setup::default() }, messages);
+            world.run_until(seconds(10));
+            assert_eq!(world.first_parked_at, None, "{keys} keys, {concurrency} handlers");
+        }
+    }
+}
+
+#[test]
+fn failing_batch_ends_with_the_faulty_message_alone() {
+    for (keys, concurrency) in [(1, 1), (7, 4), (1_000, 1), (1_000, 16)] {
+        let faulty = [37, 38, 512];
+        let message = |number: usize| Message {
+            fails_until: if faulty.contains(&number) { Duration::MAX } else { Duration::ZERO },
+            ..Message::new(number % keys, millis(20))
+        };
+        let retries = RetryPolicy { max_deliveries: Some(3), ..Setup::default().retries };
+        let setup = Setup { concurrency, limits: BATCHES, retries, ..Setup::default() };
+        let mut world = world(setup, (0..1_000).map(message));
+        world.run_to_end();
+        world.dead_letters.sort_unstable();
+        assert_eq!(world.dead_letters, faulty);
+        let failures: u64 = world.attempts.iter().map(|attempts| attempts.failures()).sum();
+        assert_eq!(failures, 9);
+        println!("{keys} keys, {concurrency} handlers: {} calls in {:?}", world.calls.len(), world.now);
+    }
+}
+
+#[test]
+pub(super) fn batches_recover_from_an_outage() {
+    let recovery = seconds(15);
+    for (concurrency, handling_time) in [(1, 20), (1, 1), (16, 20)] {
+        let message = |key| Message { fails_until: recovery, ..Message::new(key, millis(handling_time)) };
+        let mut world =
+            world(Setup { concurrency, limits: BATCHES, ..Setup::default() }, (0..5_000).map(message));
+        world.run_to_end();
+        let calls = world.calls.iter().filter(|call| call.ends_at >= recovery).count();
+        println!("{concurrency} handlers of {handling_time} ms: {calls} calls, done at {:?}", world.now);
+        assert!(calls <= 250);
+    }
+}

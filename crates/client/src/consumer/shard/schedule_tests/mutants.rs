@@ -1,0 +1,73 @@
+//! Mistakes that `mutant!` switches on in the production code, to show that the tests catch them.
+
+use std::cell::Cell;
+use std::panic::catch_unwind;
+
+use super::{fairness, random};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Mutant {
+    /// A new message passes the parked ones of its key.
+    PassParked,
+    /// A message with a key passes one without.
+    PassKeyless,
+    /// A lower watermark does not stop a key that is ready.
+    KeepReadyWhenHeld,
+    /// A message that was claimed before its retry is due starts at once.
+    StartEarly,
+    /// The timer of a skipped message keeps running.
+    KeepDelayOfRemoved,
+    /// A deleted message still counts as parked.
+    CountDeleted,
+    /// A result does not wake the messages that wait for the queues to empty.
+    ForgetWaiting,
+    /// A message that must run alone does not wait for the running ones.
+    StartBesideOthers,
+    /// Fresh keys always go first.
+    FreshFirst,
+    /// Batches of retries never grow.
+    KeepBatchesSmall,
+}
+
+thread_local! {
+    static ACTIVE: Cell<Option<Mutant>> = const { Cell::new(None) };
+}
+
+pub(crate) fn is_active(mutant: Mutant) -> bool {
+    ACTIVE.get() == Some(mutant)
+}
+
+fn with<T>(mutant: Mutant, run: impl FnOnce() -> T) -> T {
+    ACTIVE.set(Some(mutant));
+    let result = run();
+    ACTIVE.set(None);
+    result
+}
+
+#[test]
+fn random_schedules_catch_broken_rules() {
+    for mutant in [
+        Mutant::PassParked,
+        Mutant::PassKeyless,
+        Mutant::KeepReadyWhenHeld,
+        Mutant::StartEarly,
+        Mutant::KeepDelayOfRemoved,
+        Mutant::CountDeleted,
+        Mutant::ForgetWaiting,
+        Mutant::StartBesideOthers,
+    ] {
+        let seed = with(mutant, || random::first_failing_seed(random::SEEDS));
+        println!("{mutant:?} is caught by seed {}", seed.unwrap_or_else(|| panic!("{mutant:?} survives")));
+    }
+}
+
+#[test]
+fn scenarios_catch_unfair_turns() {
+    let scenarios: [(Mutant, fn()); 2] = [
+        (Mutant::FreshFirst, fairness::retry_does_not_wait_for_a_backlog),
+        (Mutant::KeepBatchesSmall, fairness::batches_recover_from_an_outage),
+    ];
+    for (mutant, scenario) in scenarios {
+        assert!(with(mutant, || catch_unwind(scenario)).is_err(), "{mutant:?} survives");
+    }
+}
