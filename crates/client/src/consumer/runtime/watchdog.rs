@@ -66,8 +66,10 @@ async fn watch_handlers(member: &Member) {
         let now = context.clock.now();
         let mut failing_for = Duration::ZERO;
         let mut parked = 0;
-        for session in member.all_sessions() {
-            session.park_slow_keys();
+        let sessions = member.all_sessions();
+        let keys_with_backlog = sessions.iter().map(|session| session.keys_with_backlog()).sum();
+        for session in sessions {
+            session.park_slow_keys(keys_with_backlog);
             parked += session.parked();
             let slow = now.checked_sub(threshold).map(|deadline| session.take_slow(deadline));
             for id in slow.unwrap_or_default() {

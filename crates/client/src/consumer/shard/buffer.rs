@@ -33,8 +33,12 @@ use crate::state::{Admission, Watermarks};
 const QUEUE_WEIGHT: usize = 10;
 /// A key that is not blocked is reported if it has at least this many messages.
 const MIN_BUSY_LENGTH: usize = 10;
-/// A key is busy if it has more than the shard's unblocked messages divided by this number.
-const BUSY_SHARE: usize = 4;
+/// A key can be busy with less than one read, if it has this part of its shard's unblocked messages.
+const BUSY_SHARE: f64 = 0.75;
+/// A smaller part is enough while few keys of the whole consumer have a backlog. Among many keys, it
+/// only shows that the shard has few of them.
+const BUSY_SHARE_AMONG_FEW: f64 = 0.25;
+const FEW_KEYS: usize = 7;
 /// A busy key is parked after this time. Parking reads its messages twice, which a burst does not justify.
 const PARK_BUSY_AFTER: Duration = Duration::from_millis(1_500);
 
@@ -360,11 +364,18 @@ impl Buffer {
         self.update_queues(is_stuck, KeyQueue::block_behind_handler);
     }
 
+    /// Returns the number of keys that have more than one message and are not blocked.
+    pub(super) fn keys_with_backlog(&self) -> usize {
+        self.queues.values().filter(|queue| !queue.is_blocked && queue.len() > 1).count()
+    }
+
     /// Parks the keys whose backlog has kept other keys waiting for a while. Call it regularly.
     ///
     /// `is_full` says that the shard cannot read on, so that the other keys may still be in Redis. A
     /// backlog that is even across keys is left alone, because reading on would only find more of it.
-    pub(super) fn park_busy_keys(&mut self, is_full: bool, now: Duration) {
+    /// `keys_with_backlog` is the sum of [`Self::keys_with_backlog`] over the consumer's shards.
+    pub(super) fn park_busy_keys(&mut self, is_full: bool, keys_with_backlog: usize, now: Duration) {
+        let share = if keys_with_backlog <= FEW_KEYS { BUSY_SHARE_AMONG_FEW } else { BUSY_SHARE };
         let is_candidate = |queue_id: &QueueId, queue: &KeyQueue| queue_id.is_some() && !queue.is_blocked;
         let unblocked = self.queues.iter().filter(|(queue_id, queue)| is_candidate(queue_id, queue));
         let total: usize = unblocked.map(|(_, queue)| queue.len()).sum();
@@ -374,7 +385,7 @@ impl Buffer {
         };
         for (queue_id, queue) in &mut self.queues {
             let length = queue.len();
-            let is_long = length > self.max_window || length * BUSY_SHARE > total;
+            let is_long = length > self.max_window || length as f64 > total as f64 * share;
             let are_others_ready = self.fresh.len() > usize::from(queue.status == Status::Ready);
             let delays_others = (is_full && length > 1) || (are_others_ready && length >= MIN_BUSY_LENGTH);
             let is_busy = is_candidate(queue_id, queue) && is_long && delays_others;

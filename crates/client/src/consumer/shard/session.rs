@@ -316,9 +316,16 @@ impl ShardSession {
         key
     }
 
+    /// See [`Buffer::keys_with_backlog`].
+    pub(crate) fn keys_with_backlog(&self) -> usize {
+        self.state.lock().buffer.keys_with_backlog()
+    }
+
     /// Parks the keys that keep others waiting: those with a long backlog, and those whose handler does
     /// not return while their messages keep idle receivers from work.
-    pub(crate) fn park_slow_keys(&self) {
+    ///
+    /// `keys_with_backlog` is the number in all of the consumer's shards.
+    pub(crate) fn park_slow_keys(&self, keys_with_backlog: usize) {
         let now = self.context.clock.now();
         self.update(|state| {
             let is_full = self.capacity_of(state) == 0 || state.buffer.needs_fetch();
@@ -329,7 +336,7 @@ impl ShardSession {
                 state.buffer.block_stuck_keys(deadline);
             }
             // A full buffer has room for a moment whenever a message finishes.
-            state.buffer.park_busy_keys(is_full || self.has_unread(), now);
+            state.buffer.park_busy_keys(is_full || self.has_unread(), keys_with_backlog, now);
         });
     }
 

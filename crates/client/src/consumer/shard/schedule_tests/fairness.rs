@@ -181,9 +181,9 @@ fn busy_keys_are_parked_and_keep_their_rate() {
 fn even_backlog_is_not_parked() {
     let mut rng = StdRng::seed_from_u64(0);
     for concurrency in [1, 16] {
-        for keys in [50, 1_000] {
+        for (keys, shards) in [(50, 1), (1_000, 1), (36, 12)] {
             let messages = (0..10_000).map(|_| Message::new(rng.random_range(0..keys), millis(20)));
-            let mut world = world(Setup { shards: 1, concurrency, ..Setup::default() }, messages);
+            let mut world = world(Setup { shards, concurrency, ..Setup::default() }, messages);
             world.run_until(seconds(10));
             assert_eq!(world.first_parked_at, None, "{keys} keys, {concurrency} handlers");
         }

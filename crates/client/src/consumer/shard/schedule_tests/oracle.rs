@@ -11,7 +11,7 @@ use crate::consumer::shard::slot::{Isolation, Slot};
 /// A shard and a key.
 type Sequence = (usize, Option<Key>);
 
-/// What a message must remember, whether or not it is parked in between.
+/// The state that a message must keep, whether or not it is parked in between.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct History {
     attempts: Attempts,

@@ -267,6 +267,7 @@ impl World {
         let shard = &self.shards[index];
         let is_full = shard.capacity(&self.setup, has_idle_receivers) == 0 || shard.buffer.needs_fetch();
         let has_unread = shard.has_unread;
+        let keys_with_backlog = self.shards.iter().map(|shard| shard.buffer.keys_with_backlog()).sum();
         let park = |buffer: &mut Buffer| {
             if let Some(deadline) = now.checked_sub(STUCK_AFTER)
                 && is_full
@@ -274,7 +275,7 @@ impl World {
             {
                 buffer.block_stuck_keys(deadline);
             }
-            buffer.park_busy_keys(is_full || has_unread, now);
+            buffer.park_busy_keys(is_full || has_unread, keys_with_backlog, now);
         };
         self.update(index, |buffer| audit::in_fixed_order(buffer, park));
     }

@@ -52,7 +52,7 @@ pub(super) struct World {
 
     pub(super) messages: Vec<Message>,
     published: usize,
-    /// What Redis knows about each message.
+    /// The attempts of each message, as Redis records them.
     pub(super) attempts: Vec<Attempts>,
     pub(super) deleted: BTreeSet<Number>,
 
