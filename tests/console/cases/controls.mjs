@@ -29,7 +29,7 @@ export default async function ({ page, url, until, ask }) {
   await fill("Pause", { Shards: "1", "Duration in minutes": "10m" });
   await confirm("Pause");
   await paused(1);
-  await shows(".group-head", /partly paused/i);
+  await shows(".group-head", /^paused/i);
   await shows(".problems", /ends in[^]*shard 1 is paused until 2/i);
   await fill("Resume", {});
   await confirm("Resume");

@@ -148,8 +148,7 @@ async fn renewed_hold_has_no_deadline() {
         report_all_shards(&mut bad).await;
         let output =
             cli.run(&["scale", "orders", "2", "--reason", "r", "--wait", "--timeout", "100ms"]).await.stderr;
-        output.contains("a misbehaving consumer may be blocking it")
-            && output.contains("member \"bad\" was fenced")
+        output.contains("orders/g: MEMBER_MISBEHAVING") && output.contains("member \"bad\" was fenced")
     })
     .await;
     let output = cli.run(&["migrations", "orders"]).await.expect_success().stdout;

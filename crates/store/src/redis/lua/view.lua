@@ -3,6 +3,16 @@
 -- ARGV: 1 group that must be measured, 2 '1' to include drain blockers
 -- Returns { 'stream', length, first ID, last ID, last generated ID, entries added, memory, groups,
 -- blockers }. Each group is: { name, consumers, pending, cursor, entries read, unread, is lower bound }
+
+-- Returns the ID of the last message, which must exist, without copying a known large one.
+local function read_last_id()
+  local large = known_large_in('-', '+', true)
+  local start = large and after(large[1]) or '-'
+  local message = redis.call('XREVRANGE', key, '+', start, 'COUNT', 1)[1] or large
+  record_if_large(message)
+  return message[1]
+end
+
 local groups = {}
 for i, group in ipairs(all_groups) do
   local unread, is_at_least = false, false
@@ -17,7 +27,7 @@ if ARGV[2] == '1' then
   blockers = find_blockers(key, { ARGV[1] }, {}, RESUMABLE_BUDGET).rows
 end
 if has_large_messages then
-  first_id, last_id = read_range(key, '-', '+', 1)[1][1], last_until('+')
+  first_id, last_id = read_range(key, '-', '+', 1)[1][1], read_last_id()
 end
 return with_cache({ 'stream', length, first_id or false, last_id or false,
   stream['last-generated-id'] or last_id, added or false, shard_memory(), groups, blockers })
