@@ -1,9 +1,11 @@
 //! The Redis commands that a consumer needs. Without any of them, it handles nothing.
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use rsc_protocol::keys::{dead_letter_key, fence_key, shard_key};
 use rsc_redis::CommandError;
+use tokio::time::timeout;
 
 use super::context::Context;
 use super::options::{AckMode, FailureMode};
@@ -25,12 +27,39 @@ const SHARD_COMMANDS: [Command; 10] = [
 const FENCE_COMMANDS: [Command; 2] = [Command::new("hget", &[KEY, ""]), Command::HSET];
 const XACKDEL: Command = Command::new("xackdel", &[KEY, "", "IDS", "1", ""]);
 const XNACK: Command = Command::new("xnack", &[KEY, "", "FAIL", "IDS", "1", ""]);
+/// How long a starting shard waits for the check of the dead-letter stream.
+const DEAD_LETTER_CHECK_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Returns the commands that the consumer lacks in order to work on `shard`, if any.
 ///
 /// # Errors
 /// Fails if Redis gives no answer.
 pub(super) async fn check(context: &Context, shard: u32) -> Result<Option<Denial>, CommandError> {
+    let mut missing = missing_on_shard(context, shard).await?;
+    if missing.is_empty() {
+        missing = missing_on_dead_letters(context).await?;
+    }
+    Ok(Denial::new(shard, missing))
+}
+
+/// Like [`check`], but needs no answer about the dead-letter stream.
+///
+/// That stream can be on another cluster node, whose outage must not stop this shard. The watchdog
+/// repeats the full check, so `None` must not clear a recorded denial.
+pub(super) async fn check_before_start(
+    context: &Context,
+    shard: u32,
+) -> Result<Option<Denial>, CommandError> {
+    let mut missing = missing_on_shard(context, shard).await?;
+    if missing.is_empty()
+        && let Ok(Ok(answer)) = timeout(DEAD_LETTER_CHECK_TIMEOUT, missing_on_dead_letters(context)).await
+    {
+        missing = answer;
+    }
+    Ok(Denial::new(shard, missing))
+}
+
+async fn missing_on_shard(context: &Context, shard: u32) -> Result<Vec<Missing>, CommandError> {
     let Context { redis, group, options, .. } = context;
     let mut commands = SHARD_COMMANDS.to_vec();
     commands.extend(context.use_xackdel.load(Ordering::Relaxed).then_some(XACKDEL));
@@ -41,10 +70,13 @@ pub(super) async fn check(context: &Context, shard: u32) -> Result<Option<Denial
     if options.ack_mode == AckMode::Auto {
         fall_back_to_xack(context, &mut missing);
     }
-    if missing.is_empty() {
-        missing = Check::new(&dead_letter_key(group), &[Command::XADD]).run(redis).await?;
-    }
-    Ok(Denial::new(shard, missing))
+    Ok(missing)
+}
+
+async fn missing_on_dead_letters(context: &Context) -> Result<Vec<Missing>, CommandError> {
+    let key = dead_letter_key(&context.group);
+    let check = Check::new(&key, &[Command::XADD]);
+    check.run(&context.redis).await
 }
 
 /// Stops using `XACKDEL` if the server is too old to have it.

@@ -58,7 +58,7 @@ impl Owner {
 /// A session that lacks a command would find out only after it has handled messages, so it fails here.
 pub(super) async fn take_over(session: &ShardSession) -> Result<(), CommandError> {
     let context = &session.context;
-    if let Some(denial) = permissions::check(context, session.lease.index).await? {
+    if let Some(denial) = permissions::check_before_start(context, session.lease.index).await? {
         context.redis_activity.command_denied.notify_one();
         return Err(CommandError::NotSent(denial.to_error()));
     }
