@@ -129,9 +129,9 @@ groups:
       # The groups for which someone has been paged.
       - record: rsc:paged_group
         expr: |
-          max by (stream, group) (
+          group by (stream, group) (
             max_over_time(ALERTS{alertname="RscMessagesNotFlowing", alertstate="firing"}[5m])
-            or min_over_time(rsc_group_healthy[5m]) == bool 0 > 0
+            or min_over_time(rsc_group_healthy[5m]) == 0
           )
       - alert: RscResizeStuck
         expr: |
@@ -226,6 +226,15 @@ groups:
           description: The stream grows until the group reads them or is removed. Run rsc retention to see the cause.
           runbook_url: docs/runbooks/other.md#retention-is-held-back
 
+      # Present once groups have been unavailable for 15 minutes. They then stop silencing the alerts
+      # that cover all groups, because one abandoned group would do so forever.
+      - record: rsc:lasting_unavailability
+        expr: |
+          group (
+            ALERTS{alertname="RscGroupUnavailable", alertstate="firing"}
+            and ALERTS{alertname="RscGroupUnavailable", alertstate="firing"} offset 15m
+          )
+
       # Problems of the coordinators.
       - alert: RscHeartbeatsRejected
         expr: |
@@ -234,7 +243,10 @@ groups:
             + (sum(rate(rsc_heartbeat_total{status="RETRY"}[1m])) or vector(0))
           )
             / sum(rate(rsc_http_requests_total{route="heartbeat"}[1m])) > 0.1
-          unless on () max_over_time(ALERTS{alertname="RscGroupUnavailable", alertstate="firing"}[5m])
+          unless on () (
+            max_over_time(ALERTS{alertname="RscGroupUnavailable", alertstate="firing"}[5m])
+            unless on () rsc:lasting_unavailability
+          )
           unless on () rsc:outage
         for: 90s
         labels:
@@ -299,7 +311,11 @@ groups:
             or increase(rsc_redis_time_behind_total[10m]) > 0
             or max_over_time((rsc_redis_time_behind_total unless rsc_redis_time_behind_total offset 1m)[10m:30s]) > 0
           )
-          unless on () max_over_time(ALERTS{alertname=~"RscGroupUnavailable|RscWritesLost", alertstate="firing"}[15m])
+          unless on () (
+            max_over_time(ALERTS{alertname="RscGroupUnavailable", alertstate="firing"}[15m])
+            unless on () rsc:lasting_unavailability
+          )
+          unless on () max_over_time(ALERTS{alertname="RscWritesLost", alertstate="firing"}[15m])
         for: 90s
         labels:
           severity: warning
@@ -356,7 +372,10 @@ groups:
       # These rules need the client metrics of your applications.
       - alert: RscClientPublishFails
         expr: |
-          sum by (stream) (rate(rsc_client_producer_failed_total{reason!~"closed|too_large|no_fields"}[1m])) > 0
+          count by (stream) (
+            rate(rsc_client_producer_failed_total{reason!~"closed|too_large|no_fields"}[1m]) > 0
+            or rsc_client_command_missing{role="producer"} == 1
+          )
           unless on (stream) min_over_time(rsc_group_healthy[5m]) == 0
           unless on (stream) rsc_group_problem{kind="SHARD_MISSING"}
           unless on () rsc:outage
@@ -365,7 +384,7 @@ groups:
           severity: critical
         annotations:
           summary: Producers cannot publish to {{ $labels.stream }}
-          description: Check the reason label of rsc_client_producer_failed_total, and see docs/guides/producing.md.
+          description: Check rsc_client_command_missing and the reason label of rsc_client_producer_failed_total.
           runbook_url: docs/runbooks/producer-routing-expiry.md#publishing-fails-for-another-reason
       - alert: RscClientRoutingStale
         expr: |
@@ -387,6 +406,7 @@ groups:
         expr: |
           count by (stream, group) (
             rsc_client_lease_remaining_seconds == 0
+            or rsc_client_command_missing{role="consumer"} == 1
             or rsc_client_heartbeat_age_seconds > 8
             or rate(rsc_client_heartbeat_failures_total[1m]) > 0
             or rate(rsc_client_read_failures_total[1m]) > 0

@@ -156,26 +156,26 @@ tests:
         eval_time: 45m
         exp_samples:
           - { labels: '{alertname="RscResizeStuck"}', value: 1 }
-  # The metadata of two groups is lost.
+  # The metadata of two groups is lost, and restored after ten minutes.
   - interval: 15s
     input_series:
       - *up
-      - { series: 'rsc_group_healthy{instance="a",stream="orders",group="billing"}', values: '1x7 0x112 1x120' }
-      - { series: 'rsc_group_healthy{instance="b",stream="orders",group="billing"}', values: '1x7 0x112 1x120' }
-      - { series: 'rsc_group_healthy{instance="a",stream="orders",group="mail"}', values: '1x7 0x112 1x120' }
-      - { series: 'rsc_group_healthy{instance="b",stream="orders",group="mail"}', values: '1x7 0x112 1x120' }
-      - { series: 'rsc_metadata_missing_total{instance="a"}', values: '0x7 0+15x112 1680x120' }
+      - { series: 'rsc_group_healthy{instance="a",stream="orders",group="billing"}', values: '1x7 0x40 1x192' }
+      - { series: 'rsc_group_healthy{instance="b",stream="orders",group="billing"}', values: '1x7 0x40 1x192' }
+      - { series: 'rsc_group_healthy{instance="a",stream="orders",group="mail"}', values: '1x7 0x40 1x192' }
+      - { series: 'rsc_group_healthy{instance="b",stream="orders",group="mail"}', values: '1x7 0x40 1x192' }
+      - { series: 'rsc_metadata_missing_total{instance="a"}', values: '0x7 0+15x40 600x192' }
       - { series: 'rsc_metadata_version_regression_total{instance="a"}', values: '0x7 1x232' }
-      - { series: 'rsc_group_problem{instance="a",stream="orders",group="billing",kind="STALLED",severity="ERROR"}', values: '_x9 1x111 stale' }
-      - { series: 'rsc_http_requests_total{instance="a",route="heartbeat",status="200"}', values: '0+15x7 105x112 105+15x120' }
-      - { series: 'rsc_http_requests_total{instance="a",route="heartbeat",status="503"}', values: '0x7 0+15x112 1680x120' }
-      - { series: 'rsc_client_lease_remaining_seconds{instance="app-1",stream="orders",group="billing"}', values: '12x8 0x111 12x120' }
-      - { series: 'rsc_client_lease_remaining_seconds{instance="app-2",stream="orders",group="billing"}', values: '12x8 0x111 12x120' }
-      - { series: 'rsc_client_heartbeat_failures_total{instance="app-1",stream="orders",group="billing"}', values: '0x7 0+15x112 1680x120' }
-      - { series: 'rsc_client_producer_routing_valid_seconds{instance="app-1",stream="orders"}', values: '25x8 0x111 25x120' }
-      - { series: 'rsc_client_producer_refresh_total{instance="app-1",stream="orders",outcome="failed"}', values: '0x7 0+15x112 1680x120' }
-      - { series: 'rsc_client_producer_failed_total{instance="app-1",stream="orders",reason="routing_expired"}', values: '0x7 0+15x112 1680x120' }
-      - { series: 'rsc_client_producer_failed_total{instance="app-2",stream="orders",reason="routing_expired"}', values: '0x7 0+15x112 1680x120' }
+      - { series: 'rsc_group_problem{instance="a",stream="orders",group="billing",kind="STALLED",severity="ERROR"}', values: '_x9 1x39 stale' }
+      - { series: 'rsc_http_requests_total{instance="a",route="heartbeat",status="200"}', values: '0+15x7 105x40 105+15x192' }
+      - { series: 'rsc_http_requests_total{instance="a",route="heartbeat",status="503"}', values: '0x7 0+15x40 600x192' }
+      - { series: 'rsc_client_lease_remaining_seconds{instance="app-1",stream="orders",group="billing"}', values: '12x8 0x39 12x192' }
+      - { series: 'rsc_client_lease_remaining_seconds{instance="app-2",stream="orders",group="billing"}', values: '12x8 0x39 12x192' }
+      - { series: 'rsc_client_heartbeat_failures_total{instance="app-1",stream="orders",group="billing"}', values: '0x7 0+15x40 600x192' }
+      - { series: 'rsc_client_producer_routing_valid_seconds{instance="app-1",stream="orders"}', values: '25x8 0x39 25x192' }
+      - { series: 'rsc_client_producer_refresh_total{instance="app-1",stream="orders",outcome="failed"}', values: '0x7 0+15x40 600x192' }
+      - { series: 'rsc_client_producer_failed_total{instance="app-1",stream="orders",reason="routing_expired"}', values: '0x7 0+15x40 600x192' }
+      - { series: 'rsc_client_producer_failed_total{instance="app-2",stream="orders",reason="routing_expired"}', values: '0x7 0+15x40 600x192' }
     alert_rule_test:
       - { alertname: RscGroupUnavailable, eval_time: 1m45s, exp_alerts: [] }
     promql_expr_test:
@@ -183,6 +183,21 @@ tests:
         eval_time: 45m
         exp_samples:
           - { labels: '{alertname="RscGroupUnavailable"}', value: 1 }
+  # A broken group is abandoned. Twenty minutes later, the other groups have problems of their own.
+  - interval: 15s
+    input_series:
+      - *up
+      - { series: 'rsc_group_healthy{instance="a",stream="orders",group="abandoned"}', values: '1x7 0x232' }
+      - { series: 'rsc_http_requests_total{instance="a",route="heartbeat",status="200"}', values: '0+15x240' }
+      - { series: 'rsc_http_requests_total{instance="a",route="heartbeat",status="401"}', values: '0x87 0+15x152' }
+      - { series: 'rsc_metadata_ttl_found_total{instance="a"}', values: '0x87 1x152' }
+    promql_expr_test:
+      - expr: *fired
+        eval_time: 45m
+        exp_samples:
+          - { labels: '{alertname="RscGroupUnavailable"}', value: 1 }
+          - { labels: '{alertname="RscHeartbeatsRejected"}', value: 1 }
+          - { labels: '{alertname="RscMetadataAtRisk"}', value: 1 }
   # A failover loses writes, including the creation of a shard.
   - interval: 15s
     input_series:
@@ -553,6 +568,26 @@ tests:
       - { series: 'rsc_client_heartbeat_failures_total{instance="app-1",stream="orders",group="billing"}', values: '0x7 0+15x112 1680x120' }
     alert_rule_test:
       - { alertname: RscClientConsumerFails, eval_time: 4m, exp_alerts: [] }
+    promql_expr_test:
+      - expr: *fired
+        eval_time: 45m
+        exp_samples:
+          - { labels: '{alertname="RscClientConsumerFails"}', value: 1 }
+  # A producer lacks a command, and its application stops publishing.
+  - interval: 15s
+    input_series:
+      - *up
+      - { series: 'rsc_client_command_missing{instance="app-1",stream="orders",role="producer"}', values: '_x8 1x112 0x120' }
+    promql_expr_test:
+      - expr: *fired
+        eval_time: 45m
+        exp_samples:
+          - { labels: '{alertname="RscClientPublishFails"}', value: 1 }
+  # A consumer starts without a command, so it never joins its group.
+  - interval: 15s
+    input_series:
+      - *up
+      - { series: 'rsc_client_command_missing{instance="app-1",stream="orders",group="billing",role="consumer"}', values: '_x8 1x112 0x120' }
     promql_expr_test:
       - expr: *fired
         eval_time: 45m

@@ -96,8 +96,20 @@ async fn emitted_metrics_match_documentation() {
     // This test does not trigger these failures.
     let error_metrics = ["rsc_client_late_reads_total", "rsc_client_messages_deleted_total"];
     assert!(silent.iter().all(|name| error_metrics.contains(&name.as_str())), "{silent:?}");
+    for (rule, expected) in [("-xadd", 1.0), ("+xadd", 0.0)] {
+        redis.exec(&["ACL", "SETUSER", "default", rule]);
+        for role in ["consumer", "producer"] {
+            wait_until(&format!("the {role} reports {rule}"), async || {
+                value(&handle, "rsc_client_command_missing", &[role]) == expected
+            })
+            .await;
+        }
+    }
     consumer.stop().await;
     producer.close().await;
+    for role in ["consumer", "producer"] {
+        assert!(value(&handle, "rsc_client_command_missing", &[role]).is_nan(), "{role}");
+    }
     for name in ["rsc_client_lease_remaining_seconds", "rsc_client_producer_routing_valid_seconds"] {
         assert!(value(&handle, name, &[]).is_nan(), "{name} can fire an alert for a stopped client");
     }

@@ -245,6 +245,9 @@ const STORE: &[Metric] = define! {
 /// Emitted by the client library through the application's recorder; only documented here.
 #[cfg(test)]
 const CLIENT: &[Metric] = define! {
+    Gauge rsc_client_command_missing(role, member)
+        "1 while a `consumer` or `producer` does nothing because Redis denies or lacks a required \
+         command. A producer has no `member`.";
     Gauge rsc_client_lease_remaining_seconds(member)
         "Time the member may keep reading without another heartbeat response.";
     Gauge rsc_client_heartbeat_age_seconds(member)

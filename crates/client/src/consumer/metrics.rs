@@ -31,6 +31,7 @@ pub(crate) struct Metrics {
     heartbeat_failures: Counter,
     lease_remaining: Gauge,
     heartbeat_age: Gauge,
+    command_missing: Gauge,
     owned_shards: Gauge,
     draining_shards: Gauge,
     buffered_bytes: Gauge,
@@ -54,6 +55,7 @@ impl Metrics {
             heartbeat_failures: counter!("rsc_client_heartbeat_failures_total", member.iter()),
             lease_remaining: gauge!("rsc_client_lease_remaining_seconds", member.iter()),
             heartbeat_age: gauge!("rsc_client_heartbeat_age_seconds", member.iter()),
+            command_missing: gauge!("rsc_client_command_missing", with(&member, "role", "consumer")),
             owned_shards: gauge!("rsc_client_shards", with(&member, "state", "owned")),
             draining_shards: gauge!("rsc_client_shards", with(&member, "state", "draining")),
             buffered_bytes: gauge!("rsc_client_buffered_bytes", member.iter()),
@@ -70,6 +72,7 @@ impl Metrics {
     pub(crate) fn not_running(&self) {
         self.lease_remaining.set(f64::NAN);
         self.heartbeat_age.set(f64::NAN);
+        self.command_missing.set(f64::NAN);
         self.shards(0, 0);
         self.buffer(0, 0, Duration::ZERO);
     }
@@ -79,6 +82,10 @@ impl Metrics {
         if let Some(age) = heartbeat_age {
             self.heartbeat_age.set(age);
         }
+    }
+
+    pub(crate) fn command_missing(&self, is_missing: bool) {
+        self.command_missing.set(f64::from(u8::from(is_missing)));
     }
 
     pub(crate) fn shards(&self, owned: usize, draining: usize) {

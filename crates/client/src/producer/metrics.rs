@@ -13,6 +13,7 @@ pub(super) struct Metrics {
     pub(super) seconds: Histogram,
     pub(super) age: Gauge,
     pub(super) valid_for: Gauge,
+    pub(super) command_missing: Gauge,
     refreshed: Counter,
     refresh_failed: Counter,
 }
@@ -28,6 +29,8 @@ impl Metrics {
         for reason in PublishError::REASONS {
             failures(&labels, reason).increment(0);
         }
+        let [stream, group] = labels.clone();
+        let role_labels = [stream, group, ("role", "producer".to_owned())];
         Metrics {
             published: counter!("rsc_client_producer_published_total", &labels),
             without_receipt: counter!("rsc_client_producer_without_receipt_total", &labels),
@@ -35,6 +38,7 @@ impl Metrics {
             seconds: histogram!("rsc_client_producer_publish_seconds", &labels),
             age: gauge!("rsc_client_producer_routing_age_seconds", &labels),
             valid_for: gauge!("rsc_client_producer_routing_valid_seconds", &labels),
+            command_missing: gauge!("rsc_client_command_missing", &role_labels),
             refreshed: refresh("done"),
             refresh_failed: refresh("failed"),
             labels,
@@ -51,6 +55,7 @@ impl Metrics {
     pub(super) fn closed(&self) {
         self.age.set(f64::NAN);
         self.valid_for.set(f64::NAN);
+        self.command_missing.set(f64::NAN);
     }
 
     pub(super) fn refreshed(&self, succeeded: bool) {

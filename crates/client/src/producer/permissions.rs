@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 
+use metrics::Gauge;
 use parking_lot::Mutex;
 use rsc_protocol::keys::{fence_key, receipt_key, shard_key};
 use rsc_redis::CommandError;
@@ -21,6 +22,7 @@ pub(super) struct Permissions {
     stream: String,
     has_capacity: bool,
     state: Mutex<State>,
+    command_missing: Gauge,
 }
 
 #[derive(Clone)]
@@ -31,8 +33,13 @@ enum State {
 }
 
 impl Permissions {
-    pub(super) fn new(stream: &str, has_capacity: bool) -> Self {
-        Permissions { stream: stream.to_owned(), has_capacity, state: Mutex::new(State::Unchecked) }
+    pub(super) fn new(stream: &str, has_capacity: bool, command_missing: Gauge) -> Self {
+        Permissions {
+            stream: stream.to_owned(),
+            has_capacity,
+            state: Mutex::new(State::Unchecked),
+            command_missing,
+        }
     }
 
     /// Returns the result of the last check.
@@ -72,6 +79,7 @@ impl Permissions {
         let denial = Denial::new(shard, check.with_evalsha().run(redis).await?);
         let state = denial.clone().map_or(State::Granted, State::Denied);
         let was_denied = matches!(std::mem::replace(&mut *self.state.lock(), state), State::Denied(_));
+        self.command_missing.set(f64::from(u8::from(denial.is_some())));
         match &denial {
             Some(error) if !was_denied => {
                 tracing::error!(stream, %error, "required Redis command is missing; publishing nothing");

@@ -63,10 +63,12 @@ impl Shared {
         inbox: mpsc::UnboundedSender<Input>,
     ) -> Self {
         let max_batch_time = settings.publish_timeout + command_timeout;
+        let metrics = Metrics::new(stream, group);
+        let permissions = Permissions::new(stream, xadd.capacity.is_some(), metrics.command_missing.clone());
         Shared {
             clock: Clock::new(),
-            metrics: Metrics::new(stream, group),
-            permissions: Permissions::new(stream, xadd.capacity.is_some()),
+            metrics,
+            permissions,
             stream: stream.to_owned(),
             xadd,
             max_batch_time,

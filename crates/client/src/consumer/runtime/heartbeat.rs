@@ -53,6 +53,7 @@ async fn stay_in_group(
     mut commands: UnboundedReceiver<Command>,
 ) -> Termination {
     while !member.is_stopping() {
+        member.context.metrics.command_missing(member.context.redis_activity.denial().is_some());
         if member.reason_to_stay_out().is_none() {
             let termination = HeartbeatLoop::new(member, &mut incarnation).run(&mut commands).await;
             if termination != Termination::Left {
