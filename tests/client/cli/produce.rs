@@ -228,6 +228,7 @@ async fn exits_2_on_invalid_arguments() {
     for (wrong, expected) in [
         (&["--max-len", "0"][..], "must be at least 1"),
         (&["--max-len", "9223372036854775808"], "must be at most 9223372036854775807"),
+        (&["--max-age", "0s"], "--max-age: must be greater than zero"),
         (&["--redis-url", "http://x"], "--redis-url: not a redis URL"),
         (&["--redis-mode", "cluster"], "set --redis-mode to standalone"),
         (&["--redis-username", "u", "--redis-password", "p"], "check --redis-username and --redis-password"),
@@ -236,6 +237,8 @@ async fn exits_2_on_invalid_arguments() {
         assert_eq!(code, 2, "{wrong:?}: {stderr}");
         assert!(stderr.contains(expected) && !stderr.contains("redis.m"), "{wrong:?}: {stderr}");
     }
+    let (code, stderr) = run(&fixture, &["--max-message-size", "50", "--count", "1"], b"");
+    assert_eq!(code, 1, "an oversized message is no usage error: {stderr}");
     let help = run(&fixture, &["--help"], b"");
     assert_eq!(help.0, 0);
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use bytesize::ByteSize;
 use clap::Args;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
@@ -77,9 +78,15 @@ pub struct ProduceArguments {
     /// Trim each shard to about N messages, even if they are unread
     #[arg(long, value_name = "N", conflicts_with = "capacity", value_parser = max_len)]
     max_len: Option<u64>,
+    /// Trim the messages of about this age, even if they are unread
+    #[arg(long, value_name = "DURATION", conflicts_with_all = ["max_len", "capacity"], value_parser = humantime::parse_duration)]
+    max_age: Option<Duration>,
     /// Reject messages for a shard that already holds N
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     capacity: Option<u64>,
+    /// Reject messages whose field names and values exceed this size [default: 512MiB]
+    #[arg(long, value_name = "SIZE")]
+    max_message_size: Option<ByteSize>,
     /// How long a message may wait for routing or for Redis to be available
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = humantime::parse_duration)]
     publish_timeout: Duration,
@@ -443,8 +450,14 @@ fn builder(arguments: &ProduceArguments) -> rsc_client::producer::ProducerBuilde
     if let Some(messages) = arguments.max_len {
         builder = builder.max_len(messages);
     }
+    if let Some(age) = arguments.max_age {
+        builder = builder.max_age(age);
+    }
     if let Some(messages) = arguments.capacity {
         builder = builder.capacity(messages);
+    }
+    if let Some(size) = arguments.max_message_size {
+        builder = builder.max_message_size(usize::try_from(size.as_u64()).unwrap_or(usize::MAX));
     }
     builder
 }
