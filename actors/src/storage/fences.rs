@@ -1,4 +1,4 @@
-//! Reads shard fences (protocol: "Ordered streams").
+//! Reads shard fences (protocol: "Key order").
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Measures a group's watermark and finds its held keys (protocol: "Ordered streams", "Held keys").
+//! Measures a group's watermark and finds its held keys (protocol: "Key order", "Held keys").
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

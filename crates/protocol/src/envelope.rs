@@ -10,7 +10,7 @@ pub const TRACEPARENT: &str = "rsc-traceparent";
 pub const TRACESTATE: &str = "rsc-tracestate";
 /// The only consumer group that processes the message. Other groups acknowledge and skip it.
 pub const ONLY_GROUP: &str = "rsc-only-group";
-/// The epoch of the layout that routed the message (protocol: "Ordered streams").
+/// The epoch of the layout that routed the message (protocol: "Key order").
 pub const EPOCH: &str = "rsc-epoch";
 
 /// Returns whether `name` is an envelope field rather than part of the application's message.

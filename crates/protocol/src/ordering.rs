@@ -1,4 +1,4 @@
-//! Key order across changes of the shard count (protocol: "Ordered streams").
+//! Key order across changes of the shard count (protocol: "Key order").
 
 use serde::{Deserialize, Serialize};
 

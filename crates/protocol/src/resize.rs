@@ -57,7 +57,7 @@ impl MigrationState {
     }
 }
 
-/// The purpose of a migration (protocol: "Ordered streams").
+/// The purpose of a migration (protocol: "Key order").
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]

@@ -101,7 +101,7 @@ impl DataOperations {
     ///
     /// # Errors
     /// Same as [`Queries::metadata`](crate::Queries::metadata), plus
-    /// `INVALID_REQUEST` if the key is not a stream.
+    /// `REDIS_KEY_INVALID` if the key is not a stream.
     pub async fn dead_letters(
         self: &Arc<Self>,
         group: &GroupKey,

@@ -304,7 +304,7 @@ async fn preview(
     Ok(groups)
 }
 
-/// Returns a new group's layout and watermark (protocol: "Ordered streams").
+/// Returns a new group's layout and watermark (protocol: "Key order").
 async fn initial_ordering(
     storage: &Storage,
     plan: &CreatePlan,

@@ -1,4 +1,4 @@
-//! Validates a request to give up key order for one resize (protocol: "Ordered streams").
+//! Validates a request to give up key order for one resize (protocol: "Key order").
 
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_core::WatermarkRaise;

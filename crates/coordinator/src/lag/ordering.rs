@@ -1,4 +1,4 @@
-//! Finds the shards that take part in a wait for key order (protocol: "Ordered streams").
+//! Finds the shards that take part in a wait for key order (protocol: "Key order").
 
 use rsc_core::{KeyOrder, ShardSet};
 use rsc_protocol::GroupKey;

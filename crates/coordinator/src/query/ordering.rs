@@ -1,4 +1,4 @@
-//! Finds the shards that a group is waiting for after a resize (protocol: "Ordered streams").
+//! Finds the shards that a group is waiting for after a resize (protocol: "Key order").
 
 use std::time::{Duration, Instant};
 

@@ -118,7 +118,7 @@ impl StreamReader {
         Ok(views::offsets(&group, &groups, &views))
     }
 
-    /// Returns the shards that a group is waiting for after a resize (protocol: "Ordered streams").
+    /// Returns the shards that a group is waiting for after a resize (protocol: "Key order").
     ///
     /// # Errors
     /// Same as [`Queries::metadata`](crate::Queries::metadata), plus

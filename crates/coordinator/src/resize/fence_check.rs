@@ -1,4 +1,4 @@
-//! Finds streams whose shard fences disagree with their metadata (protocol: "Ordered streams").
+//! Finds streams whose shard fences disagree with their metadata (protocol: "Key order").
 //!
 //! A Redis server that loses writes can lose a resize or the raise of a fence without any heartbeat
 //! showing it. The next pass of the stream's watcher repairs both.

@@ -1,4 +1,4 @@
-//! Describes how a scale request affects key order (protocol: "Ordered streams").
+//! Describes how a scale request affects key order (protocol: "Key order").
 
 use rsc_core::Group;
 

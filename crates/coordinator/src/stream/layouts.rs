@@ -1,4 +1,4 @@
-//! Reads what the shard fences record about a stream's earlier layouts (protocol: "Ordered streams").
+//! Reads what the shard fences record about a stream's earlier layouts (protocol: "Key order").
 
 use std::collections::BTreeMap;
 

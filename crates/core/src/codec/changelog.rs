@@ -179,7 +179,7 @@ impl Loaded {
         self.invalid_leases.extend(invalid);
         self.invalid_leases.sort_unstable();
         self.store_version = store_version;
-        // This instance need not repair the `routing` field. The other one has set it with its write.
+        // The instance that wrote these changes also set the `routing` field, so it needs no repair.
         self.unrouted_snapshot_len = None;
         Some(ids)
     }

@@ -117,11 +117,11 @@ pub fn load(group: &GroupKey, fields: &RawFields, settings: &Settings) -> Result
 
 /// Accepts the current schema, and that of other implementations.
 fn check_schema(version: u64, storage_format: u64) -> Result<(), LoadError> {
-    // Other implementations have no lease fields. With them, schema 1 has names that would be misread.
-    let has_lease_fields = (SNAPSHOT_STORAGE_FORMAT..=LATEST_STORAGE_FORMAT).contains(&storage_format);
+    // Only `rsc` uses these storage formats, and its schema 1 has names that would be misread.
+    let is_written_by_rsc = (SNAPSHOT_STORAGE_FORMAT..=LATEST_STORAGE_FORMAT).contains(&storage_format);
     match version {
         SCHEMA_VERSION => Ok(()),
-        ADOPTED_SCHEMA_VERSION if !has_lease_fields => Ok(()),
+        ADOPTED_SCHEMA_VERSION if !is_written_by_rsc => Ok(()),
         ADOPTED_SCHEMA_VERSION..SCHEMA_VERSION => Err(LoadError::ObsoleteSchema { found: version }),
         _ => Err(LoadError::Schema { found: version.to_string() }),
     }

@@ -1,4 +1,4 @@
-//! Changes a group's layout and watermark (protocol: "Ordered streams").
+//! Changes a group's layout and watermark (protocol: "Key order").
 
 use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::{MetadataVersion, ShardSet};

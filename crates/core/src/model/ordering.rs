@@ -1,4 +1,4 @@
-//! A group's state for key order across resizes (protocol: "Ordered streams").
+//! A group's state for key order across resizes (protocol: "Key order").
 
 use std::collections::BTreeMap;
 

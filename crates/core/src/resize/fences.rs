@@ -1,4 +1,4 @@
-//! Plans the shard fences of a stream and chooses its epochs (protocol: "Ordered streams").
+//! Plans the shard fences of a stream and chooses its epochs (protocol: "Key order").
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! A model of the scripts that use a shard's fence (protocol: "Ordered streams").
+//! A model of the scripts that use a shard's fence (protocol: "Key order").
 //!
 //! Each script is atomic within its shard. Nothing is atomic across shards.
 

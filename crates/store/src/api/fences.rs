@@ -1,4 +1,4 @@
-//! The fences of an ordered stream's shards (protocol: "Ordered streams").
+//! The fences of a stream's shards (protocol: "Key order").
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Runs `fence.lua` and `scan.lua`, and parses their replies (protocol: "Ordered streams").
+//! Runs `fence.lua` and `scan.lua`, and parses their replies (protocol: "Key order").
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};

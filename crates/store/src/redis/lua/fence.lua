@@ -1,5 +1,5 @@
 -- Raises and reads a shard's fence, and finds a group's oldest unacknowledged message (protocol:
--- "Ordered streams").
+-- "Key order").
 -- KEYS: 1 shard stream, 2 its fence
 -- ARGV: 1 group or '', 2 the position from an earlier reply or '', then optionally the epoch, shard
 -- count and previous shard count to raise to, then optionally a group with which to create a missing
