@@ -52,7 +52,7 @@ pub struct Assignments {
     /// State of every shard that is being consumed or is still owned, in index order.
     #[serde(default)]
     pub shards: Vec<ShardRow>,
-    /// All stored holds, including expired ones that have not been pruned.
+    /// All stored shard holds, including expired ones that have not been pruned.
     pub holds: Vec<HoldRow>,
     /// The running metadata correction, if any.
     pub metadata_correction: Option<Correction>,
@@ -89,7 +89,7 @@ pub struct ShardRow {
     /// For `HELD`: the former owner that may still be reading.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub held_by: Option<String>,
-    /// For `HELD`: why the hold was set.
+    /// For `HELD`: why the shard hold was set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hold_cause: Option<HoldCause>,
     /// For `DRAINING`: messages in flight, if the owner has reported them.
@@ -109,7 +109,7 @@ pub enum ShardState {
     Owned,
     /// Its owner must release it or is finishing in-flight work on it.
     Draining,
-    /// On hold because a former owner may still be reading it.
+    /// Under a shard hold, because a former owner may still be reading it.
     Held,
     /// Will be granted with its target owner's next heartbeat.
     Pending,
@@ -128,16 +128,16 @@ pub struct HoldRow {
     pub shard_index: u32,
     /// The former owner.
     pub member_id: String,
-    /// Why the hold was set.
+    /// Why the shard hold was set.
     pub cause: HoldCause,
-    /// When the hold expires.
+    /// When the shard hold expires.
     pub until: Timestamp,
-    /// Whether a misbehaving consumer keeps renewing the hold, so that it will outlast `until`.
+    /// Whether a misbehaving consumer keeps renewing the shard hold, so that it will outlast `until`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub renewed: bool,
 }
 
-/// Why a hold was set.
+/// Why a shard hold was set.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
@@ -176,7 +176,7 @@ pub struct Correction {
     /// When the correction last changed.
     #[serde(default)]
     pub updated_at: Timestamp,
-    /// Incarnations whose shards were put on hold. Each may set holds once per correction.
+    /// Incarnations that have set shard holds. Each may set them once per correction.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub parties_with_holds: Vec<CorrectionParty>,
     /// Members that had synchronised by the last metadata change. Lease fields may be newer.
@@ -211,7 +211,7 @@ pub struct RevokeRow {
     pub in_flight: Option<u64>,
     /// When the member will be fenced.
     pub deadline: Option<Timestamp>,
-    /// The latest time at which the shard becomes available, including the hold after fencing.
+    /// The latest time at which the shard becomes available, including the shard hold after fencing.
     pub until: Option<Timestamp>,
     /// The last heartbeat, if more than half a lease ago. `until` is then the member's expiry.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -229,7 +229,7 @@ pub struct PendingRow {
     pub member_id: String,
     /// The shard's state.
     pub state: ShardState,
-    /// The current owner, or the former owner if the shard is on hold.
+    /// The current owner, or the former owner if the shard is under a shard hold.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub held_by: Option<String>,
     /// The latest time at which the wait ends, if known.
