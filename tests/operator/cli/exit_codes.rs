@@ -120,7 +120,7 @@ fn usage_omits_options_set_in_environment() {
         command.args(["scale", "orders", "2"]).env("RSC_COORDINATOR", "http://127.0.0.1:1").output().unwrap();
     let text = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(2), "{text}");
-    assert!(text.contains("Usage: rsc scale [OPTIONS] --reason <TEXT> <STREAM> [COUNT]"), "{text}");
+    assert!(text.contains("Usage: rsc scale [OPTIONS] --reason <TEXT> <STREAM> <COUNT>"), "{text}");
 }
 
 #[tokio::test]

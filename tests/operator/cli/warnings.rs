@@ -78,7 +78,7 @@ async fn all_commands_warn_about_zombie() {
     let ([mut zombie], mut good) = (members, Member::new(&api, stream.group(), "good"));
     let evicted =
         cli.run(&["evict", "orders", "g", "hung", "--reason", "hangs"]).await.expect_success().stdout;
-    assert!(evicted.contains("may end the hold early"), "{evicted}");
+    assert!(evicted.contains("may end the shard hold early"), "{evicted}");
     let two = "shards 0-5 are granted to \"good\", so two consumers may be reading";
     for (command, part) in [
         ("explain orders g", "is stable but needs attention"),

@@ -54,7 +54,13 @@ async fn a_kept_shard_is_trimmed_after_its_groups_are_gone() {
     api.post("/coord/v1/streams/plain", &body).await.success();
     fixture.fill_acknowledged("plain:1", "1-1");
     fixture.expect("scale plain 1 --reason r --wait", 0, &["completed"]).await;
-    fixture.expect("create plain new", 0, &[]).await;
+    fixture.expect("create plain new --start latest", 0, &[]).await;
+    wait_until("the new group has replayed the kept shard", async || {
+        let status = api.get("/coord/v1/monitoring/streams/plain/groups/new/ordering").await.success();
+        status["replaying"] == json!([])
+    })
+    .await;
+    fixture.exec("XGROUP DESTROY plain:1 new");
     for group in ["billing", "mail"] {
         fixture.expect(&format!("delete plain {group} --reason r"), 0, &[]).await;
         fixture.exec(&format!("XGROUP DESTROY plain:1 {group}"));
