@@ -91,9 +91,7 @@ async fn kill_does_not_dead_letter_prefetched_messages() {
         let pending = pending_entries(&fixture.redis, 0).await;
         fixture.events("delivered").len() == 1
             && pending.len() == 20
-            // `XREADGROUP` sets each count to 1. Delivery to the handler adds one.
-            && pending.iter().filter(|(_, _, count)| *count == 1).count() == 19
-            && pending[0].2 == 2
+            && pending.iter().filter(|(_, owner, _)| owner.ends_with(":running")).count() == 1
     })
     .await;
     consumer.signal(Signal::KILL);
@@ -102,8 +100,11 @@ async fn kill_does_not_dead_letter_prefetched_messages() {
     wait_until("nothing is pending", async || pending_entries(&fixture.redis, 0).await.is_empty()).await;
     consumer.signal(Signal::TERM);
     consumer.wait().await;
-    assert_eq!(fixture.events("handled").len(), 19, "only the one in the handler was delivered");
-    assert_eq!(fixture.redis.command::<i64>(&["XLEN", "orders:g:dlq"]).await, 1);
+    // One crash does not show that the running message was its cause, so that gets another delivery.
+    let handled = fixture.events("handled");
+    let deliveries: Vec<u64> = handled.iter().map(|line| line["deliveries"].as_u64().unwrap()).collect();
+    assert_eq!(deliveries, [&[2][..], &[1; 19]].concat());
+    assert_eq!(fixture.redis.command::<i64>(&["XLEN", "orders:g:dlq"]).await, 0);
 }
 
 #[tokio::test]

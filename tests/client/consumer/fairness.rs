@@ -73,7 +73,7 @@ async fn other_keys_pass_a_busy_one_through_a_resize() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn healthy_backlog_passes_keys_that_keep_timing_out() {
-    const BAD_KEYS: u64 = 20;
+    const BAD_KEYS: u64 = 4;
     const HEALTHY: u64 = 2_000;
     let (redis, daemon, _stream, log) = setup(1).await;
     let bad_calls = Arc::new(AtomicUsize::new(0));
@@ -97,7 +97,7 @@ async fn healthy_backlog_passes_keys_that_keep_timing_out() {
     };
     let keys = |prefix: &str, count: u64| Vec::from_iter((0..count).map(|key| format!("{prefix}-{key}")));
     add_keyed(&redis, keys("bad", BAD_KEYS).iter().map(String::as_str)).await;
-    let builder = consumer_builder(&daemon, &redis, &log, "a").handler_timeout(ms(200));
+    let builder = consumer_builder(&daemon, &redis, &log, "a").handler_timeout(ms(1_000));
     let _consumer = builder.max_retry_delay(ms(1)).start(handler).await.unwrap();
     wait_until("each bad key has failed", async || bad_calls.load(Ordering::Relaxed) > BAD_KEYS as usize)
         .await;

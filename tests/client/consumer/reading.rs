@@ -180,10 +180,8 @@ async fn acks_only_after_dead_letter_is_stored() {
     redis.exec(&["SET", "orders:g:dlq", "not a stream"]);
     let builder = |id| consumer_builder(&daemon, &redis, &log, id).max_retry_delay(ms(50)).max_deliveries(2);
     let consumer = builder("a").start(failing_handler(&log, 7)).await.unwrap();
-    wait_until("storing has failed twice", async || {
-        redis.info("errorstats").unwrap().get("errorstat_WRONGTYPE").is_some_and(|count| count != "count=1")
-    })
-    .await;
+    // The retries go on beyond the limit.
+    log.wait_for_messages(4).await;
     consumer.stop().await;
     assert_eq!(pending_entries(&redis, 0).await.len(), 2, "both stay pending while storing fails");
     redis.exec(&["DEL", "orders:g:dlq"]);

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
-use rsc_client::consumer::{BoxError, Declined, FailureMode, Message, Permanent};
+use rsc_client::consumer::{BoxError, Declined, Delivery, FailureMode, Message, Permanent, Receiver};
 use rsc_testkit::{Proxy, RedisServer, wait_until};
 
 use crate::support::{
@@ -28,6 +28,17 @@ fn dead_letters(redis: &RedisServer) -> Vec<u64> {
 async fn add_among_keys(redis: &RedisServer, messages: usize, keys: usize) {
     let keys: Vec<String> = (0..messages).map(|number| (number % keys).to_string()).collect();
     add_keyed(redis, keys.iter().map(String::as_str)).await;
+}
+
+/// Calls `receive` until it returns a message without having to wait.
+async fn poll(receiver: &Receiver) -> Delivery {
+    let mut batch = None;
+    wait_until("a message is delivered", async || {
+        batch = receiver.receive(10).now_or_never().flatten();
+        batch.is_some()
+    })
+    .await;
+    batch.unwrap().remove(0)
 }
 
 /// The database of a handler, which is down until `recover` is called.
@@ -218,13 +229,7 @@ async fn receiver_that_never_waits_gets_its_retries() {
     add_keyed(&redis, ["a"]).await;
     let receiver = consumer_builder(&daemon, &redis, &log, "a").retry_delay(ms(1)).subscribe().await.unwrap();
     for count in 1..=3 {
-        let mut batch = None;
-        wait_until("the message is delivered", async || {
-            batch = receiver.receive(10).now_or_never().flatten();
-            batch.is_some()
-        })
-        .await;
-        let delivery = batch.unwrap().remove(0);
+        let delivery = poll(&receiver).await;
         assert_eq!(delivery.delivery_count(), count);
         delivery.fail("out of stock");
     }
@@ -240,12 +245,10 @@ async fn handler_does_not_get_a_message_whose_dead_letter_may_exist() {
     let _consumer = builder.command_timeout(ms(300)).start(failing_handler(&log, 0)).await.unwrap();
     storing.reached().await;
     storing.release();
-    wait_until("it is acknowledged", async || pending_entries(&redis, 0).await.is_empty()).await;
+    wait_until("it is stored again", async || dead_letters(&redis).len() >= 2).await;
     assert_eq!(log.numbers(), [0]);
 }
 
-/// Dropping a consumer acts like a crash, and with `state_dir` its successor need not wait for the lease.
-#[cfg(target_os = "linux")]
 mod crashes {
     use rsc_client::consumer::ConsumerBuilder;
     use rsc_protocol::monitoring::FieldText;
@@ -255,39 +258,40 @@ mod crashes {
     use super::*;
 
     /// Restarts a consumer whenever it gets a fatal message, until `is_done`. Returns the number of crashes.
+    ///
+    /// To Redis, a consumer that loses its connections has crashed. It still leaves its group, so its
+    /// successor need not wait for the lease.
     async fn crash_loop(
+        redis: &RedisServer,
         builder: impl Fn() -> ConsumerBuilder,
         is_fatal: fn(u64) -> bool,
-        mut is_done: impl AsyncFnMut(usize) -> bool,
+        mut is_done: impl AsyncFnMut() -> bool,
     ) -> usize {
-        let directory = tempfile::tempdir().unwrap();
-        for crashes in 0.. {
+        for crashes in 0..100 {
+            let network = Arc::new(Proxy::start(redis.port()));
+            let builder = builder().member_id(format!("life-{crashes}")).redis(network.redis_url());
             let crash = Arc::new(Notify::new());
             let trigger = Arc::clone(&crash);
             let handler = move |message: Message| {
+                let network = Arc::clone(&network);
                 let trigger = Arc::clone(&trigger);
                 async move {
                     tokio::time::sleep(ms(5)).await;
                     if is_fatal(number(&message)) {
+                        network.set_upstream(None);
                         trigger.notify_one();
                         std::future::pending::<()>().await;
                     }
                     Ok::<(), BoxError>(())
                 }
             };
-            let consumer =
-                builder().concurrency(16).state_dir(directory.path()).start(handler).await.unwrap();
+            let consumer = builder.concurrency(16).drain_timeout(ms(1)).start(handler).await.unwrap();
             tokio::select! {
-                () = crash.notified() => drop(consumer),
-                () = wait_until("the loop is done", async || is_done(crashes).await) => return crashes,
+                () = crash.notified() => drop(consumer.stop().await),
+                () = wait_until("the loop is done", &mut is_done) => return crashes,
             }
-            wait_until("the identity file is free", async || {
-                let file = std::fs::read_dir(directory.path()).unwrap().next().unwrap().unwrap().path();
-                std::fs::File::open(file).unwrap().try_lock().is_ok()
-            })
-            .await;
         }
-        unreachable!()
+        panic!("the consumer keeps crashing");
     }
 
     #[tokio::test]
@@ -295,9 +299,8 @@ mod crashes {
         let (redis, daemon, _stream, log) = setup(1).await;
         add_among_keys(&redis, 160, 160).await;
         let builder = || consumer_builder(&daemon, &redis, &log, "a").max_deliveries(3);
-        let is_done =
-            async |_| dead_letters(&redis).len() >= 8 && pending_entries(&redis, 0).await.is_empty();
-        let crashes = crash_loop(builder, |number| number % 20 == 3, is_done).await;
+        let is_done = async || dead_letters(&redis).len() >= 8 && pending_entries(&redis, 0).await.is_empty();
+        let crashes = crash_loop(&redis, builder, |number| number % 20 == 3, is_done).await;
         assert_eq!(dead_letters(&redis), Vec::from_iter((3..160).step_by(20)));
         assert!(crashes <= 3 * 8, "{crashes}");
     }
@@ -308,8 +311,8 @@ mod crashes {
         add_among_keys(&redis, 20, 20).await;
         let builder = || consumer_builder(&daemon, &redis, &log, "a").retry_for(HOUR);
         let is_done =
-            async |_| !dead_letters(&redis).is_empty() && pending_entries(&redis, 0).await.is_empty();
-        assert_eq!(crash_loop(builder, |number| number == 3, is_done).await, 5);
+            async || !dead_letters(&redis).is_empty() && pending_entries(&redis, 0).await.is_empty();
+        assert_eq!(crash_loop(&redis, builder, |number| number == 3, is_done).await, 5);
         assert_eq!(dead_letters(&redis), [3]);
     }
 
@@ -318,14 +321,31 @@ mod crashes {
         let (redis, daemon, _stream, log) = setup(1).await;
         let ids = add_keyed(&redis, ["fatal"]).await;
         let mut pending = PendingResponse::default();
-        let is_reported = async |_| {
+        let is_reported = async || {
             pending = daemon.api().get("/coord/v1/monitoring/streams/orders/groups/g/pending").await.parse();
             pending.keys.iter().any(|row| row.state == KeyState::Failing)
         };
-        crash_loop(|| consumer_builder(&daemon, &redis, &log, "a"), |_| true, is_reported).await;
+        crash_loop(&redis, || consumer_builder(&daemon, &redis, &log, "a"), |_| true, is_reported).await;
         let row = &pending.keys[0];
         assert_eq!((row.id.to_string(), &row.key), (ids[0].clone(), &Some(FieldText("fatal".into()))));
         assert_eq!(row.last_error.as_deref(), Some("the process crashed while handling the message"));
         assert_eq!(pending.blocked_keys, 1);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn polling_records_only_the_suspect_that_it_then_gets() {
+        let (redis, daemon, _stream, log) = setup(1).await;
+        let ids = add_keyed(&redis, ["a", "b"]).await;
+        redis.exec(&["XREADGROUP", "GROUP", "g", "dead", "STREAMS", "orders:0", ">"]);
+        redis.exec(&["XCLAIM", "orders:0", "g", "dead:running", "0", &ids[0], &ids[1], "RETRYCOUNT", "1"]);
+        let receiver =
+            consumer_builder(&daemon, &redis, &log, "a").max_deliveries(2).subscribe().await.unwrap();
+        wait_until("both are claimed", async || {
+            receiver.consumer().health().await.shards.first().is_some_and(|shard| shard.in_flight == 2)
+        })
+        .await;
+        let _delivery = poll(&receiver).await;
+        let pending = pending_entries(&redis, 0).await;
+        assert!(pending[0].1.contains(":running") && pending[1].1.contains(":waiting"), "{pending:?}");
     }
 }

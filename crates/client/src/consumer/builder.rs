@@ -248,6 +248,9 @@ impl ConsumerBuilder {
     /// Prefer [`retry_for`](Self::retry_for): with the default delays, an outage of one second uses up
     /// three deliveries of every message. This limit also costs each delivery a round trip to Redis.
     /// If both are set, the first one that is reached applies.
+    ///
+    /// A crash counts as a delivery. If only the last delivery crashes, the message gets one more, while
+    /// nothing else runs.
     pub fn max_deliveries(mut self, max_deliveries: u64) -> Self {
         self.options.max_deliveries = Some(max_deliveries);
         self

@@ -173,8 +173,8 @@ impl Message {
         std::str::from_utf8(self.entry.reserved(envelope::TRACESTATE)?).ok()
     }
 
-    /// Returns the error of the previous attempt, if that was retried in place. After a handoff, it
-    /// only says whether that attempt failed or crashed.
+    /// Returns the error of the previous attempt, if that was retried in place. Its text does not
+    /// survive a handoff.
     #[must_use]
     pub fn last_error(&self) -> Option<&str> {
         self.last_error.as_deref()

@@ -73,9 +73,9 @@ impl Attempt {
 
     /// Returns the message to its buffer with this next step.
     ///
-    /// In two cases, Redis first has to record that the attempt has ended. A message that is left
-    /// pending is forgotten by the buffer, which otherwise does that. And one that ran alone must not be
-    /// blamed for a crash that the next message causes.
+    /// The fetcher records the end of an attempt a little later, once the message is parked. In two cases
+    /// it is recorded first: a message that is left pending is never parked, and one that ran alone must
+    /// not be blamed for a crash that the next message causes.
     pub(super) fn settle(mut self, disposition: Disposition) {
         self.disposition = disposition;
         // `XNACK` records it too, and a claim would undo that.
@@ -86,7 +86,7 @@ impl Attempt {
                 // The task owns the attempt, and so drops it only afterwards.
                 let attempt = self;
                 let Taken { session, slot, .. } = &attempt.taken;
-                claims::release(session, &[(slot.entry.position, slot.attempts)]).await;
+                claims::record_waiting(session, &[(slot.entry.position, slot.attempts)]).await;
             });
         }
     }
@@ -123,7 +123,8 @@ impl Attempt {
 
     /// Retries or dead-letters the message, as `error` requires.
     pub(super) fn fail(mut self, error: &BoxError) {
-        if let Some(declined) = Declined::find_in(error) {
+        let is_permanent = Permanent::is_in(error);
+        if !is_permanent && let Some(declined) = Declined::find_in(error) {
             return self.decline(declined.delay());
         }
         self.limit_next_batch(1);
@@ -147,7 +148,7 @@ impl Attempt {
         };
         let slot = &mut self.taken.slot;
         slot.attempts.add_failure();
-        let is_final = Permanent::is_in(error) || retries.gives_up_after_failure(&slot.attempts, failing_for);
+        let is_final = is_permanent || retries.gives_up_after_failure(&slot.attempts, failing_for);
         slot.failure = Some(Arc::new(Failure { error: error_chain(error).into(), is_final, failing_time }));
         if is_final {
             return self.give_up();
@@ -165,6 +166,8 @@ impl Attempt {
         if let Some(failure) = &mut self.taken.slot.failure {
             let failing_for = failure.failing_time.at(self.started_at);
             Arc::make_mut(failure).failing_time = FailingTime::stopped_at(failing_for);
+        } else {
+            self.taken.session.stop_failing_time_of(self.taken.slot.entry.position, self.started_at);
         }
         let stream = self.taken.session.key();
         tracing::debug!(stream, id = self.taken.slot.entry.id, "message declined; it stays pending");

@@ -1,7 +1,7 @@
 //! Stores a message that cannot be processed, and only then acknowledges it.
 //!
-//! A lost reply or a crash can store a dead letter twice. A redrive publishes it only once (protocol:
-//! "Dead letters").
+//! A lost reply or a crash can store a dead letter twice. A redrive that covers both copies publishes
+//! only one (protocol: "Dead letters").
 
 use std::time::Duration;
 

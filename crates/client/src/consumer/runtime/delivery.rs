@@ -10,7 +10,7 @@ use thiserror::Error;
 use super::attempt::{Attempt, REQUEUE_DELAY};
 use super::callbacks::error_chain;
 use super::dead_letter;
-use crate::consumer::message::{BoxError, Declined, Message};
+use crate::consumer::message::{BoxError, Declined, Message, Permanent};
 use crate::consumer::shard::key_queue::Disposition;
 use crate::consumer::shard::ready::ReadyQueue;
 use crate::consumer::shard::records::Record;
@@ -125,7 +125,7 @@ impl Delivery {
     }
 
     /// Marks the attempt as failed. The message is retried or dead-lettered, as for a handler that
-    /// returns `error`; see [`Permanent`](crate::consumer::Permanent) and [`struct@Declined`].
+    /// returns `error`; see [`Permanent`] and [`struct@Declined`].
     pub fn fail(self, error: impl Into<BoxError>) {
         self.fail_with(&error.into());
     }
@@ -147,7 +147,10 @@ impl Delivery {
             // `ack` logs a lost shard.
             Ok(()) => deliveries.into_iter().for_each(|delivery| drop(delivery.ack())),
             // The error may concern only one of the messages, so it counts for none of them.
-            Err(error) if deliveries.len() > 1 && Declined::find_in(&error).is_none() => {
+            Err(error)
+                if deliveries.len() > 1
+                    && (Declined::find_in(&error).is_none() || Permanent::is_in(&error)) =>
+            {
                 let messages = deliveries.len();
                 let error = error_chain(&error);
                 tracing::warn!(messages, error, "batch not handled; retrying it in halves");

@@ -24,7 +24,7 @@ use rsc_protocol::pending::{KeyReport, KeyState};
 
 use super::key_queue::{Disposition, KeyQueue, Status};
 use super::report_rows::{self, Candidate, Source};
-use super::slot::{FailedMessage, Ledger, Parked, Slot};
+use super::slot::{FailedMessage, Ledger, Parked, Slot, StoredCount};
 use super::turns::{Batch, Lane};
 use crate::consumer::retry::Attempts;
 use crate::state::{Admission, Watermarks};
@@ -219,6 +219,10 @@ impl Buffer {
                 (Some(Admission::Start), Some(slot)) => {
                     match queue.lane() {
                         Lane::Fresh => self.fresh.push(Reverse((slot.entry.position, queue_id))),
+                        // It has had its turn, but the receiver was cancelled.
+                        Lane::Behind if slot.stored_count == StoredCount::Started => {
+                            self.behind.push_front(queue_id)
+                        }
                         Lane::Behind => self.behind.push_back(queue_id),
                     }
                     queue.status = Status::Ready;
@@ -394,7 +398,7 @@ impl Buffer {
         }
         if is_any_due {
             self.withdraw(is_due);
-            self.update_queues(is_due, KeyQueue::park_backlog);
+            self.update_queues(is_due, |queue, ledger| queue.park_backlog(now, ledger));
         }
     }
 

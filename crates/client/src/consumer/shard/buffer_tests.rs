@@ -5,7 +5,6 @@ use rsc_protocol::pending::MAX_REPORTED_KEYS;
 
 use super::*;
 use crate::consumer::entries;
-use crate::consumer::shard::slot::StoredCount;
 use crate::consumer::shard::turns::{BatchLimits, PerLane, Turns};
 
 const DELAY: Duration = Duration::from_secs(1);

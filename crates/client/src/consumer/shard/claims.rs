@@ -28,7 +28,7 @@ const PAGE_SIZE: usize = 128;
 const CRASH_ERROR: &str = "the process crashed while handling the message";
 const EARLIER_ERROR: &str = "an attempt failed before the shard's last handoff";
 /// The most records that one round trip corrects.
-const MAX_RELEASE_SIZE: usize = 1_024;
+const MAX_RECORDS_PER_CALL: usize = 1_024;
 /// The delay between two removals of idle consumer names grows within this range.
 const MIN_CLEANUP_DELAY: Duration = Duration::from_secs(1);
 const MAX_CLEANUP_DELAY: Duration = Duration::from_secs(600);
@@ -293,12 +293,12 @@ pub(crate) async fn store_records(
 }
 
 /// Records that messages have had these attempts, and that none is running.
-pub(super) async fn try_release(
+pub(super) async fn try_record_waiting(
     session: &ShardSession,
     attempts: &[(EntryId, Attempts)],
 ) -> Result<(), CommandError> {
     let context = &session.context;
-    for chunk in attempts.chunks(MAX_RELEASE_SIZE) {
+    for chunk in attempts.chunks(MAX_RECORDS_PER_CALL) {
         let now = context.clock.now();
         let records =
             chunk.iter().map(|(id, attempts)| (*id, Record::waiting(attempts, &context.retries, now)));
@@ -307,9 +307,9 @@ pub(super) async fn try_release(
     Ok(())
 }
 
-/// Like [`try_release`], for a caller that cannot try again.
-pub(crate) async fn release(session: &ShardSession, attempts: &[(EntryId, Attempts)]) {
-    if let Err(failure) = try_release(session, attempts).await {
+/// Like [`try_record_waiting`], for a caller that cannot try again.
+pub(crate) async fn record_waiting(session: &ShardSession, attempts: &[(EntryId, Attempts)]) {
+    if let Err(failure) = try_record_waiting(session, attempts).await {
         let error = failure.into_error();
         tracing::debug!(stream = session.key(), %error, "failed to record attempts");
     }

@@ -59,7 +59,7 @@ pub(super) async fn run(session: &ShardSession) {
 /// Stores the true delivery counts of newly parked messages, or keeps them for the next attempt.
 async fn correct_counts(session: &ShardSession) -> Result<(), CommandError> {
     let miscounted = session.take_miscounted();
-    let result = claims::try_release(session, &miscounted).await;
+    let result = claims::try_record_waiting(session, &miscounted).await;
     if result.is_err() {
         session.restore_miscounted(miscounted);
     }

@@ -12,6 +12,8 @@ use crate::state::{Admission, Watermarks};
 
 /// The window of a key that has finished no message since it was blocked.
 const RETRY_WINDOW: usize = 1;
+/// A handler that has run this long gains nothing from having its next messages in memory.
+const SLOW_HANDLER: Duration = Duration::from_secs(1);
 
 /// The next step for a message that was handed out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -109,10 +111,13 @@ impl KeyQueue {
         self.slots.shrink_to_fit();
     }
 
-    /// Parks the backlog of a key that makes progress. Its messages are fetched at full speed.
-    pub(super) fn park_backlog(&mut self, ledger: &mut Ledger) {
+    /// Parks the backlog of a busy key. It is fetched at full speed, unless the handler is slow.
+    pub(super) fn park_backlog(&mut self, now: Duration, ledger: &mut Ledger) {
         self.block(ledger);
-        self.window = usize::MAX;
+        if !matches!(self.status, Status::Running { since, .. } if now.saturating_sub(since) >= SLOW_HANDLER)
+        {
+            self.window = usize::MAX;
+        }
     }
 
     /// Returns the lane in which the first message waits for its turn.

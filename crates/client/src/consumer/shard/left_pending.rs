@@ -56,6 +56,13 @@ impl LeftPending {
         self.failing_times.remove(&id);
     }
 
+    /// Stops the failing time of a message that was declined in the attempt that started `at`.
+    pub(super) fn stop_failing_time(&mut self, id: EntryId, at: Duration) {
+        if let Some(failing_time) = self.failing_times.get_mut(&id) {
+            *failing_time = FailingTime::stopped_at(failing_time.at(at));
+        }
+    }
+
     pub(super) fn failing_time(&self, id: EntryId) -> Option<FailingTime> {
         self.failing_times.get(&id).copied()
     }

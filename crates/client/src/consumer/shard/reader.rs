@@ -256,7 +256,7 @@ impl<'a> Reader<'a> {
             context.metrics.late_read();
             self.scan = Some(PendingScan::full());
             let miscounted: Vec<_> = slots.iter().filter_map(Slot::miscount).collect();
-            claims::release(session, &miscounted).await;
+            claims::record_waiting(session, &miscounted).await;
             return Ok(false);
         }
         session.set_has_unread(slots.len() == count);
@@ -369,7 +369,7 @@ impl<'a> Reader<'a> {
                 self.known_up_to = EntryId::MIN;
                 self.redelivery = Redelivery::new(context);
                 if context.redis_activity.error().is_none() {
-                    claims::release(session, &miscounted).await;
+                    claims::record_waiting(session, &miscounted).await;
                 }
             }
             let has_timed_out = lease.has_drain_timed_out();

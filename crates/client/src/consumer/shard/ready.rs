@@ -72,6 +72,19 @@ impl ReadyQueue {
         }
     }
 
+    /// Ends the turn of a message that is to run alone, and gives the next turn to its `session`.
+    pub(super) fn repeat_turn(&self, turn: Turn, session: &Weak<ShardSession>, now: Duration) {
+        let mut state = self.state.lock();
+        state.turns.finish(turn, now);
+        state.turns.await_alone(now);
+        let sessions = &mut state.lanes.behind.sessions;
+        if let Some(index) = sessions.iter().position(|other| other.ptr_eq(session)) {
+            sessions.rotate_left(index);
+        }
+        drop(state);
+        self.wake();
+    }
+
     /// See [`Turns::stop_expecting_read`].
     pub(super) fn stop_expecting_read(&self) {
         self.state.lock().turns.stop_expecting_read();

@@ -19,7 +19,7 @@ use super::key_queue::Disposition;
 use super::left_pending::LeftPending;
 use super::ready::ReadyQueue;
 use super::skips::{Cause, Skips};
-use super::slot::{FailedMessage, FailingTime, Isolation, Slot};
+use super::slot::{FailedMessage, FailingTime, Isolation, Slot, StoredCount};
 use super::turns::{Batch, Lane, PerLane, Turn};
 use crate::consumer::context::Context;
 use crate::consumer::entries::Entry;
@@ -451,9 +451,16 @@ impl ShardSession {
         self.state.lock().left_pending.failing_time(id)
     }
 
+    /// See [`LeftPending::stop_failing_time`].
+    pub(crate) fn stop_failing_time_of(&self, id: EntryId, at: Duration) {
+        self.state.lock().left_pending.stop_failing_time(id, at);
+    }
+
     /// Records the result for a message from [`Self::take`], and ends its turn.
     pub(crate) fn settle(&self, queue: QueueId, slot: Slot, disposition: Disposition, turn: Turn) {
         let now = self.context.clock.now();
+        // Redis records such a message as running alone, so it would be blamed for the next one's crash.
+        let keeps_turn = turn.is_alone && slot.stored_count == StoredCount::Started;
         let wake_acks = self.update(|state| {
             state.progress.running -= 1;
             state.progress.handled_at = now;
@@ -470,7 +477,11 @@ impl ShardSession {
             }
             finished_before == 0 || self.is_ack_due_in(state)
         });
-        self.ready.finish(turn, now);
+        if keeps_turn {
+            self.ready.repeat_turn(turn, &self.this, now);
+        } else {
+            self.ready.finish(turn, now);
+        }
         if wake_acks {
             self.wake_acks.notify_one();
         }

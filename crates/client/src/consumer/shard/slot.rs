@@ -45,9 +45,10 @@ pub(crate) enum Isolation {
 pub(crate) enum StoredCount {
     /// It covers only the attempts that have ended.
     Exact,
-    /// It already includes the next attempt.
+    /// It already includes the next attempt, because reading the message has raised it to 1.
     Ahead,
-    /// It includes the next attempt, because a receiver has recorded that and was then cancelled.
+    /// It includes the next attempt, because a receiver has recorded that as running. If the receiver
+    /// is cancelled, the message returns to the buffer in this state.
     Started,
     /// It may include an attempt that does not count.
     Unknown,

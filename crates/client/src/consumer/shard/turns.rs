@@ -11,7 +11,9 @@ use super::slot::{Isolation, Slot, StoredCount};
 /// The most handler time that the keys that are behind can save up, in seconds.
 const MAX_CREDIT: f64 = 1.0;
 /// How long a free handler waits for a shard's next read, rather than start a slow key that is behind.
-const READ_WAIT: Duration = Duration::from_millis(100);
+const READ_WAIT: Duration = Duration::from_millis(500);
+/// It waits only if the fresh keys are owed more handler time than this, in seconds.
+const MIN_DEBT_TO_WAIT: f64 = 0.1;
 
 /// The two kinds of keys that share the handlers' time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -158,7 +160,7 @@ impl Turns {
             if now >= self.read_expected_until {
                 // The fresh keys have nothing to do, so they are owed nothing.
                 self.balance = self.balance.max(0.0);
-            } else if self.balance < -READ_WAIT.as_secs_f64() {
+            } else if self.balance < -MIN_DEBT_TO_WAIT {
                 // Fast handlers outrun the reader. If slow keys then took them all, the fresh keys
                 // would get one read per timeout.
                 return None;
@@ -203,6 +205,11 @@ impl Turns {
             self.exclusion = Exclusion::None;
         }
         was_excluding
+    }
+
+    /// Lets nothing start before the next message of [`Lane::Behind`], which is to run alone.
+    pub(super) fn await_alone(&mut self, now: Duration) {
+        self.exclusion = Exclusion::Awaited { since: now };
     }
 
     /// Notes that a fresh message was taken from a shard that has more to read.

@@ -27,7 +27,7 @@ pub(crate) const WAITING: &str = "waiting for the application";
 
 /// The interval at which an application without running requests is checked.
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
-/// A dying process can close a connection this much earlier than its port.
+/// A dying process can close a connection this much earlier than its port and its other connections.
 const CRASH_CHECK_DELAY: Duration = Duration::from_millis(20);
 /// Allows two SYN retransmissions, which occur when the application's accept queue is full.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -46,6 +46,10 @@ pub(crate) struct Application {
     running: Counter,
     /// The number of responses so far.
     responses: AtomicU64,
+    /// The number of connections so far that closed without a response.
+    breaks: AtomicU64,
+    /// The running calls of [`Self::has_crashed`].
+    crash_checks: Counter,
     /// The reason for which a request last failed to connect.
     connect_error: watch::Sender<String>,
 }
@@ -70,6 +74,8 @@ impl Application {
             secret: Secret::from_env()?,
             running: Counter::default(),
             responses: AtomicU64::new(0),
+            breaks: AtomicU64::new(0),
+            crash_checks: Counter::default(),
             connect_error: watch::Sender::default(),
         })
     }
@@ -112,17 +118,18 @@ impl Application {
         }
     }
 
-    /// Returns whether the application's port has closed too, after it closed a connection.
+    /// Returns whether a connection that closed without a response is part of a crash: the port has
+    /// closed too, or other connections closed with it, as when a worker process dies.
     ///
     /// A crash ends every running request, so it says little about the message of any one of them.
     async fn has_crashed(&self) -> bool {
+        let earlier_breaks = self.breaks.fetch_add(1, Ordering::Relaxed);
+        let _checking = self.crash_checks.increment();
         let is_refused =
             async || self.probe().await.is_err_and(|error| error.kind() != io::ErrorKind::TimedOut);
-        if is_refused().await {
-            return true;
-        }
+        let is_evident = self.crash_checks.get() > 1 || is_refused().await;
         sleep(CRASH_CHECK_DELAY).await;
-        is_refused().await
+        is_evident || self.breaks.load(Ordering::Relaxed) > earlier_breaks + 1 || is_refused().await
     }
 
     /// Keeps `consumer` in its group only while the application accepts connections.
