@@ -162,10 +162,6 @@ impl KeyScan {
                 self.shards.entry(*index).or_default().begin_round(fence, finished_before);
             }
         }
-        // At this watermark, whole shards wait for the removed ones, whatever their messages' keys.
-        if ordering.watermark == 0 {
-            self.target_epoch = 0;
-        }
     }
 
     /// Returns the next request of each shard that has one. The round ends when there is none.

@@ -54,9 +54,9 @@ async fn finds_the_epoch_of_the_oldest_unacknowledged_message() {
     server.exec(&["XADD", KEY, "5-0", "rsc-epoch", "20"]);
     raise(&store, 20).await;
     let oldest = async || raise(&store, 30).await.oldest_epoch;
-    assert_eq!(oldest().await, Some(1), "older than every layout");
+    assert_eq!(oldest().await, Some(0), "older than every layout");
     server.exec(&["XREADGROUP", "GROUP", "g", "c", "COUNT", "4", "STREAMS", KEY, ">"]);
-    assert_eq!(oldest().await, Some(1), "pending");
+    assert_eq!(oldest().await, Some(0), "pending");
     server.exec(&["XDEL", KEY, "1-0"]);
     assert_eq!(oldest().await, Some(10), "by position, after a deleted message");
     server.exec(&["XACK", KEY, "g", "2-0"]);

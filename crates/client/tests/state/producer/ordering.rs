@@ -89,11 +89,11 @@ fn message(publish_id: u64, old: u32, new: u32) -> Submission {
 #[test]
 fn batches_messages_behind_the_batch_in_flight() {
     let mut fixture = Fixture::new(OLD, true);
-    assert_eq!(fixture.publish(1, 0, 0), [(0, 0, vec![1])]);
+    assert_eq!(fixture.publish(1, 0, 0), [(0, 10, vec![1])]);
     assert_eq!(fixture.publish(2, 0, 0), []);
-    assert_eq!(fixture.publish(3, 1, 0), [(1, 0, vec![3])], "another shard does not wait");
+    assert_eq!(fixture.publish(3, 1, 0), [(1, 10, vec![3])], "another shard does not wait");
     assert_eq!(fixture.publish(4, 0, 1), []);
-    assert_eq!(fixture.done(0), [(0, 0, vec![2, 4])]);
+    assert_eq!(fixture.done(0), [(0, 10, vec![2, 4])]);
 }
 
 #[test]

@@ -84,6 +84,10 @@ fn seek_keeps_a_drained_shard_from_being_retired() {
     stream.groups[0].run(&[Command::Control(ControlChange::CancelSeek.into())]);
     let seek = stream.groups[0].group().controls.seek.unwrap();
     stream.groups[0].run(&[Command::Control(ControlChange::FinishSeek(seek).into())]);
+    // The group replays the shard until a measurement finds nothing left in it.
+    let unchanged = stream.groups[0].group().ordering.raise_to(0);
+    let replayed = rsc_core::WatermarkRaise { replayed: [2].into(), ..unchanged };
+    stream.groups[0].run(&[Command::RaiseWatermark(replayed.into())]);
     stream.settle();
     stream.assert_settled(1);
 }

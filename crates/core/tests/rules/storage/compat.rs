@@ -92,7 +92,7 @@ fn serves_group_without_disruption() {
         let response = fixture.send(request);
         assert_eq!((response.status, response.member_epoch), (Status::Ok, HeartbeatEpoch(12)));
         assert_eq!((assigned(&response), response.metadata_version), (owned.to_vec(), VERSION));
-        assert!(fixture.is_lease_only());
+        assert_eq!(fixture.is_lease_only(), id == "b", "only the first write stores the adopted group");
     }
     let mut c = Client::new("c", "c-1");
     assert_eq!(pending(&c.heartbeat(&mut fixture)).len(), 1);
