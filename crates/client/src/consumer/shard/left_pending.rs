@@ -1,6 +1,7 @@
 //! Remembers the errors of messages that were left pending, which the buffer does not have.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use foldhash::HashMap;
 use rsc_protocol::envelope;
