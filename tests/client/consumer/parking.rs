@@ -148,7 +148,7 @@ async fn crashes_count_no_delivery_for_parked_or_declined_messages() {
         receiver.receive(1).await.unwrap().remove(0).fail(Declined::after(Duration::MAX));
         wait_until("the delivery is no longer counted", async || {
             let pending = pending_entries(&redis, 0).await;
-            pending.len() == 3 && pending.iter().all(|(_, _, count)| *count == 1)
+            pending.len() == 3 && pending.iter().all(|(_, owner, _)| !owner.contains(":running"))
         })
         .await;
     }

@@ -136,7 +136,7 @@ async fn frequent_handoffs_keep_the_delays_and_do_not_postpone_the_limit() {
             std::future::ready(Err::<(), _>("out of stock"))
         };
         let builder = consumer_builder(&daemon, &redis, &log, &format!("life-{life}"));
-        let consumer = builder.retry_delay(ms(200)).retry_for(ms(1_100)).start(handler).await.unwrap();
+        let consumer = builder.retry_delay(ms(200)).retry_for(ms(1_050)).start(handler).await.unwrap();
         wait_until("the handler fails", async || {
             failed_at.lock().unwrap().len() >= life || !dead_letters(&redis).is_empty()
         })
@@ -146,7 +146,7 @@ async fn frequent_handoffs_keep_the_delays_and_do_not_postpone_the_limit() {
     assert_eq!(dead_letters(&redis), [0]);
     let failed_at = failed_at.lock().unwrap();
     let delays: Vec<Duration> = failed_at.windows(2).map(|pair| pair[1] - pair[0]).collect();
-    assert!(delays.iter().sum::<Duration>() >= ms(1_100), "{delays:?}");
+    assert!(delays.iter().sum::<Duration>() >= ms(1_050), "{delays:?}");
     assert!(delays.iter().zip([155, 315, 635]).all(|(delay, least)| *delay >= ms(least)), "{delays:?}");
 }
 

@@ -39,7 +39,8 @@ impl Fixture {
     }
 
     async fn consume(&self, group: &str, count: u32, expected: &str) {
-        let command = format!("consume orders {group} --redis-url {} --discard --count {count}", self.redis.url());
+        let command =
+            format!("consume orders {group} --redis-url {} --discard --count {count}", self.redis.url());
         self.expect(&command, 0, &[expected]).await;
     }
 }

@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 
 use super::metrics::Metrics;
 use super::options::Options;
-use super::retry::RetryPolicy;
+use super::retry::{Attempts, RetryPolicy};
 use crate::clock::{Clock, wall_millis};
 use crate::transport::permissions::Denial;
 use crate::transport::redis::Redis;
@@ -44,12 +44,13 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    /// See [`RetryPolicy::min_failing_time`].
+    /// Returns the least time that a message will have been failing at its next attempt.
     ///
-    /// The message's age limits the result, because the other session may have had shorter delays.
-    pub(crate) fn min_failing_time(&self, id: EntryId, failures: u64) -> Duration {
+    /// The message's age limits the result, because another session may have had shorter delays.
+    pub(crate) fn min_failing_time(&self, id: EntryId, attempts: &Attempts) -> Duration {
         let age = Duration::from_millis(wall_millis().saturating_sub(id.milliseconds));
-        self.retries.min_failing_time(failures).min(age)
+        let until_retry = attempts.retry_at.saturating_sub(self.clock.now());
+        self.retries.min_failing_time(attempts.failures()).min(age + until_retry)
     }
 
     /// Pipelines commands on a shard. Nothing is sent once `send_within` returns zero.

@@ -231,7 +231,7 @@ impl Attempt {
         let measured = slot.failure.as_ref().map(|failure| failure.failing_time);
         match measured.or_else(|| session.failing_time_of(id)) {
             Some(failing_time) => failing_time.at(now),
-            None => session.context.min_failing_time(id, slot.attempts.failures()),
+            None => session.context.min_failing_time(id, &slot.attempts),
         }
     }
 

@@ -138,7 +138,7 @@ fn claimed_slot(context: &Context, entry: Entry, attempts: Attempts) -> Slot {
 
 /// Derives the last error and the isolation of a message from the attempts in other sessions.
 fn inherit_failure(context: &Context, slot: &mut Slot) {
-    let failing_for = || context.min_failing_time(slot.entry.position, slot.attempts.failures());
+    let failing_for = || context.min_failing_time(slot.entry.position, &slot.attempts);
     if context.retries.must_run_alone(&slot.attempts) {
         slot.blame_for_crash(CRASH_ERROR.into(), failing_for(), &context.retries);
     } else if slot.attempts.failures() > 0 {
