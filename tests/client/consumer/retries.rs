@@ -332,6 +332,17 @@ mod crashes {
         assert_eq!(pending.blocked_keys, 1);
     }
 
+    #[tokio::test]
+    async fn message_that_ran_beside_a_fatal_one_goes_before_it() {
+        let (redis, daemon, _stream, log) = setup(1).await;
+        let ids = add_keyed(&redis, ["fatal", "innocent"]).await;
+        redis.exec(&["XREADGROUP", "GROUP", "g", "dead", "STREAMS", "orders:0", ">"]);
+        redis.exec(&["XCLAIM", "orders:0", "g", "dead:running-4-4", "0", &ids[0], "RETRYCOUNT", "5"]);
+        redis.exec(&["XCLAIM", "orders:0", "g", "dead:waiting-3-3", "0", &ids[1], "RETRYCOUNT", "3"]);
+        let receiver = consumer_builder(&daemon, &redis, &log, "a").subscribe().await.unwrap();
+        assert_eq!(number(&receiver.receive(10).await.unwrap()[0]), 1);
+    }
+
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn polling_records_only_the_suspect_that_it_then_gets() {
         let (redis, daemon, _stream, log) = setup(1).await;

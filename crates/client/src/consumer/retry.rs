@@ -17,6 +17,8 @@ pub(crate) const MAX_INTERRUPTED: u8 = 99;
 /// The wait of a message that has kept crashing the process. Meanwhile other keys make progress, and
 /// the shard's report names the message.
 const CRASH_DELAY: Duration = Duration::from_secs(2);
+/// Each further crash adds this, so that the messages that merely ran beside the cause go before it.
+const CRASH_DELAY_STEP: Duration = Duration::from_millis(250);
 /// A retry can come early by its delay divided by this number.
 const STEPS_PER_DELAY: u32 = 5;
 
@@ -100,8 +102,12 @@ impl RetryPolicy {
 
     /// Returns the time of the next attempt of a message that was found crashed at `now`.
     pub(crate) fn retry_at_after_crash(&self, attempts: &Attempts, now: Duration) -> Duration {
-        let is_delayed = attempts.crashes >= CRASHES_UNTIL_ALONE && !self.gives_up_after_crash(attempts);
-        if is_delayed { now + CRASH_DELAY } else { Duration::ZERO }
+        match attempts.crashes.checked_sub(CRASHES_UNTIL_ALONE) {
+            Some(further_crashes) if !self.gives_up_after_crash(attempts) => {
+                now + CRASH_DELAY + CRASH_DELAY_STEP * u32::from(further_crashes)
+            }
+            _ => Duration::ZERO,
+        }
     }
 
     /// Returns the least time that a message has been failing once it has waited after each failure.
