@@ -14,7 +14,9 @@ export default async function ({ page, url, until }) {
 
   // The summary's countdown matches the earliest lease in the table.
   const seconds = () => page.evaluate(() => {
-    const left = (element) => Number(/(\d+) s/.exec(element.textContent)[1]);
+    // A lease that has just been renewed reads "1 min".
+    const amount = (element, pattern) => Number(pattern.exec(element.textContent)?.[1] ?? 0);
+    const left = (element) => 60 * amount(element, /(\d+) min/) + amount(element, /(\d+) s/);
     const bars = [...document.querySelectorAll(".members .lease time")].map(left);
     return { first: left(document.querySelector(".members-panel .tools")), bars: Math.min(...bars) };
   });
