@@ -122,6 +122,11 @@ impl RedisClient {
         }
     }
 
+    /// Returns the name of the server that owns `key`: its address, or its name at the sentinels.
+    pub fn owner_name(&self, key: &str) -> Option<String> {
+        self.cached_owner(key).map(|node| node.target.to_string())
+    }
+
     fn cached_owner(&self, key: &str) -> Option<Arc<Node>> {
         match self {
             RedisClient::Single(node) => Some(Arc::clone(node)),

@@ -18,6 +18,7 @@ pub use api::cursors::{CountRange, CursorMove, Cursors};
 pub use api::drain::{BlockReason, DrainBlocker, DrainStatus, ShardDeletion};
 pub use api::fences::Fences;
 pub use api::manifest::{Manifest, ManifestShard};
+pub use api::node_memory::{NodeMemory, RedisNodes};
 pub use api::pending::{PendingEntry, PendingMessages, ShardPending, SkipOutcome, SkipStep};
 pub use api::sample::{GroupCounters, GroupSample, SampleOptions, ShardCounters, ShardSample, StreamSample};
 pub use api::stream_data::{

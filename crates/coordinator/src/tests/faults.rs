@@ -14,10 +14,10 @@ use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{
     AccessCheck, Appended, CountRange, CursorMove, Cursors, DrainStatus, Fences, GroupHistory, GroupIndex,
     GroupStore, HealthCheck, HistoryPage, LockResult, Manifest, MessagePage, MessageRange, MessageStore,
-    MetadataStore, MutexToken, NewMessage, PendingMessages, ProvisionError, ReadResult, RenewOutcome,
-    ReplicaShortfall, SampleOptions, ShardCounters, ShardDeletion, ShardPending, ShardSample, ShardView,
-    SkipOutcome, SkipStep, StoreError, StreamAdmin, StreamData, StreamMetadata, StreamReads, StreamSettings,
-    Trim, WriteOutcome,
+    MetadataStore, MutexToken, NewMessage, NodeMemory, PendingMessages, ProvisionError, ReadResult,
+    RedisNodes, RenewOutcome, ReplicaShortfall, SampleOptions, ShardCounters, ShardDeletion, ShardPending,
+    ShardSample, ShardView, SkipOutcome, SkipStep, StoreError, StreamAdmin, StreamData, StreamMetadata,
+    StreamReads, StreamSettings, Trim, WriteOutcome,
 };
 use tokio::sync::watch;
 
@@ -317,6 +317,17 @@ impl GroupStore for FaultyStore {
 }
 
 impl MessageStore for FaultyStore {}
+
+#[async_trait]
+impl RedisNodes for FaultyStore {
+    async fn memory_by_node(&self) -> Result<BTreeMap<String, NodeMemory>, StoreError> {
+        self.intercept("memory_by_node", self.inner_messages().memory_by_node()).await
+    }
+
+    fn node_of(&self, key: &str) -> Option<String> {
+        self.inner_messages().node_of(key)
+    }
+}
 
 /// Implements a trait by passing each call through [`FaultyStore::intercept`] to the store `$inner`.
 macro_rules! intercepted {

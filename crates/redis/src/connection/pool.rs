@@ -39,7 +39,7 @@ pub struct Node {
     /// Indexed by Redis key.
     blocking: Mutex<HashMap<String, Arc<Connection>>>,
     dialer: Arc<Dialer>,
-    target: Target,
+    pub(crate) target: Target,
     /// Whether too few replicas confirmed the last `WAIT` on this server.
     pub(crate) replicas_lagging: AtomicBool,
 }

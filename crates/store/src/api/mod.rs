@@ -5,6 +5,7 @@ pub(crate) mod cursors;
 pub(crate) mod drain;
 pub(crate) mod fences;
 pub(crate) mod manifest;
+pub(crate) mod node_memory;
 pub(crate) mod pending;
 pub(crate) mod sample;
 pub(crate) mod stream_data;

@@ -14,6 +14,7 @@ mod cursors;
 mod fences;
 mod idle;
 mod large;
+mod node_memory;
 mod pending;
 mod preflight;
 mod provision;
