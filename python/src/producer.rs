@@ -20,16 +20,13 @@ struct Settings {
     connection: Connection,
     group: Option<String>,
     publish_timeout: Option<Duration>,
-    capacity: Option<u64>,
     max_message_size: Option<usize>,
-    max_len: Option<u64>,
-    max_age: Option<Duration>,
 }
 
 impl Settings {
     fn builder(self) -> ProducerBuilder {
         let mut builder = connect!(producer::Producer::builder(), self.connection, "rsc-producer");
-        apply!(builder, self, group, publish_timeout, max_len, max_age, capacity, max_message_size);
+        apply!(builder, self, group, publish_timeout, max_message_size);
         builder
     }
 }

@@ -286,7 +286,7 @@ async fn producer_publishes_nothing_until_it_has_every_command() {
     let fixture = Fixture::new().await;
     let rules = shipped_rules(&fixture.redis, "orders-producer").await;
     for (command, restricted) in without_each_command(&rules) {
-        let builder = Producer::builder().coordinator(fixture.daemon.url()).stream("orders").capacity(1_000);
+        let builder = Producer::builder().coordinator(fixture.daemon.url()).stream("orders");
         let producer = builder.redis(fixture.user(&restricted).await).start().await.unwrap();
         let assert_denied = async || {
             let length = fixture.length().await;

@@ -73,7 +73,7 @@ pub(super) fn run_script(
 ) -> (String, Vec<String>, Vec<String>) {
     let ShardLayout { epoch, shard_count, previous_shard_count } = layout;
     let (key, fence) = (shard_key("orders", shard), fence_key("orders", shard));
-    let arguments = format!("2 {key} {fence} {epoch} {shard_count} {previous_shard_count} 0 {messages}");
+    let arguments = format!("2 {key} {fence} {epoch} {shard_count} {previous_shard_count} {messages}");
     redis.query(&["EVAL", PUBLISH_LUA].into_iter().chain(arguments.split_whitespace()).collect::<Vec<_>>())
 }
 

@@ -12,7 +12,7 @@ use crate::transport::permissions::{CHECK_INTERVAL, Check, Command, Denial, KEY,
 use crate::transport::redis::Redis;
 
 const TYPE: Command = Command::new("type", &[KEY]);
-const XLEN: Command = Command::new("xlen", &[KEY]);
+const SHARD_COMMANDS: [Command; 2] = [Command::XADD, TYPE];
 const FENCE_COMMANDS: [Command; 3] = [TYPE, Command::new("hmget", &[KEY, ""]), Command::HSET];
 /// `SET` has an invalid option.
 const RECEIPT_COMMANDS: [Command; 2] = [Command::new("get", &[KEY]), Command::new("set", &[KEY, "", ""])];
@@ -20,7 +20,6 @@ const RECEIPT_COMMANDS: [Command; 2] = [Command::new("get", &[KEY]), Command::ne
 /// The result of the last permission check.
 pub(super) struct Permissions {
     stream: String,
-    has_capacity: bool,
     state: Mutex<State>,
     command_missing: Gauge,
 }
@@ -33,13 +32,8 @@ enum State {
 }
 
 impl Permissions {
-    pub(super) fn new(stream: &str, has_capacity: bool, command_missing: Gauge) -> Self {
-        Permissions {
-            stream: stream.to_owned(),
-            has_capacity,
-            state: Mutex::new(State::Unchecked),
-            command_missing,
-        }
+    pub(super) fn new(stream: &str, command_missing: Gauge) -> Self {
+        Permissions { stream: stream.to_owned(), state: Mutex::new(State::Unchecked), command_missing }
     }
 
     /// Returns the result of the last check.
@@ -70,12 +64,11 @@ impl Permissions {
     /// Fails if Redis gives no answer.
     pub(super) async fn check(&self, redis: &Redis, shard: u32) -> Result<Option<Denial>, CommandError> {
         let stream = self.stream.as_str();
-        let mut commands = vec![Command::XADD, TYPE];
-        commands.extend(self.has_capacity.then_some(XLEN));
         let key = shard_key(stream, shard);
         let fence = fence_key(stream, shard);
         let receipt = receipt_key(stream, shard, 0);
-        let check = Check::new(&key, &commands).and(&fence, &FENCE_COMMANDS).and(&receipt, &RECEIPT_COMMANDS);
+        let check =
+            Check::new(&key, &SHARD_COMMANDS).and(&fence, &FENCE_COMMANDS).and(&receipt, &RECEIPT_COMMANDS);
         let denial = Denial::new(shard, check.with_evalsha().run(redis).await?);
         let state = denial.clone().map_or(State::Granted, State::Denied);
         let was_denied = matches!(std::mem::replace(&mut *self.state.lock(), state), State::Denied(_));

@@ -16,6 +16,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
 use super::batch::{Reply, Request, Stop};
+use super::command::check_message;
 use super::error::PublishError;
 use super::publish::{Call, Outcome};
 use super::receipt::{Receipt, Receipts};
@@ -126,7 +127,7 @@ impl Sender<'_> {
         let before = submissions.len();
         self.next_publish_id += call.messages.len() as u64;
         let outcomes = (first_id..).zip(call.messages.iter()).map(|(publish_id, message)| {
-            self.shared.xadd.check(message)?;
+            check_message(message, self.shared.max_message_size)?;
             submissions.push(Submission { publish_id, key: message.key.clone(), size: message.size() });
             // A placeholder until `finish` is called.
             Err(PublishError::Closed)

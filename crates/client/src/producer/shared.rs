@@ -7,7 +7,6 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, timeout_at};
 
-use super::command::XaddOptions;
 use super::error::PublishError;
 use super::health::Health;
 use super::metrics::Metrics;
@@ -28,7 +27,7 @@ pub(super) enum Input {
 pub(super) struct Shared {
     pub(super) clock: Clock,
     pub(super) stream: String,
-    pub(super) xadd: XaddOptions,
+    pub(super) max_message_size: usize,
     pub(super) metrics: Metrics,
     pub(super) permissions: Permissions,
     /// How long a batch can be in flight, which includes recovering a lost reply.
@@ -58,19 +57,19 @@ impl Shared {
         stream: &str,
         group: Option<&str>,
         settings: ProducerSettings,
-        xadd: XaddOptions,
+        max_message_size: usize,
         command_timeout: Duration,
         inbox: mpsc::UnboundedSender<Input>,
     ) -> Self {
         let max_batch_time = settings.publish_timeout + command_timeout;
         let metrics = Metrics::new(stream, group);
-        let permissions = Permissions::new(stream, xadd.capacity.is_some(), metrics.command_missing.clone());
+        let permissions = Permissions::new(stream, metrics.command_missing.clone());
         Shared {
             clock: Clock::new(),
             metrics,
             permissions,
             stream: stream.to_owned(),
-            xadd,
+            max_message_size,
             max_batch_time,
             max_call_time: settings.publish_timeout + max_batch_time,
             receipt_warned: AtomicBool::new(false),

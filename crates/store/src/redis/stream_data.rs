@@ -119,11 +119,10 @@ impl StreamData for RedisStore {
     }
 }
 
-/// Returns the arguments of `publish.lua`, without a limit on the shard's length.
+/// Returns the arguments of `publish.lua`.
 fn publish_arguments(layout: ShardLayout, messages: Vec<NewMessage>) -> Vec<Vec<u8>> {
     let layout = layout_arguments(layout);
     let mut arguments: Vec<Vec<u8>> = layout.into_iter().map(String::into_bytes).collect();
-    arguments.push(b"0".to_vec());
     for fields in messages {
         arguments.push((1 + 2 * fields.len()).to_string().into_bytes());
         arguments.push(b"*".to_vec());

@@ -13,7 +13,7 @@ use rsc_protocol::shell_quote;
 use rsc_redis::{CommandError, ConnectionRole, RedisClientError, ServerError, SettingNameStyle, unexpected};
 use thiserror::Error;
 
-use super::command::{Lua, PUBLISH_SCRIPT};
+use super::command::{Lua, PUBLISH_SCRIPT, write_batch};
 use super::error::PublishError;
 use super::message::{Message, Published};
 use super::publish::Outcome;
@@ -211,12 +211,12 @@ impl<'a> Request<'a> {
     fn script_call(&self, script: &Lua, receipt_key: Option<&str>) -> Cmd {
         let keys = [Some(self.target.stream_key.as_str()), Some(self.target.fence_key.as_str()), receipt_key];
         let mut call = script.call(&keys.into_iter().flatten().collect::<Vec<_>>());
-        self.shared.xadd.write_batch(&mut call, self.target.layout, self.messages());
+        write_batch(&mut call, self.target.layout, self.messages());
         call
     }
 
     fn ending(&self, reply: ScriptReply) -> Ending {
-        let parsed = self.target.parse_script(reply, self.messages.len(), self.shared.xadd.capacity);
+        let parsed = self.target.parse_script(reply, self.messages.len());
         parsed.unwrap_or_else(|error| Ending::without_outcomes(self.target.classify(error)))
     }
 
@@ -261,7 +261,6 @@ impl Target {
         &self,
         (status, ids, details): ScriptReply,
         count: usize,
-        capacity: Option<u64>,
     ) -> Result<Ending, CommandError> {
         let detail = |index: usize| std::str::from_utf8(details.get(index)?.as_ref()?).ok();
         let stop = match status.as_str() {
@@ -281,11 +280,6 @@ impl Target {
                     }
                 }
             }
-            "FULL" => Stop::Failed(PublishError::StreamFull {
-                stream_key: self.stream_key.clone(),
-                length: detail(0).and_then(|length| length.parse().ok()).unwrap_or_default(),
-                capacity: capacity.unwrap_or_default(),
-            }),
             "ERROR" => self.classify(CommandError::Rejected(server_error(detail(0).unwrap_or("ERR")))),
             _ => return Err(malformed()),
         };
