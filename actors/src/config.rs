@@ -39,8 +39,8 @@ pub struct CoordinatorSettings {
     pub default_shard_count: u32,
     /// The largest shard count that a stream may be created with.
     pub max_shard_count: u32,
-    /// Whether commits wait for replicas. If so, grants are withheld until they are replicated.
-    pub waits_for_replicas: bool,
+    /// The number of replicas that must confirm a write. Grants are withheld until they have.
+    pub wait_replicas: u32,
     /// Settings of the lag sampler.
     pub lag: LagSettings,
 }
@@ -83,7 +83,7 @@ impl CoordinatorSettings {
             workers: 2,
             default_shard_count: 12,
             max_shard_count: 10_000,
-            waits_for_replicas: false,
+            wait_replicas: 0,
             lag: LagSettings::default(),
         }
     }

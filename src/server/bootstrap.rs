@@ -129,7 +129,7 @@ pub(crate) fn coordinator_settings(config: &Config, instance_id: &str) -> Coordi
         },
         default_shard_count: DEFAULT_SHARD_COUNT.min(config.streams.max_shard_count),
         max_shard_count: config.streams.max_shard_count,
-        waits_for_replicas: config.store.store_type == StoreType::Redis && config.redis.wait_replicas > 0,
+        wait_replicas: config.redis.wait_replicas,
     }
 }
 

@@ -160,7 +160,9 @@ impl Coordinator {
         let request = Arc::new(request);
         let command = Command::Heartbeat { path_member_id: path_member_id.to_owned(), request };
         match self.actors.submit(group, Request::Command(command)).await? {
-            Response::Heartbeat(response) => Ok(*response),
+            Response::Heartbeat(response) => {
+                Ok(HeartbeatResponse { wait_replicas: self.settings().wait_replicas, ..*response })
+            }
             _ => Err(CoordinatorError::internal()),
         }
     }

@@ -63,7 +63,7 @@ fn is_eligible(txn: &Txn<'_>, cached: &Loaded, batch: &Batch<'_>) -> bool {
     let state = &txn.state;
     let now = txn.now();
     txn.env.store.supports_fast_path()
-        && !settings.waits_for_replicas
+        && settings.wait_replicas == 0
         && batch.unconfirmed.is_none()
         && !state.needs_recovery()
         && cached.group.metadata_correction.is_none()

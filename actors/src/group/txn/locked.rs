@@ -67,7 +67,7 @@ fn recover_or_refill(txn: &mut Txn<'_>, lock: &GroupLock, batch: &mut Batch<'_>)
     let version = stored.store_version.clone();
     txn.on_committed(&version, lock.now);
     let mut decision = proposal.decision;
-    if settings.waits_for_replicas {
+    if settings.wait_replicas > 0 {
         // The replicas' acknowledgement was lost with the reply. The next transaction waits again.
         reply::withhold_new_shards(txn, batch, &mut decision);
     }
@@ -129,7 +129,7 @@ async fn commit(
 
 /// Returns whether replicas must acknowledge the metadata before the replies are sent (ADR 0017).
 fn must_wait_for_replicas(txn: &Txn<'_>, batch: &Batch<'_>, decision: &mut Decision) -> bool {
-    if !txn.env.settings.waits_for_replicas {
+    if txn.env.settings.wait_replicas == 0 {
         return false;
     }
     let changes_metadata = decision.write.as_ref().is_some_and(|write| write.kind != WriteKind::LeaseOnly);

@@ -104,7 +104,10 @@ impl Routing {
                 continue;
             }
             match routing {
-                Some(routing) => return Ok(Some(routing)),
+                Some(routing) => {
+                    let wait_replicas = self.storage.settings.wait_replicas;
+                    return Ok(Some(ProducerRouting { wait_replicas, ..routing }));
+                }
                 None if groups.is_empty() => return problem.map_or(Ok(None), Err),
                 None => {
                     let message = format!("the shards of stream {prefix} are still being created");

@@ -115,8 +115,12 @@ impl<'a> Deadlines<'a> {
         self.deadline
     }
 
+    pub(crate) fn max_silence(&self) -> Option<Duration> {
+        self.max_silence
+    }
+
     /// Returns the deadline for sending, or `None` if the send budget is exhausted.
-    fn send_deadline(&self) -> Option<Instant> {
+    pub(crate) fn send_deadline(&self) -> Option<Instant> {
         let Some(send_budget) = self.send_budget else { return Some(self.deadline) };
         let remaining = send_budget();
         (!remaining.is_zero()).then(|| self.deadline.min(Instant::now() + remaining))
@@ -217,6 +221,10 @@ impl Connection {
     /// Like [`Connection::new`], but driven by `runtime`.
     pub(crate) fn on_runtime(runtime: Handle, dialer: Arc<Dialer>, target: Target) -> Self {
         Connection { runtime, ..Connection::new(dialer, target) }
+    }
+
+    pub(crate) fn runtime(&self) -> &Handle {
+        &self.runtime
     }
 
     pub(crate) fn target(&self) -> &Target {

@@ -113,6 +113,14 @@ impl ServerError {
         self.code == "OOM"
     }
 
+    /// Returns whether this reply to `WAIT` means that the command cannot be used here at all.
+    ///
+    /// Proxies word that in their own ways, so it is any generic error but that of a replica.
+    #[must_use]
+    pub fn rules_out_wait(&self) -> bool {
+        self.is_command_unavailable() || (self.code == "ERR" && !self.message.contains("replica instances"))
+    }
+
     pub(crate) fn is_read_only(&self) -> bool {
         self.code == "READONLY"
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use redis::{Cmd, Value};
 use rsc_core::{StoreVersion, Write};
 use rsc_protocol::{GroupKey, Timestamp};
-use rsc_redis::{CommandError, ConnectionRole};
+use rsc_redis::{CommandError, ConnectionRole, ReplicaWait, Replicated, ReplicationError};
 use tokio::time::Instant;
 use tracing::Instrument;
 
@@ -141,26 +141,19 @@ async fn send_and_wait(
     let wait_timeout = store.command_timeout / 6;
     let lagging = store.client.replicas_lagging(&call.keys[0]);
     let wait_timeout = if lagging { wait_timeout.min(LAGGING_WAIT_TIMEOUT) } else { wait_timeout };
-    let mut wait = redis::cmd("WAIT");
-    wait.arg(store.wait_replicas).arg(u64::try_from(wait_timeout.as_millis()).unwrap_or(u64::MAX).max(1));
+    let wait = ReplicaWait { replicas: store.wait_replicas, timeout: wait_timeout };
     let key = &call.keys[0];
-    let deadline = started + store.command_timeout;
-    let mut replies =
-        store.client.pipeline(ConnectionRole::Durable, key, &[script, wait], deadline).await?.into_iter();
-    let value = match replies.next() {
-        Some(reply) => reply.map_err(CommandError::Rejected)?,
-        None => return Err(CommandError::missing_reply()),
-    };
-    let confirmed = match replies.next() {
-        Some(Ok(Value::Int(count))) => u32::try_from(count).unwrap_or(0),
-        Some(Err(server_error)) => {
-            tracing::warn!(
-                error = server_error.message,
-                "WAIT was rejected; redis.wait-replicas requires it"
-            );
+    let deadlines = (started + store.command_timeout).into();
+    let Replicated { mut replies, unconfirmed } =
+        store.client.send_replicated(ConnectionRole::Default, key, &[script], wait, deadlines).await;
+    let value = replies.pop().ok_or_else(CommandError::missing_reply)??;
+    let confirmed = match unconfirmed {
+        None => store.wait_replicas,
+        Some(ReplicationError::Shortfall { confirmed, .. }) => confirmed,
+        Some(ReplicationError::WaitUnavailable(error)) => {
+            tracing::warn!(error = error.message, "WAIT was rejected; redis.wait-replicas requires it");
             0
         }
-        _ => 0,
     };
     store.client.set_replicas_lagging(key, confirmed < store.wait_replicas);
     Ok((value, confirmed))

@@ -6,7 +6,7 @@ use crate::tests::*;
 use crate::{Coordinator, CoordinatorSettings};
 
 fn replicated_settings(instance_id: &str) -> CoordinatorSettings {
-    CoordinatorSettings { waits_for_replicas: true, ..long_lease(instance_id) }
+    CoordinatorSettings { wait_replicas: 1, ..long_lease(instance_id) }
 }
 
 /// Sends a heartbeat and returns the numbers of assigned and pending shards.

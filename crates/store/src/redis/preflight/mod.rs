@@ -104,7 +104,7 @@ async fn check_wait_permission(store: &RedisStore, key: &str, deadline: Instant)
     if store.wait_replicas == 0 {
         return Ok(());
     }
-    match store.client.command(ConnectionRole::Durable, key, redis::cmd("WAIT").arg(0).arg(1), deadline).await
+    match store.client.command(ConnectionRole::Default, key, redis::cmd("WAIT").arg(0).arg(1), deadline).await
     {
         Err(CommandError::Rejected(error)) if error.is_command_unavailable() => {
             Err(ErrorDetail::other(WaitDenied(error)).misconfigured())
