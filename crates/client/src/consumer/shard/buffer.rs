@@ -659,6 +659,22 @@ impl Buffer {
         *self = Buffer::new(self.watermarks.clone(), self.max_window);
         miscounted
     }
+
+    /// Like [`Self::clear`], while handlers may be running. Their keys wait for them, but their results
+    /// are discarded, so the same messages can be pushed again.
+    pub(super) fn start_over(&mut self) -> Vec<(EntryId, Attempts)> {
+        let split =
+            |(queue_id, queue): (&QueueId, &mut KeyQueue)| Some((*queue_id, queue.split_handed_out()?));
+        let running: HashMap<QueueId, KeyQueue> = self.queues.iter_mut().filter_map(split).collect();
+        let hasher = self.hasher.clone();
+        let miscounted = self.clear();
+        for slot in running.values().flat_map(|queue| &queue.slots) {
+            self.ledger.add(slot);
+        }
+        self.queues = running;
+        self.hasher = hasher;
+        miscounted
+    }
 }
 
 impl Arrival {
