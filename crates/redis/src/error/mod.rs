@@ -234,6 +234,8 @@ pub enum Cause {
     UnservedSlot(u16),
     #[error("no sentinel replied")]
     NoSentinel,
+    #[error("the master may have been replaced: no majority of the {0} sentinels names it")]
+    NoSentinelMajority(usize),
     #[error("no reachable sentinel knows the master {0:?}")]
     UnknownMaster(String),
     #[error("the master announced by the sentinels has the role {0}")]
