@@ -1,7 +1,7 @@
 SHELL := bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := dev
-.PHONY: help dev test verify check lint fix docs redis properties simulate chaos delivery parking soak \
+.PHONY: help dev test verify check lint fix docs redis properties simulate chaos delivery failover parking soak \
   fuzz bench container-test kubernetes-test release-test check-macos
 
 CARGO ?= cargo
@@ -70,6 +70,9 @@ ROUNDS ?= 10
 delivery: redis ## Account for every message through crashes and random operations (MESSAGES, ROUNDS, TEST_SEED)
 	MESSAGES=$(MESSAGES) ROUNDS=$(ROUNDS) $(CARGO) test --locked --release --test client -- \
 	  --ignored --nocapture --test-threads 1 delivery::crashes::long_run delivery::operations::long_run
+
+failover: redis ## Account for every message through failovers on Redis 8.8 and Valkey; needs micromamba
+	scripts/test failover
 
 parking: redis ## Run the scheduler on many random schedules, and park a million messages
 	$(CARGO) test --locked --release --workspace --lib -- --ignored schedule_tests
