@@ -158,7 +158,8 @@ impl Deliveries {
         for index in 0..count {
             let received = Arc::clone(&deliveries.received);
             let handler = move |message: Message| {
-                let sent = Sent { key: message.json("key").unwrap(), sequence: message.json("sequence").unwrap() };
+                let sent =
+                    Sent { key: message.json("key").unwrap(), sequence: message.json("sequence").unwrap() };
                 received.lock().unwrap().push(sent);
                 std::future::ready(Ok::<(), BoxError>(()))
             };

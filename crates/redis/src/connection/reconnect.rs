@@ -251,7 +251,8 @@ impl Connection {
     /// Disconnects if connected to anything but `endpoint`. Returns whether it disconnected.
     pub fn disconnect_unless(&self, endpoint: Option<&Endpoint>) -> bool {
         let mut inner = self.inner.lock();
-        let elsewhere = matches!(&inner.state, State::Connected(active) if Some(&active.endpoint) != endpoint);
+        let elsewhere =
+            matches!(&inner.state, State::Connected(active) if Some(&active.endpoint) != endpoint);
         if elsewhere {
             inner.state = State::Unconnected;
         }

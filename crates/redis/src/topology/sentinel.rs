@@ -267,7 +267,8 @@ impl Sentinels {
             let elected = sentinels.master().await.map(Endpoint::Tcp);
             let Some(node) = master.upgrade() else { return };
             let trusted = elected.as_ref().ok();
-            let closed = node.connections().filter(|connection| connection.disconnect_unless(trusted)).count();
+            let closed =
+                node.connections().filter(|connection| connection.disconnect_unless(trusted)).count();
             match elected {
                 _ if closed == 0 => {}
                 Ok(address) => tracing::info!(%address, "redis master changed"),

@@ -69,7 +69,11 @@ fn check_wait_replicas(master: &ServerInfo, connected: u64, required: u64, repor
         _ if required == connected => "streams wait while any of these servers is away",
         _ => "streams go on without one of these servers",
     };
-    report.info(ID, address, format!("{connected} connected, redis.wait-replicas is {required}: {consequence}"));
+    report.info(
+        ID,
+        address,
+        format!("{connected} connected, redis.wait-replicas is {required}: {consequence}"),
+    );
 }
 
 /// Checks that `server` would accept writes as the master after one server has failed.
