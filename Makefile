@@ -94,6 +94,7 @@ bench: redis ## Measure message throughput and heartbeat cost (BENCH_SECONDS)
 	target/release/rsc-bench idle
 	target/release/rsc-bench reads
 	target/release/rsc-bench isolation
+	target/release/rsc-bench added-consumers
 	target/release/rsc-bench blocked-keys
 	target/release/rsc-bench busy-key
 	scripts/install-tools bench

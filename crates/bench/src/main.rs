@@ -1,6 +1,7 @@
 //! Benchmarks of the coordinator and the client library. See `docs/internals/performance.md`.
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "prints benchmark results")]
 
+mod added_consumers;
 mod blocked_keys;
 mod busy_key;
 mod deployment;
@@ -67,6 +68,8 @@ enum Command {
         #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(2..=120))]
         seconds: u64,
     },
+    /// Check that consumers which join after a resize share the backlog from before it.
+    AddedConsumers(Program),
     /// Check that blocked keys leave the other keys their rate, before and after a resize.
     BlockedKeys(Program),
     /// Check that a key with a long backlog delays no other key, and keeps its own rate.
@@ -133,6 +136,7 @@ fn main() -> anyhow::Result<()> {
         Command::Idle { program, groups } => idle::run(&program, groups),
         Command::Reads { program, groups } => reads::run(&program, groups),
         Command::Isolation { program, seconds } => isolation::run(&program, Duration::from_secs(seconds)),
+        Command::AddedConsumers(program) => added_consumers::run(&program),
         Command::BlockedKeys(program) => blocked_keys::run(&program),
         Command::BusyKey(program) => busy_key::run(&program),
         Command::Sidecar { program, messages } => sidecar::run(&program, messages),

@@ -333,7 +333,15 @@ async fn initial_ordering(
         }
     };
     let replaying = layouts::replayable_shards(storage, prefix, others, shard_count).await?;
-    Ok(KeyOrder { watermark: first_epoch, first_epoch, replaying, ..KeyOrder::starting_at(layout) })
+    let histories = others.iter().map(|group| &group.ordering.earlier_layouts);
+    let earlier_layouts = histories.max_by_key(|history| history.len()).cloned().unwrap_or_default();
+    Ok(KeyOrder {
+        earlier_layouts,
+        watermark: first_epoch,
+        first_epoch,
+        replaying,
+        ..KeyOrder::starting_at(layout)
+    })
 }
 
 /// Rejects a start position that would move the cursor of an existing Redis consumer group.

@@ -127,7 +127,14 @@ impl StreamWorld {
         let newest = states.max_by_key(|ordering| ordering.layout.epoch).unwrap_or(&first.ordering);
         let replaying = self.streams.kept_shards(others, newest.layout.shard_count);
         let first_epoch = newest.first_epoch;
-        KeyOrder { watermark: first_epoch, first_epoch, replaying, ..KeyOrder::starting_at(newest.layout) }
+        let earlier_layouts = newest.earlier_layouts.clone();
+        KeyOrder {
+            earlier_layouts,
+            watermark: first_epoch,
+            first_epoch,
+            replaying,
+            ..KeyOrder::starting_at(newest.layout)
+        }
     }
 
     fn request(&mut self, request: Request) {
