@@ -14,8 +14,8 @@ use rsc_actors::storage::catalog::Catalog;
 use rsc_actors::storage::index::{IndexEntry, resolve};
 use rsc_actors::storage::provision::{check_provision, denied, provision};
 use rsc_actors::storage::{Storage, seek};
-use rsc_core::resize::next_epoch;
-use rsc_core::{Command, Group, KeyOrder, ShardSet, check_timing};
+use rsc_core::resize::{migration_to_join, next_epoch};
+use rsc_core::{Command, Group, KeyOrder, Migration, ShardSet, check_timing};
 use rsc_protocol::admin::{CreateGroupRequest, CreateStreamRequest, CreateStreamResponse, GroupResponse};
 use rsc_protocol::controls::{Controls, Position, Seek};
 use rsc_protocol::keys::shard_key;
@@ -194,12 +194,16 @@ async fn create_locked(
         return Err(CoordinatorError::deleting(&plan.prefix));
     }
     let others = existing_groups(&admin.catalog, plan).await?;
+    let migration = migration_to_join(&others).map_err(|phase| {
+        let message = format!("stream {} cannot gain a group while {phase}", plan.prefix);
+        CoordinatorError::new(ErrorCode::ActiveMigrationExists, message).with_retry_hint()
+    })?;
     let shard_count = others.first().map(|group| group.shard_count).or(plan.shard_count);
     let shard_count = shard_count.unwrap_or(admin.storage.settings.default_shard_count);
     let ordering = initial_ordering(&admin.storage, plan, &others, shard_count).await?;
-    let seek = initial_seek(&admin.storage, plan, shard_count, &ordering).await?;
+    let seek = initial_seek(&admin.storage, plan, shard_count, &ordering, migration.as_ref()).await?;
     let controls = Controls { seek, ..plan.timing.clone() };
-    let template = Template { shard_count, controls, ordering };
+    let template = Template { shard_count, controls, ordering, migration };
     if plan.dry_run {
         return preview(admin, plan, &template, &others).await;
     }
@@ -269,12 +273,14 @@ async fn initial_seek(
     plan: &CreatePlan,
     shard_count: u32,
     ordering: &KeyOrder,
+    migration: Option<&Migration>,
 ) -> Result<Option<Seek>> {
     let (Some(position), Some(first_group)) = (plan.start_position, plan.groups.first()) else {
         return Ok(None);
     };
     let mut shards = ShardSet::from(0..shard_count);
     shards.extend(ordering.replaying.iter());
+    shards.extend(migration.iter().flat_map(|migration| migration.draining().iter()));
     let mut seek = seek_plan::unresolved(position, &shards);
     let streams = seek_plan::resolve(storage, first_group, &mut seek).await?;
     for group in &plan.groups {
@@ -427,11 +433,6 @@ fn check_compatible(plan: &CreatePlan, existing: &Group) -> Result<()> {
     }
     if plan.groups.contains(group) {
         return Err(CoordinatorError::already_exists(group));
-    }
-    if let Some(migration) = &existing.active_resharding_id {
-        let message = format!("migration {migration} of stream {} is running", plan.prefix);
-        return Err(CoordinatorError::new(ErrorCode::ActiveMigrationExists, message)
-            .with_hint("wait for it to finish"));
     }
     if existing.metadata_correction.is_some() {
         return Err(CoordinatorError::in_correction(group));

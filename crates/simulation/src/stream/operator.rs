@@ -162,6 +162,7 @@ impl StreamWorld {
                 group,
                 count,
                 self.new_ordering(&first.group, std::slice::from_ref(&first.group)),
+                None,
             );
             (0..count).for_each(|shard| self.streams.create_group(shard, group));
             let index = self.rng.below(self.coordinators.len());
@@ -268,10 +269,14 @@ impl StreamWorld {
                 Ok(if was_activated { vec![create, step] } else { vec![step] })
             }
             Request::CreateGroup => {
-                let is_free = running.is_none() && next.is_settled();
+                let is_free = match resize::migration_to_join(groups) {
+                    Ok(Some(_)) => !in_correction,
+                    Ok(None) => next.is_settled(),
+                    Err(_) => false,
+                };
                 let group = GROUPS.len() - 1;
                 if self.groups[group].exists || !is_free {
-                    return Err("a migration is running");
+                    return Err("the shard count is changing, or keys are being deleted");
                 }
                 if groups.is_empty() { Err("there is no group") } else { Ok(Vec::new()) }
             }
