@@ -56,7 +56,7 @@ class ShardHealth:
 
     stream_key: str
     lag: int | None
-    """The number of undelivered messages, if known. Before Redis 7, any backlog counts as 1."""
+    """The number of undelivered messages, if known. Before Redis 7.4, it is a lower bound."""
     in_flight: int
     """The number of messages read but not yet acknowledged, without the parked ones."""
     is_stalled: bool

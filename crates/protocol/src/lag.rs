@@ -5,6 +5,10 @@ use serde::{Deserialize, Serialize};
 use crate::problems::{Problem, ProblemKind};
 use crate::{ShardSet, Timestamp};
 
+/// Defines the Lua variable `keeps_entries_read`: whether the `lag` of `XINFO GROUPS` survives a
+/// restart or failover of the server.
+pub const ENTRIES_READ_LUA: &str = include_str!("entries_read.lua");
+
 /// The latest sample of a group's backlog.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

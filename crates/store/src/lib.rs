@@ -20,7 +20,9 @@ pub use api::fences::Fences;
 pub use api::manifest::{Manifest, ManifestShard};
 pub use api::node_memory::{NodeMemory, RedisNodes};
 pub use api::pending::{PendingEntry, PendingMessages, ShardPending, SkipOutcome, SkipStep};
-pub use api::sample::{GroupCounters, GroupSample, SampleOptions, ShardCounters, ShardSample, StreamSample};
+pub use api::sample::{
+    CounterScope, GroupCounters, GroupSample, SampleOptions, ShardCounters, ShardSample, StreamSample,
+};
 pub use api::stream_data::{
     AppendError, Appended, DeadLetterAction, DeadLetterChange, NewMessage, PendingOperation, PendingWork,
     StreamData, StreamDeletion, StreamSettings, Trim, TrimHolder,

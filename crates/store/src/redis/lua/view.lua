@@ -19,8 +19,10 @@ for i, group in ipairs(all_groups) do
   if group.name == ARGV[1] or cost < cost_limit then
     unread, is_at_least = measure_unread(group)
   end
+  local read = group['entries-read']
+  local is_confirmed = keeps_entries_read or (read and unread and not is_at_least and read + unread == added)
   groups[i] = { group.name, group.consumers, group.pending, group['last-delivered-id'],
-    group['entries-read'] or false, unread, is_at_least and 1 or 0 }
+    is_confirmed and read or false, unread, is_at_least and 1 or 0 }
 end
 local blockers = {}
 if ARGV[2] == '1' then
