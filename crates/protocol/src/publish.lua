@@ -8,7 +8,7 @@
 --   OK         there are none
 --   FENCED     the fence is newer; details are its epoch, shard count and previous shard count
 --   BAD_FENCE  the shard fence is not a hash
---   NO_STREAM  the shard does not exist
+--   NO_STREAM  the shard does not exist; details are the type of its fence, 'hash' or 'none'
 --   ERROR      details are the error of the first remaining message
 -- An error reply means that no message was written.
 
@@ -43,7 +43,7 @@ while at <= total do
   local id = redis.pcall('XADD', shard, 'NOMKSTREAM', unpack(ARGV, at + 1, last + 2))
   ARGV[last + 1], ARGV[last + 2] = first, second
   if not id then
-    return { 'NO_STREAM', ids, {} }
+    return { 'NO_STREAM', ids, { kind } }
   elseif type(id) == 'table' then
     -- Clients need an error reply such as READONLY to notice a failover.
     if #ids == 0 then

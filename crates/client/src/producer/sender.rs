@@ -193,6 +193,12 @@ impl Sender<'_> {
             Stop::Done => BatchOutcome::Done,
             Stop::Fenced(layout) => BatchOutcome::Fenced(layout),
             Stop::NoStream => BatchOutcome::NoStream,
+            // Nothing creates the shards of a deleted stream again.
+            Stop::NotCreated(_) if self.shared.is_routing_rejected() => BatchOutcome::NoStream,
+            Stop::NotCreated(error) => {
+                self.errors.insert(shard, error);
+                BatchOutcome::NotCreated
+            }
             Stop::Retry(error) => {
                 // An earlier error explains more than an attempt that ran out of time.
                 self.errors.insert(shard, previous.filter(|_| timed_out).unwrap_or(error));

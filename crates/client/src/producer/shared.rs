@@ -111,6 +111,11 @@ impl Shared {
         }
     }
 
+    /// Returns whether the coordinator has permanently rejected the last routing request.
+    pub(super) fn is_routing_rejected(&self) -> bool {
+        self.state.lock().refresh_error.as_ref().is_some_and(RequestError::is_permanent)
+    }
+
     /// Records the result of a routing request.
     pub(super) fn set_refresh_error(&self, refresh_error: Option<RequestError>) {
         self.metrics.refreshed(refresh_error.is_none());

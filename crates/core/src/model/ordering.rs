@@ -294,6 +294,12 @@ pub struct ShardFence {
 }
 
 impl ShardFence {
+    /// Returns whether neither the shard nor its fence exists. Deleting a shard by hand leaves the fence.
+    #[must_use]
+    pub fn is_absent(&self) -> bool {
+        !self.exists && self.layout.is_none()
+    }
+
     /// Returns the fence's epoch, or 0 without a fence.
     #[must_use]
     pub fn epoch(&self) -> u64 {

@@ -10,7 +10,9 @@ use ::redis::{Cmd, Value, from_redis_value};
 use rsc_protocol::keys::{fence_key, shard_key};
 use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::shell_quote;
-use rsc_redis::{CommandError, ConnectionRole, RedisClientError, ServerError, SettingNameStyle, unexpected};
+use rsc_redis::{
+    CommandError, ConnectionRole, ErrorDetail, RedisClientError, ServerError, SettingNameStyle, unexpected,
+};
 use thiserror::Error;
 
 use super::command::{Lua, PUBLISH_SCRIPT, write_batch};
@@ -89,6 +91,8 @@ pub(super) enum Stop {
     Done,
     Fenced(ShardLayout),
     NoStream,
+    /// Neither the shard nor its fence exists.
+    NotCreated(PublishError),
     Retry(PublishError),
     Failed(PublishError),
 }
@@ -256,6 +260,11 @@ impl Target {
         Published { shard: self.shard, stream_key: self.stream_key.clone(), id }
     }
 
+    fn not_created(&self) -> PublishError {
+        let detail = ErrorDetail::other("the shard does not exist; a failover may have undone its creation");
+        PublishError::Unavailable { stream_key: self.stream_key.clone(), cause: detail.unavailable().into() }
+    }
+
     /// Interprets the script's reply to a batch of `count` messages.
     fn parse_script(
         &self,
@@ -266,6 +275,7 @@ impl Target {
         let stop = match status.as_str() {
             _ if ids.len() > count => return Err(malformed()),
             "OK" if ids.len() == count => Stop::Done,
+            "NO_STREAM" if detail(0) == Some("none") => Stop::NotCreated(self.not_created()),
             "NO_STREAM" => Stop::NoStream,
             "FENCED" | "BAD_FENCE" => {
                 let key = &self.fence_key;

@@ -129,6 +129,9 @@ pub enum BatchOutcome {
     Fenced(ShardLayout),
     /// `XADD NOMKSTREAM` found no stream.
     NoStream,
+    /// Neither the stream nor its fence exists, as after a failover that undid a resize. The messages
+    /// wait for other routing, or for the coordinator to create the shard again.
+    NotCreated,
     /// A later attempt may succeed. This includes a raise with an unknown outcome.
     Retry,
     /// The batch failed for a lasting reason, or its messages have an unknown outcome.
@@ -289,8 +292,10 @@ impl ProducerState {
                 }
             }
             ProducerEvent::Replied { shard, unsent, outcome } => {
-                if let BatchOutcome::Fenced(layout) = outcome {
-                    self.adopt(layout);
+                match outcome {
+                    BatchOutcome::Fenced(layout) => self.adopt(layout),
+                    BatchOutcome::NotCreated => self.refresh.expedite(now),
+                    _ => {}
                 }
                 self.queues.on_reply(now, shard, &unsent, outcome, &mut self.backoff.jitter, actions);
             }
