@@ -40,7 +40,9 @@ pub use api::types::{
     ReadResult, RenewOutcome, ReplicaShortfall, StoreError, WriteOutcome, unavailable_commands,
 };
 pub use memory::MemoryStore;
-pub use redis::{AclProbe, NodeRole, REQUIRED_COMMANDS, RedisAdmin, RedisNode, RedisSettings, RedisStore};
+pub use redis::{
+    AclProbe, NodeRole, REQUIRED_COMMANDS, RedisAdmin, RedisNode, RedisSettings, RedisStore, confirmed,
+};
 pub use rsc_redis::{
     ConnectionSettings, ErrorDetail, RedisMode, ServerError, SettingsError, TlsSettings,
     use_thread_local_connections,

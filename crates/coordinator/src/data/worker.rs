@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use rsc_actors::error::Result;
 use rsc_protocol::ErrorCode;
+use rsc_store::confirmed;
 
 use super::{DataOperations, deletion, pending, retention};
 use crate::metrics;
@@ -14,7 +15,7 @@ pub(crate) async fn run(data: Arc<DataOperations>) {
     loop {
         let started = Instant::now();
         // A task of its own, so that a panic ends only this pass.
-        if let Err(error) = tokio::spawn(pass(Arc::clone(&data))).await {
+        if let Err(error) = tokio::spawn(confirmed(pass(Arc::clone(&data)))).await {
             tracing::error!(%error, "retention pass panicked");
         }
         // With very many streams, spend at most half of the time on them.

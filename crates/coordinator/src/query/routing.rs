@@ -15,7 +15,7 @@ use rsc_core::resize::stream_routing;
 use rsc_core::{MAX_INDEX_AGE, RoutingState, lifecycle};
 use rsc_protocol::routing::ProducerRouting;
 use rsc_protocol::{ErrorCode, GroupKey};
-use rsc_store::{ReadResult, StoreError};
+use rsc_store::{ReadResult, StoreError, confirmed};
 
 use crate::stream::groups::candidates_in;
 
@@ -41,11 +41,7 @@ impl Routing {
     /// `STREAM_NOT_FOUND`, `REDIS_UNAVAILABLE`, `GROUP_NOT_READY` while the
     /// stream is being created, or a metadata error if none of its groups is usable.
     pub async fn of_stream(&self, prefix: &str) -> Result<ProducerRouting> {
-        let mut routing =
-            self.read(prefix, None).await?.ok_or_else(|| CoordinatorError::no_stream(prefix))?;
-        // Versions of different groups are unrelated, and other implementations store no token.
-        routing.metadata_token = format!("{}:{}", routing.consumer_group, routing.metadata_token);
-        Ok(routing)
+        self.once_replicated(|| self.read_stream(prefix)).await
     }
 
     /// Like [`Self::of_stream`], for a producer that names a group.
@@ -53,6 +49,32 @@ impl Routing {
     /// # Errors
     /// Also fails if that group's metadata is unusable. An unknown stream is `GROUP_NOT_FOUND`.
     pub async fn through_group(&self, key: &GroupKey) -> Result<ProducerRouting> {
+        self.once_replicated(|| self.read_through_group(key)).await
+    }
+
+    /// Returns the result of `read`, unless a failover could undo its layout.
+    ///
+    /// A layout is fenced only after the replicas have confirmed it, so most requests do not wait for them.
+    async fn once_replicated<F: Future<Output = Result<ProducerRouting>>>(
+        &self,
+        read: impl Fn() -> F,
+    ) -> Result<ProducerRouting> {
+        let routing = read().await?;
+        if routing.fenced || self.storage.settings.wait_replicas == 0 {
+            return Ok(routing);
+        }
+        Box::pin(confirmed(read())).await
+    }
+
+    async fn read_stream(&self, prefix: &str) -> Result<ProducerRouting> {
+        let mut routing =
+            self.read(prefix, None).await?.ok_or_else(|| CoordinatorError::no_stream(prefix))?;
+        // Versions of different groups are unrelated, and other implementations store no token.
+        routing.metadata_token = format!("{}:{}", routing.consumer_group, routing.metadata_token);
+        Ok(routing)
+    }
+
+    async fn read_through_group(&self, key: &GroupKey) -> Result<ProducerRouting> {
         let failed = |error| CoordinatorError::store_logged(&error, "read a group", &key.hash_tag());
         let named = match self.storage.store.read_routing(key).await.map_err(failed)? {
             Some(state) if state.belongs_to(key) => Some(state),

@@ -324,6 +324,10 @@ impl RedisNodes for FaultyStore {
         self.intercept("memory_by_node", self.inner_messages().memory_by_node()).await
     }
 
+    async fn missing_replicas(&self) -> BTreeMap<String, u32> {
+        self.inner_messages().missing_replicas().await
+    }
+
     fn node_of(&self, key: &str) -> Option<String> {
         self.inner_messages().node_of(key)
     }

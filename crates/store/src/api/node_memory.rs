@@ -6,7 +6,7 @@ use async_trait::async_trait;
 
 use crate::api::types::StoreError;
 
-/// Reads how close each Redis master is to `maxmemory`.
+/// Reads the state of each Redis master.
 #[async_trait]
 pub trait RedisNodes: Send + Sync + 'static {
     /// Returns the memory use of each master that replies, by its name. Costs one `INFO` on each.
@@ -14,6 +14,11 @@ pub trait RedisNodes: Send + Sync + 'static {
     /// # Errors
     /// Fails if no master replies.
     async fn memory_by_node(&self) -> Result<BTreeMap<String, NodeMemory>, StoreError>;
+
+    /// Returns, by master, how many of the `redis.wait-replicas` replicas do not confirm a write.
+    ///
+    /// Leaves out the masters that accept no write. Empty without that setting.
+    async fn missing_replicas(&self) -> BTreeMap<String, u32>;
 
     /// Returns the name of the master that owns `key`, according to the cached topology.
     fn node_of(&self, key: &str) -> Option<String>;

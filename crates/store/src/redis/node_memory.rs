@@ -29,6 +29,10 @@ impl RedisNodes for RedisStore {
         Ok(nodes)
     }
 
+    async fn missing_replicas(&self) -> BTreeMap<String, u32> {
+        self.probe_replicas().await
+    }
+
     fn node_of(&self, key: &str) -> Option<String> {
         self.client.owner_name(key)
     }

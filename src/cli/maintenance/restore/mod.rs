@@ -17,7 +17,7 @@ use rsc_cli::process::stdio;
 use rsc_core::Tombstone;
 use rsc_protocol::GroupKey;
 use rsc_protocol::heartbeat::MAX_COUNTER;
-use rsc_store::{HealthCheck, MetadataStore, ReadResult, StoreError};
+use rsc_store::{HealthCheck, MetadataStore, ReadResult, StoreError, confirmed};
 use serde_json::json;
 
 use super::backup_file::{BackupFile, Entry, SavedGroup};
@@ -56,7 +56,7 @@ pub(crate) struct RestoreArguments {
 /// Fails without changes if the file is invalid or incomplete.
 pub(crate) fn run(loaded: LoadedConfig, arguments: &RestoreArguments) -> anyhow::Result<ExitCode> {
     let display = arguments.file.display().to_string();
-    super::run(loaded, async |redis| {
+    let restore_all = async |redis: &RedisContext| -> anyhow::Result<ExitCode> {
         let text = read_text(&arguments.file).with_context(|| format!("cannot read {display}"))?;
         let file = BackupFile::read(&text).with_context(|| display.clone())?;
         let configured = redis.keys.prefix();
@@ -112,6 +112,9 @@ pub(crate) fn run(loaded: LoadedConfig, arguments: &RestoreArguments) -> anyhow:
         }
         let has_failure = results.iter().any(|result| result.outcome.is_failure());
         Ok(if has_failure { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+    };
+    super::run(loaded, async |redis| {
+        if arguments.dry_run { restore_all(redis).await } else { confirmed(restore_all(redis)).await }
     })
 }
 
@@ -166,6 +169,12 @@ async fn restore(
     }
     let backup = Backup { group, saved, fields, loaded };
     if !arguments.dry_run {
+        // Without its replicas, a server fails here. Later, the group's mutex would stay locked.
+        if redis.config.redis.wait_replicas > 0
+            && let Err(error) = redis.store.read(&backup.group).await
+        {
+            return Some(GroupResult::new(&backup.group, Outcome::Failed, error.to_string()));
+        }
         return Some(write::restore_group(redis, arguments.force, &backup).await);
     }
     let result = dry_run(redis, arguments, &backup).await;
