@@ -103,16 +103,19 @@ impl Shard {
 /// The newest layout that messages were sent with. It is newer than the routing if Redis lost a resize.
 #[derive(Clone, Debug, Default)]
 struct UsedLayout {
-    layout: ShardLayout,
+    epoch: u64,
+    shard_count: u32,
+    /// The shards that they were sent to.
     shards: BTreeSet<u32>,
 }
 
 impl UsedLayout {
     fn record(&mut self, layout: ShardLayout, shard: u32) {
-        if layout.epoch > self.layout.epoch {
-            *self = UsedLayout { layout, shards: BTreeSet::new() };
+        if layout.epoch > self.epoch {
+            *self =
+                UsedLayout { epoch: layout.epoch, shard_count: layout.shard_count, shards: BTreeSet::new() };
         }
-        if layout == self.layout {
+        if layout.epoch == self.epoch {
             self.shards.insert(shard);
         }
     }
@@ -122,12 +125,12 @@ impl UsedLayout {
         if !lease.fenced {
             return shard_of(key, lease.layout.previous_shard_count);
         }
-        if self.layout.epoch <= lease.layout.epoch {
+        if self.epoch <= lease.layout.epoch {
             return None;
         }
         // A shard that has messages of a lost layout rejects the raise, which brings that layout back.
         // Otherwise the key's next message would get a lower epoch, and overtake them.
-        shard_of(key, self.layout.shard_count).filter(|shard| self.shards.contains(shard))
+        shard_of(key, self.shard_count).filter(|shard| self.shards.contains(shard))
     }
 }
 
@@ -281,7 +284,7 @@ impl Queues {
     /// rules 3 and 5).
     fn route_messages(&mut self, lease: Lease, actions: &mut Vec<ProducerAction>) {
         let layout = lease.layout;
-        let all_raised = lease.fenced && self.newest_used.layout.epoch <= layout.epoch;
+        let all_raised = lease.fenced && self.newest_used.epoch <= layout.epoch;
         let is_raised = |index: &u32| all_raised || self.raised.contains(index);
         let mut released = BTreeMap::<u32, Vec<Queued>>::new();
         for (_, shard) in self.shards.iter_mut().filter(|(index, _)| is_raised(index)) {
