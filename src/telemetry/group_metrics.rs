@@ -213,6 +213,9 @@ fn record_members(labels: &Labels<'_>, group: &Group, now: Timestamp) {
     let states = group.members.values().map(|member| member.state);
     labels.count_by("rsc_group_members", "state", &MEMBER_STATES, states);
     labels.set("rsc_group_drain_age_seconds", seconds(active().map(drain_age).max().unwrap_or(0)));
+    if let Some(deadline) = active().filter_map(|member| member.rebalance_deadline_at).min() {
+        labels.set("rsc_group_drain_remaining_seconds", seconds(deadline.since(now)));
+    }
     if let Some(age) = active().map(heartbeat_age).max() {
         labels.set("rsc_group_heartbeat_age_seconds", seconds(age));
     }

@@ -63,6 +63,10 @@ pub struct HeartbeatRequest {
     /// watermark (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub watermark: Option<u64>,
+    /// Milliseconds that the member needs to release a revoked shard. The response has the timeout
+    /// that applies (extension).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rebalance_timeout_ms: Option<u64>,
 }
 
 fn null_is_empty<'de, D, T>(deserializer: D) -> Result<Vec<T>, D::Error>

@@ -135,6 +135,8 @@ const GROUPS: &[Metric] = define! {
     Gauge rsc_group_hold_remaining_seconds() "Time until the last shard hold ends, or 0.";
     Gauge rsc_group_drain_age_seconds()
         "Longest time that a member has been draining revoked shards, or 0.";
+    Gauge rsc_group_drain_remaining_seconds()
+        "Shortest time until a draining member is fenced. Absent while none is draining.";
     Gauge rsc_group_heartbeat_age_seconds()
         "Longest time since an active member's last heartbeat. Absent without active members.";
     Gauge rsc_group_lease_remaining_seconds()

@@ -45,6 +45,9 @@ pub struct MemberHealth {
     pub last_error: Option<String>,
     /// Whether the member has stopped or was permanently rejected.
     pub is_terminated: bool,
+    /// The cause and the remedy, if idle shards are polled for lack of connections. That delays their
+    /// messages by up to 100 ms, but does not affect [`Health::is_ok`].
+    pub polling: Option<String>,
 }
 
 /// The health of one shard.
@@ -101,13 +104,13 @@ impl Health {
     }
 }
 
-/// Prints `ok`, or one line per problem.
+/// Prints `ok`, or one line per problem. A further line says if shards are polled.
 impl fmt::Display for Health {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.is_ok() {
-            return formatter.write_str("ok");
-        }
         let mut lines = Vec::new();
+        if self.is_ok() {
+            lines.push("ok".to_owned());
+        }
         let member = &self.member;
         if member.lease_remaining.is_zero() {
             let reason = member.last_error.as_deref().unwrap_or("no heartbeat response yet");
@@ -135,6 +138,9 @@ impl fmt::Display for Health {
                 ));
             }
         }
+        if let Some(polling) = &member.polling {
+            lines.push(format!("idle shards are polled: {polling}"));
+        }
         formatter.write_str(&lines.join("\n"))
     }
 }
@@ -151,6 +157,7 @@ pub(super) fn member(member: &Member) -> MemberHealth {
             .map(|reason| format!("not in the group: {reason}"))
             .or(status.last_error),
         is_terminated: member.is_terminated(),
+        polling: member.arrivals.describe_polling(),
     }
 }
 

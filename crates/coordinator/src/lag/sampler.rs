@@ -108,6 +108,7 @@ pub(super) struct SampledGroup {
     pub(super) paused: ShardSet,
     /// The ID and the shards of the running seek.
     pub(super) seek: Option<(String, ShardSet)>,
+    /// The longest rebalance timeout of the group and its live members.
     pub(super) rebalance_timeout: Duration,
     pub(super) has_members: bool,
     owners: BTreeMap<u32, Box<str>>,
@@ -118,6 +119,9 @@ pub(super) struct SampledGroup {
 
 impl SampledGroup {
     fn of(group: &Group, defaults: &Settings) -> Self {
+        let member_timeouts = group.live_members().map(|(_, member)| member.rebalance_timeout_ms);
+        let longest_timeout_ms =
+            member_timeouts.fold(group.settings(defaults).rebalance_timeout_ms, u64::max);
         SampledGroup {
             revision: group.store_revision,
             created_at: group.created_at,
@@ -125,7 +129,7 @@ impl SampledGroup {
             known: group.known_shards(),
             paused: group.paused_shards(),
             seek: group.controls.seek.as_ref().map(|seek| (seek.seek_id.clone(), seek.shards())),
-            rebalance_timeout: Duration::from_millis(group.settings(defaults).rebalance_timeout_ms),
+            rebalance_timeout: Duration::from_millis(longest_timeout_ms),
             has_members: group.live_members().next().is_some(),
             owners: group.owners().into_iter().map(|(shard, id)| (shard, id.into())).collect(),
             removed: group.active_migration().map(|migration| migration.removed()).unwrap_or_default(),

@@ -72,7 +72,7 @@ impl Node {
             ConnectionRole::Bulk => return Arc::clone(&self.bulk),
             ConnectionRole::Blocking => {
                 let mut blocking = self.blocking.lock();
-                let create = || Arc::new(Connection::new(Arc::clone(&self.dialer), self.target.clone()));
+                let create = || Arc::new(Connection::quiet(Arc::clone(&self.dialer), self.target.clone()));
                 return Arc::clone(blocking.entry(key.to_owned()).or_insert_with(create));
             }
         };

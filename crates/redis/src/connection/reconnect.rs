@@ -164,6 +164,8 @@ pub struct Connection {
     runtime: Handle,
     dialer: Arc<Dialer>,
     target: Target,
+    /// Whether failures to connect are left to the caller to report.
+    is_quiet: bool,
     inner: Mutex<Inner>,
 }
 
@@ -211,7 +213,18 @@ impl fmt::Debug for Connection {
 impl Connection {
     /// Creates a connection without opening it.
     pub fn new(dialer: Arc<Dialer>, target: Target) -> Self {
-        Connection { runtime: dialer.runtime.clone(), dialer, target, inner: Mutex::default() }
+        Connection {
+            runtime: dialer.runtime.clone(),
+            dialer,
+            target,
+            is_quiet: false,
+            inner: Mutex::default(),
+        }
+    }
+
+    /// Like [`Connection::new`], but logs no outage, because hundreds of connections would repeat it.
+    pub(crate) fn quiet(dialer: Arc<Dialer>, target: Target) -> Self {
+        Connection { is_quiet: true, ..Connection::new(dialer, target) }
     }
 
     /// Like [`Connection::new`], but driven by `runtime`.
@@ -391,7 +404,7 @@ impl Connection {
         let mut inner = self.inner.lock();
         match result {
             Ok((Established { connection, driver, last_read }, endpoint)) => {
-                if inner.generation > 0 || inner.failure_logged {
+                if (inner.generation > 0 || inner.failure_logged) && !self.is_quiet {
                     tracing::info!(address = %endpoint, "reconnected to redis");
                 } else {
                     tracing::debug!(address = %endpoint, "connected to redis");
@@ -404,7 +417,8 @@ impl Connection {
                 Ok(active)
             }
             Err(error) => {
-                let suppress_warnings = self.dialer.suppress_warnings.load(Ordering::Relaxed);
+                let suppress_warnings =
+                    self.is_quiet || self.dialer.suppress_warnings.load(Ordering::Relaxed);
                 if !inner.failure_logged && !suppress_warnings {
                     tracing::warn!(address = %self.target, %error, "cannot connect to redis");
                 }

@@ -566,6 +566,15 @@ impl Buffer {
         slow
     }
 
+    /// Returns when the last of the messages that are still running was handed out.
+    pub(super) fn newest_running_since(&self) -> Option<Duration> {
+        let running_since = self.queues.values().filter_map(|queue| match queue.status {
+            Status::Running { since, .. } => Some(since),
+            _ => None,
+        });
+        running_since.max()
+    }
+
     /// Returns the oldest message that has failed and blocks its queue.
     pub(super) fn oldest_failure(&self) -> Option<FailedMessage> {
         self.queues.values().filter_map(KeyQueue::failed).min_by_key(|failed| failed.id)

@@ -379,9 +379,7 @@ impl<'a> Reader<'a> {
                 let outcome = if is_abandoned { Outcome::Abandoned } else { Outcome::Drained };
                 return lease.transition(&[Phase::Draining], Phase::Revoked).then_some(outcome);
             }
-            let timeout = context.options.drain_timeout.min(lease.member.max_drain_time());
-            let until = progress.draining_since.saturating_add(timeout);
-            if context.clock.now() >= until && lease.cancel() {
+            if context.clock.now() >= session.drain_deadline() && lease.cancel() {
                 tracing::warn!(stream = session.key(), "drain timed out; cancelling handlers");
             }
             tokio::select! {

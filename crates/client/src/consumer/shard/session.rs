@@ -28,6 +28,8 @@ use crate::consumer::options::Order;
 use crate::consumer::retry::Attempts;
 use crate::state::Watermarks;
 
+/// How long a handoff waits for acknowledgements once no handler is running.
+const HANDOFF_ACK_TIMEOUT: Duration = Duration::from_secs(30);
 /// The message size assumed before the first read, in bytes.
 const INITIAL_MESSAGE_SIZE: usize = 1 << 20;
 /// Beyond this many messages left pending, redelivery relies only on the idle time in Redis.
@@ -196,6 +198,25 @@ impl ShardSession {
         if self.lease.transition(&[Phase::Reading], Phase::Draining) {
             self.state.lock().progress.draining_since = self.context.clock.now();
         }
+    }
+
+    /// Returns when the running drain times out (ADR 0053).
+    pub(super) fn drain_deadline(&self) -> Duration {
+        let options = &self.context.options;
+        let member = &self.lease.member;
+        let state = self.state.lock();
+        let draining_since = state.progress.draining_since;
+        let last_progress = draining_since.max(state.progress.handled_at);
+        let deadline = if let Some(stopping_since) = member.stopping_since.get() {
+            *stopping_since + options.drain_timeout
+        } else if let Some(running_since) = state.buffer.newest_running_since() {
+            // The extra time covers recording the attempt before the handler starts, and acknowledging
+            // the messages that finish beside an overdue one.
+            last_progress.max(running_since + options.handler_timeout) + options.command_timeout
+        } else {
+            last_progress + HANDOFF_ACK_TIMEOUT
+        };
+        deadline.min(draining_since.saturating_add(member.max_drain_time()))
     }
 
     /// Resumes reading under a new grant. Returns `false` if the session is no longer draining.
