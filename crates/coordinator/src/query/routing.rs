@@ -25,8 +25,16 @@ const MIGRATION_IDLE_TTL: Duration = Duration::from_secs(600);
 pub struct Routing {
     storage: Arc<Storage>,
     catalog: Arc<Catalog>,
-    /// When a routing request first saw each running migration, by stream and migration ID.
-    migrations: Cache<(String, String), Instant>,
+    /// When a routing request first saw each running migration or rollback.
+    migrations: Cache<CountChange, Instant>,
+}
+
+/// A migration or its rollback. Each changes the shard count once.
+#[derive(PartialEq, Eq, Hash)]
+struct CountChange {
+    stream_prefix: String,
+    resharding_id: String,
+    is_rollback: bool,
 }
 
 impl Routing {
@@ -83,8 +91,8 @@ impl Routing {
     /// Reads the groups other than `known`, and returns `None` if the stream has no groups.
     ///
     /// The cached index may lack a new group. That group has the same count as the others until a
-    /// migration is prepared in all of them, and no group is created while one runs. The index must
-    /// therefore be newer than any running migration, and current if no known group is usable.
+    /// migration or rollback is stored in all of them, and no group is created until that has changed
+    /// the count. The index must therefore be newer than either, and current if no known group is usable.
     async fn read(&self, prefix: &str, known: Option<RoutingState>) -> Result<Option<ProducerRouting>> {
         let arrived_at = Instant::now();
         let mut max_age = MAX_INDEX_AGE;
@@ -95,8 +103,14 @@ impl Routing {
             let routing = stream_routing(&groups, self.storage.settings.timing.routing_cache_ttl_ms);
             // The index must have been read no earlier than this.
             let mut required = if routing.is_some() { listed_at } else { arrived_at };
-            for id in groups.iter().filter_map(|group| group.active_resharding_id.clone()) {
-                let first_seen = self.migrations.get_with((prefix.to_owned(), id), async { Instant::now() });
+            for group in &groups {
+                let Some(resharding_id) = group.active_resharding_id.clone() else { continue };
+                let change = CountChange {
+                    stream_prefix: prefix.to_owned(),
+                    resharding_id,
+                    is_rollback: group.is_rolling_back,
+                };
+                let first_seen = self.migrations.get_with(change, async { Instant::now() });
                 required = required.max(first_seen.await);
             }
             if required > listed_at {
