@@ -13,7 +13,7 @@ use super::pending::key_text;
 use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::output::format::wire_name;
 
-/// What is left must not change for this long, so that a resize that is about to complete is awaited.
+/// The held keys must not change for this long, so that a resize that is about to complete is awaited.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
 /// More held keys than this are an ordinary backlog for as long as their messages become fewer.
 const FEW_KEYS: usize = 10;
