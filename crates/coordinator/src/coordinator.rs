@@ -142,6 +142,8 @@ impl Coordinator {
         spawn_until_shutdown(runtime, move || fence_check::run(resizes));
         let data = Arc::clone(&self.data);
         runtime.background.spawn(move || data::worker::run(data));
+        let data = Arc::clone(&self.data);
+        runtime.background.spawn(move || data::pressure::run(data));
     }
 
     /// Processes a member's heartbeat (protocol: "Heartbeats").

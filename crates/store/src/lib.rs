@@ -23,6 +23,7 @@ pub use api::pending::{PendingEntry, PendingMessages, ShardPending, SkipOutcome,
 pub use api::sample::{
     CounterScope, GroupCounters, GroupSample, SampleOptions, ShardCounters, ShardSample, StreamSample,
 };
+pub use api::shard_usage::{AcknowledgedRange, ShardSize};
 pub use api::stream_data::{
     AppendError, Appended, DeadLetterAction, DeadLetterChange, NewMessage, PendingOperation, PendingWork,
     StreamData, StreamDeletion, StreamSettings, Trim, TrimHolder,

@@ -22,12 +22,13 @@ use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::names::check_stream_prefix;
 use rsc_protocol::ordering::ShardLayout;
+use rsc_protocol::streams::Retention;
 use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_store::{MutexToken, ReadResult, StoreError, StreamSettings};
 
 use super::controls::check_limits;
 use super::reserve::{self, Reservation, Template};
-use super::{GroupAdmin, seek_plan};
+use super::{GroupAdmin, default_retention, seek_plan};
 use crate::admin::validate::check_request;
 use crate::health::blocked;
 use crate::metrics;
@@ -131,8 +132,15 @@ impl CreatePlan {
     }
 }
 
+/// The result of a creation.
+pub(crate) struct Created {
+    pub(crate) groups: Vec<Group>,
+    /// The stream's retention, unless the store has no messages.
+    retention: Option<Retention>,
+}
+
 /// Executes `plan` in a task that continues if the caller disconnects.
-pub(crate) async fn create(admin: &Arc<GroupAdmin>, plan: CreatePlan) -> Result<Vec<Group>> {
+pub(crate) async fn create(admin: &Arc<GroupAdmin>, plan: CreatePlan) -> Result<Created> {
     let task_admin = Arc::clone(admin);
     let in_doubt = if plan.dry_run { None } else { InDoubt::creation(&plan.groups) };
     let operation = async move {
@@ -143,7 +151,7 @@ pub(crate) async fn create(admin: &Arc<GroupAdmin>, plan: CreatePlan) -> Result<
         let CreatePlan { prefix, requested_by, reason, .. } = &plan;
         metrics::admin_operation("create", &result);
         match &result {
-            Ok(groups) => {
+            Ok(Created { groups, .. }) => {
                 let names: Vec<String> = groups.iter().map(|group| group.key.to_string()).collect();
                 let shards = groups.first().map_or(0, |group| group.shard_count);
                 tracing::info!(groups = ?names, shards, requested_by, reason, "created");
@@ -155,41 +163,44 @@ pub(crate) async fn create(admin: &Arc<GroupAdmin>, plan: CreatePlan) -> Result<
     admin.tasks.run_detached(in_doubt, operation).await
 }
 
-pub(crate) fn stream_response(prefix: &str, groups: &[Group], warnings: Vec<String>) -> CreateStreamResponse {
+pub(crate) fn stream_response(
+    prefix: &str,
+    created: &Created,
+    warnings: Vec<String>,
+) -> CreateStreamResponse {
+    let Created { groups, retention } = created;
     CreateStreamResponse {
         stream_prefix: prefix.to_owned(),
         shard_count: groups.first().map_or(0, |group| group.shard_count),
         metadata_version: groups.iter().map(|group| group.metadata_version).max().unwrap_or_default(),
         consumer_groups: groups.iter().map(|group| group.key.consumer_group().to_owned()).collect(),
+        retention: *retention,
         warnings,
         dry_run: false,
     }
 }
 
-pub(crate) fn group_response(groups: &[Group], warnings: Vec<String>) -> Result<GroupResponse> {
-    let group = groups.first().ok_or_else(CoordinatorError::internal)?;
-    Ok(GroupResponse { warnings, ..group.response() })
+pub(crate) fn group_response(created: &Created, warnings: Vec<String>) -> Result<GroupResponse> {
+    let group = created.groups.first().ok_or_else(CoordinatorError::internal)?;
+    Ok(GroupResponse { warnings, retention: created.retention, ..group.response() })
 }
 
-async fn lock_and_create(admin: &GroupAdmin, plan: &CreatePlan) -> Result<Vec<Group>> {
+async fn lock_and_create(admin: &GroupAdmin, plan: &CreatePlan) -> Result<Created> {
     let token = admin.locks.lock(&plan.prefix).await?;
     let result = create_locked(admin, plan, &token).await;
     admin.locks.unlock(&plan.prefix, token).await;
     result
 }
 
-async fn create_locked(
-    admin: &GroupAdmin,
-    plan: &CreatePlan,
-    stream_token: &MutexToken,
-) -> Result<Vec<Group>> {
+async fn create_locked(admin: &GroupAdmin, plan: &CreatePlan, stream_token: &MutexToken) -> Result<Created> {
     let failed = |error| CoordinatorError::store_logged(&error, "access a stream's settings", &plan.prefix);
-    let settings = match admin.storage.store.stream_settings(&plan.prefix).await {
-        Ok(settings) => settings.unwrap_or_default(),
+    let stored = match admin.storage.store.stream_settings(&plan.prefix).await {
+        Ok(stored) => stored,
         // Retention and deletion cannot run either while the key has another type.
-        Err(StoreError::Rejected(error)) if error.code == "WRONGTYPE" => StreamSettings::default(),
+        Err(StoreError::Rejected(error)) if error.code == "WRONGTYPE" => Some(StreamSettings::default()),
         Err(error) => return Err(failed(error)),
     };
+    let mut settings = stored.clone().unwrap_or_default();
     if settings.deletion.is_some() {
         return Err(CoordinatorError::deleting(&plan.prefix));
     }
@@ -204,22 +215,63 @@ async fn create_locked(
     let seek = initial_seek(&admin.storage, plan, shard_count, &ordering, migration.as_ref()).await?;
     let controls = Controls { seek, ..plan.timing.clone() };
     let template = Template { shard_count, controls, ordering, migration };
+    let is_new_stream = others.is_empty()
+        && stored.as_ref().is_none_or(|stored| stored.only_pending)
+        && default_retention::has_only_new_keys(&admin.storage, &plan.groups, shard_count).await?;
+    if is_new_stream {
+        settings = settings.with_retention(Retention::OF_NEW_STREAM);
+    }
+    let retention = admin.storage.store.message_store().map(|_| settings.retention());
     if plan.dry_run {
-        return preview(admin, plan, &template, &others).await;
+        return Ok(Created { groups: preview(admin, plan, &template, &others).await?, retention });
     }
     if settings.retention_window_ms.is_some() {
         // A running retention pass has already read the index, and finds the new groups here.
         let keys = others.iter().map(|group| &group.key).chain(&plan.groups);
-        let groups = keys.map(|key| key.consumer_group().to_owned()).collect();
-        let settings = StreamSettings { groups, ..settings };
+        settings.groups = keys.map(|key| key.consumer_group().to_owned()).collect();
         stream_lock::renew(&admin.storage, &plan.prefix, stream_token).await?;
         admin.storage.store.set_stream_settings(&plan.prefix, Some(&settings)).await.map_err(failed)?;
     }
+    let reservations = match reserve_and_provision(admin, plan, stream_token, &template, &others).await {
+        Ok(reservations) => reservations,
+        Err(error) => {
+            if is_new_stream && error.in_doubt().is_none() {
+                restore_settings(&admin.storage, &plan.prefix, stream_token, stored.as_ref()).await;
+            }
+            return Err(error);
+        }
+    };
+    Ok(Created { groups: activate_all(admin, plan, reservations).await?, retention })
+}
+
+/// Takes default retention back from a stream that was not created. If this fails, the stream is
+/// listed without groups until it is created or deleted.
+async fn restore_settings(
+    storage: &Storage,
+    prefix: &str,
+    token: &MutexToken,
+    before: Option<&StreamSettings>,
+) {
+    if stream_lock::renew(storage, prefix, token).await.is_ok()
+        && let Err(error) = storage.store.set_stream_settings(prefix, before).await
+    {
+        tracing::warn!(prefix, %error, "failed to remove the settings of a stream that was not created");
+    }
+}
+
+/// Reserves the metadata keys and creates the shards. Rolls back on failure.
+async fn reserve_and_provision(
+    admin: &GroupAdmin,
+    plan: &CreatePlan,
+    stream_token: &MutexToken,
+    template: &Template,
+    others: &[Group],
+) -> Result<Vec<Reservation>> {
     let mut reservations: Vec<Reservation> = Vec::with_capacity(plan.groups.len());
     for group in &plan.groups {
         // The shard count is valid only while the stream mutex is still held.
         let result = match stream_lock::renew(&admin.storage, &plan.prefix, stream_token).await {
-            Ok(()) => reserve::reserve(admin, group, &template, &others).await,
+            Ok(()) => reserve::reserve(admin, group, template, others).await,
             Err(error) => Err(error),
         };
         match result {
@@ -238,7 +290,7 @@ async fn create_locked(
     if let Err(error) = provisioned {
         return Err(reserve::roll_back(admin, reservations, error).await);
     }
-    activate_all(admin, plan, reservations).await
+    Ok(reservations)
 }
 
 /// Admits members to the reserved groups, whose streams exist.

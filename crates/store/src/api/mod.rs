@@ -8,6 +8,7 @@ pub(crate) mod manifest;
 pub(crate) mod node_memory;
 pub(crate) mod pending;
 pub(crate) mod sample;
+pub(crate) mod shard_usage;
 pub(crate) mod stream_data;
 pub(crate) mod stream_reads;
 pub(crate) mod traits;

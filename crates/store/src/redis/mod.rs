@@ -23,6 +23,7 @@ mod routing;
 mod sample;
 mod scripts;
 mod settings;
+mod shard_usage;
 mod stream_admin;
 mod stream_data;
 mod stream_metadata;

@@ -75,6 +75,7 @@ scripts! {
     sample: [ENTRIES_READ_LUA, lua!("common", "drain", "large", "measure", "sample")].concat().leak(),
     write_when_full: lua!("common", "write_when_full"),
     trim: lua!("common", "drain", "large", "trim"),
+    acknowledged: lua!("common", "drain", "large", "acknowledged"),
     delete_stream_key: lua!("common", "delete_stream_key"),
     destroy_group: lua!("common", "destroy_group"),
     length: lua!("length"),

@@ -17,6 +17,7 @@ use rsc_cli::process::stdio;
 use rsc_core::Tombstone;
 use rsc_protocol::GroupKey;
 use rsc_protocol::heartbeat::MAX_COUNTER;
+use rsc_protocol::streams::Retention;
 use rsc_store::{HealthCheck, MetadataStore, ReadResult, StoreError};
 use serde_json::json;
 
@@ -82,19 +83,21 @@ pub(crate) fn run(loaded: LoadedConfig, arguments: &RestoreArguments) -> anyhow:
         for saved in file.entries() {
             report(match saved? {
                 Entry::Group(saved) => restore(redis, arguments, &saved).await.inspect(|result| {
-                    if let Some(window_ms) =
-                        saved.retention_window_ms.filter(|_| !result.outcome.is_failure())
+                    if saved.retention_window_ms.is_some()
+                        && !result.outcome.is_failure()
                         && let Ok(group) = GroupKey::new(&saved.stream_prefix, &saved.consumer_group)
                     {
-                        windows.insert(saved.stream_prefix.clone(), (group, window_ms));
+                        let window_ms = saved.retention_window_ms;
+                        let setting = Retention { window_ms, is_default: saved.is_default_retention };
+                        windows.insert(saved.stream_prefix.clone(), (group, setting));
                     }
                 }),
                 Entry::Tombstone(tombstone) => restore_tombstone(redis, arguments, &tombstone).await,
             })?;
         }
         // Retention comes last, so that it cannot trim what a group later in the file needs.
-        for (group, window_ms) in windows.values() {
-            report(retention::restore(redis, arguments, group, *window_ms).await)?;
+        for (group, setting) in windows.values() {
+            report(retention::restore(redis, arguments, group, *setting).await)?;
         }
         if arguments.output == Output::Json {
             let document = json!({
