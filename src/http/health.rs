@@ -6,7 +6,7 @@ use actix_web::web::Data;
 use rsc_coordinator::GroupHealth;
 use rsc_protocol::ErrorCode;
 use rsc_protocol::admin::GroupResponse;
-use rsc_protocol::instance::{Health, HealthStatus, StoreHealth, UnhealthyGroup};
+use rsc_protocol::instance::{Health, HealthStatus, ReplicaShortfall, StoreHealth, UnhealthyGroup};
 use rsc_protocol::lag::GroupLag;
 use rsc_protocol::problems::{GroupProblems, Problem};
 use rsc_store::StoreError;
@@ -50,10 +50,12 @@ pub(crate) async fn check_health(state: &AppState, streams: &Streams) -> Health 
 async fn check(state: &AppState, streams: &Streams) -> (Health, InstanceState) {
     let coordinator = &state.coordinator;
     let allows = |stream: &str| streams.allows(stream);
-    let (groups, ready) = tokio::join!(
+    let (groups, ready, replica_shortfalls) = tokio::join!(
         tokio::time::timeout(GROUPS_TIMEOUT, coordinator.queries().health(&allows)),
-        check_ready(state)
+        check_ready(state),
+        tokio::time::timeout(READY_TIMEOUT, coordinator.health().replica_shortfalls())
     );
+    let replica_shortfalls = replica_shortfalls.unwrap_or_default();
     let groups = match groups {
         Ok(groups) => groups.map_err(|error| error.to_string()),
         Err(_) => Err(format!("the store did not list the groups within {} s", GROUPS_TIMEOUT.as_secs())),
@@ -100,6 +102,7 @@ async fn check(state: &AppState, streams: &Streams) -> (Health, InstanceState) {
                 || write_error.is_some()
                 || group_count.is_none()
                 || unreplicated_groups > 0
+                || !replica_shortfalls.is_empty()
                 || ready.is_err()
                 || out_of_memory.is_some()),
         is_out_of_memory: out_of_memory.is_some(),
@@ -109,6 +112,7 @@ async fn check(state: &AppState, streams: &Streams) -> (Health, InstanceState) {
     let problems = [
         access.as_ref().filter(|access| access.is_current).map(|access| redact(access.message.clone())),
         write_error.map(redact),
+        describe_shortfalls(&replica_shortfalls),
         group_problem,
         replication_problem(unreplicated_groups),
         ready.err().map(|error| explain(error.message())),
@@ -134,6 +138,7 @@ async fn check(state: &AppState, streams: &Streams) -> (Health, InstanceState) {
             reachable,
             write_error: coordinator.health().global_write_error(),
             out_of_memory,
+            replica_shortfalls,
         },
         group_count,
         unhealthy_groups,
@@ -174,4 +179,13 @@ fn replication_problem(unreplicated_groups: usize) -> Option<String> {
             rsc_protocol::pluralize(unreplicated_groups as u64, "group")
         )
     })
+}
+
+fn describe_shortfalls(shortfalls: &[ReplicaShortfall]) -> Option<String> {
+    let (ReplicaShortfall { node, required, confirmed }, others) = shortfalls.split_first()?;
+    let others = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
+    Some(format!(
+        "streams wait for the replicas of {node}{others}: {confirmed} confirmed a write, but \
+         redis.wait-replicas is {required}; restore the replicas"
+    ))
 }

@@ -65,6 +65,22 @@ pub struct StoreHealth {
     /// Set while Redis is at `maxmemory`. Consumers keep working, but nothing can be added.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub out_of_memory: Option<String>,
+    /// The masters whose streams wait for replicas. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub replica_shortfalls: Vec<ReplicaShortfall>,
+}
+
+/// A Redis master whose writes fewer than `redis.wait-replicas` replicas confirm.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ReplicaShortfall {
+    /// The master's address, or its name at the sentinels.
+    pub node: String,
+    /// The value of `redis.wait-replicas`.
+    pub required: u32,
+    /// The number of replicas that confirmed a probe in time.
+    pub confirmed: u32,
 }
 
 /// A group that rejects heartbeats.

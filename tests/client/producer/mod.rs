@@ -1,6 +1,7 @@
 //! Tests of the library producer.
 
 mod fixture;
+mod lost_resize;
 mod ordering;
 mod publishing;
 mod receipts;
