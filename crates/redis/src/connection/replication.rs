@@ -77,6 +77,7 @@ impl Replicated {
 }
 
 /// One caller's replies from one server.
+#[derive(Debug)]
 pub(crate) struct NodeReplies {
     pub(crate) replies: Result<Vec<Reply>, CommandError>,
     pub(crate) unconfirmed: Option<ReplicationError>,
