@@ -180,14 +180,16 @@ groups:
           summary: '{{ $labels.stream }}/{{ $labels.group }} needs attention ({{ $labels.kind }})'
           description: Run rsc explain to see the problem and its remedy.
           runbook_url: docs/runbooks/messages-not-flowing.md#other-problems
+      # A drain of more than a minute means that the member has requested the time for a long handler.
       - alert: RscRebalanceStuck
         expr: |
           max by (stream, group) (
-            rsc_group_drain_age_seconds > 40
+            (rsc_group_drain_age_seconds > 40 unless rsc_group_drain_remaining_seconds > 20)
             or (
               rsc_group_state{state="RECONCILING"} == 1
               and min_over_time(rsc_group_state{state="RECONCILING"}[3m]) == 1
               and rsc_group_state{state="RECONCILING"} offset 3m
+              unless on (stream, group) max_over_time(rsc_group_drain_age_seconds[3m]) > 60
             )
           )
           unless on (stream, group) rsc:paged_group
@@ -196,7 +198,7 @@ groups:
           severity: warning
         annotations:
           summary: The rebalance of {{ $labels.stream }}/{{ $labels.group }} is not finishing
-          description: A member has been releasing shards for 40 s and is fenced after 60 s, or shards have been moving for three minutes. Run rsc explain.
+          description: A member is about to be fenced for not releasing its shards, or shards have been moving for three minutes. Run rsc explain.
           runbook_url: docs/runbooks/drain-not-progressing.md
       - alert: RscHeartbeatsLate
         expr: |

@@ -323,6 +323,17 @@ tests:
         eval_time: 45m
         exp_samples:
           - { labels: '{alertname="RscRebalanceStuck"}', value: 1 }
+  # A handoff waits for a handler that takes five minutes.
+  - interval: 15s
+    input_series:
+      - *up
+      - { series: 'rsc_group_drain_age_seconds{instance="a",stream="orders",group="billing"}', values: '0x7 0+15x20 0x20' }
+      - { series: 'rsc_group_drain_remaining_seconds{instance="a",stream="orders",group="billing"}', values: '_x8 360-15x20 stale' }
+      - { series: 'rsc_group_state{instance="a",stream="orders",group="billing",state="RECONCILING"}', values: '0x7 1x21 0x20' }
+    promql_expr_test:
+      - expr: *fired
+        eval_time: 45m
+        exp_samples: []
   # Shards keep moving.
   - interval: 15s
     input_series:

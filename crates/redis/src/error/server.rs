@@ -122,7 +122,9 @@ impl ServerError {
         matches!(self.code.as_str(), "NOAUTH" | "WRONGPASS")
     }
 
-    pub(crate) fn is_max_clients(&self) -> bool {
+    /// Returns whether the server has refused the connection because it has reached `maxclients`.
+    #[must_use]
+    pub fn is_max_clients(&self) -> bool {
         self.message.contains("max number of clients")
     }
 

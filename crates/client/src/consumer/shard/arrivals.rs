@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use rsc_protocol::monitoring::EntryId;
-use rsc_redis::CommandError;
+use rsc_redis::{CommandError, ServerError};
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -162,13 +162,13 @@ impl Watcher {
         }
     }
 
-    /// Returns whether no connection could be opened although the server answers on an existing one.
-    ///
-    /// The error itself does not tell: over TLS, a server at `maxclients` only closes the socket.
+    /// Returns whether no connection could be opened although the server works.
     async fn is_refusal(&self, failure: &CommandError) -> bool {
-        if !matches!(failure, CommandError::NotSent(_)) {
-            return false;
+        let CommandError::NotSent(error) = failure else { return false };
+        if error.server_error().is_some_and(ServerError::is_max_clients) {
+            return true;
         }
+        // Over TLS, a full server only closes the socket, so ask on a connection that is already open.
         // No ACL can deny `HELLO`. Where it is disabled, the error reply serves equally well.
         let reply = self.context.redis.command(&self.key, &redis::cmd("HELLO")).await;
         matches!(reply, Ok(_) | Err(CommandError::Rejected(_)))
