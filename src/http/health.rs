@@ -8,6 +8,7 @@ use rsc_protocol::ErrorCode;
 use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::instance::{Health, HealthStatus, StoreHealth, UnhealthyGroup};
 use rsc_protocol::lag::GroupLag;
+use rsc_protocol::memory::FillingNode;
 use rsc_protocol::problems::{GroupProblems, Problem};
 use rsc_store::StoreError;
 
@@ -65,8 +66,12 @@ async fn check(state: &AppState, streams: &Streams) -> (Health, InstanceState) {
         .unwrap_or_default();
     // Probe permissions only if Redis responds.
     let can_probe = ready.is_ok() || matches!(store_error, Some(StoreError::Rejected(_)));
+    let lag = coordinator.lag().list(allows, MAX_DEGRADED_GROUPS);
+    // A cached probe would contradict a failed read or a full node.
+    let is_probe_outdated =
+        groups.is_err() || lag.filling_nodes.iter().any(|node| node.used_bytes > node.max_bytes);
     let mut access =
-        if can_probe { coordinator.health().check_access(&known, groups.is_err()).await } else { None };
+        if can_probe { coordinator.health().check_access(&known, is_probe_outdated).await } else { None };
     // The store's own error is more specific than the failed requests that it causes.
     let explain =
         |symptom: &str| store_error.as_ref().map_or_else(|| symptom.to_owned(), ToString::to_string);
@@ -85,7 +90,6 @@ async fn check(state: &AppState, streams: &Streams) -> (Health, InstanceState) {
         Err(message) => (None, Vec::new(), Vec::new(), Some(explain(&message))),
     };
     let unreplicated_groups = coordinator.health().unreplicated_groups();
-    let lag = coordinator.lag().list(allows, MAX_DEGRADED_GROUPS);
     let degraded_groups: Vec<GroupProblems> = lag.groups.into_iter().filter_map(errors_of).collect();
 
     // Redis errors can name the keys of any stream.
@@ -114,6 +118,7 @@ async fn check(state: &AppState, streams: &Streams) -> (Health, InstanceState) {
         ready.err().map(|error| explain(error.message())),
         access.map(|access| redact(access.message)),
         out_of_memory.clone(),
+        lag.filling_nodes.first().map(describe_filling),
         degraded_groups.first().and_then(|group| describe_degraded(group, lag.degraded_count)),
     ];
     let (status, reason) = match problems.into_iter().flatten().next() {
@@ -138,6 +143,7 @@ async fn check(state: &AppState, streams: &Streams) -> (Health, InstanceState) {
         group_count,
         unhealthy_groups,
         degraded_groups,
+        filling_nodes: lag.filling_nodes,
         missing,
         unreplicated_groups,
     };
@@ -164,6 +170,13 @@ fn describe_degraded(first: &GroupProblems, count: usize) -> Option<String> {
     let problem = first.problems.first()?;
     let name = format!("{}/{}", first.stream_prefix, first.consumer_group);
     Some(format!("degraded groups: {count}; {name}: {}", problem.message))
+}
+
+fn describe_filling(node: &FillingNode) -> String {
+    match node.largest_streams.first() {
+        Some(stream) => format!("{}; {}", node.message, stream.message),
+        None => node.message.clone(),
+    }
 }
 
 fn replication_problem(unreplicated_groups: usize) -> Option<String> {

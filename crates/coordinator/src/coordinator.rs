@@ -131,13 +131,18 @@ impl Coordinator {
         coordinator
     }
 
-    /// Starts the health scan, the lag sampler, the fence check and the worker that applies retention.
+    /// Starts the health scan, the lag sampler, the memory and fence checks, and the retention worker.
     fn start_background_work(&self) {
         let runtime = self.actors.runtime();
         let queries = Arc::clone(&self.queries);
         let sampler = Arc::clone(&self.sampler);
         spawn_until_shutdown(runtime, move || async move { query::health::scan(&queries).await });
         spawn_until_shutdown(runtime, move || sampler.run());
+        let sampler = Arc::clone(&self.sampler);
+        let data = Arc::clone(&self.data);
+        spawn_until_shutdown(runtime, move || async move {
+            sampler.watch_memory(&|prefix| data.held.of(prefix)).await;
+        });
         let resizes = Arc::clone(&self.resizes);
         spawn_until_shutdown(runtime, move || fence_check::run(resizes));
         let data = Arc::clone(&self.data);

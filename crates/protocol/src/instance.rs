@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ErrorCode;
 use crate::admin::GroupResponse;
+use crate::memory::FillingNode;
 
 /// The response of `/monitoring/health`.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -30,6 +31,9 @@ pub struct Health {
     /// The first 100 groups whose lag sample is stale or shows an error, with those problems.
     #[serde(default)]
     pub degraded_groups: Vec<crate::problems::GroupProblems>,
+    /// The Redis nodes that are close to `maxmemory`, fullest first. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub filling_nodes: Vec<FillingNode>,
     /// Metadata keys that are in the index but do not exist.
     pub missing: Vec<String>,
     /// Groups on this instance whose grants are withheld until `redis.wait-replicas` replicas have
@@ -44,7 +48,7 @@ pub struct Health {
 pub enum HealthStatus {
     /// The store is available and every group is healthy.
     Up,
-    /// The store is unavailable, a group needs repair, or its messages do not flow.
+    /// The store is unavailable or nearly full, a group needs repair, or its messages do not flow.
     Degraded,
     /// This instance is shutting down.
     Terminating,

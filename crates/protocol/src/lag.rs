@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::memory::FillingNode;
 use crate::problems::{Problem, ProblemKind};
 use crate::{ShardSet, Timestamp};
 
@@ -154,6 +155,9 @@ pub struct LagList {
     pub dead_letters: u64,
     /// Summaries: degraded groups, those that are behind, then by descending dead letters and lag.
     pub groups: Vec<GroupLag>,
+    /// The Redis nodes that are close to `maxmemory`, fullest first. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub filling_nodes: Vec<FillingNode>,
 }
 
 /// Body of `POST /streams/{p}/repair`. Unknown fields are rejected.

@@ -52,7 +52,7 @@ pub(super) fn process() -> impl Iterator<Item = &'static Metric> {
 
 /// Returns the metrics that are computed from group metadata for each scrape.
 pub(super) fn per_scrape() -> impl Iterator<Item = &'static Metric> {
-    GROUPS.iter().chain(LAG).chain(MEMBERS).chain(RETENTION)
+    GROUPS.iter().chain(LAG).chain(MEMBERS).chain(RETENTION).chain(MEMORY)
 }
 
 const SERVER: &[Metric] = define! {
@@ -71,7 +71,7 @@ const SERVER: &[Metric] = define! {
     Counter rsc_audit_write_failures_total() "Audit entries that could not be written to Redis.";
     Gauge rsc_build_info(version) "Always 1.";
     Gauge rsc_degraded()
-        "1 if the health check finds a problem of this instance or its Redis, or takes longer than 3 s. Problems of groups do not count.";
+        "1 if the health check finds a problem of this instance or its Redis, or takes longer than 3 s. Problems of groups and a Redis that is only nearly full do not count.";
     Gauge rsc_redis_out_of_memory() "1 while Redis is at `maxmemory`, so that nothing can be published.";
     Gauge rsc_group_metrics_complete()
         "0 if this scrape has no group and member series because Redis could not be read within 3 \
@@ -183,6 +183,16 @@ const MEMBERS: &[Metric] = define! {
 const RETENTION: &[Metric] = define! {
     Gauge rsc_retention_overdue_seconds(stream, group)
         "Time since the oldest message that the Redis consumer group needs has left the replay window.";
+};
+
+const MEMORY: &[Metric] = define! {
+    Gauge rsc_redis_memory_used_bytes(node) "The memory of a Redis master that counts towards `maxmemory`.";
+    Gauge rsc_redis_memory_max_bytes(node) "Its `maxmemory`. Absent if it has none.";
+    Gauge rsc_redis_large_stream_length(node, stream, group, held_by)
+        "Messages in one of the five largest streams of a node that uses at least 90% of `maxmemory`. \
+         `held_by` is `BACKLOG` or `DEAD_LETTERS` of `group`, `RETENTION_WINDOW`, `NO_RETENTION` or `NOTHING`.";
+    Gauge rsc_redis_large_stream_bytes(node, stream, group, held_by)
+        "Redis's estimate of the memory that they take. Absent if `MEMORY USAGE` is denied.";
 };
 
 const FAULTS: &[Metric] = define! {

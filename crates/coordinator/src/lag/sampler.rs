@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use dashmap::DashMap;
 use futures_util::{StreamExt, stream};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use rsc_actors::LagSettings;
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::Storage;
@@ -18,6 +18,7 @@ use rsc_protocol::{GroupKey, StoreRevision, Timestamp};
 use rsc_store::{SampleOptions, ShardSample};
 
 use super::drains::{self, StalledDrain, Unmanaged};
+use super::memory::MemoryReport;
 use super::ordering::Wait;
 use super::problems;
 use super::rates::{Interval, Rates};
@@ -36,6 +37,7 @@ pub struct Sampler {
     catalog: Arc<Catalog>,
     pub(super) settings: LagSettings,
     pub(super) groups: DashMap<GroupKey, Entry>,
+    pub(super) memory: RwLock<MemoryReport>,
     /// The time until which past reads have used up the budget.
     spent_until: Mutex<Instant>,
 }
@@ -172,6 +174,7 @@ impl Sampler {
             settings: catalog.storage.settings.lag,
             catalog,
             groups: DashMap::new(),
+            memory: RwLock::default(),
             spent_until: Mutex::new(Instant::now()),
         }
     }

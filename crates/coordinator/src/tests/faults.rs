@@ -324,6 +324,10 @@ impl RedisNodes for FaultyStore {
         self.intercept("memory_by_node", self.inner_messages().memory_by_node()).await
     }
 
+    async fn key_memory(&self, key: &str) -> Result<u64, StoreError> {
+        self.intercept("key_memory", self.inner_messages().key_memory(key)).await
+    }
+
     fn node_of(&self, key: &str) -> Option<String> {
         self.inner_messages().node_of(key)
     }

@@ -15,6 +15,12 @@ pub trait RedisNodes: Send + Sync + 'static {
     /// Fails if no master replies.
     async fn memory_by_node(&self) -> Result<BTreeMap<String, NodeMemory>, StoreError>;
 
+    /// Returns Redis's estimate of the memory that `key` takes, in bytes, or 0 if it does not exist.
+    ///
+    /// # Errors
+    /// Also fails if `MEMORY USAGE` is denied.
+    async fn key_memory(&self, key: &str) -> Result<u64, StoreError>;
+
     /// Returns the name of the master that owns `key`, according to the cached topology.
     fn node_of(&self, key: &str) -> Option<String>;
 }

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use futures_util::future::join_all;
 
 use super::RedisStore;
-use super::reply::{text, unexpected};
+use super::reply::{number, optional, text, unexpected};
 use crate::api::node_memory::{NodeMemory, RedisNodes};
 use crate::api::types::StoreError;
 
@@ -27,6 +27,11 @@ impl RedisNodes for RedisStore {
             return Err(failure.unwrap_or_else(|| unexpected("no master is known")));
         }
         Ok(nodes)
+    }
+
+    async fn key_memory(&self, key: &str) -> Result<u64, StoreError> {
+        let reply = self.run_command("memory", key, redis::cmd("MEMORY").arg("USAGE").arg(key)).await?;
+        Ok(optional(reply, number)?.unwrap_or(0))
     }
 
     fn node_of(&self, key: &str) -> Option<String> {

@@ -15,7 +15,7 @@ use super::mutation::{Mutation, Outcome, print_warnings};
 use crate::admin::api::client::Client;
 use crate::admin::args::{ChangeArguments, CommonArguments};
 use crate::admin::error::{CommandError, CommandResult};
-use crate::admin::output::format::{at_least, bytes, duration, escaped, field, or_none, or_unknown};
+use crate::admin::output::format::{at_least, duration, escaped, field, or_none, or_unknown};
 use crate::admin::output::screen::Screen;
 use crate::admin::output::shell::shell_command;
 use crate::admin::output::table::TableBuilder;
@@ -103,7 +103,7 @@ pub(crate) async fn streams(client: &Client, screen: &Screen, _: &StreamsArgumen
             field(stream.stream_prefix + if stream.deleting { " (deleting)" } else { "" }),
             or_unknown(stream.shard_count),
             or_unknown(stream.length),
-            or_unknown(stream.memory_bytes.map(bytes)),
+            or_unknown(stream.memory_bytes.map(rsc_protocol::format_bytes)),
             rate(stream.publish_rate),
             field(match stream.retention_window_ms {
                 Some(window_ms) if stream.retention_is_default => {
