@@ -90,6 +90,7 @@ bench: redis ## Measure message throughput and heartbeat cost (BENCH_SECONDS)
 	ulimit -n 16384 && target/release/rsc-bench sizing
 	target/release/rsc-bench messages
 	target/release/rsc-bench publish
+	target/release/rsc-bench drain
 	target/release/rsc-bench growth
 	target/release/rsc-bench idle
 	target/release/rsc-bench reads

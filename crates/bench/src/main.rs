@@ -90,6 +90,14 @@ enum Command {
         #[arg(long, default_value_t = 200_000, value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
         messages: u64,
     },
+    /// Compare `rsc consume --discard` with a plain Redis loop, on a backlog.
+    Drain {
+        #[command(flatten)]
+        program: Program,
+        /// Number of messages per run.
+        #[arg(long, default_value_t = 300_000, value_parser = clap::value_parser!(u64).range(10_000..=10_000_000))]
+        messages: u64,
+    },
     /// Compare the library's producer and `rsc produce` with pipelined XADD.
     Publish {
         #[command(flatten)]
@@ -141,6 +149,7 @@ fn main() -> anyhow::Result<()> {
         Command::BusyKey(program) => busy_key::run(&program),
         Command::Sidecar { program, messages } => sidecar::run(&program, messages),
         Command::Messages { program, messages } => messages::run(&program, messages),
+        Command::Drain { program, messages } => messages::drain::run(&program, messages),
         Command::Publish { program, messages } => messages::bulk::run(&program, messages),
     }
 }

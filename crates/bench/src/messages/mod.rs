@@ -4,6 +4,7 @@
 //! measured servers see nothing but messages.
 
 pub(crate) mod bulk;
+pub(crate) mod drain;
 mod publishing;
 
 use std::collections::BTreeMap;

@@ -17,7 +17,7 @@ use rsc_protocol::{FencingToken, pluralize, shell_quote};
 use serde::Serialize;
 use tokio::sync::Notify;
 
-use super::delivery_log::{DeliveryLog, Key, now_us};
+use super::delivery_log::{DeliveryLog, Key, LogError, now_us};
 use super::sidecar::forward::{self, Application};
 use super::sidecar::status::StatusArguments;
 use super::start_error;
@@ -362,7 +362,7 @@ impl Handler {
     }
 
     async fn process(&self, message: &Message) -> Result<(), BoxError> {
-        self.log.write(&LogLine::for_message("delivered", message)).await?;
+        self.log_event("delivered", message).await?;
         let result = match &self.application {
             Some(application) => application.deliver(message).await,
             None => self.simulate(message).await,
@@ -372,13 +372,20 @@ impl Handler {
             Err(error) if error.is::<Declined>() => "declined",
             Err(_) => "failed",
         };
-        self.log.write(&LogLine::for_message(event, message)).await?;
+        self.log_event(event, message).await?;
         result?;
         let handled = self.handled.fetch_add(1, Ordering::Relaxed) + 1;
         if self.count.is_some_and(|count| handled >= count) {
             self.count_reached.notify_one();
         }
         Ok(())
+    }
+
+    async fn log_event(&self, event: &'static str, message: &Message) -> Result<(), LogError> {
+        if !self.log.is_enabled() {
+            return Ok(());
+        }
+        self.log.write(&LogLine::for_message(event, message)).await
     }
 
     async fn simulate(&self, message: &Message) -> Result<(), BoxError> {
