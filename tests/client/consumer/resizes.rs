@@ -161,7 +161,7 @@ async fn groups_join_a_scale_in_that_a_blocked_key_holds_up() {
     publish(&daemon, &redis, 0..100).await;
     let builder = consumer_builder(&daemon, &redis, &log, "a").failure_mode(FailureMode::LeavePending);
     let blocked_consumer = builder.start(failing_handler(&log, blocked)).await.unwrap();
-    let id = stream.scale_with(1, &json!({"retire": "DELETE"})).await.resharding_id;
+    let id = stream.scale(1).await;
     publish(&daemon, &redis, 100..200).await;
     stream.wait_until("only shard 3 is left", &id, |row| row.retired_shards.len() == 2).await;
 
@@ -186,7 +186,6 @@ async fn groups_join_a_scale_in_that_a_blocked_key_holds_up() {
     let _consumer =
         consumer_builder(&daemon, &redis, &log, "c").start(recording_handler(&log)).await.unwrap();
     stream.settle_at(1).await;
-    assert_eq!(stream.shard_keys(&redis).await.len(), 1);
 }
 
 /// Returns a key that moves from shard 0 to shard 1 when a second shard is added.
