@@ -20,6 +20,12 @@ pub trait RedisNodes: Send + Sync + 'static {
     /// Leaves out the masters that accept no write. Empty without that setting.
     async fn missing_replicas(&self) -> BTreeMap<String, u32>;
 
+    /// Returns Redis's estimate of the memory that `key` takes, in bytes, or 0 if it does not exist.
+    ///
+    /// # Errors
+    /// Also fails if `MEMORY USAGE` is denied.
+    async fn key_memory(&self, key: &str) -> Result<u64, StoreError>;
+
     /// Returns the name of the master that owns `key`, according to the cached topology.
     fn node_of(&self, key: &str) -> Option<String>;
 }

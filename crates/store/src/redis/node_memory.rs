@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use futures_util::future::join_all;
 
 use super::RedisStore;
-use super::reply::{text, unexpected};
+use super::reply::{number, optional, text, unexpected};
 use crate::api::node_memory::{NodeMemory, RedisNodes};
 use crate::api::types::StoreError;
 
@@ -31,6 +31,11 @@ impl RedisNodes for RedisStore {
 
     async fn missing_replicas(&self) -> BTreeMap<String, u32> {
         self.probe_replicas().await
+    }
+
+    async fn key_memory(&self, key: &str) -> Result<u64, StoreError> {
+        let reply = self.run_command("memory", key, redis::cmd("MEMORY").arg("USAGE").arg(key)).await?;
+        Ok(optional(reply, number)?.unwrap_or(0))
     }
 
     fn node_of(&self, key: &str) -> Option<String> {
