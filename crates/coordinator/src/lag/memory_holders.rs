@@ -22,7 +22,7 @@ pub(super) enum Contents {
     DeadLetters(GroupKey),
 }
 
-/// What happens to a stream's acknowledged messages.
+/// A stream's setting for acknowledged messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RetentionKind {
     Default,
