@@ -452,6 +452,7 @@ impl ConsumerBuilder {
             retries,
             options: self.options,
             use_xackdel,
+            wait_replicas: 0.into(),
             keyless_notice: Once::new(),
             background: runtime.handle().clone(),
             application: Handle::current(),

@@ -73,7 +73,8 @@ pub struct ShardHealth {
     pub is_stalled: bool,
     /// The oldest message that is being retried, once it has been failing for `stalled_after`.
     pub failing: Option<FailingMessage>,
-    /// The error from querying `lag`, or the damage to the shard's fence.
+    /// The error from querying `lag`, the damage to the shard's fence, or the reason why replicas have
+    /// not confirmed the shard's last write.
     pub last_error: Option<RedisClientError>,
 }
 
@@ -164,7 +165,7 @@ pub(super) fn member(member: &Member) -> MemberHealth {
 pub(super) async fn shard(session: &ShardSession) -> ShardHealth {
     let context = &session.context;
     let (lag, last_error) = match lag(session).await {
-        Ok(lag) => (lag, fence::damage(session)),
+        Ok(lag) => (lag, fence::damage(session).or_else(|| session.replication_error())),
         Err(error) => (None, Some(error)),
     };
     let now = context.clock.now();

@@ -2,6 +2,7 @@
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -177,6 +178,7 @@ impl<'a> HeartbeatLoop<'a> {
             self.adopt_timing(&response);
         }
         self.context.redis.set_lease(self.member.lease.duration());
+        self.context.wait_replicas.store(response.wait_replicas, Ordering::Relaxed);
         self.log_reason(request, &response);
         if self.logged_error.take().is_some() {
             tracing::info!(member = self.member.id(), "heartbeats recovered");

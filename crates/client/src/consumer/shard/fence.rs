@@ -15,11 +15,12 @@
 //! [starts over](ShardSession::start_over).
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use ::redis::{Arg, Cmd, Value};
 use rsc_protocol::keys::fence_key;
 use rsc_protocol::ordering::OWNER_FIELD_PREFIX;
-use rsc_redis::{CommandError, KeyHint, RedisClientError, WrongTypeError};
+use rsc_redis::{CommandError, ConnectionRole, KeyHint, RedisClientError, WrongTypeError};
 
 use super::claims;
 use super::session::ShardSession;
@@ -173,7 +174,16 @@ async fn run_as_owner(
     // No field has this value, so the first call replaces nothing.
     let mut expected = owner.name().into_bytes();
     while session.owner().id == owner.id {
-        match claims::send(session, &script(session, &expected, owner, new_count, command)).await {
+        let script = script(session, &expected, owner, new_count, command);
+        // A count that replicas have not confirmed would make a harmless failover look like a loss.
+        let reply = if new_count > owner.count {
+            let mut replies =
+                claims::send_replicated(session, ConnectionRole::Default, &[script], Duration::ZERO).await;
+            replies.pop().unwrap_or_else(|| Err(CommandError::missing_reply()))
+        } else {
+            claims::send(session, &script).await
+        };
+        match reply {
             Ok(Value::BulkString(value)) => {
                 match owner.compare(&value) {
                     _ if owner.count == 0 => {}

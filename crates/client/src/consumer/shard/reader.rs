@@ -260,9 +260,8 @@ impl<'a> Reader<'a> {
         query.arg(entries::range_after(self.known_up_to)).arg("+").arg(1);
         let owner = session.owner();
         let commands = [read_command(context, stream, count, ">"), query, fence::query(session)];
-        let send_within = || session.lease.remaining().saturating_sub(LEASE_MARGIN);
         let mut replies =
-            context.send(ConnectionRole::Bulk, stream, &commands, &send_within).await.into_iter();
+            claims::send_replicated(session, ConnectionRole::Bulk, &commands, LEASE_MARGIN).await.into_iter();
         let mut reply = || replies.next().unwrap_or_else(|| Err(CommandError::missing_reply()));
         let streams = entries::parse_streams(reply()?).map_err(CommandError::Unknown)?;
         let entries = streams.into_iter().flat_map(|(_, entries)| entries);

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::{MAX_REPORTED_KEYS, ShardReport};
 use rsc_protocol::{AssignedShard, envelope};
+use rsc_redis::{RedisClientError, ReplicationError};
 use tokio::sync::{Notify, watch};
 
 use super::budget::Budget;
@@ -100,6 +101,8 @@ pub(crate) struct ShardSession {
     pub(super) is_fence_damaged: AtomicBool,
     /// Whether the session has found its entry in the fence missing since the reader last looked.
     pub(super) needs_scan: AtomicBool,
+    /// Why replicas did not confirm the last read, claim or acknowledgement that Redis executed.
+    pub(super) unconfirmed: Mutex<Option<ReplicationError>>,
     pub(super) budget: Arc<Budget>,
     pub(crate) ready: Arc<ReadyQueue>,
     /// Whether the last read or claim stopped before the end of the shard.
@@ -146,6 +149,7 @@ impl ShardSession {
             deletion_warning: Once::new(),
             is_fence_damaged: AtomicBool::new(false),
             needs_scan: AtomicBool::new(false),
+            unconfirmed: Mutex::default(),
             budget,
             ready,
             has_unread: AtomicBool::new(false),
@@ -225,6 +229,9 @@ impl ShardSession {
             // The extra time covers recording the attempt before the handler starts, and acknowledging
             // the messages that finish beside an overdue one.
             last_progress.max(running_since + options.handler_timeout) + options.command_timeout
+        } else if self.unconfirmed.lock().is_some() {
+            // The next owner could not work either, and after a failover it would repeat these messages.
+            Duration::MAX
         } else {
             last_progress + HANDOFF_ACK_TIMEOUT
         };
@@ -252,6 +259,11 @@ impl ShardSession {
 
     pub(crate) async fn finished(&self) {
         let _ = self.is_finished.subscribe().wait_for(|finished| *finished).await;
+    }
+
+    /// Returns why the shard waits for replicas, if it does.
+    pub(crate) fn replication_error(&self) -> Option<RedisClientError> {
+        self.unconfirmed.lock().clone().map(RedisClientError::from)
     }
 
     pub(super) fn owner(&self) -> Owner {
