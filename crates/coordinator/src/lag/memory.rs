@@ -75,15 +75,15 @@ impl Sampler {
         Some(problem.with_hint(hint))
     }
 
-    /// Checks the nodes forever. Runs beside the sampling, whose budget could delay it for minutes.
+    /// Checks the nodes after every round of samples, and also during a round that takes long.
     pub(crate) async fn watch_memory(&self, holders: Holders<'_>) {
         let Some(messages) = self.storage.store.message_store() else { return };
-        let mut interval = self.settings.sample_interval;
-        if interval.is_zero() {
-            interval = self.storage.settings.index_refresh_interval;
+        let mut max_wait = self.settings.sample_interval.saturating_mul(2);
+        if max_wait.is_zero() {
+            max_wait = self.storage.settings.index_refresh_interval;
         }
         loop {
-            tokio::time::sleep(interval).await;
+            let _ = tokio::time::timeout(max_wait, self.round_finished.notified()).await;
             let report = self.check_memory(messages, holders).await.unwrap_or_else(|error| {
                 tracing::debug!(%error, "failed to check the memory of Redis");
                 MemoryReport::default()

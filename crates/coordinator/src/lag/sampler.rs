@@ -16,6 +16,7 @@ use rsc_protocol::lag::Backlog;
 use rsc_protocol::problems::Problem;
 use rsc_protocol::{GroupKey, StoreRevision, Timestamp};
 use rsc_store::{SampleOptions, ShardSample};
+use tokio::sync::Notify;
 
 use super::drains::{self, StalledDrain, Unmanaged};
 use super::memory::MemoryReport;
@@ -38,6 +39,8 @@ pub struct Sampler {
     pub(super) settings: LagSettings,
     pub(super) groups: DashMap<GroupKey, Entry>,
     pub(super) memory: RwLock<MemoryReport>,
+    /// Wakes the memory check, which uses the samples.
+    pub(super) round_finished: Notify,
     /// The time until which past reads have used up the budget.
     spent_until: Mutex<Instant>,
 }
@@ -175,6 +178,7 @@ impl Sampler {
             catalog,
             groups: DashMap::new(),
             memory: RwLock::default(),
+            round_finished: Notify::new(),
             spent_until: Mutex::new(Instant::now()),
         }
     }
@@ -189,6 +193,7 @@ impl Sampler {
             tokio::time::sleep(self.settings.sample_interval.saturating_sub(started.elapsed())).await;
             started = Instant::now();
             self.round().await;
+            self.round_finished.notify_one();
         }
     }
 
