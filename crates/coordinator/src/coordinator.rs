@@ -141,7 +141,7 @@ impl Coordinator {
         let sampler = Arc::clone(&self.sampler);
         let data = Arc::clone(&self.data);
         spawn_until_shutdown(runtime, move || async move {
-            sampler.watch_memory(&|prefix| data.held.of(prefix)).await;
+            sampler.watch_memory(&data).await;
         });
         let resizes = Arc::clone(&self.resizes);
         spawn_until_shutdown(runtime, move || fence_check::run(resizes));

@@ -50,6 +50,23 @@ impl DataOperations {
         self.held.overdue()
     }
 
+    /// Returns the groups that keep a stream from freeing memory, and that no lag sample shows.
+    ///
+    /// Default retention would give up any acknowledged message, so a holder need not be overdue.
+    pub(crate) async fn memory_holders(&self, prefix: &str) -> Vec<RetentionHolder> {
+        let stream = Stream::load(&self.catalog, prefix).await.ok();
+        let Some(stream) = stream.filter(|stream| stream.settings.is_default_retention) else {
+            return self.held.of(prefix);
+        };
+        let without_window = Retention { window_ms: Some(0), is_default: true };
+        let response = preview(&self.storage, prefix, &stream, without_window).await;
+        let mut holders = response.map(|response| response.held_by).unwrap_or_default();
+        holders.retain(|holder| {
+            holder.unmanaged || [SEEKING, "GROUP_MISSING"].contains(&holder.reason.as_str())
+        });
+        holders
+    }
+
     /// Changes a stream's retention. Also returns the previous setting.
     ///
     /// # Errors

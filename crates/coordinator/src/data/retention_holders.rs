@@ -26,7 +26,7 @@ impl HeldRetention {
         self.holders.lock().retain(|prefix, _| has_retention(prefix));
     }
 
-    pub(crate) fn of(&self, prefix: &str) -> Vec<RetentionHolder> {
+    pub(super) fn of(&self, prefix: &str) -> Vec<RetentionHolder> {
         self.holders.lock().get(prefix).cloned().unwrap_or_default()
     }
 

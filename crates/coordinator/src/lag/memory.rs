@@ -13,12 +13,12 @@ use rsc_protocol::keys::{dead_letter_key, shard_key};
 use rsc_protocol::lag::Backlog;
 use rsc_protocol::memory::FillingNode;
 use rsc_protocol::problems::{Problem, ProblemKind, Severity};
-use rsc_protocol::streams::RetentionHolder;
 use rsc_protocol::{GroupKey, format_bytes};
 use rsc_store::{MessageStore, NodeMemory, StoreError};
 
 use super::memory_holders::{self, Contents, RetentionKind, Usage};
 use super::sampler::{Sample, Sampler};
+use crate::data::DataOperations;
 
 /// Default retention works from 80%, so a node that reaches this has messages that it cannot remove.
 const FILLING_PERCENT: u128 = 90;
@@ -40,9 +40,6 @@ struct Filling {
     /// The prefixes of all streams that have keys on the node.
     streams: HashSet<String>,
 }
-
-/// Returns the groups that held back a stream's retention in the latest pass.
-type Holders<'h> = &'h dyn Fn(&str) -> Vec<RetentionHolder>;
 
 impl Sampler {
     /// Returns the memory use of each Redis master, as of the latest check.
@@ -76,7 +73,7 @@ impl Sampler {
     }
 
     /// Checks the nodes after every round of samples, and also during a round that takes long.
-    pub(crate) async fn watch_memory(&self, holders: Holders<'_>) {
+    pub(crate) async fn watch_memory(&self, data: &DataOperations) {
         let Some(messages) = self.storage.store.message_store() else { return };
         let mut max_wait = self.settings.sample_interval.saturating_mul(2);
         if max_wait.is_zero() {
@@ -84,7 +81,7 @@ impl Sampler {
         }
         loop {
             let _ = tokio::time::timeout(max_wait, self.round_finished.notified()).await;
-            let report = self.check_memory(messages, holders).await.unwrap_or_else(|error| {
+            let report = self.check_memory(messages, data).await.unwrap_or_else(|error| {
                 tracing::debug!(%error, "failed to check the memory of Redis");
                 MemoryReport::default()
             });
@@ -96,7 +93,7 @@ impl Sampler {
     async fn check_memory(
         &self,
         messages: &dyn MessageStore,
-        holders: Holders<'_>,
+        data: &DataOperations,
     ) -> Result<MemoryReport, StoreError> {
         let nodes = messages.memory_by_node().await?;
         let mut filling = Vec::new();
@@ -118,7 +115,7 @@ impl Sampler {
                 largest_streams.push(memory_holders::explain(
                     &usage,
                     retention,
-                    &holders(&usage.stream_prefix),
+                    &data.memory_holders(&usage.stream_prefix).await,
                 ));
             }
             let message = format!(

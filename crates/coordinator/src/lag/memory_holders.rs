@@ -49,7 +49,7 @@ struct Cause {
     hint: String,
 }
 
-/// Describes `usage`. `holders` are those of the stream's latest retention pass.
+/// Describes `usage`. `holders` are the groups that hold back the stream's retention.
 pub(super) fn explain(usage: &Usage, retention: RetentionKind, holders: &[RetentionHolder]) -> LargeStream {
     let Usage { stream_prefix, length, memory_bytes, contents } = usage;
     let cause = match contents {
@@ -95,13 +95,19 @@ fn shard_cause(
         }
         return cause;
     }
-    // Only a retention pass sees a seek, or a group that the coordinator does not manage.
-    if let Some(RetentionHolder { consumer_group, oldest_id, .. }) = holders.first() {
+    // Only retention sees a seek, or a group that the coordinator does not manage.
+    if let Some(RetentionHolder { consumer_group, oldest_id, unmanaged, .. }) = holders.first() {
+        let hint = if *unmanaged {
+            let group = shell_quote(consumer_group);
+            format!("if nothing reads it, run rsc delete {stream} {group} --from-redis --reason TEXT")
+        } else {
+            format!("run rsc explain {stream} {} to see why", shell_quote(consumer_group))
+        };
         return Cause {
             holder: MemoryHolder::Backlog,
             group: Some(consumer_group.clone()),
             description: format!("group {consumer_group:?} holds back retention at message {oldest_id}"),
-            hint: format!("run rsc retention {stream} to see why"),
+            hint,
         };
     }
     if let Some(setting) = setting {
