@@ -37,6 +37,8 @@ class ProducerHealth:
     last_refresh_error: str | None
     permission_error: str | None
     """Names the required commands that Redis denies or lacks. Nothing is published meanwhile."""
+    replication_error: str | None = None
+    """Why replicas did not confirm a recent write. Publishes wait meanwhile."""
 
 
 class BaseProducer(Client[_native.Producer]):

@@ -147,7 +147,7 @@ async fn shipped_rules(redis: &RedisServer, user: &str) -> Vec<String> {
         "{rules}"
     );
     // Redis 6.2 has no selectors.
-    let rules = rules.replace("(~orders:receipt:* +get +set)", "+get +set");
+    let rules = rules.replace("(~orders:receipt:* +get +set +pexpire)", "+get +set +pexpire");
     let mut rules: Vec<String> = rules.split(' ').map(str::to_owned).collect();
     for command in ["xackdel", "xnack"] {
         if user == "orders-consumer" && redis.has_command(command).await {
@@ -159,7 +159,8 @@ async fn shipped_rules(redis: &RedisServer, user: &str) -> Vec<String> {
 
 /// Returns each required command, and the rules without it.
 fn without_each_command(rules: &[String]) -> Vec<(String, String)> {
-    let optional = ["client|setname", "info", "cluster|slots", "asking"];
+    // The last two are required with `redis.wait-replicas`, which has tests of its own.
+    let optional = ["client|setname", "info", "cluster|slots", "asking", "wait", "pexpire"];
     let commands = rules.iter().filter_map(|rule| rule.strip_prefix('+'));
     let without = |command: &str| {
         let others: Vec<&str> =

@@ -24,7 +24,7 @@ struct Fixture {
 impl Fixture {
     async fn new(wait_replicas: u32) -> Self {
         let primary = RedisServer::start();
-        let replica = start_replica(&primary);
+        let replica = primary.start_replica();
         let daemon = Daemon::redis(&primary).long_lease().set("redis", "command-timeout", "3s");
         let daemon = daemon.set("redis", "wait-replicas", &wait_replicas.to_string()).start();
         Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
@@ -64,14 +64,6 @@ impl Fixture {
         let before = self.primary.call_count(command);
         wait_until("the consumer retries", async || self.primary.call_count(command) >= before + count).await;
     }
-}
-
-fn start_replica(primary: &RedisServer) -> RedisServer {
-    primary.exec(&["CONFIG", "SET", "repl-diskless-sync-delay", "0"]);
-    let replica = RedisServer::start();
-    replica.exec(&["REPLICAOF", "127.0.0.1", &primary.port().to_string()]);
-    primary.write_replicated(&["INCR", "marker"], 1);
-    replica
 }
 
 async fn wait_for_health(consumer: &Consumer, text: &str) {
@@ -168,7 +160,7 @@ async fn repeats_an_unconfirmed_acknowledgement_on_the_new_primary() {
     fixture.primary.kill();
     fixture.replica.resume();
     fixture.replica.exec(&["REPLICAOF", "NO", "ONE"]);
-    let _second_replica = start_replica(&fixture.replica);
+    let _second_replica = fixture.replica.start_replica();
     add_message(&fixture.replica, 0, 1).await;
     fixture.proxy.set_upstream(Some(fixture.replica.port()));
     fixture.log.wait_for_messages(2).await;

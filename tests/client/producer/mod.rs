@@ -6,4 +6,5 @@ mod ordering;
 mod publishing;
 mod receipts;
 mod redis_failures;
+mod replicas;
 mod topologies;

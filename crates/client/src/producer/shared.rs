@@ -1,5 +1,6 @@
 //! State shared by the producer's handles, its sender task and its refresh thread.
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use super::health::Health;
 use super::metrics::Metrics;
 use super::permissions::Permissions;
 use super::publish::Call;
+use super::replication::Replication;
 use crate::clock::Clock;
 use crate::error::RequestError;
 use crate::state::{ProducerAction, ProducerEvent, ProducerSettings, ProducerState};
@@ -30,6 +32,7 @@ pub(super) struct Shared {
     pub(super) max_message_size: usize,
     pub(super) metrics: Metrics,
     pub(super) permissions: Permissions,
+    pub(super) replication: Arc<Replication>,
     /// How long a batch can be in flight, which includes recovering a lost reply.
     pub(super) max_batch_time: Duration,
     /// How long a call can take while the sender task is running: the wait in the queue, then a batch.
@@ -63,11 +66,13 @@ impl Shared {
     ) -> Self {
         let max_batch_time = settings.publish_timeout + command_timeout;
         let metrics = Metrics::new(stream, group);
-        let permissions = Permissions::new(stream, metrics.command_missing.clone());
+        let replication = Arc::new(Replication::default());
+        let permissions = Permissions::new(stream, Arc::clone(&replication), metrics.command_missing.clone());
         Shared {
             clock: Clock::new(),
             metrics,
             permissions,
+            replication,
             stream: stream.to_owned(),
             max_message_size,
             max_batch_time,
@@ -92,6 +97,7 @@ impl Shared {
         let machine = &mut self.state.lock().machine;
         let now = self.clock.now();
         let actions = machine.handle_all(now, events);
+        self.replication.set_required(machine.wait_replicas());
         let (sent_at, until) = machine.lease().unwrap_or((now, now));
         self.metrics.age.set(now.saturating_sub(sent_at).as_secs_f64());
         self.metrics.valid_for.set(until.saturating_sub(now).as_secs_f64());
@@ -175,6 +181,7 @@ impl Shared {
             routing_age: state.machine.lease().map(|_| now.saturating_sub(sent_at)),
             last_refresh_error: state.refresh_error.clone(),
             permission_error: self.permissions.denial().map(|denial| denial.to_error()),
+            replication_error: self.replication.error(now),
             is_closed: state.is_closed,
         }
     }

@@ -126,7 +126,20 @@ impl Redis {
         commands: &[Cmd],
         timeout: Duration,
     ) -> Vec<Result<Value, CommandError>> {
-        self.client.send_independent(role, key, commands, (Instant::now() + timeout).into()).await
+        self.send_replicated_with_timeout(role, key, commands, 0, timeout).await.replies
+    }
+
+    /// Like [`Self::send_with_timeout`], followed by a wait for this many replicas.
+    pub(crate) async fn send_replicated_with_timeout(
+        &self,
+        role: ConnectionRole,
+        key: &str,
+        commands: &[Cmd],
+        replicas: u32,
+        timeout: Duration,
+    ) -> Replicated {
+        let wait = ReplicaWait::new(replicas, self.command_timeout);
+        self.client.send_replicated(role, key, commands, wait, (Instant::now() + timeout).into()).await
     }
 
     pub(crate) fn is_cluster(&self) -> bool {

@@ -259,6 +259,12 @@ impl ProducerState {
         self.current_lease(now).map(|lease| lease.layout.shard_count)
     }
 
+    /// Returns the number of replicas that must confirm a batch, even if the routing has expired.
+    #[must_use]
+    pub fn wait_replicas(&self) -> u32 {
+        self.cached.as_ref().map_or(0, |cached| cached.routing.wait_replicas)
+    }
+
     /// Returns the start and end of the cached routing's validity, even if it has expired.
     #[must_use]
     pub fn lease(&self) -> Option<(Duration, Duration)> {
