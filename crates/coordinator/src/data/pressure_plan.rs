@@ -8,7 +8,7 @@ use rsc_store::{AcknowledgedRange, ShardSize};
 
 /// Halvings of the search for the cutoff. They reach the precision of an `f64`.
 const SEARCH_STEPS: usize = 64;
-/// What Redis adds to the fields of a message, for a shard whose memory use is unknown.
+/// The bytes that Redis adds to the fields of a message, for a shard whose memory use is unknown.
 const MESSAGE_OVERHEAD_BYTES: u64 = 16;
 
 /// A shard whose oldest message is acknowledged.

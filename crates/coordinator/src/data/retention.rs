@@ -246,7 +246,7 @@ async fn run_pass(
     Ok(progress)
 }
 
-/// What a pass removes of a stream's acknowledged messages.
+/// The acknowledged messages that a pass removes from a stream.
 #[derive(Default)]
 enum Goal {
     /// Those outside the window.
@@ -256,7 +256,7 @@ enum Goal {
     Oldest(BTreeMap<u32, u64>),
 }
 
-/// What one script call may remove of a shard's acknowledged messages.
+/// The acknowledged messages that one script call may remove from a shard.
 #[derive(Clone, Copy)]
 enum Extent {
     OlderThanMs(u64),

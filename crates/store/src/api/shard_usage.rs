@@ -1,4 +1,4 @@
-//! What the shards take in memory, and how much of it can be freed (protocol: "Default retention").
+//! The memory use of shards, and how much of it can be freed (protocol: "Default retention").
 
 /// The size of a Redis stream that has the name of a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
