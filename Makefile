@@ -94,6 +94,7 @@ bench: redis ## Measure message throughput and heartbeat cost (BENCH_SECONDS)
 	target/release/rsc-bench messages
 	target/release/rsc-bench publish
 	target/release/rsc-bench drain
+	target/release/rsc-bench replicas
 	target/release/rsc-bench growth
 	target/release/rsc-bench idle
 	target/release/rsc-bench reads

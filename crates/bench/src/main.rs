@@ -98,6 +98,14 @@ enum Command {
         #[arg(long, default_value_t = 300_000, value_parser = clap::value_parser!(u64).range(10_000..=10_000_000))]
         messages: u64,
     },
+    /// Check that `redis.wait-replicas = 1` keeps 60% of the publish and consume rates.
+    Replicas {
+        #[command(flatten)]
+        program: Program,
+        /// Number of messages per run.
+        #[arg(long, default_value_t = 200_000, value_parser = clap::value_parser!(u64).range(10_000..=10_000_000))]
+        messages: u64,
+    },
     /// Compare the library's producer and `rsc produce` with pipelined XADD.
     Publish {
         #[command(flatten)]
@@ -150,6 +158,7 @@ fn main() -> anyhow::Result<()> {
         Command::Sidecar { program, messages } => sidecar::run(&program, messages),
         Command::Messages { program, messages } => messages::run(&program, messages),
         Command::Drain { program, messages } => messages::drain::run(&program, messages),
+        Command::Replicas { program, messages } => messages::replicas::run(&program, messages),
         Command::Publish { program, messages } => messages::bulk::run(&program, messages),
     }
 }
