@@ -57,7 +57,8 @@ impl Variant {
         let stream = format!("wait-{wait_replicas}");
         let keys = (0..SHARDS).map(|shard| shard_key(&stream, shard)).collect();
         let redis = ConnectionSettings::new(server.url());
-        let target = Target::create(deployment.ports[0], stream, SHARDS, redis, vec![(server.url(), keys)]).await?;
+        let target =
+            Target::create(deployment.ports[0], stream, SHARDS, redis, vec![(server.url(), keys)]).await?;
         Ok(Variant {
             target,
             publish_rates: Vec::new(),
