@@ -25,7 +25,6 @@ from .errors import (
     ForkError,
     IndeterminateError,
     InvalidMessageError,
-    OutOfMemoryError,
     Permanent,
     ProducerClosedError,
     PublishError,
@@ -33,6 +32,7 @@ from .errors import (
     RoutingError,
     ShardLostError,
     StartError,
+    StreamFullError,
     UnavailableError,
 )
 
@@ -56,7 +56,6 @@ __all__ = [
     "InvalidMessageError",
     "METRICS_COLLECTOR",
     "Message",
-    "OutOfMemoryError",
     "Permanent",
     "Producer",
     "ProducerClosedError",
@@ -71,6 +70,7 @@ __all__ = [
     "ShardLostError",
     "StartError",
     "StopReport",
+    "StreamFullError",
     "UnavailableError",
     "__version__",
     "stop_on_signals",

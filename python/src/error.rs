@@ -82,7 +82,7 @@ impl From<PublishError> for Failure {
             | PublishError::RoutingRejected { .. }
             | PublishError::NoShards { .. }
             | PublishError::StaleRoute { .. } => "RoutingError",
-            PublishError::OutOfMemory { .. } => "OutOfMemoryError",
+            PublishError::StreamFull { .. } | PublishError::OutOfMemory { .. } => "StreamFullError",
             PublishError::TooLarge { .. } | PublishError::NoFields | PublishError::ReservedField { .. } => {
                 "InvalidMessageError"
             }

@@ -147,7 +147,7 @@ async fn shipped_rules(redis: &RedisServer, user: &str) -> Vec<String> {
         "{rules}"
     );
     // Redis 6.2 has no selectors.
-    let rules = rules.replace("(~orders:receipt:* +get +set +pexpire)", "+get +set +pexpire");
+    let rules = rules.replace("(~orders:receipt:* +get +set)", "+get +set");
     let mut rules: Vec<String> = rules.split(' ').map(str::to_owned).collect();
     for command in ["xackdel", "xnack"] {
         if user == "orders-consumer" && redis.has_command(command).await {
@@ -159,8 +159,7 @@ async fn shipped_rules(redis: &RedisServer, user: &str) -> Vec<String> {
 
 /// Returns each required command, and the rules without it.
 fn without_each_command(rules: &[String]) -> Vec<(String, String)> {
-    // The last two are required with `redis.wait-replicas`, which has tests of its own.
-    let optional = ["client|setname", "info", "cluster|slots", "asking", "wait", "pexpire"];
+    let optional = ["client|setname", "info", "cluster|slots", "asking"];
     let commands = rules.iter().filter_map(|rule| rule.strip_prefix('+'));
     let without = |command: &str| {
         let others: Vec<&str> =
@@ -287,7 +286,7 @@ async fn producer_publishes_nothing_until_it_has_every_command() {
     let fixture = Fixture::new().await;
     let rules = shipped_rules(&fixture.redis, "orders-producer").await;
     for (command, restricted) in without_each_command(&rules) {
-        let builder = Producer::builder().coordinator(fixture.daemon.url()).stream("orders");
+        let builder = Producer::builder().coordinator(fixture.daemon.url()).stream("orders").capacity(1_000);
         let producer = builder.redis(fixture.user(&restricted).await).start().await.unwrap();
         let assert_denied = async || {
             let length = fixture.length().await;

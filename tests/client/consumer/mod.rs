@@ -2,7 +2,6 @@
 
 mod connections;
 mod exactly_once;
-mod failover;
 mod fairness;
 mod lease;
 mod lifecycle;

@@ -12,7 +12,6 @@ pub(crate) mod lag;
 pub(crate) mod lifecycle;
 pub(crate) mod malformed_http;
 pub(crate) mod many_groups;
-mod memory;
 mod monitoring;
 pub(crate) mod names;
 pub(crate) mod openapi;

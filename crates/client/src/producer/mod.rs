@@ -47,7 +47,6 @@ mod permissions;
 mod publish;
 mod receipt;
 mod refresh;
-mod replication;
 mod sender;
 mod shared;
 

@@ -286,7 +286,6 @@ impl Group {
             controls: self.controls.clone(),
             flow: None,
             problems: Vec::new(),
-            retention: None,
             removal: None,
             dry_run: false,
             created_at: self.created_at,

@@ -4,6 +4,5 @@ pub(crate) mod dial;
 pub(crate) mod pool;
 pub(crate) mod probe;
 pub(crate) mod reconnect;
-pub(crate) mod replication;
 pub(crate) mod runtime;
 pub(crate) mod socket;

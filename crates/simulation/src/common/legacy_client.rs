@@ -133,7 +133,6 @@ impl LegacyClient {
             sequence: None,
             wait_ms: None,
             watermark: None,
-            rebalance_timeout_ms: None,
         })
     }
 

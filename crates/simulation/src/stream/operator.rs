@@ -127,14 +127,7 @@ impl StreamWorld {
         let newest = states.max_by_key(|ordering| ordering.layout.epoch).unwrap_or(&first.ordering);
         let replaying = self.streams.kept_shards(others, newest.layout.shard_count);
         let first_epoch = newest.first_epoch;
-        let earlier_layouts = newest.earlier_layouts.clone();
-        KeyOrder {
-            earlier_layouts,
-            watermark: first_epoch,
-            first_epoch,
-            replaying,
-            ..KeyOrder::starting_at(newest.layout)
-        }
+        KeyOrder { watermark: first_epoch, first_epoch, replaying, ..KeyOrder::starting_at(newest.layout) }
     }
 
     fn request(&mut self, request: Request) {
@@ -162,7 +155,6 @@ impl StreamWorld {
                 group,
                 count,
                 self.new_ordering(&first.group, std::slice::from_ref(&first.group)),
-                None,
             );
             (0..count).for_each(|shard| self.streams.create_group(shard, group));
             let index = self.rng.below(self.coordinators.len());
@@ -269,14 +261,10 @@ impl StreamWorld {
                 Ok(if was_activated { vec![create, step] } else { vec![step] })
             }
             Request::CreateGroup => {
-                let is_free = match resize::migration_to_join(groups) {
-                    Ok(Some(_)) => !in_correction,
-                    Ok(None) => next.is_settled(),
-                    Err(_) => false,
-                };
+                let is_free = running.is_none() && next.is_settled();
                 let group = GROUPS.len() - 1;
                 if self.groups[group].exists || !is_free {
-                    return Err("the shard count is changing, or keys are being deleted");
+                    return Err("a migration is running");
                 }
                 if groups.is_empty() { Err("there is no group") } else { Ok(Vec::new()) }
             }

@@ -36,10 +36,10 @@ impl StreamWorld {
                 }
                 RedisReply::Done
             }
-            Op::Create { group, count, ordering, migration } => {
+            Op::Create { group, count, ordering } => {
                 if !self.groups[group].exists {
                     self.log(|world| format!("group {} is created with {count} shards", world.name(group)));
-                    self.create_group(group, count, ordering, migration.map(|copy| *copy));
+                    self.create_group(group, count, ordering);
                 }
                 RedisReply::Done
             }

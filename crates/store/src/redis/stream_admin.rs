@@ -43,8 +43,16 @@ impl StreamAdmin for RedisStore {
         consumer_group: &str,
         shards: &ShardSet,
     ) -> Result<(), ProvisionError> {
-        let result =
-            provision::provision(self, stream_prefix, consumer_group, shards, provision::Mode::Create).await;
+        let timeout = self.command_timeout;
+        let result = provision::provision(
+            &self.client,
+            stream_prefix,
+            consumer_group,
+            shards,
+            timeout,
+            provision::Mode::Create,
+        )
+        .await;
         match result {
             Err(ProvisionError::Store(StoreError::Rejected(error))) => {
                 let shard = shard_key(stream_prefix, 0);
@@ -60,7 +68,16 @@ impl StreamAdmin for RedisStore {
         consumer_group: &str,
         shards: &ShardSet,
     ) -> Result<(), ProvisionError> {
-        provision::provision(self, stream_prefix, consumer_group, shards, provision::Mode::Check).await
+        let timeout = self.command_timeout;
+        provision::provision(
+            &self.client,
+            stream_prefix,
+            consumer_group,
+            shards,
+            timeout,
+            provision::Mode::Check,
+        )
+        .await
     }
 
     async fn check_drained(

@@ -11,7 +11,6 @@ mod metrics;
 mod out_of_memory;
 mod permissions;
 mod preflight;
-mod replication;
 mod sample;
 mod scripts;
 mod sentinel;

@@ -41,4 +41,3 @@ pub(crate) mod session;
 mod skips;
 pub(crate) mod slot;
 pub(crate) mod turns;
-mod watch_limits;

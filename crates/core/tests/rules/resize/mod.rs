@@ -1,6 +1,5 @@
 //! Changing the shard count.
 
-mod backlog;
 mod compat;
 mod drain;
 mod dry_run;

@@ -253,7 +253,6 @@ impl Fixture {
             sequence: None,
             wait_ms: None,
             watermark: None,
-            rebalance_timeout_ms: None,
         }
     }
 }
