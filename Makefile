@@ -1,7 +1,7 @@
 SHELL := bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := dev
-.PHONY: help dev test verify check lint fix docs redis properties simulate chaos delivery parking soak \
+.PHONY: help dev test verify check lint fix docs redis properties simulate chaos delivery failover parking soak \
   fuzz bench container-test kubernetes-test release-test check-macos
 
 CARGO ?= cargo
@@ -71,6 +71,9 @@ delivery: redis ## Account for every message through crashes and random operatio
 	MESSAGES=$(MESSAGES) ROUNDS=$(ROUNDS) $(CARGO) test --locked --release --test client -- \
 	  --ignored --nocapture --test-threads 1 delivery::crashes::long_run delivery::operations::long_run
 
+failover: redis ## Account for every message through failovers on Redis 8.8 and Valkey; needs micromamba
+	scripts/test failover
+
 parking: redis ## Run the scheduler on many random schedules, and park a million messages
 	$(CARGO) test --locked --release --workspace --lib -- --ignored schedule_tests
 	$(CARGO) test --locked --release --workspace --test client -- --ignored consumer::parking
@@ -90,10 +93,13 @@ bench: redis ## Measure message throughput and heartbeat cost (BENCH_SECONDS)
 	ulimit -n 16384 && target/release/rsc-bench sizing
 	target/release/rsc-bench messages
 	target/release/rsc-bench publish
+	target/release/rsc-bench drain
+	target/release/rsc-bench replicas
 	target/release/rsc-bench growth
 	target/release/rsc-bench idle
 	target/release/rsc-bench reads
 	target/release/rsc-bench isolation
+	target/release/rsc-bench added-consumers
 	target/release/rsc-bench blocked-keys
 	target/release/rsc-bench busy-key
 	scripts/install-tools bench

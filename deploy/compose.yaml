@@ -41,7 +41,7 @@ x-client: &client
 services:
   redis:
     image: ${REDIS_IMAGE:-docker.io/library/redis:8}
-    command: [redis-server, --appendonly, "yes", --maxmemory-policy, noeviction, --dir, /data, --bind, 0.0.0.0, --protected-mode, "no"]
+    command: [redis-server, --appendonly, "yes", --maxmemory, 256mb, --maxmemory-policy, noeviction, --dir, /data, --bind, 0.0.0.0, --protected-mode, "no"]
     volumes: ["redis:/data"]
     healthcheck: { test: [CMD, redis-cli, ping], interval: 2s, timeout: 2s, retries: 15 }
 
@@ -74,7 +74,7 @@ services:
   # Exits and restarts until the stream exists.
   producer:
     <<: *client
-    command: [produce, orders, --user, app, --redis-url, "redis://redis:6379", --count, "1000000000", --rate, 50/s, --max-len, "10000"]
+    command: [produce, orders, --user, app, --redis-url, "redis://redis:6379", --count, "1000000000", --rate, 50/s]
 
   # With --profile sidecar, a Node application bills the orders and publishes invoices. Services stop
   # before their dependencies: first app-consumer, then app, then app-producer.
@@ -95,7 +95,7 @@ services:
   app-producer:
     <<: *client
     profiles: [sidecar]
-    command: [produce, invoices, --user, app, --redis-url, "redis://redis:6379", --listen, "0.0.0.0:9000", --max-len, "10000"]
+    command: [produce, invoices, --user, app, --redis-url, "redis://redis:6379", --listen, "0.0.0.0:9000"]
     environment: &sidecar-environment
       <<: *client-environment
       RSC_SIDECAR_SECRET: &sidecar-secret ${RSC_SIDECAR_SECRET:-a-secret-of-the-demonstration}

@@ -21,8 +21,6 @@ pub struct CoordinatorSettings {
     pub timing: rsc_core::Settings,
     /// The leases that a group may set for itself, in milliseconds.
     pub group_lease_ms: RangeInclusive<u64>,
-    /// The longest rebalance timeout that a group may set for itself, in milliseconds.
-    pub max_group_rebalance_timeout_ms: u64,
     /// Minimum time between maintenance ticks of a group.
     pub tick_interval: Duration,
     /// Mutex TTL, used to schedule renewals. Must match the store's setting.
@@ -39,8 +37,8 @@ pub struct CoordinatorSettings {
     pub default_shard_count: u32,
     /// The largest shard count that a stream may be created with.
     pub max_shard_count: u32,
-    /// Whether commits wait for replicas. If so, grants are withheld until they are replicated.
-    pub waits_for_replicas: bool,
+    /// The number of replicas that must confirm a write. Grants are withheld until they have.
+    pub wait_replicas: u32,
     /// Settings of the lag sampler.
     pub lag: LagSettings,
 }
@@ -74,7 +72,6 @@ impl CoordinatorSettings {
             instance_id: instance_id.into(),
             timing: rsc_core::Settings::default(),
             group_lease_ms: 2_000..=300_000,
-            max_group_rebalance_timeout_ms: 3_600_000,
             tick_interval: Duration::from_secs(1),
             mutex_ttl: Duration::from_secs(5),
             mutex_acquire_timeout: Duration::from_secs(2),
@@ -83,7 +80,7 @@ impl CoordinatorSettings {
             workers: 2,
             default_shard_count: 12,
             max_shard_count: 10_000,
-            waits_for_replicas: false,
+            wait_replicas: 0,
             lag: LagSettings::default(),
         }
     }

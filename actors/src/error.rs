@@ -198,6 +198,12 @@ impl CoordinatorError {
         Self::new(ErrorCode::RedisUnavailable, "Redis did not reply in time").with_retry_hint()
     }
 
+    /// Returns the error for a change or a read that too few replicas have confirmed.
+    pub fn unreplicated() -> Self {
+        let message = "fewer Redis replicas than redis.wait-replicas have confirmed the latest writes";
+        Self::new(ErrorCode::RedisUnavailable, message).with_retry_hint()
+    }
+
     /// Wraps a store error, leaving details that may contain addresses out of the message.
     pub fn store(error: &StoreError) -> Self {
         if let Some(commands) = unavailable_commands(error) {
@@ -205,6 +211,7 @@ impl CoordinatorError {
         }
         let unavailable = |message: &str| Self::new(ErrorCode::RedisUnavailable, message);
         match error {
+            StoreError::Unavailable(_) if error.replication_error().is_some() => Self::unreplicated(),
             StoreError::Unavailable(_) => {
                 unavailable("Redis is unreachable or did not reply in time").with_retry_hint()
             }

@@ -44,7 +44,7 @@ groups:
           severity: critical
         annotations:
           summary: Redis has reached its memory limit
-          description: Consumers keep working, but nothing can be published. Trim the streams or raise maxmemory.
+          description: Consumers keep working, but nothing can be published. Run rsc health to see the largest streams, or raise maxmemory.
           runbook_url: docs/runbooks/redis-commands-rejected.md#redis-is-full
       - alert: RscRedisCommandsRejected
         expr: |
@@ -64,6 +64,26 @@ groups:
       # Present during an outage that has paged, and while clients recover from it.
       - record: rsc:outage
         expr: max(max_over_time(ALERTS{alertname=~"RscDown|RscRedisUnreachable|RscRedisFull|RscRedisCommandsRejected", alertstate="firing"}[5m]))
+
+      # A warning, because a stuck group and a full Redis each page by themselves. Once firing, it
+      # lasts down to 85%, so that a node at the threshold does not fire it again and again.
+      - alert: RscRedisFillingUp
+        expr: |
+          (
+            max(rsc_redis_memory_used_bytes / rsc_redis_memory_max_bytes) >= 0.9
+            or (
+              max(rsc_redis_memory_used_bytes / rsc_redis_memory_max_bytes) >= 0.85
+              and on () ALERTS{alertname="RscRedisFillingUp", alertstate="firing"}
+            )
+          )
+          unless on () rsc:outage
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: A Redis node uses {{ $value | humanizePercentage }} of its memory limit
+          description: Publishing stops when it is full. Run rsc health to see the largest streams and what holds them back.
+          runbook_url: docs/runbooks/redis-commands-rejected.md#redis-is-filling-up
 
       # Lost data. One loss usually affects many groups, so these alerts name none.
       - alert: RscGroupUnavailable
@@ -180,14 +200,16 @@ groups:
           summary: '{{ $labels.stream }}/{{ $labels.group }} needs attention ({{ $labels.kind }})'
           description: Run rsc explain to see the problem and its remedy.
           runbook_url: docs/runbooks/messages-not-flowing.md#other-problems
+      # A drain of more than a minute means that the member has requested the time for a long handler.
       - alert: RscRebalanceStuck
         expr: |
           max by (stream, group) (
-            rsc_group_drain_age_seconds > 40
+            (rsc_group_drain_age_seconds > 40 unless rsc_group_drain_remaining_seconds > 20)
             or (
               rsc_group_state{state="RECONCILING"} == 1
               and min_over_time(rsc_group_state{state="RECONCILING"}[3m]) == 1
               and rsc_group_state{state="RECONCILING"} offset 3m
+              unless on (stream, group) max_over_time(rsc_group_drain_age_seconds[3m]) > 60
             )
           )
           unless on (stream, group) rsc:paged_group
@@ -196,7 +218,7 @@ groups:
           severity: warning
         annotations:
           summary: The rebalance of {{ $labels.stream }}/{{ $labels.group }} is not finishing
-          description: A member has been releasing shards for 40 s and is fenced after 60 s, or shards have been moving for three minutes. Run rsc explain.
+          description: A member is about to be fenced for not releasing its shards, or shards have been moving for three minutes. Run rsc explain.
           runbook_url: docs/runbooks/drain-not-progressing.md
       - alert: RscHeartbeatsLate
         expr: |
@@ -216,6 +238,7 @@ groups:
       - alert: RscRetentionHeldBack
         expr: |
           max by (stream, group) (rsc_retention_overdue_seconds) > 900
+          unless on () max_over_time(ALERTS{alertname="RscRedisFillingUp", alertstate="firing"}[5m])
           unless on (stream, group) max_over_time(rsc:paged_group[1h])
           unless on () rsc:outage
         for: 5m
@@ -339,34 +362,34 @@ groups:
           summary: Audit entries, history entries or log lines could not be written
           description: The log may have the only copy of an audit entry. Save it before it is rotated.
           runbook_url: docs/runbooks/other.md#records-are-missing
-      - alert: RscInvariantViolation
-        expr: |
-          count (
-            increase(rsc_invariant_violation_total[10m]) > 0
-            or max_over_time((rsc_invariant_violation_total unless rsc_invariant_violation_total offset 1m)[10m:30s]) > 0
-          )
-        labels:
-          severity: critical
-        annotations:
-          summary: A coordinator violated an invariant
-          description: This is a bug. Save the group metadata and the log before making changes.
-          runbook_url: docs/runbooks/other.md#internal-errors
+
+      # A violated invariant pages, because its state is committed. A panic only fails a request.
       - alert: RscInternalErrors
         expr: |
-          count (
-            increase(rsc_decide_panic_total[10m]) > 0
-            or max_over_time((rsc_decide_panic_total unless rsc_decide_panic_total offset 1m)[10m:30s]) > 0
-            or increase(rsc_http_panics_total[10m]) > 0
-            or max_over_time((rsc_http_panics_total unless rsc_http_panics_total offset 1m)[10m:30s]) > 0
-            or increase(rsc_actor_restart_total[10m]) > 0
-            or max_over_time((rsc_actor_restart_total unless rsc_actor_restart_total offset 1m)[10m:30s]) > 0
-            or rate(rsc_http_requests_total{error_code="INTERNAL_ERROR"}[5m]) > 0
+          label_replace(
+            count (
+              increase(rsc_invariant_violation_total[10m]) > 0
+              or max_over_time((rsc_invariant_violation_total unless rsc_invariant_violation_total offset 1m)[10m:30s]) > 0
+            ),
+            "severity", "critical", "", ""
+          )
+          or on () label_replace(
+            count (
+              increase(rsc_decide_panic_total[10m]) > 0
+              or max_over_time((rsc_decide_panic_total unless rsc_decide_panic_total offset 1m)[10m:30s]) > 0
+              or increase(rsc_http_panics_total[10m]) > 0
+              or max_over_time((rsc_http_panics_total unless rsc_http_panics_total offset 1m)[10m:30s]) > 0
+              or increase(rsc_actor_restart_total[10m]) > 0
+              or max_over_time((rsc_actor_restart_total unless rsc_actor_restart_total offset 1m)[10m:30s]) > 0
+              or rate(rsc_http_requests_total{error_code="INTERNAL_ERROR"}[5m]) > 0
+            ),
+            "severity", "warning", "", ""
           )
         labels:
-          severity: warning
+          severity: '{{ $labels.severity }}'
         annotations:
-          summary: A coordinator panicked or returned INTERNAL_ERROR
-          description: This is a bug. The request failed, but the groups continue from their stored metadata. The log has the details.
+          summary: A coordinator violated an invariant, panicked or returned INTERNAL_ERROR
+          description: This is a bug. Save the group metadata and the log before making changes.
           runbook_url: docs/runbooks/other.md#internal-errors
 
       # These rules need the client metrics of your applications.

@@ -101,10 +101,35 @@ tests:
         eval_time: 45m
         exp_samples:
           - { labels: '{alertname="RscDown"}', value: 1 }
+  # Default retention keeps a node at 80%. Then a backlog fills it, and holds back retention. The
+  # alert outlasts a dip to 87%. The other node has no limit.
+  - interval: 15s
+    input_series:
+      - *up
+      - { series: 'rsc_redis_memory_used_bytes{instance="a",node="r1"}', values: '82x7 93x52 87x19 93x39 80x120' }
+      - { series: 'rsc_redis_memory_used_bytes{instance="b",node="r1"}', values: '82x7 93x52 87x19 93x39 80x120' }
+      - { series: 'rsc_redis_memory_max_bytes{instance="a",node="r1"}', values: '100x240' }
+      - { series: 'rsc_redis_memory_max_bytes{instance="b",node="r1"}', values: '100x240' }
+      - { series: 'rsc_redis_memory_used_bytes{instance="a",node="r2"}', values: '500x240' }
+      - { series: 'rsc_retention_overdue_seconds{instance="a",stream="orders",group="billing"}', values: '_x8 1000x112 stale' }
+    alert_rule_test:
+      - { alertname: RscRedisFillingUp, eval_time: 2m45s, exp_alerts: [] }
+      - { alertname: RscRedisFillingUp, eval_time: 31m, exp_alerts: [] }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RscRedisFillingUp", alertstate="firing"})
+        eval_time: 19m
+        exp_samples:
+          - { labels: '{}', value: 1 }
+      - expr: *fired
+        eval_time: 45m
+        exp_samples:
+          - { labels: '{alertname="RscRedisFillingUp"}', value: 1 }
   # Redis is full.
   - interval: 15s
     input_series:
       - *up
+      - { series: 'rsc_redis_memory_used_bytes{instance="a",node="r1"}', values: '50x7 100x112 50x120' }
+      - { series: 'rsc_redis_memory_max_bytes{instance="a",node="r1"}', values: '100x240' }
       - { series: 'rsc_redis_out_of_memory{instance="a"}', values: '0x7 1x112 0x120' }
       - { series: 'rsc_redis_out_of_memory{instance="b"}', values: '0x7 1x112 0x120' }
       - { series: 'rsc_degraded{instance="a"}', values: '0x7 1x112 0x120' }
@@ -323,6 +348,17 @@ tests:
         eval_time: 45m
         exp_samples:
           - { labels: '{alertname="RscRebalanceStuck"}', value: 1 }
+  # A handoff waits for a handler that takes five minutes.
+  - interval: 15s
+    input_series:
+      - *up
+      - { series: 'rsc_group_drain_age_seconds{instance="a",stream="orders",group="billing"}', values: '0x7 0+15x20 0x20' }
+      - { series: 'rsc_group_drain_remaining_seconds{instance="a",stream="orders",group="billing"}', values: '_x8 360-15x20 stale' }
+      - { series: 'rsc_group_state{instance="a",stream="orders",group="billing",state="RECONCILING"}', values: '0x7 1x21 0x20' }
+    promql_expr_test:
+      - expr: *fired
+        eval_time: 45m
+        exp_samples: []
   # Shards keep moving.
   - interval: 15s
     input_series:
@@ -511,12 +547,16 @@ tests:
       - *up
       - { series: 'rsc_invariant_violation_total{instance="a",invariant="one_reader"}', values: '_x8 1x200' }
     alert_rule_test:
-      - { alertname: RscInvariantViolation, eval_time: 1m45s, exp_alerts: [] }
+      - { alertname: RscInternalErrors, eval_time: 1m45s, exp_alerts: [] }
     promql_expr_test:
       - expr: *fired
         eval_time: 45m
         exp_samples:
-          - { labels: '{alertname="RscInvariantViolation"}', value: 1 }
+          - { labels: '{alertname="RscInternalErrors"}', value: 1 }
+      - expr: count by (severity) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - { labels: '{severity="critical"}', value: 1 }
   # A panic restarts an actor and fails a request.
   - interval: 15s
     input_series:
@@ -531,6 +571,10 @@ tests:
         eval_time: 45m
         exp_samples:
           - { labels: '{alertname="RscInternalErrors"}', value: 1 }
+      - expr: count by (severity) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - { labels: '{severity="warning"}', value: 1 }
   # The producers cannot reach a coordinator.
   - interval: 15s
     input_series:

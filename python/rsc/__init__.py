@@ -25,6 +25,7 @@ from .errors import (
     ForkError,
     IndeterminateError,
     InvalidMessageError,
+    OutOfMemoryError,
     Permanent,
     ProducerClosedError,
     PublishError,
@@ -32,7 +33,6 @@ from .errors import (
     RoutingError,
     ShardLostError,
     StartError,
-    StreamFullError,
     UnavailableError,
 )
 
@@ -56,6 +56,7 @@ __all__ = [
     "InvalidMessageError",
     "METRICS_COLLECTOR",
     "Message",
+    "OutOfMemoryError",
     "Permanent",
     "Producer",
     "ProducerClosedError",
@@ -70,7 +71,6 @@ __all__ = [
     "ShardLostError",
     "StartError",
     "StopReport",
-    "StreamFullError",
     "UnavailableError",
     "__version__",
     "stop_on_signals",

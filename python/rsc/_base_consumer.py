@@ -56,7 +56,7 @@ class ShardHealth:
 
     stream_key: str
     lag: int | None
-    """The number of undelivered messages, if known. Before Redis 7, any backlog counts as 1."""
+    """The number of undelivered messages, if known. Before Redis 7.4, it is a lower bound."""
     in_flight: int
     """The number of messages read but not yet acknowledged, without the parked ones."""
     is_stalled: bool
@@ -73,7 +73,7 @@ class ConsumerHealth:
     is_ok: bool
     """Whether there is a lease, no handler hangs, and no shard has a problem."""
     description: str
-    """`ok`, or one line per problem."""
+    """`ok`, or one line per problem. A further line says if idle shards are polled."""
     lease_remaining: float
     shards: list[ShardHealth]
 
@@ -139,7 +139,8 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
             on_assigned: Runs before a shard's first message is read.
             on_revoked: Runs after a shard's last message. The next owner waits for it.
             on_lost: Runs instead of `on_revoked` if the lease expired or the drain timed out.
-            handler_timeout: A handler that runs for longer has failed (5 min).
+            handler_timeout: A handler that runs for longer has failed (5 min). Until then, a shard
+                that moves to another consumer waits for it, and so do the shard's other keys.
             retry_delay: The first delay after a failure (0.25 s). It doubles with each attempt.
             max_retry_delay: The longest delay after a failure (30 s).
             failure_mode: Only with `retry-in-place` does a key wait for its failed message.
@@ -147,10 +148,10 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
                 that outlasts an outage of your database, such as an hour. Default: no limit.
             max_deliveries: Dead-letters a message after this many failures. Prefer `retry_for`.
             ack_mode: `xackdel` deletes acknowledged messages, and `auto` does so if Redis can.
-            drain_timeout: How long handlers may run after a revocation or stop (30 s).
+            drain_timeout: How long handlers may run once the consumer is stopping (30 s).
             read_ahead: The limit of buffered messages per shard. Default: 128, growing to 10000.
             max_buffer_bytes: The memory limit for messages (64 MiB).
-            max_connections: The limit per Redis node (16).
+            max_connections: The limit per Redis node (512). A cluster needs one per shard.
             stalled_after: The time after which slow or failing work is reported (30 s).
             command_timeout: The timeout of a Redis command (2 s).
         """

@@ -37,6 +37,8 @@ class ProducerHealth:
     last_refresh_error: str | None
     permission_error: str | None
     """Names the required commands that Redis denies or lacks. Nothing is published meanwhile."""
+    replication_error: str | None = None
+    """Why replicas did not confirm a recent write. Publishes wait meanwhile."""
 
 
 class BaseProducer(Client[_native.Producer]):
@@ -52,9 +54,6 @@ class BaseProducer(Client[_native.Producer]):
         publish_timeout: Duration | None = None,
         command_timeout: Duration | None = None,
         max_message_size: int | None = None,
-        capacity: int | None = None,
-        max_len: int | None = None,
-        max_age: Duration | None = None,
     ) -> None:
         """Checks the arguments. The producer connects when it is entered or first used.
 
@@ -73,9 +72,6 @@ class BaseProducer(Client[_native.Producer]):
             publish_timeout: How long to wait for routing and for Redis to be available (5 s).
             command_timeout: How long to wait for a reply before sending again (2 s).
             max_message_size: The limit for a message's names and values, in bytes (512 MiB).
-            capacity: Rejects messages while their shard has this many.
-            max_len: Trims each shard to about this length, even if messages are unread.
-            max_age: Trims messages of about this age, even if they are unread.
         """
         settings: dict[str, object] = {
             "connection": connection(
@@ -83,9 +79,7 @@ class BaseProducer(Client[_native.Producer]):
             ),
             "group": check.optional_text("group", group),
             "max_message_size": check.optional_count("max_message_size", max_message_size),
-            "capacity": check.optional_count("capacity", capacity),
-            "max_len": check.optional_count("max_len", max_len),
-            **check.durations(publish_timeout=publish_timeout, max_age=max_age),
+            **check.durations(publish_timeout=publish_timeout),
         }
         super().__init__(_native.Producer, settings)
         self._stream = stream

@@ -71,8 +71,8 @@ class RoutingError(PublishError):
     """The routing has expired or is denied, or the message's shard does not exist."""
 
 
-class StreamFullError(PublishError):
-    """The shard has reached `capacity`, or Redis has reached `maxmemory`."""
+class OutOfMemoryError(PublishError):
+    """Redis has reached `maxmemory`. The message was not written."""
 
 
 class InvalidMessageError(PublishError, ValueError):

@@ -82,7 +82,7 @@ impl From<PublishError> for Failure {
             | PublishError::RoutingRejected { .. }
             | PublishError::NoShards { .. }
             | PublishError::StaleRoute { .. } => "RoutingError",
-            PublishError::StreamFull { .. } | PublishError::OutOfMemory { .. } => "StreamFullError",
+            PublishError::OutOfMemory { .. } => "OutOfMemoryError",
             PublishError::TooLarge { .. } | PublishError::NoFields | PublishError::ReservedField { .. } => {
                 "InvalidMessageError"
             }

@@ -20,22 +20,19 @@ struct Settings {
     connection: Connection,
     group: Option<String>,
     publish_timeout: Option<Duration>,
-    capacity: Option<u64>,
     max_message_size: Option<usize>,
-    max_len: Option<u64>,
-    max_age: Option<Duration>,
 }
 
 impl Settings {
     fn builder(self) -> ProducerBuilder {
         let mut builder = connect!(producer::Producer::builder(), self.connection, "rsc-producer");
-        apply!(builder, self, group, publish_timeout, max_len, max_age, capacity, max_message_size);
+        apply!(builder, self, group, publish_timeout, max_message_size);
         builder
     }
 }
 
 /// The fields of `ProducerHealth` in Python.
-type Health = (bool, Option<u32>, f64, Option<String>, Option<String>);
+type Health = (bool, Option<u32>, f64, Option<String>, Option<String>, Option<String>);
 /// A key and its fields.
 type Outgoing<'py> = (Bytes<'py>, Vec<(Bytes<'py>, Bytes<'py>)>);
 type Bytes<'py> = Bound<'py, pyo3::types::PyBytes>;
@@ -120,8 +117,16 @@ impl Producer {
         let health = producer.health();
         let refresh_error = health.last_refresh_error.as_ref().map(ToString::to_string);
         let permission_error = health.permission_error.as_ref().map(ToString::to_string);
+        let replication_error = health.replication_error.as_ref().map(ToString::to_string);
         let valid_for = health.valid_for.as_secs_f64();
-        Ok((health.can_route(), health.shard_count, valid_for, refresh_error, permission_error))
+        Ok((
+            health.can_route(),
+            health.shard_count,
+            valid_for,
+            refresh_error,
+            permission_error,
+            replication_error,
+        ))
     }
 
     fn stop(&self) -> Result<(), Failure> {

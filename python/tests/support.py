@@ -41,7 +41,7 @@ class Stream:
         self.api = f"{deployment.coordinator_url}/coord/v1/streams/{self.name}"
         self.group = group
         self._testing = testing.Stream(deployment, self.name, group)
-        timing = {"memberLeaseTtlMs": lease * 1000, "rebalanceTimeoutMs": 120_000}
+        timing = {"memberLeaseTtlMs": lease * 1000}
         http(self.api, {"initialShardCount": shards, "consumerGroups": [group], **timing, **AUDIT})
 
     def consumer(self, **options: Any) -> rsc.Consumer:

@@ -336,6 +336,23 @@ def test_hung_handler_delays_only_its_key(stream: Stream, kind: str) -> None:
     assert hanging.calls == [b"hang", b"a", b"hang", b"hang"]
 
 
+def test_handoff_waits_for_a_handler_only_within_its_timeout(
+    new_stream: Callable[..., Stream], kind: str
+) -> None:
+    stream = new_stream(shards=2)
+    stream.publish([f"hang-{index}" for index in range(16)])
+    hanging = Hanging()
+    consumer = getattr(stream, kind)(concurrency=16, handler_timeout=3, drain_timeout=0.1)
+    started = time.monotonic()
+
+    with running(consumer, hanging.handler(kind)):
+        wait_until(lambda: len(hanging.calls) == 16)
+        with stream.consumer() as successor:
+            wait_until(lambda: successor.owned_shards)
+            assert time.monotonic() - started >= 3
+        hanging.resume.set()
+
+
 def test_hung_handler_does_not_keep_its_consumer_from_rejoining(
     new_stream: Callable[..., Stream],
 ) -> None:

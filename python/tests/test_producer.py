@@ -34,17 +34,24 @@ def test_round_trips_text_and_binary_data(stream: Stream) -> None:
 
 
 def test_raises_typed_publish_errors(stream: Stream) -> None:
-    with stream.producer(capacity=1, max_message_size=100) as producer:
+    with stream.producer(max_message_size=100) as producer:
         for fields in {}, {"rsc-key": "x"}, {"n": "x" * 101}, {"n": [math.nan]}:
             with pytest.raises(rsc.InvalidMessageError) as invalid:
                 producer.publish("a", fields)
             assert not invalid.value.is_retryable
         with pytest.raises(rsc.BatchPublishError) as batch:
-            producer.publish_batch([("a", {"n": "0"}), ("a", {"n": "1"})])
+            producer.publish_batch([("a", {"n": "0"}), ("a", {"n": "x" * 101})])
         assert producer.publish_batch([]) == []
+        stream.redis.config_set("maxmemory", 1)
+        try:
+            with pytest.raises(rsc.OutOfMemoryError) as full:
+                producer.publish("a", {"n": "1"})
+        finally:
+            stream.redis.config_set("maxmemory", 0)
+        assert full.value.is_retryable
     error = pickle.loads(pickle.dumps(batch.value))
-    assert [type(result) for result in error.results] == [rsc.Published, rsc.StreamFullError]
-    assert error.is_retryable and error.may_be_published
+    assert [type(result) for result in error.results] == [rsc.Published, rsc.InvalidMessageError]
+    assert not error.is_retryable and error.may_be_published
     with pytest.raises(rsc.ProducerClosedError):
         producer.publish("a", {"n": "0"})
     unreachable = stream.producer(redis=f"redis://127.0.0.1:{free_port()}", publish_timeout=0.1)

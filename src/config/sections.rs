@@ -193,7 +193,7 @@ pub(crate) struct CoordinationConfig {
     /// The longest lease that a group may set for itself; at most an hour.
     #[serde(with = "humantime_serde")]
     pub(crate) max_group_lease_ttl: Duration,
-    /// The longest rebalance timeout that a group may set for itself.
+    /// The longest rebalance timeout that a group may set for itself, or a member may request.
     #[serde(with = "humantime_serde")]
     pub(crate) max_group_rebalance_timeout: Duration,
     /// Minimum time between two maintenance runs of a group.

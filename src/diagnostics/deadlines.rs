@@ -4,6 +4,10 @@ use rsc_coordinator::GroupSnapshot;
 use rsc_core::{Group, Hold, Member};
 use rsc_protocol::Timestamp;
 
+/// A drain is not overdue before this much of its timeout remains, as in the `RscRebalanceStuck` alert.
+/// Until then, a member that has requested a long timeout may be waiting for a long handler.
+const OVERDUE_WITHIN_MS: i64 = 20_000;
+
 /// The deadlines that apply to a member if its behaviour does not change.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Deadlines {
@@ -15,8 +19,8 @@ pub(super) struct Deadlines {
     pub(super) silent_since: Option<Timestamp>,
     /// Whether the expiry grace period postpones the next deadline.
     pub(super) is_delayed: bool,
-    /// Whether less than a third of the rebalance timeout remains, as in the
-    /// `RscRebalanceStuck` alert.
+    /// Whether less than a third of the rebalance timeout remains, and less than
+    /// [`OVERDUE_WITHIN_MS`].
     pub(super) is_drain_overdue: bool,
     /// Whether a grant has been unconfirmed for a full lease.
     pub(super) is_confirmation_overdue: bool,
@@ -53,7 +57,8 @@ impl Deadlines {
             free_at: fenced_at.map(|at| at.max(last_heartbeat).plus(lease_ms)),
             silent_since: None,
             is_delayed: fenced_at > drain_deadline,
-            is_drain_overdue: drain_deadline.is_some_and(|at| at.since(now) < timeout_ms / 3),
+            is_drain_overdue: drain_deadline
+                .is_some_and(|at| at.since(now) < OVERDUE_WITHIN_MS.min(timeout_ms / 3)),
             is_confirmation_overdue: member
                 .unconfirmed
                 .is_some_and(|grants| now.since(grants.since) >= lease_ms),

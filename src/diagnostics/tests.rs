@@ -38,6 +38,7 @@ fn join(group: &mut Group, id: &str, target: &[u32]) {
         granted: Default::default(),
         revoking: Default::default(),
         rebalance_timeout_ms: 60_000,
+        requested_rebalance_timeout_ms: None,
         rebalance_deadline_at: None,
         unconfirmed: None,
         terminated_at: None,

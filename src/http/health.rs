@@ -6,8 +6,9 @@ use actix_web::web::Data;
 use rsc_coordinator::GroupHealth;
 use rsc_protocol::ErrorCode;
 use rsc_protocol::admin::GroupResponse;
-use rsc_protocol::instance::{Health, HealthStatus, StoreHealth, UnhealthyGroup};
+use rsc_protocol::instance::{Health, HealthStatus, ReplicaShortfall, StoreHealth, UnhealthyGroup};
 use rsc_protocol::lag::GroupLag;
+use rsc_protocol::memory::FillingNode;
 use rsc_protocol::problems::{GroupProblems, Problem};
 use rsc_store::StoreError;
 
@@ -50,10 +51,12 @@ pub(crate) async fn check_health(state: &AppState, streams: &Streams) -> Health 
 async fn check(state: &AppState, streams: &Streams) -> (Health, InstanceState) {
     let coordinator = &state.coordinator;
     let allows = |stream: &str| streams.allows(stream);
-    let (groups, ready) = tokio::join!(
+    let (groups, ready, replica_shortfalls) = tokio::join!(
         tokio::time::timeout(GROUPS_TIMEOUT, coordinator.queries().health(&allows)),
-        check_ready(state)
+        check_ready(state),
+        tokio::time::timeout(READY_TIMEOUT, coordinator.health().replica_shortfalls())
     );
+    let replica_shortfalls = replica_shortfalls.unwrap_or_default();
     let groups = match groups {
         Ok(groups) => groups.map_err(|error| error.to_string()),
         Err(_) => Err(format!("the store did not list the groups within {} s", GROUPS_TIMEOUT.as_secs())),
@@ -65,8 +68,12 @@ async fn check(state: &AppState, streams: &Streams) -> (Health, InstanceState) {
         .unwrap_or_default();
     // Probe permissions only if Redis responds.
     let can_probe = ready.is_ok() || matches!(store_error, Some(StoreError::Rejected(_)));
+    let lag = coordinator.lag().list(allows, MAX_DEGRADED_GROUPS);
+    // A cached probe would contradict a failed read or a full node.
+    let is_probe_outdated =
+        groups.is_err() || lag.filling_nodes.iter().any(|node| node.used_bytes > node.max_bytes);
     let mut access =
-        if can_probe { coordinator.health().check_access(&known, groups.is_err()).await } else { None };
+        if can_probe { coordinator.health().check_access(&known, is_probe_outdated).await } else { None };
     // The store's own error is more specific than the failed requests that it causes.
     let explain =
         |symptom: &str| store_error.as_ref().map_or_else(|| symptom.to_owned(), ToString::to_string);
@@ -85,7 +92,6 @@ async fn check(state: &AppState, streams: &Streams) -> (Health, InstanceState) {
         Err(message) => (None, Vec::new(), Vec::new(), Some(explain(&message))),
     };
     let unreplicated_groups = coordinator.health().unreplicated_groups();
-    let lag = coordinator.lag().list(allows, MAX_DEGRADED_GROUPS);
     let degraded_groups: Vec<GroupProblems> = lag.groups.into_iter().filter_map(errors_of).collect();
 
     // Redis errors can name the keys of any stream.
@@ -100,6 +106,7 @@ async fn check(state: &AppState, streams: &Streams) -> (Health, InstanceState) {
                 || write_error.is_some()
                 || group_count.is_none()
                 || unreplicated_groups > 0
+                || !replica_shortfalls.is_empty()
                 || ready.is_err()
                 || out_of_memory.is_some()),
         is_out_of_memory: out_of_memory.is_some(),
@@ -109,11 +116,13 @@ async fn check(state: &AppState, streams: &Streams) -> (Health, InstanceState) {
     let problems = [
         access.as_ref().filter(|access| access.is_current).map(|access| redact(access.message.clone())),
         write_error.map(redact),
+        describe_shortfalls(&replica_shortfalls),
         group_problem,
         replication_problem(unreplicated_groups),
         ready.err().map(|error| explain(error.message())),
         access.map(|access| redact(access.message)),
         out_of_memory.clone(),
+        lag.filling_nodes.first().map(describe_filling),
         degraded_groups.first().and_then(|group| describe_degraded(group, lag.degraded_count)),
     ];
     let (status, reason) = match problems.into_iter().flatten().next() {
@@ -134,10 +143,12 @@ async fn check(state: &AppState, streams: &Streams) -> (Health, InstanceState) {
             reachable,
             write_error: coordinator.health().global_write_error(),
             out_of_memory,
+            replica_shortfalls,
         },
         group_count,
         unhealthy_groups,
         degraded_groups,
+        filling_nodes: lag.filling_nodes,
         missing,
         unreplicated_groups,
     };
@@ -166,6 +177,13 @@ fn describe_degraded(first: &GroupProblems, count: usize) -> Option<String> {
     Some(format!("degraded groups: {count}; {name}: {}", problem.message))
 }
 
+fn describe_filling(node: &FillingNode) -> String {
+    match node.largest_streams.first() {
+        Some(stream) => format!("{}; {}", node.message, stream.message),
+        None => node.message.clone(),
+    }
+}
+
 fn replication_problem(unreplicated_groups: usize) -> Option<String> {
     (unreplicated_groups > 0).then(|| {
         format!(
@@ -174,4 +192,13 @@ fn replication_problem(unreplicated_groups: usize) -> Option<String> {
             rsc_protocol::pluralize(unreplicated_groups as u64, "group")
         )
     })
+}
+
+fn describe_shortfalls(shortfalls: &[ReplicaShortfall]) -> Option<String> {
+    let (ReplicaShortfall { node, required, confirmed }, others) = shortfalls.split_first()?;
+    let others = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
+    Some(format!(
+        "streams wait for the replicas of {node}{others}: {confirmed} confirmed a write, but \
+         redis.wait-replicas is {required}; restore the replicas"
+    ))
 }

@@ -106,6 +106,7 @@ pub(crate) fn coordinator_settings(config: &Config, instance_id: &str) -> Coordi
             heartbeat_interval_ms: millis(coordination.heartbeat_interval),
             member_lease_ttl_ms: millis(coordination.member_lease_ttl),
             rebalance_timeout_ms: millis(coordination.rebalance_timeout),
+            max_rebalance_timeout_ms: millis(coordination.max_group_rebalance_timeout),
             stale_member_retention_ms: millis(coordination.stale_member_retention),
             max_members_per_group: count(coordination.max_members_per_group),
             routing_cache_ttl_ms: millis(config.producer.routing_cache_ttl),
@@ -113,7 +114,6 @@ pub(crate) fn coordinator_settings(config: &Config, instance_id: &str) -> Coordi
             ..rsc_core::Settings::default()
         },
         group_lease_ms: millis(coordination.min_group_lease_ttl)..=millis(coordination.max_group_lease_ttl),
-        max_group_rebalance_timeout_ms: millis(coordination.max_group_rebalance_timeout),
         tick_interval: coordination.tick_interval,
         mutex_ttl: coordination.mutex_ttl,
         mutex_acquire_timeout: coordination.mutex_acquire_timeout,
@@ -129,7 +129,7 @@ pub(crate) fn coordinator_settings(config: &Config, instance_id: &str) -> Coordi
         },
         default_shard_count: DEFAULT_SHARD_COUNT.min(config.streams.max_shard_count),
         max_shard_count: config.streams.max_shard_count,
-        waits_for_replicas: config.store.store_type == StoreType::Redis && config.redis.wait_replicas > 0,
+        wait_replicas: config.redis.wait_replicas,
     }
 }
 

@@ -15,10 +15,9 @@ use actix_web::rt;
 use actix_web::web::Data;
 use anyhow::{Context, bail};
 use metrics_exporter_prometheus::PrometheusHandle;
-use rsc_cli::process::{log_writer, logging, panic};
+use rsc_cli::process::{log_writer, logging, open_files, panic};
 use rsc_coordinator::Coordinator;
 use rsc_store::StoreError;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinHandle;
 
@@ -42,22 +41,9 @@ const RESERVED_FOR_GROUPS: Duration = Duration::from_secs(1);
 /// Fails if the server cannot start or stops unexpectedly.
 pub(crate) fn run(config: Config) -> anyhow::Result<ExitCode> {
     panic::install_hook();
-    raise_open_file_limit();
+    open_files::raise_limit();
     let metrics = metrics::install()?;
     rt::System::new().block_on(serve(config, metrics))
-}
-
-/// Raises the soft limit to the hard limit. Each member holds a connection, and 1,024 is a common
-/// default.
-fn raise_open_file_limit() {
-    /// macOS reports no hard limit, but only guarantees this many descriptors (`OPEN_MAX`).
-    const MACOS_LIMIT: u64 = 10_240;
-
-    let limit = getrlimit(Resource::Nofile);
-    let raised = limit.maximum.or(limit.current.map(|current| current.max(MACOS_LIMIT)));
-    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: raised, ..limit }) {
-        tracing::warn!(%error, limit = limit.current, "failed to raise the open file limit");
-    }
 }
 
 async fn serve(config: Config, metrics: PrometheusHandle) -> anyhow::Result<ExitCode> {

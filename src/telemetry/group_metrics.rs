@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use metrics::gauge;
 use moka::future::Cache;
-use rsc_coordinator::{Coordinator, GroupOverview, GroupSnapshot};
+use rsc_coordinator::{Coordinator, GroupOverview, GroupSnapshot, NodeMemory};
 use rsc_core::{Group, HoldCause, Member};
 use rsc_protocol::admin::{GroupState, MemberState};
 use rsc_protocol::diagnostics::ShardState;
@@ -105,6 +105,7 @@ impl GroupMetrics {
             let omitted =
                 omitted.inspect_err(|error| tracing::debug!(%error, "failed to read group metrics")).ok()?;
             let omitted = omitted + record_retention(&exposition.labels(), &coordinator, max_groups);
+            record_memory(&exposition.labels(), &coordinator);
             gauge!("rsc_metrics_omitted_groups").set(omitted as f64);
             gauge!("rsc_metrics_omitted_series").set(exposition.omitted() as f64);
             Some(Arc::<str>::from(exposition.render()))
@@ -126,6 +127,31 @@ fn record_retention(labels: &Labels<'_>, coordinator: &Coordinator, limit: usize
         labels.set("rsc_retention_overdue_seconds", *overdue_ms as f64 / 1_000.0);
     }
     overdue.len().saturating_sub(limit)
+}
+
+fn record_memory(labels: &Labels<'_>, coordinator: &Coordinator) {
+    for (node, memory) in coordinator.lag().node_memory() {
+        let labels = labels.with("node", &node);
+        if let NodeMemory::Limited { used_bytes, .. } | NodeMemory::Unlimited { used_bytes } = memory {
+            labels.set("rsc_redis_memory_used_bytes", used_bytes as f64);
+        }
+        if let NodeMemory::Limited { max_bytes, .. } = memory {
+            labels.set("rsc_redis_memory_max_bytes", max_bytes as f64);
+        }
+    }
+    for node in coordinator.lag().filling_nodes(|_| true) {
+        for stream in node.largest_streams {
+            let labels = labels
+                .with("node", &node.node)
+                .with("stream", &stream.stream_prefix)
+                .with("group", stream.consumer_group.as_deref().unwrap_or_default())
+                .with_variant("held_by", stream.held_by);
+            labels.set("rsc_redis_large_stream_length", stream.length as f64);
+            if let Some(bytes) = stream.memory_bytes {
+                labels.set("rsc_redis_large_stream_bytes", bytes as f64);
+            }
+        }
+    }
 }
 
 fn record_group(labels: &Labels<'_>, overview: &GroupOverview, lag: &GroupLag) {
@@ -213,6 +239,9 @@ fn record_members(labels: &Labels<'_>, group: &Group, now: Timestamp) {
     let states = group.members.values().map(|member| member.state);
     labels.count_by("rsc_group_members", "state", &MEMBER_STATES, states);
     labels.set("rsc_group_drain_age_seconds", seconds(active().map(drain_age).max().unwrap_or(0)));
+    if let Some(deadline) = active().filter_map(|member| member.rebalance_deadline_at).min() {
+        labels.set("rsc_group_drain_remaining_seconds", seconds(deadline.since(now)));
+    }
     if let Some(age) = active().map(heartbeat_age).max() {
         labels.set("rsc_group_heartbeat_age_seconds", seconds(age));
     }

@@ -15,6 +15,8 @@ mod credentials;
 #[cfg(target_os = "linux")]
 mod delivery;
 mod examples;
+#[cfg(target_os = "linux")]
+mod failover;
 mod metrics;
 mod optional_commands;
 mod producer;

@@ -147,7 +147,7 @@ async fn shipped_rules(redis: &RedisServer, user: &str) -> Vec<String> {
         "{rules}"
     );
     // Redis 6.2 has no selectors.
-    let rules = rules.replace("(~orders:receipt:* +get +set)", "+get +set");
+    let rules = rules.replace("(~orders:receipt:* +get +set +pexpire)", "+get +set +pexpire");
     let mut rules: Vec<String> = rules.split(' ').map(str::to_owned).collect();
     for command in ["xackdel", "xnack"] {
         if user == "orders-consumer" && redis.has_command(command).await {
@@ -159,7 +159,8 @@ async fn shipped_rules(redis: &RedisServer, user: &str) -> Vec<String> {
 
 /// Returns each required command, and the rules without it.
 fn without_each_command(rules: &[String]) -> Vec<(String, String)> {
-    let optional = ["client|setname", "info", "cluster|slots", "asking"];
+    // The last two are required with `redis.wait-replicas`, which has tests of its own.
+    let optional = ["client|setname", "info", "cluster|slots", "asking", "wait", "pexpire"];
     let commands = rules.iter().filter_map(|rule| rule.strip_prefix('+'));
     let without = |command: &str| {
         let others: Vec<&str> =
@@ -286,7 +287,7 @@ async fn producer_publishes_nothing_until_it_has_every_command() {
     let fixture = Fixture::new().await;
     let rules = shipped_rules(&fixture.redis, "orders-producer").await;
     for (command, restricted) in without_each_command(&rules) {
-        let builder = Producer::builder().coordinator(fixture.daemon.url()).stream("orders").capacity(1_000);
+        let builder = Producer::builder().coordinator(fixture.daemon.url()).stream("orders");
         let producer = builder.redis(fixture.user(&restricted).await).start().await.unwrap();
         let assert_denied = async || {
             let length = fixture.length().await;

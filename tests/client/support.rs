@@ -233,6 +233,12 @@ pub(crate) async fn setup_with(
     (redis, daemon, stream, EventLog::default())
 }
 
+/// Gives the group of [`setup`] a rebalance timeout of its own, which members cannot raise.
+pub(crate) async fn set_rebalance_timeout(daemon: &Daemon, timeout_ms: u64) {
+    let body = serde_json::json!({"rebalanceTimeoutMs": timeout_ms, "requestedBy": "test"});
+    daemon.api().post("/coord/v1/streams/orders/groups/g/settings", &body).await.success();
+}
+
 /// Returns a handler that records each message and then waits for a permit from `gate`.
 pub(crate) fn gated_handler(
     log: &EventLog,

@@ -130,6 +130,7 @@ async fn shows_failures() {
     shows_api_and_proxy_errors(&mut browser).await;
     lists_unhealthy_groups_first(&mut browser).await;
     reports_rejected_writes(&mut browser).await;
+    reports_filling_redis(&mut browser).await;
     browser.stop().await;
 }
 
@@ -219,6 +220,23 @@ async fn skips_and_redrives_a_blocked_message(browser: &mut Browser) {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     browser.run("skip", &daemon.url(), async |command| redis.exec(&Vec::from_iter(command.split(' ')))).await;
+}
+
+async fn reports_filling_redis(browser: &mut Browser) {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).long_lease().set("lag", "sample-interval", "200ms").start();
+    let set_limit = async |request: &str| {
+        if request == "raise" {
+            return redis.exec(&["CONFIG", "SET", "maxmemory", "1gb"]);
+        }
+        let script = "for i = 1, 20000 do redis.call('XADD', KEYS[1], '*', 'a', string.rep('x', 1000)) end";
+        redis.exec(&["EVAL", script, "1", "orders:0"]);
+        let info: String = redis.query(&["INFO", "memory"]);
+        let used = info.lines().find_map(|line| line.strip_prefix("used_memory:")).unwrap();
+        let limit = used.parse::<u64>().unwrap() * 100 / 94;
+        redis.exec(&["CONFIG", "SET", "maxmemory", &limit.to_string()]);
+    };
+    browser.run("memory", &daemon.url(), set_limit).await;
 }
 
 async fn shows_owner_of_removed_shard(browser: &mut Browser) {

@@ -12,6 +12,7 @@ use rsc_protocol::GroupKey;
 use rsc_protocol::backoff::Backoff;
 use rsc_protocol::controls::Seek;
 use rsc_protocol::ordering::ShardLayout;
+use rsc_store::confirmed;
 use tokio::sync::Mutex;
 
 use crate::handle::message::Request;
@@ -88,7 +89,7 @@ impl Task {
             Self::Seek(_) | Self::MeasureWatermark(_) => Backoff::new(RETRY_DELAY, RETRY_DELAY),
         };
         loop {
-            match self.attempt(storage, group, handle, measurement).await {
+            match confirmed(self.attempt(storage, group, handle, measurement)).await {
                 // A successful commit changes the metadata, which cancels this task. Whatever else
                 // happens to the command, the task tries again.
                 Attempt::Done(command) => {

@@ -91,6 +91,13 @@ impl Actors {
         let reject = |error| count_reply(Err(error));
         let in_doubt = request.in_doubt(group);
         let is_heartbeat = request.as_heartbeat().is_some();
+        if matches!(&request, Request::Delete(delete) if !delete.dry_run)
+            && shared.storage.settings.wait_replicas > 0
+            // Confirms an earlier attempt. Without replicas, it also fails before it can delay heartbeats.
+            && let Err(error) = Box::pin(rsc_store::confirmed(shared.catalog.presence(group))).await
+        {
+            return reject(error);
+        }
         for _ in 0..MAX_ATTEMPTS {
             if shutdown.is_terminating() {
                 return reject(CoordinatorError::terminating());

@@ -20,6 +20,7 @@ pub(crate) struct Deployment {
     pub(crate) redis: RedisServer,
     /// A TOML table that is added to `security.users`, or an empty string.
     extra_user: String,
+    wait_replicas: u32,
     /// The ports that serve heartbeats.
     pub(crate) ports: Vec<u16>,
 }
@@ -40,6 +41,7 @@ impl Deployment {
             children: Vec::new(),
             redis: RedisServer::start(),
             extra_user,
+            wait_replicas: 0,
             ports: Vec::new(),
         })
     }
@@ -49,6 +51,15 @@ impl Deployment {
         let mut deployment = Deployment::new(user)?;
         deployment.start_coordinator(rsc)?;
         Ok(deployment)
+    }
+
+    /// Starts one coordinator with `redis.wait-replicas`. Also returns the replica of its Redis.
+    pub(crate) fn start_replicated(rsc: &Path, wait_replicas: u32) -> Result<(Self, RedisServer)> {
+        let mut deployment = Deployment::new(String::new())?;
+        let replica = deployment.redis.start_replica();
+        deployment.wait_replicas = wait_replicas;
+        deployment.start_coordinator(rsc)?;
+        Ok((deployment, replica))
     }
 
     pub(crate) fn start(server: Server<'_>) -> Result<Self> {
@@ -86,6 +97,7 @@ impl Deployment {
             r#"
 [redis]
 urls = ["redis://127.0.0.1:{}"]
+wait-replicas = {}
 [security]
 token-secret = "0123456789abcdef0123456789abcdef"
 users = [{{ username = "bench", password = "bench", roles = ["ADMIN"] }}, {}]
@@ -94,6 +106,7 @@ authenticate-member-api = true
 mutations-per-minute = 0
 "#,
             self.redis.port(),
+            self.wait_replicas,
             self.extra_user
         );
         fs::write(&path, text)?;

@@ -1,6 +1,7 @@
 //! Benchmarks of the coordinator and the client library. See `docs/internals/performance.md`.
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "prints benchmark results")]
 
+mod added_consumers;
 mod blocked_keys;
 mod busy_key;
 mod deployment;
@@ -67,6 +68,8 @@ enum Command {
         #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(2..=120))]
         seconds: u64,
     },
+    /// Check that consumers which join after a resize share the backlog from before it.
+    AddedConsumers(Program),
     /// Check that blocked keys leave the other keys their rate, before and after a resize.
     BlockedKeys(Program),
     /// Check that a key with a long backlog delays no other key, and keeps its own rate.
@@ -85,6 +88,22 @@ enum Command {
         program: Program,
         /// Number of messages per run.
         #[arg(long, default_value_t = 200_000, value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
+        messages: u64,
+    },
+    /// Compare `rsc consume --discard` with a plain Redis loop, on a backlog.
+    Drain {
+        #[command(flatten)]
+        program: Program,
+        /// Number of messages per run.
+        #[arg(long, default_value_t = 300_000, value_parser = clap::value_parser!(u64).range(10_000..=10_000_000))]
+        messages: u64,
+    },
+    /// Check that `redis.wait-replicas = 1` keeps 60% of the publish and consume rates.
+    Replicas {
+        #[command(flatten)]
+        program: Program,
+        /// Number of messages per run.
+        #[arg(long, default_value_t = 200_000, value_parser = clap::value_parser!(u64).range(10_000..=10_000_000))]
         messages: u64,
     },
     /// Compare the library's producer and `rsc produce` with pipelined XADD.
@@ -133,10 +152,13 @@ fn main() -> anyhow::Result<()> {
         Command::Idle { program, groups } => idle::run(&program, groups),
         Command::Reads { program, groups } => reads::run(&program, groups),
         Command::Isolation { program, seconds } => isolation::run(&program, Duration::from_secs(seconds)),
+        Command::AddedConsumers(program) => added_consumers::run(&program),
         Command::BlockedKeys(program) => blocked_keys::run(&program),
         Command::BusyKey(program) => busy_key::run(&program),
         Command::Sidecar { program, messages } => sidecar::run(&program, messages),
         Command::Messages { program, messages } => messages::run(&program, messages),
+        Command::Drain { program, messages } => messages::drain::run(&program, messages),
+        Command::Replicas { program, messages } => messages::replicas::run(&program, messages),
         Command::Publish { program, messages } => messages::bulk::run(&program, messages),
     }
 }

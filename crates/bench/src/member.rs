@@ -33,6 +33,7 @@ impl Member {
             sequence: None,
             wait_ms: None,
             watermark: None,
+            rebalance_timeout_ms: None,
         };
         let path = format!("/coord/v1/streams/{stream}/groups/{stream}/members/{name}/heartbeat");
         Member { path, state, sequence: 0 }

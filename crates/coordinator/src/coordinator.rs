@@ -131,17 +131,24 @@ impl Coordinator {
         coordinator
     }
 
-    /// Starts the health scan, the lag sampler, the fence check and the worker that applies retention.
+    /// Starts the health scan, the lag sampler, the memory and fence checks, and the retention worker.
     fn start_background_work(&self) {
         let runtime = self.actors.runtime();
         let queries = Arc::clone(&self.queries);
         let sampler = Arc::clone(&self.sampler);
         spawn_until_shutdown(runtime, move || async move { query::health::scan(&queries).await });
         spawn_until_shutdown(runtime, move || sampler.run());
+        let sampler = Arc::clone(&self.sampler);
+        let data = Arc::clone(&self.data);
+        spawn_until_shutdown(runtime, move || async move {
+            sampler.watch_memory(&data).await;
+        });
         let resizes = Arc::clone(&self.resizes);
         spawn_until_shutdown(runtime, move || fence_check::run(resizes));
         let data = Arc::clone(&self.data);
         runtime.background.spawn(move || data::worker::run(data));
+        let data = Arc::clone(&self.data);
+        runtime.background.spawn(move || data::pressure::run(data));
     }
 
     /// Processes a member's heartbeat (protocol: "Heartbeats").
@@ -160,7 +167,9 @@ impl Coordinator {
         let request = Arc::new(request);
         let command = Command::Heartbeat { path_member_id: path_member_id.to_owned(), request };
         match self.actors.submit(group, Request::Command(command)).await? {
-            Response::Heartbeat(response) => Ok(*response),
+            Response::Heartbeat(response) => {
+                Ok(HeartbeatResponse { wait_replicas: self.settings().wait_replicas, ..*response })
+            }
             _ => Err(CoordinatorError::internal()),
         }
     }

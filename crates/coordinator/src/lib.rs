@@ -20,7 +20,7 @@
 //! | `coordinator` | [Coordinator] | Startup, heartbeats and shutdown |
 //! | `groups` | [GroupAdmin] | Creating, controlling and deleting groups |
 //! | `data` | [DataOperations] | Retention, stream deletion, dead letters and shard repair |
-//! | `lag` | [Sampler] | Sampling lag and detecting stalls |
+//! | `lag` | [Sampler] | Sampling lag and memory, and detecting stalls |
 //! | `resize` | [Resizes] | Changing a stream's shard count |
 //! | `admin` | | Validating and running admin requests |
 //! | `query` | [Queries], [StreamReader], [Routing] | Reads that bypass the actors |
@@ -61,4 +61,4 @@ pub use resize::Resizes;
 pub use resize::commands::{RollbackOutcome, ScaleOutcome};
 pub use rsc_actors::error::{CoordinatorError, InDoubt};
 pub use rsc_actors::{ActorStatus, CoordinatorSettings, LagSettings};
-pub use rsc_store::{DeadLetterAction, TRACE_TARGET};
+pub use rsc_store::{DeadLetterAction, NodeMemory, TRACE_TARGET};

@@ -1,6 +1,6 @@
 //! Records the crate's metrics.
 
-use metrics::counter;
+use metrics::{counter, gauge};
 pub(crate) use rsc_actors::metrics::{admin_operation, lifecycle};
 
 pub(crate) fn trimmed(messages: u64) {
@@ -19,4 +19,8 @@ pub(crate) fn shard_deleted(deleted: bool) {
 
 pub(crate) fn stream_read(query: &'static str, outcome: &'static str) {
     counter!("rsc_stream_read_total", "query" => query, "outcome" => outcome).increment(1);
+}
+
+pub(crate) fn missing_replicas(node: &str, count: u32) {
+    gauge!("rsc_redis_missing_replicas", "node" => node.to_owned()).set(count);
 }

@@ -11,6 +11,8 @@ pub struct Settings {
     pub member_lease_ttl_ms: u64,
     /// How long a member has to release revoked shards. Raised to the lease if shorter.
     pub rebalance_timeout_ms: u64,
+    /// The longest rebalance timeout that a group may set or a member may request.
+    pub max_rebalance_timeout_ms: u64,
     /// How long terminated members are retained.
     pub stale_member_retention_ms: u64,
     /// The maximum number of live members.
@@ -46,6 +48,7 @@ impl Default for Settings {
             heartbeat_interval_ms: 3_000,
             member_lease_ttl_ms: 15_000,
             rebalance_timeout_ms: 60_000,
+            max_rebalance_timeout_ms: 3_600_000,
             stale_member_retention_ms: 600_000,
             max_members_per_group: 10_000,
             routing_cache_ttl_ms: 30_000,
@@ -80,6 +83,18 @@ impl Settings {
             rebalance_timeout_ms: settings.rebalance_timeout_ms.max(lease_ms),
             stale_member_retention_ms: self.stale_member_retention_ms.max(lease_ms.saturating_mul(2)),
             ..settings.with_lease(lease_ms)
+        }
+    }
+
+    /// Returns the rebalance timeout of a member that has requested `requested_ms`.
+    ///
+    /// A request can only raise the default, and has no effect if the group has its own timeout.
+    pub(crate) fn member_rebalance_timeout_ms(&self, controls: &Controls, requested_ms: Option<u64>) -> u64 {
+        match requested_ms {
+            Some(requested_ms) if controls.rebalance_timeout_ms.is_none() => {
+                requested_ms.min(self.max_rebalance_timeout_ms).max(self.rebalance_timeout_ms)
+            }
+            _ => self.rebalance_timeout_ms,
         }
     }
 

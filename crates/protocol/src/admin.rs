@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::controls::{Controls, Position};
 use crate::heartbeat::ShardRef;
+use crate::streams::Retention;
 use crate::time::Timestamp;
 use crate::{Epoch, MetadataVersion, ShardSet, StoreRevision};
 
@@ -56,6 +57,9 @@ pub struct CreateStreamResponse {
     /// The groups created (extension).
     #[serde(default)]
     pub consumer_groups: Vec<String>,
+    /// The stream's retention (extension).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retention: Option<Retention>,
     /// Warnings about messages that the new groups will not read (extension).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
@@ -268,6 +272,9 @@ pub struct GroupResponse {
     /// monitoring routes (extension).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<crate::problems::Problem>,
+    /// Only after a creation: the stream's retention (extension).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retention: Option<Retention>,
     /// Only after a deletion with `fromRedis` (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub removal: Option<Box<GroupRemoval>>,

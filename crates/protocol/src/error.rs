@@ -132,10 +132,10 @@ error_codes! {
     SkipListFull = ("SKIP_LIST_FULL", 409, Reread),
     /// The stream is being resized.
     ///
-    /// Until the migration finishes, the stream cannot gain groups, and deleting a group requires
-    /// `"force": true`. It can be scaled to another target once the migration only waits for removed
-    /// shards to drain. Wait, or roll it back. In `GET …/migrations`, `waitsFor` and `drain` show
-    /// what remains.
+    /// Until the migration finishes, deleting a group requires `"force": true`. A group cannot be created
+    /// while the shard count is changing or keys are being deleted. The stream can be scaled to another
+    /// target once the migration only waits for removed shards to drain. Wait, or roll it back. In
+    /// `GET …/migrations`, `waitsFor` and `drain` show what remains.
     ActiveMigrationExists = ("ACTIVE_MIGRATION_EXISTS", 409, Reread),
     /// A group is moving its cursors.
     ///

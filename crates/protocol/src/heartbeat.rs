@@ -63,6 +63,10 @@ pub struct HeartbeatRequest {
     /// watermark (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub watermark: Option<u64>,
+    /// Milliseconds that the member needs to release a revoked shard. The response has the timeout
+    /// that applies (extension).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rebalance_timeout_ms: Option<u64>,
 }
 
 fn null_is_empty<'de, D, T>(deserializer: D) -> Result<Vec<T>, D::Error>
@@ -353,7 +357,7 @@ pub struct Assignment {
     pub metadata_version: MetadataVersion,
 }
 
-/// The response to a heartbeat. Every field is always present (protocol: "Heartbeats").
+/// The response to a heartbeat. Only some extensions are ever absent (protocol: "Heartbeats").
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -400,6 +404,9 @@ pub struct HeartbeatResponse {
     /// (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_watermark: Option<KeyWatermark>,
+    /// The number of replicas that must confirm the member's writes. Absent if 0 (extension).
+    #[serde(default, skip_serializing_if = "crate::routing::is_zero")]
+    pub wait_replicas: u32,
     /// Human-readable explanation of the status; empty for `OK` (extension).
     #[serde(default)]
     pub reason: String,

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ErrorCode;
 use crate::admin::GroupResponse;
+use crate::memory::FillingNode;
 
 /// The response of `/monitoring/health`.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -30,6 +31,9 @@ pub struct Health {
     /// The first 100 groups whose lag sample is stale or shows an error, with those problems.
     #[serde(default)]
     pub degraded_groups: Vec<crate::problems::GroupProblems>,
+    /// The Redis nodes that are close to `maxmemory`, fullest first. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub filling_nodes: Vec<FillingNode>,
     /// Metadata keys that are in the index but do not exist.
     pub missing: Vec<String>,
     /// Groups on this instance whose grants are withheld until `redis.wait-replicas` replicas have
@@ -44,7 +48,7 @@ pub struct Health {
 pub enum HealthStatus {
     /// The store is available and every group is healthy.
     Up,
-    /// The store is unavailable, a group needs repair, or its messages do not flow.
+    /// The store is unavailable or nearly full, a group needs repair, or its messages do not flow.
     Degraded,
     /// This instance is shutting down.
     Terminating,
@@ -65,6 +69,22 @@ pub struct StoreHealth {
     /// Set while Redis is at `maxmemory`. Consumers keep working, but nothing can be added.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub out_of_memory: Option<String>,
+    /// The masters whose streams wait for replicas. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub replica_shortfalls: Vec<ReplicaShortfall>,
+}
+
+/// A Redis master whose writes fewer than `redis.wait-replicas` replicas confirm.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ReplicaShortfall {
+    /// The master's address, or its name at the sentinels.
+    pub node: String,
+    /// The value of `redis.wait-replicas`.
+    pub required: u32,
+    /// The number of replicas that confirmed a probe in time.
+    pub confirmed: u32,
 }
 
 /// A group that rejects heartbeats.

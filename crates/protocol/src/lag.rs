@@ -2,8 +2,13 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::memory::FillingNode;
 use crate::problems::{Problem, ProblemKind};
 use crate::{ShardSet, Timestamp};
+
+/// Defines the Lua variable `keeps_entries_read`: whether the `lag` of `XINFO GROUPS` survives a
+/// restart or failover of the server.
+pub const ENTRIES_READ_LUA: &str = include_str!("entries_read.lua");
 
 /// The latest sample of a group's backlog.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -150,6 +155,9 @@ pub struct LagList {
     pub dead_letters: u64,
     /// Summaries: degraded groups, those that are behind, then by descending dead letters and lag.
     pub groups: Vec<GroupLag>,
+    /// The Redis nodes that are close to `maxmemory`, fullest first. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub filling_nodes: Vec<FillingNode>,
 }
 
 /// Body of `POST /streams/{p}/repair`. Unknown fields are rejected.

@@ -19,6 +19,7 @@ pub mod heartbeat;
 pub mod instance;
 pub mod keys;
 pub mod lag;
+pub mod memory;
 pub mod monitoring;
 pub mod names;
 #[cfg(feature = "openapi")]
@@ -47,6 +48,16 @@ pub use time::Timestamp;
 pub fn pluralize(number: impl Into<u64>, noun: &str) -> String {
     let number = number.into();
     if number == 1 { format!("1 {noun}") } else { format!("{number} {noun}s") }
+}
+
+/// Formats a size as `12 KiB`, `3.4 MiB` or `1.2 GiB`.
+#[must_use]
+pub fn format_bytes(count: u64) -> String {
+    match count.div_ceil(1 << 10) {
+        kibibytes @ ..1_024 => format!("{kibibytes} KiB"),
+        kibibytes @ ..1_048_576 => format!("{:.1} MiB", kibibytes as f64 / 1_024.0),
+        kibibytes => format!("{:.1} GiB", kibibytes as f64 / 1_048_576.0),
+    }
 }
 
 /// Quotes `word` so that both a shell and `redis-cli` parse it as one argument.

@@ -112,7 +112,8 @@ pub struct ShardOffsets {
     pub lag_is_at_least: bool,
     /// Messages after this group's cursor.
     pub undelivered: Option<u64>,
-    /// Total messages delivered to this group as reported by Redis. Approximate.
+    /// Total messages delivered to this group as reported by Redis. Approximate, and `null` if a
+    /// restart or failover may have lowered it.
     #[serde(default)]
     pub entries_read: Option<u64>,
     /// Every Redis consumer group on the key, coordinated or not.

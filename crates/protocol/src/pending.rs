@@ -191,6 +191,9 @@ pub struct PendingKey {
     pub owner: Option<String>,
     /// Whether the message has been skipped, and only its acknowledgement is missing.
     pub is_skipped: bool,
+    /// Whether the key is one of the group's held keys after a resize.
+    #[serde(default)]
+    pub is_held: bool,
 }
 
 /// Body of `POST …/skip`.

@@ -89,6 +89,8 @@ pub enum ProblemKind {
     Stalled,
     /// One message stays pending while later ones are acknowledged.
     MessageStuck,
+    /// A Redis node with keys of the stream is close to `maxmemory`.
+    RedisFillingUp,
     /// A consumer breaks the protocol, which waiting will not fix.
     MemberMisbehaving,
     /// A member has sent no heartbeat for half a lease.

@@ -1,15 +1,14 @@
 -- Appends a batch of messages to a shard (protocol: "Key order across resizes"). The complete script
 -- is raise_fence.lua followed by this file. Without messages, it only raises the shard fence.
 -- KEYS: 1 shard stream, 2 its fence
--- ARGV: 1 epoch, 2 shard count, 3 previous shard count, 4 maximum length of the shard or 0. Then,
--- for each message, a count followed by that many arguments for `XADD key NOMKSTREAM`, such as
--- `3 * field value`. The script adds `rsc-epoch`.
+-- ARGV: 1 epoch, 2 shard count, 3 previous shard count. Then, for each message, a count followed by
+-- that many arguments for `XADD key NOMKSTREAM`, such as `3 * field value`. The script adds
+-- `rsc-epoch`.
 -- Returns { status, IDs of the messages written, details }. The remaining messages were not written:
 --   OK         there are none
 --   FENCED     the fence is newer; details are its epoch, shard count and previous shard count
 --   BAD_FENCE  the shard fence is not a hash
---   NO_STREAM  the shard does not exist
---   FULL       details are the shard's length
+--   NO_STREAM  the shard does not exist; details are the type of its fence, 'hash' or 'none'
 --   ERROR      details are the error of the first remaining message
 -- An error reply means that no message was written.
 
@@ -19,7 +18,6 @@ local MAX_ARGUMENTS = 7900
 local shard = KEYS[1]
 local fence = KEYS[2]
 local epoch = ARGV[1]
-local capacity = tonumber(ARGV[4])
 local kind = redis.call('TYPE', fence).ok
 if kind ~= 'hash' and kind ~= 'none' then
   return { 'BAD_FENCE', {}, {} }
@@ -31,14 +29,9 @@ end
 
 local ids = {}
 -- The position in ARGV of the next message's count.
-local at = 5
+local at = 4
 local total = #ARGV
--- False if the length is not limited.
-local length = capacity > 0 and at <= total and redis.call('XLEN', shard)
 while at <= total do
-  if length and length + #ids >= capacity then
-    return { 'FULL', ids, { string.format('%d', length + #ids) } }
-  end
   local count = tonumber(ARGV[at])
   if not count or count < 3 or count > MAX_ARGUMENTS or at + count > total then
     return { 'ERROR', ids, { 'ERR invalid argument count' } }
@@ -50,7 +43,7 @@ while at <= total do
   local id = redis.pcall('XADD', shard, 'NOMKSTREAM', unpack(ARGV, at + 1, last + 2))
   ARGV[last + 1], ARGV[last + 2] = first, second
   if not id then
-    return { 'NO_STREAM', ids, {} }
+    return { 'NO_STREAM', ids, { kind } }
   elseif type(id) == 'table' then
     -- Clients need an error reply such as READONLY to notice a failover.
     if #ids == 0 then

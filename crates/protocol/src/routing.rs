@@ -44,6 +44,13 @@ pub struct ProducerRouting {
     /// Whether every shard rejects layouts older than `layout` (extension).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fenced: bool,
+    /// The number of replicas that must confirm the producer's writes. Absent if 0 (extension).
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub wait_replicas: u32,
+}
+
+pub(crate) fn is_zero(count: &u32) -> bool {
+    *count == 0
 }
 
 /// One shard as producers see it.
@@ -87,6 +94,7 @@ impl ProducerRouting {
             hash: SHARD_HASH.to_owned(),
             layout: ShardLayout::initial(shard_count),
             fenced: false,
+            wait_replicas: 0,
         }
     }
 }

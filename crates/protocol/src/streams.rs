@@ -8,6 +8,26 @@ use crate::controls::Position;
 use crate::monitoring::{EntryId, Message};
 use crate::{ErrorBody, ShardRef};
 
+/// Default retention is shortened on a Redis node that uses more than this percentage of `maxmemory`.
+pub const DEFAULT_RETENTION_MEMORY_PERCENT: u64 = 80;
+
+/// How long a stream keeps the messages that every group has acknowledged.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Retention {
+    /// The replay window in milliseconds, or `null` if retention is off.
+    pub window_ms: Option<u64>,
+    /// Whether this is the default, which is shortened while Redis is short of memory.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_default: bool,
+}
+
+impl Retention {
+    /// The retention of a new stream: up to 24 hours.
+    pub const OF_NEW_STREAM: Self = Retention { window_ms: Some(24 * 60 * 60 * 1_000), is_default: true };
+}
+
 /// Response of `GET /monitoring/streams`.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,6 +62,9 @@ pub struct StreamSummary {
     pub publish_rate: Option<crate::lag::Rate>,
     /// The replay window in milliseconds, or `null` if retention is off.
     pub retention_window_ms: Option<u64>,
+    /// Whether the window is the default, which is shortened while Redis is short of memory.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub retention_is_default: bool,
     /// Whether a deletion has started and not finished.
     pub deleting: bool,
     /// The groups that held back retention in this instance's latest pass, oldest message first.
@@ -58,6 +81,9 @@ pub struct RetentionRequest {
     #[serde(deserialize_with = "Option::deserialize")]
     #[cfg_attr(feature = "openapi", schema(required = true))]
     pub window_ms: Option<u64>,
+    /// Use the retention of a new stream instead. `windowMs` must be `null`.
+    #[serde(default)]
+    pub default: bool,
     /// The requester, for the audit log. Must not be blank.
     pub requested_by: String,
     /// The reason, for the audit log. Must not be blank.
@@ -74,6 +100,9 @@ pub struct RetentionRequest {
 pub struct RetentionResponse {
     /// The replay window in milliseconds, or `null` if retention is off.
     pub window_ms: Option<u64>,
+    /// Whether the window is the default, which is shortened while Redis is short of memory.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_default: bool,
     /// Whether the setting is only proposed.
     pub dry_run: bool,
     /// Messages that can be trimmed now.
@@ -82,6 +111,14 @@ pub struct RetentionResponse {
     pub trimmable_is_at_least: bool,
     /// The Redis consumer groups that keep messages older than the window, oldest message first.
     pub held_by: Vec<RetentionHolder>,
+}
+
+impl RetentionResponse {
+    /// Returns the setting without its effect.
+    #[must_use]
+    pub fn retention(&self) -> Retention {
+        Retention { window_ms: self.window_ms, is_default: self.is_default }
+    }
 }
 
 /// A Redis consumer group that needs the oldest message of some shards.

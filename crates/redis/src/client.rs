@@ -2,12 +2,14 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use redis::{Cmd, Value};
 use tokio::time::Instant;
 
 use crate::connection::pool::{ConnectionRole, Node};
 use crate::connection::reconnect::{Deadlines, Reply, pad_replies};
+use crate::connection::replication::{NodeReplies, ReplicaWait, Replicated};
 use crate::error::{CommandError, RedisClientError, ServerError};
 use crate::topology::cluster::Cluster;
 
@@ -46,13 +48,38 @@ impl RedisClient {
         commands: &[Cmd],
         deadlines: Deadlines<'_>,
     ) -> Vec<Result<Value, CommandError>> {
+        let wait = ReplicaWait::new(0, Duration::ZERO);
+        self.send_replicated(role, key, commands, wait, deadlines).await.replies
+    }
+
+    /// Like [`Self::send_independent`], followed by `WAIT` in the same pipeline (ADR 0055).
+    ///
+    /// Concurrent calls for one server share a pipeline and its `WAIT`, on a connection that carries
+    /// nothing else, so `commands` must not block. `role` applies only if `wait.replicas` is 0.
+    ///
+    /// `WAIT` covers only what its connection wrote. To confirm an earlier attempt, a command must
+    /// write again. After `NOSCRIPT`, which is returned as usual, send the `EVAL` through this method.
+    pub async fn send_replicated(
+        &self,
+        role: ConnectionRole,
+        key: &str,
+        commands: &[Cmd],
+        wait: ReplicaWait,
+        deadlines: Deadlines<'_>,
+    ) -> Replicated {
         match self {
-            RedisClient::Single(node) => match node.connection(role, key).pipeline(commands, deadlines).await
-            {
-                Ok(replies) => pad_replies(replies, commands.len()),
-                Err(failure) => vec![Err(failure); commands.len()],
-            },
-            RedisClient::Cluster(cluster) => cluster.send_independent(role, key, commands, deadlines).await,
+            RedisClient::Single(node) => {
+                let NodeReplies { replies, unconfirmed } =
+                    node.send(role, key, commands, wait, deadlines).await;
+                let replies = match replies {
+                    Ok(replies) => pad_replies(replies, commands.len()),
+                    Err(failure) => vec![Err(failure); commands.len()],
+                };
+                Replicated { replies, unconfirmed }
+            }
+            RedisClient::Cluster(cluster) => {
+                cluster.send_replicated(role, key, commands, wait, deadlines).await
+            }
         }
     }
 
@@ -120,6 +147,11 @@ impl RedisClient {
         if let Some(node) = self.cached_owner(key) {
             node.replicas_lagging.store(lagging, Ordering::Relaxed);
         }
+    }
+
+    /// Returns the name of the server that owns `key`: its address, or its name at the sentinels.
+    pub fn owner_name(&self, key: &str) -> Option<String> {
+        self.cached_owner(key).map(|node| node.target.to_string())
     }
 
     fn cached_owner(&self, key: &str) -> Option<Arc<Node>> {

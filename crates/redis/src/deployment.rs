@@ -96,12 +96,19 @@ impl Deployment {
                     })
                     .collect::<Result<_, SettingsError>>()?;
                 let query_timeout = settings.connect_timeout / 2;
-                let sentinels =
-                    Arc::new(Sentinels::new(sentinel_connections, master.clone(), mappings, query_timeout));
+                let master_dialer = dialer(login, ServerKind::Master, tls);
+                let sentinels = Arc::new(Sentinels::new(
+                    sentinel_connections,
+                    master.clone(),
+                    mappings,
+                    query_timeout,
+                    Arc::clone(&master_dialer),
+                ));
                 let target = Target::Master(sentinels.clone());
                 sentinel_set = Some(Arc::clone(&sentinels));
-                let node = Arc::new(Node::new(&dialer(login, ServerKind::Master, tls), &target, connections));
+                let node = Arc::new(Node::new(&master_dialer, &target, connections));
                 runtime.spawn(Sentinels::watch(Arc::downgrade(&sentinels), Arc::downgrade(&node)));
+                runtime.spawn(Sentinels::watch_replicas(Arc::downgrade(&sentinels)));
                 RedisClient::Single(node)
             }
         };

@@ -23,11 +23,13 @@ pub use config::url::RedisUrl;
 pub use connection::dial::{Dialer, ServerKind};
 pub use connection::pool::{ConnectionRole, Node};
 pub use connection::reconnect::{Connection, Deadlines, MasterResolver, Reply, Target};
+pub use connection::replication::{ReplicaWait, Replicated};
 pub use connection::runtime::{IoRuntime, use_thread_local_connections};
 pub use deployment::Deployment;
 pub use error::{
     Cause, CommandError, ErrorDetail, Hint, InvalidValue, KeyHint, PasswordFileError, RedisClientError,
-    ServerError, Setting, SettingNameStyle, SettingsError, TlsError, UrlError, WrongTypeError,
+    ReplicationError, ServerError, Setting, SettingNameStyle, SettingsError, TlsError, UrlError,
+    WrongTypeError,
 };
 pub use topology::cluster::Cluster;
 pub use topology::sentinel::Sentinels;

@@ -224,6 +224,7 @@ impl Model for World {
                 assumed_lease: Duration::from_millis(LEASE.unsigned_abs()),
                 // Long polls behave like delayed responses, and would only enlarge the state space.
                 max_wait: Duration::ZERO,
+                rebalance_timeout: None,
             };
             let capacity = CapacityReport { runtime_max_concurrency: 1, available_concurrency: 1 };
             Client {

@@ -18,8 +18,12 @@ pub use api::cursors::{CountRange, CursorMove, Cursors};
 pub use api::drain::{BlockReason, DrainBlocker, DrainStatus, ShardDeletion};
 pub use api::fences::Fences;
 pub use api::manifest::{Manifest, ManifestShard};
+pub use api::node_memory::{NodeMemory, RedisNodes};
 pub use api::pending::{PendingEntry, PendingMessages, ShardPending, SkipOutcome, SkipStep};
-pub use api::sample::{GroupCounters, GroupSample, SampleOptions, ShardCounters, ShardSample, StreamSample};
+pub use api::sample::{
+    CounterScope, GroupCounters, GroupSample, SampleOptions, ShardCounters, ShardSample, StreamSample,
+};
+pub use api::shard_usage::{AcknowledgedRange, ShardSize};
 pub use api::stream_data::{
     AppendError, Appended, DeadLetterAction, DeadLetterChange, NewMessage, PendingOperation, PendingWork,
     StreamData, StreamDeletion, StreamSettings, Trim, TrimHolder,
@@ -37,7 +41,9 @@ pub use api::types::{
     ReadResult, RenewOutcome, ReplicaShortfall, StoreError, WriteOutcome, unavailable_commands,
 };
 pub use memory::MemoryStore;
-pub use redis::{AclProbe, NodeRole, REQUIRED_COMMANDS, RedisAdmin, RedisNode, RedisSettings, RedisStore};
+pub use redis::{
+    AclProbe, NodeRole, REQUIRED_COMMANDS, RedisAdmin, RedisNode, RedisSettings, RedisStore, confirmed,
+};
 pub use rsc_redis::{
     ConnectionSettings, ErrorDetail, RedisMode, ServerError, SettingsError, TlsSettings,
     use_thread_local_connections,

@@ -19,8 +19,6 @@ pub(super) const EXAMPLE_KEY: &str = "customer-7";
 const ORDER_FIELD: &str = "order";
 const CUSTOMERS: u64 = 50;
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(50);
-/// Bounds the memory of a demo that is left running.
-const MAX_MESSAGES_PER_SHARD: u64 = 100_000;
 
 /// The URLs that the producer and the consumers connect to.
 #[derive(Clone, Debug)]
@@ -49,7 +47,6 @@ pub(super) async fn start_producer(endpoints: &Endpoints) -> Result<Producer, rs
         .coordinator(&endpoints.coordinator)
         .redis(&endpoints.redis)
         .stream(STREAM)
-        .max_len(MAX_MESSAGES_PER_SHARD)
         .start()
         .await
 }

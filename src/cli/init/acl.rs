@@ -44,7 +44,7 @@ mod tests {
         let streams = ["mail".to_owned(), "shop-*".to_owned()];
         let rules = rules(&["orders-producer"], &streams, "secret").unwrap();
         assert!(rules.contains(" ~mail:* ~shop-*:* +xadd "), "{rules}");
-        assert!(rules.contains(" (~mail:receipt:* ~shop-*:receipt:* +get +set)"), "{rules}");
+        assert!(rules.contains(" (~mail:receipt:* ~shop-*:receipt:* +get +set +pexpire)"), "{rules}");
         assert!(!rules.contains("orders") && !rules.contains("secret"), "{rules}");
     }
 }

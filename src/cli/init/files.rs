@@ -158,6 +158,8 @@ tls-auth-clients no
 tls-replication yes
 
 appendonly yes
+# Leave room for a second copy of the data, which Redis can need while it saves.
+maxmemory 1gb
 maxmemory-policy noeviction
 
 # The user default cannot log in. Redis loads the append-only file with its permissions.

@@ -55,6 +55,9 @@ pub(super) struct SavedGroup {
     /// The replay window of the group's stream in milliseconds, if retention is on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) retention_window_ms: Option<u64>,
+    /// Whether that window is the default one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_default_retention: bool,
     /// Oldest first. Empty without `--history`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) history: Vec<HistoryLine>,
@@ -81,6 +84,7 @@ impl SavedGroup {
             unusable: None,
             fields,
             retention_window_ms: None,
+            is_default_retention: false,
             history: Vec::new(),
         }
     }

@@ -5,6 +5,7 @@ import { get, getAll, path } from "./api.js";
 import { amount, count, duration, plural, rate, tick, unknown } from "./format.js";
 import { storeNow } from "./clock.js";
 import { deadLettersOf, lagOf, lagWithParts, oldestOf, sampleAge } from "./lag.js";
+import { fillingNodes } from "./memory.js";
 import { problemLine } from "./problems.js";
 import { isBroken, statusOf, statusRank } from "./status.js";
 import { createStream } from "./create.js";
@@ -25,6 +26,7 @@ export class OverviewPage {
     this.instance = h("div", { class: "instance" });
     this.verdict = h("div", { class: "verdict", hidden: true }, h("strong", { role: "status" }), h("div"));
     this.errorBox = h("div");
+    this.memory = h("div", { class: "memory" });
     this.list = h("div");
     this.pager = h("div", { class: "pager" });
     this.search = h("input", {
@@ -50,6 +52,7 @@ export class OverviewPage {
       ),
       this.verdict,
       this.errorBox,
+      this.memory,
       this.list,
       this.pager,
       this.instance,
@@ -302,6 +305,10 @@ export class OverviewPage {
         .map(({ items, one, many }) => plural(items.length, `group ${one}`, `groups ${many}`))
         .join(", ");
     }
+    if (!this.error && this.health?.fillingNodes) {
+      kind = "bad";
+      text = findings.length ? `Redis is filling up, ${text}` : "Redis is filling up";
+    }
     setAttribute(this.verdict, "data-kind", kind);
     setText(this.verdict.firstChild, text);
     replace(this.verdict.lastChild, totals(groups, this.receivedAt));
@@ -311,6 +318,7 @@ export class OverviewPage {
   showHealth() {
     const { health } = this;
     if (!health) return;
+    replace(this.memory, fillingNodes(health.fillingNodes ?? []));
     const fields = [
       ["Version", health.version],
       ["Instance", health.instanceId],
@@ -320,10 +328,11 @@ export class OverviewPage {
       health.unreplicatedGroups ? ["Groups without enough replicas", count(health.unreplicatedGroups)] : null,
     ].filter(Boolean);
     const kind = { UP: "good", DEGRADED: "bad", TERMINATING: "busy" }[health.status] || "";
-    // A degraded group is already shown in the list.
+    // A degraded group is already shown in the list, and a filling node above it.
+    const isShown = health.degradedGroups?.length || health.fillingNodes;
     this.element.classList.toggle(
       "degraded",
-      health.status !== "UP" && (!health.degradedGroups?.length || Boolean(this.error)),
+      health.status !== "UP" && (!isShown || Boolean(this.error)),
     );
     replace(
       this.instance,
@@ -376,10 +385,11 @@ function sumOf(flows, field) {
   return known.length ? known.reduce((sum, value) => sum + value) : null;
 }
 
-/** Renders the first problems. A loss of messages is never left out. */
+/** Renders the first problems. A loss of messages is never left out, and memory has its own panel. */
 function problemLines({ problems = [] }) {
   const loss = problems.find(({ kind }) => kind === "TRIMMED");
   return problems
+    .filter(({ kind }) => kind !== "REDIS_FILLING_UP")
     .filter((problem, at) => at < MAX_PROBLEMS || problem === loss)
     .map((problem) => problemLine(problem));
 }

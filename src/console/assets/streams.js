@@ -93,8 +93,8 @@ export class StreamsPage {
   }
 
   row(summary) {
-    const { streamPrefix: stream, retentionWindowMs: windowMs } = summary;
-    const context = { stream, windowMs, session: this.session, onDone: () => this.refresh() };
+    const { streamPrefix: stream, retentionWindowMs: windowMs, retentionIsDefault: isDefault } = summary;
+    const context = { stream, windowMs, isDefault, session: this.session, onDone: () => this.refresh() };
     const action = (text, open, kind = "") =>
       button(text, () => open(context), { class: `small ${kind}`, "data-key": `${text}-${stream}` });
     return [
@@ -115,7 +115,10 @@ export class StreamsPage {
       ]),
       windowMs === null
         ? "off"
-        : [duration(windowMs), summary.retentionHeldBy.map((holder) => heldBack(holder, context))],
+        : [
+            isDefault ? `up to ${duration(windowMs)}` : duration(windowMs),
+            summary.retentionHeldBy.map((holder) => heldBack(holder, context)),
+          ],
       canWrite(this.session)
         ? h(
             "div",
@@ -169,17 +172,20 @@ function showRetention(result) {
   ];
 }
 
-function setRetention({ stream, windowMs, session, onDone }) {
+function setRetention({ stream, windowMs, isDefault, session, onDone }) {
   const hours = durationField(
     "Replay window in hours",
     windowMs,
     HOUR_MS,
     "Leave empty to turn retention off.",
   );
+  const useDefault = checkField("Use the default: up to 24 hours, and less while Redis is above 80% of maxmemory");
+  useDefault.input.checked = Boolean(isDefault);
+  hours.input.addEventListener("input", () => (useDefault.input.checked = false));
   confirmPlan({
     title: ["Retention of ", isolated(stream)],
     text: "Messages that every group has acknowledged are trimmed once they are older than the window. Unread and pending messages are kept.",
-    fields: [hours],
+    fields: [hours, useDefault],
     action: "Apply",
     session,
     onDone,
@@ -187,7 +193,8 @@ function setRetention({ stream, windowMs, session, onDone }) {
     send: (body) =>
       post(`streams/${path(stream)}/retention`, {
         ...body,
-        windowMs: hours.value(),
+        windowMs: useDefault.input.checked ? null : hours.value(),
+        default: useDefault.input.checked,
       }),
   });
 }

@@ -45,8 +45,8 @@ fn entity_tag(routing: &ProducerRouting) -> EntityTag {
     let token = utf8_percent_encode(&routing.metadata_token, NON_ALPHANUMERIC);
     let layout = format!("{}-{}", routing.layout.epoch, routing.fenced);
     EntityTag::new_strong(format!(
-        "{}-{}-{}-{token}-{layout}",
-        routing.metadata_version, routing.shard_count, routing.routing_cache_ttl_ms
+        "{}-{}-{}-{token}-{layout}-{}",
+        routing.metadata_version, routing.shard_count, routing.routing_cache_ttl_ms, routing.wait_replicas
     ))
 }
 
@@ -87,6 +87,7 @@ mod tests {
             routing(3, 7, "token", 30_000),
             routing(3, 7, "", 30_000),
             routing(3, 7, "tok", 29_999),
+            ProducerRouting { wait_replicas: 1, ..routing(3, 7, "tok", 30_000) },
         ] {
             assert_ne!(tag, entity_tag(&other), "{other:?}");
         }

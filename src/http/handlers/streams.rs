@@ -53,7 +53,7 @@ pub(crate) async fn set_retention(
     JsonBody(request): JsonBody<RetentionRequest>,
 ) -> Result<HttpResponse, ApiError> {
     let (previous, response) = state.coordinator.data().set_retention(&prefix, request).await?;
-    record_change(&http, json!({"windowMs": previous}), json!({"windowMs": response.window_ms}));
+    record_change(&http, json!(previous), json!(response.retention()));
     Ok(json_response(HttpResponse::Ok(), &response))
 }
 

@@ -52,7 +52,7 @@ pub(super) fn process() -> impl Iterator<Item = &'static Metric> {
 
 /// Returns the metrics that are computed from group metadata for each scrape.
 pub(super) fn per_scrape() -> impl Iterator<Item = &'static Metric> {
-    GROUPS.iter().chain(LAG).chain(MEMBERS).chain(RETENTION)
+    GROUPS.iter().chain(LAG).chain(MEMBERS).chain(RETENTION).chain(MEMORY)
 }
 
 const SERVER: &[Metric] = define! {
@@ -71,7 +71,7 @@ const SERVER: &[Metric] = define! {
     Counter rsc_audit_write_failures_total() "Audit entries that could not be written to Redis.";
     Gauge rsc_build_info(version) "Always 1.";
     Gauge rsc_degraded()
-        "1 if the health check finds a problem of this instance or its Redis, or takes longer than 3 s. Problems of groups do not count.";
+        "1 if the health check finds a problem of this instance or its Redis, or takes longer than 3 s. Problems of groups and a Redis that is only nearly full do not count.";
     Gauge rsc_redis_out_of_memory() "1 while Redis is at `maxmemory`, so that nothing can be published.";
     Gauge rsc_group_metrics_complete()
         "0 if this scrape has no group and member series because Redis could not be read within 3 \
@@ -135,6 +135,8 @@ const GROUPS: &[Metric] = define! {
     Gauge rsc_group_hold_remaining_seconds() "Time until the last shard hold ends, or 0.";
     Gauge rsc_group_drain_age_seconds()
         "Longest time that a member has been draining revoked shards, or 0.";
+    Gauge rsc_group_drain_remaining_seconds()
+        "Shortest time until a draining member is fenced. Absent while none is draining.";
     Gauge rsc_group_heartbeat_age_seconds()
         "Longest time since an active member's last heartbeat. Absent without active members.";
     Gauge rsc_group_lease_remaining_seconds()
@@ -183,6 +185,16 @@ const RETENTION: &[Metric] = define! {
         "Time since the oldest message that the Redis consumer group needs has left the replay window.";
 };
 
+const MEMORY: &[Metric] = define! {
+    Gauge rsc_redis_memory_used_bytes(node) "The memory of a Redis master that counts towards `maxmemory`.";
+    Gauge rsc_redis_memory_max_bytes(node) "Its `maxmemory`. Absent if it has none.";
+    Gauge rsc_redis_large_stream_length(node, stream, group, held_by)
+        "Messages in one of the five largest streams of a node that uses at least 90% of `maxmemory`. \
+         `held_by` is `BACKLOG` or `DEAD_LETTERS` of `group`, `RETENTION_WINDOW`, `NO_RETENTION` or `NOTHING`.";
+    Gauge rsc_redis_large_stream_bytes(node, stream, group, held_by)
+        "Redis's estimate of the memory that they take. Absent if `MEMORY USAGE` is denied.";
+};
+
 const FAULTS: &[Metric] = define! {
     Counter rsc_metadata_loss_detected_total()
         "Heartbeats showing that Redis lost writes, for example by a `metadataVersion` above the \
@@ -205,6 +217,9 @@ const FAULTS: &[Metric] = define! {
     Counter rsc_decide_panic_total() "Panics in the state machine. Always a bug.";
     Counter rsc_replica_shortfall_total()
         "Commits acknowledged by fewer than `redis.wait-replicas` replicas.";
+    Gauge rsc_redis_missing_replicas(node)
+        "How many of the `redis.wait-replicas` replicas of a master do not confirm writes. Its streams \
+         wait while this is above 0.";
     Gauge rsc_unreplicated_groups()
         "Groups whose last commit has too few replica acknowledgements.";
 };
@@ -283,7 +298,7 @@ const CLIENT: &[Metric] = define! {
         "Batches whose reply was lost, so that the producer had to ask for their receipt.";
     Counter rsc_client_producer_failed_total(reason)
         "Failed publishes: `routing_expired`, `routing_rejected`, `no_shards`, `stale_route`, \
-         `stream_full`, `out_of_memory`, `too_large`, `no_fields`, `reserved_field`, `rejected`, \
+         `out_of_memory`, `too_large`, `no_fields`, `reserved_field`, `rejected`, \
          `unavailable`, `closed`, `unknown` (may have succeeded).";
     Histogram rsc_client_producer_publish_seconds()
         "Latency of a successful publish. Each message of a batch reports the batch's latency.";

@@ -46,6 +46,12 @@ const SECTIONS: &[(&str, &[Metric])] = &[
          Only a group that holds back a shard has a series, even if it is deleted or unmanaged.",
         RETENTION,
     ),
+    (
+        "## Redis memory\n\n\
+         From each instance's latest [memory check](../operations/lag.md#redis-memory). Absent if `INFO` is\n\
+         denied.",
+        MEMORY,
+    ),
     ("## Data loss and faults", FAULTS),
     ("## Group actors", ACTORS),
     ("## Redis", STORE),

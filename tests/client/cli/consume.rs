@@ -6,7 +6,7 @@ use rsc_testkit::{ChildGuard, wait_until};
 use rustix::process::Signal;
 
 use super::fixture::{Fixture, finish, spawn};
-use crate::support::{add_message, add_messages, pending_entries, setup_with};
+use crate::support::{add_message, add_messages, pending_entries, set_rebalance_timeout, setup_with};
 
 #[tokio::test]
 async fn consumes_until_signal_and_releases_shards() {
@@ -312,6 +312,15 @@ async fn exits_3_if_shards_are_abandoned() {
     let help = fixture.consume(&["--help"]).wait().await;
     let help = String::from_utf8(help.stdout).unwrap();
     assert!(help.contains("Exit codes: 0 clean shutdown") && help.contains("3 unclean shutdown"), "{help}");
+}
+
+#[tokio::test]
+async fn warns_if_the_groups_rebalance_timeout_is_too_short() {
+    let fixture = Fixture::new(1).await;
+    set_rebalance_timeout(&fixture.daemon, 120_000).await;
+    let _running = fixture.spawn_observed(fixture.command("consume", &[]));
+    wait_until("the warning is logged", async || fixture.stderr().contains("rebalance timeout is too short"))
+        .await;
 }
 
 #[tokio::test]

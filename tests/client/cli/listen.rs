@@ -61,7 +61,7 @@ async fn length(fixture: &Fixture) -> u64 {
 #[tokio::test]
 async fn publishes_in_order_and_returns_each_outcome() {
     let fixture = Fixture::new(1).await;
-    let (_process, publish) = start(&fixture, &["--capacity", "3", "--status-listen", "127.0.0.1:0"]).await;
+    let (_process, publish) = start(&fixture, &["--status-listen", "127.0.0.1:0"]).await;
     let parent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
     let body = r#"[{"key":"k","fields":{"z":"é","a":""},"binaryFields":{"raw":"/wA="}},
         {"keyBase64":"/w==","fields":{"n":"2"}}]"#;
@@ -81,11 +81,19 @@ async fn publishes_in_order_and_returns_each_outcome() {
         assert!(entries[1].1.chunks(2).any(|field| field == [name.as_bytes(), value]), "{name}");
     }
 
+    fixture.redis.exec(&["CONFIG", "SET", "maxmemory", "1"]);
+    let response = post(&publish, JSON, &format!("[{MESSAGE}]")).await;
+    let outcome = &response.json()[0];
+    assert_eq!(response.status, 503);
+    assert_eq!((&outcome["retryable"], &outcome["mayBePublished"]), (&json!(true), &json!(false)));
+    fixture.redis.exec(&["CONFIG", "SET", "maxmemory", "0"]);
+
+    // Only one more ID exists.
+    fixture.redis.exec(&["XSETID", "orders:0", &format!("{}-{}", u64::MAX, u64::MAX - 1)]);
     let response = post(&publish, JSON, &format!("[{MESSAGE},{MESSAGE}]")).await;
     let outcomes = response.json();
     assert!(response.status == 424 && outcomes[0]["id"].is_string(), "{outcomes}");
-    assert_eq!((&outcomes[1]["retryable"], &outcomes[1]["mayBePublished"]), (&json!(true), &json!(false)));
-    assert_eq!(post(&publish, JSON, &format!("[{MESSAGE},{MESSAGE}]")).await.status, 503);
+    assert_eq!(outcomes[1]["mayBePublished"], false);
 
     let status = Api::new(&address(&fixture, "status on http://").await);
     status.get("/livez").await.success();

@@ -114,17 +114,17 @@ async fn logs_binary_keys_as_base64() {
 
 #[tokio::test]
 async fn logs_failures_and_exits_1() {
-    let fixture = Fixture::new(4).await;
-    let (code, stderr) = run(&fixture, &["--count", "20", "--keys", "1", "--capacity", "8"], b"");
+    let fixture = Fixture::new(1).await;
+    // Only eight more IDs exist.
+    fixture.redis.exec(&["XSETID", "orders:0", &format!("{}-{}", u64::MAX, u64::MAX - 8)]);
+    let (code, stderr) = run(&fixture, &["--count", "20"], b"");
     assert_eq!(code, 1, "{stderr}");
     assert!(stderr.contains("published 8 messages") && stderr.contains("12 failed, of which 0"), "{stderr}");
-    assert!(stderr.contains("of 8 allowed"), "{stderr}");
+    assert!(stderr.contains("last possible ID"), "{stderr}");
     let failed: Vec<Value> = fixture.log().into_iter().filter(|line| line["event"] == "failed").collect();
     assert_eq!(failed.len(), 12);
     assert!(failed.iter().all(|line| line["mayBePublished"] == false && line["id"].is_null()));
-    assert!(
-        failed.iter().all(|line| line["error"].as_str().unwrap().contains("holds 8 of 8 allowed messages"))
-    );
+    assert!(failed.iter().all(|line| line["error"].as_str().unwrap().contains("last possible ID")));
 }
 
 #[tokio::test]
@@ -215,7 +215,6 @@ async fn exits_2_on_invalid_arguments() {
     for wrong in [
         &["--rate", "fast"][..],
         &["--keys", "0", "--count", "1"],
-        &["--max-len", "1", "--capacity", "1", "--count", "1"],
         &["--batch", "0"],
         &["--size", "1"],
         &["--size", "18446744073709551615", "--count", "1"],
@@ -226,10 +225,7 @@ async fn exits_2_on_invalid_arguments() {
         assert_eq!(code, 2, "{wrong:?}: {stderr}");
     }
     for (wrong, expected) in [
-        (&["--max-len", "0"][..], "must be at least 1"),
-        (&["--max-len", "9223372036854775808"], "must be at most 9223372036854775807"),
-        (&["--max-age", "0s"], "--max-age: must be greater than zero"),
-        (&["--redis-url", "http://x"], "--redis-url: not a redis URL"),
+        (&["--redis-url", "http://x"][..], "--redis-url: not a redis URL"),
         (&["--redis-mode", "cluster"], "set --redis-mode to standalone"),
         (&["--redis-username", "u", "--redis-password", "p"], "check --redis-username and --redis-password"),
     ] {

@@ -11,7 +11,7 @@ use rsc_testkit::{RedisServer, wait_until};
 
 use crate::support::{
     ConsumerEvent, EventLog, add_message, consumer_builder, gated_handler, ms, pending_entries,
-    recording_handler, setup, setup_with, wait_for_heartbeats,
+    recording_handler, set_rebalance_timeout, setup, setup_with, wait_for_heartbeats,
 };
 
 #[tokio::test]
@@ -169,8 +169,9 @@ async fn cancels_handler_after_drain_timeout() {
 }
 
 #[tokio::test]
-async fn drain_ends_before_rebalance_timeout() {
+async fn drain_ends_before_the_groups_own_rebalance_timeout() {
     let (redis, daemon, _stream, log) = setup_with(2, |daemon| daemon.lease(5_000, 5_000)).await;
+    set_rebalance_timeout(&daemon, 5_000).await;
     add_message(&redis, 1, 1).await;
     let gate = Arc::new(tokio::sync::Semaphore::new(0));
     let a = consumer_builder(&daemon, &redis, &log, "a").start(gated_handler(&log, &gate)).await.unwrap();
@@ -180,6 +181,56 @@ async fn drain_ends_before_rebalance_timeout() {
     other.wait_for_messages(1).await;
     wait_for_heartbeats(&a, 2).await;
     assert_eq!(log.shard_events()[2..], ["!1"], "the member is not fenced, so it keeps shard 0");
+}
+
+#[tokio::test]
+async fn handoff_waits_for_a_handler_beyond_the_default_rebalance_timeout() {
+    let (redis, daemon, _stream, log) = setup_with(2, |daemon| daemon.lease(5_000, 5_000)).await;
+    add_message(&redis, 1, 1).await;
+    let gate = Arc::new(tokio::sync::Semaphore::new(0));
+    let builder = consumer_builder(&daemon, &redis, &log, "a").drain_timeout(ms(1));
+    let a = builder.start(gated_handler(&log, &gate)).await.unwrap();
+    log.wait_for_messages(1).await;
+    let b = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
+    wait_until("a is draining the shard", async || a.owned_shards() == [0]).await;
+    tokio::time::sleep(ms(7_000)).await;
+    assert_eq!(b.owned_shards(), [0_u32; 0]);
+
+    gate.add_permits(1);
+    wait_until("b has the shard", async || b.owned_shards() == [1]).await;
+    assert_eq!(pending_entries(&redis, 1).await, []);
+    assert_eq!(log.numbers(), [1]);
+}
+
+#[tokio::test]
+async fn drain_timeout_can_exceed_the_default_rebalance_timeout() {
+    let (redis, daemon, _stream, log) = setup_with(1, |daemon| daemon.lease(5_000, 5_000)).await;
+    add_message(&redis, 0, 1).await;
+    let gate = Arc::new(tokio::sync::Semaphore::new(0));
+    let builder = consumer_builder(&daemon, &redis, &log, "a").drain_timeout(ms(300_000));
+    let consumer = builder.start(gated_handler(&log, &gate)).await.unwrap();
+    log.wait_for_messages(1).await;
+    consumer.begin_stop();
+    tokio::time::sleep(ms(7_000)).await;
+
+    gate.add_permits(1);
+    assert_eq!(consumer.stop().await.drained, [0]);
+    assert_eq!(pending_entries(&redis, 0).await, []);
+}
+
+#[tokio::test]
+async fn stop_limits_a_running_handoff_to_the_drain_timeout() {
+    let (redis, daemon, _stream, log) = setup(2).await;
+    add_message(&redis, 1, 1).await;
+    let gate = Arc::new(tokio::sync::Semaphore::new(0));
+    let builder = consumer_builder(&daemon, &redis, &log, "a").drain_timeout(ms(1_000));
+    let a = builder.start(gated_handler(&log, &gate)).await.unwrap();
+    log.wait_for_messages(1).await;
+    let _b = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
+    wait_until("a is draining the shard", async || a.owned_shards() == [0]).await;
+
+    let report = a.stop().await;
+    assert!(report.abandoned.contains(&1) && !report.unconfirmed, "{report:?}");
 }
 
 #[tokio::test]

@@ -2,6 +2,7 @@
 
 mod connections;
 mod exactly_once;
+mod failover;
 mod fairness;
 mod lease;
 mod lifecycle;

@@ -87,7 +87,7 @@ async fn resumes_after_drain_timeout() {
     let release = Release(blocker.clone());
     let (seen, reported) = (log.clone(), Arc::clone(&cancelled));
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
-        .drain_timeout(ms(300))
+        .handler_timeout(ms(1_000))
         .start(move |message: Message| {
             seen.record_delivery(&message);
             let (blocker, reported) = (blocker.clone(), Arc::clone(&reported));

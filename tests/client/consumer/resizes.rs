@@ -152,6 +152,42 @@ async fn later_group_and_seek_read_all_layouts_in_order() {
     expect_replay(&redis, &daemon, "last").await;
 }
 
+#[tokio::test]
+async fn groups_join_a_scale_in_that_a_blocked_key_holds_up() {
+    let (redis, daemon, mut stream, log) = setup_with(4, short_routing).await;
+    let api = daemon.api();
+    let is_in_last_shard = |key: &u64| shard_of(key.to_string().as_bytes(), 4) == Some(3);
+    let blocked = (0..KEYS).find(is_in_last_shard).unwrap();
+    publish(&daemon, &redis, 0..100).await;
+    let builder = consumer_builder(&daemon, &redis, &log, "a").failure_mode(FailureMode::LeavePending);
+    let blocked_consumer = builder.start(failing_handler(&log, blocked)).await.unwrap();
+    let id = stream.scale(1).await;
+    publish(&daemon, &redis, 100..200).await;
+    stream.wait_until("only shard 3 is left", &id, |row| row.retired_shards.len() == 2).await;
+
+    let mut readers = Vec::new();
+    for position in ["earliest", "latest"] {
+        let group = GroupKey::new("orders", position).unwrap();
+        api.post(&group_path(&group), &json!({"requestedBy": "test", "startPosition": position}))
+            .await
+            .success();
+        assert_eq!(api.group(&group).await.active_migration.as_ref(), Some(&id));
+        stream.groups.push(group);
+        let log = EventLog::default();
+        let builder = consumer_builder(&daemon, &redis, &log, "b").group(position);
+        readers.push((builder.start(recording_handler(&log)).await.unwrap(), log));
+    }
+    publish(&daemon, &redis, 200..220).await;
+    expect_in_key_order(&readers[0].1, 220).await;
+    readers[1].1.wait_for_messages(20).await;
+    assert!(readers[1].1.numbers().iter().all(|number| *number >= 200));
+
+    blocked_consumer.stop().await;
+    let _consumer =
+        consumer_builder(&daemon, &redis, &log, "c").start(recording_handler(&log)).await.unwrap();
+    stream.settle_at(1).await;
+}
+
 /// Returns a key that moves from shard 0 to shard 1 when a second shard is added.
 fn moving_key() -> &'static str {
     ["a", "b", "c", "d"].into_iter().find(|key| shard_of(key.as_bytes(), 2) == Some(1)).unwrap()

@@ -1,7 +1,6 @@
 //! A consumer that the application keeps out of its group.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use rsc_client::consumer::{Consumer, ConsumerBuilder};
 use rsc_testkit::{RedisServer, wait_until};
@@ -12,9 +11,6 @@ use crate::support::{
     setup_with, wait_until_acked,
 };
 
-/// Longer than any wait in these tests, so that no drain ends by timing out.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(600);
-
 /// Returns a suspended consumer whose drain waits for message 0, and the gate that holds the message.
 async fn start_draining(
     builder: ConsumerBuilder,
@@ -22,7 +18,7 @@ async fn start_draining(
     log: &EventLog,
 ) -> (Consumer, Arc<Semaphore>) {
     let gate = Arc::new(Semaphore::new(0));
-    let consumer = builder.drain_timeout(DRAIN_TIMEOUT).start(gated_handler(log, &gate)).await.unwrap();
+    let consumer = builder.start(gated_handler(log, &gate)).await.unwrap();
     add_message(redis, 0, 0).await;
     log.wait_for_messages(1).await;
     consumer.drain_and_suspend("test");

@@ -90,9 +90,52 @@ async fn follows_slot_migration() {
         counts.max() == Some(3)
     })
     .await;
+    wait_until("the health report says that shards are polled", async || {
+        consumer.health().await.to_string().contains("idle shards are polled: max_connections")
+    })
+    .await;
     let stopped = consumer.stop().await;
     assert_eq!((stopped.drained.len(), stopped.abandoned.len()), (6, 0));
     drop(cluster);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watches_every_cluster_shard_until_a_node_refuses_a_connection() {
+    const SHARDS: u32 = 72;
+    let cluster = RedisCluster::start();
+    let daemon = Daemon::builder(&["--redis-mode", "cluster"])
+        .set("redis", "urls", &cluster.urls().join(","))
+        .long_lease()
+        .start();
+    let _stream = Stream::create(&daemon.api(), "orders", SHARDS, &["g"]).await;
+    let redis =
+        ConnectionSettings { mode: RedisMode::Cluster, urls: cluster.urls(), ..ConnectionSettings::new("") };
+    let consumer = start(consumer(&daemon, redis), &EventLog::default()).await;
+    let watchers = |node| cluster.command::<String>(node, &["CLIENT", "LIST"]).matches(" cmd=xread ").count();
+    wait_until("every shard is watched", async || {
+        cluster.masters().into_iter().map(watchers).sum::<usize>() == SHARDS as usize
+    })
+    .await;
+    assert_eq!(consumer.member_health().polling, None);
+
+    // Once the node is full, only a connection that is already open can send commands.
+    let node = cluster.masters().into_iter().max_by_key(|node| watchers(*node)).unwrap();
+    let mut admin = cluster.node(node).connection().await;
+    let mut send = async |arguments: &[&str]| {
+        redis::cmd(arguments[0]).arg(&arguments[1..]).query_async::<redis::Value>(&mut admin).await.unwrap()
+    };
+    send(&["CONFIG", "SET", "maxclients", "1"]).await;
+    let clients: String = redis::from_redis_value(send(&["CLIENT", "LIST"]).await).unwrap();
+    for watcher in clients.lines().filter(|line| line.contains(" cmd=xread ")).take(2) {
+        let id = watcher.split(' ').find_map(|field| field.strip_prefix("id=")).unwrap();
+        send(&["CLIENT", "KILL", "ID", id]).await;
+    }
+    wait_until("the health report names maxclients", async || {
+        consumer.member_health().polling.is_some_and(|polling| polling.contains("maxclients"))
+    })
+    .await;
+    send(&["CONFIG", "SET", "maxclients", "1000"]).await;
+    wait_until("the consumer has closed connections", async || watchers(node) <= 14).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -36,10 +36,27 @@ pub(super) async fn builder_with_ttl(
     layout: ShardLayout,
     ttl: Duration,
 ) -> ProducerBuilder {
+    serve_routing(redis, layout, ttl, 0).await
+}
+
+pub(super) async fn builder_with_replicas(
+    redis: &RedisServer,
+    layout: ShardLayout,
+    wait_replicas: u32,
+) -> ProducerBuilder {
+    serve_routing(redis, layout, Duration::from_secs(3_600), wait_replicas).await
+}
+
+async fn serve_routing(
+    redis: &RedisServer,
+    layout: ShardLayout,
+    ttl: Duration,
+    wait_replicas: u32,
+) -> ProducerBuilder {
     let (group, count) = (GroupKey::new("orders", "g").unwrap(), layout.shard_count);
     let routing =
         ProducerRouting::new(&group, count, MetadataVersion(1), "a", ttl.as_millis().try_into().unwrap());
-    let body = serde_json::to_string(&ProducerRouting { layout, ..routing }).unwrap();
+    let body = serde_json::to_string(&ProducerRouting { layout, wait_replicas, ..routing }).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     tokio::spawn(async move {
@@ -73,7 +90,7 @@ pub(super) fn run_script(
 ) -> (String, Vec<String>, Vec<String>) {
     let ShardLayout { epoch, shard_count, previous_shard_count } = layout;
     let (key, fence) = (shard_key("orders", shard), fence_key("orders", shard));
-    let arguments = format!("2 {key} {fence} {epoch} {shard_count} {previous_shard_count} 0 {messages}");
+    let arguments = format!("2 {key} {fence} {epoch} {shard_count} {previous_shard_count} {messages}");
     redis.query(&["EVAL", PUBLISH_LUA].into_iter().chain(arguments.split_whitespace()).collect::<Vec<_>>())
 }
 

@@ -1,8 +1,10 @@
 //! Tests of the library producer.
 
 mod fixture;
+mod lost_resize;
 mod ordering;
 mod publishing;
 mod receipts;
 mod redis_failures;
+mod replicas;
 mod topologies;

@@ -108,7 +108,7 @@ async fn close_waits_for_a_resend_and_skips_cancelled_messages() {
 async fn bad_message_does_not_fail_its_neighbours() {
     let redis = start_redis();
     let wide = |number, fields| (1..fields).fold(message(number), |message, _| message.field("f", "v"));
-    let producer = builder(&redis, SINGLE).await.max_len(100).start().await.unwrap();
+    let producer = builder(&redis, SINGLE).await.start().await.unwrap();
     let messages = vec![message(0), wide(1, 3_901), message(2).field(envelope::EPOCH, "1"), wide(3, 3_900)];
     let outcomes = producer.publish_batch(messages).await;
     assert!(
@@ -162,22 +162,6 @@ async fn explains_damaged_fence() {
     }
     publish(&producer, "key", 1).await.unwrap();
     assert_eq!((numbers(&redis), redis.query(&["HGET", FENCE, "epoch"])), (vec![1], SINGLE.epoch));
-}
-
-#[tokio::test]
-async fn reports_full_shard_and_full_memory() {
-    let redis = start_redis();
-    let producer = builder(&redis, SINGLE).await.capacity(2).start().await.unwrap();
-    let outcomes = producer.publish_batch((0..3).map(message).collect()).await;
-    assert!(
-        matches!(outcomes[..], [Ok(_), Ok(_), Err(PublishError::StreamFull { length: 2, .. })]),
-        "{outcomes:?}"
-    );
-    redis.exec(&["CONFIG", "SET", "maxmemory", "1"]);
-    let error = publish(&start(&redis, SINGLE).await, "key", 3).await.unwrap_err();
-    assert!(matches!(error, PublishError::OutOfMemory { .. }), "{error}");
-    let epoch = Some(SINGLE.epoch);
-    assert_eq!(stored(&redis, 0), [0, 1].map(|number| ("key".to_owned(), epoch, number)));
 }
 
 #[tokio::test]

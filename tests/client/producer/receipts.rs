@@ -144,11 +144,16 @@ async fn receipt_outlives_a_deleted_shard() {
 
 #[tokio::test]
 async fn partly_written_batch_keeps_its_outcomes() {
-    let fixture = Fixture::new(SINGLE, |builder| builder.capacity(3)).await;
-    let make_room = async || fixture.redis.exec(&["XTRIM", "orders:0", "MAXLEN", "2"]);
-    let outcomes = fixture.publish_and_lose_reply(make_room).await;
-    assert!(matches!(outcomes[..], [Ok(_), Ok(_), Err(PublishError::StreamFull { .. })]), "{outcomes:?}");
-    assert_eq!(numbers(&fixture.redis), [1, 2]);
+    let fixture = Fixture::new(SINGLE, |builder| builder).await;
+    // Only two more IDs exist.
+    fixture.redis.exec(&["XSETID", "orders:0", &format!("{}-{}", u64::MAX, u64::MAX - 2)]);
+    let recreate = async || {
+        fixture.redis.exec(&["DEL", "orders:0"]);
+        fixture.redis.exec(&["XGROUP", "CREATE", "orders:0", "billing", "0", "MKSTREAM"]);
+    };
+    let outcomes = fixture.publish_and_lose_reply(recreate).await;
+    assert!(matches!(outcomes[..], [Ok(_), Ok(_), Err(PublishError::Rejected { .. })]), "{outcomes:?}");
+    assert_eq!(numbers(&fixture.redis), [0; 0]);
 }
 
 /// Rule 2.

@@ -163,30 +163,10 @@ async fn does_not_send_after_route_expires() {
 }
 
 #[tokio::test]
-async fn rejects_messages_beyond_capacity() {
+async fn reports_deleted_shard_and_key_of_wrong_type() {
     let fixture = Fixture::new(RedisServer::start(), "1h").await;
-    let producer = fixture.builder().capacity(3).start().await.unwrap();
-    // The limit also holds for concurrent producers.
-    let other = fixture.builder().capacity(3).start().await.unwrap();
-    let many = |_| Message::new("key").field("field", "value");
-    let (here, there) = tokio::join!(
-        producer.publish_batch((0..5).map(many).collect()),
-        other.publish_batch((0..5).map(many).collect())
-    );
-    let outcomes: Vec<_> = here.into_iter().chain(there).collect();
-    assert_eq!(outcomes.iter().filter(|outcome| outcome.is_ok()).count(), 3);
-    let error = outcomes.into_iter().find_map(Result::err).unwrap();
-    let is_full = |error: &PublishError| {
-        matches!(error, PublishError::StreamFull { stream_key, length: 3, capacity: 3 }
-            if stream_key == "orders:0")
-    };
-    assert!(is_full(&error), "{error}");
-    assert!(error.is_retryable() && !error.may_be_published());
-    assert_eq!(fixture.length().await, 3);
-    fixture.redis.command::<u64>(&["XTRIM", "orders:0", "MAXLEN", "=", "2"]).await;
+    let producer = fixture.builder().start().await.unwrap();
     publish(&producer).await.unwrap();
-    assert!(is_full(&publish(&producer).await.unwrap_err()));
-    // The script does not recreate a deleted shard, and reports a key of the wrong type.
     fixture.redis.command::<u64>(&["DEL", "orders:0"]).await;
     assert!(matches!(publish(&producer).await, Err(PublishError::StaleRoute { .. })));
     assert_eq!(fixture.redis.command::<u64>(&["EXISTS", "orders:0"]).await, 0);
@@ -197,44 +177,22 @@ async fn rejects_messages_beyond_capacity() {
 }
 
 #[tokio::test]
-async fn trims_by_length_and_age() {
-    let fixture = Fixture::new(RedisServer::start(), "1h").await;
-    let many = || (0..500).map(|_| Message::new("key").field("field", "value")).collect();
-    let all_published = async |builder: ProducerBuilder| {
-        let producer = builder.start().await.unwrap();
-        let outcomes = producer.publish_batch(many()).await;
-        assert!(outcomes.iter().all(Result::is_ok), "{:?}", outcomes.iter().find(|it| it.is_err()));
-        fixture.length().await
-    };
-    assert_eq!(all_published(fixture.builder()).await, 500);
-    let about = all_published(fixture.builder().max_len(200)).await;
-    assert!((200..500).contains(&about), "{about}");
-    let by_age = || fixture.builder().max_age(Duration::from_secs(3_600));
-    assert_eq!(all_published(by_age()).await, about + 500);
-    // Redis trims whole nodes of 100 messages.
-    fixture.redis.exec(&["DEL", "orders:0"]);
-    for sequence in 0..100 {
-        fixture.redis.exec(&["XADD", "orders:0", &format!("1000-{sequence}"), "field", "old"]);
-    }
-    assert_eq!(all_published(by_age()).await, 500);
-}
-
-#[tokio::test]
 async fn reports_out_of_memory() {
     let fixture = Fixture::new(RedisServer::start(), "1h").await;
-    let plain = fixture.builder().start().await.unwrap();
-    let limited = fixture.builder().capacity(1_000).start().await.unwrap();
+    let with_receipt = fixture.builder().start().await.unwrap();
+    publish(&with_receipt).await.unwrap();
+    let unused = fixture.builder().start().await.unwrap();
     fixture.redis.command::<()>(&["CONFIG", "SET", "maxmemory", "1"]).await;
-    for producer in [&plain, &limited] {
+    for producer in [&with_receipt, &unused] {
         let error = publish(producer).await.unwrap_err();
         assert!(matches!(error, PublishError::OutOfMemory { .. }), "{error}");
         assert!(error.is_retryable() && !error.may_be_published());
     }
     fixture.redis.command::<()>(&["CONFIG", "SET", "maxmemory", "0"]).await;
-    for producer in [&plain, &limited] {
+    for producer in [&with_receipt, &unused] {
         publish(producer).await.unwrap();
     }
-    assert_eq!(fixture.length().await, 2);
+    assert_eq!(fixture.length().await, 3);
 }
 
 #[tokio::test]
@@ -291,12 +249,7 @@ async fn rejects_invalid_settings() {
     cluster.mode = RedisMode::Cluster;
     let error = fixture.builder().redis(cluster).start().await.unwrap_err();
     assert!(matches!(error, StartError::Redis(_)) && error.to_string().contains("cluster"), "{error}");
-    let wrong: [(ProducerBuilder, &str); 8] = [
-        (fixture.builder().max_len(0), "max_len"),
-        (fixture.builder().max_age(Duration::ZERO), "max_age"),
-        (fixture.builder().max_len(1).max_age(Duration::MAX), "max_age"),
-        (fixture.builder().capacity(1).max_len(1), "capacity"),
-        (fixture.builder().capacity(0), "capacity"),
+    let wrong: [(ProducerBuilder, &str); 3] = [
         (fixture.builder().command_timeout(Duration::ZERO), "command_timeout"),
         (Producer::builder().redis(fixture.redis.url()).stream("a").group("b"), "coordinator"),
         (Producer::builder().coordinator("http://a").stream("a").group("b"), "redis"),
@@ -365,12 +318,11 @@ async fn publish_during_slot_migration(
             .stream(stream)
             .publish_timeout(DEADLINE)
     };
-    let (producer, limited) =
-        (builder().start().await.unwrap(), builder().capacity(100_000).start().await.unwrap());
+    let (producer, other) = (builder().start().await.unwrap(), builder().start().await.unwrap());
     let mut published = [0_u64; 6];
     let mut batches = async |times: u32| {
         for _ in 0..times {
-            for producer in [&producer, &limited] {
+            for producer in [&producer, &other] {
                 let messages: Vec<Message> = (0..20_u32)
                     .map(|number| Message::new(format!("key-{number}")).field("number", number.to_string()))
                     .collect();

@@ -66,6 +66,7 @@ async fn series_follow_group_and_member_lifecycle() {
                 && value(&api, "rsc_group_drain_age_seconds", of_group).await.unwrap() > 0.0
         })
         .await;
+        assert!(value(&api, "rsc_group_drain_remaining_seconds", of_group).await.unwrap() > 0.0);
         let lease = value(&api, "rsc_member_lease_remaining_seconds", &of_first).await.unwrap();
         let silent = value(&api, "rsc_member_heartbeat_age_seconds", &of_first).await.unwrap();
         assert!(lease > 0.0 && silent >= 0.0 && lease + silent < 3_600.0, "{lease} {silent}");

@@ -10,6 +10,7 @@ use rsc_testkit::{
     Api, Cli, Daemon, DaemonBuilder, Member, RedisCluster, RedisServer, Stream, group_path,
     heartbeat_until_stable, monitoring_path, wait_until,
 };
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 const HEALTH: &str = "/coord/v1/monitoring/health";
@@ -419,6 +420,78 @@ async fn reports_trimming_that_a_consumer_has_passed_before_the_next_sample() {
     redis.exec(&["EVAL", script, "1", "orders:0"]);
     let message = problem(&api, stream.group(), Kind::Trimmed).await.message;
     assert!(message.ends_with("trimming removed at least 1785 unread messages"), "{message}");
+}
+
+/// Delivers and acknowledges `count` messages of a shard. Unlike `NOACK`, this loses `entries-read`.
+fn handle(redis: &RedisServer, key: &str, count: u32) {
+    let script = "local read = redis.call('XREADGROUP', 'GROUP', 'billing', 'm1', 'COUNT', ARGV[1], 'STREAMS', KEYS[1], '>')
+        for _, message in ipairs(read[1][2]) do redis.call('XACK', KEYS[1], 'billing', message[1]) end";
+    redis.exec(&["EVAL", script, "1", key, &count.to_string()]);
+}
+
+/// Handles 5,000 messages in each of shards 0 and 1, and trims those of shard 0.
+async fn handle_and_trim(redis: &RedisServer) {
+    for key in ["orders:0", "orders:1"] {
+        add(redis, key, 5_000).await;
+        handle(redis, key, 5_000);
+    }
+    run(redis, "XTRIM orders:0 MAXLEN 0").await;
+}
+
+/// Checks the figures after `handle_and_trim`, on a server that may have lost `entries-read` since.
+async fn expect_only_real_losses(redis: &RedisServer, api: &Api, group: &GroupKey) {
+    let expect_no_loss = async |length: u64| {
+        let lag = sample(api, group, |lag| lag.total.is_some_and(|total| total.length == length)).await;
+        assert!(lag.problems.iter().all(|problem| problem.kind != Kind::Trimmed), "{lag:?}");
+        lag.total.unwrap()
+    };
+    add(redis, "orders:1", 2_000).await;
+    let total = expect_no_loss(7_000).await;
+    assert!(total.lag == 2_000 || (total.lag < 2_000 && total.lag_is_at_least), "{total:?}");
+    handle(redis, "orders:1", 2_000);
+    run(redis, "XTRIM orders:1 MAXLEN 0").await;
+    assert_eq!(expect_no_loss(0).await.lag, 0);
+
+    add(redis, "orders:0", 50).await;
+    expect_no_loss(50).await;
+    run(redis, "XTRIM orders:0 MAXLEN 10").await;
+    let message = problem(api, group, Kind::Trimmed).await.message;
+    assert!(message.ends_with("trimming removed at least 40 unread messages"), "{message}");
+}
+
+#[tokio::test]
+async fn restart_of_redis_is_not_trimming() {
+    let redis = RedisServer::start_with(&["--appendonly", "yes"]);
+    let daemon = daemon(&redis).start();
+    let api = daemon.api();
+    let stream = consumed_stream(&api, &["billing"]).await;
+    handle_and_trim(&redis).await;
+    let is_handled = |lag: &GroupLag| lag.total.is_some_and(|total| (total.length, total.lag) == (5_000, 0));
+    sample(&api, stream.group(), is_handled).await;
+    redis.restart(Signal::TERM);
+    // The coordinator answers with errors until it has reconnected.
+    let path = format!("{}/lag", monitoring_path(stream.group()));
+    wait_until("Redis is back", async || api.get(&path).await.status.is_success()).await;
+    expect_only_real_losses(&redis, &api, stream.group()).await;
+}
+
+#[tokio::test]
+async fn promotion_of_a_replica_is_not_trimming() {
+    let master = RedisServer::start_with(&["--repl-diskless-sync-delay", "0"]);
+    let replica = RedisServer::start_with(&["--replicaof", "127.0.0.1", &master.port().to_string()]);
+    wait_until("the replica is connected", async || {
+        replica.info("replication").is_ok_and(|info| info["master_link_status"] == "up")
+    })
+    .await;
+    let first = daemon(&master).start();
+    let stream = consumed_stream(&first.api(), &["billing"]).await;
+    handle_and_trim(&master).await;
+    drop(first);
+    master.exec(&["SET", "last-write", "1"]);
+    wait_until("the replica has caught up", async || replica.exists("last-write")).await;
+    run(&replica, "REPLICAOF NO ONE").await;
+    let second = daemon(&replica).start();
+    expect_only_real_losses(&replica, &second.api(), stream.group()).await;
 }
 
 #[tokio::test]

@@ -12,6 +12,7 @@ pub(crate) mod lag;
 pub(crate) mod lifecycle;
 pub(crate) mod malformed_http;
 pub(crate) mod many_groups;
+mod memory;
 mod monitoring;
 pub(crate) mod names;
 pub(crate) mod openapi;

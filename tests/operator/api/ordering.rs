@@ -148,7 +148,13 @@ async fn shows_the_wait_and_gives_up_one_resize_at_a_time() {
     assert_eq!(entry["before"], json!({"watermark": first, "waitingFor": [0, 2]}));
     assert_eq!(entry["after"], json!({"watermark": fence_epoch(&redis, 0)}));
     expect(&cli, "history orders g", 0, &["an operator gave up key order", "step fenced"]).await;
-    expect(&cli, "scale orders 4 --reason r --wait", 0, &[]).await;
+    expect(
+        &cli,
+        "scale orders 4 --reason r --wait --output json",
+        0,
+        &["\"completed\":true", "\"heldKeys\":[]"],
+    )
+    .await;
 }
 
 /// Adds `count` stamped messages to a shard, spread over `keys`.
@@ -220,6 +226,33 @@ async fn holds_only_blocked_keys_through_several_resizes() {
     let has_cause = async || status(&api, group).await.wait_cause == Some(WaitCause::MessageWithoutKey);
     wait_until("the cause is reported", has_cause).await;
     expect(&cli, "explain orders g", 0, &["all keys wait because an older message has no key"]).await;
+}
+
+#[tokio::test]
+async fn scale_wait_names_the_held_keys_once_the_others_flow() {
+    let redis = RedisServer::start();
+    let daemon = daemon(&redis).start();
+    let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
+    let stream = Stream::create(&api, "orders", 2, &["g"]).await;
+    heartbeat_until_stable(&api, stream.group(), &mut [Member::new(&api, stream.group(), "m")]).await;
+    add_keyed(&redis, 1, &["stuck"], 2);
+    redis.exec(&["XREADGROUP", "GROUP", "g", "m", "STREAMS", "orders:1", ">"]);
+    let named =
+        ["orders has 3 shards and the other keys flow", "group g: key \"stuck\"", "rsc pending orders g"];
+    let shown = expect(&cli, "scale orders 3 --reason r --wait", 0, &named).await;
+    assert!(!shown.contains("completed"), "{shown}");
+
+    let scale_in = async || {
+        let arguments = ["scale", "orders", "1", "--reason", "r", "--wait", "--output", "json"];
+        cli.run(&arguments).await.expect_success().json()
+    };
+    let outcome = scale_in().await;
+    let keys = outcome["heldKeys"].as_array().unwrap();
+    assert_eq!((&outcome["completed"], keys.len()), (&json!(false), 1), "{outcome}");
+    assert_eq!((&keys[0]["consumerGroup"], &keys[0]["key"]), (&json!("g"), &json!("stuck")));
+
+    expect(&cli, "evict orders g m --reason r", 0, &[]).await;
+    expect(&cli, "scale orders 1 --reason r --wait --timeout 4s", 1, &["did not complete"]).await;
 }
 
 #[tokio::test]

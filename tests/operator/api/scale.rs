@@ -389,7 +389,7 @@ fn owners(members_by_group: &BTreeMap<GroupKey, Vec<Member>>) -> BTreeMap<GroupK
 }
 
 #[tokio::test]
-async fn restricts_group_creation_and_deletion_during_migration() {
+async fn restricts_group_deletion_during_migration() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
     let api = daemon.api();
@@ -400,10 +400,8 @@ async fn restricts_group_creation_and_deletion_during_migration() {
     redis.command::<String>(&["XADD", "orders:2", "*", "k", "v"]).await;
     let id = stream.scale(2).await;
     stream.wait_for(&id, MigrationState::Draining).await;
-    let message = api.post(&group_path(&late), &by).await.expect_error(ErrorCode::ActiveMigrationExists);
-    assert!(message.contains(&id), "{message}");
-    let count = json!({"requestedBy": "test", "initialShardCount": 2});
-    api.post(&group_path(&late), &count).await.expect_error(ErrorCode::ActiveMigrationExists);
+    let three = json!({"requestedBy": "test", "initialShardCount": 3});
+    api.post(&group_path(&late), &three).await.expect_error(ErrorCode::ShardCountMismatch);
     assert_eq!(redis.dump(&Keys::default().metadata(&late)).await, None);
 
     // Deleting a group requires `force`; the migration continues without it.
@@ -424,8 +422,6 @@ async fn restricts_group_creation_and_deletion_during_migration() {
     stream.wait_for(&id, MigrationState::Deprecated).await;
     stream.expect_settled_at(2).await;
 
-    let three = json!({"requestedBy": "test", "initialShardCount": 3});
-    api.post(&group_path(&late), &three).await.expect_error(ErrorCode::ShardCountMismatch);
     let created = api.post(&group_path(&late), &by).await.success();
     assert_eq!(created["shardCount"], 2);
 }

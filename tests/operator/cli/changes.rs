@@ -35,7 +35,7 @@ async fn dry_run_changes_nothing_and_agrees_with_the_real_command() {
         (vec!["create", "orders", "c"], 0, "with 4 shards"),
         (vec!["create", "orders", "a"], 4, "GROUP_ALREADY_EXISTS"),
         (vec!["create", "orders", "c", "--shards", "9"], 4, "SHARD_COUNT_MISMATCH"),
-        (vec!["create", "moving", "c"], 4, "ACTIVE_MIGRATION_EXISTS"),
+        (vec!["create", "moving", "c"], 0, "with 3 shards"),
         (vec!["scale", "orders", "2", "--reason", "r"], 0, "4 -> 2"),
         (vec!["scale", "orders", "6", "--reason", "r", "--retire", "delete"], 0, "deleted"),
         (vec!["scale", "moving", "6", "--reason", "r"], 4, "would be rejected"),

@@ -1,6 +1,7 @@
 //! Retention, stream deletion, dead letters and `rsc tail`.
 
 mod dead_letters;
+mod default_retention;
 mod deletion;
 mod foreign_keys;
 mod limits;
@@ -13,7 +14,7 @@ mod tail;
 
 use rsc_testkit::{Cli, CommandOutput, Daemon, RedisServer, Stream};
 
-/// The stream `orders` with two shards and the groups `billing` and `mail`.
+/// The stream `orders` with two shards and the groups `billing` and `mail`. Retention is off.
 struct Fixture {
     redis: RedisServer,
     daemon: Daemon,
@@ -30,6 +31,7 @@ impl Fixture {
         let redis = RedisServer::start();
         let daemon = start(&redis);
         let stream = Stream::create(&daemon.api(), "orders", 2, &["billing", "mail"]).await;
+        redis.exec(&["DEL", "redis-stream:coord:streams"]);
         Fixture { redis, daemon, stream }
     }
 

@@ -132,9 +132,9 @@ async fn reports_replication_problems() {
 
     let report = default_tool(&master).doctor().await;
     assert_eq!(report.problems(), [""; 0], "{report:#?}");
-    report.expect("replicas", "info", "min-replicas-to-write is 0");
+    report.expect("replicas", "info", "a failover can lose acknowledged messages");
     master.command::<()>(&["CONFIG", "SET", "min-replicas-to-write", "1"]).await;
-    default_tool(&master).doctor().await.expect("replicas", "info", "min-replicas-to-write is 1");
+    default_tool(&master).doctor().await.expect("replicas", "warning", "the new master refuses writes");
     master.command::<()>(&["CONFIG", "SET", "min-replicas-to-write", "2"]).await;
     default_tool(&master).doctor().await.expect("writes", "error", "NOREPLICAS");
 }

@@ -248,6 +248,15 @@ async fn commands_work_through_sentinels() {
     report.expect("replicas", "info", "2 connected");
     report.expect("shards", "ok", "2 shards");
 
+    // A replica's settings apply once it is promoted.
+    let replica = redis.server(redis.replicas()[0]);
+    replica.exec(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
+    tool.doctor().await.expect("replicas", "warning", "min-replicas-max-lag is 10");
+    replica.exec(&["CONFIG", "SET", "min-replicas-to-write", "0"]);
+    replica.exec(&["CONFIG", "SET", "replica-priority", "50"]);
+    let waiting = tool.clone().set("redis", "wait-replicas", "1");
+    waiting.doctor().await.expect("replicas", "warning", "different priorities");
+
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("backup");
     tool.run(&["backup", file.to_str().unwrap()]).await.expect_success();

@@ -111,7 +111,7 @@ for port in "$first_port" "$second_port"; do
 done
 
 step 5
-expect 'window of 1day' rsc retention orders
+expect 'is the default' rsc retention orders
 
 step 6
 expect 'denied|403|FORBIDDEN' rsc create payments
@@ -144,7 +144,7 @@ expect_new_grants
 [ -z "$(admin ACL LOG)" ] || fail "Redis denied a command: $(admin ACL LOG)"
 
 # Redis reloads the messages and the metadata from its append-only file.
-as operator rsc retention orders --window 24h --reason test --yes
+as operator rsc retention orders --default --reason test --yes
 as app rsc produce orders --count 60
 admin SHUTDOWN || true
 wait "$redis_server"

@@ -1,9 +1,16 @@
-//! With `redis.wait-replicas`, unreplicated grants are withheld while current owners keep reading.
+//! With `redis.wait-replicas`, grants and admin changes wait for replicas, while current owners keep
+//! reading.
 
-use rsc_protocol::Status;
+use rsc_protocol::keys::Keys;
+use rsc_protocol::{ErrorCode, Status};
 use rsc_testkit::{
-    Api, Daemon, DaemonBuilder, Member, RedisSentinel, SentinelSettings, heartbeat_until_stable, wait_until,
+    Api, Daemon, DaemonBuilder, Member, RedisCluster, RedisSentinel, SentinelSettings, Stream, group_path,
+    heartbeat_until_stable, scale_body, wait_until,
 };
+use serde_json::json;
+
+/// A replica on a busy machine gets a quarter of this.
+const COMMAND_TIMEOUT: &str = "3s";
 
 fn daemon(redis: &RedisSentinel) -> DaemonBuilder {
     let urls = redis.sentinel_urls().join(",");
@@ -11,12 +18,19 @@ fn daemon(redis: &RedisSentinel) -> DaemonBuilder {
         .set("redis", "urls", &urls)
         .set("redis", "sentinel-master", redis.name())
         .long_lease()
-        .set("redis", "command-timeout", "900ms")
+        .set("redis", "command-timeout", COMMAND_TIMEOUT)
         .set("redis", "wait-replicas", "1")
 }
 
 async fn health(api: &Api) -> serde_json::Value {
     api.get("/coord/v1/monitoring/health").await.success()
+}
+
+async fn wait_for_replicas(api: &Api) {
+    wait_until("the replicas confirm writes", async || {
+        health(api).await["store"]["replicaShortfalls"].is_null()
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -28,6 +42,7 @@ async fn withholds_unreplicated_grants() {
         ..Default::default()
     });
     let (one, other) = (daemon(&redis).start(), daemon(&redis).start());
+    wait_for_replicas(&one.api()).await;
     let group = one.api().create_stream("orders", 6).await;
     let mut members = vec![Member::new(&one.api(), &group, "a")];
     heartbeat_until_stable(&one.api(), &group, &mut members).await;
@@ -76,10 +91,9 @@ async fn withholds_unreplicated_grants() {
             let mut transient = Member::new(&daemon.api(), &group, "c");
             transient.heartbeat().await;
             transient.leave().await;
-            health(&daemon.api()).await["unreplicatedGroups"] == 0
+            health(&daemon.api()).await["status"] == "UP"
         })
         .await;
-        assert_eq!(health(&daemon.api()).await["status"], "UP");
     }
 }
 
@@ -92,6 +106,7 @@ async fn dead_replica_does_not_delay_renewals() {
     });
     let daemon = daemon(&redis).start();
     let api = daemon.api();
+    wait_for_replicas(&api).await;
     let mut members = Vec::new();
     for number in 0..24 {
         let group = api.create_stream(&format!("orders{number}"), 4).await;
@@ -120,11 +135,113 @@ async fn dead_replica_does_not_delay_renewals() {
     claims.owned_shards = (0..4).map(|shard_index| rsc_protocol::ShardRef { shard_index }).collect();
     let response = api.heartbeat(&group, &claims).await;
     assert!(response.assignment.assigned_shards.is_empty(), "{response:?}");
-    let body = serde_json::json!({"requestedBy": "test", "reason": "test", "force": true});
+    redis.resume(1);
+    wait_for_replicas(&api).await;
+    let body = json!({"requestedBy": "test", "reason": "test", "force": true});
     for number in 0..24 {
         let group =
             rsc_protocol::GroupKey::new(format!("orders{number}"), format!("orders{number}")).unwrap();
-        api.delete(&rsc_testkit::group_path(&group), &body).await.success();
+        api.delete(&group_path(&group), &body).await.success();
     }
     assert_eq!(health(&api).await["unreplicatedGroups"], 0, "deleted groups are not counted");
+}
+
+#[tokio::test]
+async fn no_change_is_reported_without_replicas() {
+    let redis = RedisSentinel::start_with(SentinelSettings {
+        replicas: 1,
+        down_after_ms: 60_000,
+        ..Default::default()
+    });
+    let master = redis.server(redis.master());
+    let daemon = daemon(&redis).start();
+    let api = daemon.api();
+    wait_for_replicas(&api).await;
+    let stream = Stream::create(&api, "orders", 1, &["billing"]).await;
+    let group = group_path(stream.group());
+    let body = |extra: serde_json::Value| {
+        let mut body = json!({"requestedBy": "test", "reason": "test"});
+        body.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
+        body
+    };
+    master.exec(&["XADD", "orders:0", "1-1", "n", "1"]);
+    master.exec(&["XADD", "orders:0", "1-2", "n", "2"]);
+    master.exec(&["XREADGROUP", "GROUP", "billing", "a", "STREAMS", "orders:0", ">"]);
+    let retention = "/coord/v1/streams/orders/retention";
+    api.post(retention, &body(json!({"windowMs": 1_000}))).await.success();
+
+    // The replica stays connected, so it confirms a `WAIT` that follows no write.
+    redis.pause(1);
+    let pause = format!("{group}/pause");
+    for _attempt in 0..2 {
+        let message = api.post(&pause, &body(json!({}))).await.expect_error(ErrorCode::RedisUnavailable);
+        assert!(message.contains("redis.wait-replicas") && message.contains("may have been"), "{message}");
+    }
+    master.exec(&["XACK", "orders:0", "billing", "1-1"]);
+    let changes = [
+        ("/coord/v1/streams/orders/scale".to_owned(), scale_body(2)),
+        (retention.to_owned(), body(json!({"windowMs": 2_000}))),
+        (format!("{group}/skip"), body(json!({"shardIndex": 0, "id": "1-2"}))),
+    ];
+    for (path, body) in &changes {
+        api.post(path, body).await.expect_error(ErrorCode::RedisUnavailable);
+    }
+    api.try_create_stream("other", 1).await.expect_error(ErrorCode::RedisUnavailable);
+    api.delete(&group, &body(json!({}))).await.expect_error(ErrorCode::RedisUnavailable);
+    assert_eq!(master.query::<u64>(&["XLEN", "orders:0"]), 2, "the acknowledgement is not confirmed");
+    assert!(!master.exists("orders:billing:dlq"));
+    assert_eq!(api.get("/coord/v1/streams/orders/producer-routing").await.success()["shardCount"], 1);
+    let report = health(&api).await;
+    let shortfall = &report["store"]["replicaShortfalls"][0];
+    assert_eq!((&shortfall["required"], &shortfall["confirmed"]), (&1.into(), &0.into()), "{report}");
+    assert!(report["reason"].as_str().unwrap().contains("streams wait"), "{report}");
+    assert_eq!(api.metric("rsc_redis_missing_replicas").await, 1.0);
+
+    redis.resume(1);
+    wait_for_replicas(&api).await;
+    assert_eq!(api.metric("rsc_redis_missing_replicas").await, 0.0);
+    wait_until("the message is trimmed", async || master.query::<u64>(&["XLEN", "orders:0"]) == 1).await;
+    for (path, body) in changes.iter().rev() {
+        api.post(path, body).await.success();
+    }
+}
+
+#[tokio::test]
+async fn changes_wait_for_the_replicas_of_every_node() {
+    let cluster = RedisCluster::start();
+    let daemon = Daemon::builder(&["--redis-mode", "cluster"])
+        .set("redis", "urls", &cluster.urls().join(","))
+        .long_lease()
+        .set("redis", "command-timeout", COMMAND_TIMEOUT)
+        .set("redis", "wait-replicas", "1")
+        .start();
+    let api = daemon.api();
+    // Find a stream whose only shard is alone on its node.
+    let keys = Keys::default();
+    let shared = [cluster.master_of(&keys.groups()), cluster.master_of(&keys.streams())];
+    let node = cluster.masters().into_iter().find(|node| !shared.contains(node)).unwrap();
+    let is_isolated = |prefix: &String| {
+        let others = [format!("{prefix}:billing"), format!("{prefix}:billing:dlq"), prefix.clone()];
+        cluster.master_of(&format!("{prefix}:0")) == node
+            && others.iter().all(|key| cluster.master_of(key) != node)
+    };
+    let prefix = (0..).map(|number| format!("orders{number}")).find(is_isolated).unwrap();
+    wait_for_replicas(&api).await;
+    let stream = Stream::create(&api, &prefix, 1, &["billing"]).await;
+    let dead_letters = format!("{prefix}:billing:dlq");
+    cluster.command_for::<()>(&dead_letters, &["XADD", &dead_letters, "*", "n", "1"]);
+    let length = |key: &str| cluster.command_for::<u64>(key, &["XLEN", key]);
+    let replica = cluster.replica_of(node);
+
+    cluster.pause(replica);
+    stream.try_scale(&scale_body(2)).await.expect_error(ErrorCode::RedisUnavailable);
+    assert_eq!(stream.counts().await, [(1, None)]);
+    let redrive = format!("{}/dead-letters/redrive", group_path(stream.group()));
+    let body = json!({"requestedBy": "test", "reason": "test", "all": true});
+    api.post(&redrive, &body).await.expect_error(ErrorCode::RedisUnavailable);
+    assert_eq!((length(&dead_letters), length(&stream.key(0))), (1, 0));
+
+    cluster.resume(replica);
+    wait_until("the redrive is finished", async || length(&dead_letters) == 0).await;
+    assert_eq!(length(&stream.key(0)), 1);
 }

@@ -97,4 +97,12 @@ pub(super) struct Committed {
     pub(super) decision: Decision,
     /// The version to advance the cache to, or `None` if a reload has already done so.
     pub(super) version: Option<StoreVersion>,
+    /// Whether the commit needed replicas that have not confirmed it, so that a failover may undo it.
+    pub(super) is_unreplicated: bool,
+}
+
+impl Committed {
+    pub(super) fn new(decision: Decision, version: Option<StoreVersion>) -> Self {
+        Committed { decision, version, is_unreplicated: false }
+    }
 }

@@ -179,10 +179,10 @@ impl<'a> Txn<'a> {
         match self.check_write(outcome) {
             Ok(version) => {
                 self.on_committed(&version, now);
-                Ok(Committed { decision: proposal.decision, version: Some(version) })
+                Ok(Committed::new(proposal.decision, Some(version)))
             }
             Err(TxnError::OutcomeUnknown(_)) if mutant!(TimeoutTreatedAsCommitted) => {
-                Ok(Committed { decision: proposal.decision, version: None })
+                Ok(Committed::new(proposal.decision, None))
             }
             Err(error @ TxnError::OutcomeUnknown(_)) => {
                 batch.unconfirmed = Some(Box::new(proposal));

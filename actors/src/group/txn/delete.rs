@@ -7,6 +7,7 @@ use std::time::Duration;
 use rsc_core::{Command, StoreVersion, Tombstone, lifecycle};
 use rsc_protocol::Timestamp;
 use rsc_protocol::admin::{DeleteGroupRequest, GroupResponse};
+use rsc_store::confirmed;
 
 use super::context::{Txn, TxnOutcome};
 use super::lock::{self, LoadResult, UnusableKey};
@@ -44,7 +45,8 @@ pub(super) async fn run(
     let group = txn.group;
     let mut unconfirmed = None;
     let (outcome, reply) = loop {
-        let result = attempt(storage, txn, request, &mut unconfirmed).await;
+        let attempted = attempt(storage, txn, request, &mut unconfirmed);
+        let result = if request.dry_run { attempted.await } else { confirmed(attempted).await };
         lock::unlock_if_held(txn).await;
         break match result {
             Ok(Deletion::Done(response)) => {

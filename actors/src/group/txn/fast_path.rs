@@ -50,9 +50,7 @@ pub(super) async fn attempt(txn: &mut Txn<'_>, batch: &mut Batch<'_>) -> Option<
     };
     let committed = match outcome {
         // Without a write, the round trip only verified the cache.
-        WriteOutcome::Applied(version) if write.is_none() => {
-            Ok(Committed { decision, version: Some(version) })
-        }
+        WriteOutcome::Applied(version) if write.is_none() => Ok(Committed::new(decision, Some(version))),
         outcome => txn.check_commit(outcome, Proposal { decision, base }, batch, now),
     };
     Some(committed.map(|committed| reply::success(txn, batch, committed)))
@@ -63,7 +61,7 @@ fn is_eligible(txn: &Txn<'_>, cached: &Loaded, batch: &Batch<'_>) -> bool {
     let state = &txn.state;
     let now = txn.now();
     txn.env.store.supports_fast_path()
-        && !settings.waits_for_replicas
+        && settings.wait_replicas == 0
         && batch.unconfirmed.is_none()
         && !state.needs_recovery()
         && cached.group.metadata_correction.is_none()

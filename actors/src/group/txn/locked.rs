@@ -67,11 +67,12 @@ fn recover_or_refill(txn: &mut Txn<'_>, lock: &GroupLock, batch: &mut Batch<'_>)
     let version = stored.store_version.clone();
     txn.on_committed(&version, lock.now);
     let mut decision = proposal.decision;
-    if settings.waits_for_replicas {
+    if settings.wait_replicas > 0 {
         // The replicas' acknowledgement was lost with the reply. The next transaction waits again.
         reply::withhold_new_shards(txn, batch, &mut decision);
+        return Some(Committed { decision, version: None, is_unreplicated: true });
     }
-    Some(Committed { decision, version: None })
+    Some(Committed::new(decision, None))
 }
 
 fn decide(txn: &mut Txn<'_>, lock: &GroupLock, batch: &Batch<'_>) -> Result<Proposal, TxnError> {
@@ -105,7 +106,7 @@ async fn commit(
     let replicate = must_wait_for_replicas(txn, batch, &mut proposal.decision);
     finalize_write(txn, lock, &mut proposal.decision, replicate);
     let Some(write) = &proposal.decision.write else {
-        return Ok(Committed { decision: proposal.decision, version: Some(proposal.base) });
+        return Ok(Committed::new(proposal.decision, Some(proposal.base)));
     };
     if mutant!(RespondsBeforeCommit) {
         reply::send_uncommitted(batch, &proposal.decision);
@@ -122,6 +123,7 @@ async fn commit(
         txn.state.replication = shortfall.map_or(Replication::Confirmed, |_| Replication::Lagging);
         if shortfall.is_some() {
             reply::withhold_new_shards(txn, batch, &mut committed.decision);
+            committed.is_unreplicated = true;
         }
     }
     Ok(committed)
@@ -129,8 +131,12 @@ async fn commit(
 
 /// Returns whether replicas must acknowledge the metadata before the replies are sent (ADR 0017).
 fn must_wait_for_replicas(txn: &Txn<'_>, batch: &Batch<'_>, decision: &mut Decision) -> bool {
-    if !txn.env.settings.waits_for_replicas {
+    if txn.env.settings.wait_replicas == 0 {
         return false;
+    }
+    // An admin request that changes nothing may repeat one that the replicas have not confirmed.
+    if batch.requests.iter().any(|envelope| envelope.request.in_doubt(txn.group).is_some()) {
+        return true;
     }
     let changes_metadata = decision.write.as_ref().is_some_and(|write| write.kind != WriteKind::LeaseOnly);
     match txn.state.replication {

@@ -7,13 +7,13 @@ use tokio::sync::oneshot;
 
 use super::batch::{Batch, Committed};
 use super::context::Txn;
-use crate::error::TxnError;
+use crate::error::{CoordinatorError, TxnError};
 use crate::group::engine::log_transitions;
 use crate::handle::message::{Replies, Reply, Response};
 
 /// Applies a committed decision to the actor's state and returns the replies that are not parked.
 pub(super) fn success(txn: &mut Txn<'_>, batch: &mut Batch<'_>, committed: Committed) -> Replies {
-    let Committed { decision, version } = committed;
+    let Committed { decision, version, is_unreplicated } = committed;
     let now = txn.now();
     let settings = txn.env.settings;
     let state = &mut *txn.state;
@@ -23,6 +23,13 @@ pub(super) fn success(txn: &mut Txn<'_>, batch: &mut Batch<'_>, committed: Commi
 
     let mut replies = std::mem::take(&mut batch.early_replies);
     replies.extend(batch.requests.drain(..).zip(decision.replies.into_iter().map(from_engine)));
+    if is_unreplicated {
+        for (envelope, reply) in replies.iter_mut().filter(|(_, reply)| reply.is_ok()) {
+            if let Some(operation) = envelope.request.in_doubt(txn.group) {
+                *reply = Err(CoordinatorError::unreplicated().with_in_doubt(operation));
+            }
+        }
+    }
     let replies =
         state.long_polls.settle(replies, decision.long_poll_responses, &decision.group, settings, now);
 

@@ -4,7 +4,9 @@
 //! measured servers see nothing but messages.
 
 pub(crate) mod bulk;
+pub(crate) mod drain;
 mod publishing;
+pub(crate) mod replicas;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -35,8 +37,9 @@ const KEYS: u64 = 5_000;
 const PUBLISH_BATCH: u64 = 1_000;
 /// Throughput is the median of this many alternating runs.
 const ROUNDS: usize = 3;
-/// Latency is measured over this many messages, published one per millisecond.
+/// Latency is measured over this many messages, published at 500 per second.
 const LATENCY_SAMPLES: u64 = 2_000;
+const LATENCY_INTERVAL: Duration = Duration::from_millis(2);
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 type Entries = Vec<(String, Vec<(Vec<u8>, Vec<u8>)>)>;
@@ -72,8 +75,8 @@ pub(crate) fn run(program: &Program, messages: u64) -> Result<()> {
     let deployment = Deployment::start(Server::Coordinators(&program.rsc, 1))?;
     println!(
         "| Redis | Shards | Backlog: plain/s, client/s | Ratio | End to end: plain/s, client/s | Ratio \
-         | Plain p50, p99 | Client p50, p99 |\n| --- |{}",
-        " ---: |".repeat(7)
+         | Plain p50, p99 | Client p50, p99 | Ratio of p50 |\n| --- |{}",
+        " ---: |".repeat(8)
     );
     let mut publishing_rows = Vec::new();
     for (name, is_cluster) in [("single", false), ("cluster", true)] {
@@ -145,11 +148,14 @@ impl Target {
             let [plain, client] = rates.map(|rates| percentile(rates, 50));
             cells.push(format!("{plain}, {client} | {}%", client * 100 / plain.max(1)));
         }
-        for is_plain in [true, false] {
-            let latencies = self.latencies(is_plain).await?;
+        let plain = self.latencies(true).await?;
+        let client = self.latencies(false).await?;
+        for latencies in [&plain, &client] {
             let [median, tail] = [50, 99].map(|rank| percentile(latencies.clone(), rank) as f64 / 1_000.0);
             cells.push(format!("{median:.2}, {tail:.2} ms"));
         }
+        let ratio = percentile(client, 50) as f64 / percentile(plain, 50).max(1) as f64;
+        cells.push(format!("{ratio:.1}"));
         Ok(cells.join(" | "))
     }
 
@@ -175,7 +181,7 @@ impl Target {
         // Start once every shard is being read.
         self.publish(KEYS).await?;
         recorder.wait_for(KEYS).await?;
-        let mut ticks = tokio::time::interval(Duration::from_millis(1));
+        let mut ticks = tokio::time::interval(LATENCY_INTERVAL);
         for number in 0..LATENCY_SAMPLES {
             ticks.tick().await;
             self.producer.publish(number.to_string(), [("sent", recorder.now_us().to_string())]).await?;

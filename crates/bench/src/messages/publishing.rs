@@ -142,16 +142,7 @@ impl Plain {
         let ids: Vec<String> = if use_script {
             let ShardLayout { epoch, shard_count, previous_shard_count } = self.layout;
             let mut script = redis::cmd("EVALSHA");
-            script.arg((
-                &self.script_hash,
-                2,
-                stream_key,
-                fence,
-                epoch,
-                shard_count,
-                previous_shard_count,
-                0,
-            ));
+            script.arg((&self.script_hash, 2, stream_key, fence, epoch, shard_count, previous_shard_count));
             for fields in fields {
                 script.arg(5).arg(fields);
             }

@@ -4,6 +4,7 @@ use std::io::IsTerminal;
 
 use anyhow::Context;
 use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::filter::{FilterExt, filter_fn};
 use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
@@ -18,7 +19,9 @@ use super::log_writer::{self, LogWriter};
 /// Fails if the filter is invalid or logging is already initialized.
 pub fn init_text_logging(filter: &str) -> anyhow::Result<()> {
     let filter = EnvFilter::try_new(filter).context("invalid log filter")?;
-    let lines = text_layer(LogWriter::start()?).with_filter(filter);
+    // The consumer opens a span for every message, whose fields would be formatted but never printed.
+    let events = filter_fn(|metadata| !metadata.is_span());
+    let lines = text_layer(LogWriter::start()?).with_filter(events.and(filter));
     tracing_subscriber::registry().with(lines).try_init().context("failed to initialize logging")
 }
 

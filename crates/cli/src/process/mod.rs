@@ -3,6 +3,7 @@
 pub mod escape;
 pub mod log_writer;
 pub mod logging;
+pub mod open_files;
 pub mod panic;
 pub mod signals;
 pub mod stdio;

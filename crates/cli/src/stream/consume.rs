@@ -17,7 +17,7 @@ use rsc_protocol::{FencingToken, pluralize, shell_quote};
 use serde::Serialize;
 use tokio::sync::Notify;
 
-use super::delivery_log::{DeliveryLog, Key, now_us};
+use super::delivery_log::{DeliveryLog, Key, LogError, now_us};
 use super::sidecar::forward::{self, Application};
 use super::sidecar::status::StatusArguments;
 use super::start_error;
@@ -88,13 +88,13 @@ pub struct ConsumeArguments {
     /// Memory for messages that are read ahead or being handled
     #[arg(long, value_name = "SIZE", default_value = "64MiB")]
     max_buffer_bytes: ByteSize,
-    /// Maximum number of connections to each Redis node; a single server needs three
-    #[arg(long, value_name = "N", default_value_t = 16)]
+    /// Maximum number of connections to each Redis node; a single server needs three, a cluster one per shard
+    #[arg(long, value_name = "N", default_value_t = 512)]
     max_connections: usize,
     /// Simulated processing time per message
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = humantime::parse_duration)]
     handler_delay: Duration,
-    /// Time after which a handler is cancelled and counts as failed
+    /// Time after which a handler is cancelled and counts as failed; until then, a handoff waits for it
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = humantime::parse_duration)]
     handler_timeout: Duration,
     /// Fail every Nth message on its first delivery [default: none]
@@ -109,7 +109,7 @@ pub struct ConsumeArguments {
     /// Longest delay before a failed message is retried
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = humantime::parse_duration)]
     max_retry_delay: Duration,
-    /// How long a handler may keep running after its shard is revoked
+    /// How long a handler may keep running after SIGTERM or SIGINT
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = humantime::parse_duration)]
     drain_timeout: Duration,
     /// How messages are acknowledged
@@ -362,7 +362,7 @@ impl Handler {
     }
 
     async fn process(&self, message: &Message) -> Result<(), BoxError> {
-        self.log.write(&LogLine::for_message("delivered", message)).await?;
+        self.log_event("delivered", message).await?;
         let result = match &self.application {
             Some(application) => application.deliver(message).await,
             None => self.simulate(message).await,
@@ -372,13 +372,20 @@ impl Handler {
             Err(error) if error.is::<Declined>() => "declined",
             Err(_) => "failed",
         };
-        self.log.write(&LogLine::for_message(event, message)).await?;
+        self.log_event(event, message).await?;
         result?;
         let handled = self.handled.fetch_add(1, Ordering::Relaxed) + 1;
         if self.count.is_some_and(|count| handled >= count) {
             self.count_reached.notify_one();
         }
         Ok(())
+    }
+
+    async fn log_event(&self, event: &'static str, message: &Message) -> Result<(), LogError> {
+        if !self.log.is_enabled() {
+            return Ok(());
+        }
+        self.log.write(&LogLine::for_message(event, message)).await
     }
 
     async fn simulate(&self, message: &Message) -> Result<(), BoxError> {

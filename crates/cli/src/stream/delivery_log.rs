@@ -107,6 +107,11 @@ impl DeliveryLog {
         Ok(DeliveryLog { writes: Some(writes), state })
     }
 
+    /// Returns whether lines are written, and therefore worth building.
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.writes.is_some()
+    }
+
     pub(crate) async fn write(&self, line: &impl Serialize) -> Result<(), LogError> {
         self.write_all(std::slice::from_ref(line)).await
     }

@@ -14,7 +14,7 @@ use rsc_client::StartError;
 
 use crate::args::UsageError;
 use crate::process::logging::init_text_logging;
-use crate::process::panic;
+use crate::process::{open_files, panic};
 
 /// Sets up logging and runs `command` on a new runtime.
 fn block_on(
@@ -23,6 +23,7 @@ fn block_on(
 ) -> anyhow::Result<ExitCode> {
     init_text_logging(log_filter)?;
     panic::install_hook();
+    open_files::raise_limit();
     let runtime = tokio::runtime::Runtime::new().context("failed to start the runtime")?;
     let result = runtime.block_on(command);
     // Do not wait for a stuck handler.

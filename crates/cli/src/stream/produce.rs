@@ -75,15 +75,6 @@ pub struct ProduceArguments {
     /// than --publish-timeout fails all of them
     #[arg(long, value_name = "N", default_value_t = 20_000, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     batch: u64,
-    /// Trim each shard to about N messages, even if they are unread
-    #[arg(long, value_name = "N", conflicts_with = "capacity", value_parser = max_len)]
-    max_len: Option<u64>,
-    /// Trim the messages of about this age, even if they are unread
-    #[arg(long, value_name = "DURATION", conflicts_with_all = ["max_len", "capacity"], value_parser = humantime::parse_duration)]
-    max_age: Option<Duration>,
-    /// Reject messages for a shard that already holds N
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
-    capacity: Option<u64>,
     /// Reject messages whose field names and values exceed this size [default: 512MiB]
     #[arg(long, value_name = "SIZE")]
     max_message_size: Option<ByteSize>,
@@ -108,16 +99,6 @@ fn rate(text: &str) -> Result<f64, String> {
     match number.parse::<f64>() {
         Ok(rate) if rate.is_finite() && rate >= 0.001 => Ok(rate),
         _ => Err("expected at least 0.001 messages per second, such as 100/s".to_owned()),
-    }
-}
-
-fn max_len(text: &str) -> Result<u64, String> {
-    match text.parse::<u64>() {
-        Ok(0) => Err("must be at least 1".to_owned()),
-        // Redis parses the length as a signed integer.
-        Ok(messages) if i64::try_from(messages).is_err() => Err(format!("must be at most {}", i64::MAX)),
-        Ok(messages) => Ok(messages),
-        Err(error) => Err(error.to_string()),
     }
 }
 
@@ -446,15 +427,6 @@ fn builder(arguments: &ProduceArguments) -> rsc_client::producer::ProducerBuilde
     }
     if let Some(path) = &connection.coordinator.coordinator_ca_file {
         builder = builder.coordinator_ca_file(path);
-    }
-    if let Some(messages) = arguments.max_len {
-        builder = builder.max_len(messages);
-    }
-    if let Some(age) = arguments.max_age {
-        builder = builder.max_age(age);
-    }
-    if let Some(messages) = arguments.capacity {
-        builder = builder.capacity(messages);
     }
     if let Some(size) = arguments.max_message_size {
         builder = builder.max_message_size(usize::try_from(size.as_u64()).unwrap_or(usize::MAX));

@@ -64,7 +64,7 @@ impl Consumer {
                 read_ahead: 128,
                 max_buffered: MAX_READ_AHEAD,
                 max_buffer_bytes: 64 << 20,
-                max_connections: 16,
+                max_connections: 512,
                 handler_timeout: Duration::from_secs(300),
                 retry_delay: Duration::from_millis(250),
                 drain_timeout: Duration::from_secs(30),
@@ -187,10 +187,14 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Limits the connections to each Redis node, to at least 2. Default: 16.
+    /// Limits the connections to each Redis node, to at least 2. Default: 512.
     ///
     /// A single server needs three. In a cluster, two per node carry commands, and each of the others
-    /// waits for messages on one shard. The remaining shards are polled up to 100 ms apart when idle.
+    /// waits for messages on one shard. Those of all consumers in the process use at most half of its
+    /// open file limit. If a node refuses one, the limit is at most 16 for the next hour.
+    ///
+    /// The remaining shards are polled up to 100 ms apart when idle, which the log and the
+    /// [health report](super::MemberHealth::polling) say.
     pub fn max_connections(mut self, per_node: usize) -> Self {
         self.options.max_connections = per_node;
         self
@@ -198,16 +202,18 @@ impl ConsumerBuilder {
 
     /// Sets how long a handler may run. Default: 5 min.
     ///
-    /// After that it is cancelled, which counts as a failure.
+    /// After that it is cancelled, which counts as a failure. Until then, a shard that moves to another
+    /// member waits for the handler, and so do the shard's other keys. The consumer requests a rebalance
+    /// timeout that allows this, and logs a warning if it gets a shorter one.
     pub fn handler_timeout(mut self, duration: Duration) -> Self {
         self.options.handler_timeout = duration;
         self
     }
 
-    /// Sets how long a handler may keep running after a revocation or stop. Default: 30 s.
+    /// Sets how long a handler may keep running once the consumer is stopping. Default: 30 s.
     ///
-    /// After that the handler is cancelled and its message stays pending. The time is also
-    /// limited to 80% of the group's rebalance timeout, at which the whole member would be fenced.
+    /// After that the handler is cancelled and its message stays pending. It does not apply when a
+    /// shard moves between running consumers; see [`handler_timeout`](Self::handler_timeout).
     pub fn drain_timeout(mut self, duration: Duration) -> Self {
         self.options.drain_timeout = duration;
         self
@@ -411,7 +417,8 @@ impl ConsumerBuilder {
     /// Starts the consumer without a handler. The application pulls messages from the [`Receiver`].
     ///
     /// [`concurrency`](Self::concurrency) and [`handler_timeout`](Self::handler_timeout) do not
-    /// limit how many deliveries the application holds, or for how long.
+    /// limit how many deliveries the application holds, or for how long. However, a delivery that is
+    /// older than `handler_timeout` stops being current when its shard is revoked.
     ///
     /// # Errors
     /// See [`start`](Self::start).
@@ -445,6 +452,7 @@ impl ConsumerBuilder {
             retries,
             options: self.options,
             use_xackdel,
+            wait_replicas: 0.into(),
             keyless_notice: Once::new(),
             background: runtime.handle().clone(),
             application: Handle::current(),

@@ -1,14 +1,14 @@
 //! The settings and connections that every task of a consumer needs.
 
 use std::sync::Once;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use ::redis::{Cmd, Value};
 use parking_lot::Mutex;
 use rsc_protocol::GroupKey;
 use rsc_protocol::monitoring::EntryId;
-use rsc_redis::{CommandError, ConnectionRole, RedisClientError};
+use rsc_redis::{CommandError, ConnectionRole, RedisClientError, Replicated, ReplicationError};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
@@ -34,6 +34,8 @@ pub(crate) struct Context {
     pub(crate) retries: RetryPolicy,
     /// Whether to acknowledge with `XACKDEL` rather than `XACK`.
     pub(crate) use_xackdel: AtomicBool,
+    /// The coordinator's `redis.wait-replicas`. It is known before any shard is assigned.
+    pub(crate) wait_replicas: AtomicU32,
     /// Limits the notice about messages without a key to one.
     pub(crate) keyless_notice: Once,
     pub(crate) metrics: Metrics,
@@ -53,6 +55,10 @@ impl Context {
         self.retries.min_failing_time(attempts.failures()).min(age + until_retry)
     }
 
+    pub(crate) fn wait_replicas(&self) -> u32 {
+        self.wait_replicas.load(Ordering::Relaxed)
+    }
+
     /// Pipelines commands on a shard. Nothing is sent once `send_within` returns zero.
     ///
     /// Commands that return messages use [`ConnectionRole::Bulk`], where they cannot delay
@@ -64,14 +70,37 @@ impl Context {
         commands: &[Cmd],
         send_within: &(dyn Fn() -> Duration + Send + Sync),
     ) -> Vec<Result<Value, CommandError>> {
+        self.send_and_wait(role, key, commands, 0, send_within).await.replies
+    }
+
+    /// Like [`Self::send`], for writes that count only once the required replicas have them (ADR 0055).
+    pub(crate) async fn send_replicated(
+        &self,
+        role: ConnectionRole,
+        key: &str,
+        commands: &[Cmd],
+        send_within: &(dyn Fn() -> Duration + Send + Sync),
+    ) -> Replicated {
+        self.send_and_wait(role, key, commands, self.wait_replicas(), send_within).await
+    }
+
+    async fn send_and_wait(
+        &self,
+        role: ConnectionRole,
+        key: &str,
+        commands: &[Cmd],
+        replicas: u32,
+        send_within: &(dyn Fn() -> Duration + Send + Sync),
+    ) -> Replicated {
         let extra_timeouts = if role == ConnectionRole::Default { 0 } else { EXTRA_BULK_TIMEOUTS };
         let extra_time = self.options.command_timeout * extra_timeouts;
-        let replies = self.redis.send_on(role, key, commands, send_within, extra_time).await;
+        let result = self.redis.send_replicated(role, key, commands, replicas, send_within, extra_time).await;
         let is_denied = |reply: &Result<Value, CommandError>| matches!(reply, Err(CommandError::Rejected(error)) if error.is_command_unavailable());
-        if replies.iter().any(is_denied) {
+        let lacks_wait = matches!(result.unconfirmed, Some(ReplicationError::WaitUnavailable(_)));
+        if lacks_wait || result.replies.iter().any(is_denied) {
             self.redis_activity.command_denied.notify_one();
         }
-        replies
+        result
     }
 }
 

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use rsc_protocol::lag::ENTRIES_READ_LUA;
 use rsc_protocol::pluralize;
 use rsc_redis::{CommandError, RedisClientError};
 
@@ -12,6 +13,11 @@ use super::runtime::member::Member;
 use super::shard::fence;
 use super::shard::session::ShardSession;
 use super::shard::slot::FailedMessage;
+
+/// The most undelivered messages that are counted if the server's own figure is not reliable.
+const MAX_COUNTED: u64 = 100;
+/// Fewer are counted if they are likely to exceed this size.
+const MAX_COUNTED_BYTES: u64 = 256 << 10;
 
 /// The health of a consumer's membership and shards.
 #[derive(Clone, Debug)]
@@ -39,6 +45,9 @@ pub struct MemberHealth {
     pub last_error: Option<String>,
     /// Whether the member has stopped or was permanently rejected.
     pub is_terminated: bool,
+    /// The cause and the remedy, if idle shards are polled for lack of connections. That delays their
+    /// messages by up to 100 ms, but does not affect [`Health::is_ok`].
+    pub polling: Option<String>,
 }
 
 /// The health of one shard.
@@ -47,7 +56,8 @@ pub struct MemberHealth {
 pub struct ShardHealth {
     /// The shard's stream key.
     pub stream_key: String,
-    /// The number of undelivered messages, if known. Before Redis 7, any backlog is reported as 1.
+    /// The number of undelivered messages, if known. Before Redis 7.4 it is a lower bound: at most 100,
+    /// and 1 on Redis 6.2.
     pub lag: Option<u64>,
     /// Time since the last successful read, including empty reads.
     pub since_read: Duration,
@@ -63,7 +73,8 @@ pub struct ShardHealth {
     pub is_stalled: bool,
     /// The oldest message that is being retried, once it has been failing for `stalled_after`.
     pub failing: Option<FailingMessage>,
-    /// The error from querying `lag`, or the damage to the shard's fence.
+    /// The error from querying `lag`, the damage to the shard's fence, or the reason why replicas have
+    /// not confirmed the shard's last write.
     pub last_error: Option<RedisClientError>,
 }
 
@@ -94,13 +105,13 @@ impl Health {
     }
 }
 
-/// Prints `ok`, or one line per problem.
+/// Prints `ok`, or one line per problem. A further line says if shards are polled.
 impl fmt::Display for Health {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.is_ok() {
-            return formatter.write_str("ok");
-        }
         let mut lines = Vec::new();
+        if self.is_ok() {
+            lines.push("ok".to_owned());
+        }
         let member = &self.member;
         if member.lease_remaining.is_zero() {
             let reason = member.last_error.as_deref().unwrap_or("no heartbeat response yet");
@@ -128,6 +139,9 @@ impl fmt::Display for Health {
                 ));
             }
         }
+        if let Some(polling) = &member.polling {
+            lines.push(format!("idle shards are polled: {polling}"));
+        }
         formatter.write_str(&lines.join("\n"))
     }
 }
@@ -144,13 +158,14 @@ pub(super) fn member(member: &Member) -> MemberHealth {
             .map(|reason| format!("not in the group: {reason}"))
             .or(status.last_error),
         is_terminated: member.is_terminated(),
+        polling: member.arrivals.describe_polling(),
     }
 }
 
 pub(super) async fn shard(session: &ShardSession) -> ShardHealth {
     let context = &session.context;
     let (lag, last_error) = match lag(session).await {
-        Ok(lag) => (lag, fence::damage(session)),
+        Ok(lag) => (lag, fence::damage(session).or_else(|| session.replication_error())),
         Err(error) => (None, Some(error)),
     };
     let now = context.clock.now();
@@ -191,14 +206,31 @@ async fn lag(session: &ShardSession) -> Result<Option<u64>, RedisClientError> {
     let mut groups = ::redis::cmd("XINFO");
     groups.arg("GROUPS").arg(key);
     let Some(group) = entries::parse_group(query(groups).await?, group)? else { return Ok(None) };
-    // On Redis 7.0, the lag keeps counting messages that were trimmed unread.
-    if group.lag.is_some_and(|lag| lag == 0 || group.has_pending) {
+    if group.lag == Some(0) {
+        return Ok(group.lag);
+    }
+    let mut check = ::redis::cmd("EVAL");
+    check.arg([ENTRIES_READ_LUA, "return keeps_entries_read and 1 or 0"].concat()).arg(1).arg(key);
+    let is_reliable = group.lag.is_some() && query(check).await? == ::redis::Value::Int(1);
+    // The lag can keep counting messages that were trimmed unread.
+    if is_reliable && group.has_pending {
         return Ok(group.lag);
     }
     // The range leaves out delivered messages, because Redis copies the payload of what it returns.
-    let mut last = ::redis::cmd("XREVRANGE");
-    last.arg(key).arg("+").arg(entries::range_after(group.last_delivered)).arg("COUNT").arg(1);
-    let last = entries::parse_entries(query(last).await?)?.pop();
-    let has_unread = last.is_some_and(|last| last.position > group.last_delivered);
-    Ok(Some(if has_unread { group.lag.unwrap_or(1) } else { 0 }))
+    let last_unread = |count: u64| {
+        let mut range = ::redis::cmd("XREVRANGE");
+        range.arg(key).arg("+").arg(entries::range_after(group.last_delivered)).arg("COUNT").arg(count);
+        range
+    };
+    let last = entries::parse_entries(query(last_unread(1)).await?)?.pop();
+    let Some(last) = last.filter(|last| last.position > group.last_delivered) else { return Ok(Some(0)) };
+    if is_reliable {
+        return Ok(group.lag);
+    }
+    let affordable = MAX_COUNTED_BYTES / last.size.max(1) as u64;
+    let limit = group.lag.unwrap_or(1).min(MAX_COUNTED).min(affordable);
+    if limit <= 1 {
+        return Ok(Some(1));
+    }
+    Ok(Some(entries::parse_entries(query(last_unread(limit)).await?)?.len() as u64))
 }

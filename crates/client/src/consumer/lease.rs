@@ -2,8 +2,8 @@
 //!
 //! Each check reads the clock, so a lease expires on time even if the heartbeat loop is delayed.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -14,6 +14,8 @@ use crate::clock::{Clock, MAX_DURATION};
 
 /// The lease duration assumed until the coordinator provides one.
 const DEFAULT_DURATION_MS: u64 = 13_500;
+/// A fifth of the rebalance timeout, up to this, is reserved for `on_revoked` and reporting the release.
+const MAX_RELEASE_TIME: Duration = Duration::from_secs(30);
 
 /// The member's lease, which covers all of its shards.
 pub(crate) struct MemberLease {
@@ -24,6 +26,8 @@ pub(crate) struct MemberLease {
     expires_at_micros: AtomicU64,
     duration_ms: AtomicU64,
     rebalance_timeout_ms: AtomicU64,
+    /// When the consumer began to stop.
+    pub(crate) stopping_since: OnceLock<Duration>,
     /// The epoch of the last message that was above the watermark.
     pub(crate) awaited_epoch: watch::Sender<u64>,
 }
@@ -37,6 +41,7 @@ impl MemberLease {
             expires_at_micros: 0.into(),
             duration_ms: DEFAULT_DURATION_MS.into(),
             rebalance_timeout_ms: u64::MAX.into(),
+            stopping_since: OnceLock::new(),
             awaited_epoch: watch::Sender::new(0),
         }
     }
@@ -49,7 +54,7 @@ impl MemberLease {
         lease
     }
 
-    /// Records the group's timing from a response. Zero means that the response has no value.
+    /// Records the timing from a response that renews the lease. Zero means that it has no value.
     pub(crate) fn set_timing(&self, response: &HeartbeatResponse) {
         for (stored, millis) in [
             (&self.duration_ms, response.assignment_lease_ms),
@@ -64,7 +69,12 @@ impl MemberLease {
     /// Returns the longest drain that leaves time to report the release before the coordinator fences
     /// the member.
     pub(crate) fn max_drain_time(&self) -> Duration {
-        Duration::from_millis(self.rebalance_timeout_ms.load(Ordering::Relaxed) / 5 * 4)
+        let timeout = self.rebalance_timeout();
+        timeout - MAX_RELEASE_TIME.min(timeout / 5)
+    }
+
+    pub(crate) fn rebalance_timeout(&self) -> Duration {
+        Duration::from_millis(self.rebalance_timeout_ms.load(Ordering::Relaxed))
     }
 
     /// Returns the length of a fresh lease.

@@ -79,6 +79,11 @@ impl Options {
         }
     }
 
+    /// Returns the longest time that a running handler may keep a shard from being released.
+    pub(crate) fn longest_drain(&self) -> Duration {
+        self.handler_timeout.max(self.drain_timeout)
+    }
+
     /// Caps values such as `Duration::MAX` to keep deadline arithmetic from overflowing.
     pub(crate) fn clamp_durations(&mut self) {
         for duration in [

@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use super::context::Context;
 use super::options::{AckMode, FailureMode};
-use crate::transport::permissions::{Check, Command, Denial, KEY, Missing};
+use crate::transport::permissions::{Check, Command, Denial, KEY, Missing, check_wait};
 
 // An empty argument is an invalid ID or number, or a group that does not exist.
 const SHARD_COMMANDS: [Command; 10] = [
@@ -67,6 +67,9 @@ async fn missing_on_shard(context: &Context, shard: u32) -> Result<Vec<Missing>,
     let key = shard_key(group.stream_prefix(), shard);
     let fence = fence_key(group.stream_prefix(), shard);
     let mut missing = Check::new(&key, &commands).and(&fence, &FENCE_COMMANDS).run(redis).await?;
+    if context.wait_replicas() > 0 {
+        missing.extend(check_wait(redis, &key).await?);
+    }
     if options.ack_mode == AckMode::Auto {
         fall_back_to_xack(context, &mut missing);
     }

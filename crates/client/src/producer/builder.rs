@@ -10,7 +10,6 @@ use rsc_redis::{ConnectionSettings, RedisClientError};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use super::command::{Trim, XaddOptions};
 use super::refresh::Fetch;
 use super::shared::Shared;
 use super::{Handle, Producer, refresh, sender};
@@ -34,9 +33,6 @@ pub struct ProducerBuilder {
     group: Option<String>,
     routing: ProducerSettings,
     command_timeout: Duration,
-    max_len: Option<u64>,
-    max_age: Option<Duration>,
-    capacity: Option<u64>,
     max_message_size: usize,
 }
 
@@ -59,9 +55,6 @@ impl Default for ProducerBuilder {
             group: None,
             routing: ProducerSettings::default(),
             command_timeout: Duration::from_secs(2),
-            max_len: None,
-            max_age: None,
-            capacity: None,
             max_message_size: MAX_MESSAGE_SIZE,
         }
     }
@@ -132,33 +125,6 @@ impl ProducerBuilder {
         self
     }
 
-    /// Trims a shard to about this many messages on every publish (`MAXLEN ~`). Default: no trimming.
-    ///
-    /// **Trimming also removes unread messages.** Choose a limit well beyond the worst consumer lag, or
-    /// use [`capacity`](Self::capacity) to reject new messages instead.
-    pub fn max_len(mut self, messages: u64) -> Self {
-        self.max_len = Some(messages);
-        self
-    }
-
-    /// Trims the messages of about this age from a shard on every publish (`MINID ~`), **even unread
-    /// ones**. Default: no trimming.
-    ///
-    /// The cutoff uses the local clock while IDs use the Redis clock, so clock skew shifts it.
-    pub fn max_age(mut self, age: Duration) -> Self {
-        self.max_age = Some(age);
-        self
-    }
-
-    /// Limits the length of **each shard**. Default: no limit.
-    ///
-    /// Publishing to a full shard fails with [`StreamFull`](super::PublishError::StreamFull).
-    /// `XACK` frees no capacity, so consumed messages must be deleted with `XACKDEL` or trimmed.
-    pub fn capacity(mut self, messages: u64) -> Self {
-        self.capacity = Some(messages);
-        self
-    }
-
     /// Limits the total bytes of a message's field names and values. Default: 512 MiB.
     ///
     /// Redis closes the connection if a value exceeds its own limit, which has the same default.
@@ -194,7 +160,6 @@ impl ProducerBuilder {
         if self.routing.publish_timeout.is_zero() {
             return Err(StartError::invalid_setting("publish_timeout", "must be greater than zero"));
         }
-        let xadd = self.xadd_options()?;
         let coordinator = CoordinatorClient::new(&self.coordinator, stream, group)?;
         let (redis, io_runtime) = Redis::with_runtime(&settings, self.command_timeout)?;
         let routing = ProducerSettings { seed: rand::random(), ..self.routing };
@@ -208,7 +173,8 @@ impl ProducerBuilder {
         };
         let (inbox, inputs) = mpsc::unbounded_channel();
         let (fetch, fetches) = watch::channel(Fetch::default());
-        let shared = Arc::new(Shared::new(stream, group, routing, xadd, self.command_timeout, inbox));
+        let shared =
+            Arc::new(Shared::new(stream, group, routing, self.max_message_size, self.command_timeout, inbox));
         if is_connected {
             // Without an answer, the first batch checks again.
             let _ = shared.permissions.check(&redis, 0).await;
@@ -222,29 +188,5 @@ impl ProducerBuilder {
             Some(rejected) => Err(StartError::Rejected(rejected)),
             None => Ok(producer),
         }
-    }
-
-    /// Validates the limits on a shard's length, of which at most one may be set.
-    fn xadd_options(&self) -> Result<XaddOptions, StartError> {
-        let invalid = |setting, reason| Err(StartError::invalid_setting(setting, reason));
-        let trim = match (self.max_len, self.max_age) {
-            (Some(_), Some(_)) => return invalid("max_age", "cannot be combined with max_len"),
-            (Some(0), None) => return invalid("max_len", "must be greater than zero"),
-            // Redis parses the length as a signed integer.
-            (Some(messages), None) if i64::try_from(messages).is_err() => {
-                return invalid("max_len", "must be at most 9223372036854775807");
-            }
-            (Some(messages), None) => Some(Trim::MaxLen(messages)),
-            (None, Some(Duration::ZERO)) => return invalid("max_age", "must be greater than zero"),
-            (None, Some(age)) => Some(Trim::MaxAge(age)),
-            (None, None) => None,
-        };
-        if self.capacity.is_some() && trim.is_some() {
-            return invalid("capacity", "cannot be combined with max_len or max_age");
-        }
-        if self.capacity == Some(0) {
-            return invalid("capacity", "must be greater than zero");
-        }
-        Ok(XaddOptions { trim, capacity: self.capacity, max_message_size: self.max_message_size })
     }
 }

@@ -1,7 +1,6 @@
-//! Builds the commands that append and trim messages.
+//! Builds the commands that append messages.
 
 use std::sync::LazyLock;
-use std::time::Duration;
 
 use ::redis::{Arg, Cmd, Script, cmd};
 use rsc_protocol::envelope;
@@ -9,7 +8,6 @@ use rsc_protocol::ordering::{MAX_PUBLISH_FIELDS, PUBLISH_LUA, PUBLISH_ONCE_LUA, 
 
 use super::error::PublishError;
 use super::message::Message;
-use crate::clock::wall_millis;
 
 pub(super) static PUBLISH_SCRIPT: LazyLock<Lua> = LazyLock::new(|| Lua::new(PUBLISH_LUA));
 pub(super) static RECEIPT_SCRIPT: LazyLock<Lua> = LazyLock::new(|| Lua::new(PUBLISH_ONCE_LUA));
@@ -45,67 +43,30 @@ impl Lua {
     }
 }
 
-/// The messages that every publish removes from its shard, approximately.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Trim {
-    MaxLen(u64),
-    MaxAge(Duration),
+/// Validates a message before it is queued. `max_size` is in bytes, for all field names and values
+/// together.
+pub(super) fn check_message(message: &Message, max_size: usize) -> Result<(), PublishError> {
+    if message.fields.is_empty() {
+        return Err(PublishError::NoFields);
+    }
+    if let Some((name, _)) = message.fields.iter().find(|(name, _)| envelope::is_reserved(name)) {
+        return Err(PublishError::ReservedField { name: String::from_utf8_lossy(name).into_owned() });
+    }
+    check_limit(message.fields.len(), MAX_PUBLISH_FIELDS, "fields")?;
+    check_limit(message.size(), max_size, "bytes")
 }
 
-impl Trim {
-    /// Returns the arguments for `XADD`.
-    fn arguments(self) -> (&'static str, &'static str, u64) {
-        match self {
-            Trim::MaxLen(messages) => ("MAXLEN", "~", messages),
-            Trim::MaxAge(age) => {
-                let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
-                ("MINID", "~", wall_millis().saturating_sub(age))
-            }
-        }
-    }
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(super) struct XaddOptions {
-    pub(super) trim: Option<Trim>,
-    pub(super) capacity: Option<u64>,
-    /// In bytes, for all field names and values together.
-    pub(super) max_message_size: usize,
-}
-
-impl XaddOptions {
-    /// Validates a message before it is queued.
-    pub(super) fn check(&self, message: &Message) -> Result<(), PublishError> {
-        if message.fields.is_empty() {
-            return Err(PublishError::NoFields);
-        }
-        if let Some((name, _)) = message.fields.iter().find(|(name, _)| envelope::is_reserved(name)) {
-            return Err(PublishError::ReservedField { name: String::from_utf8_lossy(name).into_owned() });
-        }
-        check_limit(message.fields.len(), MAX_PUBLISH_FIELDS, "fields")?;
-        check_limit(message.size(), self.max_message_size, "bytes")
-    }
-
-    /// Adds the arguments of `publish.lua` to `call`. Every message must pass [`Self::check`].
-    pub(super) fn write_batch<'a>(
-        &self,
-        call: &mut Cmd,
-        layout: ShardLayout,
-        messages: impl Iterator<Item = &'a Message>,
-    ) {
-        call.arg(layout.epoch).arg(layout.shard_count).arg(layout.previous_shard_count);
-        call.arg(self.capacity.unwrap_or(0));
-        for message in messages {
-            call.arg(self.trim.map_or(0, |_| 3) + 1 + 2 * message.stored_fields().count());
-            self.write_message(call, message);
-        }
-    }
-
-    /// Writes the arguments of `XADD` that follow `NOMKSTREAM`.
-    fn write_message(&self, command: &mut Cmd, message: &Message) {
-        command.arg(self.trim.map(Trim::arguments)).arg("*");
+/// Adds the arguments of `publish.lua` to `call`. Every message must pass [`check_message`].
+pub(super) fn write_batch<'a>(
+    call: &mut Cmd,
+    layout: ShardLayout,
+    messages: impl Iterator<Item = &'a Message>,
+) {
+    call.arg(layout.epoch).arg(layout.shard_count).arg(layout.previous_shard_count);
+    for message in messages {
+        call.arg(1 + 2 * message.stored_fields().count()).arg("*");
         for (name, value) in message.stored_fields() {
-            command.arg(name).arg(value);
+            call.arg(name).arg(value);
         }
     }
 }

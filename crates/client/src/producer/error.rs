@@ -46,16 +46,6 @@ pub enum PublishError {
         /// The error from the last routing request, if it failed.
         cause: Option<Box<RequestError>>,
     },
-    /// The shard has reached its [`capacity`](super::ProducerBuilder::capacity).
-    #[error("message not published to {stream_key}: the shard holds {length} of {capacity} allowed messages")]
-    StreamFull {
-        /// The shard's stream key.
-        stream_key: String,
-        /// The number of messages in the shard.
-        length: u64,
-        /// The configured limit.
-        capacity: u64,
-    },
     /// Redis has reached `maxmemory`.
     #[error("message not published to {stream_key}: {cause}")]
     OutOfMemory {
@@ -139,7 +129,6 @@ impl PublishError {
     pub fn is_retryable(&self) -> bool {
         match self {
             PublishError::RoutingExpired { .. }
-            | PublishError::StreamFull { .. }
             | PublishError::OutOfMemory { .. }
             | PublishError::Unavailable { .. }
             | PublishError::Indeterminate { .. } => true,
@@ -156,12 +145,11 @@ impl PublishError {
     }
 
     /// Every value of [`Self::reason`].
-    pub(super) const REASONS: [&'static str; 13] = [
+    pub(super) const REASONS: [&'static str; 12] = [
         "routing_expired",
         "routing_rejected",
         "no_shards",
         "stale_route",
-        "stream_full",
         "out_of_memory",
         "too_large",
         "no_fields",
@@ -179,7 +167,6 @@ impl PublishError {
             PublishError::RoutingRejected { .. } => "routing_rejected",
             PublishError::NoShards { .. } => "no_shards",
             PublishError::StaleRoute { .. } => "stale_route",
-            PublishError::StreamFull { .. } => "stream_full",
             PublishError::OutOfMemory { .. } => "out_of_memory",
             PublishError::TooLarge { .. } => "too_large",
             PublishError::NoFields => "no_fields",

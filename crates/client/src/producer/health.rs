@@ -6,7 +6,7 @@ use rsc_redis::RedisClientError;
 
 use crate::error::RequestError;
 
-/// The state of a producer's routing and Redis permissions.
+/// The state of a producer's routing, Redis permissions and replicas.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Health {
@@ -20,6 +20,8 @@ pub struct Health {
     pub last_refresh_error: Option<RequestError>,
     /// Names the required commands that Redis denies or lacks, if any. Nothing is published meanwhile.
     pub permission_error: Option<RedisClientError>,
+    /// Why a recent write was not confirmed as `redis.wait-replicas` requires. Publishes wait meanwhile.
+    pub replication_error: Option<RedisClientError>,
     /// Whether [`close`](super::Producer::close) was called.
     pub is_closed: bool,
 }

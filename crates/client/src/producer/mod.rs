@@ -47,6 +47,7 @@ mod permissions;
 mod publish;
 mod receipt;
 mod refresh;
+mod replication;
 mod sender;
 mod shared;
 

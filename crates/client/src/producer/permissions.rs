@@ -1,6 +1,7 @@
 //! The Redis commands that a producer needs. Without any of them, it publishes nothing.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 
 use metrics::Gauge;
 use parking_lot::Mutex;
@@ -8,19 +9,24 @@ use rsc_protocol::keys::{fence_key, receipt_key, shard_key};
 use rsc_redis::CommandError;
 use tokio::time::{Instant, sleep};
 
-use crate::transport::permissions::{CHECK_INTERVAL, Check, Command, Denial, KEY, RECHECK_INTERVAL};
+use super::replication::Replication;
+use crate::transport::permissions::{
+    CHECK_INTERVAL, Check, Command, Denial, KEY, RECHECK_INTERVAL, check_wait,
+};
 use crate::transport::redis::Redis;
 
 const TYPE: Command = Command::new("type", &[KEY]);
-const XLEN: Command = Command::new("xlen", &[KEY]);
+const SHARD_COMMANDS: [Command; 2] = [Command::XADD, TYPE];
 const FENCE_COMMANDS: [Command; 3] = [TYPE, Command::new("hmget", &[KEY, ""]), Command::HSET];
 /// `SET` has an invalid option.
 const RECEIPT_COMMANDS: [Command; 2] = [Command::new("get", &[KEY]), Command::new("set", &[KEY, "", ""])];
+/// Required only with `redis.wait-replicas`. The time is invalid.
+const PEXPIRE: Command = Command::new("pexpire", &[KEY, ""]);
 
 /// The result of the last permission check.
 pub(super) struct Permissions {
     stream: String,
-    has_capacity: bool,
+    replication: Arc<Replication>,
     state: Mutex<State>,
     command_missing: Gauge,
 }
@@ -28,15 +34,15 @@ pub(super) struct Permissions {
 #[derive(Clone)]
 enum State {
     Unchecked,
-    Granted,
+    Granted { includes_wait: bool },
     Denied(Denial),
 }
 
 impl Permissions {
-    pub(super) fn new(stream: &str, has_capacity: bool, command_missing: Gauge) -> Self {
+    pub(super) fn new(stream: &str, replication: Arc<Replication>, command_missing: Gauge) -> Self {
         Permissions {
             stream: stream.to_owned(),
-            has_capacity,
+            replication,
             state: Mutex::new(State::Unchecked),
             command_missing,
         }
@@ -46,7 +52,7 @@ impl Permissions {
     pub(super) fn denial(&self) -> Option<Denial> {
         match &*self.state.lock() {
             State::Denied(denial) => Some(denial.clone()),
-            State::Unchecked | State::Granted => None,
+            State::Unchecked | State::Granted { .. } => None,
         }
     }
 
@@ -58,8 +64,8 @@ impl Permissions {
     ) -> Result<Option<Denial>, CommandError> {
         let state = self.state.lock().clone();
         match state {
-            State::Granted => Ok(None),
-            State::Unchecked => self.check(redis, shard).await,
+            State::Granted { includes_wait } if includes_wait || self.replication.required() == 0 => Ok(None),
+            State::Granted { .. } | State::Unchecked => self.check(redis, shard).await,
             State::Denied(denial) => self.check(redis, denial.shard).await,
         }
     }
@@ -70,14 +76,20 @@ impl Permissions {
     /// Fails if Redis gives no answer.
     pub(super) async fn check(&self, redis: &Redis, shard: u32) -> Result<Option<Denial>, CommandError> {
         let stream = self.stream.as_str();
-        let mut commands = vec![Command::XADD, TYPE];
-        commands.extend(self.has_capacity.then_some(XLEN));
         let key = shard_key(stream, shard);
         let fence = fence_key(stream, shard);
         let receipt = receipt_key(stream, shard, 0);
-        let check = Check::new(&key, &commands).and(&fence, &FENCE_COMMANDS).and(&receipt, &RECEIPT_COMMANDS);
-        let denial = Denial::new(shard, check.with_evalsha().run(redis).await?);
-        let state = denial.clone().map_or(State::Granted, State::Denied);
+        let includes_wait = self.replication.required() > 0;
+        let mut receipt_commands = RECEIPT_COMMANDS.to_vec();
+        receipt_commands.extend(includes_wait.then_some(PEXPIRE));
+        let check =
+            Check::new(&key, &SHARD_COMMANDS).and(&fence, &FENCE_COMMANDS).and(&receipt, &receipt_commands);
+        let mut missing = check.with_evalsha().run(redis).await?;
+        if includes_wait {
+            missing.extend(check_wait(redis, &key).await?);
+        }
+        let denial = Denial::new(shard, missing);
+        let state = denial.clone().map_or(State::Granted { includes_wait }, State::Denied);
         let was_denied = matches!(std::mem::replace(&mut *self.state.lock(), state), State::Denied(_));
         self.command_missing.set(f64::from(u8::from(denial.is_some())));
         match &denial {

@@ -16,6 +16,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
 use super::batch::{Reply, Request, Stop};
+use super::command::check_message;
 use super::error::PublishError;
 use super::publish::{Call, Outcome};
 use super::receipt::{Receipt, Receipts};
@@ -126,7 +127,7 @@ impl Sender<'_> {
         let before = submissions.len();
         self.next_publish_id += call.messages.len() as u64;
         let outcomes = (first_id..).zip(call.messages.iter()).map(|(publish_id, message)| {
-            self.shared.xadd.check(message)?;
+            check_message(message, self.shared.max_message_size)?;
             submissions.push(Submission { publish_id, key: message.key.clone(), size: message.size() });
             // A placeholder until `finish` is called.
             Err(PublishError::Closed)
@@ -192,6 +193,12 @@ impl Sender<'_> {
             Stop::Done => BatchOutcome::Done,
             Stop::Fenced(layout) => BatchOutcome::Fenced(layout),
             Stop::NoStream => BatchOutcome::NoStream,
+            // Nothing creates the shards of a deleted stream again.
+            Stop::NotCreated(_) if self.shared.is_routing_rejected() => BatchOutcome::NoStream,
+            Stop::NotCreated(error) => {
+                self.errors.insert(shard, error);
+                BatchOutcome::NotCreated
+            }
             Stop::Retry(error) => {
                 // An earlier error explains more than an attempt that ran out of time.
                 self.errors.insert(shard, previous.filter(|_| timed_out).unwrap_or(error));

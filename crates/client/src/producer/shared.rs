@@ -1,5 +1,6 @@
 //! State shared by the producer's handles, its sender task and its refresh thread.
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
@@ -7,12 +8,12 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, timeout_at};
 
-use super::command::XaddOptions;
 use super::error::PublishError;
 use super::health::Health;
 use super::metrics::Metrics;
 use super::permissions::Permissions;
 use super::publish::Call;
+use super::replication::Replication;
 use crate::clock::Clock;
 use crate::error::RequestError;
 use crate::state::{ProducerAction, ProducerEvent, ProducerSettings, ProducerState};
@@ -28,9 +29,10 @@ pub(super) enum Input {
 pub(super) struct Shared {
     pub(super) clock: Clock,
     pub(super) stream: String,
-    pub(super) xadd: XaddOptions,
+    pub(super) max_message_size: usize,
     pub(super) metrics: Metrics,
     pub(super) permissions: Permissions,
+    pub(super) replication: Arc<Replication>,
     /// How long a batch can be in flight, which includes recovering a lost reply.
     pub(super) max_batch_time: Duration,
     /// How long a call can take while the sender task is running: the wait in the queue, then a batch.
@@ -58,19 +60,21 @@ impl Shared {
         stream: &str,
         group: Option<&str>,
         settings: ProducerSettings,
-        xadd: XaddOptions,
+        max_message_size: usize,
         command_timeout: Duration,
         inbox: mpsc::UnboundedSender<Input>,
     ) -> Self {
         let max_batch_time = settings.publish_timeout + command_timeout;
         let metrics = Metrics::new(stream, group);
-        let permissions = Permissions::new(stream, xadd.capacity.is_some(), metrics.command_missing.clone());
+        let replication = Arc::new(Replication::default());
+        let permissions = Permissions::new(stream, Arc::clone(&replication), metrics.command_missing.clone());
         Shared {
             clock: Clock::new(),
             metrics,
             permissions,
+            replication,
             stream: stream.to_owned(),
-            xadd,
+            max_message_size,
             max_batch_time,
             max_call_time: settings.publish_timeout + max_batch_time,
             receipt_warned: AtomicBool::new(false),
@@ -93,6 +97,7 @@ impl Shared {
         let machine = &mut self.state.lock().machine;
         let now = self.clock.now();
         let actions = machine.handle_all(now, events);
+        self.replication.set_required(machine.wait_replicas());
         let (sent_at, until) = machine.lease().unwrap_or((now, now));
         self.metrics.age.set(now.saturating_sub(sent_at).as_secs_f64());
         self.metrics.valid_for.set(until.saturating_sub(now).as_secs_f64());
@@ -110,6 +115,11 @@ impl Shared {
             (None, Some(cause)) if cause.is_permanent() => PublishError::RoutingRejected { stream, cause },
             (None, cause) => PublishError::RoutingExpired { stream, cause },
         }
+    }
+
+    /// Returns whether the coordinator has permanently rejected the last routing request.
+    pub(super) fn is_routing_rejected(&self) -> bool {
+        self.state.lock().refresh_error.as_ref().is_some_and(RequestError::is_permanent)
     }
 
     /// Records the result of a routing request.
@@ -171,6 +181,7 @@ impl Shared {
             routing_age: state.machine.lease().map(|_| now.saturating_sub(sent_at)),
             last_refresh_error: state.refresh_error.clone(),
             permission_error: self.permissions.denial().map(|denial| denial.to_error()),
+            replication_error: self.replication.error(now),
             is_closed: state.is_closed,
         }
     }

@@ -136,6 +136,25 @@ impl<'a> Check<'a> {
     }
 }
 
+/// Returns a `WAIT` that needs no replica, and so never blocks.
+pub(crate) fn immediate_wait() -> Cmd {
+    ::redis::cmd("WAIT").arg(0).arg(1).to_owned()
+}
+
+/// Returns `WAIT` if it is missing on the server of `key`. A script cannot run it, so [`Check`] cannot tell.
+///
+/// # Errors
+/// Fails if Redis gives no answer.
+pub(crate) async fn check_wait(redis: &Redis, key: &str) -> Result<Option<Missing>, CommandError> {
+    match redis.command(key, &immediate_wait()).await {
+        Err(CommandError::Rejected(error)) if error.rules_out_wait() => {
+            let is_unknown = error.code != "NOPERM";
+            Ok(Some(Missing { name: "wait", is_unknown, keys: key.to_owned() }))
+        }
+        reply => reply.map(|_| None),
+    }
+}
+
 /// The commands that Redis does not run for one shard.
 #[derive(Clone, Debug)]
 pub(crate) struct Denial {

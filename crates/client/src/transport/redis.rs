@@ -6,7 +6,7 @@ use ::redis::{Cmd, Value};
 use parking_lot::Mutex;
 use rsc_redis::{
     CommandError, ConnectionRole, ConnectionSettings, Deadlines, Deployment, IoRuntime, RedisClient,
-    RedisClientError,
+    RedisClientError, ReplicaWait, Replicated,
 };
 use tokio::time::Instant;
 
@@ -97,10 +97,23 @@ impl Redis {
         send_within: &(dyn Fn() -> Duration + Send + Sync),
         extra_time: Duration,
     ) -> Vec<Result<Value, CommandError>> {
+        self.send_replicated(role, key, commands, 0, send_within, extra_time).await.replies
+    }
+
+    /// Like [`Self::send_on`], followed by a wait for this many replicas.
+    pub(crate) async fn send_replicated(
+        &self,
+        role: ConnectionRole,
+        key: &str,
+        commands: &[Cmd],
+        replicas: u32,
+        send_within: &(dyn Fn() -> Duration + Send + Sync),
+        extra_time: Duration,
+    ) -> Replicated {
+        let wait = ReplicaWait::new(replicas, self.command_timeout);
         let deadlines = Deadlines::with_send_budget(send_within, self.deadline() + extra_time);
-        self.client
-            .send_independent(role, key, commands, deadlines.with_max_silence(self.max_silence()))
-            .await
+        let deadlines = deadlines.with_max_silence(self.max_silence());
+        self.client.send_replicated(role, key, commands, wait, deadlines).await
     }
 
     /// Pipelines independent commands with a `timeout` of their own.
@@ -113,7 +126,20 @@ impl Redis {
         commands: &[Cmd],
         timeout: Duration,
     ) -> Vec<Result<Value, CommandError>> {
-        self.client.send_independent(role, key, commands, (Instant::now() + timeout).into()).await
+        self.send_replicated_with_timeout(role, key, commands, 0, timeout).await.replies
+    }
+
+    /// Like [`Self::send_with_timeout`], followed by a wait for this many replicas.
+    pub(crate) async fn send_replicated_with_timeout(
+        &self,
+        role: ConnectionRole,
+        key: &str,
+        commands: &[Cmd],
+        replicas: u32,
+        timeout: Duration,
+    ) -> Replicated {
+        let wait = ReplicaWait::new(replicas, self.command_timeout);
+        self.client.send_replicated(role, key, commands, wait, (Instant::now() + timeout).into()).await
     }
 
     pub(crate) fn is_cluster(&self) -> bool {

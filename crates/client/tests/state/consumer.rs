@@ -67,6 +67,7 @@ pub(crate) fn respond(
         max_wait_ms: 0,
         key_watermark: None,
         watermark: None,
+        wait_replicas: 0,
         reason: "because".to_owned(),
     }))
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use rsc_actors::error::{CoordinatorError, InDoubt, Result};
 use rsc_actors::runtime::Runtime;
 use rsc_actors::runtime::timeout::Progress;
+use rsc_store::confirmed;
 use tokio::sync::oneshot;
 
 /// Runs admin operations on the arbiters.
@@ -19,7 +20,8 @@ pub(crate) struct AdminTasks {
 impl AdminTasks {
     /// Runs `operation` in its own task, which survives a client disconnect and delays shutdown.
     ///
-    /// If the task stalls or panics, the returned error is marked with `in_doubt`.
+    /// If the task stalls or panics, the returned error is marked with `in_doubt`, which only a dry run
+    /// lacks. Any other operation is [`confirmed`] by the replicas.
     pub(crate) async fn run_detached<T: Send + 'static>(
         &self,
         in_doubt: Option<InDoubt>,
@@ -28,7 +30,11 @@ impl AdminTasks {
         let guard = self.runtime.shutdown.try_guard().ok_or_else(CoordinatorError::terminating)?;
         let (sender, receiver) = oneshot::channel();
         let progress = Progress::start();
-        let operation = progress.clone().track(operation);
+        let is_change = in_doubt.is_some();
+        let operation = Box::pin(operation);
+        let operation = progress
+            .clone()
+            .track(async move { if is_change { confirmed(operation).await } else { operation.await } });
         self.runtime.arbiters.spawn(async move {
             let _ = sender.send(operation.await);
             drop(guard);

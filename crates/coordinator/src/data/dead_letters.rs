@@ -388,6 +388,12 @@ impl Queue {
             batch.ids.push(id);
             batch.messages.push(message);
         }
+        if self.data.storage.settings.wait_replicas > 0 {
+            // A server without its replicas fails here. After an append, every retry would add a copy.
+            let shards = batches.keys().copied().collect();
+            let reached = self.data.storage.messages()?.shard_times(prefix, &shards).await;
+            reached.map_err(failed("reach the shards", prefix))?;
+        }
         let appends: Vec<_> =
             batches.into_iter().map(|(shard, batch)| self.append_to(shard, routing.layout, batch)).collect();
         let results: Vec<Changed> =

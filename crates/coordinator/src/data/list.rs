@@ -86,6 +86,7 @@ async fn summarize(
         memory_bytes: None,
         publish_rate: None,
         retention_window_ms: settings.retention_window_ms,
+        retention_is_default: settings.is_default_retention,
         deleting: settings.deletion.is_some(),
         retention_held_by: retention_held_by.unwrap_or_default(),
     })

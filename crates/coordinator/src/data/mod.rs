@@ -6,6 +6,8 @@ mod dead_letters;
 mod deletion;
 mod list;
 mod pending;
+pub(crate) mod pressure;
+mod pressure_plan;
 mod removal;
 mod repair;
 mod retention;

@@ -12,7 +12,7 @@ use rsc_actors::storage::catalog::Catalog;
 use rsc_core::{Group, ShardSet};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::resize::Retire;
-use rsc_protocol::streams::{RetentionHolder, RetentionRequest, RetentionResponse};
+use rsc_protocol::streams::{Retention, RetentionHolder, RetentionRequest, RetentionResponse};
 use rsc_protocol::{GroupKey, ShardRef, Timestamp};
 use rsc_store::{MutexToken, ShardView, StreamSettings, Trim, TrimHolder};
 
@@ -41,7 +41,7 @@ impl DataOperations {
     /// `STREAM_NOT_FOUND`.
     pub async fn retention(&self, prefix: &str) -> Result<RetentionResponse> {
         let stream = Stream::load_existing(&self.catalog, prefix).await?;
-        preview(&self.storage, prefix, &stream, stream.settings.retention_window_ms).await
+        preview(&self.storage, prefix, &stream, stream.settings.retention()).await
     }
 
     /// Returns, by stream prefix and group, for how many milliseconds the oldest message that the group
@@ -50,7 +50,24 @@ impl DataOperations {
         self.held.overdue()
     }
 
-    /// Changes a stream's retention. Also returns the previous window, in milliseconds.
+    /// Returns the groups that keep a stream from freeing memory, and that no lag sample shows.
+    ///
+    /// Default retention would give up any acknowledged message, so a holder need not be overdue.
+    pub(crate) async fn memory_holders(&self, prefix: &str) -> Vec<RetentionHolder> {
+        let stream = Stream::load(&self.catalog, prefix).await.ok();
+        let Some(stream) = stream.filter(|stream| stream.settings.is_default_retention) else {
+            return self.held.of(prefix);
+        };
+        let without_window = Retention { window_ms: Some(0), is_default: true };
+        let response = preview(&self.storage, prefix, &stream, without_window).await;
+        let mut holders = response.map(|response| response.held_by).unwrap_or_default();
+        holders.retain(|holder| {
+            holder.unmanaged || [SEEKING, "GROUP_MISSING"].contains(&holder.reason.as_str())
+        });
+        holders
+    }
+
+    /// Changes a stream's retention. Also returns the previous setting.
     ///
     /// # Errors
     /// `STREAM_NOT_FOUND`, `STREAM_DELETION_IN_PROGRESS`.
@@ -58,40 +75,54 @@ impl DataOperations {
         self: &Arc<Self>,
         prefix: &str,
         request: RetentionRequest,
-    ) -> Result<(Option<u64>, RetentionResponse)> {
+    ) -> Result<(Retention, RetentionResponse)> {
         check_reason(&request.requested_by, &request.reason, "the retention is changed")?;
-        if let Some(window_ms) = request.window_ms {
-            if window_ms > MAX_WINDOW_MS {
-                let message =
-                    format!("windowMs is {window_ms}: at most {MAX_WINDOW_MS} (100 years) is allowed");
-                return Err(CoordinatorError::invalid(message));
-            }
+        let retention = requested_retention(&request)?;
+        if retention.window_ms.is_some() {
             self.storage.messages()?;
         }
         let in_doubt = (!request.dry_run).then(|| InDoubt::Retention(prefix.to_owned()));
         let data = Arc::clone(self);
         let prefix = prefix.to_owned();
         self.tasks
-            .run_detached(in_doubt, async move { preview_and_store(&data, &prefix, request).await })
+            .run_detached(
+                in_doubt,
+                async move { preview_and_store(&data, &prefix, retention, request).await },
+            )
             .await
+    }
+}
+
+fn requested_retention(request: &RetentionRequest) -> Result<Retention> {
+    match request.window_ms {
+        None if request.default => Ok(Retention::OF_NEW_STREAM),
+        Some(_) if request.default => {
+            Err(CoordinatorError::invalid("windowMs must be null if default is set"))
+        }
+        Some(window_ms) if window_ms > MAX_WINDOW_MS => Err(CoordinatorError::invalid(format!(
+            "windowMs is {window_ms}: at most {MAX_WINDOW_MS} (100 years) is allowed"
+        ))),
+        window_ms => Ok(Retention { window_ms, is_default: false }),
     }
 }
 
 async fn preview_and_store(
     data: &DataOperations,
     prefix: &str,
+    retention: Retention,
     request: RetentionRequest,
-) -> Result<(Option<u64>, RetentionResponse)> {
-    let RetentionRequest { window_ms, requested_by, reason, dry_run } = request;
+) -> Result<(Retention, RetentionResponse)> {
+    let RetentionRequest { requested_by, reason, dry_run, .. } = request;
     let stream = load_changeable(&data.catalog, prefix).await?;
-    let response = RetentionResponse { dry_run, ..preview(&data.storage, prefix, &stream, window_ms).await? };
+    let response = RetentionResponse { dry_run, ..preview(&data.storage, prefix, &stream, retention).await? };
     if dry_run {
-        return Ok((stream.settings.retention_window_ms, response));
+        return Ok((stream.settings.retention(), response));
     }
-    let result = data.locks.locked(prefix, |token| store(&data.catalog, prefix, token, window_ms)).await;
+    let result = data.locks.locked(prefix, |token| store(&data.catalog, prefix, token, retention)).await;
     metrics::admin_operation("retention", &result);
     let previous = result.inspect_err(|error| error.log_admin_failure("retention", prefix, &requested_by))?;
-    tracing::info!(prefix, window_ms, requested_by, reason, "retention changed");
+    let Retention { window_ms, is_default } = retention;
+    tracing::info!(prefix, window_ms, is_default, requested_by, reason, "retention changed");
     data.retention_changed.notify_one();
     Ok((previous, response))
 }
@@ -104,22 +135,22 @@ async fn load_changeable(catalog: &Catalog, prefix: &str) -> Result<Stream> {
     Ok(stream)
 }
 
-/// Stores the window and returns the previous one.
+/// Stores the setting and returns the previous one.
 async fn store(
     catalog: &Catalog,
     prefix: &str,
     token: MutexToken,
-    retention_window_ms: Option<u64>,
-) -> Result<Option<u64>> {
+    retention: Retention,
+) -> Result<Retention> {
     let stream = load_changeable(catalog, prefix).await?;
-    let previous = stream.settings.retention_window_ms;
+    let previous = stream.settings.retention();
     // Only a retention pass needs the names of the groups.
-    let groups = match retention_window_ms {
+    let groups = match retention.window_ms {
         Some(_) => stream.groups.into_keys().collect(),
         None => Default::default(),
     };
     // "Off" is stored too, so that `rsc restore` can tell it from a lost setting.
-    let settings = StreamSettings { retention_window_ms, groups, only_pending: false, ..stream.settings };
+    let settings = StreamSettings { groups, ..stream.settings.with_retention(retention) };
     stream_lock::renew(&catalog.storage, prefix, &token).await?;
     let stored = catalog.storage.store.set_stream_settings(prefix, Some(&settings)).await;
     stored.map_err(|error| InDoubt::Retention(prefix.to_owned()).unless_rejected(&error))?;
@@ -131,13 +162,15 @@ async fn preview(
     storage: &Storage,
     prefix: &str,
     stream: &Stream,
-    window_ms: Option<u64>,
+    retention: Retention,
 ) -> Result<RetentionResponse> {
-    let mut response = RetentionResponse { window_ms, ..RetentionResponse::default() };
+    let Retention { window_ms, is_default } = retention;
+    let mut response = RetentionResponse { window_ms, is_default, ..RetentionResponse::default() };
     let Some(window_ms) = window_ms else { return Ok(response) };
-    let shards = trimmed_shards(stream).iter().map(|shard| (shard, None)).collect();
+    let count_only = |shard| ShardTrim { shard, extent: Extent::OlderThanMs(window_ms), not_after: None };
+    let shards = trimmed_shards(stream).iter().map(count_only).collect();
     let mut holders = BTreeMap::new();
-    for (shard, trim) in trim_shards(storage, prefix, stream, window_ms, shards).await? {
+    for (shard, trim) in trim_shards(storage, prefix, stream, shards).await? {
         response.trimmable += trim.count;
         response.trimmable_is_at_least |= trim.more;
         holders.extend(trim.holder.map(|holder| (shard, holder)));
@@ -174,11 +207,33 @@ fn summarize_holders(stream: &Stream, by_shard: BTreeMap<u32, TrimHolder>) -> Ve
     holders
 }
 
-/// Trims every shard of a stream, releasing the stream mutex between batches.
+/// Applies a stream's window. Returns whether it found a message outside the window.
 ///
 /// `index` holds the stream's entries in the group index at the start of the pass.
-pub(super) async fn trim(data: &DataOperations, prefix: &str, index: &[Vec<GroupKey>]) -> Result<()> {
-    let mut progress = TrimPass::default();
+pub(super) async fn trim(data: &DataOperations, prefix: &str, index: &[Vec<GroupKey>]) -> Result<bool> {
+    let pass = run_pass(data, prefix, index, Goal::Window).await?;
+    Ok(!pass.holders.is_empty() || pass.trimmed.values().any(|count| *count > 0))
+}
+
+/// Trims up to `counts` acknowledged messages by shard, whatever their age, if the stream has default
+/// retention. Returns the numbers that it trimmed.
+pub(super) async fn trim_oldest(
+    data: &DataOperations,
+    prefix: &str,
+    index: &[Vec<GroupKey>],
+    counts: BTreeMap<u32, u64>,
+) -> Result<BTreeMap<u32, u64>> {
+    Ok(run_pass(data, prefix, index, Goal::Oldest(counts)).await?.trimmed)
+}
+
+/// Trims the shards of a stream, releasing the stream mutex between batches.
+async fn run_pass(
+    data: &DataOperations,
+    prefix: &str,
+    index: &[Vec<GroupKey>],
+    goal: Goal,
+) -> Result<TrimPass> {
+    let mut progress = TrimPass { goal, ..TrimPass::default() };
     while progress.batches < MAX_BATCHES {
         let Some(_guard) = data.runtime.shutdown.try_guard() else { break };
         let batch = data.locks.locked(prefix, |token| trim_batch(data, prefix, index, token, &mut progress));
@@ -188,31 +243,75 @@ pub(super) async fn trim(data: &DataOperations, prefix: &str, index: &[Vec<Group
         }
         tokio::time::sleep(BATCH_PAUSE).await;
     }
-    Ok(())
+    Ok(progress)
+}
+
+/// The acknowledged messages that a pass removes from a stream.
+#[derive(Default)]
+enum Goal {
+    /// Those outside the window.
+    #[default]
+    Window,
+    /// This many of the oldest, by shard.
+    Oldest(BTreeMap<u32, u64>),
+}
+
+/// The acknowledged messages that one script call may remove from a shard.
+#[derive(Clone, Copy)]
+enum Extent {
+    OlderThanMs(u64),
+    Oldest(u64),
+}
+
+/// One script call.
+struct ShardTrim {
+    shard: u32,
+    extent: Extent,
+    /// The deadline, or `None` to only count.
+    not_after: Option<Timestamp>,
 }
 
 /// How far one pass has trimmed each shard.
 #[derive(Default)]
 struct TrimPass {
+    goal: Goal,
     /// The number of script calls so far, for the shards that have more to trim.
     calls: BTreeMap<u32, usize>,
+    /// The number of messages removed so far.
+    trimmed: BTreeMap<u32, u64>,
     finished: ShardSet,
     batches: usize,
     holders: BTreeMap<u32, TrimHolder>,
 }
 
 impl TrimPass {
-    /// Returns those of `shards` that need another call.
+    /// Returns the shards that need another call, and what each call may remove.
     ///
     /// Shards with the fewest calls go first, so that one long shard cannot starve the others.
-    fn unfinished(&self, shards: &ShardSet) -> Vec<u32> {
-        let mut unfinished: Vec<u32> = shards.minus(&self.finished).iter().collect();
-        unfinished.sort_by_key(|shard| self.calls.get(shard).copied().unwrap_or(0));
+    fn unfinished(&self, stream: &Stream) -> Vec<(u32, Extent)> {
+        let shards = trimmed_shards(stream).minus(&self.finished);
+        let with_extent = |shard| Some((shard, self.extent(&stream.settings, shard)?));
+        let mut unfinished: Vec<(u32, Extent)> = shards.iter().filter_map(with_extent).collect();
+        unfinished.sort_by_key(|(shard, _)| self.calls.get(shard).copied().unwrap_or(0));
         unfinished
+    }
+
+    fn extent(&self, settings: &StreamSettings, shard: u32) -> Option<Extent> {
+        match &self.goal {
+            Goal::Window => settings.retention_window_ms.map(Extent::OlderThanMs),
+            // An operator may have set a window since the counts were planned.
+            Goal::Oldest(_) if !settings.is_default_retention => None,
+            Goal::Oldest(counts) => {
+                let trimmed = self.trimmed.get(&shard).copied().unwrap_or(0);
+                let remaining = counts.get(&shard)?.saturating_sub(trimmed);
+                (remaining > 0).then_some(Extent::Oldest(remaining))
+            }
+        }
     }
 
     fn record(&mut self, shard: u32, trim: Trim) {
         self.holders.extend(trim.holder.map(|holder| (shard, holder)));
+        *self.trimmed.entry(shard).or_default() += trim.count;
         if trim.more {
             *self.calls.entry(shard).or_default() += 1;
         } else {
@@ -230,21 +329,22 @@ async fn trim_batch(
     progress: &mut TrimPass,
 ) -> Result<bool> {
     let stream = Stream::reload(&data.catalog, prefix, index).await?;
-    let Some(window_ms) = stream.settings.retention_window_ms else { return Ok(true) };
-    let unfinished = progress.unfinished(&trimmed_shards(&stream));
-    let batch: ShardSet = unfinished.iter().copied().take(SHARDS_PER_BATCH).collect();
+    let extents: BTreeMap<u32, Extent> =
+        progress.unfinished(&stream).into_iter().take(SHARDS_PER_BATCH).collect();
+    let batch: ShardSet = extents.keys().copied().collect();
     let deadlines = stream_lock::shard_deadlines(&data.storage, prefix, &token, &batch).await?;
-    let shards = deadlines.into_iter().map(|(shard, deadline)| (shard, Some(deadline))).collect();
-    let mut is_finished = unfinished.len() <= SHARDS_PER_BATCH;
-    for (shard, trim) in trim_shards(&data.storage, prefix, &stream, window_ms, shards).await? {
+    let with_deadline =
+        |(shard, extent)| Some(ShardTrim { shard, extent, not_after: Some(*deadlines.get(&shard)?) });
+    let shards = extents.into_iter().filter_map(with_deadline).collect();
+    for (shard, trim) in trim_shards(&data.storage, prefix, &stream, shards).await? {
         metrics::trimmed(trim.count);
-        is_finished &= !trim.more;
         progress.record(shard, trim);
     }
-    if is_finished || progress.batches + 1 == MAX_BATCHES {
-        data.held.record(prefix, summarize_holders(&stream, std::mem::take(&mut progress.holders)));
-    }
     progress.batches += 1;
+    let is_finished = progress.unfinished(&stream).is_empty();
+    if matches!(progress.goal, Goal::Window) && (is_finished || progress.batches == MAX_BATCHES) {
+        data.held.record(prefix, summarize_holders(&stream, progress.holders.clone()));
+    }
     Ok(is_finished)
 }
 
@@ -262,16 +362,16 @@ fn trimmed_shards(stream: &Stream) -> ShardSet {
     shards.iter().filter(|shard| stream.keys.retired(*shard).is_some()).collect()
 }
 
-/// Runs the trim script once per shard. A shard without a deadline is only counted.
+/// Runs the trim script once per shard.
 async fn trim_shards(
     storage: &Storage,
     prefix: &str,
     stream: &Stream,
-    window_ms: u64,
-    shards: Vec<(u32, Option<Timestamp>)>,
+    shards: Vec<ShardTrim>,
 ) -> Result<BTreeMap<u32, Trim>> {
-    let trims = shards.into_iter().map(|(shard, not_after)| async move {
-        let trim = trim_shard(storage, prefix, stream, window_ms, shard, not_after).await?;
+    let trims = shards.into_iter().map(|call| async move {
+        let shard = call.shard;
+        let trim = trim_shard(storage, prefix, stream, call).await?;
         report_progress();
         Ok((shard, trim))
     });
@@ -279,14 +379,8 @@ async fn trim_shards(
 }
 
 /// Trims one shard, and deletes it if a scale-in has left that to retention and it is now empty.
-async fn trim_shard(
-    storage: &Storage,
-    prefix: &str,
-    stream: &Stream,
-    window_ms: u64,
-    shard: u32,
-    not_after: Option<Timestamp>,
-) -> Result<Trim> {
+async fn trim_shard(storage: &Storage, prefix: &str, stream: &Stream, call: ShardTrim) -> Result<Trim> {
+    let ShardTrim { shard, extent, not_after } = call;
     // A seek may be about to move a cursor back to messages that it has promised to replay.
     let seeking = |group: &Group| {
         let cursor = *group.unmoved_seek()?.cursors.get(&shard)?;
@@ -308,7 +402,13 @@ async fn trim_shard(
     let required = possible_readers(stream, shard);
     let retired = stream.keys.retired(shard);
     let drained_at = retired.map(|retired| retired.managed_until);
-    let trim = messages.trim(&shard_key(prefix, shard), window_ms, &required, drained_at, not_after).await;
+    let key = shard_key(prefix, shard);
+    let trim = match extent {
+        Extent::OlderThanMs(window_ms) => {
+            messages.trim(&key, window_ms, &required, drained_at, not_after).await
+        }
+        Extent::Oldest(count) => messages.trim_oldest(&key, count, &required, drained_at, not_after).await,
+    };
     let trim = trim.map_err(failed("trim shards with XTRIM", prefix))?;
     if let Some(not_after) = not_after
         && retired.is_some_and(|retired| retired.retire == Some(Retire::Delete))

@@ -151,7 +151,7 @@ pub(super) fn check_limits(
     rebalance_timeout_ms: Option<u64>,
 ) -> Result<()> {
     let leases = settings.group_lease_ms.clone();
-    let timeouts = *leases.start()..=settings.max_group_rebalance_timeout_ms;
+    let timeouts = *leases.start()..=settings.timing.max_rebalance_timeout_ms;
     let check = |field, value: Option<u64>, range: RangeInclusive<u64>, max_key| {
         let key = if value < Some(*range.start()) { "min-group-lease-ttl" } else { max_key };
         check_range(field, value, range)

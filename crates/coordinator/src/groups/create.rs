@@ -14,20 +14,21 @@ use rsc_actors::storage::catalog::Catalog;
 use rsc_actors::storage::index::{IndexEntry, resolve};
 use rsc_actors::storage::provision::{check_provision, denied, provision};
 use rsc_actors::storage::{Storage, seek};
-use rsc_core::resize::next_epoch;
-use rsc_core::{Command, Group, KeyOrder, ShardSet, check_timing};
+use rsc_core::resize::{migration_to_join, next_epoch};
+use rsc_core::{Command, Group, KeyOrder, Migration, ShardSet, check_timing};
 use rsc_protocol::admin::{CreateGroupRequest, CreateStreamRequest, CreateStreamResponse, GroupResponse};
 use rsc_protocol::controls::{Controls, Position, Seek};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::names::check_stream_prefix;
 use rsc_protocol::ordering::ShardLayout;
+use rsc_protocol::streams::Retention;
 use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_store::{MutexToken, ReadResult, StoreError, StreamSettings};
 
 use super::controls::check_limits;
 use super::reserve::{self, Reservation, Template};
-use super::{GroupAdmin, seek_plan};
+use super::{GroupAdmin, default_retention, seek_plan};
 use crate::admin::validate::check_request;
 use crate::health::blocked;
 use crate::metrics;
@@ -131,8 +132,15 @@ impl CreatePlan {
     }
 }
 
+/// The result of a creation.
+pub(crate) struct Created {
+    pub(crate) groups: Vec<Group>,
+    /// The stream's retention, unless the store has no messages.
+    retention: Option<Retention>,
+}
+
 /// Executes `plan` in a task that continues if the caller disconnects.
-pub(crate) async fn create(admin: &Arc<GroupAdmin>, plan: CreatePlan) -> Result<Vec<Group>> {
+pub(crate) async fn create(admin: &Arc<GroupAdmin>, plan: CreatePlan) -> Result<Created> {
     let task_admin = Arc::clone(admin);
     let in_doubt = if plan.dry_run { None } else { InDoubt::creation(&plan.groups) };
     let operation = async move {
@@ -143,7 +151,7 @@ pub(crate) async fn create(admin: &Arc<GroupAdmin>, plan: CreatePlan) -> Result<
         let CreatePlan { prefix, requested_by, reason, .. } = &plan;
         metrics::admin_operation("create", &result);
         match &result {
-            Ok(groups) => {
+            Ok(Created { groups, .. }) => {
                 let names: Vec<String> = groups.iter().map(|group| group.key.to_string()).collect();
                 let shards = groups.first().map_or(0, |group| group.shard_count);
                 tracing::info!(groups = ?names, shards, requested_by, reason, "created");
@@ -155,67 +163,115 @@ pub(crate) async fn create(admin: &Arc<GroupAdmin>, plan: CreatePlan) -> Result<
     admin.tasks.run_detached(in_doubt, operation).await
 }
 
-pub(crate) fn stream_response(prefix: &str, groups: &[Group], warnings: Vec<String>) -> CreateStreamResponse {
+pub(crate) fn stream_response(
+    prefix: &str,
+    created: &Created,
+    warnings: Vec<String>,
+) -> CreateStreamResponse {
+    let Created { groups, retention } = created;
     CreateStreamResponse {
         stream_prefix: prefix.to_owned(),
         shard_count: groups.first().map_or(0, |group| group.shard_count),
         metadata_version: groups.iter().map(|group| group.metadata_version).max().unwrap_or_default(),
         consumer_groups: groups.iter().map(|group| group.key.consumer_group().to_owned()).collect(),
+        retention: *retention,
         warnings,
         dry_run: false,
     }
 }
 
-pub(crate) fn group_response(groups: &[Group], warnings: Vec<String>) -> Result<GroupResponse> {
-    let group = groups.first().ok_or_else(CoordinatorError::internal)?;
-    Ok(GroupResponse { warnings, ..group.response() })
+pub(crate) fn group_response(created: &Created, warnings: Vec<String>) -> Result<GroupResponse> {
+    let group = created.groups.first().ok_or_else(CoordinatorError::internal)?;
+    Ok(GroupResponse { warnings, retention: created.retention, ..group.response() })
 }
 
-async fn lock_and_create(admin: &GroupAdmin, plan: &CreatePlan) -> Result<Vec<Group>> {
+async fn lock_and_create(admin: &GroupAdmin, plan: &CreatePlan) -> Result<Created> {
     let token = admin.locks.lock(&plan.prefix).await?;
     let result = create_locked(admin, plan, &token).await;
     admin.locks.unlock(&plan.prefix, token).await;
     result
 }
 
-async fn create_locked(
-    admin: &GroupAdmin,
-    plan: &CreatePlan,
-    stream_token: &MutexToken,
-) -> Result<Vec<Group>> {
+async fn create_locked(admin: &GroupAdmin, plan: &CreatePlan, stream_token: &MutexToken) -> Result<Created> {
     let failed = |error| CoordinatorError::store_logged(&error, "access a stream's settings", &plan.prefix);
-    let settings = match admin.storage.store.stream_settings(&plan.prefix).await {
-        Ok(settings) => settings.unwrap_or_default(),
+    let stored = match admin.storage.store.stream_settings(&plan.prefix).await {
+        Ok(stored) => stored,
         // Retention and deletion cannot run either while the key has another type.
-        Err(StoreError::Rejected(error)) if error.code == "WRONGTYPE" => StreamSettings::default(),
+        Err(StoreError::Rejected(error)) if error.code == "WRONGTYPE" => Some(StreamSettings::default()),
         Err(error) => return Err(failed(error)),
     };
+    let mut settings = stored.clone().unwrap_or_default();
     if settings.deletion.is_some() {
         return Err(CoordinatorError::deleting(&plan.prefix));
     }
     let others = existing_groups(&admin.catalog, plan).await?;
+    let migration = migration_to_join(&others).map_err(|phase| {
+        let message = format!("stream {} cannot gain a group while {phase}", plan.prefix);
+        CoordinatorError::new(ErrorCode::ActiveMigrationExists, message).with_retry_hint()
+    })?;
     let shard_count = others.first().map(|group| group.shard_count).or(plan.shard_count);
     let shard_count = shard_count.unwrap_or(admin.storage.settings.default_shard_count);
     let ordering = initial_ordering(&admin.storage, plan, &others, shard_count).await?;
-    let seek = initial_seek(&admin.storage, plan, shard_count, &ordering).await?;
+    let seek = initial_seek(&admin.storage, plan, shard_count, &ordering, migration.as_ref()).await?;
     let controls = Controls { seek, ..plan.timing.clone() };
-    let template = Template { shard_count, controls, ordering };
+    let template = Template { shard_count, controls, ordering, migration };
+    let is_new_stream = others.is_empty()
+        && stored.as_ref().is_none_or(|stored| stored.only_pending)
+        && default_retention::has_only_new_keys(&admin.storage, &plan.groups, shard_count).await?;
+    if is_new_stream {
+        settings = settings.with_retention(Retention::OF_NEW_STREAM);
+    }
+    let retention = admin.storage.store.message_store().map(|_| settings.retention());
     if plan.dry_run {
-        return preview(admin, plan, &template, &others).await;
+        return Ok(Created { groups: preview(admin, plan, &template, &others).await?, retention });
     }
     if settings.retention_window_ms.is_some() {
         // A running retention pass has already read the index, and finds the new groups here.
         let keys = others.iter().map(|group| &group.key).chain(&plan.groups);
-        let groups = keys.map(|key| key.consumer_group().to_owned()).collect();
-        let settings = StreamSettings { groups, ..settings };
+        settings.groups = keys.map(|key| key.consumer_group().to_owned()).collect();
         stream_lock::renew(&admin.storage, &plan.prefix, stream_token).await?;
         admin.storage.store.set_stream_settings(&plan.prefix, Some(&settings)).await.map_err(failed)?;
     }
+    let reservations = match reserve_and_provision(admin, plan, stream_token, &template, &others).await {
+        Ok(reservations) => reservations,
+        Err(error) => {
+            if is_new_stream && error.in_doubt().is_none() {
+                restore_settings(&admin.storage, &plan.prefix, stream_token, stored.as_ref()).await;
+            }
+            return Err(error);
+        }
+    };
+    Ok(Created { groups: activate_all(admin, plan, reservations).await?, retention })
+}
+
+/// Takes default retention back from a stream that was not created. If this fails, the stream is
+/// listed without groups until it is created or deleted.
+async fn restore_settings(
+    storage: &Storage,
+    prefix: &str,
+    token: &MutexToken,
+    before: Option<&StreamSettings>,
+) {
+    if stream_lock::renew(storage, prefix, token).await.is_ok()
+        && let Err(error) = storage.store.set_stream_settings(prefix, before).await
+    {
+        tracing::warn!(prefix, %error, "failed to remove the settings of a stream that was not created");
+    }
+}
+
+/// Reserves the metadata keys and creates the shards. Rolls back on failure.
+async fn reserve_and_provision(
+    admin: &GroupAdmin,
+    plan: &CreatePlan,
+    stream_token: &MutexToken,
+    template: &Template,
+    others: &[Group],
+) -> Result<Vec<Reservation>> {
     let mut reservations: Vec<Reservation> = Vec::with_capacity(plan.groups.len());
     for group in &plan.groups {
         // The shard count is valid only while the stream mutex is still held.
         let result = match stream_lock::renew(&admin.storage, &plan.prefix, stream_token).await {
-            Ok(()) => reserve::reserve(admin, group, &template, &others).await,
+            Ok(()) => reserve::reserve(admin, group, template, others).await,
             Err(error) => Err(error),
         };
         match result {
@@ -234,7 +290,7 @@ async fn create_locked(
     if let Err(error) = provisioned {
         return Err(reserve::roll_back(admin, reservations, error).await);
     }
-    activate_all(admin, plan, reservations).await
+    Ok(reservations)
 }
 
 /// Admits members to the reserved groups, whose streams exist.
@@ -269,12 +325,14 @@ async fn initial_seek(
     plan: &CreatePlan,
     shard_count: u32,
     ordering: &KeyOrder,
+    migration: Option<&Migration>,
 ) -> Result<Option<Seek>> {
     let (Some(position), Some(first_group)) = (plan.start_position, plan.groups.first()) else {
         return Ok(None);
     };
     let mut shards = ShardSet::from(0..shard_count);
     shards.extend(ordering.replaying.iter());
+    shards.extend(migration.iter().flat_map(|migration| migration.draining().iter()));
     let mut seek = seek_plan::unresolved(position, &shards);
     let streams = seek_plan::resolve(storage, first_group, &mut seek).await?;
     for group in &plan.groups {
@@ -333,7 +391,15 @@ async fn initial_ordering(
         }
     };
     let replaying = layouts::replayable_shards(storage, prefix, others, shard_count).await?;
-    Ok(KeyOrder { watermark: first_epoch, first_epoch, replaying, ..KeyOrder::starting_at(layout) })
+    let histories = others.iter().map(|group| &group.ordering.earlier_layouts);
+    let earlier_layouts = histories.max_by_key(|history| history.len()).cloned().unwrap_or_default();
+    Ok(KeyOrder {
+        earlier_layouts,
+        watermark: first_epoch,
+        first_epoch,
+        replaying,
+        ..KeyOrder::starting_at(layout)
+    })
 }
 
 /// Rejects a start position that would move the cursor of an existing Redis consumer group.
@@ -419,11 +485,6 @@ fn check_compatible(plan: &CreatePlan, existing: &Group) -> Result<()> {
     }
     if plan.groups.contains(group) {
         return Err(CoordinatorError::already_exists(group));
-    }
-    if let Some(migration) = &existing.active_resharding_id {
-        let message = format!("migration {migration} of stream {} is running", plan.prefix);
-        return Err(CoordinatorError::new(ErrorCode::ActiveMigrationExists, message)
-            .with_hint("wait for it to finish"));
     }
     if existing.metadata_correction.is_some() {
         return Err(CoordinatorError::in_correction(group));

@@ -2,6 +2,7 @@
 
 pub(crate) mod controls;
 mod create;
+mod default_retention;
 mod give_up_order;
 mod reserve;
 mod seek_plan;
@@ -61,9 +62,9 @@ impl GroupAdmin {
     ) -> Result<CreateStreamResponse> {
         let dry_run = request.dry_run;
         let plan = CreatePlan::stream(&self.storage, stream_prefix, request)?;
-        let groups = create::create(self, plan).await?;
-        let warnings = warnings::of_creation(&self.storage, &groups).await;
-        Ok(CreateStreamResponse { dry_run, ..create::stream_response(stream_prefix, &groups, warnings) })
+        let created = create::create(self, plan).await?;
+        let warnings = warnings::of_creation(&self.storage, &created.groups).await;
+        Ok(CreateStreamResponse { dry_run, ..create::stream_response(stream_prefix, &created, warnings) })
     }
 
     /// Creates a group, and its stream if this is the stream's first group.
@@ -77,9 +78,9 @@ impl GroupAdmin {
     ) -> Result<GroupResponse> {
         let dry_run = request.dry_run;
         let plan = CreatePlan::group(&self.storage, group, request)?;
-        let groups = create::create(self, plan).await?;
-        let warnings = warnings::of_creation(&self.storage, &groups).await;
-        Ok(GroupResponse { dry_run, ..create::group_response(&groups, warnings)? })
+        let created = create::create(self, plan).await?;
+        let warnings = warnings::of_creation(&self.storage, &created.groups).await;
+        Ok(GroupResponse { dry_run, ..create::group_response(&created, warnings)? })
     }
 
     /// Deletes a group and returns its final state. With `from_redis`, also removes its Redis consumer

@@ -9,7 +9,7 @@ use rsc_actors::runtime::time::millis;
 use rsc_actors::runtime::timeout::report_progress;
 use rsc_actors::storage::catalog::Catalog;
 use rsc_actors::storage::{Storage, index};
-use rsc_core::{Group, LoadError, Loaded, StoreVersion, Tombstone, lifecycle};
+use rsc_core::{Group, KeyOrder, LoadError, Loaded, Migration, StoreVersion, Tombstone, lifecycle};
 use rsc_protocol::controls::Controls;
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
 use rsc_store::{MutexToken, ReadResult, StoreError, WriteOutcome};
@@ -44,7 +44,26 @@ struct UnconfirmedAttempts {
 pub(crate) struct Template {
     pub(crate) shard_count: u32,
     pub(crate) controls: Controls,
-    pub(crate) ordering: rsc_core::KeyOrder,
+    pub(crate) ordering: KeyOrder,
+    /// The running migration, which the groups join.
+    pub(crate) migration: Option<Migration>,
+}
+
+impl Template {
+    /// Builds one of the groups. `former` is the tombstone of an earlier group with the same key.
+    fn build(
+        &self,
+        storage: &Storage,
+        group: &GroupKey,
+        now: Timestamp,
+        metadata_token: &str,
+        former: Option<&Tombstone>,
+        others: &[Group],
+    ) -> lifecycle::Creation {
+        let timing = &storage.settings.timing;
+        lifecycle::create_in_stream(group, self.shard_count, now, metadata_token, former, timing, others)
+            .with(self.controls.clone(), self.ordering.clone(), self.migration.clone())
+    }
 }
 
 /// Reserves the metadata key of a group that does not exist yet. `others` are the stream's groups.
@@ -87,18 +106,7 @@ pub(crate) async fn preview(
     let KeyState::Free { now, tombstone } = inspect_key(&admin.catalog, group, &metadata_token).await? else {
         return Err(CoordinatorError::already_exists(group));
     };
-    let timing = &admin.storage.settings.timing;
-    let former = tombstone.as_ref();
-    let creation = lifecycle::create_in_stream(
-        group,
-        template.shard_count,
-        now,
-        &metadata_token,
-        former,
-        timing,
-        others,
-    );
-    Ok(creation.with(template.controls.clone(), template.ordering.clone()).group)
+    Ok(template.build(&admin.storage, group, now, &metadata_token, tombstone.as_ref(), others).group)
 }
 
 fn new_metadata_token() -> String {
@@ -138,23 +146,13 @@ async fn try_reserve(
             }
         };
         tombstone_read.clone_from(&tombstone);
-        let timing = &admin.storage.settings.timing;
         // A group lost with all Redis data has no tombstone, but its members may still be reading.
         let lost_group = admin.storage.trackers.orphaned_leases.remaining(group).map(|remaining| Tombstone {
             reading_until: now.plus(millis(remaining)),
             ..Tombstone::default()
         });
         let former = tombstone.as_ref().or(lost_group.as_ref());
-        let creation = lifecycle::create_in_stream(
-            group,
-            template.shard_count,
-            now,
-            &metadata_token,
-            former,
-            timing,
-            others,
-        )
-        .with(template.controls.clone(), template.ordering.clone());
+        let creation = template.build(&admin.storage, group, now, &metadata_token, former, others);
         match admin.storage.store.create(group, &token, tombstone.as_ref(), &creation.write).await {
             WriteOutcome::Applied(version) => {
                 return add_to_index(

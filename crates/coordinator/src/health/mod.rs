@@ -2,6 +2,7 @@
 
 pub(crate) mod access;
 pub(crate) mod blocked;
+mod replicas;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,10 +14,12 @@ use rsc_actors::storage::Storage;
 use rsc_actors::storage::catalog::Catalog;
 use rsc_actors::storage::trackers::write_errors::Scope;
 use rsc_protocol::GroupKey;
+use rsc_protocol::instance::ReplicaShortfall;
 use rsc_store::StoreError;
 use tokio::sync::Mutex;
 
 use self::access::{AccessChecker, AccessProblem};
+use self::replicas::ReplicaChecker;
 
 const PING_CACHE_TTL: Duration = Duration::from_millis(500);
 
@@ -26,6 +29,7 @@ pub struct Health {
     catalog: Arc<Catalog>,
     runtime: Arc<Runtime>,
     access: AccessChecker,
+    replicas: ReplicaChecker,
     ping: Mutex<Option<Ping>>,
 }
 
@@ -39,7 +43,14 @@ impl Health {
     pub(crate) fn new(catalog: Arc<Catalog>, runtime: Arc<Runtime>) -> Self {
         let storage = Arc::clone(&catalog.storage);
         let access = AccessChecker::new(Arc::clone(&storage), Arc::clone(&catalog.registry));
-        Health { storage, catalog, runtime, access, ping: Mutex::default() }
+        Health {
+            storage,
+            catalog,
+            runtime,
+            access,
+            replicas: ReplicaChecker::default(),
+            ping: Mutex::default(),
+        }
     }
 
     /// Checks that shutdown has not started and that the store replied to a ping in the last 500
@@ -102,6 +113,20 @@ impl Health {
     #[must_use]
     pub fn unreplicated_groups(&self) -> usize {
         self.storage.trackers.replication.count(self.storage.settings.lease())
+    }
+
+    /// Returns the masters whose writes fewer than `redis.wait-replicas` replicas confirm.
+    ///
+    /// The result is cached for one second.
+    pub async fn replica_shortfalls(&self) -> Vec<ReplicaShortfall> {
+        let required = self.storage.settings.wait_replicas;
+        let missing = self.replicas.check(&self.storage).await;
+        let shortfall = |(node, missing): (String, u32)| ReplicaShortfall {
+            node,
+            required,
+            confirmed: required.saturating_sub(missing),
+        };
+        missing.into_iter().map(shortfall).collect()
     }
 
     async fn cached_ping(&self) -> Result<(), StoreError> {

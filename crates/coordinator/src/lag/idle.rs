@@ -326,6 +326,7 @@ mod tests {
             last_generated_id: next_id,
             entries_added: Some(unread),
             max_deleted_id: None,
+            counter_scope: rsc_store::CounterScope::Persistent,
             groups: [("g".to_owned(), GroupSample { unread, next_id, ..GroupSample::default() })].into(),
             cost: 1,
         };

@@ -2,11 +2,13 @@
 //!
 //! The `sampler` reads every shard in the background, `shard` compares consecutive samples, and
 //! `problems` describes the result. `ordering` adds the wait for key order, `drains` that of a
-//! scale-in, and `rates` the throughput. `idle` watches quiet streams at less cost. Views are served
-//! from memory.
+//! scale-in, and `rates` the throughput. `idle` watches quiet streams at less cost. `memory` finds what
+//! fills a Redis node. Views read nothing from Redis.
 
 mod drains;
 mod idle;
+mod memory;
+mod memory_holders;
 mod ordering;
 mod problems;
 mod rates;

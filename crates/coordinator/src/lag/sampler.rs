@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use dashmap::DashMap;
 use futures_util::{StreamExt, stream};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use rsc_actors::LagSettings;
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::Storage;
@@ -16,8 +16,10 @@ use rsc_protocol::lag::Backlog;
 use rsc_protocol::problems::Problem;
 use rsc_protocol::{GroupKey, StoreRevision, Timestamp};
 use rsc_store::{SampleOptions, ShardSample};
+use tokio::sync::Notify;
 
 use super::drains::{self, StalledDrain, Unmanaged};
+use super::memory::MemoryReport;
 use super::ordering::Wait;
 use super::problems;
 use super::rates::{Interval, Rates};
@@ -36,6 +38,9 @@ pub struct Sampler {
     catalog: Arc<Catalog>,
     pub(super) settings: LagSettings,
     pub(super) groups: DashMap<GroupKey, Entry>,
+    pub(super) memory: RwLock<MemoryReport>,
+    /// Wakes the memory check, which uses the samples.
+    pub(super) round_finished: Notify,
     /// The time until which past reads have used up the budget.
     spent_until: Mutex<Instant>,
 }
@@ -108,6 +113,7 @@ pub(super) struct SampledGroup {
     pub(super) paused: ShardSet,
     /// The ID and the shards of the running seek.
     pub(super) seek: Option<(String, ShardSet)>,
+    /// The longest rebalance timeout of the group and its live members.
     pub(super) rebalance_timeout: Duration,
     pub(super) has_members: bool,
     owners: BTreeMap<u32, Box<str>>,
@@ -118,6 +124,9 @@ pub(super) struct SampledGroup {
 
 impl SampledGroup {
     fn of(group: &Group, defaults: &Settings) -> Self {
+        let member_timeouts = group.live_members().map(|(_, member)| member.rebalance_timeout_ms);
+        let longest_timeout_ms =
+            member_timeouts.fold(group.settings(defaults).rebalance_timeout_ms, u64::max);
         SampledGroup {
             revision: group.store_revision,
             created_at: group.created_at,
@@ -125,7 +134,7 @@ impl SampledGroup {
             known: group.known_shards(),
             paused: group.paused_shards(),
             seek: group.controls.seek.as_ref().map(|seek| (seek.seek_id.clone(), seek.shards())),
-            rebalance_timeout: Duration::from_millis(group.settings(defaults).rebalance_timeout_ms),
+            rebalance_timeout: Duration::from_millis(longest_timeout_ms),
             has_members: group.live_members().next().is_some(),
             owners: group.owners().into_iter().map(|(shard, id)| (shard, id.into())).collect(),
             removed: group.active_migration().map(|migration| migration.removed()).unwrap_or_default(),
@@ -168,6 +177,8 @@ impl Sampler {
             settings: catalog.storage.settings.lag,
             catalog,
             groups: DashMap::new(),
+            memory: RwLock::default(),
+            round_finished: Notify::new(),
             spent_until: Mutex::new(Instant::now()),
         }
     }
@@ -182,6 +193,7 @@ impl Sampler {
             tokio::time::sleep(self.settings.sample_interval.saturating_sub(started.elapsed())).await;
             started = Instant::now();
             self.round().await;
+            self.round_finished.notify_one();
         }
     }
 

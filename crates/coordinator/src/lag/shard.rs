@@ -7,7 +7,7 @@ use rsc_actors::runtime::time::millis;
 use rsc_protocol::Timestamp;
 use rsc_protocol::lag::Backlog;
 use rsc_protocol::monitoring::EntryId;
-use rsc_store::{GroupSample, ShardSample, StreamSample};
+use rsc_store::{CounterScope, GroupSample, ShardSample, StreamSample};
 
 use crate::stream::samples::{backlog, unix_millis};
 
@@ -28,8 +28,11 @@ pub(super) struct ShardState {
     first_id: Option<EntryId>,
     /// Whether counting stopped early and nothing else shows the lag, so that its change is unknown.
     is_count_capped: bool,
-    /// The last known [`GroupSample::skipped`].
+    /// The last [`GroupSample::passed`].
+    passed: Option<u64>,
+    /// The last known [`GroupSample::skipped`] within `counter_scope`.
     skipped: Option<u64>,
+    counter_scope: CounterScope,
     /// The last [`GroupSample::trimmed_pending`].
     trimmed_pending: u64,
     /// The newest message known to have been removed from the start of the stream.
@@ -122,7 +125,7 @@ impl ShardState {
             // The oldest message was not read, because it may be large.
             backlog.oldest_unacked_age_ms = millis(at - head.since).unsigned_abs();
         }
-        let skipped = group.skipped.or(previous.and_then(|previous| previous.skipped));
+        let skipped = group.skipped.or(previous.and_then(|previous| previous.comparable_skipped(stream)));
         let from_counters = unread_from_counters(stream, group, skipped);
         if let Some(unread) = from_counters {
             backlog.unread = unread;
@@ -143,9 +146,28 @@ impl ShardState {
             trimmed,
             trimmed_pending: group.trimmed_pending,
             cursor: group.cursor,
+            passed: group.passed,
             skipped,
+            counter_scope: stream.counter_scope,
             removed_id,
         }
+    }
+
+    /// Returns `skipped`, unless Redis may have lost count of deliveries before the sample `stream`.
+    fn comparable_skipped(&self, stream: &StreamSample) -> Option<u64> {
+        self.skipped.filter(|_| stream.counter_scope.continues(self.counter_scope))
+    }
+
+    /// Returns the unread messages that were removed before a later sample, if counters prove it.
+    fn removed_since(&self, stream: &StreamSample, group: &GroupSample) -> Option<u64> {
+        let passed = self.passed.zip(group.passed).map(|(before, now)| now.saturating_sub(before));
+        let removed = match passed {
+            // Nothing was delivered, so `entries-read` is not needed.
+            Some(passed) if group.cursor == self.cursor => passed,
+            _ => group.skipped?.saturating_sub(self.comparable_skipped(stream)?),
+        };
+        let is_possible = removed <= ever_removed(stream) && passed.is_none_or(|passed| removed <= passed);
+        is_possible.then_some(removed)
     }
 
     /// Compares this state with a later sample, before which trimming removed `lost` unread messages.
@@ -220,6 +242,11 @@ fn unread_from_counters(stream: &StreamSample, group: &GroupSample, skipped: Opt
     (group.unread_is_at_least && (group.unread..stream.length).contains(&unread)).then_some(unread)
 }
 
+/// Returns the number of messages that were ever removed from the stream, or `u64::MAX` if unknown.
+fn ever_removed(stream: &StreamSample) -> u64 {
+    stream.entries_added.map_or(u64::MAX, |added| added.saturating_sub(stream.length))
+}
+
 /// Returns the newest message that is known to be missing from the start of the stream.
 ///
 /// Redis generates consecutive sequence numbers, so a first message `5-3` implies a former `5-2`.
@@ -248,7 +275,7 @@ fn count_trimmed(
     let deleted = stream.max_deleted_id.unwrap_or(EntryId::MIN);
     let may_have_deletions = stream.has_large_messages || deleted > EntryId::MIN;
     let has_deletion_in_middle = stream.first_id.is_some_and(|first| deleted > first);
-    let skipped = group.skipped.filter(|_| !(group.is_at_start && has_deletion_in_middle));
+    let has_counters = !(group.is_at_start && has_deletion_in_middle);
     let removed = removed_id(stream, group);
     let has_new_gap = removed > group.cursor
         && is_in_lifetime(removed)
@@ -259,18 +286,22 @@ fn count_trimmed(
         let has_read = group.cursor > EntryId::MIN;
         // The counters do not show when a loss happened, but in a new group it is recent.
         let is_new = stream.now.since(created_at) < NEW_GROUP_MS;
-        let is_relevant = match group.is_at_start {
+        let may_have_gap =
+            group.is_at_start && stream.last_generated_id.is_none_or(|last| group.cursor < last);
+        let is_relevant = match may_have_gap {
             true => has_read || first.is_some_and(is_in_lifetime),
             false => is_new && !may_have_deletions,
         };
-        return match skipped {
-            Some(skipped) if is_relevant => skipped,
+        // Deliveries that the server has lost count of look like a loss.
+        let is_reliable = has_counters && (!has_read || stream.counter_scope == CounterScope::Persistent);
+        return match group.skipped {
+            Some(skipped) if is_relevant && is_reliable && skipped <= ever_removed(stream) => skipped,
             _ => u64::from(has_new_gap),
         };
     };
-    if let (Some(before), Some(now)) = (previous.skipped, skipped) {
+    if has_counters && let Some(removed) = previous.removed_since(stream, group) {
         // At the start of the stream, any removal counts as trimming.
-        return if group.is_at_start || !may_have_deletions { now.saturating_sub(before) } else { 0 };
+        return if group.is_at_start || !may_have_deletions { removed } else { 0 };
     }
     // Without counters, a message was trimmed if it was next in line and is gone undelivered.
     let expected = previous.head.as_ref().and_then(|head| head.next_id);

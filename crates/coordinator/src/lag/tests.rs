@@ -7,7 +7,7 @@ use rsc_protocol::lag::Rate;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::problems::ProblemKind::{self, MessageStuck, Stalled, Trimmed};
 use rsc_protocol::{GroupKey, Timestamp};
-use rsc_store::{GroupSample, ShardSample, StreamSample};
+use rsc_store::{CounterScope, GroupSample, ShardSample, StreamSample};
 
 use super::ordering::Wait;
 use super::sampler::{Readings, Sample, SampledGroup};
@@ -70,6 +70,7 @@ fn sample_waiting<const N: usize>(
                 last_generated_id: Some(id(1_000)),
                 entries_added: None,
                 max_deleted_id: None,
+                counter_scope: CounterScope::Persistent,
                 groups: [("g".to_owned(), group)].into(),
                 cost: 1,
             })

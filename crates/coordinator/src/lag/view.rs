@@ -45,6 +45,7 @@ impl Sampler {
             }
             problems.extend(dead_letters(key, sample));
         }
+        problems.extend(self.memory_problem(key.stream_prefix()));
         GroupLag {
             stream_prefix: key.stream_prefix().to_owned(),
             consumer_group: key.consumer_group().to_owned(),
@@ -83,7 +84,13 @@ impl Sampler {
         }
         ranks.sort_unstable();
         let groups = ranks.iter().map(|(.., key)| self.summary(key)).collect();
-        LagList { group_count, degraded_count, dead_letters, groups }
+        LagList {
+            group_count,
+            degraded_count,
+            dead_letters,
+            groups,
+            filling_nodes: self.filling_nodes(&includes),
+        }
     }
 
     /// Adds a stream's size and publish rate, from the first of its groups with a current sample.

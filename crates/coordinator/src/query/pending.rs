@@ -8,6 +8,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use moka::future::Cache;
 use rsc_core::Group;
 use rsc_protocol::envelope;
+use rsc_protocol::hash::key_hash;
 use rsc_protocol::monitoring::{EntryId, FieldText};
 use rsc_protocol::pending::{KeyReport, KeyState, PendingKey, PendingResponse, shorten_key};
 use rsc_store::{MessageRange, MessageStore, ShardPending, StoreError};
@@ -81,7 +82,16 @@ pub(super) async fn list(
         keep_most_important(&mut all.keys);
     }
     message_keys.fill_in(messages, group.key.stream_prefix(), &mut all.keys).await?;
+    for row in &mut all.keys {
+        row.is_held = is_held(group, row);
+    }
     Ok(all)
+}
+
+fn is_held(group: &Group, row: &PendingKey) -> bool {
+    let hash = row.key.as_ref().map(|FieldText(key)| key_hash(key));
+    // The hash of a key that was cut does not match, but its owner still reports the newer message.
+    row.state == KeyState::Held || group.ordering.held_keys().iter().any(|held| Some(held.key_hash) == hash)
 }
 
 fn keep_most_important(rows: &mut Vec<PendingKey>) {
@@ -128,6 +138,7 @@ async fn list_shard(
         queue_length: None,
         owner: owner.clone(),
         is_skipped: skips.contains_key(&id),
+        is_held: false,
     };
     if !is_current {
         let keys = entries.iter().map(|(id, entry)| from_redis(*id, entry.deliveries)).collect();

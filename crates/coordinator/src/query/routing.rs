@@ -15,7 +15,7 @@ use rsc_core::resize::stream_routing;
 use rsc_core::{MAX_INDEX_AGE, RoutingState, lifecycle};
 use rsc_protocol::routing::ProducerRouting;
 use rsc_protocol::{ErrorCode, GroupKey};
-use rsc_store::{ReadResult, StoreError};
+use rsc_store::{ReadResult, StoreError, confirmed};
 
 use crate::stream::groups::candidates_in;
 
@@ -25,8 +25,16 @@ const MIGRATION_IDLE_TTL: Duration = Duration::from_secs(600);
 pub struct Routing {
     storage: Arc<Storage>,
     catalog: Arc<Catalog>,
-    /// When a routing request first saw each running migration, by stream and migration ID.
-    migrations: Cache<(String, String), Instant>,
+    /// When a routing request first saw each running migration or rollback.
+    migrations: Cache<CountChange, Instant>,
+}
+
+/// A migration or its rollback. Each changes the shard count once.
+#[derive(PartialEq, Eq, Hash)]
+struct CountChange {
+    stream_prefix: String,
+    resharding_id: String,
+    is_rollback: bool,
 }
 
 impl Routing {
@@ -41,11 +49,7 @@ impl Routing {
     /// `STREAM_NOT_FOUND`, `REDIS_UNAVAILABLE`, `GROUP_NOT_READY` while the
     /// stream is being created, or a metadata error if none of its groups is usable.
     pub async fn of_stream(&self, prefix: &str) -> Result<ProducerRouting> {
-        let mut routing =
-            self.read(prefix, None).await?.ok_or_else(|| CoordinatorError::no_stream(prefix))?;
-        // Versions of different groups are unrelated, and other implementations store no token.
-        routing.metadata_token = format!("{}:{}", routing.consumer_group, routing.metadata_token);
-        Ok(routing)
+        self.once_replicated(|| self.read_stream(prefix)).await
     }
 
     /// Like [`Self::of_stream`], for a producer that names a group.
@@ -53,6 +57,32 @@ impl Routing {
     /// # Errors
     /// Also fails if that group's metadata is unusable. An unknown stream is `GROUP_NOT_FOUND`.
     pub async fn through_group(&self, key: &GroupKey) -> Result<ProducerRouting> {
+        self.once_replicated(|| self.read_through_group(key)).await
+    }
+
+    /// Returns the result of `read`, unless a failover could undo its layout.
+    ///
+    /// A layout is fenced only after the replicas have confirmed it, so most requests do not wait for them.
+    async fn once_replicated<F: Future<Output = Result<ProducerRouting>>>(
+        &self,
+        read: impl Fn() -> F,
+    ) -> Result<ProducerRouting> {
+        let routing = read().await?;
+        if routing.fenced || self.storage.settings.wait_replicas == 0 {
+            return Ok(routing);
+        }
+        Box::pin(confirmed(read())).await
+    }
+
+    async fn read_stream(&self, prefix: &str) -> Result<ProducerRouting> {
+        let mut routing =
+            self.read(prefix, None).await?.ok_or_else(|| CoordinatorError::no_stream(prefix))?;
+        // Versions of different groups are unrelated, and other implementations store no token.
+        routing.metadata_token = format!("{}:{}", routing.consumer_group, routing.metadata_token);
+        Ok(routing)
+    }
+
+    async fn read_through_group(&self, key: &GroupKey) -> Result<ProducerRouting> {
         let failed = |error| CoordinatorError::store_logged(&error, "read a group", &key.hash_tag());
         let named = match self.storage.store.read_routing(key).await.map_err(failed)? {
             Some(state) if state.belongs_to(key) => Some(state),
@@ -83,8 +113,8 @@ impl Routing {
     /// Reads the groups other than `known`, and returns `None` if the stream has no groups.
     ///
     /// The cached index may lack a new group. That group has the same count as the others until a
-    /// migration is prepared in all of them, and no group is created while one runs. The index must
-    /// therefore be newer than any running migration, and current if no known group is usable.
+    /// migration or rollback is stored in all of them, and no group is created until that has changed
+    /// the count. The index must therefore be newer than either, and current if no known group is usable.
     async fn read(&self, prefix: &str, known: Option<RoutingState>) -> Result<Option<ProducerRouting>> {
         let arrived_at = Instant::now();
         let mut max_age = MAX_INDEX_AGE;
@@ -95,8 +125,14 @@ impl Routing {
             let routing = stream_routing(&groups, self.storage.settings.timing.routing_cache_ttl_ms);
             // The index must have been read no earlier than this.
             let mut required = if routing.is_some() { listed_at } else { arrived_at };
-            for id in groups.iter().filter_map(|group| group.active_resharding_id.clone()) {
-                let first_seen = self.migrations.get_with((prefix.to_owned(), id), async { Instant::now() });
+            for group in &groups {
+                let Some(resharding_id) = group.active_resharding_id.clone() else { continue };
+                let change = CountChange {
+                    stream_prefix: prefix.to_owned(),
+                    resharding_id,
+                    is_rollback: group.is_rolling_back,
+                };
+                let first_seen = self.migrations.get_with(change, async { Instant::now() });
                 required = required.max(first_seen.await);
             }
             if required > listed_at {
@@ -104,7 +140,10 @@ impl Routing {
                 continue;
             }
             match routing {
-                Some(routing) => return Ok(Some(routing)),
+                Some(routing) => {
+                    let wait_replicas = self.storage.settings.wait_replicas;
+                    return Ok(Some(ProducerRouting { wait_replicas, ..routing }));
+                }
                 None if groups.is_empty() => return problem.map_or(Ok(None), Err),
                 None => {
                     let message = format!("the shards of stream {prefix} are still being created");

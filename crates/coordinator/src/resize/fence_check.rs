@@ -1,7 +1,7 @@
 //! Finds streams whose shard fences disagree with their metadata (protocol: "Key order").
 //!
-//! A Redis server that loses writes can lose a resize or the raise of a fence without any heartbeat
-//! showing it. The next pass of the stream's watcher repairs both.
+//! A Redis server that loses writes can lose a resize, a new shard or the raise of a fence without any
+//! heartbeat showing it. The next pass of the stream's watcher repairs them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -78,13 +78,22 @@ async fn check(resizes: &Arc<Resizes>, messages: &dyn MessageStore, prefix: Stri
         }
     }
     match messages.fences(&prefix, &shards, None, None).await {
-        Ok(fences) if has_lost_writes(&groups, &fences) => {
+        Ok(fences) if has_lost_writes(&groups, &fences) || lacks_added_shard(&groups, &fences) => {
             resizes.watch(WatchStream { prefix, immediately: false });
         }
         Ok(_) => {}
         Err(error) => tracing::debug!(prefix, %error, "failed to check the shard fences"),
     }
     reads + shards.len()
+}
+
+/// Returns whether a shard that a resize has added is gone, together with its fence.
+fn lacks_added_shard(groups: &[Group], fences: &BTreeMap<u32, ShardFence>) -> bool {
+    groups.iter().any(|group| {
+        let first_added = group.migrations.values().map(|migration| migration.from_shard_count).min();
+        let mut added = first_added.unwrap_or(group.shard_count)..group.shard_count;
+        added.any(|shard| fences.get(&shard).is_some_and(ShardFence::is_absent))
+    })
 }
 
 /// Returns whether a fence is newer than every group's layout, or older than a layout that raised it.

@@ -11,6 +11,7 @@ use rsc_actors::WatchStream;
 use rsc_actors::error::Result;
 use rsc_actors::runtime::time::duration_between;
 use rsc_protocol::backoff::Backoff;
+use rsc_store::confirmed;
 use tokio::sync::{Notify, Semaphore, mpsc};
 
 use super::Resizes;
@@ -123,7 +124,7 @@ impl Resizes {
     async fn try_pass(&self, prefix: &str) -> Result<Option<PassResult>> {
         let Ok(_permit) = self.watches.permits.acquire().await else { return Ok(None) };
         let Some(token) = self.locks.try_lock(prefix).await? else { return Ok(None) };
-        let result = reconcile(self, prefix, &token).await;
+        let result = confirmed(reconcile(self, prefix, &token)).await;
         self.locks.unlock(prefix, token).await;
         result.map(Some)
     }

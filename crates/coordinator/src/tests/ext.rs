@@ -50,7 +50,10 @@ pub(crate) trait RedisServerExt {
 
     /// Returns a store whose commits wait for one replica.
     fn replicated_store(&self) -> Arc<RedisStore> {
-        Arc::new(RedisStore::new(&RedisSettings { wait_replicas: 1, ..self.store_settings() }).unwrap())
+        // A replica on a busy machine gets a quarter of this.
+        let command_timeout = Duration::from_secs(4);
+        let settings = RedisSettings { wait_replicas: 1, command_timeout, ..self.store_settings() };
+        Arc::new(RedisStore::new(&settings).unwrap())
     }
 
     fn dump_metadata(&self, group: &GroupKey) -> Vec<u8> {

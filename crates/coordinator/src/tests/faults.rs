@@ -1,6 +1,6 @@
 //! A store wrapper that counts, fails and blocks calls.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{Range, RangeInclusive};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -12,12 +12,12 @@ use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{
-    AccessCheck, Appended, CountRange, CursorMove, Cursors, DrainStatus, Fences, GroupHistory, GroupIndex,
-    GroupStore, HealthCheck, HistoryPage, LockResult, Manifest, MessagePage, MessageRange, MessageStore,
-    MetadataStore, MutexToken, NewMessage, PendingMessages, ProvisionError, ReadResult, RenewOutcome,
-    ReplicaShortfall, SampleOptions, ShardCounters, ShardDeletion, ShardPending, ShardSample, ShardView,
-    SkipOutcome, SkipStep, StoreError, StreamAdmin, StreamData, StreamMetadata, StreamReads, StreamSettings,
-    Trim, WriteOutcome,
+    AccessCheck, AcknowledgedRange, Appended, CountRange, CursorMove, Cursors, DrainStatus, Fences,
+    GroupHistory, GroupIndex, GroupStore, HealthCheck, HistoryPage, LockResult, Manifest, MessagePage,
+    MessageRange, MessageStore, MetadataStore, MutexToken, NewMessage, NodeMemory, PendingMessages,
+    ProvisionError, ReadResult, RedisNodes, RenewOutcome, ReplicaShortfall, SampleOptions, ShardCounters,
+    ShardDeletion, ShardPending, ShardSample, ShardSize, ShardView, SkipOutcome, SkipStep, StoreError,
+    StreamAdmin, StreamData, StreamMetadata, StreamReads, StreamSettings, Trim, WriteOutcome,
 };
 use tokio::sync::watch;
 
@@ -318,6 +318,25 @@ impl GroupStore for FaultyStore {
 
 impl MessageStore for FaultyStore {}
 
+#[async_trait]
+impl RedisNodes for FaultyStore {
+    async fn memory_by_node(&self) -> Result<BTreeMap<String, NodeMemory>, StoreError> {
+        self.intercept("memory_by_node", self.inner_messages().memory_by_node()).await
+    }
+
+    async fn missing_replicas(&self) -> BTreeMap<String, u32> {
+        self.inner_messages().missing_replicas().await
+    }
+
+    async fn key_memory(&self, key: &str) -> Result<u64, StoreError> {
+        self.intercept("key_memory", self.inner_messages().key_memory(key)).await
+    }
+
+    fn node_of(&self, key: &str) -> Option<String> {
+        self.inner_messages().node_of(key)
+    }
+}
+
 /// Implements a trait by passing each call through [`FaultyStore::intercept`] to the store `$inner`.
 macro_rules! intercepted {
     ($trait:ident, $inner:ident, $(fn $name:ident($($argument:ident: $type:ty),*) -> $result:ty;)+) => {
@@ -376,6 +395,17 @@ intercepted! {
         drained_at: Option<Timestamp>,
         not_after: Option<Timestamp>
     ) -> Result<Trim, StoreError>;
+    fn trim_oldest(
+        key: &str,
+        count: u64,
+        required: &[String],
+        drained_at: Option<Timestamp>,
+        not_after: Option<Timestamp>
+    ) -> Result<Trim, StoreError>;
+    fn acknowledged_range(key: &str) -> Result<Option<AcknowledgedRange>, StoreError>;
+    fn shard_sizes(
+        prefixes: &[String], nodes: &BTreeSet<String>, max_shard_count: u32
+    ) -> Result<Vec<ShardSize>, StoreError>;
     fn destroy_group(key: &str, fence: &str, name: &str, not_after: Timestamp) -> Result<bool, StoreError>;
     fn delete_stream_key(key: &str, fence: Option<&str>, not_after: Timestamp) -> Result<bool, StoreError>;
     fn time_and_length(key: &str) -> Result<(Timestamp, u64), StoreError>;

@@ -160,6 +160,7 @@ fn differs_only_in_lease(before: &Member, after: &Member) -> bool {
         granted,
         revoking,
         rebalance_timeout_ms,
+        requested_rebalance_timeout_ms,
         rebalance_deadline_at,
         unconfirmed,
         terminated_at,
@@ -192,6 +193,7 @@ fn differs_only_in_lease(before: &Member, after: &Member) -> bool {
         && *reported_ownership == after.reported_ownership
         && *keeps_order == after.keeps_order
         && *rebalance_timeout_ms == after.rebalance_timeout_ms
+        && *requested_rebalance_timeout_ms == after.requested_rebalance_timeout_ms
         && *terminated_at == after.terminated_at
         && *termination == after.termination
         && *former_target == after.former_target

@@ -43,6 +43,8 @@ pub(crate) struct StoredMember {
     member_lease_ttl_ms: Option<u64>,
     #[serde(default)]
     rebalance_timeout_ms: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    requested_rebalance_timeout_ms: Option<u64>,
     #[serde(default)]
     rebalance_deadline_at: Option<Timestamp>,
     #[serde(default, deserialize_with = "null_is_default")]
@@ -151,6 +153,7 @@ impl StoredMember {
                 .collect(),
             current: self.current_assignment,
             rebalance_timeout_ms: self.rebalance_timeout_ms.unwrap_or(settings.rebalance_timeout_ms),
+            requested_rebalance_timeout_ms: self.requested_rebalance_timeout_ms,
             rebalance_deadline_at: self.rebalance_deadline_at,
             unconfirmed: self.unconfirmed_grants,
             terminated_at,
@@ -213,6 +216,7 @@ impl StoredMember {
             member_lease_expires_at: Some(lease.member_lease_expires_at),
             member_lease_ttl_ms: Some(lease.member_lease_ttl_ms),
             rebalance_timeout_ms: Some(member.rebalance_timeout_ms),
+            requested_rebalance_timeout_ms: member.requested_rebalance_timeout_ms,
             rebalance_deadline_at: member.rebalance_deadline_at,
             shard_progress: lease
                 .shard_progress

@@ -161,7 +161,8 @@ pub(crate) fn apply(txn: &mut GroupTxn<'_>, change: &ControlChange) -> Result<()
         // Leases and rebalance deadlines that members already know stay as they are.
         longest_lease::raise(txn, settings.member_lease_ttl_ms);
         for member in txn.group.members.values_mut().filter(|member| member.is_live()) {
-            member.rebalance_timeout_ms = settings.rebalance_timeout_ms;
+            member.rebalance_timeout_ms = settings
+                .member_rebalance_timeout_ms(&txn.group.controls, member.requested_rebalance_timeout_ms);
         }
     }
     Ok(())

@@ -41,11 +41,15 @@ pub struct Creation {
 }
 
 impl Creation {
-    /// Gives a newly created group its own timing, a seek to its start position, and its stream's
-    /// layout.
+    /// Gives a newly created group its own timing, a seek to its start position, its stream's layout,
+    /// and its copy of the running migration.
     #[must_use]
-    pub fn with(self, controls: Controls, ordering: KeyOrder) -> Creation {
+    pub fn with(self, controls: Controls, ordering: KeyOrder, migration: Option<Migration>) -> Creation {
         let mut group = Group { controls, ordering, ..self.group };
+        if let Some(migration) = migration {
+            group.active_resharding_id = Some(migration.resharding_id.clone());
+            group.migrations.insert(migration.resharding_id.clone(), migration);
+        }
         if let Some(longest) = &mut group.longest_lease {
             longest.ttl_ms = group.controls.member_lease_ttl_ms.unwrap_or(longest.ttl_ms);
         }

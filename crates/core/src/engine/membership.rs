@@ -291,6 +291,7 @@ fn admit(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
         granted: BTreeMap::new(),
         revoking: BTreeMap::new(),
         rebalance_timeout_ms: settings.rebalance_timeout_ms.max(ttl),
+        requested_rebalance_timeout_ms: None,
         rebalance_deadline_at: None,
         unconfirmed: None,
         terminated_at: None,
@@ -313,6 +314,7 @@ fn admit(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
     };
     txn.group.members.insert(request.member_id.clone(), member);
     txn.touched.insert(request.member_id.clone());
+    record_requested_timeout(txn, request);
     // A member without shards is trivially synchronised.
     correction::acknowledge(txn, &request.member_id);
 }
@@ -372,9 +374,26 @@ pub(crate) fn renew_lease(txn: &mut GroupTxn<'_>, id: &str) {
     }
 }
 
-/// Renews the lease and stores the request's sequence, version and capacity.
+/// Stores the rebalance timeout that the member requests. A running deadline stays as it is.
+fn record_requested_timeout(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
+    let Some(requested_ms) = request.rebalance_timeout_ms else { return };
+    let requested_ms = Some(requested_ms.min(txn.defaults.max_rebalance_timeout_ms));
+    let stored_ms = txn.member(&request.member_id).and_then(|member| member.requested_rebalance_timeout_ms);
+    if stored_ms == requested_ms {
+        return;
+    }
+    let settings = txn.defaults.with_controls(&txn.group.controls);
+    let timeout_ms = settings.member_rebalance_timeout_ms(&txn.group.controls, requested_ms);
+    if let Some(member) = txn.change(&request.member_id) {
+        member.requested_rebalance_timeout_ms = requested_ms;
+        member.rebalance_timeout_ms = timeout_ms.max(member.lease.member_lease_ttl_ms);
+    }
+}
+
+/// Renews the lease and stores the request's sequence, version, capacity and rebalance timeout.
 pub(crate) fn record_heartbeat(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
     renew_lease(txn, &request.member_id);
+    record_requested_timeout(txn, request);
     let keeps_order = request.watermark.is_some();
     let is_unchanged = txn
         .member(&request.member_id)

@@ -12,7 +12,7 @@ use crate::model::ordering::{KeyOrder, WatermarkRaise};
 pub(crate) fn set_layout(txn: &mut GroupTxn<'_>, layout: ShardLayout) {
     let version = txn.next_version();
     let ordering = &mut txn.group.ordering;
-    ordering.layout = layout;
+    ordering.replace_layout(layout);
     ordering.fenced = false;
     ordering.replaying = ordering.replaying.minus(&(0..layout.shard_count).into());
     // The epoch falls if the group adopts the older migration of a group that lost writes.
@@ -102,6 +102,7 @@ pub(crate) fn raise_watermark(txn: &mut GroupTxn<'_>, raise: &WatermarkRaise) ->
         return Ok(());
     }
     txn.bump_version();
+    txn.backlog_changed |= before.has_backlog() || after.is_waiting();
     if after.replaying != before.replaying {
         txn.change_read_set();
     }

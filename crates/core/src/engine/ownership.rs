@@ -202,6 +202,22 @@ fn accept(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest, report: Report) {
         txn.bump_version();
         txn.stats.releases += u64::try_from(released.len()).unwrap_or(u64::MAX);
         txn.emit(Transition::Released { member_id: id.clone(), shards: released.to_string() });
+        restart_rebalance_timeout(txn, id, &released);
+    }
+}
+
+/// Restarts the timeout of a member that has requested one, if it has `released` a revoked shard.
+///
+/// The request covers one handler. A shard that was revoked later than the released one can have a
+/// handler that also started later.
+fn restart_rebalance_timeout(txn: &mut GroupTxn<'_>, id: &str, released: &ShardSet) {
+    let target = txn.group.target(id);
+    let now = txn.now;
+    if let Some(member) = txn.touch(id)
+        && member.requested_rebalance_timeout_ms.is_some()
+        && !released.minus(&target).is_empty()
+    {
+        member.update_rebalance_deadline(Some(&target), now, true);
     }
 }
 

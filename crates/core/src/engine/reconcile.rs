@@ -1,5 +1,7 @@
 //! Moves ownership towards the target assignment (protocol: "Shard handoff").
 
+use std::collections::BTreeSet;
+
 use rsc_protocol::{AssignedShard, ShardSet};
 
 use super::correction::divergence;
@@ -27,9 +29,23 @@ pub(crate) fn reconcile(txn: &mut GroupTxn<'_>) {
     let is_behind = txn.group.assignment_epoch < txn.group.group_epoch;
     let known_valid = txn.only_touched_members_changed() || (txn.is_idle() && !txn.metadata_changed);
     debug_assert!(!known_valid || txn.group.has_valid_targets(), "a previous decision left invalid targets");
-    if txn.membership_changed || is_behind || !(known_valid || txn.group.has_valid_targets()) {
+    let is_outdated = txn.membership_changed || txn.backlog_changed || is_behind;
+    if is_outdated || !(known_valid || txn.group.has_valid_targets()) {
         recompute(txn);
     }
+}
+
+/// Returns the shard counts below which the targets must be balanced too.
+///
+/// Every resize and every seek leaves the watermark behind for a moment, and a scale-in keeps its
+/// empty shards until producers have followed. That alone is no reason to move a shard.
+fn tiers(txn: &GroupTxn<'_>, members: &[&str]) -> BTreeSet<u32> {
+    let group = &txn.group;
+    let has_same_members = group.targets.keys().eq(members);
+    // Removed shards retire together, unless some group has a backlog in them.
+    let is_retiring = group.active_migration().is_some_and(|migration| !migration.retired.is_empty());
+    let has_backlog = txn.backlog_changed || group.ordering.has_backlog() || is_retiring;
+    if has_same_members && !has_backlog { BTreeSet::new() } else { group.ordering.workable_shard_counts() }
 }
 
 fn recompute(txn: &mut GroupTxn<'_>) {
@@ -46,6 +62,7 @@ fn recompute(txn: &mut GroupTxn<'_>) {
         &group.targets,
         &members,
         group.assignable_shards(),
+        &tiers(txn, &members),
     );
     let members = members.len();
     if !txn.membership_changed && targets != group.targets {

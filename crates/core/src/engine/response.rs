@@ -118,6 +118,7 @@ pub fn response_without_group(
         max_wait_ms: 0,
         watermark: None,
         key_watermark: None,
+        wait_replicas: 0,
         reason: reason.to_owned(),
     };
     if status == Status::Retry {

@@ -29,6 +29,8 @@ pub(crate) struct GroupTxn<'c> {
     pub(crate) metadata_changed: bool,
     pub(crate) version_bumped: bool,
     pub(crate) membership_changed: bool,
+    /// Whether a measurement has found a backlog of an older layout, or progress through one.
+    pub(crate) backlog_changed: bool,
     /// The one fencing token that this transaction issues, once it has needed one.
     pub(crate) issued_token: Option<FencingToken>,
     /// Every command is a heartbeat.
@@ -59,6 +61,7 @@ impl<'c> GroupTxn<'c> {
             metadata_changed: false,
             version_bumped: false,
             membership_changed: false,
+            backlog_changed: false,
             issued_token: None,
             only_heartbeats: false,
             returning: Targets::default(),

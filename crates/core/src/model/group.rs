@@ -286,6 +286,7 @@ impl Group {
             controls: self.controls.clone(),
             flow: None,
             problems: Vec::new(),
+            retention: None,
             removal: None,
             dry_run: false,
             created_at: self.created_at,

@@ -41,6 +41,8 @@ pub struct Member {
     pub revoking: BTreeMap<u32, Revoking>,
     /// The rebalance timeout sent to the member, in milliseconds.
     pub rebalance_timeout_ms: u64,
+    /// The rebalance timeout that this incarnation has requested, up to the coordinator's limit.
+    pub requested_rebalance_timeout_ms: Option<u64>,
     /// When the member is fenced unless it has released all shards outside its target.
     pub rebalance_deadline_at: Option<Timestamp>,
     /// Set while the member has grants that it does not report.

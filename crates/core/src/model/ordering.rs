@@ -1,6 +1,6 @@
 //! A group's state for key order across resizes (protocol: "Key order").
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::{HeldKey, KeyWatermark, MAX_SHARD_COUNT, ShardLayout, WaitCause};
@@ -9,12 +9,18 @@ use serde::{Deserialize, Serialize};
 
 use super::group::Group;
 
+/// The number of earlier layouts that a group remembers.
+const MAX_EARLIER_LAYOUTS: usize = 50;
+
 /// A group's layout, and its progress through the layouts of its stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct KeyOrder {
     /// The layout that belongs to the group's shard count.
     pub layout: ShardLayout,
+    /// The most recent layouts before `layout`, oldest first. Only the assignor uses them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub earlier_layouts: Vec<ShardLayout>,
     /// Whether every shard's fence has been raised to `layout`.
     pub fenced: bool,
     /// The highest epoch whose messages the group may process.
@@ -44,6 +50,7 @@ impl KeyOrder {
     pub fn starting_at(layout: ShardLayout) -> Self {
         KeyOrder {
             layout,
+            earlier_layouts: Vec::new(),
             fenced: true,
             watermark: layout.epoch,
             key_watermark: None,
@@ -76,6 +83,38 @@ impl KeyOrder {
     #[must_use]
     pub fn passed_epoch(&self) -> u64 {
         self.key_watermark.as_ref().map_or(self.watermark, |by_key| by_key.epoch)
+    }
+
+    /// Returns whether the scan has found unacknowledged messages of an older layout.
+    pub(crate) fn has_backlog(&self) -> bool {
+        self.key_watermark.is_some() || self.wait_cause.is_some()
+    }
+
+    /// Returns the shard counts of the layouts whose messages the group can work on now.
+    ///
+    /// Those are the watermark's layout and, while keys are held, the later ones that others have
+    /// reached.
+    pub(crate) fn workable_shard_counts(&self) -> BTreeSet<u32> {
+        let layouts = || self.earlier_layouts.iter().chain([&self.layout]);
+        let oldest_known = self.earlier_layouts.first().unwrap_or(&self.layout);
+        let at_watermark = layouts()
+            .rfind(|layout| layout.epoch <= self.watermark)
+            .map_or(oldest_known.previous_shard_count, |layout| layout.shard_count);
+        let reached =
+            layouts().filter(|layout| (self.watermark..=self.passed_epoch()).contains(&layout.epoch));
+        reached.map(|layout| layout.shard_count).chain([at_watermark]).collect()
+    }
+
+    /// Changes the layout, and remembers the former one.
+    ///
+    /// Layouts below the watermark are kept too, because a seek or a new group returns to them.
+    pub(crate) fn replace_layout(&mut self, layout: ShardLayout) {
+        let former = std::mem::replace(&mut self.layout, layout);
+        self.earlier_layouts.push(former);
+        // The epoch can fall after lost writes.
+        self.earlier_layouts.retain(|earlier| earlier.epoch < layout.epoch);
+        let excess = self.earlier_layouts.len().saturating_sub(MAX_EARLIER_LAYOUTS);
+        self.earlier_layouts.drain(..excess);
     }
 
     /// Returns the keys that are held below [`Self::passed_epoch`].
@@ -177,6 +216,7 @@ impl KeyOrder {
 
     pub(crate) fn is_valid(&self) -> bool {
         self.layout.is_valid()
+            && self.earlier_layouts.len() <= MAX_EARLIER_LAYOUTS
             && (self.watermark..=self.layout.epoch).contains(&self.passed_epoch())
             && (self.first_epoch..=self.layout.epoch).contains(&self.watermark)
             && self.replaying.last().is_none_or(|shard| shard < MAX_SHARD_COUNT)
@@ -254,6 +294,12 @@ pub struct ShardFence {
 }
 
 impl ShardFence {
+    /// Returns whether neither the shard nor its fence exists. Deleting a shard by hand leaves the fence.
+    #[must_use]
+    pub fn is_absent(&self) -> bool {
+        !self.exists && self.layout.is_none()
+    }
+
     /// Returns the fence's epoch, or 0 without a fence.
     #[must_use]
     pub fn epoch(&self) -> u64 {

@@ -32,6 +32,9 @@ pub struct RoutingState {
     pub routing_cap_ms: u64,
     pub provisioning_pending: bool,
     pub active_resharding_id: Option<String>,
+    /// Whether the running migration is being rolled back.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_rolling_back: bool,
     /// The creation time and ID of the newest activated migration, and whether a rollback has
     /// restored the old count.
     pub last_change: Option<(Timestamp, String, bool)>,
@@ -67,6 +70,7 @@ impl Group {
             routing_cap_ms: self.routing_cap_ms(),
             provisioning_pending: self.provisioning_pending,
             active_resharding_id: self.active_resharding_id.clone(),
+            is_rolling_back: self.active_migration().is_some_and(|migration| migration.state.is_rollback()),
             last_change: last_change.map(|(at, id, restored)| (at, id.clone(), restored)),
             created_at: self.created_at,
         }

@@ -1,6 +1,6 @@
 //! Previews the effect of changing the shard count.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use rsc_protocol::ShardSet;
 use rsc_protocol::resize::{GroupPlan, ShardMove};
@@ -10,6 +10,8 @@ use crate::model::group::Group;
 use crate::model::member_map::Targets;
 
 /// Returns the shard moves that a completed resize to `target` shards would cause in `group`.
+///
+/// It assumes that the group has no backlog, which can cause further moves.
 #[must_use]
 pub fn plan_group(group: &Group, target: u32) -> GroupPlan {
     let assignable = group.members.iter().filter(|(_, member)| member.state.is_assignable());
@@ -18,9 +20,11 @@ pub fn plan_group(group: &Group, target: u32) -> GroupPlan {
     during.extend(0..target);
     let none = Targets::default();
     let paused: ShardSet = during.iter().filter(|shard| group.controls.pause_of(*shard).is_some()).collect();
-    let activated = assign_for_group(group, &none, &group.targets, &members, during.minus(&paused));
-    let finished =
-        assign_for_group(group, &none, &activated, &members, ShardSet::from(0..target).minus(&paused));
+    let assign = |previous: &Targets, shards: &ShardSet| {
+        assign_for_group(group, &none, previous, &members, shards.minus(&paused), &BTreeSet::new())
+    };
+    let activated = assign(&group.targets, &during);
+    let finished = assign(&activated, &ShardSet::from(0..target));
     let targets_before = owners(&group.targets);
     let targets_after = owners(&finished);
     let current_owners = group.owners();

@@ -11,6 +11,10 @@ use crate::model::group::Group;
 use crate::model::migration::MigrationStep;
 use crate::model::ordering::ShardFence;
 
+/// A shard that disappears later than this after its resize was not lost in a failover. Creating it
+/// again would hide the loss of its messages, so that is left to the operator.
+const MAX_REPLICATION_LAG_MS: i64 = 600_000;
+
 /// Returns an epoch above all that `groups` and `fences` know.
 ///
 /// It is at least the time in milliseconds, so that it also differs from the epochs of layouts that
@@ -78,6 +82,20 @@ impl NewestLayout {
         let shards: ShardSet = shards.iter().filter(is_behind).collect();
         (!shards.is_empty() && !mutant!(FencesNotRaised))
             .then_some(Action::RaiseFences { layout: self.layout, shards })
+    }
+
+    /// Returns the shards of the layout whose creation Redis has lost. Requires that the fences are read.
+    pub(crate) fn lost_shards(&self, view: &StreamView<'_>, latest: Option<&LatestMigration>) -> ShardSet {
+        let is_recent =
+            |latest: &&LatestMigration| view.now.since(latest.spec.created_at) <= MAX_REPLICATION_LAG_MS;
+        let first_added = match latest.filter(is_recent) {
+            _ if self.is_lost => 0,
+            // If every shard is gone, Redis has lost more than a resize.
+            Some(latest) if view.fences.values().any(|fence| fence.exists) => latest.spec.from_shard_count,
+            _ => return ShardSet::new(),
+        };
+        let is_lost = |shard: &u32| view.fences.get(shard).is_some_and(ShardFence::is_absent);
+        (first_added..self.layout.shard_count).filter(is_lost).collect()
     }
 
     /// Returns the steps that store `fenced`. Requires that no shard fence is left to raise.

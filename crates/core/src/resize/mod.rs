@@ -13,6 +13,7 @@
 mod drain;
 mod dry_run;
 mod fences;
+mod join;
 mod latest;
 mod planner;
 mod routing;
@@ -20,6 +21,7 @@ mod types;
 
 pub use dry_run::{plan_group, share_of_keys_moved};
 pub use fences::{next_epoch, used_shard_limit};
+pub use join::{JoinError, migration_to_join};
 pub use latest::{can_replace_migration, creation_time};
 pub use planner::plan_next;
 pub use routing::stream_routing;

@@ -25,6 +25,12 @@ pub fn plan_next(view: &StreamView<'_>) -> Plan {
     if let Some(raise) = newest.raise_fences(view) {
         return Plan::run(vec![raise]);
     }
+    // Producers are waiting for these shards, and a correction delays every migration step.
+    let lost = newest.lost_shards(view, latest.as_ref());
+    if !lost.is_empty() {
+        let create = |group: &Group| Action::Provision { group: group.key.clone(), shards: lost.clone() };
+        return Plan::run(view.groups.iter().map(create).collect());
+    }
     if newest.is_lost {
         return plan_repair(view, latest.as_ref(), &newest);
     }

@@ -219,3 +219,22 @@ fn seek_waits_for_owners_and_holds_and_grants_only_when_finished() {
     apply(&mut fixture, ControlChange::FinishSeek(moved));
     assert_eq!(assigned(&m.heartbeat(&mut fixture)), [0, 1]);
 }
+
+#[test]
+fn requested_rebalance_timeout_is_limited_and_yields_to_the_groups() {
+    let mut fixture = Fixture::new(2);
+    for (id, requested_ms, granted_ms) in
+        [("a", 0, 60_000), ("b", 360_000, 360_000), ("c", u64::MAX, 3_600_000)]
+    {
+        let join = HeartbeatRequest { rebalance_timeout_ms: Some(requested_ms), ..fixture.request(id) };
+        assert_eq!(fixture.send(join).rebalance_timeout_ms, granted_ms);
+    }
+
+    apply(&mut fixture, timing(None, Some(20_000)));
+    assert_eq!(fixture.group().members["b"].rebalance_timeout_ms, 20_000);
+    let join = HeartbeatRequest { rebalance_timeout_ms: Some(360_000), ..fixture.request("d") };
+    assert_eq!(fixture.send(join).rebalance_timeout_ms, 20_000);
+
+    apply(&mut fixture, timing(None, None));
+    assert_eq!(fixture.group().members["d"].rebalance_timeout_ms, 360_000);
+}

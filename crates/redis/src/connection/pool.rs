@@ -6,13 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use parking_lot::Mutex;
+use redis::Cmd;
 
 use super::dial::Dialer;
-use super::reconnect::{Connection, Target};
+use super::reconnect::{Connection, Deadlines, Target};
+use super::replication::{NodeReplies, ReplicaWait, Rounds};
 use super::runtime::{self, LocalRuntime};
-
-/// Minimum pool size for [`ConnectionRole::Durable`].
-const DURABLE_CONNECTIONS: usize = 8;
 
 /// Selects which of a server's connections carries a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,8 +20,6 @@ pub enum ConnectionRole {
     Default,
     /// Reads whose large replies must not delay other commands.
     Bulk,
-    /// Writes followed by `WAIT`, which blocks the connection.
-    Durable,
     /// Blocking commands such as `XREAD BLOCK`. Each key has its own connection until
     /// [`close_blocking`](crate::RedisClient::close_blocking) is called.
     Blocking,
@@ -35,11 +32,11 @@ pub struct Node {
     /// Indexed by thread ID.
     thread_local: Mutex<HashMap<usize, Arc<Connection>>>,
     bulk: Arc<Connection>,
-    durable: Vec<Arc<Connection>>,
+    rounds: Arc<Rounds>,
     /// Indexed by Redis key.
     blocking: Mutex<HashMap<String, Arc<Connection>>>,
     dialer: Arc<Dialer>,
-    target: Target,
+    pub(crate) target: Target,
     /// Whether too few replicas confirmed the last `WAIT` on this server.
     pub(crate) replicas_lagging: AtomicBool,
 }
@@ -48,12 +45,11 @@ impl Node {
     /// Creates a pool whose connections open on first use.
     pub fn new(dialer: &Arc<Dialer>, target: &Target, connections: usize) -> Self {
         let connection = || Arc::new(Connection::new(Arc::clone(dialer), target.clone()));
-        let create_pool = |count| (0..count).map(|_| connection()).collect();
         Node {
-            pool: create_pool(connections),
+            pool: (0..connections).map(|_| connection()).collect(),
             thread_local: Mutex::default(),
             bulk: connection(),
-            durable: create_pool(connections.max(DURABLE_CONNECTIONS)),
+            rounds: Arc::new(Rounds::new(connection())),
             blocking: Mutex::default(),
             dialer: Arc::clone(dialer),
             target: target.clone(),
@@ -68,11 +64,10 @@ impl Node {
                 Some(local_runtime) => return self.thread_local_connection(local_runtime),
                 None => &self.pool,
             },
-            ConnectionRole::Durable => &self.durable,
             ConnectionRole::Bulk => return Arc::clone(&self.bulk),
             ConnectionRole::Blocking => {
                 let mut blocking = self.blocking.lock();
-                let create = || Arc::new(Connection::new(Arc::clone(&self.dialer), self.target.clone()));
+                let create = || Arc::new(Connection::quiet(Arc::clone(&self.dialer), self.target.clone()));
                 return Arc::clone(blocking.entry(key.to_owned()).or_insert_with(create));
             }
         };
@@ -80,6 +75,21 @@ impl Node {
         key.hash(&mut hasher);
         let index = usize::try_from(hasher.finish() % connections.len() as u64).unwrap_or_default();
         Arc::clone(&connections[index])
+    }
+
+    /// Sends a pipeline: in a round if it waits for replicas, and otherwise on the connection for `role`.
+    pub(crate) async fn send(
+        &self,
+        role: ConnectionRole,
+        key: &str,
+        commands: &[Cmd],
+        wait: ReplicaWait,
+        deadlines: Deadlines<'_>,
+    ) -> NodeReplies {
+        if wait.replicas == 0 {
+            return self.connection(role, key).pipeline(commands, deadlines).await.into();
+        }
+        Box::pin(self.rounds.send(commands.to_vec(), wait, deadlines)).await
     }
 
     fn thread_local_connection(&self, local_runtime: LocalRuntime) -> Arc<Connection> {
@@ -114,6 +124,6 @@ impl Node {
     pub fn connections(&self) -> impl Iterator<Item = Arc<Connection>> {
         let mut others: Vec<_> = self.blocking.lock().values().cloned().collect();
         others.extend(self.thread_local.lock().values().cloned());
-        self.pool.iter().chain([&self.bulk]).chain(&self.durable).cloned().chain(others)
+        self.pool.iter().chain([&self.bulk, &self.rounds.connection]).cloned().chain(others)
     }
 }

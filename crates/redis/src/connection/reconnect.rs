@@ -115,8 +115,12 @@ impl<'a> Deadlines<'a> {
         self.deadline
     }
 
+    pub(crate) fn max_silence(&self) -> Option<Duration> {
+        self.max_silence
+    }
+
     /// Returns the deadline for sending, or `None` if the send budget is exhausted.
-    fn send_deadline(&self) -> Option<Instant> {
+    pub(crate) fn send_deadline(&self) -> Option<Instant> {
         let Some(send_budget) = self.send_budget else { return Some(self.deadline) };
         let remaining = send_budget();
         (!remaining.is_zero()).then(|| self.deadline.min(Instant::now() + remaining))
@@ -164,6 +168,8 @@ pub struct Connection {
     runtime: Handle,
     dialer: Arc<Dialer>,
     target: Target,
+    /// Whether failures to connect are left to the caller to report.
+    is_quiet: bool,
     inner: Mutex<Inner>,
 }
 
@@ -211,12 +217,27 @@ impl fmt::Debug for Connection {
 impl Connection {
     /// Creates a connection without opening it.
     pub fn new(dialer: Arc<Dialer>, target: Target) -> Self {
-        Connection { runtime: dialer.runtime.clone(), dialer, target, inner: Mutex::default() }
+        Connection {
+            runtime: dialer.runtime.clone(),
+            dialer,
+            target,
+            is_quiet: false,
+            inner: Mutex::default(),
+        }
+    }
+
+    /// Like [`Connection::new`], but logs no outage, because hundreds of connections would repeat it.
+    pub(crate) fn quiet(dialer: Arc<Dialer>, target: Target) -> Self {
+        Connection { is_quiet: true, ..Connection::new(dialer, target) }
     }
 
     /// Like [`Connection::new`], but driven by `runtime`.
     pub(crate) fn on_runtime(runtime: Handle, dialer: Arc<Dialer>, target: Target) -> Self {
         Connection { runtime, ..Connection::new(dialer, target) }
+    }
+
+    pub(crate) fn runtime(&self) -> &Handle {
+        &self.runtime
     }
 
     pub(crate) fn target(&self) -> &Target {
@@ -241,9 +262,10 @@ impl Connection {
     }
 
     /// Disconnects if connected to anything but `endpoint`. Returns whether it disconnected.
-    pub fn disconnect_unless(&self, endpoint: &Endpoint) -> bool {
+    pub fn disconnect_unless(&self, endpoint: Option<&Endpoint>) -> bool {
         let mut inner = self.inner.lock();
-        let elsewhere = matches!(&inner.state, State::Connected(active) if active.endpoint != *endpoint);
+        let elsewhere =
+            matches!(&inner.state, State::Connected(active) if Some(&active.endpoint) != endpoint);
         if elsewhere {
             inner.state = State::Unconnected;
         }
@@ -391,7 +413,7 @@ impl Connection {
         let mut inner = self.inner.lock();
         match result {
             Ok((Established { connection, driver, last_read }, endpoint)) => {
-                if inner.generation > 0 || inner.failure_logged {
+                if (inner.generation > 0 || inner.failure_logged) && !self.is_quiet {
                     tracing::info!(address = %endpoint, "reconnected to redis");
                 } else {
                     tracing::debug!(address = %endpoint, "connected to redis");
@@ -404,7 +426,8 @@ impl Connection {
                 Ok(active)
             }
             Err(error) => {
-                let suppress_warnings = self.dialer.suppress_warnings.load(Ordering::Relaxed);
+                let suppress_warnings =
+                    self.is_quiet || self.dialer.suppress_warnings.load(Ordering::Relaxed);
                 if !inner.failure_logged && !suppress_warnings {
                     tracing::warn!(address = %self.target, %error, "cannot connect to redis");
                 }

@@ -44,6 +44,13 @@ impl RedisClientError {
         if let Self::Rejected(error) = self { Some(error) } else { None }
     }
 
+    /// Returns why replicas did not confirm a write, if that is the cause.
+    #[must_use]
+    pub fn replication_error(&self) -> Option<&ReplicationError> {
+        let (Self::Unavailable(detail) | Self::Misconfigured(detail)) = self else { return None };
+        if let Cause::Replication(error) = &detail.cause { Some(error) } else { None }
+    }
+
     /// Returns whether the user lacks an ACL permission.
     #[must_use]
     pub fn is_permission_denied(&self) -> bool {
@@ -54,6 +61,33 @@ impl RedisClientError {
     #[must_use]
     pub fn is_command_unavailable(&self) -> bool {
         self.server_error().is_some_and(ServerError::is_command_unavailable)
+    }
+}
+
+/// Why a write that the primary executed may not survive a failover.
+#[derive(Clone, Debug, Error)]
+pub enum ReplicationError {
+    /// Too few replicas confirmed the write in time. Writing again may succeed.
+    #[error("{confirmed} of the {required} replicas that redis.wait-replicas requires confirmed the write")]
+    Shortfall {
+        /// The number of replicas that had to confirm.
+        required: u32,
+        /// The number of replicas that did.
+        confirmed: u32,
+    },
+    /// `WAIT` is unknown, disabled or denied.
+    #[error("redis.wait-replicas requires the WAIT command: {0}")]
+    WaitUnavailable(Box<ServerError>),
+}
+
+impl From<ReplicationError> for RedisClientError {
+    fn from(error: ReplicationError) -> Self {
+        match error {
+            ReplicationError::Shortfall { .. } => ErrorDetail::new(Cause::Replication(error)).unavailable(),
+            ReplicationError::WaitUnavailable(_) => {
+                ErrorDetail::new(Cause::Replication(error)).misconfigured()
+            }
+        }
     }
 }
 
@@ -168,6 +202,8 @@ pub enum Cause {
     /// The connection broke or timed out with a request in flight.
     #[error(transparent)]
     Request(RedisError),
+    #[error(transparent)]
+    Replication(ReplicationError),
     #[error("the client is shutting down")]
     ShuttingDown,
     #[error("login failed: {}", .0.as_ref().map_or("wrong user or password", |error| &error.message))]
@@ -198,6 +234,8 @@ pub enum Cause {
     UnservedSlot(u16),
     #[error("no sentinel replied")]
     NoSentinel,
+    #[error("the master may have been replaced: no majority of the {0} sentinels names it")]
+    NoSentinelMajority(usize),
     #[error("no reachable sentinel knows the master {0:?}")]
     UnknownMaster(String),
     #[error("the master announced by the sentinels has the role {0}")]

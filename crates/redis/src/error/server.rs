@@ -113,6 +113,14 @@ impl ServerError {
         self.code == "OOM"
     }
 
+    /// Returns whether this reply to `WAIT` means that the command cannot be used here at all.
+    ///
+    /// Proxies word that in their own ways, so it is any generic error but that of a replica.
+    #[must_use]
+    pub fn rules_out_wait(&self) -> bool {
+        self.is_command_unavailable() || (self.code == "ERR" && !self.message.contains("replica instances"))
+    }
+
     pub(crate) fn is_read_only(&self) -> bool {
         self.code == "READONLY"
     }
@@ -122,7 +130,9 @@ impl ServerError {
         matches!(self.code.as_str(), "NOAUTH" | "WRONGPASS")
     }
 
-    pub(crate) fn is_max_clients(&self) -> bool {
+    /// Returns whether the server has refused the connection because it has reached `maxclients`.
+    #[must_use]
+    pub fn is_max_clients(&self) -> bool {
         self.message.contains("max number of clients")
     }
 

@@ -97,6 +97,16 @@ struct Retry {
     waited: bool,
 }
 
+/// Precedes each command with `ASKING`, which applies to one command only.
+fn with_asking(commands: &[Cmd]) -> Vec<Cmd> {
+    commands.iter().flat_map(|command| [redis::cmd("ASKING"), command.clone()]).collect()
+}
+
+/// Removes the replies to the commands that [`with_asking`] added.
+fn without_asking(replies: Vec<Reply>) -> Vec<Reply> {
+    replies.into_iter().skip(1).step_by(2).collect()
+}
+
 impl Cluster {
     /// Creates a client that discovers the cluster through `seeds` on first use.
     pub fn new(dialer: Arc<Dialer>, seeds: Vec<Address>, mappings: NodeMappings, connections: usize) -> Self {
@@ -346,15 +356,11 @@ impl Cluster {
         commands: &[Cmd],
         deadlines: Deadlines<'_>,
     ) -> Result<Vec<Reply>, CommandError> {
-        let node = self.node(to);
-        let connection = node.connection(role, key);
+        let connection = self.node(to).connection(role, key);
         if !asking {
             return connection.pipeline(commands, deadlines).await;
         }
-        let with_asking: Vec<Cmd> =
-            commands.iter().flat_map(|command| [redis::cmd("ASKING"), command.clone()]).collect();
-        let replies = connection.pipeline(&with_asking, deadlines).await?;
-        Ok(replies.into_iter().skip(1).step_by(2).collect())
+        connection.pipeline(&with_asking(commands), deadlines).await.map(without_asking)
     }
 
     /// Decides whether and where to resend a request, given the reply of the node `queried`.

@@ -1,6 +1,11 @@
 //! Master discovery through Redis Sentinel.
+//!
+//! A master that was replaced during a network partition keeps accepting writes, and a sentinel on
+//! its side keeps naming it. A master is therefore used only while a majority of the sentinels
+//! names it, or while it has all of its replicas, so that none can have been promoted (ADR 0056).
 
 use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -12,13 +17,20 @@ use tokio::time::Instant;
 
 use super::votes::Votes;
 use crate::config::address::{Address, Endpoint, NodeMappings};
+use crate::connection::dial::Dialer;
 use crate::connection::pool::Node;
-use crate::connection::reconnect::{Connection, MasterResolver};
+use crate::connection::reconnect::{Connection, MasterResolver, Target};
 use crate::error::{Cause, CommandError, ErrorDetail, Hint, RedisClientError, Setting};
 use crate::values::text;
 
 /// How often to poll for a failover. A replaced master accepts writes until it learns of it.
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How often to ask the sentinels how many replicas the master has.
+const REPLICA_COUNT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A replica acknowledges every second. One that is silent for longer than this may be cut off.
+const MAX_REPLICA_LAG_SECONDS: u64 = 2;
 
 /// The sentinels of one master.
 pub struct Sentinels {
@@ -26,8 +38,25 @@ pub struct Sentinels {
     master: String,
     mappings: NodeMappings,
     query_timeout: Duration,
-    /// Only used in error messages.
+    /// Connects to a master to ask for its replicas.
+    master_dialer: Arc<Dialer>,
     last_master: Mutex<Option<Address>>,
+    /// The number of replicas that the sentinels last listed, including those that are down.
+    replica_count: Mutex<Option<usize>>,
+    /// The connection that checks a master while there is no majority.
+    check_connection: Mutex<Option<(Address, Arc<Connection>)>>,
+    /// Limits the warning to one per outage.
+    majority_lost: AtomicBool,
+}
+
+/// The outcome of asking all sentinels for the master.
+enum Election {
+    /// More than half of the configured sentinels name this master.
+    Majority(Address),
+    /// This is the most frequent reply, but too few sentinels gave it.
+    Minority(Address),
+    /// No sentinel named a master.
+    Failed(RedisClientError),
 }
 
 /// One sentinel's reply to the query for the master's address.
@@ -66,16 +95,59 @@ impl Sentinels {
         master: String,
         mappings: NodeMappings,
         query_timeout: Duration,
+        master_dialer: Arc<Dialer>,
     ) -> Self {
-        Sentinels { connections, master, mappings, query_timeout, last_master: Mutex::default() }
+        Sentinels {
+            connections,
+            master,
+            mappings,
+            query_timeout,
+            master_dialer,
+            last_master: Mutex::default(),
+            replica_count: Mutex::default(),
+            check_connection: Mutex::default(),
+            majority_lost: AtomicBool::default(),
+        }
     }
 
     /// Returns the address of the current master.
     ///
-    /// All sentinels are queried concurrently, because a partitioned one may report a former
-    /// master. An absolute majority decides immediately. Otherwise the most frequent reply wins, so
-    /// this is not a quorum guarantee.
+    /// # Errors
+    /// Fails if no majority of the sentinels names a master, unless the likeliest master still has
+    /// all of its replicas.
     pub async fn master(&self) -> Result<Address, RedisClientError> {
+        let (candidate, error) = match self.elect().await {
+            Election::Majority(address) => {
+                *self.last_master.lock() = Some(address.clone());
+                *self.check_connection.lock() = None;
+                self.majority_lost.store(false, Ordering::Relaxed);
+                return Ok(address);
+            }
+            Election::Minority(address) => {
+                if self.replica_count.lock().is_none() {
+                    self.count_replicas().await;
+                }
+                let error = self.no_majority(&address);
+                (Some(address), error)
+            }
+            Election::Failed(error) => (self.last_master.lock().clone(), error),
+        };
+        let Some(candidate) = candidate else { return Err(error) };
+        if !self.has_all_replicas(&candidate).await {
+            return Err(error);
+        }
+        if !self.majority_lost.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                address = %candidate,
+                "no majority of the sentinels replies; using the master while it has all replicas"
+            );
+        }
+        *self.last_master.lock() = Some(candidate.clone());
+        Ok(candidate)
+    }
+
+    /// Queries all sentinels concurrently, and returns as soon as a majority agrees.
+    async fn elect(&self) -> Election {
         let mut pending: FuturesUnordered<_> =
             self.connections.iter().map(|connection| self.query(connection)).collect();
         let mut votes = Votes::new();
@@ -84,8 +156,8 @@ impl Sentinels {
         while let Some(vote) = pending.next().await {
             match vote {
                 Vote::Master(address) => {
-                    if votes.add(address) * 2 > self.connections.len() {
-                        break;
+                    if votes.add(address.clone()) * 2 > self.connections.len() {
+                        return Election::Majority(self.map_address(address));
                     }
                 }
                 Vote::Unknown => unknown += 1,
@@ -93,20 +165,54 @@ impl Sentinels {
             }
         }
         match (votes.into_winner(), last_error) {
-            (Some(address), _) => {
-                let address = self.mappings.map_address(address);
-                *self.last_master.lock() = Some(address.clone());
-                Ok(address)
-            }
+            (Some(address), _) => Election::Minority(self.map_address(address)),
             (None, _) if unknown > 0 => {
                 let detail = ErrorDetail::new(Cause::UnknownMaster(self.master.clone()));
-                let name_style =
-                    self.connections.first().map(|connection| connection.name_style()).unwrap_or_default();
-                Err(detail.hint(Hint::Check(&[Setting::SentinelMaster]), name_style).misconfigured())
+                let hint = Hint::Check(&[Setting::SentinelMaster]);
+                Election::Failed(detail.hint(hint, self.master_dialer.name_style).misconfigured())
             }
-            (None, Some(error)) => Err(error),
-            (None, None) => Err(ErrorDetail::new(Cause::NoSentinel).unavailable()),
+            (None, Some(error)) => Election::Failed(error),
+            (None, None) => Election::Failed(ErrorDetail::new(Cause::NoSentinel).unavailable()),
         }
+    }
+
+    fn no_majority(&self, master: &Address) -> RedisClientError {
+        let detail = ErrorDetail::at(master, Cause::NoSentinelMajority(self.connections.len()));
+        let hint = Hint::Text("restore the sentinels, or the network path to them");
+        detail.hint(hint, self.master_dialer.name_style).unavailable()
+    }
+
+    /// Updates the number of replicas, unless no sentinel lists them.
+    async fn count_replicas(&self) {
+        let replies = self.query_all("REPLICAS").await;
+        let counts = replies.iter().filter_map(|(_, reply)| Some(reply.as_ref().ok()?.as_sequence()?.len()));
+        if let Some(count) = counts.max() {
+            *self.replica_count.lock() = Some(count);
+        }
+    }
+
+    /// Returns whether the server at `master` proves that every known replica still follows it.
+    async fn has_all_replicas(&self, master: &Address) -> bool {
+        let Some(expected) = *self.replica_count.lock() else { return false };
+        let mut command = redis::cmd("INFO");
+        command.arg("replication");
+        let connection = self.check_connection(master);
+        let reply = connection.command(&command, Instant::now() + self.query_timeout).await;
+        let info = reply.ok().and_then(|reply| text(reply).ok());
+        info.is_some_and(|info| is_master_of(&info, expected))
+    }
+
+    fn check_connection(&self, master: &Address) -> Arc<Connection> {
+        let mut cached = self.check_connection.lock();
+        if let Some((address, connection)) = &*cached
+            && address == master
+        {
+            return Arc::clone(connection);
+        }
+        let target = Target::Server(Endpoint::Tcp(master.clone()));
+        let connection = Arc::new(Connection::new(Arc::clone(&self.master_dialer), target));
+        *cached = Some((master.clone(), Arc::clone(&connection)));
+        connection
     }
 
     /// Sends `SENTINEL <subcommand> <master>` to all sentinels. Returns each address and reply.
@@ -152,21 +258,45 @@ impl Sentinels {
         }
     }
 
-    /// Closes connections to the former master after a failover. Runs until `master` is dropped.
+    /// Closes connections to a master that was or may have been replaced. Runs until `master` is
+    /// dropped.
     pub(crate) async fn watch(sentinels: Weak<Self>, master: Weak<Node>) {
         loop {
             tokio::time::sleep(WATCH_INTERVAL).await;
             let (Some(sentinels), Some(_)) = (sentinels.upgrade(), master.upgrade()) else { return };
-            let Ok(elected) = sentinels.master().await else { continue };
-            let elected = Endpoint::Tcp(elected);
+            let elected = sentinels.master().await.map(Endpoint::Tcp);
             let Some(node) = master.upgrade() else { return };
-            let moved =
-                node.connections().filter(|connection| connection.disconnect_unless(&elected)).count();
-            if moved > 0 {
-                tracing::info!(address = %elected, "redis master changed");
+            let trusted = elected.as_ref().ok();
+            let closed =
+                node.connections().filter(|connection| connection.disconnect_unless(trusted)).count();
+            match elected {
+                _ if closed == 0 => {}
+                Ok(address) => tracing::info!(%address, "redis master changed"),
+                Err(error) => tracing::warn!(%error, "disconnected from an unconfirmed redis master"),
             }
         }
     }
+
+    /// Keeps the number of replicas current, for a time when no sentinel replies. Runs until
+    /// `sentinels` is dropped.
+    pub(crate) async fn watch_replicas(sentinels: Weak<Self>) {
+        while let Some(strong) = sentinels.upgrade() {
+            strong.count_replicas().await;
+            drop(strong);
+            tokio::time::sleep(REPLICA_COUNT_INTERVAL).await;
+        }
+    }
+}
+
+/// Returns whether `INFO replication` shows a master with at least `replicas` responsive replicas.
+fn is_master_of(info: &str, replicas: usize) -> bool {
+    // A replica's line reads `slave0:ip=10.0.0.2,port=6379,state=online,offset=42,lag=0`.
+    let is_responsive = |line: &&str| {
+        let lag = line.split(',').find_map(|field| field.strip_prefix("lag=")?.parse::<u64>().ok());
+        line.contains(",state=online,") && lag.is_some_and(|lag| lag <= MAX_REPLICA_LAG_SECONDS)
+    };
+    let is_master = info.lines().any(|line| line == "role:master");
+    is_master && info.lines().filter(is_responsive).count() >= replicas
 }
 
 fn invalid_reply() -> RedisClientError {

@@ -116,6 +116,7 @@ impl Process {
                 retry_backoff: millis(timing.heartbeat / 4),
                 assumed_lease: millis(timing.lease / 10 * 9),
                 max_wait: Duration::MAX,
+                rebalance_timeout: None,
             };
             let capacity = CapacityReport { runtime_max_concurrency: 1, available_concurrency: 1 };
             Machine::Current(Box::new(ConsumerState::new(identity, settings, capacity)))

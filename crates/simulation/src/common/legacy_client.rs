@@ -133,6 +133,7 @@ impl LegacyClient {
             sequence: None,
             wait_ms: None,
             watermark: None,
+            rebalance_timeout_ms: None,
         })
     }
 

@@ -171,10 +171,14 @@ impl Redis {
         key: &GroupKey,
         shards: u32,
         ordering: KeyOrder,
+        migration: Option<rsc_core::Migration>,
         settings: &Settings,
     ) {
-        let creation = lifecycle::create(key, shards, self.timestamp(at), "created", None, settings)
-            .with(Controls::default(), ordering);
+        let creation = lifecycle::create(key, shards, self.timestamp(at), "created", None, settings).with(
+            Controls::default(),
+            ordering,
+            migration,
+        );
         self.write(&creation.write, &creation.group);
     }
 

@@ -125,7 +125,7 @@ impl World {
             world.redis.mutant = Some(mutant);
         }
         let ordering = KeyOrder::starting_at(ShardLayout::initial(SHARDS));
-        world.redis.create(0, &world.key, SHARDS, ordering, &world.timing.core);
+        world.redis.create(0, &world.key, SHARDS, ordering, None, &world.timing.core);
         world.redis.finish_provisioning(&world.timing.core);
         world.populate();
         world

@@ -240,6 +240,7 @@ impl StreamWorld {
                             group,
                             count,
                             ordering: self.new_ordering(&groups[0], &groups),
+                            migration: resize::migration_to_join(&groups).ok().flatten().map(Box::new),
                         });
                         self.driver(index).calls.push_back(create);
                         self.next_call(index);

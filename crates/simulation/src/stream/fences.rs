@@ -3,6 +3,7 @@
 //! Each script is atomic within its shard. Nothing is atomic across shards.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 
 use rsc_client::state::{Admission, Watermarks};
 use rsc_core::resize::used_shard_limit;
@@ -42,15 +43,18 @@ impl Streams {
         let Some(stream) = self.keys.get_mut(&shard) else { return ShardFence::default() };
         let epoch = stream.fence.epoch();
         let boundaries = &mut stream.fence.boundaries;
-        boundaries.entry(epoch).or_insert(entry_id(stream.messages.last().copied().unwrap_or(0)));
-        let first = stream.messages.first().map_or(EntryId::MAX, |id| entry_id(*id));
-        while boundaries.values().nth(1).is_some_and(|last| *last < first) {
-            boundaries.pop_first();
+        if let Entry::Vacant(boundary) = boundaries.entry(epoch) {
+            boundary.insert(entry_id(stream.messages.last().copied().unwrap_or(0)));
+            let first = stream.messages.first().map_or(EntryId::MAX, |id| entry_id(*id));
+            while boundaries.values().nth(1).is_some_and(|last| *last < first) {
+                boundaries.pop_first();
+            }
         }
         let oldest = group.and_then(|group| stream.oldest_unacknowledged(group));
         let fence = self.fence(shard);
         let oldest_epoch = oldest.map(|id| fence.epoch_of(entry_id(id), self.stamps.get(&id).copied()));
-        ShardFence { oldest_epoch, ..fence }
+        let oldest_key_hash = oldest.and_then(|id| self.key_hashes.get(&id).copied());
+        ShardFence { oldest_epoch, oldest_key_hash, ..fence }
     }
 
     /// Reads a shard fence without raising it.

@@ -5,6 +5,8 @@
 //! network and operators are modelled. The main invariants are that no message is lost, that
 //! every migration finishes, and that each key keeps its order.
 
+#[cfg(test)]
+mod conformance;
 mod consumers;
 mod coordinators;
 mod driver;

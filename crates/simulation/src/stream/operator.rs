@@ -127,7 +127,14 @@ impl StreamWorld {
         let newest = states.max_by_key(|ordering| ordering.layout.epoch).unwrap_or(&first.ordering);
         let replaying = self.streams.kept_shards(others, newest.layout.shard_count);
         let first_epoch = newest.first_epoch;
-        KeyOrder { watermark: first_epoch, first_epoch, replaying, ..KeyOrder::starting_at(newest.layout) }
+        let earlier_layouts = newest.earlier_layouts.clone();
+        KeyOrder {
+            earlier_layouts,
+            watermark: first_epoch,
+            first_epoch,
+            replaying,
+            ..KeyOrder::starting_at(newest.layout)
+        }
     }
 
     fn request(&mut self, request: Request) {
@@ -155,6 +162,7 @@ impl StreamWorld {
                 group,
                 count,
                 self.new_ordering(&first.group, std::slice::from_ref(&first.group)),
+                None,
             );
             (0..count).for_each(|shard| self.streams.create_group(shard, group));
             let index = self.rng.below(self.coordinators.len());
@@ -261,10 +269,14 @@ impl StreamWorld {
                 Ok(if was_activated { vec![create, step] } else { vec![step] })
             }
             Request::CreateGroup => {
-                let is_free = running.is_none() && next.is_settled();
+                let is_free = match resize::migration_to_join(groups) {
+                    Ok(Some(_)) => !in_correction,
+                    Ok(None) => next.is_settled(),
+                    Err(_) => false,
+                };
                 let group = GROUPS.len() - 1;
                 if self.groups[group].exists || !is_free {
-                    return Err("a migration is running");
+                    return Err("the shard count is changing, or keys are being deleted");
                 }
                 if groups.is_empty() { Err("there is no group") } else { Ok(Vec::new()) }
             }

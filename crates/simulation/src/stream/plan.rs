@@ -17,7 +17,7 @@ pub enum StreamModelMutant {
     ProducerLeaseFromReceipt,
     /// A producer publishes after its routing has expired.
     PublishedAfterLease,
-    /// A group is created while a migration is running.
+    /// A group is created while a migration is running, and does not join it.
     GroupCreatedDuringMigration,
     /// The drain check trusts `lag` instead of reading past the cursor.
     LagInsteadOfRange,

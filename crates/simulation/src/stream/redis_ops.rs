@@ -36,10 +36,10 @@ impl StreamWorld {
                 }
                 RedisReply::Done
             }
-            Op::Create { group, count, ordering } => {
+            Op::Create { group, count, ordering, migration } => {
                 if !self.groups[group].exists {
                     self.log(|world| format!("group {} is created with {count} shards", world.name(group)));
-                    self.create_group(group, count, ordering);
+                    self.create_group(group, count, ordering, migration.map(|copy| *copy));
                 }
                 RedisReply::Done
             }

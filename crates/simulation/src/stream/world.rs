@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use rsc_client::state::{Batch, BatchOutcome};
 use rsc_core::resize::{DrainCheck, next_epoch};
-use rsc_core::{KeyOrder, ScanReply, ScanRequest, ShardFence};
+use rsc_core::{KeyOrder, Migration, ScanReply, ScanRequest, ShardFence};
 use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::routing::ProducerRouting;
 use rsc_protocol::{GroupKey, HeartbeatRequest, HeartbeatResponse};
@@ -82,6 +82,7 @@ pub(crate) enum Op {
         group: usize,
         count: u32,
         ordering: KeyOrder,
+        migration: Option<Box<Migration>>,
     },
     /// Reads the routing state of all groups. Fails if that of `group` is missing.
     ReadRouting {
@@ -277,7 +278,7 @@ impl StreamWorld {
             false => KeyOrder::starting_at(layout),
         };
         for group in 0..self.params.groups {
-            self.create_group(group, count, ordering.clone());
+            self.create_group(group, count, ordering.clone(), None);
             (0..count).for_each(|shard| self.streams.create_group(shard, group));
             self.groups[group].redis.finish_provisioning(&self.params.timing.core);
             self.admit(group);
@@ -285,9 +286,15 @@ impl StreamWorld {
     }
 
     /// Stores a new group's metadata, with provisioning still pending.
-    pub(crate) fn create_group(&mut self, group: usize, count: u32, ordering: KeyOrder) {
+    pub(crate) fn create_group(
+        &mut self,
+        group: usize,
+        count: u32,
+        ordering: KeyOrder,
+        migration: Option<Migration>,
+    ) {
         let storage = &mut self.groups[group];
-        storage.redis.create(self.now, &storage.key, count, ordering, &self.params.timing.core);
+        storage.redis.create(self.now, &storage.key, count, ordering, migration, &self.params.timing.core);
         storage.exists = true;
     }
 

@@ -42,10 +42,32 @@ pub struct StreamSample {
     pub entries_added: Option<u64>,
     /// The highest ID that `XDEL` has removed, or `0-0`. `None` before Redis 7, and with large messages.
     pub max_deleted_id: Option<EntryId>,
+    /// The samples with which [`GroupSample::skipped`] can be compared.
+    pub counter_scope: CounterScope,
     /// The requested groups that exist on the stream.
     pub groups: BTreeMap<String, GroupSample>,
     /// The work done in Redis: 1 per group, plus 1 per ten messages or 16 KiB counted.
     pub cost: u64,
+}
+
+/// The period in which a server has counted every delivery in `entries-read`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum CounterScope {
+    /// Always: the server persists and replicates the counter.
+    Persistent,
+    /// Since the last restart or failover, which started the replication ID with these 64 bits.
+    Replication(u64),
+    /// The server has no counter, or a restart would not be noticed.
+    #[default]
+    Unknown,
+}
+
+impl CounterScope {
+    /// Returns whether no delivery can have been lost since a sample with the scope `earlier`.
+    #[must_use]
+    pub fn continues(self, earlier: CounterScope) -> bool {
+        self == earlier && self != CounterScope::Unknown
+    }
 }
 
 /// One Redis consumer group's position in a shard.
@@ -68,8 +90,12 @@ pub struct GroupSample {
     pub oldest_pending_id: Option<EntryId>,
     /// Whether the stream has no message at or before the cursor.
     pub is_at_start: bool,
-    /// Messages that were removed without being delivered, if Redis's counters show it. Only
-    /// increases are meaningful, because moving the cursor resets the counters.
+    /// Messages ever added that are no longer unread, if that is known exactly.
+    pub passed: Option<u64>,
+    /// Messages that are no longer unread and that `entries-read` does not count, if that is known.
+    ///
+    /// They were removed without being delivered, or the server has lost count of them. Only increases
+    /// within one [`CounterScope`] are meaningful, and moving the cursor resets the counter.
     pub skipped: Option<u64>,
     /// Pending entries that are older than the first message. Counting may stop at 100.
     pub trimmed_pending: u64,
@@ -91,6 +117,6 @@ pub struct GroupCounters {
     pub cursor: EntryId,
     /// Number of pending entries.
     pub pending: u64,
-    /// Redis's `lag`. `None` before Redis 7, and possibly `None` or too high after removals.
+    /// Redis's `lag`. `None` before Redis 7, and possibly `None` or too high after removals or a restart.
     pub unread: Option<u64>,
 }

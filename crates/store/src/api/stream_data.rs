@@ -6,8 +6,10 @@ use async_trait::async_trait;
 use rsc_protocol::Timestamp;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::ShardLayout;
+use rsc_protocol::streams::Retention;
 use serde::{Deserialize, Serialize};
 
+use crate::api::shard_usage::{AcknowledgedRange, ShardSize};
 use crate::api::stream_reads::{MessagePage, MessageRange};
 use crate::api::types::StoreError;
 
@@ -31,6 +33,30 @@ pub trait StreamData: Send + Sync + 'static {
         drained_at: Option<Timestamp>,
         not_after: Option<Timestamp>,
     ) -> Result<Trim, StoreError>;
+
+    /// Like [`Self::trim`] without a window, but removes at most `count` messages, which must not be 0.
+    async fn trim_oldest(
+        &self,
+        key: &str,
+        count: u64,
+        required: &[String],
+        drained_at: Option<Timestamp>,
+        not_after: Option<Timestamp>,
+    ) -> Result<Trim, StoreError>;
+
+    /// Estimates which messages [`Self::trim_oldest`] could remove. Returns `None` if there are none.
+    async fn acknowledged_range(&self, key: &str) -> Result<Option<AcknowledgedRange>, StoreError>;
+
+    /// Measures the shards of many streams on `nodes`. Omits empty shards.
+    ///
+    /// It finds them by name, in ranges of indexes that double until one has no stream. A key in the
+    /// result may therefore belong to another application.
+    async fn shard_sizes(
+        &self,
+        prefixes: &[String],
+        nodes: &BTreeSet<String>,
+        max_shard_count: u32,
+    ) -> Result<Vec<ShardSize>, StoreError>;
 
     /// Removes a consumer group from `key`, if it has one of this name, and its fields from `fence`.
     /// Returns `false`, and keeps them, after `not_after` on the key's server's clock.
@@ -106,6 +132,9 @@ pub enum AppendError {
 pub struct StreamSettings {
     /// The replay window in milliseconds, or `None` if retention is off.
     pub retention_window_ms: Option<u64>,
+    /// Whether the window is the default one, which memory pressure shortens (ADR 0054).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_default_retention: bool,
     /// While retention is on, the stream's groups as of the last creation or change of the window.
     /// A group is named before it is written, so it may not exist.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -196,6 +225,23 @@ pub struct StreamDeletion {
 }
 
 impl StreamSettings {
+    /// Returns the stream's retention.
+    #[must_use]
+    pub fn retention(&self) -> Retention {
+        Retention { window_ms: self.retention_window_ms, is_default: self.is_default_retention }
+    }
+
+    /// Returns these settings with `retention` set.
+    #[must_use]
+    pub fn with_retention(self, retention: Retention) -> Self {
+        StreamSettings {
+            retention_window_ms: retention.window_ms,
+            is_default_retention: retention.is_default,
+            only_pending: false,
+            ..self
+        }
+    }
+
     pub(crate) fn encode(&self) -> String {
         serde_json::to_string(self).unwrap_or_default()
     }

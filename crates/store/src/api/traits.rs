@@ -16,6 +16,7 @@ use crate::api::cursors::Cursors;
 use crate::api::drain::{DrainStatus, ShardDeletion};
 use crate::api::fences::Fences;
 use crate::api::manifest::Manifest;
+use crate::api::node_memory::RedisNodes;
 use crate::api::pending::PendingMessages;
 use crate::api::stream_data::{StreamData, StreamSettings};
 use crate::api::stream_reads::{HistoryPage, StreamReads};
@@ -31,7 +32,10 @@ pub trait GroupStore: MetadataStore + GroupIndex + GroupHistory + StreamMetadata
 }
 
 /// The operations on shards, their fences and dead letters. Only Redis has them.
-pub trait MessageStore: StreamAdmin + StreamData + StreamReads + Cursors + Fences + PendingMessages {}
+pub trait MessageStore:
+    StreamAdmin + StreamData + StreamReads + Cursors + Fences + PendingMessages + RedisNodes
+{
+}
 
 /// Group metadata and the mutex that protects it.
 #[async_trait]

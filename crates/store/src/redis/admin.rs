@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use super::preflight::acl_probe::AclProbe;
 use super::preflight::commands::{command_info, parse_missing};
+use super::replication::Replication;
 use super::reply::{text, unexpected};
 use super::scripts::SCRIPTS;
 use super::settings::RedisSettings;
@@ -43,6 +44,7 @@ pub struct RedisAdmin {
     deployment: Deployment,
     connections: Mutex<HashMap<String, Arc<Connection>>>,
     command_timeout: Duration,
+    replication: Replication,
 }
 
 impl RedisAdmin {
@@ -56,6 +58,7 @@ impl RedisAdmin {
             deployment,
             connections: Mutex::default(),
             command_timeout: settings.command_timeout,
+            replication: Replication::new(settings),
         })
     }
 
@@ -197,7 +200,8 @@ impl RedisAdmin {
     /// Fails if the master is unavailable or rejects the command.
     pub async fn send_by_key(&self, key: &str, command: &Cmd) -> Result<Value, StoreError> {
         let deadline = Instant::now() + self.command_timeout;
-        let reply = self.deployment.client.command(ConnectionRole::Default, key, command, deadline).await;
+        let client = &self.deployment.client;
+        let reply = self.replication.command(client, ConnectionRole::Default, key, command, deadline).await;
         reply.map_err(CommandError::into_error)
     }
 

@@ -1,12 +1,10 @@
 //! The three commit paths: locked, replicated (`redis.wait-replicas`) and lock-free lease renewal.
 
 use std::ops::RangeInclusive;
-use std::time::Duration;
 
-use redis::{Cmd, Value};
 use rsc_core::{StoreVersion, Write};
 use rsc_protocol::{GroupKey, Timestamp};
-use rsc_redis::{CommandError, ConnectionRole};
+use rsc_redis::CommandError;
 use tokio::time::Instant;
 use tracing::Instrument;
 
@@ -15,9 +13,6 @@ use super::{RedisStore, reply, script_call, version_args};
 use crate::api::types::{MutexToken, RenewOutcome, ReplicaShortfall, WriteOutcome};
 use crate::fields::HashUpdate;
 use crate::metrics::{self, Operation};
-
-/// `WAIT` timeout while the replicas are known to lag.
-const LAGGING_WAIT_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// The keys and arguments for `commit.lua`.
 struct CommitCall {
@@ -97,7 +92,7 @@ pub(super) async fn try_renew_leases(
     outcome
 }
 
-/// Pipelines the commit with `WAIT` on a connection reserved for such commits.
+/// Pipelines the commit with `WAIT`.
 pub(super) async fn commit_replicated(
     store: &RedisStore,
     group: &GroupKey,
@@ -105,63 +100,31 @@ pub(super) async fn commit_replicated(
     expected: &StoreVersion,
     write: &Write,
 ) -> (WriteOutcome, Option<ReplicaShortfall>) {
-    if store.wait_replicas == 0 {
+    let required = store.replication.required();
+    if required == 0 {
         return (commit(store, group, token, expected, write).await, None);
     }
     let call = CommitCall::new(store, group, token, expected, write);
     let started = Instant::now();
+    let deadline = started + store.command_timeout;
+    let send = |script| store.replication.commit(&store.client, &call.keys[0], script, deadline);
     let by_hash = script_call("EVALSHA", &SCRIPTS.commit.sha, &call.keys(), &call.arguments);
     let span = metrics::span("commit_replicated", &call.keys[0]);
-    let mut reply = send_and_wait(store, &call, by_hash, started).instrument(span.clone()).await;
+    let mut reply = send(by_hash).instrument(span.clone()).await;
     if matches!(&reply, Err(CommandError::Rejected(server_error)) if server_error.code == "NOSCRIPT") {
         metrics::script_resent(SCRIPTS.commit.name);
         let by_text = script_call("EVAL", SCRIPTS.commit.source, &call.keys(), &call.arguments);
-        reply = send_and_wait(store, &call, by_text, started).instrument(span).await;
+        reply = send(by_text).instrument(span).await;
     }
     metrics::record_latency("commit_replicated", started.elapsed());
-    let (reply, confirmed) = match reply {
-        Ok((value, confirmed)) => (Ok(value), confirmed),
-        Err(error) => (Err(store.diagnose(error, &call.keys()).await), 0),
+    let (reply, shortfall) = match reply {
+        Ok((value, shortfall)) => (Ok(value), shortfall),
+        Err(error) => {
+            let error = store.diagnose(error, &call.keys()).await;
+            (Err(error), Some(ReplicaShortfall { required, confirmed: 0 }))
+        }
     };
     let outcome = store.write_outcome(reply, &call.keys[1], call.version);
     metrics::record_write(Operation::of(&write.kind), &outcome);
-    let required = store.wait_replicas;
-    (outcome, (confirmed < required).then_some(ReplicaShortfall { required, confirmed }))
-}
-
-/// Returns the script's reply and the number of replicas that confirmed the write.
-async fn send_and_wait(
-    store: &RedisStore,
-    call: &CommitCall,
-    script: Cmd,
-    started: Instant,
-) -> Result<(Value, u32), CommandError> {
-    // Most of the command timeout is left for the script and for queued commands. Lagging replicas
-    // get only a short wait, because `WAIT` blocks a connection shared with other groups.
-    let wait_timeout = store.command_timeout / 6;
-    let lagging = store.client.replicas_lagging(&call.keys[0]);
-    let wait_timeout = if lagging { wait_timeout.min(LAGGING_WAIT_TIMEOUT) } else { wait_timeout };
-    let mut wait = redis::cmd("WAIT");
-    wait.arg(store.wait_replicas).arg(u64::try_from(wait_timeout.as_millis()).unwrap_or(u64::MAX).max(1));
-    let key = &call.keys[0];
-    let deadline = started + store.command_timeout;
-    let mut replies =
-        store.client.pipeline(ConnectionRole::Durable, key, &[script, wait], deadline).await?.into_iter();
-    let value = match replies.next() {
-        Some(reply) => reply.map_err(CommandError::Rejected)?,
-        None => return Err(CommandError::missing_reply()),
-    };
-    let confirmed = match replies.next() {
-        Some(Ok(Value::Int(count))) => u32::try_from(count).unwrap_or(0),
-        Some(Err(server_error)) => {
-            tracing::warn!(
-                error = server_error.message,
-                "WAIT was rejected; redis.wait-replicas requires it"
-            );
-            0
-        }
-        _ => 0,
-    };
-    store.client.set_replicas_lagging(key, confirmed < store.wait_replicas);
-    Ok((value, confirmed))
+    (outcome, shortfall)
 }

@@ -14,14 +14,17 @@ mod cursors;
 mod fences;
 mod idle;
 mod large;
+mod node_memory;
 mod pending;
 mod preflight;
 mod provision;
+mod replication;
 mod reply;
 mod routing;
 mod sample;
 mod scripts;
 mod settings;
+mod shard_usage;
 mod stream_admin;
 mod stream_data;
 mod stream_metadata;
@@ -46,6 +49,8 @@ use tracing::Instrument;
 pub use self::admin::{NodeRole, RedisAdmin, RedisNode};
 pub use self::preflight::acl_probe::AclProbe;
 pub use self::preflight::commands::REQUIRED_COMMANDS;
+use self::replication::Replication;
+pub use self::replication::confirmed;
 use self::reply::{ScriptReply, WriteReply};
 use self::scripts::{SCRIPTS, Script};
 pub use self::settings::RedisSettings;
@@ -70,7 +75,7 @@ pub struct RedisStore {
     large_messages: large::LargeMessageCache,
     command_timeout: Duration,
     connect_timeout: Duration,
-    wait_replicas: u32,
+    replication: Replication,
     audit_enabled: bool,
     suppress_warnings: Arc<AtomicBool>,
     command_info_denied: AtomicBool,
@@ -98,13 +103,24 @@ impl RedisStore {
             large_messages: large::LargeMessageCache::default(),
             command_timeout: settings.command_timeout,
             connect_timeout: settings.connection.connect_timeout,
-            wait_replicas: settings.wait_replicas,
+            replication: Replication::new(settings),
             audit_enabled: settings.audit_enabled,
             suppress_warnings,
             command_info_denied: AtomicBool::new(false),
             uses_sentinel: sentinels.is_some(),
             _io_runtime: io_runtime,
         })
+    }
+
+    /// Sends one command. Within [`confirmed`], also waits for the replicas.
+    async fn send(
+        &self,
+        role: ConnectionRole,
+        key: &str,
+        command: &Cmd,
+        deadline: Instant,
+    ) -> Result<Value, CommandError> {
+        self.replication.command(&self.client, role, key, command, deadline).await
     }
 
     /// Runs a script on the default connection for `keys[0]`.
@@ -154,12 +170,12 @@ impl RedisStore {
         let deadline = started + self.command_timeout;
         let key = keys.first().copied().unwrap_or_default();
         let command = script_call("EVALSHA", &script.sha, keys, arguments);
-        let mut reply = self.client.command(role, key, &command, deadline).await;
+        let mut reply = self.send(role, key, &command, deadline).await;
         if matches!(&reply, Err(CommandError::Rejected(server_error)) if server_error.code == "NOSCRIPT") {
             tracing::debug!(script = script.name, "script not cached; retrying with EVAL");
             metrics::script_resent(script.name);
             let command = script_call("EVAL", script.source, keys, arguments);
-            reply = Box::pin(self.client.command(role, key, &command, deadline)).await;
+            reply = Box::pin(self.send(role, key, &command, deadline)).await;
         }
         metrics::record_latency(script.name, started.elapsed());
         reply
@@ -168,8 +184,7 @@ impl RedisStore {
     /// Runs a plain command. `name` labels its metric and span.
     async fn run_command(&self, name: &'static str, key: &str, command: &Cmd) -> Result<Value, StoreError> {
         let started = Instant::now();
-        let request =
-            self.client.command(ConnectionRole::Default, key, command, started + self.command_timeout);
+        let request = self.send(ConnectionRole::Default, key, command, started + self.command_timeout);
         let reply = request.instrument(metrics::span(name, key)).await;
         metrics::record_latency(name, started.elapsed());
         reply.map_err(|failure| failure.with_key(key).into_error())
@@ -232,8 +247,9 @@ impl RedisStore {
         mutex: &str,
         arguments: &[&str],
     ) -> Result<String, StoreError> {
-        let value = self.run(script, &[mutex], arguments).await.map_err(CommandError::into_error)?;
-        Ok(ScriptReply::parse(value, mutex)?.0)
+        // A mutex must be renewed and released while replicas are missing.
+        let reply = replication::unconfirmed(self.run(script, &[mutex], arguments)).await;
+        Ok(ScriptReply::parse(reply.map_err(CommandError::into_error)?, mutex)?.0)
     }
 
     async fn renew_mutex(&self, mutex: &str, token: &MutexToken) -> Result<bool, StoreError> {

@@ -51,7 +51,7 @@ impl PendingMessages for RedisStore {
             command.arg(name).arg(value);
         }
         let deadline = Instant::now() + self.command_timeout;
-        let reply = self.client.command(ConnectionRole::Bulk, key, &command, deadline).await;
+        let reply = self.send(ConnectionRole::Bulk, key, &command, deadline).await;
         parse_id(reply.map_err(|failure| failure.with_key(key).into_error())?)
     }
 

@@ -1,13 +1,12 @@
 //! Creates shard streams and their consumer groups (protocol: "Resizing").
 
-use std::time::Duration;
-
 use redis::Value;
 use rsc_core::ShardSet;
 use rsc_protocol::keys::shard_key;
 use rsc_redis::{ConnectionRole, RedisClient, ServerError};
 use tokio::time::Instant;
 
+use super::RedisStore;
 use super::reply::text;
 use crate::api::types::{ProvisionError, StoreError};
 
@@ -43,16 +42,16 @@ impl Mode {
 
 /// Creates `consumer_group` at the start of each shard, creating missing streams.
 pub(super) async fn provision(
-    client: &RedisClient,
+    store: &RedisStore,
     stream_prefix: &str,
     consumer_group: &str,
     shards: &ShardSet,
-    command_timeout: Duration,
     mode: Mode,
 ) -> Result<(), ProvisionError> {
+    let client = &store.client;
     let shards: Vec<u32> = shards.iter().collect();
     for batch in shards.chunks(BATCH_SIZE) {
-        let deadline = Instant::now() + command_timeout;
+        let deadline = Instant::now() + store.command_timeout;
         let commands: Vec<_> = batch
             .iter()
             .map(|shard| {
@@ -62,8 +61,9 @@ pub(super) async fn provision(
                 (key, command)
             })
             .collect();
-        let replies = client
-            .multi_key_pipeline(ConnectionRole::Default, &commands, deadline)
+        let replies = store
+            .replication
+            .multi_key_pipeline(client, &commands, deadline)
             .await
             .map_err(|failure| ProvisionError::Store(failure.into_error()))?;
         let mut failures: Vec<(String, ServerError)> = Vec::new();

@@ -2,7 +2,7 @@
 
 use rsc_core::{ROUTING_FIELDS, RoutingState, load_routing};
 use rsc_protocol::GroupKey;
-use rsc_redis::{CommandError, ConnectionRole};
+use rsc_redis::CommandError;
 use tokio::time::Instant;
 use tracing::Instrument;
 
@@ -23,8 +23,7 @@ pub(super) async fn read_routing(
         redis::cmd("HSTRLEN").arg(&key).arg("aggregate").to_owned(),
     ];
     let started = Instant::now();
-    let request =
-        store.client.pipeline(ConnectionRole::Default, &key, &commands, started + store.command_timeout);
+    let request = store.replication.pipeline(&store.client, &key, &commands, started + store.command_timeout);
     let replies = request.instrument(metrics::span(NAME, &key)).await;
     metrics::record_latency(NAME, started.elapsed());
     let mut replies = replies.map_err(|failure| failure.with_key(&key).into_error())?.into_iter();

@@ -8,7 +8,7 @@ use rsc_redis::ConnectionRole;
 use super::RedisStore;
 use super::reply::{list, number, optional, parse_id, row, text, unexpected};
 use super::scripts::SCRIPTS;
-use crate::api::sample::{GroupSample, ShardSample, StreamSample};
+use crate::api::sample::{CounterScope, GroupSample, ShardSample, StreamSample};
 use crate::api::types::StoreError;
 
 impl RedisStore {
@@ -60,11 +60,21 @@ impl RedisStore {
             last_generated_id: optional(next()?, parse_id)?,
             entries_added: optional(next()?, number)?,
             max_deleted_id: optional(next()?, parse_id)?,
+            counter_scope: optional(next()?, parse_scope)?.unwrap_or_default(),
             groups: list(next()?)?.into_iter().map(parse_group).collect::<Result<_, _>>()?,
             cost: number(next()?)?,
         };
         Ok((ShardSample::Stream(stream), list(next()?)?.into_iter().map(text).collect::<Result<_, _>>()?))
     }
+}
+
+fn parse_scope(value: Value) -> Result<CounterScope, StoreError> {
+    let scope = text(value)?;
+    if scope == "persistent" {
+        return Ok(CounterScope::Persistent);
+    }
+    let replication_id = scope.get(..16).and_then(|digits| u64::from_str_radix(digits, 16).ok());
+    Ok(replication_id.map_or(CounterScope::Unknown, CounterScope::Replication))
 }
 
 fn parse_group(value: Value) -> Result<(String, GroupSample), StoreError> {
@@ -77,6 +87,7 @@ fn parse_group(value: Value) -> Result<(String, GroupSample), StoreError> {
         next_id,
         oldest_pending_id,
         is_at_start,
+        passed,
         skipped,
         trimmed,
         reported_unread,
@@ -90,6 +101,7 @@ fn parse_group(value: Value) -> Result<(String, GroupSample), StoreError> {
         next_id: optional(next_id, parse_id)?,
         oldest_pending_id: optional(oldest_pending_id, parse_id)?,
         is_at_start: number(is_at_start)? != 0,
+        passed: optional(passed, number)?,
         skipped: optional(skipped, number)?,
         trimmed_pending: number(trimmed)?,
     };

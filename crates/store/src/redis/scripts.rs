@@ -4,6 +4,7 @@
 
 use std::sync::LazyLock;
 
+use rsc_protocol::lag::ENTRIES_READ_LUA;
 use rsc_protocol::ordering::{PUBLISH_LUA, RAISE_FENCE_LUA};
 use rsc_protocol::pending::SKIPS_LUA;
 
@@ -70,10 +71,11 @@ scripts! {
     skip: [SKIPS_LUA, lua!("skip")].concat().leak(),
     publish: PUBLISH_LUA,
     shard_time: lua!("common", "shard_time"),
-    view: lua!("common", "drain", "large", "measure", "view"),
-    sample: lua!("common", "drain", "large", "measure", "sample"),
+    view: [ENTRIES_READ_LUA, lua!("common", "drain", "large", "measure", "view")].concat().leak(),
+    sample: [ENTRIES_READ_LUA, lua!("common", "drain", "large", "measure", "sample")].concat().leak(),
     write_when_full: lua!("common", "write_when_full"),
     trim: lua!("common", "drain", "large", "trim"),
+    acknowledged: lua!("common", "drain", "large", "acknowledged"),
     delete_stream_key: lua!("common", "delete_stream_key"),
     destroy_group: lua!("common", "destroy_group"),
     length: lua!("length"),

@@ -43,16 +43,8 @@ impl StreamAdmin for RedisStore {
         consumer_group: &str,
         shards: &ShardSet,
     ) -> Result<(), ProvisionError> {
-        let timeout = self.command_timeout;
-        let result = provision::provision(
-            &self.client,
-            stream_prefix,
-            consumer_group,
-            shards,
-            timeout,
-            provision::Mode::Create,
-        )
-        .await;
+        let result =
+            provision::provision(self, stream_prefix, consumer_group, shards, provision::Mode::Create).await;
         match result {
             Err(ProvisionError::Store(StoreError::Rejected(error))) => {
                 let shard = shard_key(stream_prefix, 0);
@@ -68,16 +60,7 @@ impl StreamAdmin for RedisStore {
         consumer_group: &str,
         shards: &ShardSet,
     ) -> Result<(), ProvisionError> {
-        let timeout = self.command_timeout;
-        provision::provision(
-            &self.client,
-            stream_prefix,
-            consumer_group,
-            shards,
-            timeout,
-            provision::Mode::Check,
-        )
-        .await
+        provision::provision(self, stream_prefix, consumer_group, shards, provision::Mode::Check).await
     }
 
     async fn check_drained(

@@ -1,5 +1,7 @@
 //! Trims, moves and deletes messages.
 
+use std::collections::BTreeSet;
+
 use async_trait::async_trait;
 use rsc_protocol::Timestamp;
 use rsc_protocol::keys::{fence_key, shard_key};
@@ -12,6 +14,7 @@ use super::fences::{damaged_fence, layout_arguments};
 use super::reply::{list, number, optional, parse_id, row, text, timestamp};
 use super::scripts::SCRIPTS;
 use super::stream_reads::Oversized;
+use crate::api::shard_usage::{AcknowledgedRange, ShardSize};
 use crate::api::stream_data::{AppendError, Appended, NewMessage, StreamData, Trim, TrimHolder};
 use crate::api::stream_reads::{MessagePage, MessageRange};
 use crate::api::types::StoreError;
@@ -26,22 +29,39 @@ impl StreamData for RedisStore {
         drained_at: Option<Timestamp>,
         not_after: Option<Timestamp>,
     ) -> Result<Trim, StoreError> {
-        let not_after = not_after.map(|time| time.as_millis().to_string()).unwrap_or_default();
-        let drained_at = drained_at.map_or(0, Timestamp::as_millis).max(0).to_string();
-        let times = [window_ms.to_string(), not_after, drained_at];
-        let arguments: Vec<&[u8]> = times.iter().chain(required).map(String::as_bytes).collect();
-        let reply = self.run_with_cache(ConnectionRole::Bulk, &SCRIPTS.trim, &[key], &arguments).await?;
-        let [count, more, holder] = row(reply)?;
-        let holder = optional(holder, |holder| {
-            let [group, reason, id, overdue_ms] = row(holder)?;
-            Ok(TrimHolder {
-                consumer_group: text(group)?,
-                reason: text(reason)?,
-                oldest_id: parse_id(id)?,
-                overdue_ms: number(overdue_ms)?,
+        self.run_trim(key, window_ms, u64::MAX, required, drained_at, not_after).await
+    }
+
+    async fn trim_oldest(
+        &self,
+        key: &str,
+        count: u64,
+        required: &[String],
+        drained_at: Option<Timestamp>,
+        not_after: Option<Timestamp>,
+    ) -> Result<Trim, StoreError> {
+        self.run_trim(key, 0, count, required, drained_at, not_after).await
+    }
+
+    async fn acknowledged_range(&self, key: &str) -> Result<Option<AcknowledgedRange>, StoreError> {
+        let reply = self.run_with_cache(ConnectionRole::Bulk, &SCRIPTS.acknowledged, &[key], &[]).await?;
+        optional(reply, |range| {
+            let [first_ms, last_ms, first_bytes] = row(range)?;
+            Ok(AcknowledgedRange {
+                first_ms: number(first_ms)?,
+                last_ms: number(last_ms)?,
+                first_bytes: number(first_bytes)?,
             })
-        })?;
-        Ok(Trim { count: number(count)?, more: number(more)? != 0, holder })
+        })
+    }
+
+    async fn shard_sizes(
+        &self,
+        prefixes: &[String],
+        nodes: &BTreeSet<String>,
+        max_shard_count: u32,
+    ) -> Result<Vec<ShardSize>, StoreError> {
+        self.measure_shards(prefixes, nodes, max_shard_count).await
     }
 
     async fn destroy_group(
@@ -119,11 +139,39 @@ impl StreamData for RedisStore {
     }
 }
 
-/// Returns the arguments of `publish.lua`, without a limit on the shard's length.
+impl RedisStore {
+    async fn run_trim(
+        &self,
+        key: &str,
+        window_ms: u64,
+        max_count: u64,
+        required: &[String],
+        drained_at: Option<Timestamp>,
+        not_after: Option<Timestamp>,
+    ) -> Result<Trim, StoreError> {
+        let not_after = not_after.map(|time| time.as_millis().to_string()).unwrap_or_default();
+        let drained_at = drained_at.map_or(0, Timestamp::as_millis).max(0).to_string();
+        let limits = [window_ms.to_string(), not_after, drained_at, max_count.to_string()];
+        let arguments: Vec<&[u8]> = limits.iter().chain(required).map(String::as_bytes).collect();
+        let reply = self.run_with_cache(ConnectionRole::Bulk, &SCRIPTS.trim, &[key], &arguments).await?;
+        let [count, more, holder] = row(reply)?;
+        let holder = optional(holder, |holder| {
+            let [group, reason, id, overdue_ms] = row(holder)?;
+            Ok(TrimHolder {
+                consumer_group: text(group)?,
+                reason: text(reason)?,
+                oldest_id: parse_id(id)?,
+                overdue_ms: number(overdue_ms)?,
+            })
+        })?;
+        Ok(Trim { count: number(count)?, more: number(more)? != 0, holder })
+    }
+}
+
+/// Returns the arguments of `publish.lua`.
 fn publish_arguments(layout: ShardLayout, messages: Vec<NewMessage>) -> Vec<Vec<u8>> {
     let layout = layout_arguments(layout);
     let mut arguments: Vec<Vec<u8>> = layout.into_iter().map(String::into_bytes).collect();
-    arguments.push(b"0".to_vec());
     for fields in messages {
         arguments.push((1 + 2 * fields.len()).to_string().into_bytes());
         arguments.push(b"*".to_vec());

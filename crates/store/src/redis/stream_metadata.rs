@@ -6,6 +6,7 @@ use async_trait::async_trait;
 use rsc_redis::CommandError;
 
 use super::RedisStore;
+use super::replication::unconfirmed;
 use super::reply::{ScriptReply, bytes, optional, row, text, unexpected};
 use super::scripts::SCRIPTS;
 use crate::api::manifest::Manifest;
@@ -24,7 +25,8 @@ impl StreamMetadata for RedisStore {
         token: &MutexToken,
     ) -> Result<Option<String>, StoreError> {
         let mutex = self.keys.stream_mutex(stream_prefix);
-        let result = self.run(&SCRIPTS.lock, &[&mutex], &[token.as_str(), &self.mutex_ttl]).await;
+        let result =
+            unconfirmed(self.run(&SCRIPTS.lock, &[&mutex], &[token.as_str(), &self.mutex_ttl])).await;
         let (kind, mut reply) = ScriptReply::parse(result.map_err(CommandError::into_error)?, &mutex)?;
         if kind == "busy" { reply.text().map(Some) } else { Ok(None) }
     }

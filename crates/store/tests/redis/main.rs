@@ -11,6 +11,7 @@ mod metrics;
 mod out_of_memory;
 mod permissions;
 mod preflight;
+mod replication;
 mod sample;
 mod scripts;
 mod sentinel;

@@ -2,7 +2,9 @@
 
 use crate::support::stores::store;
 use rsc_core::ShardSet;
-use rsc_store::{DrainStatus, GroupSample, ShardSample, ShardView, StreamAdmin, StreamReads, StreamSample};
+use rsc_store::{
+    CounterScope, DrainStatus, GroupSample, ShardSample, ShardView, StreamAdmin, StreamReads, StreamSample,
+};
 use rsc_testkit::RedisServer;
 
 fn run(server: &RedisServer, command: &str) {
@@ -67,10 +69,11 @@ async fn gives_a_lower_bound_of_a_long_backlog_at_bounded_cost() {
     let server = start();
     add(&server, 20_000, 1, 7, 1);
     run(&server, "XREADGROUP GROUP billing a COUNT 5000 NOACK STREAMS orders:0 >");
-    if server.reports_lag("orders:0") {
-        let sample = billing(&server).await;
-        assert_eq!((sample.unread, sample.unread_is_at_least), (15_000, false));
-    }
+    let found = stream(&server, &[]).await;
+    let sample = found.groups["billing"];
+    let expected =
+        if found.counter_scope == CounterScope::Persistent { (15_000, false) } else { (1_000, true) };
+    assert_eq!((sample.unread, sample.unread_is_at_least), expected);
     // After this, no version of Redis knows the lag.
     run(&server, "XADD orders:0 99000000-0 a b");
     run(&server, "XDEL orders:0 99000000-0");

@@ -113,6 +113,27 @@ async fn outvotes_stale_sentinel() {
 }
 
 #[tokio::test]
+async fn without_a_majority_uses_the_master_only_while_it_has_all_replicas() {
+    let redis = RedisSentinel::start();
+    let mut settings = sentinel_settings(&redis);
+    settings.connection.connect_timeout = Duration::from_secs(2);
+    redis.sentinel(1).kill();
+    redis.sentinel(2).kill();
+    let store = RedisStore::new(&settings).unwrap();
+    eventually("the store connects", || async { store.ping().await.is_ok() }).await;
+
+    // As in a partition, the replica is silent but its connection stays open.
+    redis.pause(2);
+    let is_distrusted = |error: StoreError| error.to_string().contains("no majority of the 3 sentinels");
+    eventually("the store stops", || async { store.ping().await.is_err_and(is_distrusted) }).await;
+
+    // The store remembers the master and the number of replicas.
+    redis.sentinel(0).kill();
+    redis.resume(2);
+    eventually("the store resumes", || async { store.ping().await.is_ok() }).await;
+}
+
+#[tokio::test]
 async fn distinguishes_misconfiguration_from_outage() {
     let redis =
         RedisSentinel::start_with(SentinelSettings { password: Some("s3cret".into()), ..Default::default() });

@@ -48,6 +48,18 @@ async fn keeps_what_any_group_needs() {
     assert_eq!((server.query::<u64>(&["XLEN", KEY]), server.exists(KEY)), (0, true));
 }
 
+#[tokio::test]
+async fn trims_a_number_of_acknowledged_messages() {
+    let (server, store) = shard(1_000);
+    server.exec(&["XGROUP", "CREATE", KEY, "billing", "1-500"]);
+    for (requested, expected) in [(1, 1), (99, 99), (250, 250), (900, 150)] {
+        assert!(store.acknowledged_range(KEY).await.unwrap().is_some());
+        let trim = store.trim_oldest(KEY, requested, &[], None, Some(Timestamp::MAX)).await.unwrap();
+        assert_eq!(trim.count, expected);
+    }
+    assert_eq!(store.acknowledged_range(KEY).await.unwrap(), None);
+}
+
 /// The IDs share one node and are far apart, which breaks an exact `MINID` on Redis 6.2.6.
 #[tokio::test]
 async fn keeps_the_replay_window() {

@@ -5,6 +5,7 @@
 
 pub(crate) mod cluster;
 pub(crate) mod commands;
+mod replica;
 pub(crate) mod sentinel;
 pub(crate) mod server;
 pub(crate) mod slot_move;

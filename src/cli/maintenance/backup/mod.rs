@@ -181,8 +181,10 @@ async fn write_to<W: Write>(
     for key in keys {
         let is_indexed = indexed.contains(key);
         if let Some(mut group) = read_group(redis, arguments, key, is_indexed, &mut warnings).await? {
-            group.retention_window_ms =
-                settings.get(&group.stream_prefix).and_then(|stream| stream.retention_window_ms);
+            if let Some(stream) = settings.get(&group.stream_prefix) {
+                group.retention_window_ms = stream.retention_window_ms;
+                group.is_default_retention = stream.is_default_retention;
+            }
             writer.group(group)?;
         }
     }

@@ -1,7 +1,7 @@
-//! Checks eviction, persistence and replication.
+//! Checks eviction and persistence.
 
 use redis::Value;
-use rsc_store::{NodeRole, RedisNode, StoreError};
+use rsc_store::{RedisNode, StoreError};
 
 use super::format::addresses;
 use super::query::{Info, Queried, ServerInfo, rejection_reason};
@@ -185,54 +185,6 @@ async fn default_user_may_write(redis: &RedisContext, node: &RedisNode) -> Resul
         }
     }
     Ok(true)
-}
-
-/// Compares the connected replicas with `redis.wait-replicas` and `min-replicas-to-write`.
-pub(super) fn replicas(redis: &RedisContext, servers: &[ServerInfo], report: &mut Report) {
-    let required = u64::from(redis.config.redis.wait_replicas);
-    for server in servers.iter().filter(|server| server.node.role == NodeRole::Master) {
-        let address = server.address();
-        let info = match &server.info {
-            Ok(info) => info,
-            Err(reason) => {
-                report.unknown("replicas", address, format!("INFO: {reason}"));
-                continue;
-            }
-        };
-        let replicas = info.number("connected_slaves").unwrap_or(0);
-        if replicas < required {
-            report.error(
-                "replicas",
-                address,
-                format!(
-                    "redis.wait-replicas is {required}, but only {replicas} connected: no shards \
-                     can be granted"
-                ),
-                "reconnect the replicas, or lower redis.wait-replicas",
-            );
-        }
-        if replicas == 0 {
-            continue;
-        }
-        match server.setting("min-replicas-to-write") {
-            Err(reason) => report.unknown("replicas", address, format!("min-replicas-to-write: {reason}")),
-            Ok(Some("0") | None) => report.info(
-                "replicas",
-                address,
-                format!(
-                    "{replicas} connected, min-replicas-to-write is 0: an isolated master accepts \
-                     writes that are later lost; set it to 1 to prevent this"
-                ),
-            ),
-            Ok(Some(minimum)) => {
-                report.info(
-                    "replicas",
-                    address,
-                    format!("{replicas} connected, min-replicas-to-write is {minimum}"),
-                );
-            }
-        }
-    }
 }
 
 #[cfg(test)]

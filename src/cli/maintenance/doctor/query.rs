@@ -19,8 +19,16 @@ pub(super) struct ServerInfo {
     settings: BTreeMap<&'static str, Queried<Option<String>>>,
 }
 
-const SETTINGS: [&str; 6] =
-    ["save", "min-replicas-to-write", "timeout", "tcp-keepalive", "busy-reply-threshold", "lua-time-limit"];
+const SETTINGS: [&str; 8] = [
+    "save",
+    "appendfsync",
+    "min-replicas-to-write",
+    "min-replicas-max-lag",
+    "timeout",
+    "tcp-keepalive",
+    "busy-reply-threshold",
+    "lua-time-limit",
+];
 
 impl ServerInfo {
     /// Queries a server, recording rejected commands as unknown values.

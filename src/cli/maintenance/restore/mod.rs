@@ -17,7 +17,8 @@ use rsc_cli::process::stdio;
 use rsc_core::Tombstone;
 use rsc_protocol::GroupKey;
 use rsc_protocol::heartbeat::MAX_COUNTER;
-use rsc_store::{HealthCheck, MetadataStore, ReadResult, StoreError};
+use rsc_protocol::streams::Retention;
+use rsc_store::{HealthCheck, MetadataStore, ReadResult, StoreError, confirmed};
 use serde_json::json;
 
 use super::backup_file::{BackupFile, Entry, SavedGroup};
@@ -56,7 +57,7 @@ pub(crate) struct RestoreArguments {
 /// Fails without changes if the file is invalid or incomplete.
 pub(crate) fn run(loaded: LoadedConfig, arguments: &RestoreArguments) -> anyhow::Result<ExitCode> {
     let display = arguments.file.display().to_string();
-    super::run(loaded, async |redis| {
+    let restore_all = async |redis: &RedisContext| -> anyhow::Result<ExitCode> {
         let text = read_text(&arguments.file).with_context(|| format!("cannot read {display}"))?;
         let file = BackupFile::read(&text).with_context(|| display.clone())?;
         let configured = redis.keys.prefix();
@@ -82,19 +83,21 @@ pub(crate) fn run(loaded: LoadedConfig, arguments: &RestoreArguments) -> anyhow:
         for saved in file.entries() {
             report(match saved? {
                 Entry::Group(saved) => restore(redis, arguments, &saved).await.inspect(|result| {
-                    if let Some(window_ms) =
-                        saved.retention_window_ms.filter(|_| !result.outcome.is_failure())
+                    if saved.retention_window_ms.is_some()
+                        && !result.outcome.is_failure()
                         && let Ok(group) = GroupKey::new(&saved.stream_prefix, &saved.consumer_group)
                     {
-                        windows.insert(saved.stream_prefix.clone(), (group, window_ms));
+                        let window_ms = saved.retention_window_ms;
+                        let setting = Retention { window_ms, is_default: saved.is_default_retention };
+                        windows.insert(saved.stream_prefix.clone(), (group, setting));
                     }
                 }),
                 Entry::Tombstone(tombstone) => restore_tombstone(redis, arguments, &tombstone).await,
             })?;
         }
         // Retention comes last, so that it cannot trim what a group later in the file needs.
-        for (group, window_ms) in windows.values() {
-            report(retention::restore(redis, arguments, group, *window_ms).await)?;
+        for (group, setting) in windows.values() {
+            report(retention::restore(redis, arguments, group, *setting).await)?;
         }
         if arguments.output == Output::Json {
             let document = json!({
@@ -112,6 +115,9 @@ pub(crate) fn run(loaded: LoadedConfig, arguments: &RestoreArguments) -> anyhow:
         }
         let has_failure = results.iter().any(|result| result.outcome.is_failure());
         Ok(if has_failure { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+    };
+    super::run(loaded, async |redis| {
+        if arguments.dry_run { restore_all(redis).await } else { confirmed(restore_all(redis)).await }
     })
 }
 
@@ -166,6 +172,12 @@ async fn restore(
     }
     let backup = Backup { group, saved, fields, loaded };
     if !arguments.dry_run {
+        // Without its replicas, a server fails here. Later, the group's mutex would stay locked.
+        if redis.config.redis.wait_replicas > 0
+            && let Err(error) = redis.store.read(&backup.group).await
+        {
+            return Some(GroupResult::new(&backup.group, Outcome::Failed, error.to_string()));
+        }
         return Some(write::restore_group(redis, arguments.force, &backup).await);
     }
     let result = dry_run(redis, arguments, &backup).await;

@@ -4,11 +4,13 @@ use clap::Args;
 use reqwest::Method;
 use rsc_protocol::admin::{CreateStreamResponse, GroupResponse};
 use rsc_protocol::controls::{ControlsResponse, Position};
+use rsc_protocol::streams::Retention;
 use rsc_protocol::{ErrorCode, pluralize};
 use serde_json::{Value, json};
 
 use super::controls::{TimingArguments, format_millis};
 use super::mutation::{Mutation, Outcome, print_warnings};
+use super::streams::describe_setting;
 use crate::admin::api::client::Client;
 use crate::admin::args::{ChangeArguments, CommonArguments};
 use crate::admin::error::{CommandResult, Exit};
@@ -18,6 +20,8 @@ use crate::admin::output::shell::shell_command;
 use crate::admin::times::parse_position;
 
 /// Create a stream, or add a group to a stream.
+///
+/// A new stream gets the default retention, unless its keys exist already: see rsc retention.
 #[derive(Args, Clone, Debug)]
 pub struct CreateArguments {
     /// The stream prefix
@@ -105,22 +109,35 @@ async fn send(client: &Client, screen: &Screen, arguments: &CreateArguments) -> 
 fn describe_new_group(group: GroupResponse) -> Outcome {
     let name = format!("{}/{}", group.stream_prefix, group.consumer_group);
     let shards = pluralize(group.shard_count, "shard");
-    Outcome::line(if group.dry_run {
+    let summary = if group.dry_run {
         format!("group {name} would be created with {shards}")
     } else {
         format!("created group {name} with {shards}")
-    })
+    };
+    with_retention(summary, &group.stream_prefix, group.retention, group.dry_run)
 }
 
 fn describe_new_stream(stream: CreateStreamResponse) -> Outcome {
     let name = &stream.stream_prefix;
     let shards = pluralize(stream.shard_count, "shard");
     let groups = stream.consumer_groups.join(", ");
-    Outcome::line(if stream.dry_run {
+    let summary = if stream.dry_run {
         format!("stream {name} would be created with {shards}, groups: {groups}")
     } else {
         format!("created stream {name} with {shards}, groups: {groups}")
-    })
+    };
+    with_retention(summary, name, stream.retention, stream.dry_run)
+}
+
+/// Follows the `summary` of a creation with the retention that applies.
+fn with_retention(summary: String, stream: &str, retention: Option<Retention>, dry_run: bool) -> Outcome {
+    let Some(retention) = retention else { return Outcome::line(summary) };
+    let mut setting = describe_setting(stream, if dry_run { "would be" } else { "is" }, retention);
+    if retention.window_ms.is_none() {
+        let command = shell_command("retention", &[stream], "--default --reason TEXT");
+        setting += &format!(": existing keys are not trimmed unless you run {command}");
+    }
+    Outcome { lines: vec![summary, setting], rejection: None }
 }
 
 /// Returns the requested group, or any group of the requested stream, if it is usable.

@@ -236,6 +236,7 @@ impl GroupDetails {
             ProblemKind::MemberMisbehaving | ProblemKind::MemberSilent => {
                 involved.contains(&&problem.member_id)
             }
+            ProblemKind::RedisFillingUp => true,
             // Its shards are those that the others wait for.
             kind => kind == ProblemKind::KeyOrderWait,
         }));

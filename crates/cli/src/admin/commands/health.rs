@@ -85,6 +85,7 @@ fn describe(readiness: &str, report: &Report) -> Vec<String> {
         let message = group.message.as_deref().unwrap_or_default();
         lines.push(escaped(&format!("error: {name}: UNAVAILABLE: {message}")));
     }
+    lines.extend(problems::describe_nodes(&health.filling_nodes));
     lines.extend(problems::describe_groups(&health.degraded_groups));
     lines
 }

@@ -6,6 +6,7 @@ use clap::{Args, ValueEnum};
 use reqwest::Method;
 use rsc_protocol::lag::{Backlog, GroupLag, LagList, Rate, RepairResponse, ShardLag};
 use rsc_protocol::pluralize;
+use rsc_protocol::problems::ProblemKind;
 use serde_json::json;
 
 use super::mutation::{Mutation, Outcome};
@@ -113,7 +114,10 @@ pub(crate) async fn lag(client: &Client, screen: &Screen, arguments: &LagArgumen
     if list.group_count > list.groups.len() {
         screen.print(&format!("showing {} of {} groups", list.groups.len(), list.group_count))?;
     }
-    for group in &list.groups {
+    problems::print(screen, &problems::describe_nodes(&list.filling_nodes))?;
+    for mut group in list.groups {
+        // Every group on a node would repeat what has just been printed.
+        group.problems.retain(|problem| problem.kind != ProblemKind::RedisFillingUp);
         let lines = problems::describe_named(&group.stream_prefix, &group.consumer_group, &group.problems);
         problems::print(screen, &lines)?;
     }

@@ -7,6 +7,7 @@ pub(crate) mod dlq;
 pub(crate) mod drains;
 pub(crate) mod explain;
 pub(crate) mod health;
+mod held_keys;
 pub(crate) mod history;
 pub(crate) mod lag;
 pub(crate) mod login;

@@ -101,13 +101,17 @@ pub(crate) async fn pending(client: &Client, screen: &Screen, arguments: &Pendin
     screen.print(&format!("to dead-letter it: {skip}"))
 }
 
-fn fields_of(row: &PendingKey) -> [Field; 9] {
-    let key = row.key.as_ref().map(|FieldText(bytes)| match str::from_utf8(bytes) {
+/// Returns a row's key as text, with escape sequences if it is not UTF-8.
+pub(super) fn key_text(row: &PendingKey) -> Option<String> {
+    row.key.as_ref().map(|FieldText(bytes)| match str::from_utf8(bytes) {
         Ok(text) => text.to_owned(),
         Err(_) => bytes.escape_ascii().to_string(),
-    });
+    })
+}
+
+fn fields_of(row: &PendingKey) -> [Field; 9] {
     [
-        or_none(key),
+        or_none(key_text(row)),
         plain(row.shard_index),
         plain(row.id),
         if row.is_skipped { state("SKIPPED") } else { state(&wire_name(row.state)) },

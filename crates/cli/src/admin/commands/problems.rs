@@ -1,5 +1,6 @@
 //! Prints the problems that the coordinator has found. No command derives any of its own.
 
+use rsc_protocol::memory::FillingNode;
 use rsc_protocol::problems::{GroupProblems, Problem, ProblemKind, Severity};
 
 use crate::admin::api::client::Client;
@@ -44,6 +45,23 @@ pub(super) fn describe_groups(groups: &[GroupProblems]) -> Vec<String> {
     let describe =
         |group: &GroupProblems| describe_named(&group.stream_prefix, &group.consumer_group, &group.problems);
     groups.iter().flat_map(describe).collect()
+}
+
+/// Describes the Redis nodes that are close to `maxmemory` and their largest streams, as escaped lines.
+pub(super) fn describe_nodes(nodes: &[FillingNode]) -> Vec<String> {
+    let mut lines = Vec::new();
+    for node in nodes {
+        lines.push(escaped(&format!(
+            "warning: {}: {}",
+            wire_name(ProblemKind::RedisFillingUp),
+            node.message
+        )));
+        for stream in &node.largest_streams {
+            lines.push(escaped(&format!("  {}", stream.message)));
+            lines.push(escaped(&format!("    hint: {}", stream.hint)));
+        }
+    }
+    lines
 }
 
 pub(super) fn print(screen: &Screen, lines: &[String]) -> CommandResult {

@@ -1,5 +1,6 @@
 //! `rsc scale`.
 
+use std::collections::BTreeSet;
 use std::io::{self, IsTerminal};
 use std::time::{Duration, Instant};
 
@@ -8,11 +9,11 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use reqwest::Method;
 use rsc_protocol::ordering::OrderStatus;
 use rsc_protocol::problems::GroupProblems;
-use rsc_protocol::resize::{
-    MigrationResponse, MigrationState, NOOP, Retire, ScalePlan, ScaleRequest, ScaleResponse,
-};
+use rsc_protocol::resize::{MigrationResponse, NOOP, Retire, ScalePlan, ScaleRequest, ScaleResponse};
 use rsc_protocol::{ErrorCode, ShardRef, ShardSet, Timestamp, pluralize};
+use serde_json::{Map, Value, json};
 
+use super::held_keys::{NamedKey, ResizeStatus, Settling};
 use super::migrations::{awaits_release, describe_progress};
 use super::mutation::{WOULD_BE_REJECTED, print_warnings, would_be_rejected};
 use super::ordering::describe_key_order_wait;
@@ -22,6 +23,7 @@ use crate::admin::args::{ChangeArguments, CommonArguments};
 use crate::admin::error::{CommandError, CommandResult, Exit, api_error};
 use crate::admin::output::format::{duration, escaped, field, or_none, plain, ranges, wrapped};
 use crate::admin::output::screen::Screen;
+use crate::admin::output::shell::shell_command;
 use crate::admin::output::table::TableBuilder;
 use crate::admin::prompt::confirm;
 use crate::admin::times::parse_future_time;
@@ -38,7 +40,8 @@ const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
 ///
 /// Returns once the new count is published to producers; removed shards drain in the background.
 /// With --wait, reports progress on standard error until the resize completes in every group,
-/// and every group that has consumers has finished the messages from before the resize.
+/// and every group that has consumers has finished the messages from before the resize. If only
+/// held keys are left, it names them and succeeds.
 #[derive(Args, Clone, Debug)]
 pub struct ScaleArguments {
     /// The stream prefix
@@ -57,7 +60,7 @@ pub struct ScaleArguments {
     /// until then
     #[arg(long, value_name = "INSTANT", value_parser = parse_future_time)]
     deprecated_after: Option<Timestamp>,
-    /// Wait for the resize to complete
+    /// Wait until the resize completes, or only held keys are left
     #[arg(long, conflicts_with = "dry_run")]
     wait: bool,
     /// Maximum time to wait [default: no limit]
@@ -82,7 +85,7 @@ impl ScaleArguments {
         ["streams", &self.stream, "scale"]
     }
 
-    fn request(&self, client: &Client, dry_run: bool) -> CommandResult<serde_json::Value> {
+    fn request(&self, client: &Client, dry_run: bool) -> CommandResult<Value> {
         let request = ScaleRequest {
             target_shard_count: self.count,
             requested_by: self.change.requested_by(client.user())?,
@@ -118,7 +121,10 @@ pub(crate) async fn scale(client: &Client, screen: &Screen, arguments: &ScaleArg
     let id = &accepted.resharding_id;
     let count = pluralize(accepted.target_shard_count, "shard");
     if screen.is_json() {
-        screen.json(&response.text)?;
+        // With `--wait`, the document also has the outcome.
+        if !arguments.wait {
+            screen.json(&response.text)?;
+        }
     } else if id == NOOP {
         screen.print(&escaped(&format!("stream {stream} already has {count}: nothing was changed")))?;
     } else {
@@ -132,10 +138,7 @@ pub(crate) async fn scale(client: &Client, screen: &Screen, arguments: &ScaleArg
         print_line("warning: publishing will fail because the stream has no shards");
     }
     if arguments.wait {
-        ResizeWaiter { client, arguments, accepted: &accepted }.wait().await?;
-        if !screen.is_json() && id != NOOP {
-            screen.print(&escaped(&format!("migration {id} completed: {stream} has {count}")))?;
-        }
+        ResizeWaiter { client, arguments, accepted: &accepted }.wait(screen, &response.text).await?;
     }
     Ok(())
 }
@@ -261,37 +264,81 @@ struct ResizeWaiter<'a> {
 }
 
 impl ResizeWaiter<'_> {
-    async fn wait(&self) -> CommandResult {
+    /// Waits, and prints the outcome. `document` is the response to the scale request.
+    async fn wait(&self, screen: &Screen, document: &str) -> CommandResult {
+        let mut status =
+            ResizeStatus { migrations: self.accepted.migrations.clone(), ..ResizeStatus::default() };
         let mut progress = Progress::new();
-        let result = self.follow(&mut progress).await;
+        let result = self.follow(&mut status, &mut progress).await;
         progress.end();
-        for wait in result? {
-            print_line(&format!("warning: {wait}"));
+        let mut keys = Vec::new();
+        if result.is_ok() {
+            let idle = status.groups.iter().filter(|(_, group)| !group.has_consumers);
+            describe_waiting_groups(idle).iter().for_each(|wait| print_line(&format!("warning: {wait}")));
+            keys = status.name_keys(self.client, &self.arguments.stream).await;
         }
-        Ok(())
+        if screen.is_json() {
+            // Start from the text, which keeps fields that this version does not know.
+            let mut fields: Map<String, Value> = serde_json::from_str(document).unwrap_or_default();
+            fields.insert("completed".to_owned(), json!(result.is_ok() && status.is_complete()));
+            fields.insert("heldKeyCount".to_owned(), json!(status.held_key_count()));
+            fields.insert("heldKeys".to_owned(), json!(keys));
+            screen.json(&Value::Object(fields).to_string())?;
+            return result;
+        }
+        result?;
+        self.describe_outcome(&status, &keys).iter().try_for_each(|line| screen.print(&escaped(line)))
     }
 
-    /// Polls until the resize is complete. Returns the waits of the groups that have no consumers.
-    async fn follow(&self, progress: &mut Progress) -> CommandResult<Vec<String>> {
+    fn describe_outcome(&self, status: &ResizeStatus, keys: &[NamedKey]) -> Vec<String> {
+        let stream = self.arguments.stream.as_str();
+        let id = &self.accepted.resharding_id;
+        let count = pluralize(self.accepted.target_shard_count, "shard");
+        if status.is_complete() {
+            return Vec::from_iter(
+                (id != NOOP).then(|| format!("migration {id} completed: {stream} has {count}")),
+            );
+        }
+        let mut lines = vec![format!(
+            "{stream} has {count} and the other keys flow; the resize ends when these are finished:"
+        )];
+        for group in status.unfinished_groups() {
+            let named: Vec<_> = keys.iter().filter(|key| key.consumer_group == group).collect();
+            lines.extend(named.iter().map(|key| format!("- group {group}: {}", key.describe())));
+            let held = status.groups.get(group).map_or(0, |group| group.held_key_count);
+            let unnamed = held.saturating_sub(named.len()) as u64;
+            if unnamed > 0 {
+                lines.push(format!("- group {group}: {} not listed", pluralize(unnamed, "held key")));
+            } else if named.is_empty() {
+                lines.push(format!("- group {group}: pending messages in removed shards"));
+            }
+            lines.push(format!("  {}", shell_command("pending", &[stream, group], "")));
+        }
+        lines
+    }
+
+    /// Polls until the resize is complete, or waits only for held keys. Updates `status`.
+    async fn follow(&self, status: &mut ResizeStatus, progress: &mut Progress) -> CommandResult {
         let started = Instant::now();
         let mut last_response = Instant::now();
-        let mut rows = self.accepted.migrations.clone();
+        let mut groups: BTreeSet<String> = self.accepted.affected_consumer_groups.iter().cloned().collect();
+        let mut settling = Settling::default();
         let mut found = Vec::new();
-        let mut waits = Vec::new();
         loop {
-            match self.poll().await {
-                Ok((current_rows, waiting)) => {
+            match self.poll(&groups).await {
+                Ok(current) => {
                     last_response = Instant::now();
-                    rows = current_rows;
-                    check_not_rolled_back(&rows)?;
-                    check_not_replaced(&rows)?;
-                    waits = describe_waiting_groups(&waiting);
-                    let is_finished = rows.iter().all(|row| row.state == MigrationState::Deprecated);
-                    if is_finished && waiting.iter().all(|(_, status)| !status.has_consumers) {
-                        return Ok(waits);
+                    *status = current;
+                    check_not_rolled_back(&status.migrations)?;
+                    check_not_replaced(&status.migrations)?;
+                    if status.is_complete() || settling.observe(status, local_time()) {
+                        return Ok(());
                     }
+                    // A group that was created meanwhile has joined the migration.
+                    let draining = status.drain_waits().filter(|(_, wait)| wait.coordinated);
+                    groups.extend(draining.map(|(_, wait)| wait.consumer_group.clone()));
                     found = problems::fetch_for_resize(self.client, &self.arguments.stream).await;
-                    progress.show(&rows, &waits, &found);
+                    progress.show(&status.migrations, &describe_waiting_groups(&status.groups), &found);
                 }
                 Err(error)
                     if error.exit == Exit::Unreachable && last_response.elapsed() < UNREACHABLE_TIMEOUT =>
@@ -302,35 +349,30 @@ impl ResizeWaiter<'_> {
             }
             let remaining = self.arguments.timeout.unwrap_or(Duration::MAX).saturating_sub(started.elapsed());
             if remaining.is_zero() {
-                return Err(self.timeout_error(&rows, &waits, &found));
+                return Err(self.timeout_error(status, &found));
             }
             tokio::time::sleep(remaining.min(POLL_INTERVAL)).await;
         }
     }
 
-    /// Returns each group's copy of the migration, and the groups that wait for their watermark.
-    ///
-    /// Skips groups that have been deleted, and fails if none is left.
-    async fn poll(&self) -> CommandResult<(Vec<MigrationResponse>, Vec<(&str, OrderStatus)>)> {
-        let groups = &self.accepted.affected_consumer_groups;
-        let mut rows = Vec::new();
-        let mut waiting = Vec::new();
-        let mut deleted = 0;
+    /// Reads the resize in `groups`. Skips those that have been deleted, and fails if none is left.
+    async fn poll(&self, groups: &BTreeSet<String>) -> CommandResult<ResizeStatus> {
+        let mut status = ResizeStatus::default();
         for group in groups {
             match self.poll_group(group).await {
-                Ok((row, status)) => {
-                    rows.extend(row);
-                    waiting.extend(status.next_epoch.map(|_| (group.as_str(), status)));
+                Ok((row, order)) => {
+                    status.migrations.extend(row);
+                    status.groups.insert(group.clone(), order);
                 }
-                Err(error) if error.code == Some(ErrorCode::GroupNotFound) => deleted += 1,
+                Err(error) if error.code == Some(ErrorCode::GroupNotFound) => {}
                 Err(error) => return Err(error),
             }
         }
-        if deleted == groups.len() {
+        if status.groups.is_empty() {
             let message = format!("all groups of stream {:?} were deleted", self.arguments.stream);
             return Err(api_error(ErrorCode::StreamNotFound, &message));
         }
-        Ok((rows, waiting))
+        Ok(status)
     }
 
     async fn poll_group(&self, group: &str) -> CommandResult<(Option<MigrationResponse>, OrderStatus)> {
@@ -342,12 +384,7 @@ impl ResizeWaiter<'_> {
         Ok((row, self.client.fetch(&monitoring_path(stream, group, &["ordering"])).await?))
     }
 
-    fn timeout_error(
-        &self,
-        rows: &[MigrationResponse],
-        waits: &[String],
-        found: &[GroupProblems],
-    ) -> CommandError {
+    fn timeout_error(&self, status: &ResizeStatus, found: &[GroupProblems]) -> CommandError {
         let subject = match self.accepted.resharding_id.as_str() {
             NOOP => "the last resize".to_owned(),
             id => format!("migration {id}"),
@@ -356,8 +393,8 @@ impl ResizeWaiter<'_> {
             "{subject} did not complete within {}, and was not cancelled",
             humantime::format_duration(self.arguments.timeout.unwrap_or_default())
         )];
-        lines.extend(describe_progress(rows, local_time()));
-        lines.extend_from_slice(waits);
+        lines.extend(describe_progress(&status.migrations, local_time()));
+        lines.extend(describe_waiting_groups(&status.groups));
         lines.extend(problems::describe_groups(found));
         CommandError::failed(lines.join("\n"))
     }
@@ -386,13 +423,15 @@ fn check_not_replaced(rows: &[MigrationResponse]) -> CommandResult {
 }
 
 /// Describes the shards that each group is waiting for, as escaped lines.
-fn describe_waiting_groups(waiting: &[(&str, OrderStatus)]) -> Vec<String> {
-    let of_group = |(group, status): &(&str, OrderStatus)| {
+fn describe_waiting_groups<'g>(
+    groups: impl IntoIterator<Item = (&'g String, &'g OrderStatus)>,
+) -> Vec<String> {
+    let of_group = |(group, status): (&String, &OrderStatus)| {
         let note = if status.has_consumers { "" } else { " has no consumers" };
         let lines = describe_key_order_wait(status, |_| true);
         lines.iter().map(|line| escaped(&format!("group {group}{note}: {line}"))).collect::<Vec<_>>()
     };
-    waiting.iter().flat_map(of_group).collect()
+    groups.into_iter().flat_map(of_group).collect()
 }
 
 /// Returns `(done, total)` for removed shards. A shard is done once drained and released.

@@ -2,7 +2,10 @@
 
 use clap::Args;
 use reqwest::Method;
-use rsc_protocol::streams::{DeleteStreamResponse, RetentionHolder, RetentionResponse, StreamList};
+use rsc_protocol::streams::{
+    DEFAULT_RETENTION_MEMORY_PERCENT, DeleteStreamResponse, Retention, RetentionHolder, RetentionResponse,
+    StreamList,
+};
 use rsc_protocol::{ErrorCode, ShardSet, pluralize};
 use serde_json::json;
 
@@ -12,7 +15,7 @@ use super::mutation::{Mutation, Outcome, print_warnings};
 use crate::admin::api::client::Client;
 use crate::admin::args::{ChangeArguments, CommonArguments};
 use crate::admin::error::{CommandError, CommandResult};
-use crate::admin::output::format::{at_least, bytes, duration, escaped, field, or_none, or_unknown};
+use crate::admin::output::format::{at_least, duration, escaped, field, or_none, or_unknown};
 use crate::admin::output::screen::Screen;
 use crate::admin::output::shell::shell_command;
 use crate::admin::output::table::TableBuilder;
@@ -29,6 +32,9 @@ pub struct StreamsArguments {
 ///
 /// Retention trims the messages that every Redis consumer group has acknowledged and that are
 /// older than the window. It never removes an unread or pending message.
+///
+/// By default, a new stream keeps them for up to 24 hours, and for less while their Redis node is
+/// above 80% of maxmemory. A window that you set is never shortened.
 #[derive(Args, Clone, Debug)]
 pub struct RetentionArguments {
     /// The stream prefix
@@ -37,6 +43,9 @@ pub struct RetentionArguments {
     /// Keep acknowledged messages until they are this old, such as 24h or 0s
     #[arg(long, value_name = "DURATION", group = "setting", requires = "reason", value_parser = parse_millis)]
     window: Option<u64>,
+    /// Use the default of a new stream
+    #[arg(long, group = "setting", requires = "reason")]
+    default: bool,
     /// Stop trimming
     #[arg(long, group = "setting", requires = "reason")]
     off: bool,
@@ -94,9 +103,15 @@ pub(crate) async fn streams(client: &Client, screen: &Screen, _: &StreamsArgumen
             field(stream.stream_prefix + if stream.deleting { " (deleting)" } else { "" }),
             or_unknown(stream.shard_count),
             or_unknown(stream.length),
-            or_unknown(stream.memory_bytes.map(bytes)),
+            or_unknown(stream.memory_bytes.map(rsc_protocol::format_bytes)),
             rate(stream.publish_rate),
-            field(stream.retention_window_ms.map_or_else(|| "off".to_owned(), format_millis)),
+            field(match stream.retention_window_ms {
+                Some(window_ms) if stream.retention_is_default => {
+                    format!("up to {}", format_millis(window_ms))
+                }
+                Some(window_ms) => format_millis(window_ms),
+                None => "off".to_owned(),
+            }),
             or_none(groups),
         ]);
     }
@@ -127,7 +142,7 @@ pub(crate) async fn retention(
     let path = ["streams", arguments.stream.as_str(), "retention"];
     let describe = |response| describe_retention(&arguments.stream, &response);
     if let Some(reason) = &arguments.reason {
-        let body = json!({"windowMs": arguments.window, "reason": reason});
+        let body = json!({"windowMs": arguments.window, "default": arguments.default, "reason": reason});
         let mutation = Mutation { method: Method::POST, path: &path, body };
         return mutation.run(client, screen, &arguments.change, describe).await;
     }
@@ -140,17 +155,28 @@ pub(crate) async fn retention(
 
 fn describe_retention(stream: &str, response: &RetentionResponse) -> Outcome {
     let verb = if response.dry_run { "would be" } else { "is" };
-    let mut lines = vec![match response.window_ms {
-        None => format!("retention of stream {stream} {verb} off"),
-        Some(window_ms) => format!(
-            "retention of stream {stream} {verb} on with a window of {}; {}{} can be trimmed now",
-            format_millis(window_ms),
-            at_least(response.trimmable_is_at_least),
-            pluralize(response.trimmable, "message")
-        ),
-    }];
+    let mut summary = describe_setting(stream, verb, response.retention());
+    if response.window_ms.is_some() {
+        let bound = at_least(response.trimmable_is_at_least);
+        summary += &format!("; {bound}{} can be trimmed now", pluralize(response.trimmable, "message"));
+    }
+    let mut lines = vec![summary];
     lines.extend(response.held_by.iter().map(|holder| format!("- {}", describe_holder(stream, holder))));
     Outcome { lines, rejection: None }
+}
+
+/// Describes a stream's retention. `verb` is "is" or "would be".
+pub(super) fn describe_setting(stream: &str, verb: &str, retention: Retention) -> String {
+    let setting = match retention.window_ms {
+        None => "off".to_owned(),
+        Some(window_ms) if retention.is_default => format!(
+            "the default: acknowledged messages are kept for up to {} hours, and for less while Redis is \
+             above {DEFAULT_RETENTION_MEMORY_PERCENT}% of maxmemory",
+            window_ms / 3_600_000
+        ),
+        Some(window_ms) => format!("on with a window of {}", format_millis(window_ms)),
+    };
+    format!("retention of stream {stream} {verb} {setting}")
 }
 
 fn describe_holder(stream: &str, holder: &RetentionHolder) -> String {

@@ -87,15 +87,6 @@ pub(crate) fn ranges(shards: &ShardSet) -> String {
     if shards.is_empty() { NONE.to_owned() } else { shards.to_string() }
 }
 
-/// Formats a size as `12 KiB`, `3.4 MiB` or `1.2 GiB`.
-pub(crate) fn bytes(count: u64) -> String {
-    match count.div_ceil(1 << 10) {
-        kibibytes @ ..1_024 => format!("{kibibytes} KiB"),
-        kibibytes @ ..1_048_576 => format!("{:.1} MiB", kibibytes as f64 / 1_024.0),
-        kibibytes => format!("{:.1} GiB", kibibytes as f64 / 1_048_576.0),
-    }
-}
-
 /// Formats milliseconds as `800ms`, `12.3s`, `4m 5s` or `2h 3m`.
 pub(crate) fn duration(millis: i64) -> String {
     match millis {

@@ -10,9 +10,10 @@ use rsc_protocol::keys::dead_letter_key;
 use rsc_redis::{CommandError, ConnectionRole, KeyHint, RedisClientError, WrongTypeError};
 
 use super::attempt::Attempt;
-use crate::consumer::context::Context;
 use crate::consumer::message::Message;
 use crate::consumer::shard::key_queue::Disposition;
+use crate::consumer::shard::session::ShardSession;
+use crate::transport::permissions::immediate_wait;
 
 /// The maximum number of characters of an error that a dead letter stores.
 const MAX_ERROR_LENGTH: usize = 1_024;
@@ -32,7 +33,7 @@ async fn run(attempt: Attempt) {
         biased;
         // The shard's next owner decides again.
         () = message.lease.cancelled() => return,
-        result = append(context, &key, &message) => result,
+        result = append(&attempt.taken.session, &key, &message) => result,
     };
     let stream = message.stream_key();
     let id = message.id();
@@ -55,7 +56,12 @@ async fn run(attempt: Attempt) {
     }
 }
 
-async fn append(context: &Context, key: &str, message: &Message) -> Result<(), CommandError> {
+async fn append(session: &ShardSession, key: &str, message: &Message) -> Result<(), CommandError> {
+    let context = &session.context;
+    // While replicas are away, each resend would add another copy that they do not confirm.
+    if context.wait_replicas() > 0 {
+        send(session, key, immediate_wait()).await?;
+    }
     let error: String = message.last_error().unwrap_or_default().chars().take(MAX_ERROR_LENGTH).collect();
     let mut command = redis::cmd("XADD");
     command.arg(key).arg("*");
@@ -67,9 +73,14 @@ async fn append(context: &Context, key: &str, message: &Message) -> Result<(), C
     for (name, value) in envelope.chain(message.fields()) {
         command.arg(name).arg(value);
     }
+    send(session, key, command).await
+}
+
+async fn send(session: &ShardSession, key: &str, command: redis::Cmd) -> Result<(), CommandError> {
     // The longer timeout of this role outlasts a short stall, which would otherwise store a second copy.
-    let mut replies =
-        context.send(ConnectionRole::Bulk, key, &[command], &|| message.lease.remaining()).await;
+    let role = ConnectionRole::Bulk;
+    let result = session.context.send_replicated(role, key, &[command], &|| session.lease.remaining()).await;
+    let mut replies = result.into_results();
     replies.pop().unwrap_or_else(|| Err(CommandError::missing_reply())).map(drop)
 }
 

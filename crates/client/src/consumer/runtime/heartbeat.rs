@@ -2,6 +2,7 @@
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -34,6 +35,8 @@ const REJOIN_POLLS_BEFORE_REPORT: u32 = 20;
 const RETRIES_BEFORE_WARNING: u64 = 3;
 /// The warning is repeated after this many more.
 const RETRIES_BETWEEN_WARNINGS: u64 = 30;
+/// The member requests a rebalance timeout that exceeds its longest drain by this much.
+const REBALANCE_TIMEOUT_MARGIN: Duration = Duration::from_secs(60);
 
 /// Sends heartbeats until the member terminates.
 pub(crate) async fn run(member: Arc<Member>, incarnation: Incarnation, commands: UnboundedReceiver<Command>) {
@@ -161,15 +164,21 @@ impl<'a> HeartbeatLoop<'a> {
         sent_at: Duration,
         response: HeartbeatResponse,
     ) -> Event {
+        let renews_lease =
+            matches!(response.status, Status::Ok | Status::SyncMetadata | Status::RevokePending);
         let mut status = self.member.status.lock();
-        if matches!(response.status, Status::Ok | Status::SyncMetadata | Status::RevokePending) {
+        if renews_lease {
             status.last_success_at = Some(sent_at);
         }
         status.last_error = (!response.reason.is_empty())
             .then(|| format!("{}: {}", response.status.as_str(), response.reason));
         drop(status);
-        self.member.lease.set_timing(&response);
+        // Other responses have the group's rebalance timeout instead of the member's.
+        if renews_lease {
+            self.adopt_timing(&response);
+        }
         self.context.redis.set_lease(self.member.lease.duration());
+        self.context.wait_replicas.store(response.wait_replicas, Ordering::Relaxed);
         self.log_reason(request, &response);
         if self.logged_error.take().is_some() {
             tracing::info!(member = self.member.id(), "heartbeats recovered");
@@ -182,6 +191,27 @@ impl<'a> HeartbeatLoop<'a> {
             return self.on_command(Command::Leave);
         }
         Event::Response(Box::new(response))
+    }
+
+    /// Records the response's timing, and warns about a new rebalance timeout that is too short.
+    fn adopt_timing(&self, response: &HeartbeatResponse) {
+        let lease = &self.member.lease;
+        let options = &self.context.options;
+        let previous_timeout = lease.rebalance_timeout();
+        lease.set_timing(response);
+        let rebalance_timeout = lease.rebalance_timeout();
+        if rebalance_timeout != previous_timeout && lease.max_drain_time() < options.longest_drain() {
+            tracing::warn!(
+                member = self.member.id(),
+                ?rebalance_timeout,
+                cancelled_after = ?lease.max_drain_time(),
+                handler_timeout = ?options.handler_timeout,
+                drain_timeout = ?options.drain_timeout,
+                hint = "lower these timeouts, or raise the group's with rsc settings --rebalance-timeout, \
+                        which coordination.max-group-rebalance-timeout limits",
+                "rebalance timeout is too short; a handoff or shutdown can cancel a running handler"
+            );
+        }
     }
 
     fn on_error(&mut self, request: HeartbeatRequest, error: RequestError) -> Event {
@@ -391,7 +421,9 @@ fn initial_state(member: &Member, incarnation: &Incarnation) -> ConsumerState {
         instance_id: incarnation.instance_id.clone(),
         first_sequence: incarnation.sequence,
     };
-    ConsumerState::new(identity, Settings::default(), capacity(member))
+    let rebalance_timeout = member.context.options.longest_drain() + REBALANCE_TIMEOUT_MARGIN;
+    let settings = Settings { rebalance_timeout: Some(rebalance_timeout), ..Settings::default() };
+    ConsumerState::new(identity, settings, capacity(member))
 }
 
 /// Waits until no lost shard has a read or handler in progress.

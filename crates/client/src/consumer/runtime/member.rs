@@ -39,7 +39,7 @@ pub(crate) struct Member {
     pub(super) coordinator: CoordinatorClient,
     pub(super) listener: RebalanceListener,
     pub(super) budget: Arc<Budget>,
-    pub(super) arrivals: Arrivals,
+    pub(crate) arrivals: Arrivals,
     /// The sessions in order of shard and age. A lost session stays until its handlers have ended,
     /// so a shard can have several.
     sessions: Mutex<Vec<Arc<ShardSession>>>,
@@ -104,6 +104,7 @@ impl Member {
 
     /// Stops handing out messages and starts to leave the group for good.
     pub(crate) fn begin_stop(&self) {
+        self.lease.stopping_since.get_or_init(|| self.context.clock.now());
         self.ready.close();
         self.send(Command::Leave);
     }

@@ -5,6 +5,7 @@
 //! work on.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -20,6 +21,7 @@ use crate::consumer::permissions;
 use crate::consumer::shard::key_queue::Disposition;
 use crate::consumer::shard::records::Record;
 use crate::consumer::shard::{acks, claims, reader};
+use crate::transport::coordinator::RoutingResponse;
 use crate::transport::permissions::{CHECK_INTERVAL, RECHECK_INTERVAL};
 
 /// Redis is probed after a failed command, or when none has succeeded for this share of the lease.
@@ -92,6 +94,7 @@ async fn watch_permissions(member: &Member) {
     loop {
         while let Some(denial) = activity.denial() {
             sleep(RECHECK_INTERVAL).await;
+            refresh_wait_replicas(member).await;
             if let Ok(denial) = permissions::check(context, denial.shard).await {
                 activity.set_denial(denial);
             }
@@ -112,6 +115,17 @@ async fn watch_permissions(member: &Member) {
                 break;
             }
         }
+    }
+}
+
+/// Finds out whether `WAIT` is still needed. A member that stays out of its group sends no heartbeats.
+async fn refresh_wait_replicas(member: &Member) {
+    let context = &member.context;
+    if context.wait_replicas() > 0
+        && let Ok(RoutingResponse::Fresh { routing, .. }) =
+            member.coordinator.routing(None, RECHECK_INTERVAL).await
+    {
+        context.wait_replicas.store(routing.wait_replicas, Ordering::Relaxed);
     }
 }
 

@@ -13,7 +13,7 @@ use rsc_protocol::monitoring::EntryId;
 use tokio::time::{sleep, timeout};
 
 use super::claims::{self, describe_failure, is_shard_missing};
-use super::fence;
+use super::fence::{self, Fenced};
 use super::key_queue::Disposition;
 use super::session::ShardSession;
 use crate::consumer::context::Context;
@@ -48,14 +48,16 @@ async fn acknowledge(session: &ShardSession) {
             }
         };
         let _ = timeout(LINGER, due).await;
+        let owner_id = session.owner().id;
         let batch = session.unacknowledged(MAX_ACK_BATCH);
         let succeeded = ids_with(&batch, Disposition::Ack);
         let failed = ids_with(&batch, Disposition::LeavePending);
-        let is_acknowledged = send_with_retry(session, Disposition::Ack, &succeeded).await;
+        let is_acknowledged = send_with_retry(session, owner_id, Disposition::Ack, &succeeded).await;
         if session.context.options.failure_mode == FailureMode::Xnack {
-            send_with_retry(session, Disposition::LeavePending, &failed).await;
+            send_with_retry(session, owner_id, Disposition::LeavePending, &failed).await;
         }
-        session.acknowledged(batch.len(), succeeded.into_iter().max().filter(|_| is_acknowledged));
+        let last = succeeded.into_iter().max().filter(|_| is_acknowledged);
+        session.acknowledged(owner_id, batch.len(), last);
     }
 }
 
@@ -66,19 +68,26 @@ fn ids_with(batch: &[(EntryId, Disposition)], wanted: Disposition) -> Vec<EntryI
 /// Retries until Redis gives a final reply, and returns whether the command succeeded.
 ///
 /// Retrying is safe because acknowledgements are idempotent.
-async fn send_with_retry(session: &ShardSession, disposition: Disposition, ids: &[EntryId]) -> bool {
+async fn send_with_retry(
+    session: &ShardSession,
+    owner_id: u64,
+    disposition: Disposition,
+    ids: &[EntryId],
+) -> bool {
     let context = &session.context;
     let stream = session.key();
     let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
     while !ids.is_empty() {
-        let failure = match fence::send(session, &command(context, stream, disposition, ids)).await {
+        let command = command(context, stream, disposition, ids);
+        let failure = match fence::send_counted(session, owner_id, &command).await {
+            Ok(Fenced::Obsolete) => return false,
             // The process may have paused after the lease check, so a new owner may already have
             // claimed these messages.
-            Ok(()) if !session.lease.is_valid() => {
+            Ok(Fenced::Executed) if !session.lease.is_valid() => {
                 report_unacknowledged(session, ids.len(), "Redis replied after the lease expired");
                 return false;
             }
-            Ok(()) => return true,
+            Ok(Fenced::Executed) => return true,
             Err(failure) => failure,
         };
         if is_shard_missing(&failure) {

@@ -2,7 +2,7 @@
 //!
 //! A watcher blocks in `XREAD`, which takes no messages, so it never delays a handoff and its reply
 //! may be lost. One watcher serves all shards of a single server. A cluster needs one per shard,
-//! up to the connection limit. A shard that is not being watched is polled.
+//! up to the [limits](super::watch_limits). A shard that is not being watched is polled.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -10,11 +10,12 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use rsc_protocol::monitoring::EntryId;
-use rsc_redis::CommandError;
+use rsc_redis::{CommandError, ServerError};
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::watch_limits::WatchLimits;
 use crate::consumer::context::Context;
 use crate::consumer::entries;
 
@@ -24,11 +25,14 @@ const MIN_BLOCK: Duration = Duration::from_millis(1);
 pub(super) const MAX_BLOCK: Duration = Duration::from_secs(5);
 /// The delay before watching again after a failure, or when no connection is free.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// A single failure to connect to a working server can also be the end of a restart or failover.
+const REFUSALS_UNTIL_FALLBACK: u32 = 2;
 
 /// The watchers of one consumer.
 #[derive(Default)]
 pub(crate) struct Arrivals {
     shared: Mutex<Weak<WatcherTask>>,
+    limits: Arc<WatchLimits>,
 }
 
 /// One shard's registration with a watcher.
@@ -48,6 +52,7 @@ struct Interest {
 
 struct Watcher {
     context: Arc<Context>,
+    limits: Arc<WatchLimits>,
     /// The key that selects the server and the connection.
     key: String,
     shards: Mutex<HashMap<String, Arc<watch::Sender<Interest>>>>,
@@ -67,6 +72,7 @@ impl Arrivals {
         let task = shared.upgrade().filter(|_| !context.redis.is_cluster()).unwrap_or_else(|| {
             let watcher = Arc::new(Watcher {
                 context: Arc::clone(context),
+                limits: Arc::clone(&self.limits),
                 key: key.to_owned(),
                 shards: Mutex::default(),
                 changed: Notify::new(),
@@ -78,6 +84,11 @@ impl Arrivals {
         let interest = Arc::default();
         task.watcher.shards.lock().insert(key.to_owned(), Arc::clone(&interest));
         Subscription { task, key: key.to_owned(), interest }
+    }
+
+    /// Returns why shards are polled for lack of connections and what to do about it, if any is.
+    pub(crate) fn describe_polling(&self) -> Option<String> {
+        self.limits.describe_polling()
     }
 }
 
@@ -110,7 +121,9 @@ impl Drop for WatcherTask {
 
 impl Watcher {
     async fn run(self: Arc<Self>) {
-        let Context { redis, options, .. } = &*self.context;
+        let redis = &self.context.redis;
+        let mut reservation = self.limits.reservation(&self.context, &self.key);
+        let mut refusals: u32 = 0;
         let mut last_arrival = Instant::now();
         loop {
             let (idle, is_complete) = self.watch_idle_shards();
@@ -118,7 +131,7 @@ impl Watcher {
                 self.changed.notified().await;
                 continue;
             }
-            if !redis.reserve_blocking(&self.key, options.max_connections) {
+            if !reservation.renew() {
                 self.unwatch_all();
                 sleep(RETRY_DELAY).await;
                 continue;
@@ -128,18 +141,37 @@ impl Watcher {
             let block =
                 if is_complete { MAX_BLOCK } else { last_arrival.elapsed().clamp(MIN_BLOCK, MAX_BLOCK) };
             match self.read(&idle, redis.limit_block(block).max(MIN_BLOCK)).await {
-                Ok(arrivals) if arrivals.is_empty() => {}
                 Ok(arrivals) => {
-                    last_arrival = Instant::now();
+                    refusals = 0;
+                    reservation.confirm();
+                    if !arrivals.is_empty() {
+                        last_arrival = Instant::now();
+                    }
                     arrivals.iter().for_each(|(key, id)| self.wake(key, *id));
                 }
-                Err(_) => {
+                Err(failure) => {
                     // The readers poll meanwhile, and report errors that also affect them.
                     self.unwatch_all();
+                    refusals = if self.is_refusal(&failure).await { refusals.saturating_add(1) } else { 0 };
+                    if refusals >= REFUSALS_UNTIL_FALLBACK {
+                        reservation.record_refusal();
+                    }
                     sleep(RETRY_DELAY).await;
                 }
             }
         }
+    }
+
+    /// Returns whether no connection could be opened although the server works.
+    async fn is_refusal(&self, failure: &CommandError) -> bool {
+        let CommandError::NotSent(error) = failure else { return false };
+        if error.server_error().is_some_and(ServerError::is_max_clients) {
+            return true;
+        }
+        // Over TLS, a full server only closes the socket, so ask on a connection that is already open.
+        // No ACL can deny `HELLO`. Where it is disabled, the error reply serves equally well.
+        let reply = self.context.redis.command(&self.key, &redis::cmd("HELLO")).await;
+        matches!(reply, Ok(_) | Err(CommandError::Rejected(_)))
     }
 
     /// Marks the shards that expect messages as watched. Returns them, and whether that is all.

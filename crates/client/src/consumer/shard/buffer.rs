@@ -566,6 +566,15 @@ impl Buffer {
         slow
     }
 
+    /// Returns when the last of the messages that are still running was handed out.
+    pub(super) fn newest_running_since(&self) -> Option<Duration> {
+        let running_since = self.queues.values().filter_map(|queue| match queue.status {
+            Status::Running { since, .. } => Some(since),
+            _ => None,
+        });
+        running_since.max()
+    }
+
     /// Returns the oldest message that has failed and blocks its queue.
     pub(super) fn oldest_failure(&self) -> Option<FailedMessage> {
         self.queues.values().filter_map(KeyQueue::failed).min_by_key(|failed| failed.id)
@@ -657,6 +666,22 @@ impl Buffer {
         let mut miscounted = self.take_miscounted();
         miscounted.extend(self.queues.values().flat_map(|queue| &queue.slots).filter_map(Slot::miscount));
         *self = Buffer::new(self.watermarks.clone(), self.max_window);
+        miscounted
+    }
+
+    /// Like [`Self::clear`], while handlers may be running. Their keys wait for them, but their results
+    /// are discarded, so the same messages can be pushed again.
+    pub(super) fn start_over(&mut self) -> Vec<(EntryId, Attempts)> {
+        let split =
+            |(queue_id, queue): (&QueueId, &mut KeyQueue)| Some((*queue_id, queue.split_handed_out()?));
+        let running: HashMap<QueueId, KeyQueue> = self.queues.iter_mut().filter_map(split).collect();
+        let hasher = self.hasher.clone();
+        let miscounted = self.clear();
+        for slot in running.values().flat_map(|queue| &queue.slots) {
+            self.ledger.add(slot);
+        }
+        self.queues = running;
+        self.hasher = hasher;
         miscounted
     }
 }

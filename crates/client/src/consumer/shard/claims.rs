@@ -230,7 +230,7 @@ async fn claim_with_attempts(
         messages.iter().map(|(id, attempts)| (*id, record_of(attempts))),
     );
     let mut claimed = HashMap::new();
-    for reply in pipeline(session, ConnectionRole::Bulk, &claims).await {
+    for reply in send_replicated(session, ConnectionRole::Bulk, &claims, Duration::ZERO).await {
         let entries = entries::parse_entries(reply?).map_err(CommandError::Unknown)?;
         claimed.extend(entries.into_iter().map(|entry| (entry.position, entry)));
     }
@@ -395,6 +395,26 @@ pub(crate) fn describe_failure(session: &ShardSession, failure: CommandError) ->
 pub(super) async fn send(session: &ShardSession, command: &Cmd) -> Result<Value, CommandError> {
     let mut replies = pipeline(session, ConnectionRole::Default, std::slice::from_ref(command)).await;
     replies.pop().unwrap_or_else(|| Err(CommandError::missing_reply()))
+}
+
+/// Pipelines writes that must survive a failover, if the lease lasts for more than `margin`.
+///
+/// A write that the required replicas do not confirm fails like one whose reply was lost.
+pub(super) async fn send_replicated(
+    session: &ShardSession,
+    role: ConnectionRole,
+    commands: &[Cmd],
+    margin: Duration,
+) -> Vec<Result<Value, CommandError>> {
+    if commands.is_empty() {
+        return Vec::new();
+    }
+    let send_within = || session.lease.remaining().saturating_sub(margin);
+    let result = session.context.send_replicated(role, session.key(), commands, &send_within).await;
+    if result.replies.iter().any(Result::is_ok) {
+        session.unconfirmed.lock().clone_from(&result.unconfirmed);
+    }
+    result.into_results()
 }
 
 async fn pipeline(

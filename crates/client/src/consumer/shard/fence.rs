@@ -9,47 +9,92 @@
 //! A session replaces a name only after reading it, and only if its lease is still valid then. Unlike
 //! a comparison of fencing tokens, this cannot lock out the rightful owner after lost writes or a
 //! clock change.
+//!
+//! The name is followed by a count that rises with each batch of acknowledgements. If the fence falls
+//! behind what Redis has confirmed, a failover or restart has lost writes, and the session
+//! [starts over](ShardSession::start_over).
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use ::redis::{Arg, Cmd, Value};
 use rsc_protocol::keys::fence_key;
 use rsc_protocol::ordering::OWNER_FIELD_PREFIX;
-use rsc_redis::{CommandError, KeyHint, RedisClientError, WrongTypeError};
+use rsc_redis::{CommandError, ConnectionRole, KeyHint, RedisClientError, WrongTypeError};
 
 use super::claims;
 use super::session::ShardSession;
 use crate::consumer::permissions;
 
-/// Runs a command if the fence names this owner, or the owner that the caller expects to replace.
+/// Runs a command and raises the count, if the fence has the expected value or has kept this owner's
+/// confirmed count.
 ///
-/// The keys are the shard and its fence. The arguments are the group, the owner's field, this owner,
-/// the expected owner and optionally the command. Returns 1, or the owner if it is another.
+/// The keys are the shard and its fence. The arguments are the group, the owner's field, the expected
+/// value, this owner's ID, its confirmed count, the new count and optionally the command. Returns 1, or
+/// the field's value if it does not fit.
 ///
-/// `XPENDING` fails unless the group exists, so no fence outlives its shard. The empty `XACK` lets the
-/// script write at `maxmemory`. The source has no comments because every call sends it.
+/// `XPENDING` fails unless the group exists, so no fence outlives its shard. An `XACK`, even an empty one,
+/// lets the script write at `maxmemory`. The `HSET` runs even if it changes nothing, because `WAIT` covers
+/// a repeated command only if it writes. The source has no comments because every call sends it.
 const SCRIPT: &str = "\
-local owner = redis.pcall('HGET', KEYS[2], ARGV[2]) or ''
-if type(owner) == 'table' then return redis.error_reply((owner.err:gsub('^WRONGTYPE', 'NOFENCE'))) end
-if owner ~= ARGV[3] then
-  if owner ~= ARGV[4] then return owner end
+local value = redis.pcall('HGET', KEYS[2], ARGV[2]) or ''
+if type(value) == 'table' then return redis.error_reply((value.err:gsub('^WRONGTYPE', 'NOFENCE'))) end
+local count = tonumber(value:match('^' .. ARGV[4] .. ':(%d+)$')) or -1
+if count < tonumber(ARGV[5]) then
+  if value ~= ARGV[3] then return value end
   redis.call('XPENDING', KEYS[1], ARGV[1], '-', '+', 1)
   redis.pcall('XACK', KEYS[1], ARGV[1], '0-0')
-  redis.call('HSET', KEYS[2], ARGV[2], ARGV[3])
 end
-if ARGV[5] then redis.call(unpack(ARGV, 5)) end
+if ARGV[7] then redis.call(unpack(ARGV, 7)) end
+redis.call('HSET', KEYS[2], ARGV[2], count > tonumber(ARGV[6]) and value or ARGV[4] .. ':' .. ARGV[6])
 return 1";
 
-/// A session's entry in the fence of its shard.
+/// A session's entry in the fence of its shard, as far as Redis has confirmed it.
+#[derive(Clone, Copy, Debug)]
 pub(super) struct Owner {
-    id: String,
-    /// Whether the fence's key had the wrong type when the script last ran.
-    is_damaged: AtomicBool,
+    /// Changes when the session starts over.
+    pub(super) id: u64,
+    /// Zero until the session has taken over the shard.
+    pub(super) count: u64,
+}
+
+/// How the value in a fence compares to an [`Owner`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Entry {
+    Current,
+    /// Another client has deleted the fence, or Redis has lost everything since the first takeover.
+    Missing,
+    /// It has another owner or a lower count.
+    Outdated,
+}
+
+/// The result of a command for which the session must own the shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Fenced {
+    Executed,
+    /// The session has started over, so the command no longer applies.
+    Obsolete,
 }
 
 impl Owner {
     pub(super) fn new() -> Self {
-        Owner { id: format!("{:016x}", rand::random::<u64>()), is_damaged: AtomicBool::new(false) }
+        Owner { id: rand::random(), count: 0 }
+    }
+
+    fn name(self) -> String {
+        format!("{:016x}", self.id)
+    }
+
+    /// Compares the value of the owner's field, which is empty if there is none.
+    fn compare(self, value: &[u8]) -> Entry {
+        if value.is_empty() {
+            return Entry::Missing;
+        }
+        let parts = std::str::from_utf8(value).ok().and_then(|value| value.split_once(':'));
+        let is_current = parts.is_some_and(|(name, count)| {
+            name == self.name() && count.parse().is_ok_and(|count: u64| count >= self.count)
+        });
+        if is_current { Entry::Current } else { Entry::Outdated }
     }
 }
 
@@ -62,49 +107,118 @@ pub(super) async fn take_over(session: &ShardSession) -> Result<(), CommandError
         context.redis_activity.command_denied.notify_one();
         return Err(CommandError::NotSent(denial.to_error()));
     }
-    run_as_owner(session, None).await
+    let owner = session.owner();
+    run_as_owner(session, owner, owner.count.max(1), None).await.map(drop)
 }
 
 /// Sends a command that Redis runs only while no other session has taken over the shard.
 pub(super) async fn send(session: &ShardSession, command: &Cmd) -> Result<(), CommandError> {
-    run_as_owner(session, Some(command)).await
+    let owner = session.owner();
+    run_as_owner(session, owner, owner.count, Some(command)).await.map(drop)
+}
+
+/// Like [`send`], for acknowledgements that were collected under the owner ID `id`.
+///
+/// Calls must not overlap, or one could raise the count past another that Redis has lost.
+pub(super) async fn send_counted(
+    session: &ShardSession,
+    id: u64,
+    command: &Cmd,
+) -> Result<Fenced, CommandError> {
+    let owner = Owner { id, ..session.owner() };
+    run_as_owner(session, owner, owner.count + 1, Some(command)).await
+}
+
+/// Builds the query for [`check`].
+pub(super) fn query(session: &ShardSession) -> Cmd {
+    let mut query = ::redis::cmd("HGET");
+    query.arg(key(session)).arg(field(session));
+    query
+}
+
+/// Interprets the reply to a [`query`]. `owner` must be from before the query was sent.
+pub(super) fn check(owner: Owner, reply: Result<Value, CommandError>) -> Result<Entry, CommandError> {
+    match reply {
+        Ok(Value::BulkString(value)) => Ok(owner.compare(&value)),
+        Ok(_) => Ok(Entry::Missing),
+        // The takeover that follows reports the damage.
+        Err(CommandError::Rejected(error)) if error.code == "WRONGTYPE" => Ok(Entry::Missing),
+        Err(failure) => Err(failure),
+    }
 }
 
 /// Returns the error that stops the session if another client has overwritten its fence.
 pub(crate) fn damage(session: &ShardSession) -> Option<RedisClientError> {
-    session.owner.is_damaged.load(Ordering::Relaxed).then(|| damaged_fence(session))
+    session.is_fence_damaged.load(Ordering::Relaxed).then(|| damaged_fence(session))
 }
 
 fn damaged_fence(session: &ShardSession) -> RedisClientError {
-    let key = fence_key(session.context.group.stream_prefix(), session.lease.index);
-    WrongTypeError { key, found: None, expected: "a shard fence", hint: KeyHint::Delete }.into()
+    WrongTypeError { key: key(session), found: None, expected: "a shard fence", hint: KeyHint::Delete }.into()
+}
+
+fn key(session: &ShardSession) -> String {
+    fence_key(session.context.group.stream_prefix(), session.lease.index)
+}
+
+fn field(session: &ShardSession) -> String {
+    format!("{OWNER_FIELD_PREFIX}{}", session.context.group.consumer_group())
 }
 
 /// Runs the script until it succeeds. The end of the lease ends the loop, because nothing is sent then.
-async fn run_as_owner(session: &ShardSession, command: Option<&Cmd>) -> Result<(), CommandError> {
-    let mut expected = session.owner.id.clone().into_bytes();
-    loop {
-        match claims::send(session, &script(session, &expected, command)).await {
-            Ok(Value::BulkString(owner)) => expected = owner,
+async fn run_as_owner(
+    session: &ShardSession,
+    owner: Owner,
+    new_count: u64,
+    command: Option<&Cmd>,
+) -> Result<Fenced, CommandError> {
+    // No field has this value, so the first call replaces nothing.
+    let mut expected = owner.name().into_bytes();
+    while session.owner().id == owner.id {
+        let script = script(session, &expected, owner, new_count, command);
+        // A count that replicas have not confirmed would make a harmless failover look like a loss.
+        let reply = if new_count > owner.count {
+            let mut replies =
+                claims::send_replicated(session, ConnectionRole::Default, &[script], Duration::ZERO).await;
+            replies.pop().unwrap_or_else(|| Err(CommandError::missing_reply()))
+        } else {
+            claims::send(session, &script).await
+        };
+        match reply {
+            Ok(Value::BulkString(value)) => {
+                match owner.compare(&value) {
+                    _ if owner.count == 0 => {}
+                    Entry::Outdated if session.lease.is_valid() => session.start_over(owner.id),
+                    Entry::Missing => session.needs_scan.store(true, Ordering::Relaxed),
+                    Entry::Current | Entry::Outdated => {}
+                }
+                expected = value;
+            }
             Ok(_) => {
-                session.owner.is_damaged.store(false, Ordering::Relaxed);
-                return Ok(());
+                session.is_fence_damaged.store(false, Ordering::Relaxed);
+                session.confirm(Owner { count: new_count, ..owner });
+                return Ok(Fenced::Executed);
             }
             Err(CommandError::Rejected(error)) if error.code == "NOFENCE" => {
-                session.owner.is_damaged.store(true, Ordering::Relaxed);
+                session.is_fence_damaged.store(true, Ordering::Relaxed);
                 return Err(CommandError::NotSent(damaged_fence(session)));
             }
             Err(failure) => return Err(failure),
         }
     }
+    Ok(Fenced::Obsolete)
 }
 
-fn script(session: &ShardSession, expected_owner: &[u8], command: Option<&Cmd>) -> Cmd {
-    let group = &session.context.group;
+fn script(
+    session: &ShardSession,
+    expected: &[u8],
+    owner: Owner,
+    new_count: u64,
+    command: Option<&Cmd>,
+) -> Cmd {
     let mut script = ::redis::cmd("EVAL");
-    script.arg(SCRIPT).arg(2).arg(session.key()).arg(fence_key(group.stream_prefix(), session.lease.index));
-    script.arg(group.consumer_group()).arg(format!("{OWNER_FIELD_PREFIX}{}", group.consumer_group()));
-    script.arg(&session.owner.id).arg(expected_owner);
+    script.arg(SCRIPT).arg(2).arg(session.key()).arg(key(session));
+    script.arg(session.context.group.consumer_group()).arg(field(session)).arg(expected);
+    script.arg(owner.name()).arg(owner.count).arg(new_count);
     for argument in command.into_iter().flat_map(Cmd::args_iter) {
         if let Arg::Simple(bytes) = argument {
             script.arg(bytes);

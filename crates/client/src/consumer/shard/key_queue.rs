@@ -59,6 +59,8 @@ pub(super) struct KeyQueue {
     /// How many messages fetching may bring into memory. It restarts when the key is blocked and
     /// grows with each finished message, so that a key that is soon blocked again wastes few fetches.
     window: usize,
+    /// Whether the messages that are handed out leave the queue whatever their results are.
+    discards_results: bool,
 }
 
 impl KeyQueue {
@@ -72,7 +74,20 @@ impl KeyQueue {
             parked: VecDeque::new(),
             taken: VecDeque::new(),
             window: usize::MAX,
+            discards_results: false,
         }
+    }
+
+    /// Splits off a queue of the messages that are handed out, if any, which discards their results.
+    ///
+    /// It keeps the key's later messages waiting until the handler returns.
+    pub(super) fn split_handed_out(&mut self) -> Option<KeyQueue> {
+        if self.taken.is_empty() {
+            return None;
+        }
+        let taken = std::mem::take(&mut self.taken);
+        let slots = self.slots.drain(..taken.len()).collect();
+        Some(KeyQueue { status: self.status, slots, taken, discards_results: true, ..KeyQueue::new() })
     }
 
     /// Appends a message, and parks it unless its turn can come soon.
@@ -175,6 +190,10 @@ impl KeyQueue {
         let (stored, result) = taken.find(|(stored, _)| stored.entry.position == slot.entry.position)?;
         *stored = Slot { pool: stored.pool, ..slot };
         *result = Some(disposition);
+        if self.discards_results {
+            self.discard_if_settled(ledger);
+            return None;
+        }
         while let Some(&Some(result @ (Disposition::Ack | Disposition::LeavePending))) = self.taken.front()
             && let Some(slot) = self.slots.pop_front()
         {
@@ -198,6 +217,19 @@ impl KeyQueue {
                 None
             }
         }
+    }
+
+    fn discard_if_settled(&mut self, ledger: &mut Ledger) {
+        if self.taken.contains(&None) {
+            return;
+        }
+        for slot in self.slots.drain(..self.taken.len()) {
+            ledger.remove(&slot);
+        }
+        self.taken.clear();
+        self.discards_results = false;
+        self.status = Status::Fetching;
+        self.record_progress();
     }
 
     /// Returns the parked messages that should be fetched now, to have at most `max` of them in memory

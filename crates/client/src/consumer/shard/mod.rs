@@ -41,3 +41,4 @@ pub(crate) mod session;
 mod skips;
 pub(crate) mod slot;
 pub(crate) mod turns;
+mod watch_limits;

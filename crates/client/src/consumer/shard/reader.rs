@@ -1,5 +1,6 @@
 //! Reads one shard: claims pending messages, reads new ones, and drains on revocation.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use ::redis::Cmd;
@@ -62,6 +63,8 @@ pub(crate) struct Reader<'a> {
     last_error_kind: Option<String>,
     /// All pending messages up to this ID were read by us or seen in a full scan.
     known_up_to: EntryId,
+    /// The last ID that a read has returned. Redis returns it again only if it has lost that read.
+    last_read: EntryId,
     /// The group's last delivered ID, after which new messages arrive, if it is known.
     cursor: Option<EntryId>,
     /// When to check again that the message which waits for the watermark still exists.
@@ -86,6 +89,7 @@ impl<'a> Reader<'a> {
             last_error_kind: None,
             redelivery: Redelivery::new(context),
             known_up_to: EntryId::MIN,
+            last_read: EntryId::MIN,
             cursor: None,
             check_awaited_at: Duration::ZERO,
             warn_at: Duration::ZERO,
@@ -111,6 +115,12 @@ impl<'a> Reader<'a> {
     async fn read(&mut self) {
         let session = self.session;
         session.set_reading(true);
+        if let Some(miscounted) = session.take_restart() {
+            self.has_taken_over = false;
+            self.cursor = None;
+            self.forget_position();
+            session.lease.while_reading(claims::record_waiting(session, &miscounted)).await;
+        }
         let reading = async {
             while session.lease.phase() == Phase::Reading {
                 match self.step().await {
@@ -123,6 +133,8 @@ impl<'a> Reader<'a> {
             }
         };
         tokio::select! {
+            biased;
+            () = session.started_over.notified() => {}
             _ = join(reading, fetcher::run(session)) => {}
             // The next owner treats an unanswered read like any other late read.
             () = session.lease.drain_timed_out() => {}
@@ -130,6 +142,13 @@ impl<'a> Reader<'a> {
         session.set_reading(false);
         // If the shard is granted back, the drain may have released messages.
         self.scan = Some(PendingScan::full());
+    }
+
+    /// Keeps redelivery from overtaking the next full scan, after the buffer has been cleared.
+    fn forget_position(&mut self) {
+        self.known_up_to = EntryId::MIN;
+        self.last_read = EntryId::MIN;
+        self.redelivery = Redelivery::new(&self.session.context);
     }
 
     /// Claims one page of pending messages if a scan is due, then reads new messages.
@@ -231,16 +250,18 @@ impl<'a> Reader<'a> {
     /// Redis cannot fence `XREADGROUP`, so a delayed read from a previous owner, or one of ours
     /// that timed out, can take messages at any time. If `XPENDING` shows an unknown message older
     /// than those just read, a full scan claims everything in ID order before any of it is handled.
+    ///
+    /// The same round trip checks that Redis has lost none of the session's reads and acknowledgements.
     async fn read_new(&mut self, count: usize) -> Result<bool, CommandError> {
         let session = self.session;
         let context = &session.context;
         let stream = session.key();
         let mut query = claims::command("XPENDING", context, stream);
         query.arg(entries::range_after(self.known_up_to)).arg("+").arg(1);
-        let commands = [read_command(context, stream, count, ">"), query];
-        let send_within = || session.lease.remaining().saturating_sub(LEASE_MARGIN);
+        let owner = session.owner();
+        let commands = [read_command(context, stream, count, ">"), query, fence::query(session)];
         let mut replies =
-            context.send(ConnectionRole::Bulk, stream, &commands, &send_within).await.into_iter();
+            claims::send_replicated(session, ConnectionRole::Bulk, &commands, LEASE_MARGIN).await.into_iter();
         let mut reply = || replies.next().unwrap_or_else(|| Err(CommandError::missing_reply()));
         let streams = entries::parse_streams(reply()?).map_err(CommandError::Unknown)?;
         let entries = streams.into_iter().flat_map(|(_, entries)| entries);
@@ -248,12 +269,25 @@ impl<'a> Reader<'a> {
         let pending = reply().and_then(|rows| entries::parse_pending(rows).map_err(CommandError::Unknown));
         // After a failure, the messages just read are pending, so a scan claims them in order.
         let pending = pending.inspect_err(|_| self.scan = Some(PendingScan::full()))?;
+        let entry = fence::check(owner, reply()).inspect_err(|_| self.scan = Some(PendingScan::full()))?;
         let lowest = pending.first().map(|row| row.id).filter(|lowest| *lowest > self.known_up_to);
         context.redis_activity.record_success();
         let first = slots.first().map(|slot| slot.entry.position);
-        if lowest.is_some_and(|lowest| first.is_none_or(|first| lowest < first)) {
+        let is_repeated = first.is_some_and(|first| first <= self.last_read);
+        if is_repeated || (entry == fence::Entry::Outdated && session.lease.is_valid()) {
+            session.start_over(owner.id);
+            // The session now only notes that these were read.
+            session.push(slots);
+            return Ok(false);
+        }
+        self.last_read = slots.last().map_or(self.last_read, |slot| slot.entry.position);
+        let is_late = lowest.is_some_and(|lowest| first.is_none_or(|first| lowest < first));
+        if is_late {
             tracing::debug!(stream, "late read detected; claiming its messages first");
             context.metrics.late_read();
+        }
+        self.has_taken_over = entry == fence::Entry::Current;
+        if session.needs_scan.swap(false, Ordering::Relaxed) || !self.has_taken_over || is_late {
             self.scan = Some(PendingScan::full());
             let miscounted: Vec<_> = slots.iter().filter_map(Slot::miscount).collect();
             claims::record_waiting(session, &miscounted).await;
@@ -365,9 +399,8 @@ impl<'a> Reader<'a> {
             if progress.running == 0 && !is_released {
                 is_released = true;
                 let miscounted = session.clear_buffer();
-                // If the shard is granted back, redelivery must not overtake the new scan.
-                self.known_up_to = EntryId::MIN;
-                self.redelivery = Redelivery::new(context);
+                // The shard may be granted back.
+                self.forget_position();
                 if context.redis_activity.error().is_none() {
                     claims::record_waiting(session, &miscounted).await;
                 }
@@ -379,9 +412,7 @@ impl<'a> Reader<'a> {
                 let outcome = if is_abandoned { Outcome::Abandoned } else { Outcome::Drained };
                 return lease.transition(&[Phase::Draining], Phase::Revoked).then_some(outcome);
             }
-            let timeout = context.options.drain_timeout.min(lease.member.max_drain_time());
-            let until = progress.draining_since.saturating_add(timeout);
-            if context.clock.now() >= until && lease.cancel() {
+            if context.clock.now() >= session.drain_deadline() && lease.cancel() {
                 tracing::warn!(stream = session.key(), "drain timed out; cancelling handlers");
             }
             tokio::select! {

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::{MAX_REPORTED_KEYS, ShardReport};
 use rsc_protocol::{AssignedShard, envelope};
+use rsc_redis::{RedisClientError, ReplicationError};
 use tokio::sync::{Notify, watch};
 
 use super::budget::Budget;
@@ -28,6 +29,8 @@ use crate::consumer::options::Order;
 use crate::consumer::retry::Attempts;
 use crate::state::Watermarks;
 
+/// How long a handoff waits for acknowledgements once no handler is running.
+const HANDOFF_ACK_TIMEOUT: Duration = Duration::from_secs(30);
 /// The message size assumed before the first read, in bytes.
 const INITIAL_MESSAGE_SIZE: usize = 1 << 20;
 /// Beyond this many messages left pending, redelivery relies only on the idle time in Redis.
@@ -64,6 +67,10 @@ struct State {
     /// The size of recent messages, in bytes. It rises immediately and falls gradually.
     message_size: usize,
     progress: Progress,
+    owner: Owner,
+    /// Set from [`ShardSession::start_over`] until the reader has followed. It holds the attempts of the
+    /// dropped messages whose record in Redis is out of date.
+    restart: Option<Vec<(EntryId, Attempts)>>,
 }
 
 /// A session's progress.
@@ -90,7 +97,12 @@ pub(crate) struct ShardSession {
     pub(crate) in_callback: AtomicBool,
     /// Limits the warning about deleted pending messages to one.
     pub(super) deletion_warning: Once,
-    pub(super) owner: Owner,
+    /// Whether the fence's key had the wrong type when its script last ran.
+    pub(super) is_fence_damaged: AtomicBool,
+    /// Whether the session has found its entry in the fence missing since the reader last looked.
+    pub(super) needs_scan: AtomicBool,
+    /// Why replicas did not confirm the last read, claim or acknowledgement that Redis executed.
+    pub(super) unconfirmed: Mutex<Option<ReplicationError>>,
     pub(super) budget: Arc<Budget>,
     pub(crate) ready: Arc<ReadyQueue>,
     /// Whether the last read or claim stopped before the end of the shard.
@@ -101,6 +113,7 @@ pub(crate) struct ShardSession {
     pub(super) wake_fetcher: Notify,
     pub(super) wake_acks: Notify,
     pub(super) wake_reports: Notify,
+    pub(super) started_over: Notify,
     is_finished: watch::Sender<bool>,
     this: Weak<Self>,
 }
@@ -125,6 +138,8 @@ impl ShardSession {
             left_pending: LeftPending::default(),
             message_size: INITIAL_MESSAGE_SIZE,
             progress,
+            owner: Owner::new(),
+            restart: None,
         };
         budget.add_shard();
         Arc::new_cyclic(|this| ShardSession {
@@ -132,7 +147,9 @@ impl ShardSession {
             lease: Arc::new(lease),
             in_callback: AtomicBool::new(false),
             deletion_warning: Once::new(),
-            owner: Owner::new(),
+            is_fence_damaged: AtomicBool::new(false),
+            needs_scan: AtomicBool::new(false),
+            unconfirmed: Mutex::default(),
             budget,
             ready,
             has_unread: AtomicBool::new(false),
@@ -141,6 +158,7 @@ impl ShardSession {
             wake_fetcher: Notify::new(),
             wake_acks: Notify::new(),
             wake_reports: Notify::new(),
+            started_over: Notify::new(),
             is_finished: watch::Sender::new(false),
             this: Weak::clone(this),
         })
@@ -198,6 +216,28 @@ impl ShardSession {
         }
     }
 
+    /// Returns when the running drain times out (ADR 0053).
+    pub(super) fn drain_deadline(&self) -> Duration {
+        let options = &self.context.options;
+        let member = &self.lease.member;
+        let state = self.state.lock();
+        let draining_since = state.progress.draining_since;
+        let last_progress = draining_since.max(state.progress.handled_at);
+        let deadline = if let Some(stopping_since) = member.stopping_since.get() {
+            *stopping_since + options.drain_timeout
+        } else if let Some(running_since) = state.buffer.newest_running_since() {
+            // The extra time covers recording the attempt before the handler starts, and acknowledging
+            // the messages that finish beside an overdue one.
+            last_progress.max(running_since + options.handler_timeout) + options.command_timeout
+        } else if self.unconfirmed.lock().is_some() {
+            // The next owner could not work either, and after a failover it would repeat these messages.
+            Duration::MAX
+        } else {
+            last_progress + HANDOFF_ACK_TIMEOUT
+        };
+        deadline.min(draining_since.saturating_add(member.max_drain_time()))
+    }
+
     /// Resumes reading under a new grant. Returns `false` if the session is no longer draining.
     pub(crate) fn resume(&self, shard: AssignedShard) -> bool {
         let resumed = self.lease.resume(shard);
@@ -219,6 +259,52 @@ impl ShardSession {
 
     pub(crate) async fn finished(&self) {
         let _ = self.is_finished.subscribe().wait_for(|finished| *finished).await;
+    }
+
+    /// Returns why the shard waits for replicas, if it does.
+    pub(crate) fn replication_error(&self) -> Option<RedisClientError> {
+        self.unconfirmed.lock().clone().map(RedisClientError::from)
+    }
+
+    pub(super) fn owner(&self) -> Owner {
+        self.state.lock().owner
+    }
+
+    /// Records that Redis has confirmed this entry in the fence.
+    pub(super) fn confirm(&self, confirmed: Owner) {
+        let owner = &mut self.state.lock().owner;
+        if owner.id == confirmed.id {
+            owner.count = owner.count.max(confirmed.count);
+        }
+    }
+
+    /// Forgets all messages because Redis has lost writes, unless the owner's ID is no longer `owner_id`.
+    ///
+    /// Redis delivers older messages again. If the newer ones in memory were acknowledged instead of
+    /// being repeated after those, their keys would end with an old message.
+    pub(super) fn start_over(&self, owner_id: u64) {
+        let is_new = self.update(|state| {
+            if state.owner.id != owner_id {
+                return false;
+            }
+            state.owner = Owner::new();
+            state.restart.get_or_insert_default().extend(state.buffer.start_over());
+            state.finished.clear();
+            state.tracked_ids.clear();
+            state.skips.forget_skipped();
+            true
+        });
+        if is_new {
+            tracing::warn!(stream = self.key(), "Redis lost reads or acknowledgements; repeating messages");
+            self.started_over.notify_one();
+        }
+    }
+
+    /// Accepts messages again after [`Self::start_over`]. No earlier read or fetch may be in progress.
+    ///
+    /// Returns the attempts to record, or `None` if the session has not started over.
+    pub(super) fn take_restart(&self) -> Option<Vec<(EntryId, Attempts)>> {
+        self.state.lock().restart.take()
     }
 
     pub(super) fn set_reading(&self, is_reading: bool) {
@@ -280,6 +366,9 @@ impl ShardSession {
         self.update(|state| {
             state.progress.read_at = context.clock.now();
             state.message_size = largest.max(state.message_size / 8);
+            if let Some(miscounted) = &mut state.restart {
+                return miscounted.extend(slots.iter().filter_map(Slot::miscount));
+            }
             for slot in slots {
                 let entry = Arc::clone(&slot.entry);
                 if state.skips.was_skipped(entry.position) || !state.tracked_ids.insert(entry.position) {
@@ -370,6 +459,9 @@ impl ShardSession {
     /// See [`Buffer::finish_fetch`].
     pub(super) fn finish_fetch(&self, plan: &FetchPlan, fetched: Vec<Slot>) {
         self.update(|state| {
+            if state.restart.is_some() {
+                return;
+            }
             for id in state.buffer.finish_fetch(plan, fetched) {
                 state.tracked_ids.remove(&id);
             }
@@ -510,8 +602,13 @@ impl ShardSession {
     }
 
     /// Removes the first `count` finished messages. `last` is the highest ID acknowledged, if any.
-    pub(super) fn acknowledged(&self, count: usize, last: Option<EntryId>) {
+    ///
+    /// Does nothing if the session has started over since the owner's ID was `owner_id`.
+    pub(super) fn acknowledged(&self, owner_id: u64, count: usize, last: Option<EntryId>) {
         self.update(|state| {
+            if state.owner.id != owner_id {
+                return;
+            }
             for (id, _) in state.finished.drain(..count) {
                 state.tracked_ids.remove(&id);
             }
@@ -614,10 +711,10 @@ impl ShardSession {
                 if state.skips.record_skip(id, now) {
                     tracing::warn!(stream = self.key(), %id, "message skipped by an operator");
                 }
-                if state.tracked_ids.insert(id) {
-                    state.finished.push((id, Disposition::Ack));
-                } else if let Some(queue) = state.buffer.queue_of(id) {
+                if let Some(queue) = state.buffer.queue_of(id) {
                     state.remove(queue, id, Cause::Skipped);
+                } else if state.tracked_ids.insert(id) {
+                    state.finished.push((id, Disposition::Ack));
                 }
                 self.wake_acks.notify_one();
             }

@@ -41,6 +41,11 @@ impl Skips {
         self.skipped.contains_key(&id)
     }
 
+    /// Forgets the skips, because Redis may have lost some. It lists the others again.
+    pub(super) fn forget_skipped(&mut self) {
+        self.skipped.clear();
+    }
+
     pub(super) fn expire(&mut self, now: Duration) {
         self.skipped.retain(|_, seen_at| now.saturating_sub(*seen_at) < SKIP_MEMORY);
     }

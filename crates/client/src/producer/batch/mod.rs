@@ -6,14 +6,17 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use ::redis::{Cmd, Value, from_redis_value};
+use ::redis::{Cmd, from_redis_value};
 use rsc_protocol::keys::{fence_key, shard_key};
 use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::shell_quote;
-use rsc_redis::{CommandError, ConnectionRole, RedisClientError, ServerError, SettingNameStyle, unexpected};
+use rsc_redis::{
+    CommandError, ConnectionRole, ErrorDetail, RedisClientError, Replicated, ReplicationError, ServerError,
+    SettingNameStyle, unexpected,
+};
 use thiserror::Error;
 
-use super::command::{Lua, PUBLISH_SCRIPT};
+use super::command::{Lua, PUBLISH_SCRIPT, write_batch};
 use super::error::PublishError;
 use super::message::{Message, Published};
 use super::publish::Outcome;
@@ -31,6 +34,8 @@ pub(super) struct Request<'a> {
     valid_until: Duration,
     /// When the producer stops asking for a lost reply.
     ends_at: Duration,
+    /// The number of replicas that must confirm each call.
+    replicas: u32,
     publish_ids: Vec<u64>,
     /// The messages of a call, and the position of the one that is in this batch.
     messages: Vec<(Arc<Vec<Message>>, usize)>,
@@ -89,6 +94,8 @@ pub(super) enum Stop {
     Done,
     Fenced(ShardLayout),
     NoStream,
+    /// Neither the shard nor its fence exists.
+    NotCreated(PublishError),
     Retry(PublishError),
     Failed(PublishError),
 }
@@ -118,6 +125,7 @@ impl<'a> Request<'a> {
             // The time that messages have spent in the queue does not count. Otherwise one old message
             // would let a short outage leave the outcome of the whole batch unknown.
             ends_at: shared.clock.now().saturating_add(shared.max_batch_time),
+            replicas: shared.replication.required(),
             publish_ids: Vec::with_capacity(batch.publish_ids.len()),
             messages: Vec::with_capacity(batch.publish_ids.len()),
         }
@@ -133,8 +141,11 @@ impl<'a> Request<'a> {
     pub(super) async fn send(self, mut receipt: Receipt) -> Reply {
         let Ending { outcomes, stop } = match self.check_permissions().await {
             Err(error) => Ending::without_outcomes(self.target.classify(error)),
+            Ok(()) if self.messages.is_empty() && !self.target.only_raises_fence => {
+                Ending::without_outcomes(Stop::Done)
+            }
+            Ok(()) if self.replicas > 0 => self.send_confirmed(&mut receipt).await,
             Ok(()) if self.target.only_raises_fence => self.send_without_receipt().await,
-            Ok(()) if self.messages.is_empty() => Ending::without_outcomes(Stop::Done),
             Ok(()) => self.append(&mut receipt).await,
         };
         let stop = self.name_missing_commands(stop).await;
@@ -211,12 +222,12 @@ impl<'a> Request<'a> {
     fn script_call(&self, script: &Lua, receipt_key: Option<&str>) -> Cmd {
         let keys = [Some(self.target.stream_key.as_str()), Some(self.target.fence_key.as_str()), receipt_key];
         let mut call = script.call(&keys.into_iter().flatten().collect::<Vec<_>>());
-        self.shared.xadd.write_batch(&mut call, self.target.layout, self.messages());
+        write_batch(&mut call, self.target.layout, self.messages());
         call
     }
 
     fn ending(&self, reply: ScriptReply) -> Ending {
-        let parsed = self.target.parse_script(reply, self.messages.len(), self.shared.xadd.capacity);
+        let parsed = self.target.parse_script(reply, self.messages.len());
         parsed.unwrap_or_else(|error| Ending::without_outcomes(self.target.classify(error)))
     }
 
@@ -229,25 +240,61 @@ impl<'a> Request<'a> {
     }
 
     /// Sends a call of `script`, and its source if Redis does not have it.
+    ///
+    /// A reply that the replicas have not confirmed counts as lost, because a failover can undo it.
     async fn run(&self, script: &Lua, call: &Cmd, limit: Limit) -> Result<ScriptReply, CommandError> {
-        let mut reply = self.command(call, limit).await;
-        if matches!(&reply, Err(CommandError::Rejected(error)) if error.code == "NOSCRIPT") {
-            reply = self.command(&script.with_source(call), limit).await;
+        let mut result = self.command(call, limit).await;
+        if matches!(&result.replies[..], [Err(CommandError::Rejected(error))] if error.code == "NOSCRIPT") {
+            result = self.command(&script.with_source(call), limit).await;
         }
-        from_redis_value(reply?).map_err(|_| malformed())
+        let reply = result.replies.pop().ok_or_else(CommandError::missing_reply)??;
+        let reply: ScriptReply = from_redis_value(reply).map_err(|_| malformed())?;
+        // These calls write nothing that could be confirmed.
+        if self.replicas == 0 || matches!(reply.0.as_str(), "NO_RECEIPT" | "NO_REPLY") {
+            return Ok(reply);
+        }
+        match result.unconfirmed {
+            None => {
+                self.shared.replication.confirmed(self.target.shard);
+                Ok(reply)
+            }
+            Some(error) => {
+                self.report_unconfirmed(&error).await;
+                Err(CommandError::Unknown(error.into()))
+            }
+        }
     }
 
-    async fn command(&self, command: &Cmd, limit: Limit) -> Result<Value, CommandError> {
+    async fn report_unconfirmed(&self, error: &ReplicationError) {
+        let Shared { clock, permissions, replication, max_batch_time, .. } = self.shared;
+        let now = clock.now();
+        if replication.error(now).is_none() {
+            tracing::warn!(key = self.target.stream_key, %error, "write is not confirmed; publishing waits");
+        }
+        replication.not_confirmed(self.target.shard, error.clone(), now.saturating_add(*max_batch_time));
+        if matches!(error, ReplicationError::WaitUnavailable(_)) {
+            // The recorded result stops the batches of the other shards before they write.
+            let check = permissions.check(self.redis, self.target.shard);
+            let _ = tokio::time::timeout(self.time_to_end(), check).await;
+        }
+    }
+
+    async fn command(&self, command: &Cmd, limit: Limit) -> Replicated {
+        let role = ConnectionRole::Default;
         let key = &self.target.stream_key;
         let commands = std::slice::from_ref(command);
-        let mut replies = match limit {
-            Limit::SendDeadline => self.redis.send_independent(key, commands, &|| self.time_to_send()).await,
+        match limit {
+            Limit::SendDeadline => {
+                let send_within = || self.time_to_send();
+                self.redis
+                    .send_replicated(role, key, commands, self.replicas, &send_within, Duration::ZERO)
+                    .await
+            }
             Limit::EndOfBatch => {
                 let timeout = self.time_to_end().min(self.redis.command_timeout());
-                self.redis.send_with_timeout(ConnectionRole::Default, key, commands, timeout).await
+                self.redis.send_replicated_with_timeout(role, key, commands, self.replicas, timeout).await
             }
-        };
-        replies.pop().unwrap_or_else(|| Err(CommandError::missing_reply()))
+        }
     }
 }
 
@@ -256,17 +303,22 @@ impl Target {
         Published { shard: self.shard, stream_key: self.stream_key.clone(), id }
     }
 
+    fn not_created(&self) -> PublishError {
+        let detail = ErrorDetail::other("the shard does not exist; a failover may have undone its creation");
+        PublishError::Unavailable { stream_key: self.stream_key.clone(), cause: detail.unavailable().into() }
+    }
+
     /// Interprets the script's reply to a batch of `count` messages.
     fn parse_script(
         &self,
         (status, ids, details): ScriptReply,
         count: usize,
-        capacity: Option<u64>,
     ) -> Result<Ending, CommandError> {
         let detail = |index: usize| std::str::from_utf8(details.get(index)?.as_ref()?).ok();
         let stop = match status.as_str() {
             _ if ids.len() > count => return Err(malformed()),
             "OK" if ids.len() == count => Stop::Done,
+            "NO_STREAM" if detail(0) == Some("none") => Stop::NotCreated(self.not_created()),
             "NO_STREAM" => Stop::NoStream,
             "FENCED" | "BAD_FENCE" => {
                 let key = &self.fence_key;
@@ -281,11 +333,6 @@ impl Target {
                     }
                 }
             }
-            "FULL" => Stop::Failed(PublishError::StreamFull {
-                stream_key: self.stream_key.clone(),
-                length: detail(0).and_then(|length| length.parse().ok()).unwrap_or_default(),
-                capacity: capacity.unwrap_or_default(),
-            }),
             "ERROR" => self.classify(CommandError::Rejected(server_error(detail(0).unwrap_or("ERR")))),
             _ => return Err(malformed()),
         };

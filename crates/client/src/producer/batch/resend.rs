@@ -31,6 +31,17 @@ pub(super) enum ReceiptUnavailable {
 }
 
 impl Request<'_> {
+    /// Sends a batch that replicas must confirm, which is impossible without a receipt.
+    ///
+    /// Raising a fence uses the receipt too: if the fence is already raised, nothing else is written.
+    pub(super) async fn send_confirmed(&self, receipt: &mut Receipt) -> Ending {
+        match self.send_with_receipt(receipt).await {
+            Ok(ending) => ending,
+            Err(ReceiptUnavailable::Rejected(error)) => self.fail(CommandError::Rejected(*error)),
+            Err(error) => self.fail(CommandError::NotSent(ErrorDetail::other(error).unavailable())),
+        }
+    }
+
     /// Appends the batch once, after creating the receipt if Redis may not have it.
     pub(super) async fn send_with_receipt(
         &self,
@@ -76,23 +87,36 @@ impl Request<'_> {
     /// Repeats `call`, whose reply was lost, until the script answers or the time is up.
     ///
     /// An error reply is no answer: it says nothing about the first call, which may still arrive.
-    async fn recover(&self, receipt: &mut Receipt, call: &Cmd, cause: RedisClientError) -> Ending {
+    async fn recover(&self, receipt: &mut Receipt, call: &Cmd, mut cause: RedisClientError) -> Ending {
         self.shared.metrics.lost_replies.increment(1);
         let mut backoff = RESEND_BACKOFF;
         let mut sends = 1;
         loop {
             tokio::time::sleep(jitter(backoff.next_delay(), rand::random()).min(self.time_to_end())).await;
             if self.time_to_end().is_zero() {
+                if self.replicas > 0 {
+                    // The next batch then writes no message until replicas have confirmed a renewal.
+                    receipt.lost();
+                }
                 return self.fail(CommandError::Unknown(cause));
             }
             let reply = if sends < MAX_SENDS && !self.time_to_send().is_zero() {
                 let reply = self.run(&RECEIPT_SCRIPT, call, Limit::SendDeadline).await;
-                sends += u32::from(!matches!(reply, Err(CommandError::NotSent(_))));
+                let is_unsent = matches!(reply, Err(CommandError::NotSent(_)));
+                let is_unconfirmed = matches!(&reply, Err(CommandError::Unknown(error)) if error.replication_error().is_some());
+                sends += u32::from(!is_unsent && !is_unconfirmed);
                 reply
             } else {
                 self.run(&RECEIPT_SCRIPT, &receipt.cancel(), Limit::EndOfBatch).await
             };
-            let Ok(reply) = reply else { continue };
+            let reply = match reply {
+                Ok(reply) => reply,
+                Err(CommandError::Unknown(error)) if error.replication_error().is_some() => {
+                    cause = error;
+                    continue;
+                }
+                Err(_) => continue,
+            };
             return match reply.0.as_str() {
                 "EMPTY" => Ending::without_outcomes(self.cancelled(cause, sends)),
                 "NO_RECEIPT" | "NO_REPLY" => {

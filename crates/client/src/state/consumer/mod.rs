@@ -56,6 +56,8 @@ pub struct Settings {
     pub assumed_lease: Duration,
     /// The maximum long-poll duration. Zero disables long polling.
     pub max_wait: Duration,
+    /// The rebalance timeout to request. `None` accepts the group's.
+    pub rebalance_timeout: Option<Duration>,
 }
 
 impl Default for Settings {
@@ -66,6 +68,7 @@ impl Default for Settings {
             retry_backoff: Duration::from_millis(500),
             assumed_lease: Duration::from_millis(13_500),
             max_wait: Duration::MAX,
+            rebalance_timeout: None,
         }
     }
 }
@@ -536,6 +539,10 @@ impl ConsumerState {
             sequence: Some(self.sequence),
             wait_ms: long_poll.then(|| u64::try_from(wait.as_millis()).unwrap_or_default()),
             watermark: Some(self.watermark().unwrap_or(0)),
+            rebalance_timeout_ms: self
+                .settings
+                .rebalance_timeout
+                .map(|timeout| u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX)),
         }
     }
 }

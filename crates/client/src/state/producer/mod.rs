@@ -129,6 +129,9 @@ pub enum BatchOutcome {
     Fenced(ShardLayout),
     /// `XADD NOMKSTREAM` found no stream.
     NoStream,
+    /// Neither the stream nor its fence exists, as after a failover that undid a resize. The messages
+    /// wait for other routing, or for the coordinator to create the shard again.
+    NotCreated,
     /// A later attempt may succeed. This includes a raise with an unknown outcome.
     Retry,
     /// The batch failed for a lasting reason, or its messages have an unknown outcome.
@@ -256,6 +259,12 @@ impl ProducerState {
         self.current_lease(now).map(|lease| lease.layout.shard_count)
     }
 
+    /// Returns the number of replicas that must confirm a batch, even if the routing has expired.
+    #[must_use]
+    pub fn wait_replicas(&self) -> u32 {
+        self.cached.as_ref().map_or(0, |cached| cached.routing.wait_replicas)
+    }
+
     /// Returns the start and end of the cached routing's validity, even if it has expired.
     #[must_use]
     pub fn lease(&self) -> Option<(Duration, Duration)> {
@@ -289,8 +298,10 @@ impl ProducerState {
                 }
             }
             ProducerEvent::Replied { shard, unsent, outcome } => {
-                if let BatchOutcome::Fenced(layout) = outcome {
-                    self.adopt(layout);
+                match outcome {
+                    BatchOutcome::Fenced(layout) => self.adopt(layout),
+                    BatchOutcome::NotCreated => self.refresh.expedite(now),
+                    _ => {}
                 }
                 self.queues.on_reply(now, shard, &unsent, outcome, &mut self.backoff.jitter, actions);
             }

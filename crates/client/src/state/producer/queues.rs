@@ -100,11 +100,46 @@ impl Shard {
     }
 }
 
+/// The newest layout that messages were sent with. It is newer than the routing if Redis lost a resize.
+#[derive(Clone, Debug, Default)]
+struct UsedLayout {
+    epoch: u64,
+    shard_count: u32,
+    /// The shards that they were sent to.
+    shards: BTreeSet<u32>,
+}
+
+impl UsedLayout {
+    fn record(&mut self, layout: ShardLayout, shard: u32) {
+        if layout.epoch > self.epoch {
+            *self =
+                UsedLayout { epoch: layout.epoch, shard_count: layout.shard_count, shards: BTreeSet::new() };
+        }
+        if layout.epoch == self.epoch {
+            self.shards.insert(shard);
+        }
+    }
+
+    /// Returns the shard whose fence must accept the lease's layout before `key` goes to another one.
+    fn previous_shard(&self, lease: Lease, key: &[u8]) -> Option<u32> {
+        if !lease.fenced {
+            return shard_of(key, lease.layout.previous_shard_count);
+        }
+        if self.epoch <= lease.layout.epoch {
+            return None;
+        }
+        // A shard that has messages of a lost layout rejects the raise, which brings that layout back.
+        // Otherwise the key's next message would get a lower epoch, and overtake them.
+        shard_of(key, self.shard_count).filter(|shard| self.shards.contains(shard))
+    }
+}
+
 /// All messages without an outcome.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Queues {
     /// The layout of everything in `shards`. `None` until the first routing has arrived.
     layout: Option<ShardLayout>,
+    newest_used: UsedLayout,
     unrouted: Queue,
     /// Only the shards that have work.
     shards: BTreeMap<u32, Shard>,
@@ -154,7 +189,7 @@ impl Queues {
                 shard.moved.expire(Duration::MAX, RouteError::ShardUnavailable(index), actions);
             }
             BatchOutcome::Done | BatchOutcome::Failed | BatchOutcome::Fenced(_) => {}
-            BatchOutcome::Retry => {
+            BatchOutcome::Retry | BatchOutcome::NotCreated => {
                 shard.retries = retries.saturating_add(1);
                 shard.retry_at = Some(now + jitter.spread(RETRY_BACKOFF.delay_after(retries)));
             }
@@ -246,10 +281,11 @@ impl Queues {
     }
 
     /// Queues each message at its shard, or at its previous shard until that is raised (producer
-    /// rule 3).
+    /// rules 3 and 5).
     fn route_messages(&mut self, lease: Lease, actions: &mut Vec<ProducerAction>) {
-        let Lease { layout, fenced, .. } = lease;
-        let is_raised = |index: &u32| fenced || self.raised.contains(index);
+        let layout = lease.layout;
+        let all_raised = lease.fenced && self.newest_used.epoch <= layout.epoch;
+        let is_raised = |index: &u32| all_raised || self.raised.contains(index);
         let mut released = BTreeMap::<u32, Vec<Queued>>::new();
         for (_, shard) in self.shards.iter_mut().filter(|(index, _)| is_raised(index)) {
             for queued in shard.moved.0.drain(..) {
@@ -265,8 +301,7 @@ impl Queues {
                 actions.push(queued.fail(RouteError::NoShards));
                 continue;
             };
-            let previous =
-                if fenced { None } else { shard_of(&queued.message.key, layout.previous_shard_count) };
+            let previous = self.newest_used.previous_shard(lease, &queued.message.key);
             match previous.filter(|previous| *previous != index && !is_raised(previous)) {
                 Some(previous) => self.shards.entry(previous).or_default().moved.0.push_back(queued),
                 None => self.shards.entry(index).or_default().queued.0.push_back(queued),
@@ -285,6 +320,7 @@ impl Queues {
             let batch = shard.in_flight.insert(if only_raises_fence {
                 Vec::new()
             } else {
+                self.newest_used.record(lease.layout, index);
                 shard.queued.take_batch()
             });
             actions.push(ProducerAction::Send(Batch {

@@ -182,6 +182,34 @@ fn only_a_later_request_replaces_adopted_layout_with_older_one() {
 }
 
 #[test]
+fn waits_for_a_shard_that_is_not_created() {
+    let mut fixture = Fixture::new(NEW, true);
+    assert_eq!(fixture.publish(1, 1, 2), [(2, 20, vec![1])]);
+    for now in [2.0, 3.0, 4.0] {
+        let request = fixture.request;
+        assert_eq!(fixture.reply(2, &[1], BatchOutcome::NotCreated), []);
+        assert_eq!(fixture.request, request + 1, "the routing may have changed");
+        assert_eq!(fixture.respond(NEW, true), []);
+        assert_eq!(fixture.tick(now), [(2, 20, vec![1])]);
+    }
+    fixture.reply(2, &[1], BatchOutcome::NotCreated);
+    fixture.tick(6.0);
+    assert_eq!(fixture.failures, [(1, RouteError::ShardUnavailable(2))]);
+}
+
+#[test]
+fn checks_the_last_shard_of_a_key_before_using_an_older_layout() {
+    let mut fixture = Fixture::new(NEW, true);
+    assert_eq!(fixture.publish(1, 1, 0), [(0, 20, vec![1])]);
+    fixture.done(0);
+    fixture.tick(16.0);
+    fixture.respond(OLD, true);
+    assert_eq!(fixture.publish(2, 1, 0), [(0, 10, vec![])]);
+    assert_eq!(fixture.reply(0, &[], BatchOutcome::Fenced(NEW)), [(1, 20, vec![])]);
+    assert_eq!(fixture.done(1), [(0, 20, vec![2])], "the message follows its predecessor");
+}
+
+#[test]
 fn raises_previous_shard_once_before_moving_key() {
     let mut fixture = Fixture::new(NEW, false);
     assert_eq!(fixture.publish(1, 0, 2), [(0, 20, vec![])]);

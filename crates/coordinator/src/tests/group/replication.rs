@@ -6,7 +6,7 @@ use crate::tests::*;
 use crate::{Coordinator, CoordinatorSettings};
 
 fn replicated_settings(instance_id: &str) -> CoordinatorSettings {
-    CoordinatorSettings { waits_for_replicas: true, ..long_lease(instance_id) }
+    CoordinatorSettings { wait_replicas: 1, ..long_lease(instance_id) }
 }
 
 /// Sends a heartbeat and returns the numbers of assigned and pending shards.
@@ -18,6 +18,7 @@ async fn heartbeat(member: &mut MemberState, coordinator: &Coordinator) -> (usiz
 
 /// Starts a replica of `server` and waits for its initial sync.
 async fn with_replica(server: &RedisServer) -> RedisServer {
+    server.exec(&["CONFIG", "SET", "repl-diskless-sync-delay", "0"]);
     let replica = RedisServer::start();
     let _: String = replica.run(redis::cmd("REPLICAOF").arg("127.0.0.1").arg(server.port()));
     eventually("the replica is online", async || {
@@ -25,7 +26,15 @@ async fn with_replica(server: &RedisServer) -> RedisServer {
         info.contains("state=online")
     })
     .await;
+    server.write_replicated(&["SET", "synchronized", "1"], 1);
     replica
+}
+
+/// Creates the group, which needs a replica, and then stops that replica.
+async fn create_and_lose_replica(coordinator: &Coordinator, server: &RedisServer) {
+    let replica = with_replica(server).await;
+    create(coordinator, &orders(), 4).await;
+    replica.kill();
 }
 
 #[test]
@@ -35,7 +44,7 @@ fn withholds_grants_after_unknown_outcome() {
             let server = RedisServer::start();
             let store = FaultyStore::new(server.replicated_store());
             let coordinator = start(replicated_settings("a"), &store);
-            create(&coordinator, &orders(), 4).await;
+            create_and_lose_replica(&coordinator, &server).await;
             let mut member = MemberState::new("m1");
             store.fail_next("commit_replicated", fault);
             assert_eq!(heartbeat(&mut member, &coordinator).await, (0, 4), "{fault:?}: grants are withheld");
@@ -80,7 +89,7 @@ fn peer_also_withholds_unreplicated_grants() {
         let store = FaultyStore::new(server.replicated_store());
         let one = start(replicated_settings("a"), &store);
         let other = start(replicated_settings("b"), &FaultyStore::new(server.replicated_store()));
-        create(&one, &orders(), 4).await;
+        create_and_lose_replica(&one, &server).await;
         let mut first = MemberState::new("m1");
         let mut second = MemberState::new("m2");
         store.fail_next("commit_replicated", Fault::ReplyLost);

@@ -6,9 +6,18 @@ use proptest::prelude::*;
 use rsc_core::{ShardSet, Targets, assign_with_history};
 use rsc_protocol::MetadataVersion;
 
+const NO_TIERS: &BTreeSet<u32> = &BTreeSet::new();
+
 /// Assigns shards as if all previous targets had been granted at the same time.
 fn assign(previous: &Targets, members: &[&str], shards: impl Into<ShardSet>) -> Targets {
-    assign_with_history(previous, members, shards, |_, _| Some(MetadataVersion(0)), &Targets::default())
+    assign_with_history(
+        previous,
+        members,
+        shards,
+        NO_TIERS,
+        |_, _| Some(MetadataVersion(0)),
+        &Targets::default(),
+    )
 }
 
 fn targets(rows: &[(&str, &[u32])]) -> Targets {
@@ -52,6 +61,37 @@ fn moves(previous: &Targets, now: &Targets) -> usize {
     after.iter().filter(|(shard, id)| before.get(shard) != Some(id)).count()
 }
 
+/// Computes the minimum number of moves that balances the shards below `tier` and the total.
+fn min_moves_with_tier(case: &Case, tier: u32) -> usize {
+    let count = case.members.len();
+    let total = case.shard_count as usize;
+    let lower = total.min(tier as usize);
+    // The most shards kept so far, by the number of larger shares in the tier and in total.
+    let mut kept = BTreeMap::from([((0, 0), 0)]);
+    for id in &case.members {
+        let own = || case.previous.get(id).into_iter().flat_map(ShardSet::iter);
+        let own_lower = own().filter(|shard| *shard < tier.min(case.shard_count)).count();
+        let own_upper = own().filter(|shard| (tier..case.shard_count).contains(shard)).count();
+        let mut next = BTreeMap::new();
+        for (&(in_tier, in_total), sum) in &kept {
+            for (tier_extra, total_extra) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
+                let lower_share = lower / count + tier_extra;
+                let Some(upper_share) = (total / count + total_extra).checked_sub(lower_share) else {
+                    continue;
+                };
+                let best = next.entry((in_tier + tier_extra, in_total + total_extra)).or_insert(0);
+                *best = usize::max(*best, sum + own_lower.min(lower_share) + own_upper.min(upper_share));
+            }
+        }
+        kept = next;
+    }
+    total - kept[&(lower % count, total % count)]
+}
+
+fn tiers() -> impl Strategy<Value = BTreeSet<u32>> {
+    prop::collection::btree_set(0_u32..45, 1..5)
+}
+
 #[derive(Clone, Debug)]
 struct Case {
     previous: Targets,
@@ -63,6 +103,19 @@ impl Case {
     fn assign(&self) -> Targets {
         let members: Vec<&str> = self.members.iter().map(String::as_str).collect();
         assign(&self.previous, &members, 0..self.shard_count)
+    }
+
+    fn assign_in_tiers(&self, tiers: &BTreeSet<u32>) -> Targets {
+        let members: Vec<&str> = self.members.iter().map(String::as_str).collect();
+        let granted_at = |_: &str, _| Some(MetadataVersion(0));
+        assign_with_history(
+            &self.previous,
+            &members,
+            0..self.shard_count,
+            tiers,
+            granted_at,
+            &Targets::default(),
+        )
     }
 }
 
@@ -124,6 +177,34 @@ proptest! {
         let once = case.assign();
         let again = Case { previous: once.clone(), ..case };
         prop_assert_eq!(again.assign(), once);
+    }
+
+    #[test]
+    fn balances_every_tier_and_the_total(case in case(), tiers in tiers()) {
+        let result = case.assign_in_tiers(&tiers);
+        let mut all: Vec<u32> = result.values().flat_map(ShardSet::iter).collect();
+        all.sort_unstable();
+        prop_assert_eq!(all, (0..case.shard_count).collect::<Vec<_>>());
+        for end in tiers.iter().chain([&case.shard_count]) {
+            let size = |target: &ShardSet| target.iter().filter(|shard| shard < end).count();
+            let sizes: BTreeSet<usize> = result.values().map(size).collect();
+            prop_assert!(sizes.last().unwrap() - sizes.first().unwrap() <= 1, "below {}: {:?}", end, result);
+        }
+    }
+
+    #[test]
+    fn keeps_balanced_tiers_whatever_the_member_order(case in case(), tiers in tiers()) {
+        let once = case.assign_in_tiers(&tiers);
+        let reversed = Case { members: case.members.iter().rev().cloned().collect(), ..case };
+        prop_assert_eq!(&reversed.assign_in_tiers(&tiers), &once);
+        let again = Case { previous: once.clone(), ..reversed };
+        prop_assert_eq!(again.assign_in_tiers(&tiers), once);
+    }
+
+    #[test]
+    fn moves_minimum_number_of_shards_with_a_tier(case in case(), tier in 0_u32..45) {
+        let result = case.assign_in_tiers(&[tier].into());
+        prop_assert_eq!(moves(&case.previous, &result), min_moves_with_tier(&case, tier), "{:?}", result);
     }
 
     #[test]
@@ -204,6 +285,7 @@ fn moves_pending_shards_first() {
         &previous,
         &["a", "b"],
         0..4,
+        NO_TIERS,
         |id, shard| ((id, shard) == ("b", 3)).then_some(MetadataVersion(0)),
         &none,
     );
@@ -212,6 +294,7 @@ fn moves_pending_shards_first() {
         &previous,
         &["a", "b", "c"],
         0..4,
+        NO_TIERS,
         |_, shard| (shard != 2).then_some(MetadataVersion(0)),
         &none,
     );
@@ -222,15 +305,16 @@ fn moves_pending_shards_first() {
 fn moves_most_recent_grants_first() {
     let previous = targets(&[("b", &[0, 1, 2, 3])]);
     let received = |_: &str, shard| Some(MetadataVersion([7, 9, 8, 3][shard as usize]));
-    let result = assign_with_history(&previous, &["a", "b"], 0..4, received, &Targets::default());
+    let result = assign_with_history(&previous, &["a", "b"], 0..4, NO_TIERS, received, &Targets::default());
     assert_eq!(result, targets(&[("a", &[1, 2]), ("b", &[0, 3])]));
     // Shards of rejoining members take priority and return to them.
     let returning = targets(&[("c", &[0]), ("d", &[3])]);
-    let result = assign_with_history(&previous, &["a", "b", "c", "d"], 0..4, received, &returning);
+    let result = assign_with_history(&previous, &["a", "b", "c", "d"], 0..4, NO_TIERS, received, &returning);
     assert_eq!(result, targets(&[("a", &[1]), ("b", &[2]), ("c", &[0]), ("d", &[3])]));
     // Pending shards take priority over those.
     let waits = |_: &str, shard| (shard != 2).then_some(MetadataVersion(0));
-    let result = assign_with_history(&previous, &["b", "c"], 0..4, waits, &targets(&[("c", &[0, 1])]));
+    let result =
+        assign_with_history(&previous, &["b", "c"], 0..4, NO_TIERS, waits, &targets(&[("c", &[0, 1])]));
     assert_eq!(result, targets(&[("b", &[0, 3]), ("c", &[1, 2])]));
 }
 
@@ -244,7 +328,7 @@ fn rolling_restart_moves_only_restarting_members_shards() {
         let others: Vec<&str> = all.iter().copied().filter(|id| id != leaver).collect();
         for members in [&others, &all] {
             let since = |_: &str, shard| Some(received.get(&shard).copied().unwrap_or_default());
-            let next = assign_with_history(&current, members, 0..1_000, since, &Targets::default());
+            let next = assign_with_history(&current, members, 0..1_000, NO_TIERS, since, &Targets::default());
             for (id, shards) in &next {
                 let before = current.get(id).cloned().unwrap_or_default();
                 for shard in shards.minus(&before).iter() {

@@ -321,6 +321,26 @@ fn member_keeps_timeout_from_its_join() {
 }
 
 #[test]
+fn requested_timeout_restarts_with_each_release() {
+    let mut fixture = Fixture::new(3);
+    let mut p = Client::new("p", "p-1");
+    settle(&mut fixture, &mut [&mut p]);
+    let mut request = p.request(&mut fixture, true);
+    request.rebalance_timeout_ms = Some(360_000);
+    fixture.send(request);
+    Client::new("a", "a-1").heartbeat(&mut fixture);
+    let first_deadline = Some(fixture.now.plus(360_000));
+    p.heartbeat_draining(&mut fixture);
+    fixture.advance(5_000);
+    Client::new("b", "b-1").heartbeat(&mut fixture);
+    assert_eq!(deadline(&fixture, "p"), first_deadline);
+
+    // p releases the first shard before it learns that a second one is revoked.
+    p.heartbeat(&mut fixture);
+    assert_eq!(deadline(&fixture, "p"), Some(fixture.now.plus(360_000)));
+}
+
+#[test]
 fn group_state_tracks_handoff() {
     let mut fixture = Fixture::new(2);
     assert_eq!(fixture.group().state, GroupState::Empty);

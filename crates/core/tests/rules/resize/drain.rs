@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::support::drivers::Driver;
 use crate::support::streams::*;
-use rsc_core::resize::{Action, DrainCheck};
+use rsc_core::resize::{Action, DrainCheck, JoinError, migration_to_join};
 use rsc_core::{Command, ControlChange, MigrationStep, Settings, ShardSet};
 use rsc_protocol::ErrorCode;
 use rsc_protocol::controls::{Position, Seek};
@@ -385,4 +385,32 @@ fn a_new_migration_takes_over_shards_that_do_not_drain() {
         stream.settle();
         stream.assert_settled(target);
     }
+}
+
+#[test]
+fn new_group_joins_unless_the_count_is_changing_or_keys_are_being_deleted() {
+    let to_drain = |stream: &Stream| {
+        let joined = migration_to_join(&stream.loaded())?;
+        Ok::<_, JoinError>(joined.map(|migration| migration.draining().clone()))
+    };
+    let (mut stream, id) = prepared_stream(3, 1, Retire::Delete);
+    assert_eq!(to_drain(&stream), Err(JoinError::CountChanging(id.clone())));
+    stream.drive();
+    assert_eq!(to_drain(&stream), Ok(Some([1, 2].into())));
+    stream.publish(2);
+    stream.advance(ROUTING_WAIT);
+    stream.drive();
+    assert_eq!(to_drain(&stream), Ok(Some([1, 2].into())), "shard 1 is retired only in the other groups");
+    stream.consume();
+    let mut driver = Driver::default();
+    run_until_step(&mut stream, &mut driver, "finish");
+    assert_eq!(to_drain(&stream), Err(JoinError::Deleting(id)));
+    stream.drive();
+    assert_eq!(to_drain(&stream), Ok(None));
+
+    let id = stream.scale(2);
+    stream.roll_back(&id).unwrap();
+    assert_eq!(to_drain(&stream), Err(JoinError::CountChanging(id)));
+    stream.drive();
+    assert_eq!(to_drain(&stream), Ok(Some([1].into())));
 }

@@ -1,5 +1,6 @@
 //! Changing the shard count.
 
+mod backlog;
 mod compat;
 mod drain;
 mod dry_run;

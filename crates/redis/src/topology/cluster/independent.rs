@@ -2,33 +2,41 @@
 
 use std::sync::Arc;
 
-use redis::{Cmd, Value};
+use redis::Cmd;
 
-use super::{Cluster, MAX_REDIRECTIONS, is_redirection, key_slot};
+use super::{Cluster, MAX_REDIRECTIONS, is_redirection, key_slot, with_asking, without_asking};
 use crate::connection::pool::ConnectionRole;
 use crate::connection::reconnect::{Deadlines, pad_replies};
-use crate::error::{CommandError, ServerError};
+use crate::connection::replication::{ReplicaWait, Replicated};
+use crate::error::ServerError;
 
 impl Cluster {
-    /// See [`RedisClient::send_independent`](crate::RedisClient::send_independent).
-    pub(crate) async fn send_independent(
+    /// See [`RedisClient::send_replicated`](crate::RedisClient::send_replicated).
+    pub(crate) async fn send_replicated(
         self: &Arc<Self>,
         role: ConnectionRole,
         key: &str,
         commands: &[Cmd],
+        wait: ReplicaWait,
         deadlines: Deadlines<'_>,
-    ) -> Vec<Result<Value, CommandError>> {
+    ) -> Replicated {
         let slot = key_slot(key);
         let mut outcomes = Vec::with_capacity(commands.len());
         let (mut to, mut asking) = match self.owner(slot, deadlines.deadline()).await {
             Ok(owner) => (owner, false),
-            Err(failure) => return vec![Err(failure); commands.len()],
+            Err(failure) => {
+                return Replicated { replies: vec![Err(failure); commands.len()], unconfirmed: None };
+            }
         };
         let mut redirections = 0;
+        let mut unconfirmed = None;
         loop {
             // Only a suffix is ever resent, which preserves the order.
             let remaining = &commands[outcomes.len()..];
-            let reply = self.send(&to, asking, role, key, remaining, deadlines).await;
+            let node = self.node(&to);
+            let asked = asking.then(|| with_asking(remaining));
+            let sent = node.send(role, key, asked.as_deref().unwrap_or(remaining), wait, deadlines).await;
+            let reply = if asking { sent.replies.map(without_asking) } else { sent.replies };
             redirections += 1;
             let unsettled = match reply {
                 Ok(replies) => {
@@ -36,6 +44,11 @@ impl Cluster {
                         .iter()
                         .rposition(|reply| !reply.as_ref().is_err_and(is_not_served))
                         .map_or(0, |last| last + 1);
+                    if settled > 0 && sent.unconfirmed.is_some() {
+                        // The node's replicas may have left it for a new master.
+                        self.refresh_in_background(&to);
+                        unconfirmed = sent.unconfirmed;
+                    }
                     let mut results = pad_replies(replies, remaining.len());
                     let left = results.split_off(settled.min(results.len()));
                     outcomes.extend(results);
@@ -44,7 +57,7 @@ impl Cluster {
                 Err(failure) => vec![Err(failure); remaining.len()],
             };
             let action = match unsettled.first() {
-                None => return outcomes,
+                None => return Replicated { replies: outcomes, unconfirmed },
                 Some(Err(failure)) if redirections <= MAX_REDIRECTIONS => {
                     self.classify(slot, &to, &Err(failure.clone()))
                 }
@@ -61,7 +74,7 @@ impl Cluster {
                 // Nothing was resent, so the results of the last attempt are final.
                 Ok(None) | Err(_) => {
                     outcomes.extend(unsettled);
-                    return outcomes;
+                    return Replicated { replies: outcomes, unconfirmed };
                 }
             }
         }

@@ -1,5 +1,6 @@
 -- The one measurement of a group's unread messages (protocol: "Lag and message flow"). Follows
--- large.lua, and ends the script with { 'absent' } or { 'wrong_type', type } unless KEYS[1] is a stream.
+-- entries_read.lua and large.lua, and ends the script with { 'absent' } or { 'wrong_type', type } unless
+-- KEYS[1] is a stream.
 
 -- Once a call has cost this much, the remaining groups are not measured.
 local MAX_COST = 200
@@ -75,8 +76,10 @@ local function measure_unread(group)
   if has_large_messages and cursor == '0-0' then
     return length, false, false
   end
-  -- The lag that Redis reports can be wrong once messages have been removed.
-  if has_large_messages and added_by(group) == length and reported >= 0 and reported < length then
+  -- The lag that Redis reports can be too high once messages have been removed, or if the server
+  -- may have lost `entries-read`.
+  local is_reliable = reported and (keeps_entries_read or reported == 0) and reported >= 0 and reported < length
+  if has_large_messages and is_reliable and added_by(group) == length then
     return reported, false, false
   end
   local following = read_range(key, after(cursor), '+', 1)[1]
@@ -93,7 +96,7 @@ local function measure_unread(group)
   if not is_partial then
     return counted, false, next_id
   end
-  if added == length and reported and reported >= counted and reported < length then
+  if is_reliable and added == length and reported >= counted then
     return reported, false, next_id
   end
   local before, has_more_before = count('0-0', cursor)

@@ -2,8 +2,9 @@
 -- KEYS: 1 shard stream
 -- ARGV: 1 the last ID that counts as unread, or '', then the groups to measure, or none for all
 -- Returns { 'stream', time, length, memory, has large messages, first ID, last generated ID, entries
--- added, max deleted ID, rows, cost, deferred groups }. Each row is: { name, cursor, unread, is lower
--- bound, pending, next ID, oldest pending ID, is at start, skipped, trimmed pending, reported unread }
+-- added, max deleted ID, counter scope, rows, cost, deferred groups }. Each row is: { name, cursor,
+-- unread, is lower bound, pending, next ID, oldest pending ID, is at start, passed, skipped, trimmed
+-- pending, reported unread }
 
 -- The search for the oldest pending message skips at most this many runs of dangling entries.
 local MAX_DANGLING_RUNS = 4
@@ -48,19 +49,27 @@ local function measure(group)
   local cursor = group['last-delivered-id']
   local unread, is_at_least, next_id = measure_unread(group)
   local is_at_start = unread == length
-  -- Messages that were neither delivered nor are still there.
+  local passed = added and (is_at_start or not is_at_least) and added - unread
+  -- Messages that were removed undelivered, or whose delivery the counter has lost.
   local read = group['entries-read'] or (cursor == '0-0' and 0)
-  local skipped = added and read and (is_at_start or not is_at_least) and added - read - unread
-  if not skipped or skipped < 0 or skipped > added - length then
-    skipped = false
-  end
+  local skipped = passed and read and passed >= read and passed - read
   local reported = group.lag and group.lag >= 0 and group.lag
   if ARGV[1] ~= '' then
     unread, is_at_least = limit_unread(cursor, ARGV[1], unread, is_at_least)
   end
   return { group.name, cursor, unread, is_at_least and 1 or 0, group.pending, next_id,
-    group.pending > 0 and oldest_pending_id(group.name), is_at_start and 1 or 0, skipped,
-    trimmed_pending(group), reported or false }
+    group.pending > 0 and oldest_pending_id(group.name), is_at_start and 1 or 0,
+    not has_large_messages and passed or false, skipped or false, trimmed_pending(group), reported or false }
+end
+
+-- Returns 'persistent' if the server keeps `entries-read`, or else its replication ID, which every
+-- restart and failover changes. Returns false without counters, or if the optional INFO is denied.
+local function counter_scope()
+  if keeps_entries_read then
+    return 'persistent'
+  end
+  local info = added and redis.pcall('INFO', 'replication')
+  return type(info) == 'string' and string.match(info, 'master_replid:(%x+)') or false
 end
 
 local wanted, rows, deferred = {}, {}, {}
@@ -78,4 +87,4 @@ for _, group in ipairs(all_groups) do
 end
 return with_cache({ 'stream', time_ms(), length, shard_memory(), has_large_messages and 1 or 0,
   first_id or false, stream['last-generated-id'] or false, added or false,
-  stream['max-deleted-entry-id'] or false, rows, math.floor(cost), deferred })
+  stream['max-deleted-entry-id'] or false, counter_scope(), rows, math.floor(cost), deferred })

@@ -5,7 +5,8 @@
 -- that holds it back. Follows large.lua.
 -- KEYS: 1 shard stream
 -- ARGV: 1 window in ms, 2 deadline in ms of server time or '' to only count, 3 the time in ms
--- at which a scale-in had drained the shard or 0, then the groups that must exist
+-- at which a scale-in had drained the shard or 0, 4 the most messages to trim, then the groups
+-- that must exist
 -- Returns { count, 1 if more may be trimmable, { group, reason, oldest ID, ms beyond the window }
 -- or nil }.
 
@@ -66,7 +67,7 @@ local function earliest_need(from)
     need(group.name, 'PENDING', entry and entry[1])
     need(group.name, 'UNDELIVERED', after(group['last-delivered-id']))
   end
-  for i = 4, #ARGV do
+  for i = 5, #ARGV do
     need(ARGV[i], 'GROUP_MISSING', not exists[ARGV[i]] and from)
   end
   return earliest
@@ -106,8 +107,12 @@ end
 
 -- `~` removes only whole nodes. The rest is counted and trimmed by length, because an exact MINID
 -- has no LIMIT, and on Redis 6.2 removes newer messages too if a node spans more than 24 days.
-local trimmed = redis.call('XTRIM', key, 'MINID', '~', keep, 'LIMIT', MAX_MESSAGES)
-local rest, more = count_after(key, '0-0', '(' .. keep)
+local allowed = tonumber(ARGV[4])
+local trimmed = redis.call('XTRIM', key, 'MINID', '~', keep, 'LIMIT', math.min(allowed, MAX_MESSAGES))
+local rest, more = 0, 1
+if trimmed < allowed then
+  rest, more = count_after(key, '0-0', '(' .. keep, math.min(allowed - trimmed, MAX_COUNT))
+end
 if rest > 0 then
   trimmed = trimmed + redis.call('XTRIM', key, 'MAXLEN', redis.call('XLEN', key) - rest)
 end

@@ -13,6 +13,19 @@ local function read_last_id()
   return message[1]
 end
 
+-- Returns a group's `entries-read`, or false if the server may have lost part of it. `unread` is the
+-- exact number of its unread messages, or false.
+local function entries_read(group, unread)
+  local read = group['entries-read'] or false
+  if keeps_entries_read or not read then
+    return read
+  end
+  -- XDEL also makes the counter fall short of the messages ever added.
+  local has_deletions = (stream['max-deleted-entry-id'] or '0-0') ~= '0-0'
+  local counted = unread and read + unread
+  return counted and (counted == added or (has_deletions and counted == length)) and read
+end
+
 local groups = {}
 for i, group in ipairs(all_groups) do
   local unread, is_at_least = false, false
@@ -20,7 +33,7 @@ for i, group in ipairs(all_groups) do
     unread, is_at_least = measure_unread(group)
   end
   groups[i] = { group.name, group.consumers, group.pending, group['last-delivered-id'],
-    group['entries-read'] or false, unread, is_at_least and 1 or 0 }
+    entries_read(group, not is_at_least and unread), unread, is_at_least and 1 or 0 }
 end
 local blockers = {}
 if ARGV[2] == '1' then

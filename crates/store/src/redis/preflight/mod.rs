@@ -12,6 +12,7 @@ use rsc_redis::{CommandError, ConnectionRole, ErrorDetail, RedisClient, ServerEr
 use tokio::time::Instant;
 
 use super::RedisStore;
+use super::replication::unconfirmed;
 use super::reply::parse_time;
 use crate::api::traits::HealthCheck;
 use crate::api::types::{AccessCheck, StoreError};
@@ -40,6 +41,17 @@ impl HealthCheck for RedisStore {
 
     /// Finds revoked permissions, many of which are used too rarely for a failed command to show them.
     async fn check_access(&self, groups: &[GroupKey]) -> Result<AccessCheck, StoreError> {
+        // The probes must tell a missing permission from missing replicas.
+        unconfirmed(self.probe_access(groups)).await
+    }
+
+    fn kind(&self) -> &'static str {
+        "redis"
+    }
+}
+
+impl RedisStore {
+    async fn probe_access(&self, groups: &[GroupKey]) -> Result<AccessCheck, StoreError> {
         let mut check = AccessCheck {
             missing_permissions: Vec::new(),
             write_error: self.missing_commands().await?,
@@ -67,10 +79,6 @@ impl HealthCheck for RedisStore {
         let streams = groups.iter().map(GroupKey::stream_prefix).collect();
         check.missing_permissions.extend(self.missing_shard_permissions(&streams).await?);
         Ok(check)
-    }
-
-    fn kind(&self) -> &'static str {
-        "redis"
     }
 }
 
@@ -101,10 +109,10 @@ async fn run_preflight(store: &RedisStore) -> Result<(), StoreError> {
 }
 
 async fn check_wait_permission(store: &RedisStore, key: &str, deadline: Instant) -> Result<(), StoreError> {
-    if store.wait_replicas == 0 {
+    if store.replication.required() == 0 {
         return Ok(());
     }
-    match store.client.command(ConnectionRole::Durable, key, redis::cmd("WAIT").arg(0).arg(1), deadline).await
+    match store.client.command(ConnectionRole::Default, key, redis::cmd("WAIT").arg(0).arg(1), deadline).await
     {
         Err(CommandError::Rejected(error)) if error.is_command_unavailable() => {
             Err(ErrorDetail::other(WaitDenied(error)).misconfigured())

@@ -1,0 +1,163 @@
+//! Decides which watchers get a connection, and reports why the others poll (ADR 0032).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use crate::consumer::context::Context;
+
+/// The limit per node after one has refused a connection. It leaves room for other clients.
+const FALLBACK_CONNECTIONS: usize = 16;
+const FALLBACK_DURATION: Duration = Duration::from_secs(60 * 60);
+
+/// The number of [`Descriptor`]s in the process, whose consumers share one open file limit.
+static DESCRIPTORS: AtomicU64 = AtomicU64::new(0);
+
+/// The reason why a watcher has no connection.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Cause {
+    Refused,
+    OpenFiles,
+    MaxConnections,
+}
+
+impl Cause {
+    fn description(self) -> &'static str {
+        match self {
+            Cause::Refused => "Redis has refused a connection",
+            Cause::OpenFiles => "connections use half of the open file limit",
+            Cause::MaxConnections => "max_connections is reached",
+        }
+    }
+
+    fn hint(self) -> &'static str {
+        match self {
+            Cause::Refused => "raise maxclients in Redis, then restart the consumer or wait an hour",
+            Cause::OpenFiles => "raise the limit (ulimit -n), or add consumers",
+            Cause::MaxConnections => "raise it to the number of shards plus two, or add consumers",
+        }
+    }
+}
+
+/// One connection's part of the open file limit. It is freed on drop.
+struct Descriptor;
+
+impl Descriptor {
+    fn acquire() -> Option<Self> {
+        let is_available = DESCRIPTORS.fetch_add(1, Ordering::Relaxed) < open_file_limit() / 2;
+        // Dropping it undoes the count.
+        let descriptor = Descriptor;
+        is_available.then_some(descriptor)
+    }
+}
+
+impl Drop for Descriptor {
+    fn drop(&mut self) {
+        DESCRIPTORS.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+#[cfg(any(target_os = "linux", target_os = "macos"))]
+fn open_file_limit() -> u64 {
+    rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(u64::MAX)
+}
+
+#[cfg(not(any(target_os = "linux", target_os = "macos")))]
+fn open_file_limit() -> u64 {
+    u64::MAX
+}
+
+/// The limits on the watchers of one consumer.
+#[derive(Default)]
+pub(super) struct WatchLimits {
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The watchers that have no connection, by the key that selects it.
+    polled: BTreeMap<String, Cause>,
+    /// [`FALLBACK_CONNECTIONS`] applies until this time.
+    fallback_until: Duration,
+    /// Limits the warnings to one per cause.
+    logged: BTreeSet<Cause>,
+}
+
+/// One watcher's claim to a connection.
+pub(super) struct Reservation<'a> {
+    limits: &'a WatchLimits,
+    context: &'a Context,
+    key: &'a str,
+    descriptor: Option<Descriptor>,
+}
+
+impl WatchLimits {
+    /// Returns an empty reservation for the watcher of `key`.
+    pub(super) fn reservation<'a>(&'a self, context: &'a Context, key: &'a str) -> Reservation<'a> {
+        Reservation { limits: self, context, key, descriptor: None }
+    }
+
+    /// Returns why shards are polled and what to do about it, if any is.
+    pub(super) fn describe_polling(&self) -> Option<String> {
+        let cause = self.state.lock().polled.values().copied().min()?;
+        Some(format!("{}; {}", cause.description(), cause.hint()))
+    }
+}
+
+impl Reservation<'_> {
+    /// Returns whether the watcher may use a connection for its next command.
+    pub(super) fn renew(&mut self) -> bool {
+        let Context { redis, options, clock, .. } = self.context;
+        self.descriptor = self.descriptor.take().or_else(Descriptor::acquire);
+        if self.descriptor.is_none() {
+            self.start_polling(Cause::OpenFiles);
+            return false;
+        }
+        let was_refused = clock.now() < self.limits.state.lock().fallback_until;
+        let (limit, cause) = if was_refused && FALLBACK_CONNECTIONS < options.max_connections {
+            (FALLBACK_CONNECTIONS, Cause::Refused)
+        } else {
+            (options.max_connections, Cause::MaxConnections)
+        };
+        let is_reserved = redis.reserve_blocking(self.key, limit);
+        if !is_reserved {
+            self.start_polling(cause);
+        }
+        is_reserved
+    }
+
+    /// Records that the connection works.
+    pub(super) fn confirm(&self) {
+        self.limits.state.lock().polled.remove(self.key);
+    }
+
+    /// Records that a working server has refused the connection, and lowers the consumer's limit.
+    pub(super) fn record_refusal(&mut self) {
+        self.limits.state.lock().fallback_until = self.context.clock.now() + FALLBACK_DURATION;
+        self.start_polling(Cause::Refused);
+    }
+
+    fn start_polling(&mut self, cause: Cause) {
+        self.descriptor = None;
+        self.context.redis.close_blocking(self.key);
+        let mut state = self.limits.state.lock();
+        state.polled.insert(self.key.to_owned(), cause);
+        let is_new = state.logged.insert(cause);
+        drop(state);
+        if is_new {
+            tracing::warn!(
+                cause = cause.description(),
+                hint = cause.hint(),
+                "polling idle shards, which delays their messages by up to 100 ms"
+            );
+        }
+    }
+}
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        self.limits.state.lock().polled.remove(self.key);
+    }
+}

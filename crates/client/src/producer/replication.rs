@@ -1,0 +1,47 @@
+//! What a producer knows about the replicas that must confirm its batches (ADR 0055).
+
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use rsc_redis::{RedisClientError, ReplicationError};
+
+/// The required number of replicas, and the latest write that they did not confirm.
+#[derive(Default)]
+pub(super) struct Replication {
+    required: AtomicU32,
+    unconfirmed: Mutex<Option<Unconfirmed>>,
+}
+
+struct Unconfirmed {
+    shard: u32,
+    error: ReplicationError,
+    /// The shard may get no further batch that would show a recovery.
+    expires_at: Duration,
+}
+
+impl Replication {
+    /// Returns `waitReplicas` of the latest routing.
+    pub(super) fn required(&self) -> u32 {
+        self.required.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_required(&self, replicas: u32) {
+        self.required.store(replicas, Ordering::Relaxed);
+    }
+
+    pub(super) fn confirmed(&self, shard: u32) {
+        self.unconfirmed.lock().take_if(|unconfirmed| unconfirmed.shard == shard);
+    }
+
+    /// Makes [`Self::error`] return `error` until `expires_at`, or until the shard has recovered.
+    pub(super) fn not_confirmed(&self, shard: u32, error: ReplicationError, expires_at: Duration) {
+        *self.unconfirmed.lock() = Some(Unconfirmed { shard, error, expires_at });
+    }
+
+    pub(super) fn error(&self, now: Duration) -> Option<RedisClientError> {
+        let unconfirmed = self.unconfirmed.lock();
+        let current = unconfirmed.as_ref().filter(|unconfirmed| now < unconfirmed.expires_at)?;
+        Some(current.error.clone().into())
+    }
+}

@@ -1,0 +1,185 @@
+//! Shortens default retention on the Redis nodes that are short of memory (protocol: "Default
+//! retention", ADR 0054).
+//!
+//! This runs beside the retention pass, which visits the streams in turn and can take minutes.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::{StreamExt, stream};
+use rsc_actors::error::Result;
+use rsc_actors::storage::index_cache::Index;
+use rsc_protocol::keys::shard_key;
+use rsc_protocol::streams::DEFAULT_RETENTION_MEMORY_PERCENT;
+use rsc_store::{MessageStore, NodeMemory, ShardSize};
+
+use super::pressure_plan::{Candidate, oldest_counts};
+use super::stream::{MAX_IN_FLIGHT, failed};
+use super::worker::report;
+use super::{DataOperations, retention};
+
+/// At 1% of `maxmemory` a second, a node is full 20 s after it passes the threshold.
+const MIN_DELAY: Duration = Duration::from_secs(1);
+const MAX_DELAY: Duration = Duration::from_secs(3);
+/// Trimming goes this far, so that a busy node is not measured again every second.
+const TARGET_PERCENT: u64 = 76;
+/// A full node that hides its figures loses one in this many bytes of its candidates.
+const HIDDEN_DIVISOR: u64 = 4;
+/// Only this many of a node's largest shards take part, so that many small ones cannot delay them.
+const MAX_CANDIDATES: usize = 512;
+/// The name of the mutex that lets one instance free memory at a time. No URL can address a stream
+/// of this name.
+const MUTEX_NAME: &str = ".";
+
+/// Checks the memory of every node until shutdown.
+pub(crate) async fn run(data: Arc<DataOperations>) {
+    if data.storage.store.message_store().is_none() {
+        return;
+    }
+    let mut delay = MIN_DELAY;
+    loop {
+        tokio::select! {
+            () = tokio::time::sleep(delay) => {}
+            () = data.runtime.shutdown.terminating() => return,
+        }
+        let started = Instant::now();
+        // A task of its own, so that a panic ends only this check.
+        match tokio::spawn(check(Arc::clone(&data))).await {
+            Ok(result) => report("*", "trim", result),
+            Err(error) => tracing::error!(%error, "memory check panicked"),
+        }
+        delay = started.elapsed().clamp(MIN_DELAY, MAX_DELAY);
+    }
+}
+
+async fn check(data: Arc<DataOperations>) -> Result<()> {
+    let messages = data.storage.messages()?;
+    // The health check reports that Redis is unavailable.
+    let Ok(nodes) = messages.memory_by_node().await else { return Ok(()) };
+    if !nodes.values().any(is_short) {
+        return Ok(());
+    }
+    let mut candidates = BTreeMap::new();
+    for (node, sizes) in shards_on_short_nodes(&data, &nodes).await? {
+        candidates.insert(node, find_candidates(messages, sizes).await);
+    }
+    if candidates.values().all(Vec::is_empty) {
+        return Ok(());
+    }
+    let Some(_guard) = data.runtime.shutdown.try_guard() else { return Ok(()) };
+    data.locks.locked(MUTEX_NAME, |_| free_nodes(&data, candidates)).await
+}
+
+fn is_short(memory: &NodeMemory) -> bool {
+    match *memory {
+        NodeMemory::Limited { used_bytes, max_bytes } => {
+            used_bytes > max_bytes / 100 * DEFAULT_RETENTION_MEMORY_PERCENT
+        }
+        NodeMemory::Unlimited { .. } => false,
+        NodeMemory::Hidden { is_full } => is_full,
+    }
+}
+
+/// Returns the shards with default retention on each node that is short of memory.
+async fn shards_on_short_nodes(
+    data: &DataOperations,
+    nodes: &BTreeMap<String, NodeMemory>,
+) -> Result<BTreeMap<String, Vec<ShardSize>>> {
+    let messages = data.storage.messages()?;
+    let failed = failed("measure shards", "*");
+    let mut settings = data.storage.store.all_stream_settings().await.map_err(&failed)?;
+    settings.retain(|_, settings| settings.is_default_retention);
+    let prefixes: Vec<String> = settings.into_keys().collect();
+    let reachable: BTreeSet<String> = nodes.keys().cloned().collect();
+    let sizes = messages.shard_sizes(&prefixes, &reachable, data.storage.settings.max_shard_count).await;
+    let mut by_node: BTreeMap<String, Vec<ShardSize>> = BTreeMap::new();
+    for size in sizes.map_err(&failed)? {
+        if let Some(node) = messages.node_of(&shard_key(&size.prefix, size.shard))
+            && nodes.get(&node).is_some_and(is_short)
+        {
+            by_node.entry(node).or_default().push(size);
+        }
+    }
+    Ok(by_node)
+}
+
+/// Returns the largest shards that have acknowledged messages.
+async fn find_candidates(messages: &dyn MessageStore, mut sizes: Vec<ShardSize>) -> Vec<Candidate> {
+    sizes.sort_by_key(|size| Reverse((size.memory_bytes, size.length)));
+    let inspections = sizes.into_iter().map(|size| async move {
+        let key = shard_key(&size.prefix, size.shard);
+        let range = messages.acknowledged_range(&key).await;
+        let range = range.inspect_err(|error| tracing::debug!(key, %error, "failed to inspect a shard"));
+        Some(Candidate::new(size, range.ok()??))
+    });
+    let found = stream::iter(inspections).buffered(MAX_IN_FLIGHT).filter_map(std::future::ready);
+    found.take(MAX_CANDIDATES).collect().await
+}
+
+async fn free_nodes(data: &DataOperations, by_node: BTreeMap<String, Vec<Candidate>>) -> Result<()> {
+    let failed = failed("free memory", "*");
+    // Another instance may have freed the memory while this one waited for the mutex.
+    let nodes = data.storage.messages()?.memory_by_node().await.map_err(&failed)?;
+    let index = data.catalog.index.read(Duration::ZERO).await.map_err(&failed)?;
+    for (node, candidates) in by_node {
+        let needed_bytes = match nodes.get(&node).filter(|memory| is_short(memory)) {
+            None => continue,
+            Some(NodeMemory::Limited { used_bytes, max_bytes }) => {
+                used_bytes.saturating_sub(max_bytes / 100 * TARGET_PERCENT)
+            }
+            Some(_) => candidates.iter().map(Candidate::bytes).sum::<u64>().div_ceil(HIDDEN_DIVISOR),
+        };
+        tracing::debug!(node, needed_bytes, "trimming acknowledged messages to free memory");
+        free(data, &index, candidates, needed_bytes).await;
+    }
+    Ok(())
+}
+
+/// Trims the oldest messages of `candidates` until about `needed_bytes` are free, or none is left.
+async fn free(data: &DataOperations, index: &Index, mut candidates: Vec<Candidate>, mut needed_bytes: u64) {
+    // Each round frees enough or drops a candidate.
+    while needed_bytes > 0 && !candidates.is_empty() {
+        let planned: Vec<(Candidate, u64)> = {
+            let counts = oldest_counts(&candidates, needed_bytes);
+            std::mem::take(&mut candidates).into_iter().zip(counts).collect()
+        };
+        let trimmed = trim_planned(data, index, &planned).await;
+        for (mut candidate, planned_count) in planned {
+            let by_shard = trimmed.get(&candidate.prefix);
+            let count = by_shard.and_then(|by_shard| by_shard.get(&candidate.shard)).copied().unwrap_or(0);
+            needed_bytes = needed_bytes.saturating_sub(candidate.bytes_of(count));
+            candidate.remove(count);
+            // A shard that gave less than planned has no more to give.
+            if count >= planned_count && candidate.bytes() > 0 {
+                candidates.push(candidate);
+            }
+        }
+    }
+}
+
+/// Trims the planned number of messages from each shard. Returns the actual ones by stream and shard.
+async fn trim_planned(
+    data: &DataOperations,
+    index: &Index,
+    planned: &[(Candidate, u64)],
+) -> BTreeMap<String, BTreeMap<u32, u64>> {
+    let mut streams: BTreeMap<String, BTreeMap<u32, u64>> = BTreeMap::new();
+    for (candidate, count) in planned.iter().filter(|(_, count)| *count > 0) {
+        streams.entry(candidate.prefix.clone()).or_default().insert(candidate.shard, *count);
+    }
+    let mut streams = Vec::from_iter(streams);
+    streams.sort_by_key(|(_, counts)| Reverse(counts.values().sum::<u64>()));
+    let trims = streams.into_iter().map(|(prefix, counts)| async move {
+        let groups = index.candidates_of(&prefix);
+        match retention::trim_oldest(data, &prefix, &groups, counts).await {
+            Ok(trimmed) => (prefix, trimmed),
+            Err(error) => {
+                report(&prefix, "trim", Err(error));
+                (prefix, BTreeMap::new())
+            }
+        }
+    });
+    stream::iter(trims).buffer_unordered(MAX_IN_FLIGHT).collect().await
+}

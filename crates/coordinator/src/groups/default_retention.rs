@@ -1,0 +1,48 @@
+//! Decides whether a creation starts a new stream, which gets default retention (protocol: "Default
+//! retention").
+
+use rsc_actors::error::{CoordinatorError, Result};
+use rsc_actors::storage::Storage;
+use rsc_actors::storage::provision::denied;
+use rsc_core::ShardSet;
+use rsc_protocol::GroupKey;
+use rsc_protocol::monitoring::EntryId;
+use rsc_store::{ShardView, StoreError};
+
+/// Returns whether the stream of the new `groups` has no key that was in use before.
+///
+/// This includes keys beyond `shard_count`, which a scale-out would adopt.
+pub(super) async fn has_only_new_keys(
+    storage: &Storage,
+    groups: &[GroupKey],
+    shard_count: u32,
+) -> Result<bool> {
+    let (Some(messages), Some(first)) = (storage.store.message_store(), groups.first()) else {
+        return Ok(false);
+    };
+    let prefix = first.stream_prefix();
+    let failed = |cause: StoreError| {
+        if cause.is_permission_denied() {
+            denied(storage, first, &cause)
+        } else {
+            CoordinatorError::store_logged(&cause, "look for existing shards", prefix)
+        }
+    };
+    let highest = shard_count.checked_sub(1);
+    let existing = messages.find_shards(prefix, 0, highest, storage.settings.max_shard_count).await;
+    let existing = existing.map_err(failed)?;
+    if existing.is_empty() {
+        return Ok(true);
+    }
+    let views = messages.shard_views(prefix, "", &existing, &ShardSet::new()).await.map_err(failed)?;
+    Ok(views.values().all(|view| is_unused(view, groups)))
+}
+
+/// Returns whether a key is at most what a failed creation of `groups` leaves behind.
+fn is_unused(view: &ShardView, groups: &[GroupKey]) -> bool {
+    let ShardView::Stream(stream) = view else { return true };
+    let is_requested = |name: &str| groups.iter().any(|group| group.consumer_group() == name);
+    stream.last_generated_id == EntryId::MIN
+        && !stream.groups.is_empty()
+        && stream.groups.iter().all(|group| group.consumers == 0 && is_requested(&group.consumer_group))
+}

@@ -1,0 +1,44 @@
+//! Finds the Redis masters whose writes too few replicas confirm (protocol: "Replicas").
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use rsc_actors::storage::Storage;
+use tokio::sync::Mutex;
+
+use crate::metrics;
+
+const CACHE_TTL: Duration = Duration::from_secs(1);
+
+/// Probes the masters on demand, so that an instance without traffic knows too.
+#[derive(Default)]
+pub(super) struct ReplicaChecker {
+    last_check: Mutex<LastCheck>,
+}
+
+#[derive(Default)]
+struct LastCheck {
+    at: Option<Instant>,
+    missing: BTreeMap<String, u32>,
+}
+
+impl ReplicaChecker {
+    /// Returns the number of missing replicas of each master that lacks some.
+    pub(super) async fn check(&self, storage: &Storage) -> BTreeMap<String, u32> {
+        let Some(messages) = storage.store.message_store() else { return BTreeMap::new() };
+        let mut last_check = self.last_check.lock().await;
+        if last_check.at.is_none_or(|at| at.elapsed() >= CACHE_TTL) {
+            let mut missing = messages.missing_replicas().await;
+            // A former master must not keep its last value.
+            for node in last_check.missing.keys().filter(|node| !missing.contains_key(*node)) {
+                metrics::missing_replicas(node, 0);
+            }
+            for (node, count) in &missing {
+                metrics::missing_replicas(node, *count);
+            }
+            missing.retain(|_, count| *count > 0);
+            *last_check = LastCheck { at: Some(Instant::now()), missing };
+        }
+        last_check.missing.clone()
+    }
+}

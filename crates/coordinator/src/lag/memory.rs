@@ -1,0 +1,217 @@
+//! Finds the Redis nodes that are close to `maxmemory`, and their largest streams (protocol: "Redis
+//! memory").
+//!
+//! The sizes of the shards come from the lag samples. A check therefore costs one `INFO` per node,
+//! and a bounded number of further reads only while a node is filling up.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+
+use rsc_core::ShardSet;
+use rsc_protocol::keys::{dead_letter_key, shard_key};
+use rsc_protocol::lag::Backlog;
+use rsc_protocol::memory::FillingNode;
+use rsc_protocol::problems::{Problem, ProblemKind, Severity};
+use rsc_protocol::{GroupKey, format_bytes};
+use rsc_store::{MessageStore, NodeMemory, StoreError};
+
+use super::memory_holders::{self, Contents, RetentionKind, Usage};
+use super::sampler::{Sample, Sampler};
+use crate::data::DataOperations;
+
+/// Default retention works from 80%, so a node that reaches this has messages that it cannot remove.
+const FILLING_PERCENT: u128 = 90;
+/// The streams that are listed for one node.
+const MAX_STREAMS: usize = 5;
+/// The dead-letter streams that are measured on one node.
+const MAX_DEAD_LETTER_STREAMS: usize = 20;
+
+/// The result of the latest check. Empty if it failed.
+#[derive(Default)]
+pub(super) struct MemoryReport {
+    nodes: BTreeMap<String, NodeMemory>,
+    /// The fullest node first.
+    filling: Vec<Filling>,
+}
+
+struct Filling {
+    report: FillingNode,
+    /// The prefixes of all streams that have keys on the node.
+    streams: HashSet<String>,
+}
+
+impl Sampler {
+    /// Returns the memory use of each Redis master, as of the latest check.
+    #[must_use]
+    pub fn node_memory(&self) -> BTreeMap<String, NodeMemory> {
+        self.memory.read().nodes.clone()
+    }
+
+    /// Returns the nodes that are close to `maxmemory`, with the streams that `includes` accepts.
+    pub fn filling_nodes(&self, includes: impl Fn(&str) -> bool) -> Vec<FillingNode> {
+        let mut nodes: Vec<_> = self.memory.read().filling.iter().map(|node| node.report.clone()).collect();
+        for node in &mut nodes {
+            node.largest_streams.retain(|stream| includes(&stream.stream_prefix));
+        }
+        nodes
+    }
+
+    /// Reports the fullest node on which the stream has keys. Names no other stream, because the
+    /// caller may lack access to it.
+    pub(super) fn memory_problem(&self, prefix: &str) -> Option<Problem> {
+        let memory = self.memory.read();
+        let node = &memory.filling.iter().find(|node| node.streams.contains(prefix))?.report;
+        let mut message = node.message.clone();
+        let mut hint = "run rsc health to see the largest streams".to_owned();
+        if let Some(stream) = node.largest_streams.iter().find(|stream| stream.stream_prefix == prefix) {
+            message = format!("{message}; {}", stream.message);
+            hint = format!("{}; {hint}", stream.hint);
+        }
+        let problem = Problem::new(ProblemKind::RedisFillingUp, Severity::Warning, ShardSet::new(), message);
+        Some(problem.with_hint(hint))
+    }
+
+    /// Checks the nodes after every round of samples, and also during a round that takes long.
+    pub(crate) async fn watch_memory(&self, data: &DataOperations) {
+        let Some(messages) = self.storage.store.message_store() else { return };
+        let mut max_wait = self.settings.sample_interval.saturating_mul(2);
+        if max_wait.is_zero() {
+            max_wait = self.storage.settings.index_refresh_interval;
+        }
+        loop {
+            let _ = tokio::time::timeout(max_wait, self.round_finished.notified()).await;
+            let report = self.check_memory(messages, data).await.unwrap_or_else(|error| {
+                tracing::debug!(%error, "failed to check the memory of Redis");
+                MemoryReport::default()
+            });
+            log_changes(&self.memory.read(), &report);
+            *self.memory.write() = report;
+        }
+    }
+
+    async fn check_memory(
+        &self,
+        messages: &dyn MessageStore,
+        data: &DataOperations,
+    ) -> Result<MemoryReport, StoreError> {
+        let nodes = messages.memory_by_node().await?;
+        let mut filling = Vec::new();
+        for (node, memory) in &nodes {
+            let NodeMemory::Limited { used_bytes, max_bytes } = *memory else { continue };
+            let percent = percent_used(used_bytes, max_bytes);
+            if percent < FILLING_PERCENT {
+                continue;
+            }
+            let mut usages = self.usages_on(messages, node).await;
+            let streams = usages.iter().map(|usage| usage.stream_prefix.clone()).collect();
+            usages.retain(|usage| usage.length > 0);
+            usages.sort_by_key(|usage| Reverse((usage.memory_bytes, usage.length)));
+            let mut largest_streams = Vec::new();
+            for usage in usages.into_iter().take(MAX_STREAMS) {
+                let settings = self.storage.store.stream_settings(&usage.stream_prefix).await;
+                let retention =
+                    settings.map_or(RetentionKind::Unknown, |settings| RetentionKind::of(settings.as_ref()));
+                largest_streams.push(memory_holders::explain(
+                    &usage,
+                    retention,
+                    &data.memory_holders(&usage.stream_prefix).await,
+                ));
+            }
+            let message = format!(
+                "Redis node {node} uses {percent}% of maxmemory ({} of {}), and rejects new messages when it \
+                 is full",
+                format_bytes(used_bytes),
+                format_bytes(max_bytes)
+            );
+            let report = FillingNode { node: node.clone(), used_bytes, max_bytes, message, largest_streams };
+            filling.push(Filling { report, streams });
+        }
+        filling.sort_by_key(|node| Reverse(percent_used(node.report.used_bytes, node.report.max_bytes)));
+        Ok(MemoryReport { nodes, filling })
+    }
+
+    /// Measures the sampled streams and the longest dead-letter streams on `node`.
+    async fn usages_on(&self, messages: &dyn MessageStore, node: &str) -> Vec<Usage> {
+        let is_on_node = |key: &str| messages.node_of(key).is_some_and(|owner| owner == node);
+        let mut streams: BTreeMap<String, Vec<(GroupKey, Arc<Sample>)>> = BTreeMap::new();
+        for entry in &self.groups {
+            if let Some(sample) = &entry.sample {
+                let groups = streams.entry(entry.key().stream_prefix().to_owned()).or_default();
+                groups.push((entry.key().clone(), Arc::clone(sample)));
+            }
+        }
+        let mut usages = Vec::new();
+        let mut dead_letters = Vec::new();
+        for (prefix, mut groups) in streams {
+            groups.sort_by(|(one, _), (other, _)| one.cmp(other));
+            usages.extend(shard_usage(&prefix, &groups, is_on_node));
+            for (key, sample) in groups {
+                let count = sample.dead_letters.unwrap_or(0);
+                if count > 0 && is_on_node(&dead_letter_key(&key)) {
+                    dead_letters.push((key, count));
+                }
+            }
+            tokio::task::yield_now().await;
+        }
+        dead_letters.sort_by_key(|(_, count)| Reverse(*count));
+        for (key, length) in dead_letters.into_iter().take(MAX_DEAD_LETTER_STREAMS) {
+            usages.push(Usage {
+                stream_prefix: key.stream_prefix().to_owned(),
+                length,
+                memory_bytes: messages.key_memory(&dead_letter_key(&key)).await.ok(),
+                contents: Contents::DeadLetters(key),
+            });
+        }
+        usages
+    }
+}
+
+fn percent_used(used_bytes: u64, max_bytes: u64) -> u128 {
+    u128::from(used_bytes) * 100 / u128::from(max_bytes.max(1))
+}
+
+/// Adds up a stream's shards on one node. Returns `None` if it has none there.
+fn shard_usage(
+    prefix: &str,
+    groups: &[(GroupKey, Arc<Sample>)],
+    is_on_node: impl Fn(&str) -> bool,
+) -> Option<Usage> {
+    // A shard has the same size in the sample of every group that knows it.
+    let mut sizes = BTreeMap::new();
+    let mut backlogs = Vec::new();
+    for (key, sample) in groups {
+        let mut unacknowledged = Vec::new();
+        for (index, state) in &sample.shards {
+            let Some(backlog) = state.backlog.filter(|_| is_on_node(&shard_key(prefix, *index))) else {
+                continue;
+            };
+            sizes.insert(*index, backlog);
+            // A group has no position in a shard that was removed before it was created.
+            if sample.group.read_set.contains(*index) || state.fault.is_none() {
+                unacknowledged.push(backlog);
+            }
+        }
+        backlogs.push((key.clone(), Backlog::sum(unacknowledged)));
+    }
+    if sizes.is_empty() {
+        return None;
+    }
+    let Backlog { length, memory_bytes, .. } = Backlog::sum(sizes.into_values());
+    Some(Usage {
+        stream_prefix: prefix.to_owned(),
+        length,
+        memory_bytes,
+        contents: Contents::Shards(backlogs),
+    })
+}
+
+fn log_changes(before: &MemoryReport, now: &MemoryReport) {
+    for Filling { report, .. } in &now.filling {
+        if before.filling.iter().all(|earlier| earlier.report.node != report.node) {
+            let FillingNode { node, used_bytes, max_bytes, largest_streams, .. } = report;
+            let largest = largest_streams.first().map(|stream| stream.message.as_str());
+            tracing::warn!(node, used_bytes, max_bytes, largest, "Redis is close to maxmemory");
+        }
+    }
+}

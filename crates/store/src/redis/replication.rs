@@ -1,0 +1,228 @@
+//! Waits until `redis.wait-replicas` replicas have what a command wrote or read (protocol: "Replicas").
+//!
+//! Reads need this too. An operation that is repeated after a shortfall finds its work done and writes
+//! nothing, and a drain or a watermark rests on the acknowledgements of other clients. `WAIT` covers only
+//! the writes of its own connection, so a *marker* write precedes it. Replication is ordered: a replica
+//! that has the marker has everything that the command saw.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use redis::{Cmd, Value};
+use rsc_protocol::keys::Keys;
+use rsc_redis::{
+    CommandError, ConnectionRole, ErrorDetail, RedisClient, ReplicaWait, Replicated, ReplicationError, Reply,
+};
+use tokio::time::Instant;
+
+use super::settings::RedisSettings;
+use super::{RedisStore, script_call};
+use crate::api::types::ReplicaShortfall;
+
+/// `WAIT` timeout of a commit while the replicas are known to lag.
+const LAGGING_WAIT_TIMEOUT: Duration = Duration::from_millis(20);
+/// Health requests wait for a probe.
+const MAX_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+
+tokio::task_local! {
+    static IS_CONFIRMED: bool;
+}
+
+/// Runs `work` so that its calls to a Redis store succeed only once the replicas have their effects and
+/// everything that they have read.
+///
+/// A shortfall is a lost reply: [`StoreError::Unavailable`](crate::StoreError::Unavailable), or
+/// [`WriteOutcome::Unknown`](crate::WriteOutcome::Unknown). This does not apply to tasks that `work`
+/// spawns, to the stream mutex, or to monitoring reads. It costs nothing without `redis.wait-replicas`.
+pub fn confirmed<F: Future>(work: F) -> impl Future<Output = F::Output> {
+    IS_CONFIRMED.scope(true, work)
+}
+
+/// Exempts `work` from an enclosing [`confirmed`].
+pub(super) fn unconfirmed<F: Future>(work: F) -> impl Future<Output = F::Output> {
+    IS_CONFIRMED.scope(false, work)
+}
+
+/// Sends commands, and follows them with `WAIT` where that is required.
+#[derive(Debug)]
+pub(super) struct Replication {
+    wait: ReplicaWait,
+    keys: Keys,
+}
+
+impl Replication {
+    pub(super) fn new(settings: &RedisSettings) -> Self {
+        let wait = ReplicaWait::new(settings.wait_replicas, settings.command_timeout);
+        Replication { wait, keys: settings.keys.clone() }
+    }
+
+    /// Returns `redis.wait-replicas`.
+    pub(super) fn required(&self) -> u32 {
+        self.wait.replicas
+    }
+
+    fn must_confirm(&self) -> bool {
+        self.required() > 0 && IS_CONFIRMED.try_with(|is_confirmed| *is_confirmed).unwrap_or(false)
+    }
+
+    /// Like [`RedisClient::command`], but obeys [`confirmed`].
+    pub(super) async fn command(
+        &self,
+        client: &RedisClient,
+        role: ConnectionRole,
+        key: &str,
+        command: &Cmd,
+        deadline: Instant,
+    ) -> Result<Value, CommandError> {
+        if !self.must_confirm() {
+            return client.command(role, key, command, deadline).await;
+        }
+        let reply = Box::pin(self.send_one_confirmed(client, key, command, deadline)).await?;
+        reply.map_err(CommandError::Rejected)
+    }
+
+    /// Like [`RedisClient::pipeline`], but obeys [`confirmed`].
+    pub(super) async fn pipeline(
+        &self,
+        client: &RedisClient,
+        key: &str,
+        commands: &[Cmd],
+        deadline: Instant,
+    ) -> Result<Vec<Reply>, CommandError> {
+        if !self.must_confirm() {
+            return client.pipeline(ConnectionRole::Default, key, commands, deadline).await;
+        }
+        Box::pin(self.send_confirmed(client, key, commands, deadline)).await
+    }
+
+    /// Like [`RedisClient::multi_key_pipeline`], but obeys [`confirmed`].
+    pub(super) async fn multi_key_pipeline(
+        &self,
+        client: &RedisClient,
+        commands: &[(String, Cmd)],
+        deadline: Instant,
+    ) -> Result<Vec<Reply>, CommandError> {
+        if !self.must_confirm() {
+            return client.multi_key_pipeline(ConnectionRole::Default, commands, deadline).await;
+        }
+        // The commands for one server share a round, and so one `WAIT`.
+        let sends =
+            commands.iter().map(|(key, command)| self.send_one_confirmed(client, key, command, deadline));
+        join_all(sends).await.into_iter().collect()
+    }
+
+    /// Sends a commit, and returns its reply even after a shortfall, because it also renews leases.
+    pub(super) async fn commit(
+        &self,
+        client: &RedisClient,
+        key: &str,
+        script: Cmd,
+        deadline: Instant,
+    ) -> Result<(Value, Option<ReplicaShortfall>), CommandError> {
+        // Heartbeats must not each wait in full for replicas that are away.
+        let limit = if client.replicas_lagging(key) { LAGGING_WAIT_TIMEOUT } else { Duration::MAX };
+        let Replicated { mut replies, unconfirmed } =
+            self.send(client, key, &[script], limit, deadline).await;
+        let value = replies.pop().ok_or_else(CommandError::missing_reply)??;
+        Ok((value, unconfirmed.map(|error| self.shortfall(&error))))
+    }
+
+    async fn send_one_confirmed(
+        &self,
+        client: &RedisClient,
+        key: &str,
+        command: &Cmd,
+        deadline: Instant,
+    ) -> Result<Reply, CommandError> {
+        let mut replies = self.send_confirmed(client, key, std::slice::from_ref(command), deadline).await?;
+        replies.pop().ok_or_else(CommandError::missing_reply)
+    }
+
+    /// Sends `commands`, the marker and `WAIT` in one pipeline, so that no failover can come between them.
+    async fn send_confirmed(
+        &self,
+        client: &RedisClient,
+        key: &str,
+        commands: &[Cmd],
+        deadline: Instant,
+    ) -> Result<Vec<Reply>, CommandError> {
+        let commands = [commands, &[self.marker(key)]].concat();
+        let Replicated { replies: mut results, unconfirmed } =
+            self.send(client, key, &commands, Duration::MAX, deadline).await;
+        let marker = results.pop().ok_or_else(CommandError::missing_reply)?;
+        let mut replies = Vec::with_capacity(results.len());
+        for result in results {
+            replies.push(match result {
+                Ok(value) => Ok(value),
+                Err(CommandError::Rejected(error)) => Err(error),
+                Err(failure) => return Err(failure),
+            });
+        }
+        match (marker, unconfirmed) {
+            (Ok(_), None) => Ok(replies),
+            (Ok(_), Some(error)) => Err(CommandError::Unknown(error.into())),
+            // The server rejects every write, and the commands' own errors say why.
+            (Err(_), _) if replies.iter().all(Result::is_err) => Ok(replies),
+            (Err(failure), _) => {
+                Err(CommandError::Unknown(ErrorDetail::other(failure.into_error()).unavailable()))
+            }
+        }
+    }
+
+    /// Sends `commands` and a `WAIT` of at most `limit`, and records whether the replicas lag.
+    async fn send(
+        &self,
+        client: &RedisClient,
+        key: &str,
+        commands: &[Cmd],
+        limit: Duration,
+        deadline: Instant,
+    ) -> Replicated {
+        let wait = ReplicaWait { timeout: self.wait.timeout.min(limit), ..self.wait };
+        let sent =
+            client.send_replicated(ConnectionRole::Default, key, commands, wait, deadline.into()).await;
+        if sent.replies.last().is_some_and(Result::is_ok) {
+            client.set_replicas_lagging(key, sent.unconfirmed.is_some());
+        }
+        sent
+    }
+
+    /// Returns a write to the server that owns `key`.
+    fn marker(&self, key: &str) -> Cmd {
+        let tag = key.split_once('{').and_then(|(_, rest)| rest.split_once('}')).map_or(key, |(tag, _)| tag);
+        let marker = format!("{}:{{{tag}}}:marker", self.keys.prefix());
+        script_call::<&str>("EVAL", include_str!("lua/marker.lua"), &[&marker], &[])
+    }
+
+    fn shortfall(&self, error: &ReplicationError) -> ReplicaShortfall {
+        let confirmed = match error {
+            ReplicationError::Shortfall { confirmed, .. } => *confirmed,
+            ReplicationError::WaitUnavailable(error) => {
+                tracing::warn!(error = error.message, "WAIT was rejected; redis.wait-replicas requires it");
+                0
+            }
+        };
+        ReplicaShortfall { required: self.required(), confirmed }
+    }
+}
+
+impl RedisStore {
+    /// See [`RedisNodes::missing_replicas`](crate::RedisNodes::missing_replicas).
+    pub(super) async fn probe_replicas(&self) -> BTreeMap<String, u32> {
+        let replication = &self.replication;
+        if replication.required() == 0 {
+            return BTreeMap::new();
+        }
+        let deadline = Instant::now() + self.command_timeout;
+        let probes = self.probe_keys().into_iter().map(|key| async move {
+            let marker = [replication.marker(&key)];
+            let sent = replication.send(&self.client, &key, &marker, MAX_PROBE_TIMEOUT, deadline).await;
+            sent.replies.first()?.as_ref().ok()?;
+            let shortfall = sent.unconfirmed.map(|error| replication.shortfall(&error));
+            let missing = shortfall.map_or(0, |shortfall| shortfall.required - shortfall.confirmed);
+            Some((self.client.owner_name(&key)?, missing))
+        });
+        join_all(probes).await.into_iter().flatten().collect()
+    }
+}

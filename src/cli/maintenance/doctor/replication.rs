@@ -1,0 +1,142 @@
+//! Checks the conditions under which a failover loses nothing and stops nothing for long.
+
+use std::collections::BTreeSet;
+
+use rsc_store::NodeRole;
+
+use super::query::{Info, ServerInfo};
+use super::report::Report;
+use crate::cli::maintenance::RedisContext;
+
+const ID: &str = "replicas";
+
+/// The longest advisable `min-replicas-max-lag`. An isolated master accepts writes for that long.
+const MAX_LAG_SECONDS: u64 = 5;
+
+/// Compares each master's replicas with `redis.wait-replicas` and the servers' settings.
+pub(super) fn check(redis: &RedisContext, servers: &[ServerInfo], report: &mut Report) {
+    let required = u64::from(redis.config.redis.wait_replicas);
+    for master in servers.iter().filter(|server| server.node.role == NodeRole::Master) {
+        let info = match &master.info {
+            Ok(info) => info,
+            Err(reason) => {
+                report.unknown(ID, master.address(), format!("INFO: {reason}"));
+                continue;
+            }
+        };
+        let connected = info.number("connected_slaves").unwrap_or(0);
+        check_wait_replicas(master, connected, required, report);
+        if connected == 0 {
+            continue;
+        }
+        let replicas = replicas_of(info, servers);
+        for server in std::iter::once(master).chain(replicas.iter().copied()) {
+            check_min_replicas(server, connected, report);
+        }
+        if required > 0 {
+            check_fsync(master, report);
+        }
+        if required > 0 && required < connected {
+            check_priorities(master, &replicas, report);
+        }
+    }
+}
+
+/// Returns the servers that share the master's replication history.
+fn replicas_of<'s>(master: &Info, servers: &'s [ServerInfo]) -> Vec<&'s ServerInfo> {
+    let follows = |info: &Info| info.get("master_replid") == master.get("master_replid");
+    let replicas = servers.iter().filter(|server| server.node.role != NodeRole::Master);
+    replicas.filter(|server| server.info.as_ref().is_ok_and(follows)).collect()
+}
+
+fn check_wait_replicas(master: &ServerInfo, connected: u64, required: u64, report: &mut Report) {
+    let address = master.address();
+    if connected < required {
+        report.error(
+            ID,
+            address,
+            format!(
+                "redis.wait-replicas is {required}, but only {connected} connected: publishing \
+                 and consuming wait"
+            ),
+            "reconnect the replicas, or lower redis.wait-replicas",
+        );
+        return;
+    }
+    let consequence = match required {
+        _ if connected == 0 => return,
+        0 => "a failover can lose acknowledged messages; see docs/production.md",
+        _ if required == connected => "streams wait while any of these servers is away",
+        _ => "streams go on without one of these servers",
+    };
+    report.info(
+        ID,
+        address,
+        format!("{connected} connected, redis.wait-replicas is {required}: {consequence}"),
+    );
+}
+
+/// Checks that `server` would accept writes as the master after one server has failed.
+fn check_min_replicas(server: &ServerInfo, connected: u64, report: &mut Report) {
+    let address = server.address();
+    let number = |name| server.setting(name).map(|value| value.and_then(|text| text.parse::<u64>().ok()));
+    // Without `CONFIG GET`, this field still shows that the setting is at least 1.
+    let is_set = server.info.as_ref().is_ok_and(|info| info.get("min_slaves_good_slaves").is_some());
+    let minimum = match number("min-replicas-to-write") {
+        Ok(minimum) => minimum.unwrap_or(0),
+        Err(_) if !is_set && server.info.is_ok() => 0,
+        Err(_) if is_set && connected == 1 => 1,
+        Err(reason) => return report.unknown(ID, address, format!("min-replicas-to-write: {reason}")),
+    };
+    if minimum == 0 {
+        return;
+    }
+    if minimum >= connected {
+        report.warning(
+            ID,
+            address,
+            format!(
+                "min-replicas-to-write is {minimum} with {connected} connected: after a failover, \
+                 the new master refuses writes until the old one is back"
+            ),
+            format!("add a replica, or set min-replicas-to-write to {} on every server", connected - 1),
+        );
+    } else if let Ok(Some(lag)) = number("min-replicas-max-lag")
+        && lag > MAX_LAG_SECONDS
+    {
+        report.warning(
+            ID,
+            address,
+            format!("min-replicas-max-lag is {lag}: an isolated master accepts writes for {lag} s"),
+            "set min-replicas-max-lag to 3 on every server",
+        );
+    }
+}
+
+/// A master that restarts with older data before it is replaced overwrites its replicas.
+fn check_fsync(master: &ServerInfo, report: &mut Report) {
+    let has_append_only_file = master.info.as_ref().is_ok_and(|info| info.get("aof_enabled") == Some("1"));
+    if has_append_only_file && master.setting("appendfsync") == Ok(Some("always")) {
+        return;
+    }
+    report.info(
+        ID,
+        master.address(),
+        "without appendfsync always, a crashed master must not restart before it is replaced",
+    );
+}
+
+/// A replica with a better priority is promoted even if another one has more data.
+fn check_priorities(master: &ServerInfo, replicas: &[&ServerInfo], report: &mut Report) {
+    let infos = replicas.iter().filter_map(|replica| replica.info.as_ref().ok());
+    let priorities: BTreeSet<u64> = infos.filter_map(|info| info.number("slave_priority")).collect();
+    if priorities.len() > 1 {
+        report.warning(
+            ID,
+            master.address(),
+            "the replicas have different priorities: Sentinel may promote one that lacks \
+             acknowledged messages",
+            "give every server the same replica-priority",
+        );
+    }
+}

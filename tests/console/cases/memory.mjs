@@ -1,0 +1,19 @@
+// A Redis node near maxmemory shows on the front page with its largest stream, and on the group's page.
+
+import assert from "node:assert/strict";
+import { createStream } from "../lib/member.mjs";
+
+export default async function ({ page, url, ask, until }) {
+  await createStream(url, "orders", 1);
+  await ask("fill");
+  await page.goto(`${url}/console`);
+  const panel = page.locator(".memory");
+  await until("the stream is listed", async () => /stream "orders" has 20000 messages.*group "billing" has/.test(await panel.innerText()));
+  assert.match(await panel.innerText(), /uses 9\d% of maxmemory/);
+  assert.match(await page.locator(".verdict").innerText(), /Redis is filling up/);
+  await page.goto(`${url}/console#/group/orders/billing`);
+  await page.locator('[data-problem="REDIS_FILLING_UP"]').waitFor();
+  await ask("raise");
+  await page.goto(`${url}/console#/`);
+  await until("the warning ends", async () => /Total lag/.test(await page.locator(".verdict").innerText()) && (await panel.innerText()) === "");
+}

@@ -1,0 +1,119 @@
+//! A Redis node that is close to `maxmemory`.
+
+use reqwest::Method;
+use rsc_protocol::instance::{Health, HealthStatus};
+use rsc_protocol::memory::MemoryHolder;
+use rsc_testkit::{Api, Cli, Daemon, RedisServer, Stream, wait_until};
+use serde_json::{Value, json};
+
+const HEALTH: &str = "/coord/v1/monitoring/health";
+
+/// Adds `megabytes` of messages, in 1,000 messages per megabyte.
+fn add(redis: &RedisServer, key: &str, megabytes: u32) {
+    let script = "for i = 1, 1000 do redis.call('XADD', KEYS[1], '*', 'a', string.rep('x', 1000)) end";
+    for _ in 0..megabytes {
+        redis.exec(&["EVAL", script, "1", key]);
+    }
+}
+
+/// Sets `maxmemory` so that 95% of it is used.
+fn fill(redis: &RedisServer) {
+    let info: String = redis.query(&["INFO", "memory"]);
+    let used: u64 = info.lines().find_map(|line| line.strip_prefix("used_memory:")).unwrap().parse().unwrap();
+    redis.exec(&["CONFIG", "SET", "maxmemory", &(used * 100 / 95).to_string()]);
+}
+
+/// Creates a stream whose group has acknowledged all of its messages.
+async fn acknowledged_stream(api: &Api, redis: &RedisServer, prefix: &str, window: Value, megabytes: u32) {
+    Stream::create(api, prefix, 1, &["reader"]).await;
+    let request = json!({"windowMs": window, "requestedBy": "test", "reason": "test"});
+    api.post(&format!("/coord/v1/streams/{prefix}/retention"), &request).await.success();
+    let key = format!("{prefix}:0");
+    add(redis, &key, megabytes);
+    redis.exec(&["XGROUP", "SETID", &key, "reader", "$"]);
+}
+
+#[tokio::test]
+async fn filling_node_shows_in_every_view() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).long_lease().set("lag", "sample-interval", "100ms");
+    let daemon = daemon.set("lag", "stall-timeout", "5m").start();
+    let api = daemon.api();
+    Stream::create(&api, "orders", 2, &["billing"]).await;
+    Stream::create(&api, "empty", 1, &["reader"]).await;
+    add(&redis, "orders:0", 10);
+    add(&redis, "orders:1", 10);
+    acknowledged_stream(&api, &redis, "audit", json!(3_600_000), 10).await;
+    acknowledged_stream(&api, &redis, "clicks", Value::Null, 5).await;
+    add(&redis, "orders:billing:dlq", 2);
+    assert_eq!(api.get(HEALTH).await.parse::<Health>().filling_nodes, []);
+
+    let expected = [
+        ("orders", 20_000, MemoryHolder::Backlog, Some("billing")),
+        ("audit", 10_000, MemoryHolder::RetentionWindow, None),
+        ("clicks", 5_000, MemoryHolder::NoRetention, None),
+        ("orders", 2_000, MemoryHolder::DeadLetters, Some("billing")),
+    ];
+    wait_until("health lists the streams", async || {
+        fill(&redis);
+        let health: Health = api.get(HEALTH).await.parse();
+        let streams = health.filling_nodes.iter().flat_map(|node| &node.largest_streams);
+        let rows = streams
+            .map(|row| (row.stream_prefix.as_str(), row.length, row.held_by, row.consumer_group.as_deref()));
+        rows.eq(expected) && health.status == HealthStatus::Degraded
+    })
+    .await;
+
+    let cli = Cli::for_daemon(&daemon);
+    for (command, detail) in [
+        (&["health"][..], "no retention"),
+        (&["lag"], "dead letters of group \"billing\""),
+        (&["lag", "orders", "billing"], "group \"billing\" has"),
+        (&["explain", "audit", "reader"], "retention window"),
+        (&["explain", "empty", "reader"], "run rsc health"),
+    ] {
+        let output = cli.run(command).await.stdout;
+        assert!(output.contains("% of maxmemory") && output.contains(detail), "{command:?}: {output}");
+    }
+    assert!(
+        api.metric("rsc_redis_memory_used_bytes").await / api.metric("rsc_redis_memory_max_bytes").await
+            > 0.9
+    );
+    assert_eq!(api.metric("rsc_redis_large_stream_length").await, 37_000.0);
+
+    redis.exec(&["CONFIG", "SET", "maxmemory", "1gb"]);
+    wait_until("the node is no longer listed", async || {
+        api.get(HEALTH).await.parse::<Health>().filling_nodes.is_empty()
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn filling_node_lists_only_the_callers_streams() {
+    let users = "[security]\nusers = [\n\
+        { username = 'root', password = 'pw', roles = ['ADMIN'] },\n\
+        { username = 'shop', password = 'pw', roles = ['READ'], streams = ['orders'] },\n]\n";
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).secure(users).set("lag", "sample-interval", "100ms").start();
+    let api = daemon.api();
+    for stream in ["orders", "secret"] {
+        let request = api.request(Method::POST, &format!("/coord/v1/streams/{stream}/groups/g"));
+        let body = json!({"initialShardCount": 1, "requestedBy": "test"});
+        api.send(request.basic_auth("root", Some("pw")).json(&body)).await.success();
+    }
+    add(&redis, "secret:0", 20);
+    add(&redis, "orders:0", 1);
+    let get = async |user: &str, path: &str| {
+        let request = api.request(Method::GET, &format!("/coord/v1/monitoring/{path}"));
+        api.send(request.basic_auth(user, Some("pw"))).await.success()
+    };
+    wait_until("both streams are listed", async || {
+        fill(&redis);
+        get("root", "health").await["fillingNodes"][0]["largestStreams"][1].is_object()
+    })
+    .await;
+    for path in ["health", "lag", "groups"] {
+        let text = get("shop", path).await.to_string();
+        assert!(text.contains("% of maxmemory") && !text.contains("secret"), "{path}: {text}");
+    }
+}
