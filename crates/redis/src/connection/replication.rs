@@ -57,7 +57,7 @@ impl ReplicaWait {
 /// The result of [`send_replicated`](crate::RedisClient::send_replicated).
 #[derive(Debug)]
 pub struct Replicated {
-    /// What the primary replied to each command.
+    /// The primary's reply to each command.
     pub replies: Vec<Result<Value, CommandError>>,
     /// Set if a failover may still undo the commands that succeeded.
     pub unconfirmed: Option<ReplicationError>,
