@@ -193,6 +193,10 @@ async fn accepts_only_revokes_that_match_stored_ownership() {
         member.heartbeat().await;
     }
     fixture.roll_back_with_new_coordinator(&dump, &mut members).await;
+    // A member's first evidence restarts the correction, which voids the responses to the others.
+    for member in &mut members {
+        member.heartbeat_ignoring_response().await;
+    }
 
     // Each member reports REVOKED for every shard that it is not reading or draining.
     let mut report_concurrently = async |expected: Status| {
