@@ -114,7 +114,7 @@ pub(crate) struct RedisConfig {
     pub(crate) command_timeout: Duration,
     /// Maps the `host:port` that a cluster node or sentinel announces to a reachable address.
     pub(crate) node_mappings: BTreeMap<String, String>,
-    /// Replicas that must acknowledge an ownership change before its grants take effect, 0 to 10.
+    /// Replicas that must confirm messages, acknowledgements, grants and admin changes, 0 to 10.
     pub(crate) wait_replicas: u32,
 }
 

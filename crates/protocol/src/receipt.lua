@@ -29,7 +29,7 @@ elseif latest == number and reply_offset <= #stored then
   -- A `WAIT` after this call covers the first one only if this call writes. Unlike SET, PEXPIRE works
   -- when Redis is full, but a user who does not wait for replicas may lack it.
   if redis.pcall('PEXPIRE', receipt, lifetime) ~= 1 then
-    redis.call('SET', receipt, stored, 'PX', lifetime)
+    redis.pcall('SET', receipt, stored, 'PX', lifetime)
   end
   return cmsgpack.unpack(string.sub(stored, reply_offset))
 elseif tonumber(latest) >= tonumber(number) then

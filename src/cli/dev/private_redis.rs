@@ -89,6 +89,8 @@ impl PrivateRedis {
             .arg(program)
             .args(["--port", &port.to_string(), "--bind", "127.0.0.1"])
             .args(["--save", "", "--appendonly", "no", "--daemonize", "no"])
+            // Default retention trims early only under a limit.
+            .args(["--maxmemory", "256mb"])
             .args(["--logfile", "redis.log", "--dir"])
             .arg(directory.path())
             .stdin(Stdio::piped())

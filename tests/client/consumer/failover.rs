@@ -192,6 +192,22 @@ async fn acknowledges_only_after_the_dead_letter_is_confirmed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn repeats_a_takeover_while_redis_is_full() {
+    let fixture = Fixture::new(0).await;
+    add_message(&fixture.primary, 0, 0).await;
+    fixture.primary.exec(&["CONFIG", "SET", "maxmemory", "1"]);
+    // The first call of the script only finds the previous owner.
+    let mut first_call = fixture.proxy.delay_next("NOFENCE");
+    let _consumer = fixture.builder().start(recording_handler(&fixture.log)).await.unwrap();
+    first_call.reached().await;
+    let mut takeover = fixture.proxy.lose_replies_to("NOFENCE");
+    first_call.release();
+    takeover.reached().await;
+    takeover.release();
+    fixture.log.wait_for_messages(1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn handles_nothing_without_wait() {
     let fixture = Fixture::new(1).await;
     fixture.primary.exec(&["ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all", "-wait"]);

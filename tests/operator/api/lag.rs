@@ -239,6 +239,7 @@ async fn reports_trimming_of_pending_messages() {
     let daemon = daemon(&redis).start();
     let api = daemon.api();
     let stream = consumed_stream(&api, &["billing"]).await;
+    redis.remove_retention();
     for key in ["orders:0", "orders:1", "orders:2"] {
         let script = "for i = 1, 50 do redis.call('XADD', KEYS[1], i .. '-0', 'n', i) end";
         redis.exec(&["EVAL", script, "1", key]);

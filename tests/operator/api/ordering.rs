@@ -35,6 +35,7 @@ async fn expect(cli: &Cli, line: &str, code: i32, parts: &[&str]) -> String {
 
 /// Adds messages with consecutive IDs, one per millisecond.
 fn add(redis: &RedisServer, key: &str, ids: std::ops::RangeInclusive<u32>) {
+    redis.remove_retention();
     let script = "for i = ARGV[1], ARGV[2] do redis.call('XADD', KEYS[1], i .. '-0', 'n', i) end";
     redis.exec(&["EVAL", script, "1", key, &ids.start().to_string(), &ids.end().to_string()]);
 }

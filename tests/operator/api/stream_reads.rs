@@ -24,6 +24,7 @@ async fn run(redis: &RedisServer, command: &str) {
 }
 
 async fn add(redis: &RedisServer, shard: u32, ids: std::ops::RangeInclusive<u32>) {
+    redis.remove_retention();
     for id in ids {
         run(redis, &format!("XADD orders:{shard} {id}-0 number {id}")).await;
     }

@@ -22,6 +22,7 @@ async fn expect(cli: &Cli, line: &str, code: i32, text: &str) {
 
 /// Adds the messages `1-0` to `{count}-0`.
 fn publish(redis: &RedisServer, key: &str, count: u32) {
+    redis.remove_retention();
     let script = "for i = 1, ARGV[1] do redis.call('XADD', KEYS[1], i .. '-0', 'n', i) end";
     redis.exec(&["EVAL", script, "1", key, &count.to_string()]);
 }

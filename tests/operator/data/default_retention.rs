@@ -64,6 +64,15 @@ async fn failed_creation_leaves_no_setting_and_its_retry_gets_the_default() {
 }
 
 #[tokio::test]
+async fn does_not_delay_the_deletion_of_a_removed_shard() {
+    let fixture = Fixture::new().await;
+    fixture.expect("create new --shards 2", 0, &["is the default"]).await;
+    handle(&fixture.redis, "new:1", 3);
+    fixture.expect("scale new 1 --retire delete --reason r --wait", 0, &["completed"]).await;
+    assert!(!fixture.redis.exists("new:1"));
+}
+
+#[tokio::test]
 async fn frees_the_oldest_messages_and_only_as_many_as_needed() {
     let fixture = Fixture::new().await;
     let redis = &fixture.redis;

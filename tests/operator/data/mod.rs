@@ -31,7 +31,7 @@ impl Fixture {
         let redis = RedisServer::start();
         let daemon = start(&redis);
         let stream = Stream::create(&daemon.api(), "orders", 2, &["billing", "mail"]).await;
-        redis.exec(&["DEL", "redis-stream:coord:streams"]);
+        redis.remove_retention();
         Fixture { redis, daemon, stream }
     }
 

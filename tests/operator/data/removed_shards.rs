@@ -52,6 +52,7 @@ async fn a_kept_shard_is_trimmed_after_its_groups_are_gone() {
     let body = json!({"initialShardCount": 2, "requestedBy": "t",
         "consumerGroups": ["billing", "mail"]});
     api.post("/coord/v1/streams/plain", &body).await.success();
+    fixture.redis.remove_retention();
     fixture.fill_acknowledged("plain:1", "1-1");
     fixture.expect("scale plain 1 --reason r --wait", 0, &["completed"]).await;
     fixture.expect("create plain new --start latest", 0, &[]).await;

@@ -130,6 +130,7 @@ async fn reports_replication_problems() {
     report.expect("writes", "error", "READONLY");
     report.expect("acl", "unknown", "writes are rejected");
 
+    master.write_replicated(&["SET", "marker", "1"], 1);
     let report = default_tool(&master).doctor().await;
     assert_eq!(report.problems(), [""; 0], "{report:#?}");
     report.expect("replicas", "info", "a failover can lose acknowledged messages");
@@ -137,6 +138,16 @@ async fn reports_replication_problems() {
     default_tool(&master).doctor().await.expect("replicas", "warning", "the new master refuses writes");
     master.command::<()>(&["CONFIG", "SET", "min-replicas-to-write", "2"]).await;
     default_tool(&master).doctor().await.expect("writes", "error", "NOREPLICAS");
+
+    master.exec(&["CONFIG", "SET", "repl-diskless-sync", "yes"]);
+    master.exec(&["CONFIG", "SET", "repl-diskless-sync-delay", "600"]);
+    let empty = RedisServer::start();
+    empty.exec(&["REPLICAOF", "127.0.0.1", &master.port().to_string()]);
+    wait_until("the second replica waits for its copy", async || {
+        master.command::<String>(&["INFO", "replication"]).await.contains("connected_slaves:2")
+    })
+    .await;
+    default_tool(&master).doctor().await.expect("replicas", "warning", "1 of 2 replicas are still");
 }
 
 #[tokio::test]

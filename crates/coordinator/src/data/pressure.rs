@@ -23,6 +23,9 @@ use super::{DataOperations, retention};
 /// At 1% of `maxmemory` a second, a node is full 20 s after it passes the threshold.
 const MIN_DELAY: Duration = Duration::from_secs(1);
 const MAX_DELAY: Duration = Duration::from_secs(3);
+/// After a check that found nothing to trim, the next one waits this many times as long as it took.
+const IDLE_DELAY_FACTOR: u32 = 10;
+const MAX_IDLE_DELAY: Duration = Duration::from_secs(10);
 /// Trimming goes this far, so that a busy node is not measured again every second.
 const TARGET_PERCENT: u64 = 76;
 /// A full node that hides its figures loses one in this many bytes of its candidates.
@@ -32,6 +35,13 @@ const MAX_CANDIDATES: usize = 512;
 /// The name of the mutex that lets one instance free memory at a time. No URL can address a stream
 /// of this name.
 const MUTEX_NAME: &str = ".";
+
+/// What a check has done.
+#[derive(Clone, Copy)]
+enum Checked {
+    NothingToTrim,
+    Trimmed,
+}
 
 /// Checks the memory of every node until shutdown.
 pub(crate) async fn run(data: Arc<DataOperations>) {
@@ -46,30 +56,37 @@ pub(crate) async fn run(data: Arc<DataOperations>) {
         }
         let started = Instant::now();
         // A task of its own, so that a panic ends only this check.
-        match tokio::spawn(check(Arc::clone(&data))).await {
-            Ok(result) => report("*", "trim", result),
+        let result = tokio::spawn(check(Arc::clone(&data))).await;
+        let elapsed = started.elapsed();
+        delay = match result {
+            // A real backlog keeps a node short of memory, and each check then inspects all its shards.
+            Ok(Ok(Checked::NothingToTrim)) => (elapsed * IDLE_DELAY_FACTOR).clamp(MIN_DELAY, MAX_IDLE_DELAY),
+            _ => elapsed.clamp(MIN_DELAY, MAX_DELAY),
+        };
+        match result {
+            Ok(result) => report("*", "trim", result.map(drop)),
             Err(error) => tracing::error!(%error, "memory check panicked"),
         }
-        delay = started.elapsed().clamp(MIN_DELAY, MAX_DELAY);
     }
 }
 
-async fn check(data: Arc<DataOperations>) -> Result<()> {
+async fn check(data: Arc<DataOperations>) -> Result<Checked> {
     let messages = data.storage.messages()?;
     // The health check reports that Redis is unavailable.
-    let Ok(nodes) = messages.memory_by_node().await else { return Ok(()) };
+    let Ok(nodes) = messages.memory_by_node().await else { return Ok(Checked::NothingToTrim) };
     if !nodes.values().any(is_short) {
-        return Ok(());
+        return Ok(Checked::NothingToTrim);
     }
     let mut candidates = BTreeMap::new();
     for (node, sizes) in shards_on_short_nodes(&data, &nodes).await? {
         candidates.insert(node, find_candidates(messages, sizes).await);
     }
     if candidates.values().all(Vec::is_empty) {
-        return Ok(());
+        return Ok(Checked::NothingToTrim);
     }
-    let Some(_guard) = data.runtime.shutdown.try_guard() else { return Ok(()) };
-    data.locks.locked(MUTEX_NAME, |_| free_nodes(&data, candidates)).await
+    let Some(_guard) = data.runtime.shutdown.try_guard() else { return Ok(Checked::NothingToTrim) };
+    data.locks.locked(MUTEX_NAME, |_| free_nodes(&data, candidates)).await?;
+    Ok(Checked::Trimmed)
 }
 
 fn is_short(memory: &NodeMemory) -> bool {

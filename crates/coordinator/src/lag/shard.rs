@@ -288,8 +288,10 @@ fn count_trimmed(
         let is_new = stream.now.since(created_at) < NEW_GROUP_MS;
         let may_have_gap =
             group.is_at_start && stream.last_generated_id.is_none_or(|last| group.cursor < last);
+        // Retention may have emptied the shard behind another group before this one existed.
+        let may_have_been_emptied = stream.groups.values().any(|other| other.cursor > EntryId::MIN);
         let is_relevant = match may_have_gap {
-            true => has_read || first.is_some_and(is_in_lifetime),
+            true => has_read || (first.is_some_and(is_in_lifetime) && !may_have_been_emptied),
             false => is_new && !may_have_deletions,
         };
         // Deliveries that the server has lost count of look like a loss.

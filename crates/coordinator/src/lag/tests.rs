@@ -11,6 +11,7 @@ use rsc_store::{CounterScope, GroupSample, ShardSample, StreamSample};
 
 use super::ordering::Wait;
 use super::sampler::{Readings, Sample, SampledGroup};
+use super::shard::ShardState;
 use crate::LagSettings;
 
 fn id(milliseconds: u64) -> EntryId {
@@ -144,6 +145,31 @@ fn reports_trimming_only_of_unread_messages() {
     // Without counters, a first message 50-7 shows that 50-6 is gone.
     let burst = GroupSample { next_id: Some(EntryId { milliseconds: 50, sequence: 7 }), ..trimmed_to(5, 50) };
     assert_eq!(problems(1, |_| [burst]), on(Trimmed, "0"));
+}
+
+#[test]
+fn new_group_has_not_lost_what_retention_trimmed_behind_another() {
+    let is_trimmed = |other: GroupSample| {
+        let new = GroupSample { is_at_start: true, cursor: EntryId::MIN, skipped: Some(999), ..at(999, &[]) };
+        let sample = ShardSample::Stream(StreamSample {
+            now: Timestamp::from_millis(5_000),
+            length: 1,
+            memory_bytes: None,
+            has_large_messages: false,
+            first_id: Some(id(1_000)),
+            last_generated_id: Some(id(1_000)),
+            entries_added: Some(1_000),
+            max_deleted_id: Some(EntryId::MIN),
+            counter_scope: CounterScope::Persistent,
+            groups: [("new".to_owned(), new), ("other".to_owned(), other)].into(),
+            cost: 1,
+        });
+        ShardState::next(None, &sample, "new", Timestamp::from_millis(1_000), Instant::now())
+            .trimmed
+            .is_some()
+    };
+    assert!(!is_trimmed(at(999, &[])));
+    assert!(is_trimmed(at(0, &[])), "retention trims nothing that no group has read");
 }
 
 #[test]

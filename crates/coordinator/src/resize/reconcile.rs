@@ -149,8 +149,8 @@ async fn record_kept_shards(
     recorded.map_err(|error| CoordinatorError::store_logged(&error, "record removed shards", prefix))
 }
 
-/// Returns those of `shards` that hold messages while retention is on. Retention deletes them once
-/// it has trimmed their last message.
+/// Returns those of `shards` that hold messages under a window that an operator has set. Retention
+/// deletes them once it has trimmed their last message.
 async fn leave_to_retention(
     storage: &Storage,
     prefix: &str,
@@ -161,7 +161,8 @@ async fn leave_to_retention(
     let failed = |error| CoordinatorError::store_logged(&error, "apply the replay window", prefix);
     let settings = storage.store.stream_settings(prefix).await.map_err(failed)?;
     let mut retained = ShardSet::new();
-    if settings.is_none_or(|settings| settings.retention_window_ms.is_none()) {
+    if settings.is_none_or(|settings| settings.retention_window_ms.is_none() || settings.is_default_retention)
+    {
         return Ok(retained);
     }
     for shard in shards.iter() {

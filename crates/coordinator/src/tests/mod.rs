@@ -166,6 +166,10 @@ pub(crate) async fn create(coordinator: &Coordinator, group: &GroupKey, shards: 
     coordinator.groups().create(group, group_request(Some(i64::from(shards)))).await.unwrap();
 }
 
+pub(crate) fn without_warnings(response: GroupResponse) -> GroupResponse {
+    GroupResponse { warnings: Vec::new(), ..response }
+}
+
 pub(crate) fn code<T: std::fmt::Debug>(result: Result<T, CoordinatorError>) -> &'static str {
     result.expect_err("expected an error").code.as_str()
 }

@@ -85,11 +85,16 @@ impl Driver {
     pub(crate) fn is_finished(&self) -> bool {
         self.0.is_finished()
     }
+
+    /// Closes the socket. Requests in flight fail with an unknown outcome.
+    pub(crate) fn abort(&self) {
+        self.0.abort();
+    }
 }
 
 impl Drop for Driver {
     fn drop(&mut self) {
-        self.0.abort();
+        self.abort();
     }
 }
 

@@ -262,14 +262,18 @@ impl Connection {
     }
 
     /// Disconnects if connected to anything but `endpoint`. Returns whether it disconnected.
+    ///
+    /// Requests in flight fail, because a replaced master would still acknowledge their writes.
     pub fn disconnect_unless(&self, endpoint: Option<&Endpoint>) -> bool {
         let mut inner = self.inner.lock();
-        let elsewhere =
-            matches!(&inner.state, State::Connected(active) if Some(&active.endpoint) != endpoint);
-        if elsewhere {
-            inner.state = State::Unconnected;
+        match &inner.state {
+            State::Connected(active) if Some(&active.endpoint) != endpoint => {
+                active.driver.abort();
+                inner.state = State::Unconnected;
+                true
+            }
+            _ => false,
         }
-        elsewhere
     }
 
     /// Sends one command and awaits its reply until `deadline`.

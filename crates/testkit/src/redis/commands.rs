@@ -51,6 +51,13 @@ impl RedisServer {
         self.query::<Value>(args);
     }
 
+    /// Turns retention off for the existing streams.
+    ///
+    /// Default retention would trim an acknowledged message with an ID such as `1-0`, which is from 1970.
+    pub fn remove_retention(&self) {
+        self.exec(&["DEL", &Keys::default().streams()]);
+    }
+
     /// Runs a write command and waits until `replicas` replicas have applied it.
     pub fn write_replicated(&self, args: &[&str], replicas: usize) {
         // `WAIT` covers only the writes of its own connection.

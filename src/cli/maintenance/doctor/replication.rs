@@ -24,7 +24,7 @@ pub(super) fn check(redis: &RedisContext, servers: &[ServerInfo], report: &mut R
                 continue;
             }
         };
-        let connected = info.number("connected_slaves").unwrap_or(0);
+        let connected = check_synchronized(master, info, report);
         check_wait_replicas(master, connected, required, report);
         if connected == 0 {
             continue;
@@ -40,6 +40,22 @@ pub(super) fn check(redis: &RedisContext, servers: &[ServerInfo], report: &mut R
             check_priorities(master, &replicas, report);
         }
     }
+}
+
+/// Reports the replicas that are still loading the master's data, and returns the number of the others.
+fn check_synchronized(master: &ServerInfo, info: &Info, report: &mut Report) -> u64 {
+    let listed = info.number("connected_slaves").unwrap_or(0);
+    let rows = (0..listed).map_while(|index| info.get(&format!("slave{index}")));
+    let loading = rows.filter(|row| !row.contains("state=online")).count() as u64;
+    if loading > 0 {
+        report.warning(
+            ID,
+            master.address(),
+            format!("{loading} of {listed} replicas are still synchronizing, and confirm no writes"),
+            "restart no server until they have finished",
+        );
+    }
+    listed - loading
 }
 
 /// Returns the servers that share the master's replication history.
@@ -116,14 +132,17 @@ fn check_min_replicas(server: &ServerInfo, connected: u64, report: &mut Report) 
 /// A master that restarts with older data before it is replaced overwrites its replicas.
 fn check_fsync(master: &ServerInfo, report: &mut Report) {
     let has_append_only_file = master.info.as_ref().is_ok_and(|info| info.get("aof_enabled") == Some("1"));
-    if has_append_only_file && master.setting("appendfsync") == Ok(Some("always")) {
-        return;
+    match master.setting("appendfsync") {
+        Ok(Some("always")) if has_append_only_file => {}
+        Err(reason) if has_append_only_file => {
+            report.unknown(ID, master.address(), format!("appendfsync: {reason}"));
+        }
+        _ => report.info(
+            ID,
+            master.address(),
+            "without appendfsync always, a crashed master must not restart before it is replaced",
+        ),
     }
-    report.info(
-        ID,
-        master.address(),
-        "without appendfsync always, a crashed master must not restart before it is replaced",
-    );
 }
 
 /// A replica with a better priority is promoted even if another one has more data.

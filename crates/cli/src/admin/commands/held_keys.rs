@@ -102,6 +102,15 @@ impl ResizeStatus {
         Remainder { keys, messages: undrained.chain(older).fold(0, u64::saturating_add) }
     }
 
+    /// Returns whether `group` holds many keys and has more messages left than are counted, so that its
+    /// progress would not show.
+    fn has_uncounted_backlog(&self, group: &str, status: &OrderStatus) -> bool {
+        let mut waits = self.drain_waits().map(|(_, wait)| wait).filter(|wait| wait.consumer_group == group);
+        let is_uncounted = waits.any(|wait| wait.undelivered_is_at_least)
+            || status.waiting_for.iter().any(|shard| shard.remaining_is_at_least);
+        status.held_key_count > FEW_KEYS && is_uncounted
+    }
+
     /// Returns the removed shards that `group` has not drained.
     fn undrained_shards(&self, group: &str) -> ShardSet {
         let waits = self.drain_waits().filter(|(_, wait)| wait.consumer_group == group);
@@ -140,11 +149,12 @@ impl ResizeStatus {
 impl Settling {
     /// Takes the latest status, and returns whether it is time to stop waiting.
     pub(super) fn observe(&mut self, status: &ResizeStatus, now: Timestamp) -> bool {
-        if !status.waits_only_for_keys(now) {
+        let consumed = status.groups.iter().filter(|(_, group)| group.has_consumers);
+        let has_backlog = consumed.clone().any(|(name, group)| status.has_uncounted_backlog(name, group));
+        if has_backlog || !status.waits_only_for_keys(now) {
             self.since = None;
             return false;
         }
-        let consumed = status.groups.iter().filter(|(_, group)| group.has_consumers);
         let remainders: Vec<_> = consumed.map(|(name, group)| status.remainder(name, group)).collect();
         if remainders != self.remainders {
             self.remainders = remainders;

@@ -40,11 +40,12 @@ const SCRIPT: &str = "\
 local value = redis.pcall('HGET', KEYS[2], ARGV[2]) or ''
 if type(value) == 'table' then return redis.error_reply((value.err:gsub('^WRONGTYPE', 'NOFENCE'))) end
 local count = tonumber(value:match('^' .. ARGV[4] .. ':(%d+)$')) or -1
-if count < tonumber(ARGV[5]) then
+local is_foreign = count < tonumber(ARGV[5])
+if is_foreign then
   if value ~= ARGV[3] then return value end
   redis.call('XPENDING', KEYS[1], ARGV[1], '-', '+', 1)
-  redis.pcall('XACK', KEYS[1], ARGV[1], '0-0')
 end
+if is_foreign or not ARGV[7] then redis.pcall('XACK', KEYS[1], ARGV[1], '0-0') end
 if ARGV[7] then redis.call(unpack(ARGV, 7)) end
 redis.call('HSET', KEYS[2], ARGV[2], count > tonumber(ARGV[6]) and value or ARGV[4] .. ':' .. ARGV[6])
 return 1";

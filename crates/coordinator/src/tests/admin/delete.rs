@@ -19,7 +19,7 @@ fn active_group_needs_force_and_is_recreated_with_higher_versions() {
         assert_eq!(code(rejected), "GROUP_HAS_ACTIVE_MEMBERS");
         let before = stored_group(&coordinator, &orders()).await;
         let snapshot = coordinator.groups().delete(&orders(), delete_request(true)).await.unwrap();
-        assert_eq!(snapshot, before.response());
+        assert_eq!(without_warnings(snapshot), before.response());
         let again = coordinator.groups().delete(&orders(), delete_request(true)).await;
         assert_eq!(code(again), "GROUP_NOT_FOUND");
         // The second heartbeat is a join, which must not recreate the group.
@@ -173,7 +173,7 @@ fn deletes_once_after_unknown_outcome() {
             store.fail_next("delete", fault);
             let snapshot = coordinator.groups().delete(&orders(), delete_request(true)).await.unwrap();
             assert!(store.all_faults_fired());
-            assert_eq!(snapshot, before.response(), "{fault:?}");
+            assert_eq!(without_warnings(snapshot), before.response(), "{fault:?}");
             let keys = Keys::default();
             assert!(!server.exists(&keys.metadata(&orders())));
             assert!(!server.exists(&keys.mutex(&orders())));

@@ -107,7 +107,7 @@ fn deletion_retry_keeps_recreated_group() {
         let mut member = MemberState::new("m2");
         member.heartbeat_ok(&other, &orders()).await;
         store.unblock("lost");
-        assert_eq!(deletion.await.unwrap().unwrap(), before.response());
+        assert_eq!(without_warnings(deletion.await.unwrap().unwrap()), before.response());
         let after = stored_group(&one, &orders()).await;
         assert!(after.created_at > before.created_at && after.members.contains_key("m2"));
         assert!(is_listed(&one).await, "the new group stays in the index");
