@@ -19,8 +19,8 @@
 //! | --- | --- | --- |
 //! | `coordinator` | [Coordinator] | Startup, heartbeats and shutdown |
 //! | `groups` | [GroupAdmin] | Creating, controlling and deleting groups |
-//! | `data` | [DataOperations] | Retention, stream deletion, dead letters and shard repair |
 //! | `lag` | [Sampler] | Sampling lag and memory, and detecting stalls |
+//! | `data` | [DataOperations] | Retention, stream deletion, dead letters and shard repair |
 //! | `resize` | [Resizes] | Changing a stream's shard count |
 //! | `admin` | | Validating and running admin requests |
 //! | `query` | [Queries], [StreamReader], [Routing] | Reads that bypass the actors |

@@ -197,12 +197,11 @@ async fn repeats_a_takeover_while_redis_is_full() {
     add_message(&fixture.primary, 0, 0).await;
     fixture.primary.exec(&["CONFIG", "SET", "maxmemory", "1"]);
     // The first call of the script only finds the previous owner.
-    let mut first_call = fixture.proxy.delay_next("NOFENCE");
+    fixture.proxy.delay_next("NOFENCE").release();
+    let mut takeover = fixture.proxy.delay_next("NOFENCE");
     let _consumer = fixture.builder().start(recording_handler(&fixture.log)).await.unwrap();
-    first_call.reached().await;
-    let mut takeover = fixture.proxy.lose_replies_to("NOFENCE");
-    first_call.release();
     takeover.reached().await;
+    fixture.proxy.disconnect_on_next_reply();
     takeover.release();
     fixture.log.wait_for_messages(1).await;
 }

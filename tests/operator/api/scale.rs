@@ -56,7 +56,7 @@ async fn rejects_invalid_requests_without_changes() {
     let api = daemon.api();
     let stream = Stream::create(&api, "orders", 3, &["a", "b"]).await;
     let alone = Stream::create(&api, "alone", 3, &["alone"]).await;
-    let before = redis.dump_all().await;
+    let before = redis.contents().await;
     let good = scale_body(5);
     let cases = [
         (with(&good, "targetShardCount", json!(-1)), "targetShardCount is -1: 0 to 100 are allowed"),
@@ -123,7 +123,7 @@ async fn rejects_invalid_requests_without_changes() {
         let message = roll_back_of(&api, stream.group(), "reshard-1", &body).await.expect_error(INVALID);
         assert!(message.contains(expected), "{body}: {message}");
     }
-    assert_eq!(redis.dump_all().await, before);
+    assert_eq!(redis.contents().await, before);
 }
 
 #[tokio::test]
@@ -132,7 +132,7 @@ async fn reports_missing_stream_group_and_migration() {
     let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
     let stream = Stream::create(&api, "orders", 3, &["a", "b"]).await;
-    let before = redis.dump_all().await;
+    let before = redis.contents().await;
     let missing = GroupKey::new("missing", "missing").unwrap();
     let other = GroupKey::new("orders", "c").unwrap();
     let stream_scale = "/coord/v1/streams/missing/scale";
@@ -169,7 +169,7 @@ async fn reports_missing_stream_group_and_migration() {
         api.get(&format!("{}/migrations/{id}", group_path(stream.group()))).await.expect_error(INVALID);
     }
     assert_eq!(stream.migrations_of(stream.group()).await.migrations, []);
-    assert_eq!(redis.dump_all().await, before);
+    assert_eq!(redis.contents().await, before);
 }
 
 #[tokio::test]
@@ -221,15 +221,16 @@ async fn scale_is_idempotent_and_rejects_other_targets() {
     let daemon = slow(&redis);
     let api = daemon.api();
     let stream = Stream::create(&api, "orders", 3, &["a", "b"]).await;
-    let before = redis.dump_all().await;
+    let before = redis.contents().await;
     let noop = stream.scale_with(3, &json!({})).await;
     assert_eq!((noop.resharding_id.as_str(), noop.target_shard_count), ("noop", 3));
     assert_eq!((noop.affected_consumer_groups.len(), noop.migrations.len()), (2, 2));
     assert!(noop.migrations.iter().all(|row| row.resharding_id == "noop" && row.from_shard_count == 3));
-    assert_eq!(redis.dump_all().await, before);
+    assert_eq!(redis.contents().await, before);
 
     let id = stream.scale(5).await;
-    let dumped = redis.dump_all().await;
+    stream.wait_until_fenced().await;
+    let dumped = redis.contents().await;
     assert_eq!(stream.scale(5).await, id);
     for target in [3, 4, 0, 6] {
         stream.expect_blocked_by(target, &id).await;
@@ -237,7 +238,7 @@ async fn scale_is_idempotent_and_rejects_other_targets() {
     let through_group = format!("{}/scale", group_path(stream.group()));
     let message = api.post(&through_group, &scale_body(7)).await.expect_error(ErrorCode::ShardCountMismatch);
     assert!(message.contains("stream orders") && message.contains("scale the stream instead"), "{message}");
-    assert_eq!(redis.dump_all().await, dumped);
+    assert_eq!(redis.contents().await, dumped);
     // During a rollback, the original target is rejected too.
     let row = stream.roll_back(&id).await;
     assert_eq!(row.state, MigrationState::RollingBack);
@@ -283,10 +284,10 @@ async fn rejects_rollback_of_finished_migration() {
     for (target, retire) in [(5, "KEEP"), (4, "KEEP"), (2, "DELETE")] {
         let id = stream.scale_with(target, &json!({"retire": retire})).await.resharding_id;
         stream.wait_for(&id, MigrationState::Deprecated).await;
-        let before = redis.dump_all().await;
+        let before = redis.contents().await;
         let message = stream.try_roll_back(&id).await.expect_error(ErrorCode::RollbackNotAllowed);
         assert!(message.contains(&id) && message.contains("finished"), "{message}");
-        assert_eq!(redis.dump_all().await, before);
+        assert_eq!(redis.contents().await, before);
         stream.expect_settled_at(u32::try_from(target).unwrap()).await;
     }
     // Repeating a finished rollback succeeds without effect.
@@ -320,12 +321,12 @@ async fn dry_run_predicts_result_without_writing() {
         members_by_group.insert(group.clone(), members);
     }
     for (from, target, retire) in [(6, 9, "KEEP"), (9, 4, "DELETE"), (4, 0, "KEEP"), (0, 5, "KEEP")] {
-        let before = redis.dump_all().await;
+        let before = redis.contents().await;
         let body = with(&with(&scale_body(target), "dryRun", json!(true)), "retire", json!(retire));
         let response = stream.try_scale(&body).await;
         assert_eq!(response.status, StatusCode::OK);
         let plan: ScalePlan = response.parse();
-        assert_eq!(redis.dump_all().await, before, "planning {from} to {target} wrote something");
+        assert_eq!(redis.contents().await, before, "planning {from} to {target} wrote something");
         let to = u32::try_from(target).unwrap();
         assert!(plan.dry_run && plan.refusals.is_empty(), "{plan:?}");
         assert_eq!((plan.from_shard_count, plan.target_shard_count), (from, to));

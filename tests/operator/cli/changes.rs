@@ -16,6 +16,7 @@ async fn dry_run_changes_nothing_and_agrees_with_the_real_command() {
     let stream = Stream::create(&api, "orders", 4, &["a", "b"]).await;
     let moving = Stream::create(&api, "moving", 2, &["g"]).await;
     let id = moving.scale(3).await;
+    moving.wait_until_fenced().await;
     Stream::create(&api, "x:y", 1, &["z"]).await;
     redis.exec(&["SET", "pay:0", "x"]);
     redis.exec(&["SET", "orders:7", "x"]);
@@ -101,8 +102,8 @@ async fn dry_run_changes_nothing_and_agrees_with_the_real_command() {
 }
 
 /// Dumps every key except the audit log, which also records dry runs.
-pub(super) async fn dump_without_audit_log(redis: &RedisServer) -> BTreeMap<String, Vec<u8>> {
-    let mut keys = redis.dump_all().await;
+pub(super) async fn dump_without_audit_log(redis: &RedisServer) -> BTreeMap<String, String> {
+    let mut keys = redis.contents().await;
     keys.retain(|key, _| !key.ends_with("audit"));
     keys
 }

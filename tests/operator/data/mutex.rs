@@ -12,6 +12,7 @@ async fn start(redis: &RedisServer) -> (Proxy, Daemon) {
     let daemon = Daemon::builder(&["--redis-url", &proxy.redis_url()]).long_lease();
     let daemon = daemon.set("coordination", "index-refresh-interval", "10m").start();
     Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
+    redis.remove_retention();
     (proxy, daemon)
 }
 

@@ -106,12 +106,13 @@ async fn redrives_trims_and_deletes_on_a_cluster() {
     let run = |key: &str, command: &[&str]| cluster.command_for::<redis::Value>(key, command);
     let all =
         |command, expected| keys.iter().all(|key| run(key, &[command, key]) == redis::Value::Int(expected));
+    let body = |name: &str, value| json!({"requestedBy": "t", "reason": "r", name: value});
+    api.post(&format!("{root}/retention"), &body("windowMs", json!(null))).await.success();
     for key in &keys {
         run(key, &["XADD", key, "1-1", "n", "1"]);
         run(key, &["XGROUP", "SETID", key, "g", "$"]);
         run("orders:g:dlq", &["XADD", "orders:g:dlq", "*", "rsc-stream", key, "n", "2"]);
     }
-    let body = |name: &str, value| json!({"requestedBy": "t", "reason": "r", name: value});
     api.post(&format!("{root}/groups/g/dead-letters/redrive"), &body("all", json!(true))).await.success();
     assert!(all("XLEN", 2));
     api.post(&format!("{root}/retention"), &body("windowMs", json!(0))).await.success();

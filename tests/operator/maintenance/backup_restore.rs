@@ -132,7 +132,7 @@ async fn restores_all_fields_and_starts_correction() {
         ("orders:b", "would-be-restored"),
     ];
     assert_eq!(done, expected(&would));
-    assert_eq!(fixture.redis.dump_all().await, BTreeMap::new(), "a dry run writes nothing");
+    assert_eq!(fixture.redis.contents().await, BTreeMap::new(), "a dry run writes nothing");
     let (_, done) = fixture.restore("b", &[]).await;
     assert_eq!(done, expected(&would.map(|(group, _)| (group, "restored"))));
 
@@ -368,7 +368,7 @@ async fn rejects_invalid_files() {
         let (run, done) = fixture.restore(name, &["--force"]).await;
         assert_eq!((run.code, done.len()), (code, 0), "{name}: {run:?}");
         assert!(run.stderr.contains(part), "{name}: {run:?}");
-        assert_eq!(fixture.redis.dump_all().await.len(), 0, "{name}");
+        assert_eq!(fixture.redis.contents().await.len(), 0, "{name}");
     };
     fixture.write_lines("cut", &good[..3]);
     assert_file_rejected("cut", 1, "incomplete backup").await;
@@ -513,12 +513,12 @@ async fn rejected_write_changes_nothing() {
     fixture.backup("b", &[]).await.expect_success();
     fixture.run(&["HSET", &keys.metadata(&fixture.a), "liveRevision", "1000"]).await;
     fixture.run(&["DEL", &keys.metadata(&fixture.b)]).await;
-    let before = fixture.redis.dump_all().await;
+    let before = fixture.redis.contents().await;
     // The user can take the mutex but cannot write the metadata.
     fixture.run(&["ACL", "SETUSER", "anna", "on", ">pw", "~*", "+@all", "-hset"]).await;
     let tool = Tool::at(&format!("redis://anna:pw@127.0.0.1:{}", fixture.redis.port()));
     let file = fixture.file("b");
     let run = tool.run(&["restore", file.to_str().unwrap(), "--force", "--output", "json"]).await;
     assert_eq!(outcomes(&run.json()), expected(&[("orders:a", "failed"), ("orders:b", "failed")]), "{run:?}");
-    assert_eq!(fixture.redis.dump_all().await, before);
+    assert_eq!(fixture.redis.contents().await, before);
 }

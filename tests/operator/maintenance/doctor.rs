@@ -25,7 +25,7 @@ async fn healthy_deployment_has_no_problems() {
     let redis = healthy().await;
     let daemon = Daemon::redis(&redis).start();
     daemon.api().create_stream("orders", 4).await;
-    let before = redis.dump_all().await;
+    let before = redis.contents().await;
     let report = default_tool(&redis).doctor().await;
     assert_eq!(report.problems(), [""; 0], "{report:#?}");
     let ok: Vec<&str> = report
@@ -38,7 +38,7 @@ async fn healthy_deployment_has_no_problems() {
     assert_eq!(ok, areas.split(' ').collect::<Vec<_>>());
     report.expect("version", "info", &redis.port().to_string());
     report.expect("commands.ack", "info", "XACKDEL");
-    assert_eq!(redis.dump_all().await, before, "the doctor leaves the data unchanged");
+    assert_eq!(redis.contents().await, before, "the doctor leaves the data unchanged");
 
     let document = &report.document;
     assert_eq!((&document["version"], &document["level"]), (&1.into(), &"info".into()));

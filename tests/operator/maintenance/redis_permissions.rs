@@ -69,7 +69,8 @@ async fn exercise_all_commands(api: &Api, redis: &RedisServer) {
     redis.command::<String>(&["XADD", "orders:0", "*", "n", "1"]).await;
     let out = stream.scale(4).await;
     stream.wait_for(&out, MigrationState::Deprecated).await;
-    let rolled_back = stream.scale(5).await;
+    let unfinished = json!({"deprecatedAfter": "2100-01-01T00:00:00Z"});
+    let rolled_back = stream.scale_with(5, &unfinished).await.resharding_id;
     stream.roll_back(&rolled_back).await;
     stream.wait_for(&rolled_back, MigrationState::RolledBack).await;
     let shrunk = stream.scale_with(1, &json!({"retire": "DELETE"})).await.resharding_id;

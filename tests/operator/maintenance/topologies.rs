@@ -70,7 +70,8 @@ async fn commands_cover_all_cluster_masters() {
         cluster.command::<redis::Value>(master, &["FLUSHALL"]);
     }
     let run = tool(&cluster).run(&["restore", file]).await.expect_success();
-    assert_eq!(run.stdout.lines().filter(|line| line.starts_with("restored ")).count(), 9, "{run:?}");
+    let restored = run.stdout.lines().filter(|line| line.starts_with("restored "));
+    assert_eq!(restored.count(), 2 * 9, "each group, and the retention of its stream: {run:?}");
     for group in &groups {
         let exists: bool = cluster.command_for(&keys.metadata(group), &["EXISTS", &keys.metadata(group)]);
         assert!(exists, "{group}");

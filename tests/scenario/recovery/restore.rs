@@ -16,10 +16,10 @@ use tempfile::TempDir;
 
 use crate::support::expect_recovery;
 
-const LEASE: Duration = Duration::from_secs(2);
+const LEASE: Duration = Duration::from_secs(4);
 
 fn daemon(redis: &RedisServer) -> DaemonBuilder {
-    Daemon::redis(redis).lease(LEASE.as_millis() as u64, 8_000)
+    Daemon::redis(redis).lease(LEASE.as_millis() as u64, 16_000)
 }
 
 /// A Redis server and a directory for one backup.

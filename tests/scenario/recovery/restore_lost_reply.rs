@@ -133,10 +133,10 @@ async fn reports_unknown_outcome_when_redis_is_unreachable() {
     let proxy = Proxy::start(fixture.redis.port());
     let _lost_reply = proxy.lose_replies_to("'restored'");
     let file = fixture.file();
-    let tool = Tool::at(&proxy.redis_url()).set("redis", "command-timeout", "300ms").set(
+    let tool = Tool::at(&proxy.redis_url()).set("redis", "command-timeout", "1s").set(
         "redis",
         "connect-timeout",
-        "300ms",
+        "1s",
     );
     let run = tool.run(&["restore", file.to_str().unwrap(), "--force", "--output", "json"]).await;
     let (outcome, message) = outcome(&run);

@@ -214,11 +214,13 @@ async fn group_catches_up_with_rollback() {
 async fn rejects_migrations_during_correction() {
     let redis = RedisServer::start();
     // A correction lasts at least one lease, which must cover the requests below.
-    let daemon = Daemon::redis(&redis).lease(5_000, 10_000).short_routing_ttl().start();
+    let daemon = Daemon::redis(&redis).lease(5_000, 10_000).set("producer", "routing-cache-ttl", "60s");
+    let daemon = daemon.start();
     let stream = Stream::create(&daemon.api(), "orders", 2, &["a", "b"]).await;
     let running = Stream::create(&daemon.api(), "running", 2, &["a"]).await;
     let extra = json!({"deprecatedAfter": "2100-01-01T00:00:00Z"});
     let id = running.scale_with(3, &extra).await.resharding_id;
+    running.wait_until_fenced().await;
     for group in stream.groups.iter().chain(&running.groups).rev().take(2) {
         // Start a correction by losing a join.
         let key = Keys::default().metadata(group);
@@ -231,7 +233,7 @@ async fn rejects_migrations_during_correction() {
         let snapshot = redis.snapshot(group).await.unwrap_or_default();
         assert!(!snapshot["metadataCorrection"].is_null(), "{group}: {snapshot}");
     }
-    let before = redis.dump_all().await;
+    let before = redis.contents().await;
     stream.try_scale(&scale_body(4)).await.expect_error(ErrorCode::MetadataSyncInProgress);
     let message = running.try_roll_back(&id).await.expect_error(ErrorCode::MetadataSyncInProgress);
     assert!(message.contains("running"), "{message}");
@@ -240,7 +242,7 @@ async fn rejects_migrations_during_correction() {
     let late = GroupKey::new("orders", "late").map(|late| group_path(&late)).unwrap_or_default();
     let body = json!({"requestedBy": "test"});
     stream.api.post(&late, &body).await.expect_error(ErrorCode::MetadataSyncInProgress);
-    assert_eq!(redis.dump_all().await, before);
+    assert_eq!(redis.contents().await, before);
     wait_until("the corrections end", async || {
         let mut over = true;
         for group in [&stream.groups[1], running.group()] {

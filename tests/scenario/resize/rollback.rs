@@ -179,10 +179,10 @@ async fn rejects_rollback_once_deletion_starts() {
     fleet.wait_for_restarts(4).await;
     stream.connect_to(&fleet.api());
     stream.wait_until("the late message blocks the drain", &id, |row| row.drain.len() == 1).await;
-    let before = redis.dump_all().await;
+    let before = redis.contents().await;
     let message = stream.try_roll_back(&id).await.expect_error(ErrorCode::RollbackNotAllowed);
     assert!(message.contains("being deleted"), "{message}");
-    assert_eq!(redis.dump_all().await, before);
+    assert_eq!(redis.contents().await, before);
     let reader = ShardReader::new(&redis, &ledger).await;
     let factories = stream.groups.iter().map(|group| ConsumerFactory::with_reader(group, &balancer, &reader));
     let consumers: Vec<Consumer> = factories.map(|factory| factory.start("m")).collect();

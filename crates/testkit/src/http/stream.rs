@@ -132,6 +132,15 @@ impl Stream {
         wait_until(description, reached).await;
     }
 
+    /// Waits until the shard fences have the current layout, which is a resize's last immediate write.
+    pub async fn wait_until_fenced(&self) {
+        for group in &self.groups {
+            let path = format!("{}/producer-routing", group_path(group));
+            wait_until("the layout is fenced", async || self.api.get(&path).await.json()["fenced"] == true)
+                .await;
+        }
+    }
+
     /// Returns each group's shard count and active migration id.
     pub async fn counts(&self) -> Vec<(u32, Option<String>)> {
         let mut counts = Vec::new();

@@ -1,6 +1,6 @@
 //! Inspects and modifies a [`RedisServer`] directly. Each call opens a new connection.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use redis::aio::MultiplexedConnection;
@@ -172,6 +172,21 @@ impl RedisServer {
     pub async fn restore(&self, key: &str, dump: &[u8]) {
         let mut command = build(&["RESTORE", key, "0"]);
         command.arg(dump).arg("REPLACE").exec_async(&mut self.connection().await).await.unwrap();
+    }
+
+    /// Like [`Self::dump_all`], but for comparisons: the dump of a hash or a set depends on the order of
+    /// Redis's table, which a read can change.
+    pub async fn contents(&self) -> BTreeMap<String, String> {
+        let mut contents = BTreeMap::new();
+        for (key, dump) in self.dump_all().await {
+            let content = match self.command::<String>(&["TYPE", &key]).await.as_str() {
+                "hash" => format!("{:?}", self.command::<BTreeMap<String, String>>(&["HGETALL", &key]).await),
+                "set" => format!("{:?}", self.command::<BTreeSet<String>>(&["SMEMBERS", &key]).await),
+                _ => dump.escape_ascii().to_string(),
+            };
+            contents.insert(key, content);
+        }
+        contents
     }
 
     /// Dumps every key except the short-lived mutexes.

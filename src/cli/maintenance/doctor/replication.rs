@@ -115,7 +115,10 @@ fn check_min_replicas(server: &ServerInfo, connected: u64, report: &mut Report) 
                 "min-replicas-to-write is {minimum} with {connected} connected: after a failover, \
                  the new master refuses writes until the old one is back"
             ),
-            format!("add a replica, or set min-replicas-to-write to {} on every server", connected - 1),
+            format!(
+                "reconnect or add a replica; otherwise set min-replicas-to-write to {} on every server",
+                connected - 1
+            ),
         );
     } else if let Ok(Some(lag)) = number("min-replicas-max-lag")
         && lag > MAX_LAG_SECONDS

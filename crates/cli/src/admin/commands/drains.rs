@@ -26,10 +26,14 @@ impl<'r> ShardKeys<'r> {
     pub(crate) fn named(&self) -> String {
         let shards: ShardSet = self.0.keys().copied().collect();
         let first = self.0.values().next().copied().unwrap_or_default();
-        match self.0.values().next_back() {
-            Some(last) if self.0.len() > 1 => format!("{} ({first} to {last})", shards.describe()),
-            _ => format!("{} ({first})", shards.describe()),
-        }
+        let has_gaps = shards.iter().zip(shards.iter().skip(1)).any(|(shard, next)| next - shard > 1);
+        let keys = match self.0.values().next_back() {
+            Some(last) if has_gaps && self.0.len() == 2 => format!("{first} and {last}"),
+            Some(_) if has_gaps => format!("{first} and others"),
+            Some(last) if self.0.len() > 1 => format!("{first} to {last}"),
+            _ => first.to_owned(),
+        };
+        format!("{} ({keys})", shards.describe())
     }
 }
 

@@ -31,6 +31,8 @@ use crate::process::log_writer::print_line;
 use crate::process::time::local_time;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Without a terminal, a status in which only figures have changed is printed this often.
+const FIGURES_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of status lines below the progress bar.
 const MAX_LINES: usize = 8;
 /// `--wait` fails after all coordinators have been unreachable for this long.
@@ -76,7 +78,7 @@ pub struct ScaleArguments {
 enum RetireMode {
     /// Keep the keys
     Keep,
-    /// Delete the keys; with retention on, once their messages have left the replay window
+    /// Delete the keys; if you have set a retention window, once their messages have left it
     Delete,
 }
 
@@ -400,6 +402,10 @@ impl ResizeWaiter<'_> {
     }
 }
 
+fn without_figures(lines: &[String]) -> String {
+    lines.concat().replace(|character: char| character.is_ascii_digit(), "")
+}
+
 fn check_not_rolled_back(rows: &[MigrationResponse]) -> CommandResult {
     let Some(row) = rows.iter().find(|row| row.state.is_rollback()) else { return Ok(()) };
     let reason = row.rollback.as_ref().map(|note| format!("{}: {}", note.requested_by, note.reason));
@@ -449,6 +455,7 @@ struct Progress {
     /// Terminal width in columns.
     width: usize,
     last_printed: Vec<String>,
+    printed_at: Instant,
 }
 
 impl Progress {
@@ -460,7 +467,12 @@ impl Progress {
             bar
         });
         let width = comfy_table::Table::new().use_stderr().width().filter(|width| *width > 0);
-        Progress { bar, width: usize::from(width.unwrap_or(80)), last_printed: Vec::new() }
+        Progress {
+            bar,
+            width: usize::from(width.unwrap_or(80)),
+            last_printed: Vec::new(),
+            printed_at: Instant::now(),
+        }
     }
 
     fn show(&mut self, rows: &[MigrationResponse], waits: &[String], found: &[GroupProblems]) {
@@ -475,7 +487,9 @@ impl Progress {
                     status.push(format!("{} {:?} {}", group.consumer_group, problem.kind, problem.shards));
                 }
             }
-            if self.last_printed != status {
+            let is_due = self.printed_at.elapsed() >= FIGURES_INTERVAL
+                || without_figures(&self.last_printed) != without_figures(&status);
+            if is_due && self.last_printed != status {
                 let head = if all > 0 {
                     vec![format!("{done} of {} drained", pluralize(all, "shard"))]
                 } else {
@@ -483,6 +497,7 @@ impl Progress {
                 };
                 head.iter().chain(&lines).for_each(|line| print_line(line));
                 self.last_printed = status;
+                self.printed_at = Instant::now();
             }
             return;
         };
