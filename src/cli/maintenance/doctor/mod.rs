@@ -68,8 +68,10 @@ async fn run_checks(redis: &RedisContext) -> Report {
         Ok(nodes) => nodes,
         Err(error) => {
             report_connection_error(redis, &error, &mut report).await;
-            // Dead sentinels can be the reason why the master is not trusted.
-            sentinels::check(redis, &mut report).await;
+            if matches!(error, StoreError::Unavailable(_)) {
+                // Dead sentinels can be the reason why the master is not trusted.
+                sentinels::check(redis, &mut report).await;
+            }
             return report;
         }
     };
