@@ -55,9 +55,10 @@ async fn run(servers: Servers, wait_replicas: u32, fault: Fault, resize: Resize)
     // The running group may have handled a message that the new master lacks.
     let body = json!({"requestedBy": "test", "startPosition": "earliest"});
     let path = "/coord/v1/streams/orders/groups/later";
-    // A request that failed may have created the group all the same.
+    // A correction refuses the request, and one that failed may have created the group all the same.
     wait_until("the later group exists", async || {
-        matches!(daemon.api().post(path, &body).await.status.as_u16(), 201 | 409)
+        daemon.api().post(path, &body).await;
+        daemon.api().get(path).await.status.is_success()
     })
     .await;
     let later = Deliveries::consume(&daemon, &servers, "later", 1).await;

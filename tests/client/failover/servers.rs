@@ -148,7 +148,10 @@ fn crash_ahead_of(master: &RedisServer, replicas: &[&RedisServer]) {
     // This value fills the sockets' buffers, so that later writes never leave the master.
     let fill = "redis.call('SET', KEYS[1], string.rep('x', 24 * 1024 * 1024))";
     master.exec(&["EVAL", fill, "1", &format!("filler:{{{SHARD_KEY}}}")]);
-    sleep(REPLICA_LAG);
+    sleep(REPLICA_LAG / 2);
+    // On a new connection, the replicas confirm a retry at once unless it writes.
+    master.exec(&["CLIENT", "KILL", "TYPE", "normal"]);
+    sleep(REPLICA_LAG / 2);
     master.kill();
     replicas.iter().for_each(|replica| replica.resume());
 }
