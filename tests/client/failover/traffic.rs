@@ -24,7 +24,7 @@ pub(super) struct Sent {
     sequence: u32,
 }
 
-/// What the producer reported.
+/// The results of all publishes, as the producer reported them.
 #[derive(Default)]
 pub(super) struct Outcomes {
     acknowledged: BTreeSet<Sent>,

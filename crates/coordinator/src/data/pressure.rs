@@ -36,7 +36,7 @@ const MAX_CANDIDATES: usize = 512;
 /// of this name.
 const MUTEX_NAME: &str = ".";
 
-/// What a check has done.
+/// The result of a check.
 #[derive(Clone, Copy)]
 enum Checked {
     NothingToTrim,
