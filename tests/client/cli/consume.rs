@@ -261,11 +261,13 @@ async fn logs_deleted_stream_once() {
     wait_until("a read waits", async || info("clients", "blocked_clients").await == "blocked_clients:1")
         .await;
     fixture.redis.command::<i64>(&["DEL", "orders:0"]).await;
-    wait_until("several reads have failed", async || {
+    wait_until("the failure is logged", async || fixture.stderr().contains("is missing")).await;
+    let failures = async || -> u64 {
         let errors = info("errorstats", "errorstat_NOGROUP").await;
-        errors.rsplit('=').next().and_then(|count| count.parse().ok()).unwrap_or(0) >= 3
-    })
-    .await;
+        errors.rsplit('=').next().and_then(|count| count.parse().ok()).unwrap_or(0)
+    };
+    let before = failures().await;
+    wait_until("more reads have failed", async || failures().await >= before + 2).await;
     running.signal(Signal::TERM);
     running.wait().await;
     let stderr = fixture.stderr();
@@ -344,6 +346,12 @@ async fn handles_the_highest_id_and_escapes_its_output() {
     fixture.redis.exec(&["XADD", "orders:0", &id, "rsc-key", key]);
     let mut consumer = fixture.consume(&["--member-id", "m\u{202e}", "--max-retry-delay", "50ms"]);
     wait_until("the message is handled", async || fixture.events("handled").len() == 1).await;
+    // On Redis 6.2, the permission checks at startup also count as failed calls.
+    let failed_pending_reads = || {
+        let statistics = &fixture.redis.info("commandstats").unwrap()["cmdstat_xpending"];
+        statistics.split_once("failed_calls=").unwrap().1.to_owned()
+    };
+    let failed_at_startup = failed_pending_reads();
     let reads = || fixture.redis.call_count("xreadgroup") + fixture.redis.call_count("xread");
     let before = reads();
     wait_until("the shard is read again", async || reads() > before + 3).await;
@@ -352,8 +360,7 @@ async fn handles_the_highest_id_and_escapes_its_output() {
     assert_eq!(fixture.events("handled")[0]["key"], key);
     let output = std::fs::read_to_string(fixture.path("log")).unwrap() + &stderr;
     assert!(!output.contains(['\u{9b}', '\u{202e}']) && !stderr.contains("WARN"), "{output:?}");
-    let pending_reads = &fixture.redis.info("commandstats").unwrap()["cmdstat_xpending"];
-    assert!(pending_reads.contains("failed_calls=0"), "{pending_reads}");
+    assert_eq!(failed_pending_reads(), failed_at_startup);
 }
 
 #[tokio::test]
