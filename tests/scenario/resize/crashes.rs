@@ -204,7 +204,12 @@ async fn rollback_reassigns_shards_before_restoring_routing() {
     let path = format!("{}/migrations/{}/rollback", group_path(fixture.stream.group()), encode(&id));
     let body = json!({"requestedBy": "test", "reason": "test"});
     let api = fixture.fleet.api();
-    let result = api.try_send(api.request(reqwest::Method::POST, &path).json(&body)).await;
+    let send = async || api.try_send(api.request(reqwest::Method::POST, &path).json(&body)).await;
+    let mut result = send().await;
+    // On a busy machine, the short mutex can expire during the request.
+    if result.as_ref().is_ok_and(|response| response.status == 503) {
+        result = send().await;
+    }
     assert!(result.is_err(), "the coordinator must crash before it restores the shard count: {result:?}");
     for group in &fixture.stream.groups {
         let snapshot = fixture.redis.snapshot(group).await.unwrap_or_default();
