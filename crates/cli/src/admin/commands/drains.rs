@@ -161,7 +161,7 @@ mod tests {
         };
         assert_eq!(
             render(&rows),
-            ["  shards 10-20, 22-199 (sc:10 to sc:199), read by \"stuck\", are draining since \
+            ["  shards 10-20, 22-199 (sc:10 and others), read by \"stuck\", are draining since \
                  2026-12-01T12:00:00.000Z (5s ago): consumer group \"g\" has 0 undelivered and 378 \
                  pending messages (PENDING)"]
         );
