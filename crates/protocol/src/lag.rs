@@ -60,6 +60,41 @@ pub struct GroupLag {
     pub shards: Vec<ShardLag>,
 }
 
+/// Response of `GET …/lag/history`: a group's recent samples, from the memory of one instance.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct LagHistory {
+    /// The highest possible `ageMs`: 15 minutes.
+    pub window_ms: u64,
+    /// Oldest first, at most one per 10 s. A point between two with the same figures may be omitted.
+    /// There are none from before the instance started or the group was created.
+    pub points: Vec<LagPoint>,
+}
+
+/// A group's totals at one time.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct LagPoint {
+    /// Milliseconds since that time, accurate to a second.
+    pub age_ms: u64,
+    /// Whether the previous sample had become stale, so that the figures in between are unknown.
+    pub follows_gap: bool,
+    /// Messages not yet acknowledged.
+    pub lag: u64,
+    /// Whether `lag` is only a lower bound.
+    pub lag_is_at_least: bool,
+    /// Messages delivered and not acknowledged.
+    pub pending: u64,
+    /// Messages added per second; `null` if unknown.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<f64>))]
+    pub publish_rate: Option<Rate>,
+    /// Messages acknowledged per second; `null` if unknown.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<f64>))]
+    pub ack_rate: Option<Rate>,
+}
+
 /// Messages per second.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(transparent)]

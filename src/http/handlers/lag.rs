@@ -50,6 +50,21 @@ pub(crate) async fn group(
     Ok(json_response(HttpResponse::Ok(), &lag))
 }
 
+/// `GET …/lag/history`.
+pub(crate) async fn history(
+    GroupPath(group): GroupPath,
+    state: Data<AppState>,
+) -> Result<HttpResponse, ApiError> {
+    let history = state.coordinator.lag().history(&group);
+    // The history is still of use while Redis is unavailable.
+    if let Err(error) = state.coordinator.queries().listed(&group).await
+        && (history.points.is_empty() || error.code == ErrorCode::GroupNotFound)
+    {
+        return Err(error.into());
+    }
+    Ok(json_response(HttpResponse::Ok(), &history))
+}
+
 /// `POST /streams/{p}/repair`.
 pub(crate) async fn repair(
     http: HttpRequest,

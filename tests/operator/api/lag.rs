@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use rsc_protocol::lag::GroupLag;
+use rsc_protocol::lag::{GroupLag, LagHistory};
 use rsc_protocol::problems::{Problem, ProblemKind as Kind};
 use rsc_protocol::resize::MigrationState;
 use rsc_protocol::{ErrorCode, GroupKey};
@@ -63,6 +63,26 @@ async fn consumed_stream(api: &Api, groups: &[&str]) -> Stream {
     let stream = Stream::create(api, "orders", 3, groups).await;
     heartbeat_until_stable(api, stream.group(), &mut [Member::new(api, stream.group(), "m1")]).await;
     stream
+}
+
+#[tokio::test]
+async fn every_instance_keeps_a_history_until_the_group_is_deleted() {
+    let redis = RedisServer::start();
+    let daemons = [daemon(&redis).start(), daemon(&redis).start()];
+    let api = daemons[0].api();
+    let stream = Stream::create(&api, "orders", 1, &["billing"]).await;
+    let path = format!("{}/lag/history", monitoring_path(stream.group()));
+    add(&redis, "orders:0", 3).await;
+    for daemon in &daemons {
+        wait_until("the history has the lag", async || {
+            let history: LagHistory = daemon.api().get(&path).await.parse();
+            history.points.last().is_some_and(|point| point.lag == 3)
+        })
+        .await;
+    }
+    let audit_fields = json!({"requestedBy": "test", "reason": "test"});
+    api.delete(&group_path(stream.group()), &audit_fields).await.success();
+    api.get(&path).await.expect_error(ErrorCode::GroupNotFound);
 }
 
 #[tokio::test]

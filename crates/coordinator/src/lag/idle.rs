@@ -205,6 +205,7 @@ impl Sampler {
                 && let Some(sample) = entry.sample.as_mut().and_then(Arc::get_mut)
             {
                 renew_sample(sample, at, evidence);
+                entry.extend_history(self.stale_after());
             }
         }
     }

@@ -19,6 +19,7 @@ use rsc_store::{SampleOptions, ShardSample};
 use tokio::sync::Notify;
 
 use super::drains::{self, StalledDrain, Unmanaged};
+use super::history::{Figures, History};
 use super::memory::MemoryReport;
 use super::ordering::Wait;
 use super::problems;
@@ -64,9 +65,22 @@ pub(super) struct Entry {
     pub(super) sample: Option<Arc<Sample>>,
     /// Why the last attempt failed.
     pub(super) error: Option<String>,
+    pub(super) history: History,
 }
 
 impl Entry {
+    fn new() -> Self {
+        let now = Instant::now();
+        Entry { added_at: now, sample: None, error: None, history: History::starting_at(now) }
+    }
+
+    /// Adds the latest sample to the history. Time in which the sample was stale becomes a gap.
+    pub(super) fn extend_history(&mut self, stale_after: Duration) {
+        if let Some(sample) = &self.sample {
+            self.history.record(sample.at, Figures::of(sample), stale_after);
+        }
+    }
+
     /// Returns the time since the last sample, or since the group was added if there is none.
     pub(super) fn age(&self) -> Duration {
         self.sample.as_ref().map_or(self.added_at, |sample| sample.at).elapsed()
@@ -197,7 +211,12 @@ impl Sampler {
         }
     }
 
-    /// Drops the sample of a deleted group.
+    /// Returns the age above which a sample is too old to judge a group.
+    pub(super) fn stale_after(&self) -> Duration {
+        self.settings.stall_timeout.max(self.settings.sample_interval * 3)
+    }
+
+    /// Drops the sample and the history of a deleted group.
     pub(crate) fn forget(&self, group: &GroupKey) {
         self.groups.remove(group);
     }
@@ -207,8 +226,7 @@ impl Sampler {
         let mut streams = Streams::new();
         let registry = &self.catalog.registry;
         for key in registry.groups().into_iter().filter(|key| registry.is_known_to_exist(key)) {
-            let new = || Entry { added_at: Instant::now(), sample: None, error: None };
-            self.groups.entry(key.clone()).or_insert_with(new);
+            self.groups.entry(key.clone()).or_insert_with(Entry::new);
             streams.entry(key.stream_prefix().to_owned()).or_default().push(key);
         }
         let plan = self.plan(&streams).await;
@@ -275,6 +293,11 @@ impl Sampler {
             );
             entry.sample = Some(Arc::new(sample));
             entry.error = None;
+            if previous.is_none() {
+                // A recreated group does not inherit the history of its predecessor.
+                entry.history = History::starting_at(at);
+            }
+            entry.extend_history(self.stale_after());
         }
         Ok(())
     }

@@ -2,15 +2,16 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rsc_actors::runtime::time::millis;
 use rsc_core::ShardSet;
-use rsc_protocol::lag::{GroupLag, LagList, Rate, ShardLag};
+use rsc_protocol::lag::{GroupLag, LagHistory, LagList, Rate, ShardLag};
 use rsc_protocol::problems::{Problem, ProblemKind, Severity};
 use rsc_protocol::streams::StreamSummary;
 use rsc_protocol::{GroupKey, pluralize};
 
+use super::history::History;
 use super::sampler::{Entry, Sample, Sampler};
 use crate::stream::shell_arguments;
 
@@ -30,6 +31,16 @@ impl Sampler {
     #[must_use]
     pub fn summary(&self, group: &GroupKey) -> GroupLag {
         self.view(group, false)
+    }
+
+    /// Returns a group's lag and rates of the last 15 minutes, as this instance has sampled them.
+    #[must_use]
+    pub fn history(&self, group: &GroupKey) -> LagHistory {
+        let now = Instant::now();
+        match self.groups.get(group) {
+            Some(entry) => entry.history.view(now),
+            None => History::starting_at(now).view(now),
+        }
     }
 
     /// Returns a group's latest sample, with its shards if `is_detailed`.
@@ -122,7 +133,7 @@ impl Sampler {
     }
 
     fn is_stale(&self, entry: &Entry) -> bool {
-        entry.age() > self.settings.stall_timeout.max(self.settings.sample_interval * 3)
+        entry.age() > self.stale_after()
     }
 }
 
