@@ -149,6 +149,7 @@ async fn manages_streams_and_messages() {
     creates_shows_and_removes_streams_and_groups(&mut browser).await;
     manages_stream_data(&mut browser).await;
     skips_and_redrives_a_blocked_message(&mut browser).await;
+    selects_messages_by_key_and_error(&mut browser).await;
     browser.stop().await;
 }
 
@@ -220,6 +221,13 @@ async fn skips_and_redrives_a_blocked_message(browser: &mut Browser) {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     browser.run("skip", &daemon.url(), async |command| redis.exec(&Vec::from_iter(command.split(' ')))).await;
+}
+
+async fn selects_messages_by_key_and_error(browser: &mut Browser) {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).lease(600_000, 600_000).start();
+    let execute = async |command: &str| redis.exec(&Vec::from_iter(command.split(' ')));
+    browser.run("support", &daemon.url(), execute).await;
 }
 
 async fn reports_filling_redis(browser: &mut Browser) {
@@ -391,7 +399,10 @@ async fn pictures_for_the_documentation() {
                 let key = Keys::default().metadata(&GroupKey::new("invoices", "archive").unwrap());
                 redis.command::<i64>(&["DEL", &key]).await;
             }
-            other => panic!("{other}"),
+            command => {
+                let words: Vec<String> = serde_json::from_str(command).unwrap();
+                redis.exec(&Vec::from_iter(words.iter().map(String::as_str)));
+            }
         })
         .await;
     browser.stop().await;

@@ -25,8 +25,11 @@ export function auditFields(session, { needsReason = true } = {}) {
   return { fields: [name.element, reason.element], body };
 }
 
-/** Opens a dialog that shows a server-side dry run, and sends the change only after that. */
-export function confirmPlan({ title, text, fields, action, session, send, show, onDone }) {
+/**
+ * Opens a dialog that shows a server-side dry run, and sends the change only after that.
+ * A plan for which `isEmpty` holds cannot be confirmed.
+ */
+export function confirmPlan({ title, text, fields, action, session, send, show, isEmpty, onDone }) {
   const audit = auditFields(session);
   const plan = h("div", { class: "plan", "aria-live": "polite" });
   let edits = 0;
@@ -47,7 +50,7 @@ export function confirmPlan({ title, text, fields, action, session, send, show, 
               ? h("p", { class: "error" }, `The request would be rejected: ${result.rejection.message}`)
               : null,
           );
-          confirm.hidden = Boolean(result.rejection);
+          confirm.hidden = Boolean(result.rejection || isEmpty?.(result));
         },
       },
       {

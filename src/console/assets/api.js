@@ -4,7 +4,9 @@ import { observeDateHeader } from "./clock.js";
 
 const BASE = new URL("coord/v1/", document.baseURI.split("#")[0]);
 const TOKEN_KEY = "rsc-token";
-const TIMEOUT_MS = 20_000;
+const READ_TIMEOUT_MS = 20_000;
+/** Changing many messages at once takes longer than any read. */
+const CHANGE_TIMEOUT_MS = 60_000;
 const PAGE_SIZE = 1_000;
 
 /** A failed request. `status` is 0 if no response arrived. */
@@ -84,7 +86,8 @@ async function send(method, endpoint, body, { signal, ignoreUnauthorized = false
       null,
     );
   }
-  const signals = [AbortSignal.timeout(TIMEOUT_MS)];
+  const timeoutMs = method === "GET" ? READ_TIMEOUT_MS : CHANGE_TIMEOUT_MS;
+  const signals = [AbortSignal.timeout(timeoutMs)];
   if (signal) signals.push(signal);
   let response;
   try {
@@ -111,7 +114,7 @@ async function send(method, endpoint, body, { signal, ignoreUnauthorized = false
     }
     const message =
       error.name === "TimeoutError"
-        ? `timed out after ${TIMEOUT_MS / 1000} s`
+        ? `timed out after ${timeoutMs / 1000} s`
         : "the coordinator is unreachable";
     const suffix = method === "GET" ? "" : UNKNOWN_OUTCOME;
     throw new ApiError(

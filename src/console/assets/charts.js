@@ -1,19 +1,22 @@
-// Lag and throughput charts, sampled since the page was opened.
+// Lag and throughput charts of the coordinator's lag history.
 
 import { h, svg, replace, setText } from "./dom.js";
-import { count, duration, rounded, UNKNOWN } from "./format.js";
+import { count, duration, isKnown, rounded, timeText } from "./format.js";
 import { lagText } from "./model.js";
 
 const WIDTH = 320;
-const HEIGHT = 72;
-const MAX_POINTS = 240;
+const HEIGHT = 100;
+/** Keeps a line at the highest value clear of the caption. */
+const TOP_MARGIN = 6;
+/** The distance between the points of a history. */
+const STEP_MS = 10_000;
 
-/** A time series chart. Unknown values leave a gap. */
+/** A time series chart with a line for each of the points' `fields`. Unknown values leave a gap. */
 class Chart {
-  constructor(title, series, unit) {
+  constructor(title, fields, unit) {
+    this.fields = fields;
     this.unit = unit;
-    this.series = series.map((name) => ({ name, points: [] }));
-    this.value = h("span", { class: "chart-value" }, UNKNOWN);
+    this.value = h("span", { class: "chart-value" });
     this.drawing = svg("svg", {
       viewBox: `0 0 ${WIDTH} ${HEIGHT}`,
       class: "chart",
@@ -21,89 +24,98 @@ class Chart {
       preserveAspectRatio: "none",
       "aria-label": title,
     });
+    this.times = h("small", { class: "chart-times" });
     this.scale = h("small", { class: "chart-scale" });
     this.element = h(
       "figure",
       { class: "chart-box" },
       h("figcaption", {}, h("span", {}, title), this.value),
-      this.drawing,
       this.scale,
+      this.drawing,
+      this.times,
     );
   }
 
-  add(at, values, text) {
-    this.series.forEach((item, number) => {
-      item.points.push({ at, value: values[number] });
-      if (item.points.length > MAX_POINTS) item.points.shift();
-    });
-    setText(this.value, text);
-    this.draw();
-  }
-
-  draw() {
-    const points = this.series[0].points;
-    const first = points[0].at;
-    const span = Math.max(30_000, points[points.length - 1].at - first);
-    const known = this.series
-      .flatMap((item) => item.points.map((point) => point.value))
-      .filter((value) => value !== null);
+  /** Draws the points between the times `start` and `end`, with `current` as the latest value. */
+  draw(points, { start, end }, current) {
+    const known = points.flatMap((point) => this.fields.map((field) => point[field])).filter(isKnown);
     const max = Math.max(0, ...known);
     // Avoid a zero-height scale when all values are 0.
-    const top = Math.max(1, max);
-    const x = (at) => ((at - first) / span) * WIDTH;
-    const y = (value) => HEIGHT - 4 - (value / top) * (HEIGHT - 10);
-    const drawn = [svg("line", { x1: 0, x2: WIDTH, y1: HEIGHT - 4, y2: HEIGHT - 4, class: "axis" })];
-    this.series.forEach((item, number) => {
-      let path = "";
-      let previous = null;
-      for (const point of item.points) {
-        if (point.value !== null)
-          path += `${previous === null ? "M" : "L"}${x(point.at).toFixed(1)} ${y(point.value).toFixed(1)}`;
-        previous = point.value;
-      }
-      const last = item.points[item.points.length - 1];
-      drawn.push(svg("path", { d: path, class: `line line-${number}` }));
-      if (last.value !== null)
-        drawn.push(
-          svg("circle", {
-            cx: x(last.at).toFixed(1),
-            cy: y(last.value).toFixed(1),
-            r: 2.5,
-            class: `dot dot-${number}`,
-          }),
-        );
-    });
-    replace(this.drawing, drawn);
-    const label = !known.length ? "no data" : max === 0 ? "always 0" : `up to ${rounded(max)}${this.unit}`;
-    const elapsed = points[points.length - 1].at - first;
-    setText(this.scale, elapsed ? `${label} in the last ${duration(elapsed)}` : "collecting data");
+    const top = max || 1;
+    const position = (point, field) => {
+      const x = (Math.max(0, point.at - start) / (end - start)) * WIDTH;
+      const y = HEIGHT - (point[field] / top) * (HEIGHT - TOP_MARGIN);
+      return `${x.toFixed(1)} ${y.toFixed(1)}`;
+    };
+    replace(
+      this.drawing,
+      svg("path", { d: `M0 ${TOP_MARGIN}H${WIDTH}`, class: "axis highest" }),
+      svg("path", { d: `M0 ${HEIGHT}H${WIDTH}`, class: "axis" }),
+      this.fields.map((field, number) => line(points, field, number, position)),
+    );
+    replace(this.value, current);
+    replace(
+      this.times,
+      [start, (start + end) / 2, end].map((at) => h("span", {}, timeText(at))),
+    );
+    if (!known.length) return setText(this.scale, "no data");
+    const range = max === 0 ? "always 0" : `up to ${rounded(max)}${this.unit}`;
+    const span = end - Math.max(start, points[0].at);
+    // The first point of a full history is up to one step younger than the window.
+    const shownSpan = span < 60_000 ? span : Math.round(span / 60_000) * 60_000;
+    setText(this.scale, `${range} in the last ${duration(shownSpan)}`);
   }
+}
+
+/** Draws one field of the points, with a dot on its latest value. */
+function line(points, field, number, position) {
+  const steps = points.map((point, at) => {
+    if (!isKnown(point[field])) return "";
+    const isConnected = !point.followsGap && isKnown(points[at - 1]?.[field]);
+    return `${isConnected ? "L" : "M"}${position(point, field)}`;
+  });
+  const last = points.at(-1);
+  return [
+    svg("path", { d: steps.join(""), class: `line series-${number}` }),
+    // A circle would be stretched with the drawing, but the round cap of an empty line is not.
+    isKnown(last?.[field])
+      ? svg("path", { d: `M${position(last, field)}h0`, class: `dot series-${number}` })
+      : null,
+  ];
 }
 
 export class Charts {
   constructor() {
     this.lag = new Chart("Lag (not acknowledged)", ["lag"], "");
-    this.rate = new Chart("Messages per second", ["published", "acknowledged"], "/s");
+    this.rate = new Chart("Rate", ["publishRate", "ackRate"], "/s");
     this.pending = new Chart("Pending (delivered part of the lag)", ["pending"], "");
     this.element = h("div", { class: "charts" }, this.lag.element, this.rate.element, this.pending.element);
-    this.previous = null;
+    this.points = [];
   }
 
-  /** Adds a point for each new sample, and a gap while there is no current one. */
-  update(flow) {
-    const total = flow.stale ? null : flow.total;
-    const { previous } = this;
-    if (total && previous?.total && flow.sampledAt === previous.sampledAt) return;
-    const at = performance.now() - (total ? flow.sampleAgeMs : 0);
-    this.lag.add(at, [total?.lag ?? null], lagText(total));
-    this.pending.add(at, [total?.pending ?? null], count(total?.pending));
-    const published = total ? flow.publishRate : null;
-    const acknowledged = total ? flow.ackRate : null;
-    this.rate.add(
-      at,
-      [published, acknowledged],
-      `${rounded(published)} published, ${rounded(acknowledged)} acknowledged`,
-    );
-    this.previous = { total, sampledAt: flow.sampledAt };
+  /** Forgets the points of a deleted group. */
+  clear() {
+    this.points = [];
+  }
+
+  update(flow, history) {
+    const end = Date.now();
+    const period = { start: end - history.windowMs, end };
+    const received = history.points.map((point) => ({ ...point, at: end - point.ageMs }));
+    // The instances behind one address answer in turn, and one that has just started knows less.
+    const knownFrom = (received[0]?.at ?? end) - STEP_MS;
+    const older = this.points.filter((point) => point.at < knownFrom);
+    const firstVisible = older.findLastIndex((point) => point.at <= period.start);
+    this.points =
+      knownFrom <= period.start ? received : [...older.slice(Math.max(0, firstVisible)), ...received];
+
+    const current = flow.stale ? {} : flow;
+    this.lag.draw(this.points, period, lagText(current.total));
+    this.pending.draw(this.points, period, count(current.total?.pending));
+    this.rate.draw(this.points, period, [
+      h("span", { class: "legend-line series-0" }, `${rounded(current.publishRate)} published`),
+      " ",
+      h("span", { class: "legend-line series-1" }, `${rounded(current.ackRate)} acknowledged`),
+    ]);
   }
 }

@@ -9,6 +9,7 @@ import { OverviewPage } from "./overview.js";
 import { GroupPage } from "./group.js";
 import { StreamsPage } from "./streams.js";
 import { AuditPage } from "./audit.js";
+import { currentRoute } from "./urls.js";
 
 const byId = (id) => document.getElementById(id);
 const main = byId("main");
@@ -26,13 +27,21 @@ let state = { live: false, since: Date.now(), reason: "" };
 
 function show(next) {
   page?.stop();
-  // Dialogs belong to the page that opened them.
-  for (const dialog of document.querySelectorAll("dialog")) dialog.remove();
+  closeDialogs();
   page = next;
   replace(main, page.element);
-  document.title = `${escapeInvisible(page.title)} · rsc`;
+  showTitle();
   page.start();
   showState();
+}
+
+/** Dialogs belong to the page and the tab that opened them. */
+function closeDialogs() {
+  for (const dialog of document.querySelectorAll("dialog")) dialog.remove();
+}
+
+function showTitle() {
+  document.title = `${escapeInvisible(page.title)} · rsc`;
 }
 
 function createPage(pageName) {
@@ -43,23 +52,23 @@ function createPage(pageName) {
 
 function route() {
   if (!session) return;
-  const [pageName, ...names] = location.hash.replace(/^#\/?/, "").split("/");
-  let decoded;
-  try {
-    decoded = names.map(decodeURIComponent);
-  } catch {
-    decoded = [];
+  const { segments, parameters } = currentRoute();
+  const [pageName, stream, name, tab = ""] = segments;
+  const isGroup = pageName === "group" && name !== undefined;
+  const isSameGroup = isGroup && page?.group?.stream === stream && page.group.name === name;
+  if (!isSameGroup) {
+    enter(isGroup ? new GroupPage({ stream, name, session }) : createPage(pageName), pageName);
   }
-  const isGroup = pageName === "group" && decoded.length === 2;
-  const next = isGroup
-    ? new GroupPage({ stream: decoded[0], name: decoded[1], session })
-    : createPage(pageName);
-  for (const link of document.querySelectorAll("nav a"))
-    setAttribute(
-      link,
-      "aria-current",
-      link.dataset.page === (isGroup ? "" : pageName || "overview") ? "page" : null,
-    );
+  if (isGroup) {
+    closeDialogs();
+    page.showTab(tab, parameters);
+    showTitle();
+  }
+}
+
+function enter(next, pageName) {
+  for (const link of document.querySelectorAll(".top nav a"))
+    setAttribute(link, "aria-current", link.dataset.page === (pageName || "overview") ? "page" : null);
   const moved = currentHash !== "" && currentHash !== location.hash;
   currentHash = location.hash || "#/";
   show(next);

@@ -4,6 +4,7 @@ import { h, isolated } from "./dom.js";
 import { adminPath, path, post } from "./api.js";
 import { Dialog, field, positionField, textField } from "./dialog.js";
 import { auditFields, showWarnings } from "./actions.js";
+import { groupUrl } from "./urls.js";
 
 function nameField(label, properties, hint) {
   return textField(label, "", { spellcheck: "false", ...properties }, hint);
@@ -16,7 +17,7 @@ function open({ session, onDone }, { title, text, fields, send }) {
     const { group, response } = await send(audit.body());
     dialog.close();
     if (!response.warnings?.length) {
-      location.hash = `#/group/${path(group.stream, group.name)}`;
+      location.hash = groupUrl(group);
       return;
     }
     // Navigating would close the warnings.

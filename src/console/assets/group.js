@@ -1,4 +1,4 @@
-// The group page: shards, members, status, history, charts, migrations and messages.
+// The group page: its figures, and tabs that start with its problems and charts.
 
 import { h, button, fact, panel, replace } from "./dom.js";
 import { ApiError, get, monitoringPath } from "./api.js";
@@ -18,6 +18,8 @@ import { PollStatus } from "./live.js";
 import { Messages } from "./messages.js";
 import { DeadLetters } from "./dead-letters.js";
 import { PendingKeys } from "./pending.js";
+import { Tabs } from "./tabs.js";
+import { groupUrl } from "./urls.js";
 import { canWrite } from "./login.js";
 import * as actions from "./actions.js";
 import * as controls from "./controls.js";
@@ -35,7 +37,6 @@ const MAX_ATTEMPTS = 3;
 export class GroupPage {
   constructor({ stream, name, session }) {
     this.group = { stream, name };
-    this.title = `${name} of ${stream}`;
     this.session = session;
     this.abort = new AbortController();
     this.tags = new MemberTags();
@@ -44,8 +45,11 @@ export class GroupPage {
     this.details = h("dl", { class: "facts coordination" });
     this.errorBox = h("div", { role: "alert" });
     this.messages = new Messages(this.group);
-    this.map = new ShardMap(this.tags, { onOpen: (shard) => this.messages.open(shard) });
-    this.problems = new Problems(this.tags, {
+    this.deadLetters = new DeadLetters(this.group, session);
+    this.map = new ShardMap(this.tags, {
+      onOpen: (shard) => (location.hash = groupUrl(this.group, "messages", { shard })),
+    });
+    this.problems = new Problems(this.group, this.tags, {
       onRepair: write ? () => actions.repair(this.context()) : null,
     });
     this.orderWait = new OrderWait(this.tags, {
@@ -119,31 +123,8 @@ export class GroupPage {
       { class: "muted", hidden: true },
       "Showing the last persisted state. It cannot change until writes succeed again.",
     );
-    this.body = h(
-      "div",
-      { class: "group-body", hidden: true },
-      this.staleNotice,
-      h(
-        "div",
-        { class: "watch" },
-        panel("Shards", this.map.element, null, { class: "panel shards" }),
-        panel("Status", [this.problems.element, this.orderWait.element], null, { class: "panel why" }),
-      ),
-      panel("Blocked and busy keys", this.pending.element),
-      h(
-        "div",
-        { class: "watch" },
-        panel("Members", this.members.element, [this.memberNote, this.members.search], {
-          class: "panel members-panel",
-        }),
-        panel("History", this.history.element, null, { class: "panel history" }),
-      ),
-      panel("Lag and throughput", [this.charts.element, this.shardTable.element]),
-      panel("Resizes", this.migrations.element),
-      panel("Dead letters", new DeadLetters(this.group, session).element),
-      panel("Messages", this.messages.element),
-      panel("Coordination", this.details),
-    );
+    this.tabs = this.createTabs();
+    this.body = h("div", { class: "group-body", hidden: true }, this.staleNotice, this.tabs.element);
     this.element = h(
       "div",
       { class: "group-page" },
@@ -159,6 +140,64 @@ export class GroupPage {
     );
   }
 
+  createTabs() {
+    return new Tabs("Views of the group", groupUrl(this.group), [
+      {
+        id: "",
+        title: "Overview",
+        content: [
+          panel("Status", [this.problems.element, this.orderWait.element]),
+          panel("Lag and throughput", this.charts.element),
+          panel("Blocked and busy keys", this.pending.element, this.pending.skipButton),
+        ],
+        open: () => this.requestRefresh(),
+      },
+      {
+        id: "shards",
+        title: "Shards",
+        content: [
+          panel("Shards", this.map.element),
+          panel("Members", this.members.element, [this.memberNote, this.members.search], {
+            class: "panel members-panel",
+          }),
+          panel("Lag by shard", this.shardTable.element),
+        ],
+      },
+      {
+        id: "messages",
+        title: "Messages",
+        content: panel("Messages", this.messages.element),
+        open: (parameters) => this.messages.open(parameters),
+        close: () => this.messages.stop(),
+      },
+      {
+        id: "dead-letters",
+        title: "Dead letters",
+        content: panel("Dead letters", this.deadLetters.element),
+        open: (parameters) => this.deadLetters.open(parameters),
+        close: () => this.deadLetters.stop(),
+      },
+      {
+        id: "coordination",
+        title: "Coordination",
+        content: [
+          panel("State and actor", this.details),
+          panel("Resizes", this.migrations.element),
+          panel("History", this.history.element, null, { class: "panel history" }),
+        ],
+      },
+    ]);
+  }
+
+  get title() {
+    const group = `${this.group.name} of ${this.group.stream}`;
+    return this.tabs.current?.id ? `${this.tabs.current.title} · ${group}` : group;
+  }
+
+  showTab(id, parameters) {
+    this.tabs.show(id, parameters);
+  }
+
   context() {
     return { group: this.group, session: this.session, tags: this.tags, onDone: () => this.requestRefresh() };
   }
@@ -169,6 +208,7 @@ export class GroupPage {
 
   stop() {
     this.abort.abort();
+    this.tabs.current?.close?.();
     this.wake?.();
   }
 
@@ -229,10 +269,11 @@ export class GroupPage {
       this.showHead(null);
       throw unhealthy(summary);
     }
-    const [[assignments, members], actor, flow, ordering] = await Promise.all([
+    const [[assignments, members], actor, flow, lagHistory, ordering] = await Promise.all([
       blockedState ?? this.readState(read),
       read(["actor"]),
       read(["lag"]),
+      read(["lag", "history"]).catch(() => null),
       read(["ordering"]).catch(() => null),
     ]);
     if (signal.aborted) return;
@@ -251,8 +292,9 @@ export class GroupPage {
     this.map.update(this.model);
     this.problems.update(assignments);
     this.orderWait.update(ordering);
-    this.pending.refresh({ signal });
-    this.charts.update(flow);
+    // Listing the keys reads every shard, so only the overview does it.
+    if (!this.tabs.current.id) this.pending.refresh({ signal });
+    if (lagHistory) this.charts.update(flow, lagHistory);
     this.shardTable.update(flow);
     this.members.update(this.model, assignments);
     replace(this.memberNote, leaseSummary(this.model));
@@ -300,6 +342,7 @@ export class GroupPage {
       this.body.hidden = true;
       this.tools.hidden = true;
       this.headKey = null;
+      this.charts.clear();
       replace(this.head);
       this.polling.succeeded();
     } else if (error instanceof ApiError) this.polling.failed(error);
@@ -318,7 +361,7 @@ export class GroupPage {
     replace(
       this.head,
       h("p", {}, statusOf(summary, "big")),
-      hasNumbers ? h("dl", { class: "facts" }, flowFacts(summary)) : null,
+      hasNumbers ? h("dl", { class: "facts" }, flowFacts(this.group, summary)) : null,
     );
     replace(this.details, groupFacts(summary, assignments), actorFacts(actor, assignments));
   }
@@ -337,13 +380,13 @@ export class GroupPage {
   }
 }
 
-function flowFacts({ flow, liveMembers, shardCount }) {
+function flowFacts(group, { flow, liveMembers, shardCount }) {
   return [
     fact("Published", rate(flow?.publishRate)),
     fact("Acknowledged", rate(flow?.ackRate)),
     fact("Lag", lagWithParts(flow?.total)),
     fact("Oldest", oldestOf(flow?.total)),
-    fact("Dead letters", deadLettersOf(flow)),
+    fact("Dead letters", deadLettersOf(flow, group)),
     fact("Members", amount(liveMembers)),
     fact("Shards", amount(shardCount)),
     fact("Sampled", sampleAge(flow, storeNow())),

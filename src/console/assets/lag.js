@@ -4,6 +4,7 @@ import { h, badge, button, replace, table } from "./dom.js";
 import { ago, amount, count, duration, plural, rate } from "./format.js";
 import { namedChip } from "./map.js";
 import { lagText, problemLabel } from "./model.js";
+import { groupUrl } from "./urls.js";
 
 const PAGE_SIZE = 25;
 
@@ -20,10 +21,12 @@ export function lagWithParts(backlog) {
   return [lagOf(backlog), " ", h("small", {}, parts)];
 }
 
-/** Renders the number of dead letters, and their rate while it grows. */
-export function deadLettersOf(flow) {
+/** Renders the number of dead letters, and their rate while it grows. Links to those of a `group`. */
+export function deadLettersOf(flow, group) {
+  const number = h("span", { class: flow?.deadLetters ? "alarm-text" : null }, amount(flow?.deadLetters));
+  const href = group && flow?.deadLetters ? groupUrl(group, "dead-letters") : null;
   return [
-    h("span", { class: flow?.deadLetters ? "alarm-text" : null }, amount(flow?.deadLetters)),
+    href ? h("a", { href, class: "alarm-text", "data-key": href }, number) : number,
     flow?.deadLetterRate > 0 ? [" ", h("small", {}, "+", rate(flow.deadLetterRate))] : null,
   ];
 }

@@ -1,7 +1,7 @@
 // The start page. It says whether anything is behind or stuck, and lists the groups, worst first.
 
 import { h, badge, button, fact, replace, setAttribute, setText, table } from "./dom.js";
-import { get, getAll, path } from "./api.js";
+import { get, getAll } from "./api.js";
 import { amount, count, duration, plural, rate, tick, unknown } from "./format.js";
 import { storeNow } from "./clock.js";
 import { deadLettersOf, lagOf, lagWithParts, oldestOf, sampleAge } from "./lag.js";
@@ -11,6 +11,7 @@ import { isBroken, statusOf, statusRank } from "./status.js";
 import { createStream } from "./create.js";
 import { canWrite } from "./login.js";
 import { PollStatus } from "./live.js";
+import { groupUrl } from "./urls.js";
 
 const PAGE_SIZE = 25;
 /** A longer list is only polled, because reloading it after every event would be too expensive. */
@@ -224,13 +225,14 @@ export class OverviewPage {
 
   cells(group) {
     const { flow } = group;
+    const names = { stream: group.streamPrefix, name: group.consumerGroup };
     const wanted = Object.values(group.targetAssignmentSummary).reduce((sum, item) => sum + item, 0);
     const owned = Object.values(group.currentAssignmentSummary).reduce((sum, item) => sum + item, 0);
     return [
       h(
         "a",
         {
-          href: `#/group/${path(group.streamPrefix, group.consumerGroup)}`,
+          href: groupUrl(names),
           class: "group-link",
           "data-key": `group-${name(group)}`,
         },
@@ -242,7 +244,7 @@ export class OverviewPage {
       rate(flow?.ackRate),
       lagWithParts(flow?.total),
       oldestOf(flow?.total),
-      deadLettersOf(flow),
+      deadLettersOf(flow, names),
       group.healthy
         ? [
             amount(group.shardCount),
@@ -330,10 +332,7 @@ export class OverviewPage {
     const kind = { UP: "good", DEGRADED: "bad", TERMINATING: "busy" }[health.status] || "";
     // A degraded group is already shown in the list, and a filling node above it.
     const isShown = health.degradedGroups?.length || health.fillingNodes;
-    this.element.classList.toggle(
-      "degraded",
-      health.status !== "UP" && (!isShown || Boolean(this.error)),
-    );
+    this.element.classList.toggle("degraded", health.status !== "UP" && (!isShown || Boolean(this.error)));
     replace(
       this.instance,
       h(
@@ -403,7 +402,11 @@ function backlog({ flow, problems }) {
 function missingName(key) {
   const names = /\{([^{}]*)\}/.exec(key)?.[1].split(":") ?? [];
   return names.length === 2
-    ? h("a", { class: "name", href: `#/group/${path(...names)}`, "data-key": `missing-${key}` }, key)
+    ? h(
+        "a",
+        { class: "name", href: groupUrl({ stream: names[0], name: names[1] }), "data-key": `missing-${key}` },
+        key,
+      )
     : h("span", { class: "name" }, key);
 }
 

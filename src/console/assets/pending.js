@@ -1,16 +1,22 @@
-// A group's blocked and busiest keys, with their first message and a button to skip it.
+// A group's blocked and busiest keys, with their first message, and the dialogs that skip messages.
 
 import { h, badge, button, isolated, replace, table } from "./dom.js";
 import { adminPath, get, monitoringPath, post } from "./api.js";
 import { amount, count, duration, plural } from "./format.js";
-import { confirmPlan } from "./actions.js";
+import { confirmPlan, warnings } from "./actions.js";
+import { textField } from "./dialog.js";
 import { canWrite } from "./login.js";
-import { messageCells } from "./messages.js";
+import { errorCounts, errorText, keyList, keyText, messageTable } from "./payloads.js";
+import { groupUrl } from "./urls.js";
 
 /** The request reads every shard, so it is repeated less often than the rest of the page. */
 const MIN_INTERVAL_MS = 2_500;
 const BACKOFF_FACTOR = 10;
-const COLUMNS = ["Key", "Shard", "Message", "State", "Age", "Attempts", "Queue", "Last error"];
+const COLUMNS = [
+  "Key",
+  ...["Shard", "Message", "State", "Age", "Attempts", "Queue"].map((name) => ({ name, class: "narrow" })),
+  { name: "Last error", class: "rest" },
+];
 const STATES = {
   FAILING: ["failing", "bad", "The last attempt failed."],
   RUNNING: ["running", "busy", "The handler has been running for a while."],
@@ -28,23 +34,32 @@ function stateBadge(row) {
   return h("span", { title }, badge(text, kind));
 }
 
-function keyText(key) {
-  if (key === null) return h("span", { class: "muted" }, "-");
-  return h("span", { class: "name" }, typeof key === "string" ? key : `base64 ${key.base64}`);
-}
-
-function describeSkip({ dryRun, id, deadLetterKey, isRunning, isAcknowledged }) {
-  const verb = dryRun ? "would be" : "was";
-  const isWaiting = dryRun ? isRunning : !isAcknowledged;
-  return h(
-    "p",
-    {},
-    deadLetterKey
-      ? [`Message ${id} ${verb} dead-lettered to `, isolated(deadLetterKey), "."]
-      : `Message ${id} ${verb} skipped without a dead letter, because it was trimmed or deleted.`,
-    isWaiting ? " Its key continues when no handler is running for it. Restart a member that hangs." : null,
-    deadLetterKey && !dryRun ? " To process it again, redrive it under Dead letters." : null,
-  );
+function describeSkip({ dryRun, messages, deadLetterKey, errors, remaining, ...result }) {
+  if (!messages.length) return [h("p", {}, "No failing message matches."), warnings(result)];
+  const subject = (items) =>
+    messages.length === 1 ? `Message ${items[0].id}` : plural(items.length, "message");
+  const verb = (items) => (dryRun ? "would be" : items.length === 1 ? "was" : "were");
+  const copied = messages.filter((message) => message.hasDeadLetter);
+  const lost = messages.filter((message) => !message.hasDeadLetter);
+  const isWaiting = messages.some((message) => (dryRun ? message.isRunning : !message.isAcknowledged));
+  const sentences = [
+    copied.length && [`${subject(copied)} ${verb(copied)} dead-lettered to `, isolated(deadLetterKey), "."],
+    lost.length &&
+      `${subject(lost)} ${verb(lost)} skipped without a dead letter, after trimming or deletion.`,
+    isWaiting && "A key continues when no handler is running for it. Restart a member that hangs.",
+    remaining && `Skip again for the other ${count(remaining)}.`,
+  ];
+  const keys = messages.filter((message) => "key" in message).map((message) => message.key);
+  return [
+    h(
+      "p",
+      {},
+      sentences.filter(Boolean).map((sentence) => [sentence, " "]),
+    ),
+    warnings(result),
+    dryRun ? errorCounts(errors, messages.length) : null,
+    dryRun && keys.length ? [h("h3", {}, "Keys"), keyList(keys)] : null,
+  ];
 }
 
 export class PendingKeys {
@@ -59,7 +74,13 @@ export class PendingKeys {
       this.mayRead ? null : h("p", { class: "placeholder" }, "Keys and errors need the MESSAGES role."),
     );
     this.detail = h("div", { "aria-live": "polite" });
-    this.element = h("div", { class: "pending-keys" }, this.list, this.detail);
+    this.outcome = h("div", { class: "outcome", role: "status" });
+    this.failing = [];
+    this.skipButton = button("Skip by error or key", () => this.skipSelection(), {
+      class: "danger-text",
+      hidden: true,
+    });
+    this.element = h("div", { class: "pending-keys" }, this.outcome, this.list, this.detail);
   }
 
   /** Reloads the list if it is due. Never rejects. */
@@ -77,6 +98,8 @@ export class PendingKeys {
 
   show({ pending, blockedKeys, keys }) {
     const summary = plural(pending, "pending message");
+    this.failing = keys.filter((row) => row.state === "FAILING");
+    this.skipButton.hidden = !canWrite(this.session) || !this.failing.length;
     if (!keys.length) {
       replace(this.list, h("p", { class: "placeholder" }, `${summary}. No key is blocked or busy.`));
       return;
@@ -93,7 +116,7 @@ export class PendingKeys {
   cells(row) {
     const name = `${row.shardIndex}-${row.id}`;
     return [
-      keyText(row.key),
+      keyText(row.key, this.group),
       h("span", { title: row.owner ?? "no owner" }, String(row.shardIndex)),
       button(row.id, () => this.showPayload(row), {
         class: "small",
@@ -104,7 +127,7 @@ export class PendingKeys {
       duration(row.ageMs),
       count(row.attempts),
       amount(row.queueLength),
-      row.lastError === null ? null : h("span", { class: "last-error" }, row.lastError),
+      row.lastError === null ? null : errorText(row.lastError),
       row.isSkipped || NOT_AT_FAULT.includes(row.state)
         ? null
         : button("Skip", () => this.skip(row), { class: "small danger-text", "data-key": `skip-${name}` }),
@@ -113,11 +136,13 @@ export class PendingKeys {
 
   async showPayload({ shardIndex, id }) {
     try {
-      const { messages } = await get(`${monitoringPath(this.group, "shards", shardIndex, "messages")}?id=${id}`);
+      const { messages } = await get(
+        `${monitoringPath(this.group, "shards", shardIndex, "messages")}?id=${id}`,
+      );
       replace(
         this.detail,
         messages.length
-          ? table("Message", ["Id", "Time", "Fields"], messages.map(messageCells), { class: "cards messages" })
+          ? messageTable("Message", messages)
           : h("p", { class: "placeholder" }, `Message ${id} was trimmed or deleted.`),
       );
     } catch (error) {
@@ -135,17 +160,52 @@ export class PendingKeys {
         h("br", {}),
         ["Key: ", keyText(row.key), h("br", {})],
         ["State: ", stateBadge(row), h("br", {})],
-        row.lastError === null ? null : ["Last error: ", h("span", { class: "last-error" }, row.lastError)],
+        row.lastError === null ? null : ["Last error: ", errorText(row.lastError)],
       ],
       fields: [],
       action: "Skip message",
       session: this.session,
       send: (body) => post(adminPath(this.group, "skip"), { ...body, shardIndex, id }),
       show: describeSkip,
-      onDone: (result) => {
-        replace(this.detail, describeSkip(result));
-        this.detail.scrollIntoView({ block: "nearest" });
-      },
+      onDone: (result) => this.showOutcome(result),
     });
+  }
+
+  skipSelection() {
+    // A text field cannot hold a line break, and any part of an error selects it.
+    const [suggestion] = (this.failing[0]?.lastError ?? "").split(/[\r\n]/);
+    const error = textField(
+      "Error contains",
+      suggestion,
+      {},
+      "Shorten it to match more errors. <n> matches any word with a digit.",
+    );
+    const key = textField("Key", "", {}, "Leave empty for all keys.");
+    confirmPlan({
+      title: ["Skip failing messages of ", isolated(this.group.name)],
+      text: "The first message of each matching key becomes a dead letter, and the key's later messages continue without it.",
+      fields: [error, key],
+      action: "Skip messages",
+      session: this.session,
+      send: (body) => {
+        const selection = { error: error.input.value || undefined, key: key.input.value || undefined };
+        if (!selection.error && !selection.key) throw new Error("Enter an error or a key.");
+        return post(adminPath(this.group, "skip"), { ...body, ...selection });
+      },
+      show: describeSkip,
+      isEmpty: (plan) => !plan.messages.length,
+      onDone: (result) => this.showOutcome(result),
+    });
+  }
+
+  showOutcome(result) {
+    const link = h("a", { href: groupUrl(this.group, "dead-letters") }, "Show the dead letters");
+    replace(
+      this.outcome,
+      describeSkip(result),
+      result.messages.some((item) => item.hasDeadLetter) ? link : null,
+    );
+    replace(this.detail);
+    this.outcome.scrollIntoView({ block: "nearest" });
   }
 }

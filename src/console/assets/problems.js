@@ -5,6 +5,7 @@ import { countdown, elapsed, millis, tick } from "./format.js";
 import { chip } from "./map.js";
 import { problemLabel } from "./model.js";
 import { colourOf } from "./status.js";
+import { groupUrl } from "./urls.js";
 
 const MAX_PROBLEMS = 24;
 
@@ -14,6 +15,13 @@ const WITHOUT_PROBLEMS = {
   EMPTY: "Empty: no members have joined.",
 };
 
+/** The tab that has the details of a problem, and the text of the link to it. */
+function detailsOf({ kind, shards, memberId }) {
+  if (kind === "DEAD_LETTERS") return ["dead-letters", "Show the dead letters"];
+  if (kind === "RESIZING" || kind === "RESIZE_BLOCKED") return ["coordination", "Show the resize"];
+  return shards.length || memberId ? ["shards", "Show shards and members"] : null;
+}
+
 /** Renders a problem as one paragraph, after an optional `subject` such as its group. */
 export function problemLine({ severity, message, hint }, subject = null) {
   const text = hint ? `${message}. Hint: ${hint}.` : `${message}.`;
@@ -22,7 +30,8 @@ export function problemLine({ severity, message, hint }, subject = null) {
 
 export class Problems {
   /** `onRepair` is null for users who may not repair shards. */
-  constructor(tags, { onRepair }) {
+  constructor(group, tags, { onRepair }) {
+    this.group = group;
     this.tags = tags;
     this.onRepair = onRepair;
     this.list = h("ul", { class: "problems" });
@@ -58,14 +67,21 @@ export class Problems {
         { class: "problem-head" },
         badge(problemLabel(kind), colourOf(problem)),
         memberId ? [chip(this.tags, memberId), h("span", { class: "name" }, memberId)] : null,
+        since || until ? h("dl", { class: "facts" }, times) : null,
+        this.detailsLink(problem),
       ),
-      since || until ? h("dl", { class: "facts" }, times) : null,
       h("p", { class: "message" }, message),
       hint ? h("p", { class: "message" }, `Hint: ${hint}.`) : null,
       this.onRepair && kind === "SHARD_MISSING"
         ? button("Repair shards", this.onRepair, { "data-key": `repair-${shards[0].shardIndex}` })
         : null,
     );
+  }
+
+  detailsLink(problem) {
+    const [tab, text] = detailsOf(problem) ?? [];
+    const key = `details-${problem.kind}-${problem.memberId}`;
+    return tab ? h("a", { href: groupUrl(this.group, tab), "data-key": key }, text) : null;
   }
 
   tick() {

@@ -7,6 +7,7 @@ import { checkField, durationField, textField } from "./dialog.js";
 import { confirmPlan, removeFromRedis } from "./actions.js";
 import { createGroup, createStream } from "./create.js";
 import { canWrite } from "./login.js";
+import { groupUrl } from "./urls.js";
 
 const PAGE_SIZE = 50;
 const POLL_MS = 3_000;
@@ -109,7 +110,7 @@ export class StreamsPage {
         at ? ", " : "",
         h(
           "a",
-          { class: "name", href: `#/group/${path(stream, name)}`, "data-key": `group-${stream}/${name}` },
+          { class: "name", href: groupUrl({ stream, name }), "data-key": `group-${stream}/${name}` },
           name,
         ),
       ]),
@@ -179,7 +180,9 @@ function setRetention({ stream, windowMs, isDefault, session, onDone }) {
     HOUR_MS,
     "Leave empty to turn retention off.",
   );
-  const useDefault = checkField("Use the default: up to 24 hours, and less while Redis is above 80% of maxmemory");
+  const useDefault = checkField(
+    "Use the default: up to 24 hours, and less while Redis is above 80% of maxmemory",
+  );
   useDefault.input.checked = Boolean(isDefault);
   hours.input.addEventListener("input", () => (useDefault.input.checked = false));
   confirmPlan({

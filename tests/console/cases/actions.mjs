@@ -1,6 +1,7 @@
 // The scale, rollback, evict and delete dialogs.
 
 import assert from "node:assert/strict";
+import { openTab } from "../lib/browser.mjs";
 import { call, createStream, startHeartbeats, Member, settle } from "../lib/member.mjs";
 
 export default async function ({ page, url, until }) {
@@ -8,7 +9,7 @@ export default async function ({ page, url, until }) {
   const members = [new Member(url, "worker-a"), new Member(url, "worker-b")];
   await settle(url, members);
   const heartbeats = startHeartbeats(members);
-  await page.goto(`${url}/console#/group/orders/billing`);
+  await page.goto(`${url}/console#/group/orders/billing/shards`);
   const dialog = page.locator("dialog");
   const press = (name) => dialog.getByRole("button", { name }).click();
 
@@ -37,6 +38,7 @@ export default async function ({ page, url, until }) {
   await until("six are shown", async () => (await page.locator(".cells .cell").count()) === 6);
   assert.equal(await count(), 6);
 
+  await openTab(page, "Coordination");
   await page.getByRole("button", { name: "Roll back" }).click();
   assert.match(await dialog.innerText(), /Producers go back to 4 shards.*the added shards are drained/);
   assert.equal(await dialog.getByLabel("Requested by").inputValue(), "ops", "the name is remembered");
@@ -52,7 +54,7 @@ export default async function ({ page, url, until }) {
   await createStream(url, other.stream, 4, [other.group]);
   const workers = [new Member(url, "worker-a", other), new Member(url, "worker-b", other)];
   await settle(url, workers, other);
-  await page.goto(`${url}/console#/group/clicks/warehouse`);
+  await page.goto(`${url}/console#/group/clicks/warehouse/shards`);
 
   await page.getByRole("button", { name: "Evict worker-b" }).click();
   await page.goBack();
@@ -68,7 +70,9 @@ export default async function ({ page, url, until }) {
   await dialog.getByLabel("Reason").fill("hangs");
   await dialog.getByLabel("Reason").press("Enter");
   await dialog.waitFor({ state: "detached" });
+  await openTab(page, "Coordination");
   await until("the eviction is in the history", async () => (await page.locator(".timeline").innerText()).includes("evicted by an operator"));
+  await openTab(page, "Shards");
   await page.getByRole("button", { name: "Evict worker-a" }).click();
   await until("the dialog warns about the last member", async () => (await dialog.innerText()).includes("then unowned until a consumer joins"));
   await press("Cancel");

@@ -1,6 +1,7 @@
 // The settings, pause, resume and seek dialogs.
 
 import assert from "node:assert/strict";
+import { openTab } from "../lib/browser.mjs";
 import { createStream, startHeartbeats, Member, settle } from "../lib/member.mjs";
 
 export default async function ({ page, url, until, ask }) {
@@ -24,15 +25,19 @@ export default async function ({ page, url, until, ask }) {
 
   await fill("Settings", { "Lease in seconds": "45" });
   await confirm("Configure");
+  await openTab(page, "Coordination");
   await shows(".coordination", /Lease\s+45 s/i);
 
   await fill("Pause", { Shards: "1", "Duration in minutes": "10m" });
   await confirm("Pause");
+  await openTab(page, "Shards");
   await paused(1);
   await shows(".group-head", /^paused/i);
+  await openTab(page, "Overview");
   await shows(".problems", /ends in[^]*shard 1 is paused until 2/i);
   await fill("Resume", {});
   await confirm("Resume");
+  await openTab(page, "Shards");
   await paused(0);
 
   await fill("Seek", { Position: "latest" });
@@ -40,6 +45,7 @@ export default async function ({ page, url, until, ask }) {
   await dialog.getByRole("button", { name: "Show effect" }).click();
   await shows("dialog .plan", /Skips 1 message and replays 0/);
   await confirm("Seek");
+  await openTab(page, "Coordination");
   await shows(".timeline", /the seek ended/);
   await heartbeats.stop();
 }

@@ -1,5 +1,6 @@
 // A waiting group and the override.
 
+import { openTab } from "../lib/browser.mjs";
 import { call, createStream, startHeartbeats, Member, settle } from "../lib/member.mjs";
 
 export default async function ({ page, url, until, ask }) {
@@ -25,6 +26,7 @@ export default async function ({ page, url, until, ask }) {
   await shows(".order-wait", /wait for 1 shard[^]*1\s+A\s+worker-a\s+1\b/);
   await change("Give up key order", /overtake those left in shard 1/, "Give up key order");
   await shows(".order-wait", /^$/);
+  await openTab(page, "Coordination");
   await shows(".timeline", /an operator gave up key order/);
   await shows(".migration-head", /completed/i);
 

@@ -29,7 +29,7 @@ export default async function ({ page, url, until }) {
   const link = await tabTo("the group", (item) => item.text.startsWith("billing"));
   assert.ok(link.outline && link.visible, JSON.stringify(link));
   await page.keyboard.press("Enter");
-  await page.locator(".cells .cell").first().waitFor();
+  await page.locator(".problems").waitFor();
   await until("focus moves to the new page", async () => (await focused()).id === "main");
 
   const scale = await tabTo("the button", (item) => item.text === "Resize stream");
@@ -45,6 +45,10 @@ export default async function ({ page, url, until }) {
   await page.locator("dialog").waitFor({ state: "detached" });
   assert.equal((await focused()).text, "Resize stream", "the focus is where it was");
 
+  const tab = await tabTo("the tab", (item) => item.text === "Shards");
+  assert.ok(tab.outline && tab.visible);
+  await page.keyboard.press("Enter");
+  await page.locator(".cells").waitFor();
   await tabTo("the map", (item) => item.text === "Shards");
   await page.keyboard.press("ArrowRight");
   await page.keyboard.press("ArrowRight");
@@ -53,12 +57,11 @@ export default async function ({ page, url, until }) {
   await until("the last shard is chosen", async () => (await page.locator(".detail strong").innerText()) === "Shard 5");
   await page.keyboard.press("Enter");
   await until("its messages are shown", async () => (await page.locator("#messages-shard").inputValue()) === "5" && (await page.getByText("orders:5").count()) > 0);
+  assert.equal((await focused()).text, "Messages", "the focus does not stay in a hidden tab");
+  await page.goBack();
+  await page.locator(".cells").waitFor();
   // A button keeps focus when its table is re-rendered.
-  await tabTo("eviction", (item) => item.text === "Evict worker-a").catch(async () => {
-    await page.keyboard.press("Home");
-    await page.evaluate(() => document.activeElement.blur());
-    await tabTo("eviction", (item) => item.text === "Evict worker-a");
-  });
+  await tabTo("eviction", (item) => item.text === "Evict worker-a");
   await settle(url, [new Member(url, "worker-b")]).catch(() => {});
   await until("another one is shown", async () => (await page.locator(".members").innerText()).includes("worker-b"));
   assert.equal((await focused()).text, "Evict worker-a");

@@ -1,6 +1,7 @@
 // From the front page to a stuck shard, and the repair of a missing key.
 
 import assert from "node:assert/strict";
+import { openTab } from "../lib/browser.mjs";
 import { createStream, Member, settle } from "../lib/member.mjs";
 
 export default async function ({ page, url, ask, until }) {
@@ -17,10 +18,12 @@ export default async function ({ page, url, ask, until }) {
   const first = page.locator(".groups tbody tr").first();
   assert.match(await first.innerText(), /orders[\s\S]*stalled[\s\S]*shards 1-2 of member "worker-a": no progress[\s\S]*restart it[\s\S]*14,093/);
   assert.equal(await first.locator(".badge").count(), 1);
-  await first.locator("a").click();
+  await first.locator(".group-link").click();
+  await openTab(page, "Coordination");
   await until("the actor is one click away", async () => /Actor\s+\w+/.test(await page.locator(".coordination").innerText()));
   assert.deepEqual(await page.locator(".group-head .badge").allInnerTexts(), ["stalled"]);
   assert.match(await page.locator(".group-head").innerText(), /^stalled\s+Published.*Acknowledged.*Lag\s+14,093 \(14,093\sunread, 0\spending/s);
+  await openTab(page, "Shards");
   await until("the map marks the shard", async () => /stalled\s+hot: 14,090/.test(await page.locator('#shard-1[data-flow="degraded"]').innerText()));
   assert.equal(await page.locator("#shard-0[data-flow]").count(), 0);
 
@@ -31,6 +34,7 @@ export default async function ({ page, url, ask, until }) {
     assert.deepEqual([await order(), await page.locator(".shard-lag th[aria-sort]").getAttribute("aria-sort")], [expected, direction]);
   }
 
+  await openTab(page, "Overview");
   await ask("DEL orders:0");
   await page.getByRole("button", { name: "Repair shards" }).click();
   const dialog = page.locator("dialog");

@@ -17,7 +17,7 @@ export default async function ({ page, url, until }) {
     }
   };
   for (let at = 0; at < members.length; at += 100) await Promise.all(members.slice(at, at + 100).map(join));
-  await page.goto(`${url}/console#/group/orders/billing`);
+  await page.goto(`${url}/console#/group/orders/billing/shards`);
   await page.locator("canvas.picture").waitFor({ timeout: 60_000 });
   await until("all members are counted", async () => /1,000 live members/.test(await page.locator(".members-panel").innerText()));
   assert.match(await page.locator("canvas.picture").getAttribute("aria-label"), /10,000 shards/);

@@ -1,6 +1,7 @@
 // Client-supplied names are never interpreted as markup.
 
 import assert from "node:assert/strict";
+import { openTab } from "../lib/browser.mjs";
 import { call, createStream, Member } from "../lib/member.mjs";
 
 const EVIL = '<img src=x onerror="alert(1)"><script>alert(2)</script>';
@@ -13,8 +14,11 @@ export default async function ({ page, url, until }) {
   await member.beat();
   await page.goto(`${url}/console`);
   await page.locator(".group-link", { hasText: "<b>g</b>" }).click();
+  await openTab(page, "Shards");
   await until("it is there as text", async () => (await page.locator(".members").innerText()).includes(EVIL));
+  await openTab(page, "Coordination");
   await until("it is in the history", async () => (await page.locator(".timeline").innerText()).includes(EVIL));
+  await openTab(page, "Shards");
   await page.locator(".cells .cell").first().click();
   assert.ok((await page.locator(".detail").innerText()).includes(EVIL));
   await page.getByRole("button", { name: `Evict ${EVIL}` }).click();
@@ -39,8 +43,10 @@ export default async function ({ page, url, until }) {
   await page.goto(`${url}/console`);
   await page.locator(".group-link", { hasText: "bil\\u{200b}ling" }).click();
   const shown = "evil\\u{202e}gnp.exe";
+  await openTab(page, "Shards");
   await page.locator(".cells .cell").first().click();
-  for (const part of [".members", ".timeline", ".detail"]) {
+  for (const [tab, part] of [["Coordination", ".timeline"], ["Shards", ".members"], ["Shards", ".detail"]]) {
+    await openTab(page, tab);
     await until(`${part} shows it`, async () => (await page.locator(part).innerText()).includes(shown));
   }
   await page.getByRole("button", { name: `Evict ${shown}` }).click();

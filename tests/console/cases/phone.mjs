@@ -1,7 +1,16 @@
 // No page scrolls horizontally at a width of 390 pixels.
 
 import assert from "node:assert/strict";
+import { openTab } from "../lib/browser.mjs";
 import { createStream, Member, settle } from "../lib/member.mjs";
+
+const TABS = [
+  ["Overview", ".chart-times span"],
+  ["Messages", "#messages-key"],
+  ["Dead letters", ".dead-letters strong"],
+  ["Coordination", ".timeline > li"],
+  ["Shards", '.cells .cell[data-state="DRAINING"]'],
+];
 
 export const options = { width: 390, height: 844 };
 
@@ -24,10 +33,11 @@ export default async function ({ page, url, until }) {
     await page.locator(".groups").waitFor();
     await fits(`overview, ${scheme}`);
     await page.goto(`${url}/console#/group/orders/billing`);
-    await page.locator('.cells .cell[data-state="DRAINING"]').first().waitFor();
-    await page.locator(".timeline > li").first().waitFor();
-    await page.locator(".chart .line").first().waitFor({ state: "attached" });
-    await fits(`group, ${scheme}`);
+    for (const [tab, content] of TABS) {
+      await openTab(page, tab);
+      await page.locator(content).first().waitFor();
+      await fits(`${tab}, ${scheme}`);
+    }
     await page.locator('.cells .cell[data-state="DRAINING"]').first().click();
     await fits(`a shard, ${scheme}`);
     await page.getByRole("button", { name: "Resize stream" }).click();

@@ -1,6 +1,7 @@
 // The page follows a complete rebalance without reloading.
 
 import assert from "node:assert/strict";
+import { openTab } from "../lib/browser.mjs";
 import { call, createStream, Member, settle } from "../lib/member.mjs";
 
 export default async function ({ page, url, until }) {
@@ -11,10 +12,14 @@ export default async function ({ page, url, until }) {
   const cells = async () => page.locator(".cells .cell").evaluateAll((all) => all.map((cell) => ({
     state: cell.dataset.state, tag: cell.querySelector(".tag").textContent, note: cell.querySelector(".note").textContent, unconfirmed: "unconfirmed" in cell.dataset,
   })));
-  const all = (description, condition) => until(description, async () => {
-    const found = await cells();
-    return found.length === 6 && condition(found);
-  });
+  const all = async (description, condition) => {
+    await openTab(page, "Shards");
+    await until(description, async () => {
+      const found = await cells();
+      return found.length === 6 && condition(found);
+    });
+    await openTab(page, "Overview");
+  };
   await all("all shards are unowned", (found) => found.every((cell) => cell.state === "UNOWNED" && cell.note === "no consumer"));
   await until("the reason is shown", async () => (await page.locator(".problems").innerText()).includes("start a consumer"));
 
@@ -45,6 +50,7 @@ export default async function ({ page, url, until }) {
   await settle(url, [a, b]);
   await all("all grants are confirmed", (found) => found.every((cell) => cell.state === "OWNED" && !cell.unconfirmed) && found.filter((cell) => cell.tag === "B").length === 3);
   await until("it is stable again", async () => (await page.locator(".problems").innerText()).startsWith("Stable"));
+  await openTab(page, "Coordination");
   await until("the history lists each step", async () => {
     const history = await page.locator(".timeline").innerText();
     return ["worker-b joined", "released", "was granted", "new target"].every((text) => history.replace(/\s+/g, " ").includes(text));

@@ -1,13 +1,14 @@
 // The connection indicator during a coordinator restart and a Redis outage.
 
 import assert from "node:assert/strict";
+import { openTab } from "../lib/browser.mjs";
 import { createStream, Member, settle } from "../lib/member.mjs";
 
 export default async function ({ page, url, ask, until }) {
   await createStream(url, "orders", 4);
   const a = new Member(url, "worker-a");
   await settle(url, [a]);
-  await page.goto(`${url}/console#/group/orders/billing`);
+  await page.goto(`${url}/console#/group/orders/billing/shards`);
   await page.locator(".cells .cell").first().waitFor();
   const live = page.locator("#live");
   const banner = page.locator("#banner");
@@ -24,6 +25,7 @@ export default async function ({ page, url, ask, until }) {
   await until("it is live again", async () => (await live.innerText()) === "live" && !(await banner.isVisible()));
   const b = new Member(url, "worker-b");
   await b.beat();
+  await openTab(page, "Coordination");
   await until("events arrive again", async () => (await page.locator(".timeline").innerText()).replace(/\s+/g, " ").includes("worker-b joined"));
 
   // The event stream stays open, but polling fails.

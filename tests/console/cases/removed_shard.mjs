@@ -1,6 +1,7 @@
 // A scale-in while a member with a long id does not release its shards.
 
 import assert from "node:assert/strict";
+import { openTab } from "../lib/browser.mjs";
 import { call, createStream, startHeartbeats, Member, settle } from "../lib/member.mjs";
 
 const [SLOW, NEXT] = ["application-server-7f9c6d5b8f-xk2lq", "application-server-7f9c6d5b8f-p4tzw"];
@@ -16,11 +17,12 @@ export default async function ({ page, url, ask, until }) {
   await until("shard 2 is drained", async () => (await running()).retiredShards.some((item) => item.shardIndex === 2));
   const heartbeats = startHeartbeats([slow, next]);
 
-  await page.goto(`${url}/console#/group/orders/billing`);
+  await page.goto(`${url}/console#/group/orders/billing/coordination`);
   const row = async (shard) => (await page.locator(".migrations tbody tr").filter({ has: page.locator("td:first-child", { hasText: shard }) }).innerText()).replace(/\s+/g, " ");
   await until("both owners of shard 3 are shown", async () => new RegExp(`${SLOW} has not released it next: \\S+ ${NEXT}`).test(await row("3")));
   await until("the owner of the drained shard is shown", async () => new RegExp(`${SLOW} has not released it .*empty`).test(await row("2")));
 
+  await openTab(page, "Shards");
   const evict = page.getByRole("button", { name: `Evict ${SLOW}` });
   const lines = await evict.evaluate((button) => {
     const range = document.createRange();

@@ -13,7 +13,7 @@ export default async function ({ page, url }) {
   await a.beat();
   await b.leave();
 
-  await page.goto(`${url}/console#/group/orders/billing`);
+  await page.goto(`${url}/console#/group/orders/billing/shards`);
   const cells = page.locator(".cells .cell");
   await cells.first().waitFor();
   const shown = await cells.evaluateAll((all) => all.map((cell) => cell.dataset.state));

@@ -9,7 +9,7 @@ export default async function ({ page, url, until }) {
   const basic = (user) => ({ authorization: `Basic ${Buffer.from(`${user}:pw-${user}`).toString("base64")}` });
   await createStream(url, "orders", 2, ["billing"], basic("ops"));
   await settle(url, [new Member(url, "worker-a")], {}, basic("ops"));
-  await page.goto(`${url}/console#/group/orders/billing`);
+  await page.goto(`${url}/console#/group/orders/billing/shards`);
   const logIn = async (user, password) => {
     await page.getByLabel("User").fill(user);
     await page.getByLabel("Password").fill(password);

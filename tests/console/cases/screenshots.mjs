@@ -1,9 +1,50 @@
 // Generates the screenshots in docs/images. Not a test.
 
 import path from "node:path";
+import { openTab } from "../lib/browser.mjs";
 import { call, createStream, startHeartbeats, Member, settle } from "../lib/member.mjs";
 
 const IMAGES = path.resolve(import.meta.dirname, "../../../docs/images");
+
+/** Stands in for 15 minutes of traffic: a made-up history that leads to the real one. */
+async function lengthenHistory(route) {
+  const { windowMs, points } = await (await route.fetch()).json();
+  const last = points.at(-1);
+  const madeUp = Array.from({ length: 90 }, (_, step) => {
+    const wave = 1 + 0.12 * Math.sin(step / 5) + 0.04 * Math.sin(step * 1.7);
+    const backlog = 0.12 * wave + 0.88 * Math.max(0, (step - 58) / 32);
+    const publishRate = last.publishRate * wave;
+    const ackRate = step < 58 ? publishRate * (1 + 0.03 * Math.sin(step * 2.3)) : last.ackRate * wave;
+    return { ageMs: windowMs - step * 10_000, lag: last.lag * backlog, pending: last.pending * backlog, publishRate, ackRate };
+  });
+  await route.fulfill({ json: { windowMs, points: [...madeUp, last] } });
+}
+
+/** Gives `payments` failing keys, dead letters, and a key with messages in every state. */
+async function addFailures(url, ask) {
+  const where = { stream: "payments", group: "ledger" };
+  await createStream(url, where.stream, 1, [where.group]);
+  const member = new Member(url, "ledger-1", where);
+  await settle(url, [member], where);
+  const redis = (...command) => ask(JSON.stringify(command.map(String)));
+  const idOf = (number) => `${startedAt + number * 7_000}-0`;
+  const startedAt = Date.now() - 300_000;
+  const fields = (key, number) => ["rsc-key", key, "invoice", JSON.stringify({ no: 536_365 + number, country: "EIRE", total: 17.85 * (number + 1) })];
+  const timeout = "the tax service did not answer within 30 s";
+  const keys = ["14911", "14911", "14911", "14911", "14911", "12583", "14911"];
+  for (const [number, key] of keys.entries()) await redis("XADD", "payments:0", idOf(number), ...fields(key, number));
+  await redis("XREADGROUP", "GROUP", "ledger", member.id, "COUNT", 6, "STREAMS", "payments:0", ">");
+  await redis("XACK", "payments:0", "ledger", idOf(0), idOf(1), idOf(2));
+  const failing = [3, 5].map((number) => ({ id: idOf(number), state: "FAILING", attempts: 3, lastError: timeout, queueLength: number === 3 ? 2 : 1 }));
+  await redis("HSET", "payments:fence:{payments:0}", "report:ledger", JSON.stringify({ memberId: member.id, instanceId: member.instance, blockedKeys: 2, keys: failing }));
+  for (let number = 1; number <= 37; number += 1) {
+    const error = number % 9 === 0 ? "unknown currency XBT" : number % 4 === 0 ? timeout : `invoice ${536_365 + number} has a negative quantity`;
+    const source = number === 1 ? idOf(1) : `${number}-0`;
+    const header = ["rsc-stream", "payments:0", "rsc-id", source, "rsc-deliveries", 5, "rsc-group", "ledger", "rsc-error", error];
+    await redis("XADD", "payments:ledger:dlq", idOf(number), ...header, ...fields(number === 1 ? 14_911 : 12_400 + number * 131, number));
+  }
+  return member;
+}
 
 export default async function ({ page, url, ask, browser, until }) {
   const shot = async (name, item = page, options = {}) => {
@@ -24,7 +65,8 @@ export default async function ({ page, url, ask, browser, until }) {
   const heartbeats = [startHeartbeats(members, 500), startHeartbeats(fraud, 500), startHeartbeats(clicks, 500)];
   await ask("traffic");
 
-  await page.goto(`${url}/console#/group/orders/billing`);
+  await page.context().route("**/lag/history", (route) => lengthenHistory(route).catch(() => {}));
+  await page.goto(`${url}/console#/group/orders/billing/shards`);
   await page.locator(".cells .cell").first().waitFor();
   await page.waitForTimeout(12_000);
   // A member joins while two others drain slowly.
@@ -36,14 +78,15 @@ export default async function ({ page, url, ask, browser, until }) {
   heartbeats.push(startHeartbeats([late], 500));
   await page.locator('.cells .cell[data-state="DRAINING"]').first().waitFor();
   await page.waitForTimeout(3_500);
+  await shot("shards");
+  await openTab(page, "Overview");
   await shot("group");
   await page.emulateMedia({ colorScheme: "dark" });
   await shot("group-dark");
   await page.emulateMedia({ colorScheme: "light" });
-  await page.locator('.cells .cell[data-state="DRAINING"]').first().click();
   const phone = await browser.page({ width: 390, height: 844 });
   await phone.goto(`${url}/console#/group/orders/billing`);
-  await phone.locator('.cells .cell[data-state="DRAINING"]').first().waitFor();
+  await phone.locator(".chart .dot").first().waitFor({ state: "attached" });
   await shot("phone", phone);
   await phone.close();
 
@@ -52,7 +95,7 @@ export default async function ({ page, url, ask, browser, until }) {
   // Scale in with a backlog on the removed shards.
   await ask("lag");
   await page.goto(`${url}/console#/`);
-  await page.goto(`${url}/console#/group/orders/billing`);
+  await page.goto(`${url}/console#/group/orders/billing/coordination`);
   await page.getByRole("button", { name: "Resize stream" }).click();
   const dialog = page.locator("dialog");
   await dialog.getByLabel("New shard count").fill("28");
@@ -67,15 +110,17 @@ export default async function ({ page, url, ask, browser, until }) {
   await until("the drain status is shown", async () => (await page.locator(".migration.active tbody tr").count()) >= 1);
   // The change may have warnings that its plan did not have.
   await page.keyboard.press("Escape");
-  await page.locator(".migrations").scrollIntoViewIfNeeded();
-  await page.locator("#messages-shard").fill("3");
-  await page.getByRole("button", { name: "Show", exact: true }).click();
-  await page.locator(".messages").waitFor();
-  await page.locator("#messages-shard").evaluate((item) => scrollTo(0, item.getBoundingClientRect().top + scrollY - 110));
-  await shot("messages");
-  await page.locator(".charts").evaluate((item) => scrollTo(0, item.getBoundingClientRect().top + scrollY - 110));
   await page.waitForTimeout(8_000);
   await shot("migration");
+
+  heartbeats.push(startHeartbeats([await addFailures(url, ask)], 500));
+  await page.goto(`${url}/console#/group/payments/ledger/messages?key=14911`);
+  await page.locator(".key-messages").waitFor();
+  await page.waitForTimeout(3_000);
+  await shot("messages");
+  await openTab(page, "Dead letters");
+  await page.locator(".error-counts").waitFor();
+  await shot("dead-letters");
 
   await call(url, "DELETE", "streams/orders/groups/billing/members/checkout-us-2", { requestedBy: "ops", reason: "hangs since 14:10" }).catch(() => {});
   await fetch(`${url}/coord/v1/streams/clicks/groups/warehouse`, { method: "DELETE", headers: { "content-type": "application/json" }, body: JSON.stringify({ requestedBy: "ops", reason: "is not used" }) });

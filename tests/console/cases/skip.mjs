@@ -1,12 +1,14 @@
-// From a failing message to its redrive: the list of blocked keys, the payload and the skip.
+// From a failing message to its redrive: blocked keys, the payload, the skip and the key's messages.
 
 import assert from "node:assert/strict";
+import { openTab } from "../lib/browser.mjs";
 import { createStream } from "../lib/member.mjs";
 
-export default async function ({ page, url, ask }) {
+export default async function ({ page, url, ask, until }) {
   await createStream(url, "orders", 1, ["billing"]);
   await ask("XADD orders:0 1-0 rsc-key <b>ada</b> amount invalid");
   await ask("XREADGROUP GROUP billing gone STREAMS orders:0 >");
+  await ask("XADD orders:0 2-0 rsc-key <b>ada</b> amount 5");
   const keys = [{ id: "1-0", state: "FAILING", attempts: 3, lastError: "<i>no-stock</i>", queueLength: 1 }];
   await ask(`HSET orders:fence:{orders:0} report:billing ${JSON.stringify({ memberId: "gone", keys })}`);
   await page.goto(`${url}/console#/group/orders/billing`);
@@ -16,7 +18,7 @@ export default async function ({ page, url, ask }) {
     await dialog.getByLabel("Requested by").fill("tester");
     await dialog.getByLabel("Reason").fill("test");
     await click("Show plan");
-    await dialog.getByText(plan).waitFor();
+    await dialog.locator(".plan").getByText(plan).waitFor();
     await dialog.getByRole("button", { name: action, exact: true }).click();
     await dialog.waitFor({ state: "detached" });
   };
@@ -29,8 +31,15 @@ export default async function ({ page, url, ask }) {
   assert.match(await page.locator("dialog").innerText(), /<b>ada<\/b>[^]*State:[^]*<i>no-stock<\/i>/);
   await confirm("would be dead-lettered", "Skip message");
   await page.getByText("No key is blocked or busy.").waitFor();
-  await click("List");
-  await page.getByText("skipped by tester: <i>no-stock</i>").waitFor();
+  await page.locator(".outcome").getByRole("link", { name: "Show the dead letters" }).click();
+  await page.locator(".dead-letter-list").getByText("skipped by tester: <i>no-stock</i>").waitFor();
   await click("Redrive");
-  await confirm("1 dead letter would be redriven", "Redrive");
+  await confirm("out of order", "Redrive");
+  await page.getByText("1 dead letter redriven.").waitFor();
+
+  await openTab(page, "Messages");
+  await page.locator("#messages-key").fill("<b>ada</b>");
+  await click("Show");
+  const states = async () => (await page.locator(".key-messages td.state").allInnerTexts()).join("|");
+  await until("each message has its state", async () => /^unread\s+redriven copy of 1-0 in shard 0\|unread\s*\|dead-lettered[^|]*redriven as/.test(await states()));
 }

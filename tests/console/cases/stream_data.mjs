@@ -1,15 +1,19 @@
 // Message filters, dead letters, retention and stream deletion.
 
 import assert from "node:assert/strict";
+import { openTab } from "../lib/browser.mjs";
 import { createStream } from "../lib/member.mjs";
+
+/** The shard of the key `k`, out of two. */
+const KEY_SHARD = 1;
 
 export default async function ({ page, url, until, ask }) {
   await createStream(url, "orders", 2, ["billing"]);
-  for (let id = 1; id <= 22; id += 1) await ask(`XADD orders:${id % 2} ${id}-0 rsc-key ${id % 7 ? "other" : "k"}`);
+  for (let id = 1; id <= 22; id += 1) await ask(`XADD orders:${id % 7 ? id % 2 : KEY_SHARD} ${id}-0 rsc-key ${id % 7 ? "other" : "k"}`);
   await ask("XADD orders:billing:dlq 1-0 rsc-stream orders:1 rsc-key k");
-  await page.goto(`${url}/console#/group/orders/billing`);
+  await page.goto(`${url}/console#/group/orders/billing/messages`);
   const click = (name) => page.getByRole("button", { name, exact: true }).click();
-  const ids = () => page.getByRole("table", { name: "Messages" }).locator("td:first-child span").allInnerTexts();
+  const ids = () => page.getByRole("table", { name: "Messages" }).locator("td span.name").allInnerTexts();
   const shows = (expected) => until(`it shows ${expected}`, async () => String(await ids()) === expected);
   const confirm = async (plan, action) => {
     const dialog = page.locator("dialog");
@@ -26,14 +30,19 @@ export default async function ({ page, url, until, ask }) {
   await click("Show");
   await click("Next page");
   await shows("2-0,1-0");
+  await page.locator("#messages-since").fill("21-0");
+  await page.locator("#messages-follow").check();
+  await shows("22-0,21-0");
   await page.locator("#messages-key").fill("k");
   await page.locator("#messages-since").fill("8-0");
-  await page.locator("#messages-follow").check();
+  await click("Show");
+  await page.reload();
   await shows("21-0,14-0");
-  await click("List");
+  await ask(`XADD orders:${KEY_SHARD} 23-0 rsc-key k`);
+  await shows("23-0,21-0,14-0");
+  await openTab(page, "Dead letters");
   await click("Redrive");
   await confirm("1 dead letter would be redriven", "Redrive");
-  await until("the redriven message is followed", async () => (await ids()).length === 3);
 
   await page.getByRole("link", { name: "Streams" }).click();
   await click("Set retention");
@@ -43,6 +52,6 @@ export default async function ({ page, url, until, ask }) {
   await click("Delete stream");
   await page.getByLabel("Type the stream name").fill("orders");
   await page.getByLabel("Also delete all messages").check();
-  await confirm("23 undelivered", "Delete");
+  await confirm("24 undelivered", "Delete");
   await page.getByText("No streams.").waitFor();
 }

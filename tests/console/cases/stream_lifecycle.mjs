@@ -1,6 +1,7 @@
 // Creating a stream and a group, their figures and payloads, and removing a group from Redis.
 
 import assert from "node:assert/strict";
+import { openTab } from "../lib/browser.mjs";
 import { call } from "../lib/member.mjs";
 
 const PAYLOAD = '{"id":12345678901234567890,"id":1.10,"note":"<img/src=x>\\",{","tags":[]}';
@@ -26,6 +27,7 @@ export default async function ({ page, url, until, ask }) {
 
   await ask(`XADD orders:0 1-0 json ${PAYLOAD} broken {"a": nested ${NESTED}`);
   await ask("XADD orders:billing:dlq 1-0 rsc-stream orders:0");
+  await openTab(page, "Messages");
   await click("Show");
   await page.locator(".json").waitFor();
   assert.deepEqual(await page.locator(".json").allTextContents(), [INDENTED]);

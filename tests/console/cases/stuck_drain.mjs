@@ -8,7 +8,9 @@ export default async function ({ page, url, until }) {
   const [a, b] = [new Member(url, "stubborn"), new Member(url, "worker-b")];
   await settle(url, [a]);
   await page.goto(`${url}/console#/group/orders/billing`);
-  await page.locator(".cells .cell").first().waitFor();
+  await page.locator(".problems").waitFor();
+  // The deadlines leave no time for switching tabs, so this case also reads the hidden ones.
+
   // Serve a stale STABLE summary to check that the state follows the newer assignments.
   const summary = await call(url, "GET", "monitoring/streams/orders/groups/billing");
   await page.route(/monitoring\/streams\/orders\/groups\/billing$/, (route) => route.fulfill({ json: summary }));

@@ -18,7 +18,7 @@ export default async function ({ page, url, ask, until }) {
   await until("the instance is degraded", async () => (await page.locator(".instance").innerText()).includes("DEGRADED"));
   await page.locator(".missing a").click();
   await until("the group page shows the error", async () => (await page.locator(".group-head").innerText()).includes("GROUP_METADATA_MISSING") && (await page.locator(".group-page .error").innerText()).includes("restore the key"));
-  assert.equal(await page.locator(".cells").isVisible(), false);
+  assert.equal(await page.locator(".tabs").isVisible(), false);
 
   await page.getByRole("button", { name: "Delete group" }).click();
   const dialog = page.locator("dialog");

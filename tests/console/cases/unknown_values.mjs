@@ -1,6 +1,7 @@
 // Unknown values are shown as unknown, never as 0.
 
 import assert from "node:assert/strict";
+import { openTab } from "../lib/browser.mjs";
 import { createStream, Member, settle } from "../lib/member.mjs";
 
 export default async function ({ page, url, until }) {
@@ -20,11 +21,14 @@ export default async function ({ page, url, until }) {
   a.ignoresRevocation = true;
   await b.beat();
   await a.beat();
+  await openTab(page, "Shards");
   const cell = page.locator('.cells .cell[data-state="DRAINING"]');
   await cell.first().waitFor();
   assert.match(await cell.locator(".note").first().innerText(), /^\? in flight/);
+  await openTab(page, "Overview");
   const reason = page.locator('.problems li[data-problem="REBALANCING"]', { hasText: "has not released" });
   await until("the in-flight count is unknown", async () => /drain progress not reported/.test(await reason.innerText()));
+  await openTab(page, "Shards");
   assert.equal(await page.locator(".members .unknown").first().innerText(), "unknown");
   await cell.first().click();
   assert.match(await page.locator(".detail").innerText(), /In flight\s+unknown/);

@@ -82,3 +82,10 @@ export async function until(description, condition) {
     await new Promise((resolve) => setTimeout(resolve, delay));
   }
 }
+
+/** Opens a tab of the group page, and waits until it is shown. */
+export async function openTab(page, name) {
+  const link = page.locator(".tabs").getByRole("link", { name });
+  await link.click();
+  await link.and(page.locator("[aria-current]")).waitFor();
+}
