@@ -102,6 +102,7 @@ bench: redis ## Measure message throughput and heartbeat cost (BENCH_SECONDS)
 	target/release/rsc-bench added-consumers
 	target/release/rsc-bench blocked-keys
 	target/release/rsc-bench busy-key
+	target/release/rsc-bench key-search
 	scripts/install-tools bench
 	target/release/rsc-bench sidecar
 	scripts/python bench

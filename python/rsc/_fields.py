@@ -19,7 +19,14 @@ Strings are stored as UTF-8. Mappings, lists, tuples, numbers and booleans are s
 
 # See "Message envelope" in the protocol. A test compares these with the Rust client's names.
 RESERVED_NAMES = frozenset(
-    [b"rsc-key", b"rsc-traceparent", b"rsc-tracestate", b"rsc-only-group", b"rsc-epoch"]
+    [
+        b"rsc-key",
+        b"rsc-traceparent",
+        b"rsc-tracestate",
+        b"rsc-only-group",
+        b"rsc-original",
+        b"rsc-epoch",
+    ]
 )
 
 

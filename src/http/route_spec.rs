@@ -12,6 +12,7 @@ pub(crate) const HEARTBEAT: &str = "heartbeat";
 pub(crate) const LOGIN: &str = "login";
 pub(crate) const AUDIT: &str = "audit";
 pub(crate) const HISTORY: &str = "history";
+pub(crate) const SEARCH: &str = "search_messages";
 pub(crate) const REDRIVE: &str = "redrive_dead_letters";
 
 /// Describes a route. Attached to its actix resource as app data.

@@ -13,7 +13,7 @@ use super::handlers::{
 };
 use super::middleware::guard::guard;
 use super::openapi::{self, ApiDocs};
-use super::route_spec::{AUDIT, Access, HEARTBEAT, HISTORY, LOGIN, REDRIVE, RouteSpec, Scope};
+use super::route_spec::{AUDIT, Access, HEARTBEAT, HISTORY, LOGIN, REDRIVE, RouteSpec, SEARCH, Scope};
 
 const STREAM: &str = "/coord/v1/streams/{p}";
 const GROUP: &str = "/coord/v1/streams/{p}/groups/{g}";
@@ -55,7 +55,7 @@ pub(super) fn table() -> Vec<Route> {
         data(REDRIVE, &group("/dead-letters/redrive")).post(streams::change_dead_letters),
         data("purge_dead_letters", &group("/dead-letters/purge")).post(streams::change_dead_letters),
         Route::new("dead_letters", &monitored("/dead-letters"), Access::Messages)
-            .query(&["after", "limit"])
+            .query(&["after", "error", "id", "key", "limit"])
             .get(streams::dead_letters),
         Route::new("pending", &monitored("/pending"), Access::Messages).get(stream_reads::pending),
         data("skip", &group("/skip")).post(streams::skip),
@@ -89,6 +89,7 @@ pub(super) fn table() -> Vec<Route> {
             .get(monitoring::groups),
         monitoring("lag", "/lag").filtered().query(&["stream", "limit"]).get(lag::list),
         data("group_lag", &monitored("/lag")).get(lag::group),
+        data("lag_history", &monitored("/lag/history")).get(lag::history),
         data("group_summary", MONITORED).get(monitoring::summary),
         data("members", &monitored("/members")).get(monitoring::members),
         data("assignments", &monitored("/assignments")).get(monitoring::assignments),
@@ -97,8 +98,11 @@ pub(super) fn table() -> Vec<Route> {
         data("ordering", &monitored("/ordering")).get(resizes::ordering),
         data("offsets", &monitored("/offsets")).get(stream_reads::offsets),
         Route::new("messages", &monitored("/shards/{i}/messages"), Access::Messages)
-            .query(&["from", "to", "limit", "order", "id", "key"])
+            .query(&["from", "to", "limit", "order", "id"])
             .get(stream_reads::messages),
+        Route::new(SEARCH, &monitored("/messages"), Access::Messages)
+            .query(&["key", "from", "to", "limit", "states", "cursor"])
+            .get(stream_reads::search),
         data(HISTORY, &monitored("/history")).query(&["limit", "before"]).get(stream_reads::history),
         data("actor", &monitored("/actor")).get(monitoring::actor),
     ]

@@ -9,6 +9,7 @@ mod growth;
 mod http;
 mod idle;
 mod isolation;
+mod key_search;
 mod load;
 mod member;
 mod messages;
@@ -74,6 +75,14 @@ enum Command {
     BlockedKeys(Program),
     /// Check that a key with a long backlog delays no other key, and keeps its own rate.
     BusyKey(Program),
+    /// Check that finding an old key takes at most twice the time of a plain XRANGE over its shards.
+    KeySearch {
+        #[command(flatten)]
+        program: Program,
+        /// Number of messages in the stream.
+        #[arg(long, default_value_t = 300_000, value_parser = clap::value_parser!(u64).range(10_000..=10_000_000))]
+        messages: u64,
+    },
     /// Check the sidecar's rate with a Node application, and the takeover after its crash. Needs wrk.
     Sidecar {
         #[command(flatten)]
@@ -155,6 +164,7 @@ fn main() -> anyhow::Result<()> {
         Command::AddedConsumers(program) => added_consumers::run(&program),
         Command::BlockedKeys(program) => blocked_keys::run(&program),
         Command::BusyKey(program) => busy_key::run(&program),
+        Command::KeySearch { program, messages } => key_search::run(&program, messages),
         Command::Sidecar { program, messages } => sidecar::run(&program, messages),
         Command::Messages { program, messages } => messages::run(&program, messages),
         Command::Drain { program, messages } => messages::drain::run(&program, messages),

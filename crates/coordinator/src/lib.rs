@@ -44,7 +44,7 @@ mod tests;
 
 pub use admin::validate::{check_reason, check_request};
 pub use coordinator::Coordinator;
-pub use data::DataOperations;
+pub use data::{DataOperations, DeadLetterQuery, SkipResult};
 pub use groups::GroupAdmin;
 pub use groups::controls::ControlRequest;
 pub use health::Health;
@@ -56,6 +56,7 @@ pub use query::health::{GroupHealth, GroupOverview};
 pub use query::list::{GroupList, GroupQuery};
 pub use query::lookup::StreamFilter;
 pub use query::routing::Routing;
+pub use query::search::SearchQuery;
 pub use query::streams::{MessagesQuery, StreamReader};
 pub use resize::Resizes;
 pub use resize::commands::{RollbackOutcome, ScaleOutcome};

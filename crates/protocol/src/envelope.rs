@@ -2,6 +2,8 @@
 //!
 //! All of them are optional, so a message written with a plain `XADD` is valid.
 
+use crate::search::MessageRef;
+
 /// The partition key. Messages with equal keys are processed one at a time, in order.
 pub const KEY: &str = "rsc-key";
 /// The W3C `traceparent` of the span that published the message.
@@ -10,13 +12,25 @@ pub const TRACEPARENT: &str = "rsc-traceparent";
 pub const TRACESTATE: &str = "rsc-tracestate";
 /// The only consumer group that processes the message. Other groups acknowledge and skip it.
 pub const ONLY_GROUP: &str = "rsc-only-group";
+/// The message of which this one is a redriven copy: its shard's key, a space and its ID.
+pub const ORIGINAL: &str = "rsc-original";
 /// The epoch of the layout that routed the message (protocol: "Key order").
 pub const EPOCH: &str = "rsc-epoch";
 
 /// Returns whether `name` is an envelope field rather than part of the application's message.
 #[must_use]
 pub fn is_reserved(name: &[u8]) -> bool {
-    [KEY, TRACEPARENT, TRACESTATE, ONLY_GROUP, EPOCH].iter().any(|reserved| reserved.as_bytes() == name)
+    [KEY, TRACEPARENT, TRACESTATE, ONLY_GROUP, ORIGINAL, EPOCH]
+        .iter()
+        .any(|reserved| reserved.as_bytes() == name)
+}
+
+/// Parses the value of [`ORIGINAL`]. Returns `None` unless it names a message of the stream.
+#[must_use]
+pub fn parse_original(stream_prefix: &str, value: &[u8]) -> Option<MessageRef> {
+    let (shard_key, id) = str::from_utf8(value).ok()?.rsplit_once(' ')?;
+    let index = shard_key.strip_prefix(stream_prefix)?.strip_prefix(':')?;
+    Some(MessageRef { id: id.parse().ok()?, shard_index: index.parse().ok()? })
 }
 
 /// The fields that precede the original envelope and fields in a dead letter.

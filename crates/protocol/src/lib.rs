@@ -29,6 +29,8 @@ pub mod pending;
 pub mod problems;
 pub mod resize;
 pub mod routing;
+pub mod search;
+pub mod selection;
 mod shard_set;
 pub mod streams;
 pub mod time;

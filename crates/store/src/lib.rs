@@ -29,7 +29,7 @@ pub use api::stream_data::{
     StreamData, StreamDeletion, StreamSettings, Trim, TrimHolder,
 };
 pub use api::stream_reads::{
-    GroupView, HistoryPage, MessagePage, MessageRange, ShardView, StreamMessage, StreamReads, StreamView,
+    GroupView, HistoryPage, KeyMatches, MessagePage, MessageRange, ShardView, StreamMessage, StreamReads, StreamView,
     Undelivered,
 };
 pub use api::traits::{

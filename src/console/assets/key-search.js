@@ -59,7 +59,7 @@ export class KeySearch {
       this.older = { ...this.older, cursor: page.next };
       this.hasMore = page.next !== null;
       this.progress = { done: page.scanned, total: page.total };
-      this.shards = page.shards;
+      this.shards = page.shards.map((shard) => shard.shardIndex);
       onProgress();
     }
   }

@@ -2,13 +2,12 @@
 
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
-use rsc_coordinator::MessagesQuery;
-use rsc_protocol::envelope;
+use rsc_coordinator::{MessagesQuery, SearchQuery};
 use rsc_protocol::monitoring::{EntryId, SortOrder};
 
 use crate::http::error::ApiError;
 use crate::http::extract::names::{GroupPath, ShardPath};
-use crate::http::extract::query::{MAX_LIMIT, Query, invalid_parameter, parse_unsigned};
+use crate::http::extract::query::{Query, invalid_parameter, parse_unsigned};
 use crate::http::response::json_response;
 use crate::http::state::AppState;
 
@@ -26,26 +25,18 @@ pub(crate) async fn messages(
     ShardPath { group, shard_index }: ShardPath,
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
-    let query = Query::of(&request)?;
-    let range = messages_query(shard_index, &query)?;
-    let Some(key) = query.get("key") else {
-        return Ok(json_response(
-            HttpResponse::Ok(),
-            &state.coordinator.reader().messages(&group, &range).await?,
-        ));
-    };
-    // Search one page of the largest size, so that the work per request stays bounded.
-    let mut page =
-        state.coordinator.reader().messages(&group, &MessagesQuery { limit: MAX_LIMIT, ..range }).await?;
-    page.messages.retain(|message| {
-        let found = message.fields.iter().find(|(name, _)| name.0 == envelope::KEY.as_bytes());
-        found.is_some_and(|(_, value)| value.0 == key.as_bytes())
-    });
-    if page.messages.len() > range.limit {
-        page.messages.truncate(range.limit);
-        page.next = page.messages.last().map(|last| format!("({}", last.id));
-    }
-    Ok(json_response(HttpResponse::Ok(), &page))
+    let query = messages_query(shard_index, &Query::of(&request)?)?;
+    Ok(json_response(HttpResponse::Ok(), &state.coordinator.reader().messages(&group, &query).await?))
+}
+
+/// `GET …/messages`: one step of a search for the messages of a key.
+pub(crate) async fn search(
+    request: HttpRequest,
+    GroupPath(group): GroupPath,
+    state: Data<AppState>,
+) -> Result<HttpResponse, ApiError> {
+    let query = search_query(&Query::of(&request)?)?;
+    Ok(json_response(HttpResponse::Ok(), &state.coordinator.reader().search(&group, &query).await?))
 }
 
 /// `GET …/pending`.
@@ -73,7 +64,7 @@ pub(crate) async fn history(
 fn messages_query(shard_index: u32, query: &Query) -> Result<MessagesQuery, ApiError> {
     if let Some(id) = query.entry_id("id")? {
         if let Some(other) =
-            ["from", "to", "limit", "order", "key"].into_iter().find(|name| query.get(name).is_some())
+            ["from", "to", "limit", "order"].into_iter().find(|name| query.get(name).is_some())
         {
             return Err(ApiError::invalid(format!("id cannot be combined with {other}")));
         }
@@ -85,6 +76,24 @@ fn messages_query(shard_index: u32, query: &Query) -> Result<MessagesQuery, ApiE
         Some("desc") => SortOrder::Desc,
         Some(other) => return Err(invalid_parameter("order", other, "asc or desc")),
     };
+    let (lowest, highest) = id_range(query)?;
+    Ok(MessagesQuery { shard_index, lowest, highest, order, limit: query.limit()? })
+}
+
+fn search_query(query: &Query) -> Result<SearchQuery, ApiError> {
+    let key = query.get("key").ok_or_else(|| ApiError::invalid("query parameter key is required"))?;
+    let with_states = match query.get("states") {
+        None | Some("true") => true,
+        Some("false") => false,
+        Some(other) => return Err(invalid_parameter("states", other, "true or false")),
+    };
+    let (lowest, highest) = id_range(query)?;
+    let cursor = query.get("cursor").map(str::to_owned);
+    Ok(SearchQuery { key: key.to_owned(), lowest, highest, limit: query.limit()?, with_states, cursor })
+}
+
+/// Parses `from` and `to` into the lowest and the highest ID.
+fn id_range(query: &Query) -> Result<(EntryId, EntryId), ApiError> {
     let lowest = match query.get("from") {
         Some(text) => bound("from", text, Side::Lowest)?,
         None => Some(EntryId::MIN),
@@ -94,8 +103,7 @@ fn messages_query(shard_index: u32, query: &Query) -> Result<MessagesQuery, ApiE
         None => Some(EntryId::MAX),
     };
     // An exclusive bound at the end of the ID space gives an empty range.
-    let (lowest, highest) = lowest.zip(highest).unwrap_or((EntryId::MAX, EntryId::MIN));
-    Ok(MessagesQuery { shard_index, lowest, highest, order, limit: query.limit()? })
+    Ok(lowest.zip(highest).unwrap_or((EntryId::MAX, EntryId::MIN)))
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -15,7 +15,7 @@ use rsc_protocol::controls::{
 };
 use rsc_protocol::diagnostics::{Assignments, Members};
 use rsc_protocol::instance::{Compatibility, GroupList, Health};
-use rsc_protocol::lag::{GroupLag, LagList, RepairRequest, RepairResponse};
+use rsc_protocol::lag::{GroupLag, LagHistory, LagList, RepairRequest, RepairResponse};
 use rsc_protocol::monitoring::{HistoryResponse, MessagesResponse, OffsetsResponse};
 use rsc_protocol::ordering::{GiveUpOrderRequest, GiveUpOrderResponse, OrderStatus};
 use rsc_protocol::pending::{PendingResponse, SkipRequest, SkipResponse};
@@ -23,6 +23,7 @@ use rsc_protocol::resize::{
     MigrationResponse, MigrationsResponse, RollbackRequest, ScalePlan, ScaleRequest, ScaleResponse,
 };
 use rsc_protocol::routing::ProducerRouting;
+use rsc_protocol::search::SearchResponse;
 use rsc_protocol::streams::{
     DeadLetterList, DeadLetterRequest, DeadLetterResponse, DeleteStreamRequest, DeleteStreamResponse,
     RetentionRequest, RetentionResponse, StreamList,
@@ -35,7 +36,7 @@ use crate::auth::Permission;
 use crate::console;
 use crate::http::extract::query;
 use crate::http::handlers::probes::Up;
-use crate::http::route_spec::{Access, RouteSpec};
+use crate::http::route_spec::{Access, RouteSpec, SEARCH};
 
 /// Registers a type's schemas and returns a reference to it.
 type SchemaOf = fn(&mut Schemas) -> Value;
@@ -184,12 +185,14 @@ fn operation_doc(id: &str) -> Option<OperationDoc> {
         ),
         "pending" => read("List a group's blocked and busiest keys", schema::<PendingResponse>),
         "skip" => mutation(
-            "Dead-letter a pending message, so that its key continues",
+            "Dead-letter pending messages, so that their keys continue",
             schema::<SkipRequest>,
             200,
             schema::<SkipResponse>,
         ),
-        "dead_letters" => read("List a group's dead letters, oldest first", schema::<DeadLetterList>),
+        "dead_letters" => {
+            read("Count a group's dead letters by error, and list them", schema::<DeadLetterList>)
+        }
         "redrive_dead_letters" => mutation(
             "Return dead letters to the stream, for this group only",
             schema::<DeadLetterRequest>,
@@ -285,6 +288,7 @@ fn operation_doc(id: &str) -> Option<OperationDoc> {
         "migrations" => read("List a group's migrations, oldest first", schema::<MigrationsResponse>),
         "lag" => read("List groups by message flow and lag, worst first", schema::<LagList>),
         "group_lag" => read("Get the latest lag sample of each shard, and its problems", schema::<GroupLag>),
+        "lag_history" => read("Get a group's lag and rates of the last 15 minutes", schema::<LagHistory>),
         "repair_shards" => mutation(
             "Recreate missing shard keys and Redis consumer groups, or return a plan if `dryRun` is true",
             schema::<RepairRequest>,
@@ -293,6 +297,10 @@ fn operation_doc(id: &str) -> Option<OperationDoc> {
         ),
         "offsets" => read("Get the length and consumer offsets of each shard", schema::<OffsetsResponse>),
         "messages" => read("List the messages of a shard", schema::<MessagesResponse>),
+        SEARCH => read(
+            "Search for a key's messages and their states in the group, newest first",
+            schema::<SearchResponse>,
+        ),
         "history" => read("List a group's history, newest first", schema::<HistoryResponse>),
         "actor" => read("Get the status of the group's actor on this instance", schema::<ActorStatus>),
         _ => return None,
@@ -316,6 +324,11 @@ fn in_query(route: &RouteSpec, name: &str) -> (&'static str, Value) {
             "Page size. Without it, the whole list is returned.",
             json!({"type": "integer", "minimum": 1, "maximum": query::MAX_LIMIT}),
         ),
+        "key" if route.name == "dead_letters" => ("Return only dead letters with this `rsc-key`.", text),
+        "id" if route.name == "dead_letters" => {
+            ("Return only this dead letter. Excludes `after`.", message_id())
+        }
+        "error" => ("Return only dead letters whose error, or its pattern, contains this text.", text),
         "after" => ("Continue a list. Pass `next` of the previous page.", text),
         "limit" => (
             "Page size.",
@@ -330,12 +343,36 @@ fn in_query(route: &RouteSpec, name: &str) -> (&'static str, Value) {
             "Range bound: a message ID, `(` plus an ID for an exclusive bound, or milliseconds.",
             json!({"type": "string", "pattern": r"^(\(?[0-9]+-[0-9]+|[0-9]+)$"}),
         ),
-        "key" => ("Return only messages with this `rsc-key`. A page can be empty and have a `next`.", text),
+        "key" => ("The `rsc-key` to search for.", text),
+        "states" => (
+            "Whether to report what became of each message in the group.",
+            json!({"type": "boolean", "default": true}),
+        ),
+        "cursor" => ("Continue a search. Pass `next` or `follow`, and the same key, range and states.", text),
         "stream" => ("Filter by stream prefix.", text),
         "group" => ("Filter by consumer group.", text),
         "lastEventId" => ("Alternative to the Last-Event-ID header.", message_id()),
         _ => ("", text),
     }
+}
+
+/// Turns the `allOf` of each type with flattened fields into one object, which lists all of its fields.
+fn merge_flattened(schemas: &Schemas) -> Schemas {
+    let mut merged = schemas.clone();
+    for schema in merged.values_mut() {
+        let Some(parts) = schema.get("allOf").and_then(Value::as_array) else { continue };
+        let mut properties = serde_json::Map::new();
+        let mut required = Vec::new();
+        for part in parts {
+            let name = part["$ref"].as_str().and_then(|path| path.rsplit('/').next());
+            let part = name.and_then(|name| schemas.get(name)).unwrap_or(part);
+            properties.extend(part["properties"].as_object().cloned().unwrap_or_default());
+            required.extend(part["required"].as_array().cloned().unwrap_or_default());
+        }
+        let description = schema["description"].as_str().unwrap_or_default();
+        *schema = json!({"type": "object", "description": description, "properties": properties, "required": required});
+    }
+    merged
 }
 
 pub(super) fn build(routes: &[RouteSpec]) -> Value {
@@ -360,7 +397,7 @@ pub(super) fn build(routes: &[RouteSpec]) -> Value {
         },
         "paths": paths,
         "components": {
-            "schemas": schemas,
+            "schemas": merge_flattened(&schemas),
             "securitySchemes": {
                 "bearer": {"type": "http", "scheme": "bearer", "bearerFormat": "JWT"},
                 "basic": {"type": "http", "scheme": "basic"},
@@ -388,7 +425,8 @@ fn operation_object(
     });
     let in_query = route.query.unwrap_or_default().iter().map(|name| {
         let (description, schema) = in_query(route, name);
-        json!({"name": name, "in": "query", "required": false, "description": description, "schema": schema})
+        let is_required = (route.name, *name) == (SEARCH, "key");
+        json!({"name": name, "in": "query", "required": is_required, "description": description, "schema": schema})
     });
     let in_header = doc.headers.iter().map(|header| {
         json!({"name": header.name, "in": "header", "required": false, "description": header.description, "schema": (header.schema)()})

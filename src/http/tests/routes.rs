@@ -126,10 +126,12 @@ async fn rejects_unsupported_methods() {
         (format!("{root}/monitoring/streams/p/groups/g/actor"), "GET, HEAD"),
         (format!("{root}/monitoring/streams/p/groups/g/offsets"), "GET, HEAD"),
         (format!("{root}/monitoring/streams/p/groups/g/lag"), "GET, HEAD"),
+        (format!("{root}/monitoring/streams/p/groups/g/lag/history"), "GET, HEAD"),
         (format!("{root}/monitoring/lag"), "GET, HEAD"),
         (format!("{root}/streams/p/repair"), "POST"),
         (format!("{root}/monitoring/streams/p/groups/g/shards/0/messages"), "GET, HEAD"),
         (format!("{root}/monitoring/streams/p/groups/g/shards//messages"), "GET, HEAD"),
+        (format!("{root}/monitoring/streams/p/groups/g/messages"), "GET, HEAD"),
         (format!("{root}/monitoring/streams/p/groups/g/history"), "GET, HEAD"),
     ] {
         let others = ["GET", "HEAD", "POST", "PUT", "DELETE", "PATCH", "OPTIONS", "TRACE", "BREW"];

@@ -238,8 +238,8 @@ const ACTORS: &[Metric] = define! {
         "Commit attempts: `applied`, `conflict`, `unknown`, `not_applied`.";
     Counter rsc_index_refresh_total(outcome) "Reads of the group index: `done`, `failed`.";
     Counter rsc_stream_read_total(query, outcome)
-        "Uncached monitoring queries (`offsets`, `messages`, `history`, `ordering`, `pending`). \
-         Outcomes: `done`, `failed`, `overloaded`.";
+        "Uncached monitoring queries (`offsets`, `messages`, `search`, `history`, `ordering`, \
+         `pending`). Outcomes: `done`, `failed`, `overloaded`.";
 };
 
 const STORE: &[Metric] = define! {

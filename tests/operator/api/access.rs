@@ -48,6 +48,47 @@ fn create() -> Value {
 }
 
 #[tokio::test]
+async fn keys_and_errors_of_changes_need_the_messages_role() {
+    let redis = rsc_testkit::RedisServer::start();
+    let daemon = Daemon::redis(&redis).secure(&users("")).start();
+    let api = daemon.api();
+    let post = async |user: &str, action: &str, mut body: Value| {
+        body["requestedBy"] = "test".into();
+        body["reason"] = "r".into();
+        as_user(&api, Method::POST, &format!("/coord/v1/streams/orders/groups/g{action}"), user, Some(&body))
+            .await
+    };
+    post("ops", "", json!({"initialShardCount": 1})).await.success();
+    redis.exec(&["XADD", "orders:0", "*", "rsc-key", "secret"]);
+    let fields = ["rsc-stream", "orders:0", "rsc-id", "1-1", "rsc-error", "secret", "rsc-key", "secret"];
+    redis.exec(&[&["XADD", "orders:g:dlq", "*"], &fields[..]].concat());
+
+    for action in ["/skip", "/dead-letters/redrive", "/dead-letters/purge"] {
+        for name in ["key", "error"] {
+            let body = json!({name: "secret", "dryRun": true});
+            post("ops", action, body.clone()).await.expect_error(ErrorCode::Forbidden);
+            post("root", action, body).await.success();
+        }
+        post("root", action, json!({"key": ""})).await.expect_error(ErrorCode::InvalidRequest);
+    }
+    post("root", "/skip", json!({"key": 1_491_114_911})).await.expect_error(ErrorCode::InvalidRequest);
+    let audit = as_user(&api, Method::GET, "/coord/v1/monitoring/audit", "reader", None).await.success();
+    assert!(
+        audit["entries"].as_array().unwrap()[..16].iter().all(|row| row["entry"]["bodySha256"].is_null())
+    );
+
+    let all = json!({"all": true, "dryRun": true});
+    let shown = post("root", "/dead-letters/redrive", all.clone()).await.success();
+    assert_eq!([&shown["errors"][0]["error"], &shown["outOfOrderKeys"][0]], ["secret"; 2]);
+    let hidden = post("ops", "/dead-letters/redrive", all).await.success();
+    assert_eq!(hidden["outOfOrder"], 1);
+    let audit = as_user(&api, Method::GET, "/coord/v1/monitoring/audit", "reader", None).await.success();
+    for text in [hidden.to_string(), audit.to_string()] {
+        assert!(!text.contains("secret") && !text.contains("1491114911"), "{text}");
+    }
+}
+
+#[tokio::test]
 async fn enforces_roles() {
     let daemon = Daemon::with_own_redis().secure(&users("metrics-require-auth = true")).start();
     let api = daemon.api();
@@ -66,6 +107,7 @@ async fn enforces_roles() {
                 "/migrations",
                 "/offsets",
                 "/lag",
+                "/lag/history",
                 "/ordering",
                 "/actor",
                 "/history",
@@ -156,6 +198,7 @@ async fn payloads_require_messages_role() {
     as_user(&api, Method::POST, "/coord/v1/streams/s", "ops", Some(&create())).await.success();
     for path in [
         "streams/s/groups/s/shards/0/messages",
+        "streams/s/groups/s/messages?key=k",
         "streams/s/groups/s/dead-letters",
         "streams/s/groups/s/pending",
     ] {

@@ -212,6 +212,8 @@ async fn responses_match_schemas() {
     redis.exec(&["XADD", "s:0", "9000000000000-0", "rsc-key", "k"]);
     redis.exec(&["XCLAIM", "s:0", "s", "gone", "0", "9000000000000-0", "FORCE", "JUSTID"]);
     contract.check_as("pending", 200, &api.get("/coord/v1/monitoring/streams/s/groups/s/pending").await);
+    let search = api.get("/coord/v1/monitoring/streams/s/groups/s/messages?key=k").await;
+    assert_eq!(contract.check_as("search_messages", 200, &search)["messages"][0]["state"], "PENDING");
     let skip = json!({"shardIndex": 0, "id": "9000000000000-0", "requestedBy": "test", "reason": "test"});
     contract.check_as("skip", 200, &api.post(&format!("{path}/skip"), &skip).await);
     redis.exec(&["DEL", "s:s:dlq"]);

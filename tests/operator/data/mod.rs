@@ -4,6 +4,7 @@ mod dead_letters;
 mod default_retention;
 mod deletion;
 mod foreign_keys;
+mod key_search;
 mod limits;
 mod mutex;
 mod pending;

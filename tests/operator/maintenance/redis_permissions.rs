@@ -89,6 +89,7 @@ async fn exercise_all_commands(api: &Api, redis: &RedisServer) {
         {
             api.get(&format!("{path}/{view}")).await.success();
         }
+        api.get(&format!("{path}/messages?key=k")).await.success();
     }
     let (group, members) = &mut memberships[0];
     members.remove(0).leave().await;
@@ -116,6 +117,8 @@ async fn exercise_all_commands(api: &Api, redis: &RedisServer) {
         "FORCE",
     ]);
     api.get(&format!("{}/pending", monitoring_path(&stream.groups[1]))).await.success();
+    let selection = json!({"requestedBy": "test", "reason": "test", "error": "none"});
+    api.post(&format!("{mail}/skip"), &selection).await.success();
     let skip = json!({"requestedBy": "test", "reason": "test", "shardIndex": 0, "id": "9000000000000-0"});
     api.post(&format!("{mail}/skip"), &skip).await.success();
     let seek = json!({"requestedBy": "test", "reason": "test", "to": "earliest"});

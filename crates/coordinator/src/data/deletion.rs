@@ -18,10 +18,10 @@ use rsc_protocol::{ErrorBody, ErrorCode, GroupKey};
 use rsc_store::{GroupView, MessageRange, MutexToken, ShardView, StreamDeletion, StreamSettings, StreamView};
 
 use super::DataOperations;
-use super::dead_letters::is_dead_letter_of;
 use super::stream::{MAX_IN_FLIGHT, Stream, failed};
 use crate::admin::validate::check_reason;
 use crate::metrics;
+use crate::stream::dead_letter::is_dead_letter_of;
 use crate::stream::stream_lock;
 
 /// Dead letters read and deleted at a time.

@@ -8,6 +8,7 @@ pub(crate) mod lookup;
 mod ordering;
 mod pending;
 pub(crate) mod routing;
+pub(crate) mod search;
 pub(crate) mod streams;
 pub(crate) mod views;
 

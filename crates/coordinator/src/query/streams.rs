@@ -18,11 +18,13 @@ use rsc_protocol::monitoring::{
 };
 use rsc_protocol::ordering::OrderStatus;
 use rsc_protocol::pending::PendingResponse;
+use rsc_protocol::search::SearchResponse;
 use rsc_protocol::{ErrorCode, GroupKey, MetadataVersion};
 use rsc_store::{HistoryPage, MessagePage, MessageRange, MessageStore, ShardView, StoreError};
 use tokio::sync::Semaphore;
 
 use super::pending::{self, MessageKeys};
+use super::search::{Search, SearchQuery};
 use super::{ordering, views};
 use crate::metrics;
 use crate::stream::groups::{load_group, load_stream_groups};
@@ -107,15 +109,24 @@ impl StreamReader {
     pub async fn offsets(&self, key: &GroupKey) -> Result<OffsetsResponse> {
         let messages = self.storage.messages()?;
         let group = load_group(&self.catalog, key).await?;
-        let fetch = self.limited("offsets", key, inspect_shards(&self.storage, messages, &group));
-        let views = self.views.try_get_with((key.clone(), group.metadata_version), fetch).await;
-        let views = views.map_err(Arc::unwrap_or_clone)?;
+        let views = self.shard_views(messages, &group).await?;
         let groups = match views::any_backlog(&views) {
             // Only used to label consumer groups as coordinated, so errors are ignored.
             true => load_stream_groups(&self.catalog, key.stream_prefix()).await.unwrap_or_default(),
             false => Vec::new(),
         };
         Ok(views::offsets(&group, &groups, &views))
+    }
+
+    /// Returns the state of every shard of the group's stream.
+    async fn shard_views(
+        &self,
+        messages: &dyn MessageStore,
+        group: &Group,
+    ) -> Result<Arc<BTreeMap<u32, ShardView>>> {
+        let fetch = self.limited("offsets", &group.key, inspect_shards(&self.storage, messages, group));
+        let views = self.views.try_get_with((group.key.clone(), group.metadata_version), fetch).await;
+        views.map_err(Arc::unwrap_or_clone)
     }
 
     /// Returns the shards that a group is waiting for after a resize (protocol: "Key order").
@@ -197,6 +208,23 @@ impl StreamReader {
         self.messages.run_pending_tasks().await;
         let page = page.map_err(Arc::unwrap_or_clone)?;
         Ok(messages_response(key, query, &page))
+    }
+
+    /// Runs one step of a search for the messages of a key (protocol: "Key search").
+    ///
+    /// # Errors
+    /// Same as [`Queries::metadata`](crate::Queries::metadata), plus
+    /// `COORDINATOR_OVERLOADED`, and `INVALID_REQUEST` for an invalid cursor.
+    pub async fn search(&self, key: &GroupKey, query: &SearchQuery) -> Result<SearchResponse> {
+        let messages = self.storage.messages()?;
+        let group = load_group(&self.catalog, key).await?;
+        let search = Search::new(messages, &group, query)?;
+        let all_shards = if search.needs_all_shards() {
+            self.shard_views(messages, &group).await?
+        } else {
+            Arc::default()
+        };
+        self.limited("search", key, search.run(&self.storage, &all_shards)).await.map(Arc::unwrap_or_clone)
     }
 
     /// Returns up to `limit` history entries older than `before`, newest first.

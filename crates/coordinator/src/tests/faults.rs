@@ -10,14 +10,15 @@ use async_trait::async_trait;
 use rsc_core::{RoutingState, ScanReply, ScanRequest, ShardFence, ShardSet, StoreVersion, Tombstone, Write};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::ShardLayout;
+use rsc_protocol::pending::ShardReport;
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{
     AccessCheck, AcknowledgedRange, Appended, CountRange, CursorMove, Cursors, DrainStatus, Fences,
-    GroupHistory, GroupIndex, GroupStore, HealthCheck, HistoryPage, LockResult, Manifest, MessagePage,
-    MessageRange, MessageStore, MetadataStore, MutexToken, NewMessage, NodeMemory, PendingMessages,
-    ProvisionError, ReadResult, RedisNodes, RenewOutcome, ReplicaShortfall, SampleOptions, ShardCounters,
-    ShardDeletion, ShardPending, ShardSample, ShardSize, ShardView, SkipOutcome, SkipStep, StoreError,
-    StreamAdmin, StreamData, StreamMetadata, StreamReads, StreamSettings, Trim, WriteOutcome,
+    GroupHistory, GroupIndex, GroupStore, HealthCheck, HistoryPage, KeyMatches, LockResult, Manifest,
+    MessagePage, MessageRange, MessageStore, MetadataStore, MutexToken, NewMessage, NodeMemory,
+    PendingMessages, ProvisionError, ReadResult, RedisNodes, RenewOutcome, ReplicaShortfall, SampleOptions,
+    ShardCounters, ShardDeletion, ShardPending, ShardSample, ShardSize, ShardView, SkipOutcome, SkipStep,
+    StoreError, StreamAdmin, StreamData, StreamMetadata, StreamReads, StreamSettings, Trim, WriteOutcome,
 };
 use tokio::sync::watch;
 
@@ -433,6 +434,9 @@ intercepted! {
     fn active_streams() -> Result<Option<String>, StoreError>;
     fn set_active_streams(list: &str, ttl: Duration) -> Result<(), StoreError>;
     fn messages(stream_prefix: &str, shard: u32, range: &MessageRange) -> Result<MessagePage, StoreError>;
+    fn search(
+        stream_key: &str, partition_key: &[u8], range: &MessageRange, max_bytes: usize
+    ) -> Result<KeyMatches, StoreError>;
 }
 
 intercepted! {
@@ -458,6 +462,7 @@ intercepted! {
 intercepted! {
     PendingMessages, inner_messages,
     fn pending(group: &GroupKey, shard: u32, ids: &[EntryId]) -> Result<ShardPending, StoreError>;
+    fn blocked(group: &GroupKey, shard: u32) -> Result<Option<ShardReport>, StoreError>;
     fn add_dead_letter(key: &str, fields: NewMessage) -> Result<EntryId, StoreError>;
     fn skip(group: &GroupKey, shard: u32, id: EntryId, step: SkipStep) -> Result<SkipOutcome, StoreError>;
 }

@@ -93,6 +93,19 @@ pub trait StreamReads: Send + Sync + 'static {
         shard: u32,
         range: &MessageRange,
     ) -> Result<MessagePage, StoreError>;
+
+    /// Examines the first entries of `range` in the stream at `stream_key`, and returns those whose
+    /// `rsc-key` is `partition_key`. A message that is larger than a page is shortened.
+    ///
+    /// It stops after `range.limit` entries, or once it has examined `max_bytes`. A key that is not a
+    /// stream is empty.
+    async fn search(
+        &self,
+        stream_key: &str,
+        partition_key: &[u8],
+        range: &MessageRange,
+        max_bytes: usize,
+    ) -> Result<KeyMatches, StoreError>;
 }
 
 /// The state of a shard's key.
@@ -185,6 +198,19 @@ pub struct MessagePage {
     /// The messages in the requested order.
     pub messages: Vec<StreamMessage>,
     /// Whether another page may follow.
+    pub more: bool,
+}
+
+/// The result of [`StreamReads::search`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct KeyMatches {
+    /// The messages with the key, in the requested order.
+    pub messages: Vec<StreamMessage>,
+    /// The number of entries that were examined.
+    pub examined: u64,
+    /// The last of those entries.
+    pub last_examined: Option<EntryId>,
+    /// Whether the range may have further entries.
     pub more: bool,
 }
 

@@ -20,8 +20,8 @@ use super::scripts::SCRIPTS;
 use super::stream_admin::parse_blocker;
 use crate::api::sample::{SampleOptions, ShardCounters, ShardSample};
 use crate::api::stream_reads::{
-    GroupView, HistoryPage, MessagePage, MessageRange, ShardView, StreamMessage, StreamReads, StreamView,
-    Undelivered,
+    GroupView, HistoryPage, KeyMatches, MessagePage, MessageRange, ShardView, StreamMessage, StreamReads,
+    StreamView, Undelivered,
 };
 use crate::api::traits::GroupHistory;
 use crate::api::types::StoreError;
@@ -136,6 +136,26 @@ impl StreamReads for RedisStore {
     ) -> Result<MessagePage, StoreError> {
         self.page(&shard_key(stream_prefix, shard), range, Oversized::Shorten).await
     }
+
+    async fn search(
+        &self,
+        stream_key: &str,
+        partition_key: &[u8],
+        range: &MessageRange,
+        max_bytes: usize,
+    ) -> Result<KeyMatches, StoreError> {
+        let limits = [max_bytes.to_string(), MAX_PAGE_BYTES.to_string()];
+        let texts = range_arguments(range).into_iter().chain(limits);
+        let arguments: Vec<Vec<u8>> = texts.map(String::into_bytes).chain([partition_key.to_vec()]).collect();
+        let reply = self.run_bulk(&SCRIPTS.search, &[stream_key], &arguments).await?;
+        let [examined, last_examined, more, entries] = row(reply)?;
+        Ok(KeyMatches {
+            messages: parse_entries(entries)?,
+            examined: number(examined)?,
+            last_examined: optional(last_examined, parse_id)?,
+            more: number(more)? != 0,
+        })
+    }
 }
 
 #[async_trait]
@@ -237,32 +257,37 @@ impl RedisStore {
         range: &MessageRange,
         oversized: Oversized,
     ) -> Result<MessagePage, StoreError> {
-        let (command, first, last) = if range.newest_first {
-            ("XREVRANGE", range.highest, range.lowest)
-        } else {
-            ("XRANGE", range.lowest, range.highest)
-        };
-        let arguments = [
-            command.to_owned(),
-            first.to_string(),
-            last.to_string(),
-            range.limit.to_string(),
-            MAX_PAGE_BYTES.to_string(),
-            u8::from(oversized == Oversized::Shorten).to_string(),
-        ];
+        let mut arguments = range_arguments(range).to_vec();
+        arguments.push(MAX_PAGE_BYTES.to_string());
+        arguments.push(u8::from(oversized == Oversized::Shorten).to_string());
         let _permit = self.page_permits.acquire().await;
         let [kind, more, entries] = row(self.run_bulk(&SCRIPTS.page, &[key], &arguments).await?)?;
-        let parse_entry = |entry| {
-            let [id, fields, omitted] = row(entry)?;
-            let omitted_bytes = optional(omitted, number)?;
-            Ok(StreamMessage { id: parse_id(id)?, fields: parse_fields(fields)?, omitted_bytes })
-        };
         Ok(MessagePage {
             key_type: Some(text(kind)?).filter(|kind| kind != "none"),
-            messages: list(entries)?.into_iter().map(parse_entry).collect::<Result<_, StoreError>>()?,
+            messages: parse_entries(entries)?,
             more: number(more)? != 0,
         })
     }
+}
+
+/// Returns the command, the first and the last ID, and the limit, which `page.lua` and `search.lua` take.
+fn range_arguments(range: &MessageRange) -> [String; 4] {
+    let (command, first, last) = if range.newest_first {
+        ("XREVRANGE", range.highest, range.lowest)
+    } else {
+        ("XRANGE", range.lowest, range.highest)
+    };
+    [command.to_owned(), first.to_string(), last.to_string(), range.limit.to_string()]
+}
+
+/// Parses the entries that those scripts return.
+fn parse_entries(entries: Value) -> Result<Vec<StreamMessage>, StoreError> {
+    let parse_entry = |entry| {
+        let [id, fields, omitted] = row(entry)?;
+        let omitted_bytes = optional(omitted, number)?;
+        Ok(StreamMessage { id: parse_id(id)?, fields: parse_fields(fields)?, omitted_bytes })
+    };
+    list(entries)?.into_iter().map(parse_entry).collect()
 }
 
 /// Extracts the `entry` field of each message.

@@ -1,8 +1,8 @@
 //! `rsc tail`.
 //!
 //! Each poll asks for the last ID of every shard, including added and removed ones, and then reads
-//! each shard from its cursor up to that ID. A cursor passes only messages that were printed or
-//! filtered out, so a failed poll can be repeated.
+//! each shard from its cursor up to that ID. A cursor passes only messages that were printed, so a
+//! failed poll can be repeated. With `--key`, a poll is a [`KeySearch`] instead.
 //!
 //! Merging needs the next message of every shard, so the shards share a fixed amount of memory.
 //! Messages that exceed a shard's share are dropped, and fetched again when it is their turn.
@@ -18,6 +18,7 @@ use rsc_protocol::routing::ProducerRouting;
 use rsc_protocol::{ErrorCode, Timestamp};
 use serde_json::json;
 
+use super::key_search::KeySearch;
 use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::args::CommonArguments;
 use crate::admin::error::{CommandResult, Exit};
@@ -27,16 +28,17 @@ use crate::admin::times::parse_position;
 use crate::process::log_writer;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-const PAGE_SIZE: usize = 500;
+pub(super) const PAGE_SIZE: usize = 500;
 /// The memory for the unprinted messages of all shards.
-const BUFFER_BYTES: usize = 32 << 20;
+pub(super) const BUFFER_BYTES: usize = 32 << 20;
 /// The memory that a field takes besides its name and value.
 const FIELD_OVERHEAD_BYTES: usize = 128;
 
 /// Print a stream's messages without joining a group or acknowledging them.
 ///
 /// Messages from all shards are printed in the order of their IDs. With --output json, each line is
-/// one message. Requires the READ and MESSAGES roles.
+/// one message. With --key and --group, each message is shown as UNREAD, PENDING, ACKNOWLEDGED or
+/// DEAD_LETTERED. Requires the READ and MESSAGES roles.
 #[derive(Args, Clone, Debug)]
 pub struct TailArguments {
     /// The stream prefix
@@ -54,6 +56,9 @@ pub struct TailArguments {
     /// Print only messages with this partition key (the rsc-key field)
     #[arg(long, value_name = "KEY")]
     key: Option<String>,
+    /// Show what became of each message of the key in this consumer group
+    #[arg(long, value_name = "GROUP", requires = "key")]
+    group: Option<String>,
     #[command(flatten)]
     pub(crate) common: CommonArguments,
 }
@@ -76,7 +81,8 @@ fn parse_start(text: &str) -> Result<EntryId, &'static str> {
 }
 
 pub(crate) async fn tail(client: &Client, screen: &Screen, arguments: &TailArguments) -> CommandResult {
-    let mut tail = Tail { client, screen, arguments, group: None, cursors: BTreeMap::new() };
+    let mut tail =
+        Tail { client, screen, arguments, any_group: None, cursors: BTreeMap::new(), search_cursor: None };
     tail.poll(arguments.since.is_none().then_some(arguments.last)).await?;
     if !arguments.follow {
         return Ok(());
@@ -88,11 +94,11 @@ pub(crate) async fn tail(client: &Client, screen: &Screen, arguments: &TailArgum
             is_failing = false;
             continue;
         };
-        // The group that the requests name may have been deleted.
-        if error.exit != Exit::Unreachable && error.code != Some(ErrorCode::GroupNotFound) {
+        let needs_other_group = error.code == Some(ErrorCode::GroupNotFound) && arguments.group.is_none();
+        if error.exit != Exit::Unreachable && !needs_other_group {
             return Err(error);
         }
-        tail.group = None;
+        tail.any_group = None;
         if !is_failing {
             log_writer::print_line(&escaped(&format!("warning: {error}; retrying")));
         }
@@ -105,9 +111,11 @@ struct Tail<'a> {
     screen: &'a Screen,
     arguments: &'a TailArguments,
     /// Any group of the stream, because the API reads shards through a group.
-    group: Option<String>,
+    any_group: Option<String>,
     /// The last ID that was read from each shard.
     cursors: BTreeMap<u32, EntryId>,
+    /// With `--key`, the cursor for the messages that have not been printed.
+    search_cursor: Option<String>,
 }
 
 /// Bounds in the syntax of `XRANGE`, where a leading `(` excludes the ID.
@@ -148,8 +156,7 @@ impl Reader {
     fn store(&mut self, page: MessagesResponse, range: IdRange, required: usize, max_bytes: usize) {
         let mut bytes = 0;
         for (index, message) in page.messages.into_iter().enumerate() {
-            let sizes = message.fields.iter().map(|(name, value)| name.0.len() + value.0.len());
-            bytes += sizes.map(|size| size + FIELD_OVERHEAD_BYTES).sum::<usize>();
+            bytes += memory_size(&message);
             if index >= required && bytes > max_bytes {
                 self.limit = index.max(1);
                 return self.resume_at(message.id.to_string(), range);
@@ -174,17 +181,32 @@ struct Merge {
 impl Tail<'_> {
     /// Prints the messages after the cursors, or only the `last` of them.
     async fn poll(&mut self, last: Option<usize>) -> CommandResult {
-        let stream = self.arguments.stream.as_str();
-        let group = match self.group.clone() {
-            Some(group) => group,
+        let Tail { client, screen, arguments, .. } = *self;
+        let stream = arguments.stream.as_str();
+        let group = match arguments.group.as_ref().or(self.any_group.as_ref()) {
+            Some(group) => group.clone(),
             None => {
-                let path = ["streams", stream, "producer-routing"];
-                self.client.fetch::<ProducerRouting>(&path).await?.consumer_group
+                client
+                    .fetch::<ProducerRouting>(&["streams", stream, "producer-routing"])
+                    .await?
+                    .consumer_group
             }
         };
-        let offsets: OffsetsResponse =
-            self.client.fetch(&monitoring_path(stream, &group, &["offsets"])).await?;
-        self.group = Some(group);
+        self.any_group = Some(group.clone());
+        let Some(key) = &arguments.key else { return self.poll_shards(&group, last).await };
+        let with_states = arguments.group.is_some();
+        let search =
+            KeySearch { client, screen, stream, group: &group, key, since: arguments.since, with_states };
+        self.search_cursor = Some(match &self.search_cursor {
+            Some(cursor) => search.print_arrivals(cursor).await?,
+            None => search.print_newest(last.unwrap_or(usize::MAX)).await?,
+        });
+        Ok(())
+    }
+
+    async fn poll_shards(&mut self, group: &str, last: Option<usize>) -> CommandResult {
+        let path = monitoring_path(&self.arguments.stream, group, &["offsets"]);
+        let offsets: OffsetsResponse = self.client.fetch(&path).await?;
         let ends: BTreeMap<u32, EntryId> =
             offsets.shards.iter().filter_map(|shard| Some((shard.shard_index, shard.last_id?))).collect();
         let mut ranges = BTreeMap::new();
@@ -279,13 +301,12 @@ impl Tail<'_> {
         max_bytes: usize,
     ) -> CommandResult<Option<EntryId>> {
         let shard = reader.shard.to_string();
-        let group = self.group.as_deref().unwrap_or_default();
+        let group = self.any_group.as_deref().unwrap_or_default();
         let path = monitoring_path(&self.arguments.stream, group, &["shards", &shard, "messages"]);
         while let Some(range) = reader.rest.take() {
             let mut query = vec![("from", range.from.clone()), ("to", range.to.clone())];
             query.push(("order", wire_name(reader.order)));
             query.push(("limit", reader.limit.to_string()));
-            query.extend(self.arguments.key.clone().map(|key| ("key", key)));
             let page: MessagesResponse = match self.client.get(&path, &query).await {
                 // The shard was deleted after the offsets were read.
                 Err(error) if error.code == Some(ErrorCode::NotFound) => break,
@@ -304,7 +325,7 @@ impl Tail<'_> {
         self.cursors.insert(shard, message.id);
         let id = message.id;
         let key = shard_key(&self.arguments.stream, shard);
-        let time = Timestamp::from_millis(i64::try_from(id.milliseconds).unwrap_or(i64::MAX));
+        let time = time_of(id);
         if self.screen.is_json() {
             let mut line = json!({"time": time, "streamKey": key, "shardIndex": shard, "id": id, "fields": message.fields});
             if let Some(bytes) = message.omitted_bytes {
@@ -314,6 +335,15 @@ impl Tail<'_> {
         }
         Screen::write(&format!("{time}  {}  {id}  {}", escaped(&key), format_fields(message)))
     }
+}
+
+pub(super) fn time_of(id: EntryId) -> Timestamp {
+    Timestamp::from_millis(i64::try_from(id.milliseconds).unwrap_or(i64::MAX))
+}
+
+/// Estimates the memory that a message takes, in bytes.
+pub(super) fn memory_size(message: &Message) -> usize {
+    message.fields.iter().map(|(name, value)| name.0.len() + value.0.len() + FIELD_OVERHEAD_BYTES).sum()
 }
 
 /// Formats a message's fields on one line, as `name=value`. Unusual text is quoted.

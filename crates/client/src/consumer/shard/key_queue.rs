@@ -298,10 +298,13 @@ impl KeyQueue {
         self.slots.len() + self.parked.len()
     }
 
-    /// Returns the ID and the attempts of the first message.
+    /// Returns the ID of the first message, and its attempts including a running one.
     pub(super) fn first(&self) -> Option<(EntryId, u64)> {
         match self.slots.front() {
-            Some(slot) => Some((slot.entry.position, slot.attempts.count)),
+            Some(slot) => {
+                let is_running = matches!(self.taken.front(), Some(None)) && !slot.is_final();
+                Some((slot.entry.position, slot.attempts.count.saturating_add(u64::from(is_running))))
+            }
             None => self.parked.front().map(|parked| (parked.id, parked.attempts().count)),
         }
     }

@@ -1,13 +1,10 @@
 -- Reads one page of a stream, one entry at a time: the size of an entry is unknown until it is read.
+-- Follows shorten.lua.
 -- KEYS: 1 stream
 -- ARGV: 1 XRANGE or XREVRANGE, 2 first ID, 3 last ID, 4 maximum entries, 5 maximum bytes, 6 '1' to
 -- shorten an entry that exceeds a page by itself
 -- Returns { type, 1 if more entries follow, entries }. Each entry is { ID, fields, omitted bytes }.
 
--- The memory that a field name or value takes in the coordinator, besides its text.
-local TEXT_OVERHEAD = 64
--- Short enough to leave room for the fields that follow a large one, such as the partition key.
-local SHORTENED_TEXT_BYTES = 65536
 local max_entries, max_bytes = tonumber(ARGV[4]), tonumber(ARGV[5])
 
 local function size_of(fields)
@@ -16,22 +13,6 @@ local function size_of(fields)
     bytes = bytes + #text + TEXT_OVERHEAD
   end
   return bytes
-end
-
--- Returns the start of as many fields as fit into a page, and the number of bytes left out.
-local function shorten(fields)
-  local kept, bytes, omitted = {}, 0, 0
-  for i = 1, #fields, 2 do
-    local name = string.sub(fields[i], 1, SHORTENED_TEXT_BYTES)
-    local value = string.sub(fields[i + 1], 1, SHORTENED_TEXT_BYTES)
-    bytes = bytes + #name + #value + 2 * TEXT_OVERHEAD
-    omitted = omitted + #fields[i] + #fields[i + 1]
-    if bytes <= max_bytes then
-      kept[i], kept[i + 1] = name, value
-      omitted = omitted - #name - #value
-    end
-  end
-  return kept, omitted
 end
 
 local kind = redis.call('TYPE', KEYS[1]).ok
@@ -51,7 +32,7 @@ while kind == 'stream' do
     return { kind, 1, entries }
   end
   if bytes > max_bytes and ARGV[6] == '1' then
-    fields, omitted = shorten(fields)
+    fields, omitted = shorten(fields, max_bytes)
   end
   entries[#entries + 1] = { id, fields, omitted }
   -- Redis rejects an exclusive range that starts at the highest possible ID.

@@ -1,0 +1,118 @@
+//! The search for the messages of one key (protocol: "Key search").
+
+use serde::{Deserialize, Serialize};
+
+use crate::ShardSet;
+use crate::monitoring::{EntryId, Message};
+use crate::pending::KeyState;
+
+/// Response of `GET …/messages`: the result of one step of a search.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct SearchResponse {
+    /// The key's messages that this step has found, newest first. Can be empty although `next` is set.
+    pub messages: Vec<KeyMessage>,
+    /// The shards that are searched.
+    pub shards: ShardSet,
+    /// An estimate of the messages and dead letters that all steps have examined. At most `total`.
+    pub scanned: u64,
+    /// The number of messages in those shards, plus the dead letters if they are searched.
+    pub total: u64,
+    /// The `cursor` of the next step, or `null` if the search is complete.
+    pub next: Option<String>,
+    /// The `cursor` of a new search, for the messages that have arrived since this one began.
+    pub follow: String,
+}
+
+/// Identifies a message of a stream. IDs are unique only within a shard. The order is by ID first.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct MessageRef {
+    /// The message's ID.
+    pub id: EntryId,
+    /// Its shard.
+    pub shard_index: u32,
+}
+
+/// A message of the key.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct KeyMessage {
+    /// The message's shard.
+    pub shard_index: u32,
+    /// The shard's stream key.
+    pub stream_key: String,
+    /// The ID and the fields.
+    #[serde(flatten)]
+    pub message: Message,
+    /// The message of which this one is a redriven copy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub redriven_from: Option<MessageRef>,
+    /// What became of the message in the group. Empty if the request has `states=false`.
+    #[serde(flatten)]
+    pub status: MessageStatus,
+}
+
+impl KeyMessage {
+    /// Returns the message's shard and ID.
+    #[must_use]
+    pub fn location(&self) -> MessageRef {
+        MessageRef { id: self.message.id, shard_index: self.shard_index }
+    }
+}
+
+/// What became of a message in one group. A field is absent if it is unknown or does not apply.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct MessageStatus {
+    /// How far the group has got with the message.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub state: Option<MessageState>,
+    /// The attempts that have started, if the message is pending or has a dead letter.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub attempts: Option<u64>,
+    /// The first 512 bytes of the last error, from the shard's owner or from the dead letter.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_error: Option<String>,
+    /// Why a pending message is not finished, if it is the first of its key and the owner reports it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key_state: Option<KeyState>,
+    /// The earlier message of the key, in the same shard, that a pending message waits for.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub blocked_by: Option<EntryId>,
+    /// Whether a pending message has been skipped, and only its acknowledgement is missing.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_skipped: bool,
+    /// The message's newest dead letter. After a seek, an unread or pending message can have one too.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dead_letter_id: Option<EntryId>,
+    /// The copy that a redrive has made of its dead letter.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub redriven_as: Option<MessageRef>,
+    /// The other group for which the message was redriven. This group does not process it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub only_group: Option<String>,
+    /// Whether the message has been trimmed or deleted. Its fields then come from its dead letter.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_deleted: bool,
+}
+
+/// How far a group has got with a message.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub enum MessageState {
+    /// It has not been delivered.
+    Unread,
+    /// It has been delivered, and is not acknowledged.
+    Pending,
+    /// The group is past it. That includes a message that a seek passed over, or whose dead letter was
+    /// purged.
+    Acknowledged,
+    /// The group is past it, and it has a dead letter or a redriven copy.
+    DeadLettered,
+}
