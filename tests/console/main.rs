@@ -387,6 +387,7 @@ async fn pictures_for_the_documentation() {
         .set("coordination", "heartbeat-interval", "3s")
         .set("audit", "sink", "redis")
         .set("lag", "sample-interval", "1s")
+        .set("lag", "stall-timeout", "4m")
         .set("producer", "routing-cache-ttl", "3s")
         .set("producer", "publish-margin", "1s")
         .start();

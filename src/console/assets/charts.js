@@ -87,7 +87,7 @@ function line(points, field, number, position) {
 export class Charts {
   constructor() {
     this.lag = new Chart("Lag (not acknowledged)", ["lag"], "");
-    this.rate = new Chart("Rate", ["publishRate", "ackRate"], "/s");
+    this.rate = new Chart("Per second", ["publishRate", "ackRate"], "/s");
     this.pending = new Chart("Pending (delivered part of the lag)", ["pending"], "");
     this.element = h("div", { class: "charts" }, this.lag.element, this.rate.element, this.pending.element);
     this.points = [];

@@ -150,7 +150,7 @@ export class GroupPage {
           panel("Lag and throughput", this.charts.element),
           panel("Blocked and busy keys", this.pending.element, this.pending.skipButton),
         ],
-        open: () => this.requestRefresh(),
+        open: () => this.pending.refresh({ signal: this.abort.signal }),
       },
       {
         id: "shards",

@@ -30,8 +30,8 @@ export class Messages {
       h("input", { id: `messages-${name}`, type: "text", placeholder, autocomplete: "off" });
     this.inputs = {
       key: input("key", "such as an order number"),
-      since: input("since", "10m, a time or an id"),
-      until: input("until", "10m, a time or an id"),
+      since: input("since", "10m, time or id"),
+      until: input("until", "10m, time or id"),
       shard: h("input", { id: "messages-shard", type: "number", min: 0, step: 1, placeholder: "all" }),
       order: h(
         "select",
@@ -72,7 +72,7 @@ export class Messages {
       "div",
       {},
       form,
-      h("div", { class: "search-status" }, this.bar, this.note, this.stopButton),
+      h("div", { class: "search-status" }, this.bar, this.stopButton, this.note),
       this.errorBox,
       this.result,
       h("div", { class: "pager" }, this.moreButton),

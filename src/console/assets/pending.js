@@ -68,11 +68,8 @@ export class PendingKeys {
     this.session = session;
     this.mayRead = session.roles.includes("MESSAGES") || session.roles.includes("ADMIN");
     this.dueAt = 0;
-    this.list = h(
-      "div",
-      {},
-      this.mayRead ? null : h("p", { class: "placeholder" }, "Keys and errors need the MESSAGES role."),
-    );
+    const placeholder = this.mayRead ? "Loading…" : "Keys and errors need the MESSAGES role.";
+    this.list = h("div", {}, h("p", { class: "placeholder" }, placeholder));
     this.detail = h("div", { "aria-live": "polite" });
     this.outcome = h("div", { class: "outcome", role: "status" });
     this.failing = [];
@@ -174,12 +171,7 @@ export class PendingKeys {
   skipSelection() {
     // A text field cannot hold a line break, and any part of an error selects it.
     const [suggestion] = (this.failing[0]?.lastError ?? "").split(/[\r\n]/);
-    const error = textField(
-      "Error contains",
-      suggestion,
-      {},
-      "Shorten it to match more errors. <n> matches any word with a digit.",
-    );
+    const error = textField("Error contains", suggestion, {}, "Shorten it to match more errors.");
     const key = textField("Key", "", {}, "Leave empty for all keys.");
     confirmPlan({
       title: ["Skip failing messages of ", isolated(this.group.name)],
@@ -206,6 +198,8 @@ export class PendingKeys {
       result.messages.some((item) => item.hasDeadLetter) ? link : null,
     );
     replace(this.detail);
+    this.dueAt = 0;
+    this.refresh();
     this.outcome.scrollIntoView({ block: "nearest" });
   }
 }

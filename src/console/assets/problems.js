@@ -19,7 +19,7 @@ const WITHOUT_PROBLEMS = {
 function detailsOf({ kind, shards, memberId }) {
   if (kind === "DEAD_LETTERS") return ["dead-letters", "Show the dead letters"];
   if (kind === "RESIZING" || kind === "RESIZE_BLOCKED") return ["coordination", "Show the resize"];
-  return shards.length || memberId ? ["shards", "Show shards and members"] : null;
+  return shards.length || memberId ? ["shards", "Show shards"] : null;
 }
 
 /** Renders a problem as one paragraph, after an optional `subject` such as its group. */

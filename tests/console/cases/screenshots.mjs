@@ -27,9 +27,9 @@ async function addFailures(url, ask) {
   const member = new Member(url, "ledger-1", where);
   await settle(url, [member], where);
   const redis = (...command) => ask(JSON.stringify(command.map(String)));
-  const idOf = (number) => `${startedAt + number * 7_000}-0`;
   const startedAt = Date.now() - 300_000;
-  const fields = (key, number) => ["rsc-key", key, "invoice", JSON.stringify({ no: 536_365 + number, country: "EIRE", total: 17.85 * (number + 1) })];
+  const idOf = (number) => `${startedAt + number * 7_000}-0`;
+  const fields = (key, number) => ["rsc-key", key, "invoice", JSON.stringify({ no: 536_365 + number, country: "EIRE", total: 17.5 * (number + 1) })];
   const timeout = "the tax service did not answer within 30 s";
   const keys = ["14911", "14911", "14911", "14911", "14911", "12583", "14911"];
   for (const [number, key] of keys.entries()) await redis("XADD", "payments:0", idOf(number), ...fields(key, number));
@@ -111,6 +111,7 @@ export default async function ({ page, url, ask, browser, until }) {
   // The change may have warnings that its plan did not have.
   await page.keyboard.press("Escape");
   await page.waitForTimeout(8_000);
+  await page.evaluate(() => document.activeElement.blur());
   await shot("migration");
 
   heartbeats.push(startHeartbeats([await addFailures(url, ask)], 500));

@@ -2,10 +2,12 @@
 
 import assert from "node:assert/strict";
 import { openTab } from "../lib/browser.mjs";
-import { createStream } from "../lib/member.mjs";
+import { call, createStream } from "../lib/member.mjs";
 
 export default async function ({ page, url, ask, until }) {
   await createStream(url, "orders", 1, ["billing"]);
+  // Retention would trim the skipped message, whose ID is from 1970.
+  await call(url, "POST", "streams/orders/retention", { windowMs: null, requestedBy: "test", reason: "test" });
   await ask("XADD orders:0 1-0 rsc-key <b>ada</b> amount invalid");
   await ask("XREADGROUP GROUP billing gone STREAMS orders:0 >");
   await ask("XADD orders:0 2-0 rsc-key <b>ada</b> amount 5");

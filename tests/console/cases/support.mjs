@@ -14,7 +14,7 @@ export default async function ({ page, url, ask, until }) {
   for (const { id, key } of keys) await ask(`XADD orders:0 ${id} rsc-key ${key} total 5`);
   await ask("XREADGROUP GROUP billing worker STREAMS orders:0 >");
   await ask(`HSET orders:fence:{orders:0} report:billing ${JSON.stringify({ memberId: member.id, instanceId: member.instance, keys })}`);
-  await ask("XADD orders:billing:dlq 1-0 rsc-stream orders:0 rsc-key 99 rsc-error timeout");
+  await ask("XADD orders:billing:dlq 1-0 rsc-stream orders:0 rsc-id 0-1 rsc-deliveries 5 rsc-group billing rsc-error timeout rsc-key 99");
   const dialog = page.locator("dialog");
   const click = (name) => page.getByRole("button", { name, exact: true }).click();
   const shows = (selector, pattern) => until(`${selector} shows ${pattern}`, async () => pattern.test(await page.locator(selector).innerText()));
