@@ -333,9 +333,9 @@ pub enum InDoubt {
         "some dead letters of group {0} may have been processed, or may still be; list the remaining ones"
     )]
     DeadLetters(GroupKey),
-    /// Skipping the message with this ID.
-    #[error("message {0} may have been skipped; repeat the request, which can leave a second dead letter")]
-    Skip(rsc_protocol::monitoring::EntryId),
+    /// Skipping messages.
+    #[error("messages may have been skipped; repeat the request, which can leave a second dead letter")]
+    Skip,
     /// Repairing the shards of the stream with this prefix.
     #[error(
         "some shards of stream {0} may have been repaired, or may still be; it is safe to repeat the request"

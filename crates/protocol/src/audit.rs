@@ -50,7 +50,8 @@ pub struct AuditEntry {
     pub before: Option<Value>,
     /// The state after the mutation.
     pub after: Option<Value>,
-    /// SHA-256 of the body, lower-case hexadecimal; `null` when no body was read.
+    /// SHA-256 of the body, lower-case hexadecimal; `null` when no body was read, or if it selects by
+    /// key or by error.
     pub body_sha256: Option<String>,
 }
 

@@ -1,13 +1,17 @@
 //! Blocked keys, and skipping their messages (protocol: "Blocked keys").
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use crate::monitoring::{EntryId, FieldText};
+use crate::selection::{ErrorCount, Selection};
 
 /// Followed by the group, the field of a shard's fence that has the owner's [`ShardReport`].
 pub const REPORT_FIELD_PREFIX: &str = "report:";
+/// Followed by the group, the field of a shard's fence that has the owner's failure list: a longer
+/// [`ShardReport`] of the messages that have failed.
+pub const FAILURES_FIELD_PREFIX: &str = "failures:";
 /// Followed by the group, the field of a shard's fence that lists the skipped messages.
 pub const SKIP_FIELD_PREFIX: &str = "skip:";
 /// Defines the Lua function `pending_skips`, which reads that list.
@@ -17,6 +21,12 @@ pub const SKIPS_LUA: &str = include_str!("skips.lua");
 pub const MAX_REPORTED_KEYS: usize = 20;
 /// The most bytes in the JSON of a [`ShardReport`]. A longer one is ignored.
 pub const MAX_REPORT_BYTES: usize = 16 * 1_024;
+/// The most keys in a failure list.
+pub const MAX_LISTED_FAILURES: usize = 1_000;
+/// The most bytes in the JSON of a failure list. A longer one is ignored.
+pub const MAX_FAILURES_BYTES: usize = 256 * 1_024;
+/// The most entries in a shard's list of skipped messages, as in `skips.lua`.
+pub const MAX_SKIPS: usize = 100;
 /// The length in bytes to which a reported key is cut.
 pub const MAX_KEY_BYTES: usize = 256;
 /// The length in bytes to which a reported error is cut.
@@ -51,7 +61,7 @@ pub struct KeyReport {
     /// The key. If it is omitted, the coordinator reads it from the message.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<FieldText>,
-    /// The number of attempts that have ended.
+    /// The number of attempts that have started, including a running one.
     pub attempts: u64,
     /// The error of the last attempt that failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -88,8 +98,8 @@ impl ShardReport {
     }
 
     /// Applies the limits on the number of keys and on their texts.
-    pub fn truncate(&mut self) {
-        self.keys.truncate(MAX_REPORTED_KEYS);
+    fn truncate(&mut self, max_keys: usize) {
+        self.keys.truncate(max_keys);
         for row in &mut self.keys {
             if let Some(FieldText(key)) = &mut row.key {
                 *key = shorten_key(key).0;
@@ -102,22 +112,47 @@ impl ShardReport {
 
     /// Returns the JSON to store, without the last keys if it would exceed [`MAX_REPORT_BYTES`].
     #[must_use]
-    pub fn encode(mut self) -> String {
-        self.truncate();
-        loop {
-            let json = serde_json::to_string(&self).unwrap_or_default();
-            if json.len() <= MAX_REPORT_BYTES || self.keys.pop().is_none() {
-                return json;
-            }
+    pub fn encode(self) -> String {
+        self.encode_within(MAX_REPORTED_KEYS, MAX_REPORT_BYTES)
+    }
+
+    /// Like [`Self::encode`], with the limits of a failure list.
+    #[must_use]
+    pub fn encode_failures(self) -> String {
+        self.encode_within(MAX_LISTED_FAILURES, MAX_FAILURES_BYTES)
+    }
+
+    fn encode_within(mut self, max_keys: usize, max_bytes: usize) -> String {
+        self.truncate(max_keys);
+        let json = serde_json::to_string(&self).unwrap_or_default();
+        if json.len() <= max_bytes {
+            return json;
         }
+        let mut length = json.len();
+        while length > max_bytes
+            && let Some(row) = self.keys.pop()
+        {
+            length -= serde_json::to_string(&row).unwrap_or_default().len();
+        }
+        serde_json::to_string(&self).unwrap_or_default()
     }
 
     /// Parses a stored report and applies the limits. Returns `None` if it is invalid.
     #[must_use]
     pub fn decode(json: &[u8]) -> Option<Self> {
         let mut report: Self = serde_json::from_slice(json).ok()?;
-        report.truncate();
+        report.truncate(MAX_REPORTED_KEYS);
         Some(report)
+    }
+
+    /// Adds the further messages of a stored failure list, unless it is invalid or has another author.
+    pub fn add_failures(&mut self, json: &[u8]) {
+        let Ok(mut list) = serde_json::from_slice::<Self>(json) else { return };
+        if list.is_from(&self.member_id, self.instance_id.as_deref()) {
+            list.truncate(MAX_LISTED_FAILURES);
+            let mut listed: BTreeSet<EntryId> = self.keys.iter().map(|row| row.id).collect();
+            self.keys.extend(list.keys.into_iter().filter(|row| listed.insert(row.id)));
+        }
     }
 }
 
@@ -181,7 +216,7 @@ pub struct PendingKey {
     pub state: KeyState,
     /// Milliseconds since the time in the ID.
     pub age_ms: u64,
-    /// The attempts that have ended, or Redis's delivery count if the state is `UNKNOWN`.
+    /// The attempts that have started, or Redis's delivery count if the state is `UNKNOWN`.
     pub attempts: u64,
     /// The first 512 bytes of the last error.
     pub last_error: Option<String>,
@@ -196,16 +231,21 @@ pub struct PendingKey {
     pub is_held: bool,
 }
 
-/// Body of `POST …/skip`.
+/// Body of `POST …/skip`. It has either `shardIndex` and `id`, or one or both of `key` and `error`.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct SkipRequest {
     /// The message's shard. IDs are unique only within a shard.
-    pub shard_index: u32,
+    pub shard_index: Option<u32>,
     /// The message, which must be pending.
-    pub id: EntryId,
-    /// The requester, for the audit log and the dead letter. Must not be blank.
+    pub id: Option<EntryId>,
+    /// Select the message that blocks this key. Needs the `MESSAGES` role.
+    pub key: Option<String>,
+    /// Select the messages whose last error, or its pattern, contains this text. Needs the `MESSAGES`
+    /// role.
+    pub error: Option<String>,
+    /// The requester, for the audit log and the dead letters. Must not be blank.
     pub requested_by: String,
     /// The reason, for the audit log. Must not be blank.
     pub reason: String,
@@ -214,25 +254,53 @@ pub struct SkipRequest {
     pub dry_run: bool,
 }
 
-/// Response of `POST …/skip`. It has no message data, because it is audited and needs only `WRITE`.
+impl SkipRequest {
+    /// Returns `key` and `error`.
+    #[must_use]
+    pub fn selection(&self) -> Selection {
+        Selection { key: self.key.clone(), error: self.error.clone() }
+    }
+}
+
+/// Response of `POST …/skip`. It has message data only if the request has a selection.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct SkipResponse {
     /// Whether the skip is only proposed.
     pub dry_run: bool,
+    /// The group's dead-letter stream.
+    pub dead_letter_key: String,
+    /// The skipped messages, at most 1,000.
+    pub messages: Vec<SkippedMessage>,
+    /// The 20 most frequent errors of those messages, if the request has a selection.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub errors: Vec<ErrorCount>,
+    /// The number of further messages that match the selection, and need another request.
+    pub remaining: u64,
+    /// Why the selection may have missed messages.
+    pub warnings: Vec<String>,
+}
+
+/// A message in a [`SkipResponse`].
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct SkippedMessage {
     /// The message's shard.
     pub shard_index: u32,
     /// The message.
     pub id: EntryId,
+    /// The first 256 bytes of its key, if the request has a selection and the key is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<FieldText>,
     /// The member that owned the shard when the request arrived.
     pub owner: Option<String>,
     /// Whether that member reported that the message's handler has been running for a while.
     pub is_running: bool,
-    /// The group's dead-letter stream, or `null` if the message had been trimmed or deleted,
-    /// so that there is nothing to keep.
-    pub dead_letter_key: Option<String>,
-    /// The dead letter's ID in that stream. `null` in a dry run.
+    /// `false` if the message had been trimmed or deleted, so that there is nothing to keep.
+    pub has_dead_letter: bool,
+    /// The dead letter's ID. `null` in a dry run.
     pub dead_letter_id: Option<EntryId>,
     /// Whether the message is acknowledged. Otherwise the shard's current or next owner acknowledges
     /// it once no handler is running for it.
@@ -253,7 +321,9 @@ mod tests {
             last_error: Some("\u{1}".repeat(100_000)),
             queue_length: 1,
         };
-        let json = ShardReport { keys: vec![row; 1_000], ..ShardReport::default() }.encode();
+        let report = ShardReport { keys: vec![row; 1_000], ..ShardReport::default() };
+        assert!(report.clone().encode_failures().len() <= MAX_FAILURES_BYTES);
+        let json = report.encode();
         assert!(json.len() <= MAX_REPORT_BYTES);
         let report = ShardReport::decode(json.as_bytes()).unwrap();
         assert_eq!(report.keys[0].key, Some(FieldText("€".repeat(85).into())));

@@ -5,7 +5,8 @@
 use serde::{Deserialize, Serialize};
 
 use crate::controls::Position;
-use crate::monitoring::{EntryId, Message};
+use crate::monitoring::{EntryId, FieldText, Message};
+use crate::selection::{ErrorCount, Selection};
 use crate::{ErrorBody, ShardRef};
 
 /// Default retention is shortened on a Redis node that uses more than this percentage of `maxmemory`.
@@ -214,13 +215,50 @@ pub struct UnreadMessages {
 pub struct DeadLetterList {
     /// The Redis key that was read.
     pub dead_letter_key: String,
-    /// The group's dead letters, oldest first. A page can be empty and still have a `next`.
-    pub messages: Vec<Message>,
+    /// The counts of all selected dead letters. `null` if the request has `after`.
+    pub summary: Option<DeadLetterSummary>,
+    /// The selected dead letters, oldest first. A page can be empty and still have a `next`.
+    pub messages: Vec<DeadLetter>,
     /// The `after` value for the next page, or `null`.
     pub next: Option<EntryId>,
 }
 
-/// Body of `POST …/dead-letters/redrive` and `…/purge`. Exactly one of `all` and `ids` is required.
+/// Dead letters, counted by error.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct DeadLetterSummary {
+    /// The number of dead letters.
+    pub count: u64,
+    /// Whether the counts cover only the oldest dead letters, because the search reached its limit.
+    pub is_at_least: bool,
+    /// The 20 most frequent errors, in that order.
+    pub errors: Vec<ErrorCount>,
+}
+
+/// An entry of a dead-letter stream. A value is `null` if the entry lacks the field for it.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct DeadLetter {
+    /// The entry as it is stored.
+    #[serde(flatten)]
+    pub entry: Message,
+    /// The first 256 bytes of the message's key.
+    pub key: Option<FieldText>,
+    /// The first 512 bytes of the error.
+    pub error: Option<String>,
+    /// The shard that held the message.
+    pub shard_index: Option<u32>,
+    /// The message's ID in that shard.
+    pub source_id: Option<EntryId>,
+    /// The number of attempts.
+    pub attempts: Option<u64>,
+}
+
+/// Body of `POST …/dead-letters/redrive` and `…/purge`.
+///
+/// It has either `all`, or `ids`, or one or both of `key` and `error`.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
@@ -235,14 +273,27 @@ pub struct DeadLetterRequest {
     /// Select these IDs of the dead-letter stream. All of them must exist.
     #[serde(default)]
     pub ids: Vec<EntryId>,
+    /// Select the dead letters with this key. Needs the `MESSAGES` role.
+    pub key: Option<String>,
+    /// Select the dead letters whose error, or its pattern, contains this text. Needs the `MESSAGES`
+    /// role.
+    pub error: Option<String>,
     /// Count the selected dead letters, and change nothing.
     #[serde(default)]
     pub dry_run: bool,
 }
 
+impl DeadLetterRequest {
+    /// Returns `key` and `error`.
+    #[must_use]
+    pub fn selection(&self) -> Selection {
+        Selection { key: self.key.clone(), error: self.error.clone() }
+    }
+}
+
 /// The result of a redrive or purge.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DeadLetterResponse {
     /// The Redis key of the dead-letter stream.
@@ -251,4 +302,24 @@ pub struct DeadLetterResponse {
     pub dry_run: bool,
     /// Number of dead letters redriven or purged.
     pub count: u64,
+    /// Those that a redrive publishes behind a newer message of their key.
+    pub out_of_order: u64,
+    /// Those for which that could not be ruled out.
+    pub maybe_out_of_order: u64,
+    /// Both counts as text.
+    pub warnings: Vec<String>,
+    /// In a dry run, the 20 most frequent errors. Needs the `MESSAGES` role.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub errors: Vec<ErrorCount>,
+    /// The first 256 bytes of up to 20 keys that are out of order. Needs the `MESSAGES` role.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub out_of_order_keys: Vec<FieldText>,
+}
+
+impl DeadLetterResponse {
+    /// Removes the keys and the errors.
+    #[must_use]
+    pub fn without_message_data(self) -> Self {
+        DeadLetterResponse { errors: Vec::new(), out_of_order_keys: Vec::new(), ..self }
+    }
 }

@@ -1,17 +1,22 @@
 //! Handlers for the stream list, retention, stream deletion and dead letters.
 
+use std::collections::BTreeMap;
+
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
-use rsc_coordinator::DeadLetterAction;
-use rsc_protocol::pending::SkipRequest;
+use rsc_coordinator::{DeadLetterAction, DeadLetterQuery, SkipResult};
+use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::pending::{SkipRequest, SkipResponse};
+use rsc_protocol::selection::Selection;
 use rsc_protocol::streams::{DeadLetterRequest, DeleteStreamRequest, RetentionRequest};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::auth::Streams;
 use crate::http::error::ApiError;
 use crate::http::extract::body::JsonBody;
 use crate::http::extract::names::{GroupPath, StreamPath};
 use crate::http::extract::query::Query;
+use crate::http::middleware::access::check_messages_role;
 use crate::http::middleware::audit::record_change;
 use crate::http::response::json_response;
 use crate::http::route_spec::{REDRIVE, RouteSpec};
@@ -76,11 +81,37 @@ pub(crate) async fn skip(
     state: Data<AppState>,
     JsonBody(request): JsonBody<SkipRequest>,
 ) -> Result<HttpResponse, ApiError> {
-    // The audit entry of a failed request also names the message.
-    record_change(&http, json!({"shardIndex": request.shard_index, "id": request.id}), ());
-    let response = state.coordinator.data().skip(&group, request).await?;
-    record_change(&http, (), &response);
-    Ok(json_response(HttpResponse::Ok(), &response))
+    let selection = request.selection();
+    let requested = match selection.is_empty() {
+        true => json!({"shardIndex": request.shard_index, "id": request.id}),
+        false => audited_selection(&selection),
+    };
+    // The audit entry of a failed request also says what was requested.
+    record_change(&http, &requested, ());
+    if !selection.is_empty() {
+        check_messages_role(&http, &state)?;
+    }
+    let SkipResult { response, error } = state.coordinator.data().skip(&group, request).await?;
+    record_change(&http, &requested, audited_skip(&response));
+    match error {
+        Some(error) => Err(error.into()),
+        None => Ok(json_response(HttpResponse::Ok(), &response)),
+    }
+}
+
+/// Names the conditions of a selection. Their texts are message data.
+fn audited_selection(selection: &Selection) -> Value {
+    let names: Vec<&str> = selection.conditions().map(|(name, _)| name).collect();
+    if names.is_empty() { Value::Null } else { json!({"selectedBy": names}) }
+}
+
+/// Lists the IDs of the skipped messages by shard. A dry run is only counted.
+fn audited_skip(response: &SkipResponse) -> Value {
+    let mut skipped: BTreeMap<u32, Vec<EntryId>> = BTreeMap::new();
+    for message in response.messages.iter().filter(|_| !response.dry_run) {
+        skipped.entry(message.shard_index).or_default().push(message.id);
+    }
+    json!({"count": response.messages.len(), "skipped": skipped, "remaining": response.remaining})
 }
 
 /// `GET …/dead-letters`.
@@ -90,9 +121,17 @@ pub(crate) async fn dead_letters(
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
     let query = Query::of(&http)?;
-    let after = query.entry_id("after")?;
-    let list = state.coordinator.data().dead_letters(&group, after, query.limit()?).await?;
-    Ok(json_response(HttpResponse::Ok(), &list))
+    let text = |name| query.get(name).map(str::to_owned);
+    let query = DeadLetterQuery {
+        selection: Selection { key: text("key"), error: text("error") },
+        id: query.entry_id("id")?,
+        after: query.entry_id("after")?,
+        limit: query.limit()?,
+    };
+    let list = state
+        .coordinator
+        .in_background(async move |coordinator| coordinator.data().dead_letters(&group, &query).await);
+    Ok(json_response(HttpResponse::Ok(), &list.await??))
 }
 
 /// `POST …/dead-letters/redrive` and `POST …/dead-letters/purge`.
@@ -104,7 +143,16 @@ pub(crate) async fn change_dead_letters(
 ) -> Result<HttpResponse, ApiError> {
     let is_redrive = RouteSpec::name_of(&http) == REDRIVE;
     let action = if is_redrive { DeadLetterAction::Redrive } else { DeadLetterAction::Purge };
+    let selection = request.selection();
+    let requested = audited_selection(&selection);
+    record_change(&http, &requested, ());
+    let messages_role = check_messages_role(&http, &state);
+    let may_see_messages = messages_role.is_ok();
+    if !selection.is_empty() {
+        messages_role?;
+    }
     let response = state.coordinator.data().change_dead_letters(&group, action, request).await?;
-    record_change(&http, (), &response);
-    Ok(json_response(HttpResponse::Ok(), &response))
+    let counts = response.clone().without_message_data();
+    record_change(&http, &requested, &counts);
+    Ok(json_response(HttpResponse::Ok(), if may_see_messages { &response } else { &counts }))
 }

@@ -2,6 +2,7 @@
 
 use actix_web::dev::ServiceRequest;
 use actix_web::http::header::AUTHORIZATION;
+use actix_web::{HttpMessage, HttpRequest};
 use rsc_protocol::ErrorCode;
 
 use super::browser;
@@ -79,6 +80,15 @@ pub(crate) async fn authorize(
         return Err(Denied { caller, error, should_audit: limited.is_first });
     }
     Ok(caller)
+}
+
+/// Checks that the caller of a mutation may also see keys and errors, or select by them.
+pub(crate) fn check_messages_role(request: &HttpRequest, state: &AppState) -> Result<(), ApiError> {
+    let caller = request.extensions().get::<Caller>().cloned().unwrap_or_else(Caller::anonymous);
+    if is_enforced(Access::Messages, &state.auth) && !caller.has_permission(Permission::Messages) {
+        return Err(forbidden(&caller, Permission::Messages));
+    }
+    Ok(())
 }
 
 /// A request rejected by [`authorize`].

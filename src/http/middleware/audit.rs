@@ -6,6 +6,7 @@ use actix_web::web::Data;
 use actix_web::{HttpMessage, HttpRequest, ResponseError};
 use ring::digest;
 use rsc_cli::process::time::local_time;
+use rsc_protocol::ErrorCode;
 use rsc_protocol::audit::{AuditEntry, AuditOutcome};
 use serde::Serialize;
 use serde_json::Value;
@@ -45,6 +46,8 @@ const DRY_RUN_ACTIONS: &[&str] = &[
     "purge_dead_letters",
 ];
 
+const SELECTING_ACTIONS: &[&str] = &["skip", "redrive_dead_letters", "purge_dead_letters"];
+
 fn is_misspelt_dry_run(name: &str) -> bool {
     name != "dryRun"
         && ["dryrun", "dry_run", "dry-run"].iter().any(|variant| name.eq_ignore_ascii_case(variant))
@@ -68,6 +71,8 @@ pub(crate) fn record_change(request: &HttpRequest, before: impl Serialize, after
 pub(crate) struct AuditGuard {
     state: Data<AppState>,
     entry: Option<AuditEntry>,
+    /// Whether the body selects by key or by error, which the entry must not reveal.
+    has_message_data: bool,
 }
 
 impl AuditGuard {
@@ -96,7 +101,7 @@ impl AuditGuard {
             after: None,
             body_sha256: None,
         };
-        Ok(AuditGuard { state, entry: Some(entry) })
+        Ok(AuditGuard { state, entry: Some(entry), has_message_data: false })
     }
 
     /// Records the body's hash and audited fields, even if the rest of it is invalid.
@@ -105,10 +110,15 @@ impl AuditGuard {
     /// Rejects `dryRun` for actions that would ignore it and make a real change.
     pub(crate) fn record_body(&mut self, body: &[u8]) -> Result<(), ApiError> {
         let Some(entry) = &mut self.entry else { return Ok(()) };
-        let hash = digest::digest(&digest::SHA256, body);
-        entry.body_sha256 = Some(hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect());
         // A struct would fail on duplicate keys, which would let a caller hide these fields.
         let fields: Value = serde_json::from_slice(body).unwrap_or_default();
+        self.has_message_data = SELECTING_ACTIONS.contains(&entry.action.as_str())
+            && (!fields["key"].is_null() || !fields["error"].is_null());
+        // The rest of the body is in the entry, so its hash would confirm a guessed key.
+        if !self.has_message_data {
+            let hash = digest::digest(&digest::SHA256, body);
+            entry.body_sha256 = Some(hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect());
+        }
         entry.requested_by = fields["requestedBy"].as_str().map(truncate);
         entry.reason = fields["reason"].as_str().map(truncate);
         entry.dry_run = fields["dryRun"] == true;
@@ -152,7 +162,9 @@ impl AuditGuard {
         };
         if let Some(error) = error {
             entry.error_code = Some(error.code);
-            entry.message = Some(error.message);
+            // The message about an invalid value can quote it.
+            let may_quote = self.has_message_data && error.code == ErrorCode::InvalidRequest;
+            entry.message = (!may_quote).then_some(error.message);
         }
         if status == StatusCode::SERVICE_UNAVAILABLE {
             // Redis is probably unavailable, so do not make the caller wait for a second timeout.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use rsc_client::consumer::{BoxError, Declined, FailureMode, Message};
 use rsc_protocol::ErrorCode;
 use rsc_protocol::monitoring::FieldText;
-use rsc_protocol::pending::{KeyState, PendingKey, PendingResponse, SkipResponse};
+use rsc_protocol::pending::{KeyState, PendingKey, PendingResponse, SkipResponse, SkippedMessage};
 use rsc_testkit::{Cli, Daemon, Member, RedisServer, Response, wait_until};
 use serde_json::json;
 use tokio::sync::Semaphore;
@@ -36,6 +36,23 @@ async fn wait_for_row(daemon: &Daemon, matches: impl Fn(&PendingKey) -> bool) ->
 async fn skip(daemon: &Daemon, id: &str) -> Response {
     let body = json!({"shardIndex": 0, "id": id, "requestedBy": "ada", "reason": "test"});
     daemon.api().post("/coord/v1/streams/orders/groups/g/skip", &body).await
+}
+
+fn skipped(response: &Response) -> SkippedMessage {
+    response.parse::<SkipResponse>().messages.remove(0)
+}
+
+/// Waits until a dry run with `flags` finds `count` messages, and returns its output.
+async fn wait_for_plan(daemon: &Daemon, flags: &str, count: usize) -> String {
+    let mut plan = String::new();
+    wait_until("the failures are listed", async || {
+        // Dry runs count towards the rate limit for mutations.
+        tokio::time::sleep(ms(200)).await;
+        plan = rsc(daemon, &format!("skip orders g {flags} --reason r --dry-run")).await;
+        plan.contains(&format!(": {count} message"))
+    })
+    .await;
+    plan
 }
 
 /// Runs `rsc`, which must succeed, and returns its output.
@@ -73,7 +90,7 @@ async fn operator_finds_skips_and_redrives_a_failing_message() {
     rsc(&daemon, &format!("skip {message} --reason r --dry-run")).await;
     assert!(dead_letters(&redis).is_empty());
     // Skipping a queued message does not end the delay of the first one.
-    assert!(skip(&daemon, &ids[2]).await.parse::<SkipResponse>().is_acknowledged);
+    assert!(skipped(&skip(&daemon, &ids[2]).await).is_acknowledged);
     assert_eq!(log.numbers(), [0, 4]);
     rsc(&daemon, &format!("skip {message} --reason r --requested-by ada")).await;
     wait_until_acked(&redis, 1).await;
@@ -94,6 +111,51 @@ async fn operator_finds_skips_and_redrives_a_failing_message() {
     rsc(&daemon, "dlq redrive orders g --all --reason r").await;
     log.wait_for_messages(6).await;
     assert_eq!(log.numbers()[4..], [2, 0]);
+}
+
+/// The 30 oldest failures fill the shard's report, and the 200 others exceed its list of skips.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn skips_all_messages_with_one_error_and_no_others() {
+    for mode in [FailureMode::default(), FailureMode::LeavePending] {
+        let (redis, daemon, _stream, log) = setup(1).await;
+        let keys: Vec<String> = (0..230).map(|number| format!("customer-{number}")).collect();
+        let ids = add_keyed(&redis, keys.iter().map(String::as_str)).await;
+        let handler = |message: Message| {
+            std::future::ready(Err::<(), BoxError>(match number(&message) {
+                ..30 => "out of stock".into(),
+                number => format!("invalid amount {number}").into(),
+            }))
+        };
+        let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(HOUR).max_retry_delay(HOUR);
+        let _consumer = builder.failure_mode(mode).start(handler).await.unwrap();
+
+        let plan = wait_for_plan(&daemon, "--error amount", 200).await;
+        assert!(plan.contains("200 with error: invalid amount <n>"), "{plan}");
+        assert!(plan.contains("200 keys: ") && plan.contains("customer-229"), "{plan}");
+        let other = rsc(&daemon, "skip orders g --error amount --key customer-3 --reason r").await;
+        assert!(other.contains("no blocked message matches") && dead_letters(&redis).is_empty(), "{other}");
+
+        let done = rsc(&daemon, "skip orders g --error amount --reason r").await;
+        assert!(done.starts_with("200 messages dead-lettered"), "{done}");
+        wait_until("the skips are acknowledged", async || pending(&daemon).await.pending == 30).await;
+        let letters = dead_letters(&redis);
+        assert!(letters.len() == 200 && letters.iter().all(|letter| letter.contains(": invalid amount")));
+
+        let audit = daemon.api().get("/coord/v1/monitoring/audit").await.success();
+        assert_eq!(audit["entries"][0]["entry"]["after"]["skipped"]["0"], json!(ids[30..]));
+        assert!(rsc(&daemon, "audit").await.contains("200 messages by error"));
+        for text in [audit.to_string(), daemon.log()] {
+            assert!(!text.contains("customer-") && !text.contains("amount"), "{text}");
+        }
+
+        // Without an owner, the last report and failure list still apply.
+        wait_for_plan(&daemon, "--error stock", 30).await;
+        rsc(&daemon, "pause orders g --reason r").await;
+        wait_for_row(&daemon, |row| row.owner.is_none()).await;
+        rsc(&daemon, "skip orders g --key customer-2 --reason r").await;
+        assert_eq!(dead_letters(&redis).len(), 201);
+        assert!(dead_letters(&redis)[200].ends_with("rsc-key customer-2 number 2"));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -124,12 +186,15 @@ async fn skipped_message_stays_pending_while_its_handler_runs() {
     let gate = Arc::new(Semaphore::new(0));
     let builder = consumer_builder(&daemon, &redis, &log, "a").concurrency(2);
     let _consumer = builder.start(gated_handler(&log, &gate)).await.unwrap();
-    wait_for_row(&daemon, |row| row.state == KeyState::Running).await;
+    assert_eq!(wait_for_row(&daemon, |row| row.state == KeyState::Running).await.attempts, 1);
+    let states = rsc(&daemon, "tail orders --key a --group g").await;
+    let waiting = format!("PENDING (waits for {})", ids[0]);
+    assert!(states.contains("PENDING (attempt 1 is running)") && states.contains(&waiting), "{states}");
 
     // Of two concurrent requests, either one is refused or both name the same dead letter.
     let (first, second) = tokio::join!(skip(&daemon, &ids[0]), skip(&daemon, &ids[0]));
     let accepted = if first.status.is_success() { first } else { second };
-    assert!(!accepted.parse::<SkipResponse>().is_acknowledged);
+    assert!(!skipped(&accepted).is_acknowledged);
     assert_eq!(dead_letters(&redis).len(), 1);
     wait_for_row(&daemon, |row| row.is_skipped).await;
     assert_eq!((pending_entries(&redis, 0).await.len(), log.numbers()), (2, vec![0]));
@@ -202,13 +267,16 @@ async fn refuses_while_another_kind_of_client_owns_the_shard() {
     assert_eq!((row.state, row.key), (KeyState::Unknown, Some(FieldText("a".into()))));
     let message = skip(&daemon, &ids[0]).await.expect_error(ErrorCode::SkipNotSupported);
     assert!(message.contains("rsc pause") && dead_letters(&redis).is_empty(), "{message}");
+    let selected =
+        Cli::for_daemon(&daemon).run(&["skip", "orders", "g", "--key", "a", "--reason", "r"]).await;
+    assert!(selected.stderr.contains("shard 0 could not be examined"), "{selected:?}");
 
     // Nor has the report of an earlier process with the same member ID.
     redis.exec(&["HSET", FENCE, "report:g", r#"{"memberId": "other", "instanceId": "earlier"}"#]);
     skip(&daemon, &ids[0]).await.expect_error(ErrorCode::SkipNotSupported);
 
     member.leave().await;
-    assert!(skip(&daemon, &ids[0]).await.parse::<SkipResponse>().is_acknowledged);
+    assert!(skipped(&skip(&daemon, &ids[0]).await).is_acknowledged);
     assert!(pending_entries(&redis, 0).await.is_empty());
 }
 
@@ -221,7 +289,7 @@ async fn keeps_all_of_a_large_message_and_needs_nothing_of_a_deleted_one() {
     redis.exec(&["XDEL", "orders:0", "1-2"]);
     redis.exec(&["CONFIG", "SET", "maxmemory", "1"]);
     assert!(skip(&daemon, "1-1").await.expect_error(ErrorCode::RedisOutOfMemory).contains("Redis is full"));
-    assert_eq!(skip(&daemon, "1-2").await.parse::<SkipResponse>().dead_letter_key, None);
+    assert!(!skipped(&skip(&daemon, "1-2").await).has_dead_letter);
     assert_eq!(pending_entries(&redis, 0).await.len(), 1);
 
     redis.exec(&["CONFIG", "SET", "maxmemory", "0"]);
@@ -239,7 +307,7 @@ async fn skips_on_a_paused_shard() {
     wait_for_row(&daemon, |row| row.state == KeyState::Failing).await;
     rsc(&daemon, "pause orders g --reason r").await;
     wait_for_row(&daemon, |row| row.owner.is_none()).await;
-    assert!(skip(&daemon, &ids[0]).await.parse::<SkipResponse>().is_acknowledged);
+    assert!(skipped(&skip(&daemon, &ids[0]).await).is_acknowledged);
     rsc(&daemon, "resume orders g --reason r").await;
     wait_until_acked(&redis, 1).await;
     assert_eq!(log.numbers(), [0, 1]);

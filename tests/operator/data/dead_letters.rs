@@ -2,6 +2,7 @@
 
 use rsc_protocol::hash::shard_of;
 use rsc_testkit::wait_until;
+use serde_json::json;
 
 use super::Fixture;
 
@@ -21,11 +22,13 @@ async fn redrives_original_fields_to_the_current_shard() {
     let key = ["a", "b", "c", "d"].into_iter().find(|key| shard_of(key.as_bytes(), 2) == Some(1)).unwrap();
     let script = "redis.call('XADD', KEYS[1], '1-1', 'rsc-stream', 'orders:0', 'rsc-id', '1-0', \
         'rsc-deliveries', 5, 'rsc-group', 'billing', 'rsc-error', 'failed', 'rsc-key', ARGV[1], \
-        'rsc-only-group', 'billing', 'rsc-epoch', 7, 'rsc-id', '\\255\\0')";
+        'rsc-original', 'orders:0 0-1', 'rsc-only-group', 'billing', 'rsc-epoch', 7, 'rsc-id', '\\255\\0')";
     fixture.redis.exec(&["EVAL", script, "1", DLQ, key]);
     fixture.exec("XADD orders:billing:dlq 1-2 rsc-stream orders:1 rsc-id 1-0 rsc-deliveries 5 n old");
     fixture.exec("XADD orders:billing:dlq 1-3 rsc-stream orders:8 rsc-id 1-0 rsc-deliveries 5 n removed");
-    fixture.expect("dlq list orders billing --limit 1", 0, &["rsc-id=\"\\xff\\x00\"", "--after 1-1"]).await;
+    fixture
+        .expect("dlq list orders billing --limit 1 --details", 0, &["rsc-id=\"\\xff\\x00\"", "--after 1-1"])
+        .await;
     fixture
         .expect("dlq redrive orders billing --all --reason r --dry-run", 0, &["3 dead letters would"])
         .await;
@@ -35,11 +38,77 @@ async fn redrives_original_fields_to_the_current_shard() {
     fixture.expect("dlq redrive orders billing 1-3 1-1 --reason r", 0, &["2 dead letters redriven"]).await;
     let routing = fixture.daemon.api().get("/coord/v1/streams/orders/producer-routing").await.success();
     let added = format!("rsc-only-group billing rsc-epoch {}", routing["layout"]["epoch"]);
-    assert_eq!(fixture.messages("orders:0"), [format!("n removed {added}")]);
+    assert_eq!(fixture.messages("orders:0"), [format!("n removed rsc-original orders:8 1-0 {added}")]);
     fixture.expect("dlq redrive orders billing --all --reason r", 0, &["1 dead letter redriven"]).await;
-    let first = format!("rsc-key {key} rsc-id \\xff\\x00 {added}");
-    assert_eq!(fixture.messages("orders:1"), [first, format!("n old {added}")]);
+    let first = format!("rsc-key {key} rsc-id \\xff\\x00 rsc-original orders:0 1-0 {added}");
+    assert_eq!(fixture.messages("orders:1"), [first, format!("n old rsc-original orders:1 1-0 {added}")]);
     assert_eq!(fixture.length(DLQ), 0);
+}
+
+#[tokio::test]
+async fn counts_lists_and_changes_a_selection() {
+    let fixture = Fixture::new().await;
+    // The last ones are in another page of the scan.
+    let script = "for i = 1, 603 do
+        local text = i <= 600 and 'timeout:' .. i .. 'ms' .. string.rep('!', 400) or 'refused'
+        redis.call('XADD', KEYS[1], '1-' .. i, 'rsc-error', text, 'rsc-key', 'k' .. i % 300, 'n', 'payload')
+        end";
+    fixture.redis.exec(&["EVAL", script, "1", DLQ]);
+    let list = fixture.rsc("dlq list orders billing --limit 2").await.stdout;
+    let lines: Vec<&str> = list.lines().collect();
+    assert_eq!(lines[0], "603 dead letters in orders:billing:dlq");
+    assert!(lines[2].starts_with("600    timeout:<n>!") && lines[3] == "3      refused", "{list}");
+    assert!(lines[6].starts_with("1-1  k1 ") && lines[6].len() < 120 && !list.contains("payload"), "{list}");
+    fixture.expect("dlq list orders billing 1-602", 0, &["rsc-key=k2 n=payload"]).await;
+    fixture.expect("dlq list orders billing 1-999", 3, &["no dead letter 1-999"]).await;
+    fixture
+        .expect("dlq list orders billing --key k1 --limit 2", 0, &["3 dead letters", "--after 1-301"])
+        .await;
+    fixture.expect("dlq list orders billing --key k1 --after 1-301", 0, &["1-601"]).await;
+
+    fixture.expect("dlq purge orders billing --all --key k1 --reason r", 2, &["--key"]).await;
+    fixture.expect("dlq purge orders billing --error= --reason r", 2, &["--error"]).await;
+    fixture
+        .expect("dlq redrive orders billing --key k1 --error refused --reason r", 0, &["1 dead letter "])
+        .await;
+    let purge = "dlq purge orders billing --error timeout:<n> --reason r";
+    fixture.expect(&format!("{purge} --dry-run"), 0, &["600 with error: timeout:<n>"]).await;
+    fixture.expect(purge, 0, &["600 dead letters purged"]).await;
+    assert_eq!(
+        fixture.messages(DLQ),
+        [2, 3].map(|key| format!("rsc-error refused rsc-key k{key} n payload"))
+    );
+}
+
+#[tokio::test]
+async fn says_which_messages_a_redrive_publishes_out_of_order() {
+    let fixture = Fixture::new().await;
+    let keys = (0..).map(|number| format!("k{number}")).filter(|key| shard_of(key.as_bytes(), 2) == Some(0));
+    let [trimmed, overtaken, last, swapped] = &keys.take(4).collect::<Vec<_>>()[..] else { unreachable!() };
+    for (id, key) in [(2, overtaken), (3, last), (4, last), (5, overtaken), (6, swapped), (7, swapped)] {
+        fixture.exec(&format!("XADD orders:0 1-{id} rsc-key {key}"));
+    }
+    fixture.exec(&format!("XADD orders:0 1-8 rsc-key {last} rsc-only-group mail"));
+    for (id, key) in [(1, trimmed), (2, overtaken), (3, last), (4, last), (7, swapped), (6, swapped)] {
+        fixture.exec(&format!("XADD {DLQ} * rsc-stream orders:0 rsc-id 1-{id} rsc-key {key}"));
+    }
+    let redrive = "dlq redrive orders billing --reason r";
+    let plan = fixture.rsc(&format!("{redrive} --all --dry-run --output json")).await.json();
+    assert_eq!([&plan["count"], &plan["outOfOrder"], &plan["maybeOutOfOrder"]], [6, 2, 1]);
+    assert_eq!(plan["outOfOrderKeys"], json!([overtaken, swapped]));
+
+    assert_eq!(fixture.rsc(&format!("{redrive} --key {last}")).await.stderr, "");
+    fixture.expect(&format!("{redrive} --key {trimmed}"), 0, &["1 message may arrive out of order"]).await;
+    fixture.expect(&format!("{redrive} --key {overtaken}"), 0, &["1 message will arrive out of order"]).await;
+
+    // The newer message of a key that a resize has moved is in another shard.
+    let moved = (0..).map(|number| format!("m{number}")).find(|key| shard_of(key.as_bytes(), 2) == Some(0));
+    let moved = moved.unwrap();
+    fixture.exec(&format!("XADD orders:1 2-1 rsc-key {moved}"));
+    fixture.exec(&format!("XADD {DLQ} * rsc-stream orders:1 rsc-id 2-1 rsc-key {moved}"));
+    fixture.expect(&format!("{redrive} --key {moved} --dry-run"), 0, &["may arrive out of order"]).await;
+    fixture.exec(&format!("XADD orders:0 * rsc-key {moved}"));
+    fixture.expect(&format!("{redrive} --key {moved} --dry-run"), 0, &["will arrive out of order"]).await;
 }
 
 #[tokio::test]
@@ -114,7 +183,7 @@ async fn touches_only_its_own_entries() {
     ] {
         fixture.exec(&format!("XADD {DLQ} * {fields}"));
     }
-    fixture.expect("dlq list orders billing --limit 1", 0, &["n=own"]).await;
+    fixture.expect("dlq list orders billing --limit 1 --details", 0, &["1 dead letter in", "n=own"]).await;
     fixture.expect("dlq purge orders billing --all --reason r", 0, &["1 dead letter purged"]).await;
     assert_eq!(fixture.length(DLQ), 2);
 }

@@ -51,7 +51,7 @@ async fn shortens_a_message_that_exceeds_a_page_but_redrives_all_of_it() {
     fixture.fill_large(DLQ, 1, 5 * MIB);
     let omitted = 5 * MIB - 65_536;
     let note = format!("rsc-key=k ({omitted} bytes omitted)");
-    assert!(fixture.rsc("dlq list orders billing").await.stdout.contains(&note));
+    assert!(fixture.rsc("dlq list orders billing --details").await.stdout.contains(&note));
     fixture.expect("dlq redrive orders billing --all --reason r", 0, &["1 dead letter redriven"]).await;
     assert_eq!(fixture.rsc("tail orders --key k --output json").await.json()["omittedBytes"], omitted);
 }

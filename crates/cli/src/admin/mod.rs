@@ -16,7 +16,7 @@ use api::client::Client;
 use args::CommonArguments;
 use commands::{
     change, controls, create, dlq, explain, health, history, lag, login, migrations, ordering, pending,
-    scale, status, streams, tail, watch,
+    scale, skip, status, streams, tail, watch,
 };
 use error::{CommandError, CommandResult, EXIT_CODES, Exit};
 use output::format::escaped;
@@ -60,7 +60,7 @@ pub enum AdminCommand {
     Delete(change::DeleteArguments),
     Scale(scale::ScaleArguments),
     Rollback(change::RollbackArguments),
-    Skip(pending::SkipArguments),
+    Skip(skip::SkipArguments),
     GiveUpOrder(ordering::GiveUpOrderArguments),
     Evict(change::EvictArguments),
     Health(health::HealthArguments),
@@ -129,7 +129,7 @@ async fn execute(command: &AdminCommand) -> CommandResult {
         AdminCommand::Scale(arguments) => call(&arguments.common, arguments, scale::scale).await,
         AdminCommand::Rollback(arguments) => call(&arguments.common, arguments, change::roll_back).await,
         AdminCommand::Pending(arguments) => call(&arguments.common, arguments, pending::pending).await,
-        AdminCommand::Skip(arguments) => call(&arguments.common, arguments, pending::skip).await,
+        AdminCommand::Skip(arguments) => call(&arguments.common, arguments, skip::skip).await,
         AdminCommand::GiveUpOrder(arguments) => {
             call(&arguments.common, arguments, ordering::give_up_order).await
         }

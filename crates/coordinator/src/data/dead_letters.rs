@@ -1,4 +1,4 @@
-//! Lists, redrives and purges a group's dead letters (protocol: "Dead letters").
+//! Redrives and purges a group's dead letters (protocol: "Dead letters").
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::{BuildHasher, RandomState};
@@ -12,18 +12,20 @@ use rsc_protocol::hash::shard_of;
 use rsc_protocol::keys::{dead_letter_key, shard_key};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::{MAX_PUBLISH_FIELDS, ShardLayout};
-use rsc_protocol::streams::{DeadLetterList, DeadLetterRequest, DeadLetterResponse};
+use rsc_protocol::selection::Selection;
+use rsc_protocol::streams::{DeadLetterRequest, DeadLetterResponse};
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
 use rsc_store::{
     AppendError, DeadLetterAction, DeadLetterChange, MessagePage, MessageRange, MutexToken, NewMessage,
     PendingOperation, PendingWork, StreamMessage,
 };
 
+use super::selection::{self, ErrorCounts, matches_error, matches_key};
 use super::stream::failed;
-use super::{DataOperations, pending};
+use super::{DataOperations, pending, redrive_order};
 use crate::admin::validate::check_reason;
 use crate::metrics;
-use crate::query::streams::to_api_message;
+use crate::stream::dead_letter::{Parsed, field, shard_index, split};
 use crate::stream::groups::load_group;
 use crate::stream::stream_lock;
 
@@ -33,8 +35,6 @@ const BATCH_SIZE: usize = 500;
 const MAX_CONCURRENT_APPENDS: usize = 32;
 /// The most messages that a redrive remembers, to recognize their further dead letters. They take 35 MB.
 const MAX_REMEMBERED: usize = 900_000;
-const HEADER_FIELDS: [&str; 5] =
-    [dead_letter::STREAM, dead_letter::ID, dead_letter::DELIVERIES, dead_letter::GROUP, dead_letter::ERROR];
 
 /// The dead letters of one group.
 struct Queue {
@@ -42,6 +42,12 @@ struct Queue {
     group: GroupKey,
     created_at: Timestamp,
     key: String,
+}
+
+impl Parsed<'_> {
+    pub(super) fn matches(&self, selection: &Selection) -> bool {
+        matches_key(selection, self.key) && matches_error(selection, self.error.as_deref())
+    }
 }
 
 /// The dead letters that a change has finished with, and the first reason why there are others.
@@ -97,42 +103,6 @@ struct ShardBatch {
 }
 
 impl DataOperations {
-    /// Lists a group's dead letters.
-    ///
-    /// # Errors
-    /// Same as [`Queries::metadata`](crate::Queries::metadata), plus
-    /// `REDIS_KEY_INVALID` if the key is not a stream.
-    pub async fn dead_letters(
-        self: &Arc<Self>,
-        group: &GroupKey,
-        after: Option<EntryId>,
-        limit: usize,
-    ) -> Result<DeadLetterList> {
-        let queue = Queue::open(self, group).await?;
-        let lowest = match after {
-            Some(after) => after.next(),
-            None => Some(EntryId::MIN),
-        };
-        let page = match lowest {
-            Some(lowest) => {
-                let range = MessageRange { lowest, highest: EntryId::MAX, newest_first: false, limit };
-                queue.read(range, None).await?
-            }
-            // No ID follows the highest possible one.
-            None => MessagePage::default(),
-        };
-        Ok(DeadLetterList {
-            next: page.messages.last().filter(|_| page.more).map(|message| message.id),
-            messages: page
-                .messages
-                .iter()
-                .filter(|message| queue.owns(message))
-                .map(to_api_message)
-                .collect(),
-            dead_letter_key: queue.key,
-        })
-    }
-
     /// Redrives or purges a group's dead letters.
     ///
     /// # Errors
@@ -144,21 +114,42 @@ impl DataOperations {
         action: DeadLetterAction,
         request: DeadLetterRequest,
     ) -> Result<DeadLetterResponse> {
-        let DeadLetterRequest { requested_by, reason, all, ids, dry_run } = request;
+        let selection = request.selection();
+        let DeadLetterRequest { requested_by, reason, all, ids, dry_run, .. } = request;
         check_reason(&requested_by, &reason, "the dead letters are changed")?;
-        if all != ids.is_empty() {
-            return Err(CoordinatorError::invalid("exactly one of all and ids is required"));
+        selection::validate(&selection)?;
+        if [all, !ids.is_empty(), !selection.is_empty()].into_iter().filter(|is_set| *is_set).count() != 1 {
+            let message = "exactly one of all, ids and a selection by key or error is required";
+            return Err(CoordinatorError::invalid(message));
         }
         let queue = Queue::open(self, group).await?;
         let in_doubt = (!dry_run).then(|| InDoubt::DeadLetters(group.clone()));
         let operation = async move {
-            let change = queue.plan(action, ids.into_iter().collect()).await?;
+            let change = queue.plan(action, ids.into_iter().collect(), selection).await?;
+            let prediction = match action {
+                // The redrive itself reports what is wrong with a shard, and only if it needs that shard.
+                DeadLetterAction::Redrive => {
+                    Some(redrive_order::predict(&queue.data, &queue.group, &change).await.unwrap_or_default())
+                }
+                DeadLetterAction::Purge => None,
+            };
+            let mut errors = ErrorCounts::default();
             let count = if dry_run {
-                queue.count(&change).await?
+                queue.count(&change, &mut errors).await?
             } else {
                 queue.store_and_apply(change, requested_by, reason).await?
             };
-            Ok(DeadLetterResponse { count, dead_letter_key: queue.key, dry_run })
+            let mut response = DeadLetterResponse {
+                dead_letter_key: queue.key,
+                dry_run,
+                count,
+                errors: errors.most_frequent(),
+                ..DeadLetterResponse::default()
+            };
+            if let Some(prediction) = prediction {
+                prediction.add_to(&mut response);
+            }
+            Ok(response)
         };
         self.tasks.run_detached(in_doubt, operation).await
     }
@@ -176,13 +167,11 @@ pub(super) async fn resume(
     queue.apply(change, token.clone()).await.map(drop)
 }
 
-/// Returns whether an entry of the dead-letter stream of `group` belongs to it.
-pub(super) fn is_dead_letter_of(group: &GroupKey, message: &StreamMessage) -> bool {
-    let (header, _original) = split(message);
-    let is_own_stream =
-        field(header, dead_letter::STREAM).is_none_or(|source| shard_index(group, source).is_some());
-    let name = group.consumer_group().as_bytes();
-    is_own_stream && field(header, dead_letter::GROUP).is_none_or(|found| found == name)
+/// Returns whether `change` covers the dead letter `id`.
+pub(super) fn selects(change: &DeadLetterChange, id: EntryId, parsed: &Parsed<'_>) -> bool {
+    id <= change.last_id
+        && (change.ids.is_empty() || change.ids.contains(&id))
+        && parsed.matches(&change.selection)
 }
 
 fn range_of(change: &DeadLetterChange) -> MessageRange {
@@ -213,13 +202,13 @@ impl Queue {
         }
     }
 
-    /// Returns whether an entry is a dead letter of this group. No other entry is shown or changed.
-    fn owns(&self, message: &StreamMessage) -> bool {
-        is_dead_letter_of(&self.group, message)
-    }
-
-    /// Selects `ids`, or all current dead letters if there are none.
-    async fn plan(&self, action: DeadLetterAction, ids: BTreeSet<EntryId>) -> Result<DeadLetterChange> {
+    /// Selects `ids`, or all current dead letters that match `selection` if there are none.
+    async fn plan(
+        &self,
+        action: DeadLetterAction,
+        ids: BTreeSet<EntryId>,
+        selection: Selection,
+    ) -> Result<DeadLetterChange> {
         // Fix the end first, so that messages that fail again are not redriven again.
         let newest =
             MessageRange { lowest: EntryId::MIN, highest: EntryId::MAX, newest_first: true, limit: 1 };
@@ -230,20 +219,22 @@ impl Queue {
             action,
             last_id: *ids.last().unwrap_or(&end),
             ids,
+            selection,
         })
     }
 
-    /// Counts the selected dead letters. Fails with `NOT_FOUND` if a selected ID is not one.
-    async fn count(&self, change: &DeadLetterChange) -> Result<u64> {
+    /// Counts the selected dead letters and their errors. Fails with `NOT_FOUND` if a selected ID is not one.
+    async fn count(&self, change: &DeadLetterChange, errors: &mut ErrorCounts) -> Result<u64> {
         let mut count = 0;
         let mut missing = change.ids.clone();
         let mut rest = Some(range_of(change));
         while let Some(range) = rest {
-            let (selected, remaining) = self.select(range, &change.ids, None).await?;
+            let (selected, remaining) = self.select(range, change, None).await?;
             rest = remaining;
             count += selected.len() as u64;
             for message in selected {
                 missing.remove(&message.id);
+                errors.add(Parsed::of(&self.group, &message).and_then(|parsed| parsed.error).as_deref());
             }
         }
         if let Some(id) = missing.first() {
@@ -262,7 +253,7 @@ impl Queue {
     ) -> Result<u64> {
         if !change.ids.is_empty() {
             // Rejects an unknown ID before anything is changed.
-            self.count(&change).await?;
+            self.count(&change, &mut ErrorCounts::default()).await?;
         }
         let operation =
             PendingOperation { work: PendingWork::DeadLetters(change.clone()), requested_by, reason };
@@ -293,7 +284,7 @@ impl Queue {
     async fn select(
         &self,
         range: MessageRange,
-        ids: &BTreeSet<EntryId>,
+        change: &DeadLetterChange,
         action: Option<DeadLetterAction>,
     ) -> Result<(Vec<StreamMessage>, Option<MessageRange>)> {
         if self.data.runtime.shutdown.is_terminating() {
@@ -301,7 +292,9 @@ impl Queue {
         }
         let MessagePage { mut messages, more, .. } = self.read(range, action).await?;
         let lowest = messages.last().filter(|_| more).and_then(|last| last.id.next());
-        messages.retain(|message| self.owns(message) && (ids.is_empty() || ids.contains(&message.id)));
+        messages.retain(|message| {
+            Parsed::of(&self.group, message).is_some_and(|parsed| selects(change, message.id, &parsed))
+        });
         Ok((messages, lowest.map(|lowest| MessageRange { lowest, ..range })))
     }
 
@@ -319,7 +312,7 @@ impl Queue {
             let message = format!("group {} was deleted and created again", self.group);
             return Err(CoordinatorError::new(ErrorCode::GroupNotFound, message));
         }
-        let (selected, rest) = self.select(range, &change.ids, Some(change.action)).await?;
+        let (selected, rest) = self.select(range, change, Some(change.action)).await?;
         stream_lock::renew(&self.data.storage, self.group.stream_prefix(), token).await?;
         let Changed { ids: done, error } = match change.action {
             DeadLetterAction::Redrive if !selected.is_empty() => {
@@ -434,27 +427,6 @@ fn too_many_fields(id: EntryId) -> CoordinatorError {
     CoordinatorError::invalid(message).with_hint("purge it by its ID")
 }
 
-type Fields = [(Vec<u8>, Vec<u8>)];
-
-fn field<'a>(fields: &'a Fields, name: &str) -> Option<&'a [u8]> {
-    fields.iter().find(|(found, _)| found == name.as_bytes()).map(|(_, value)| value.as_slice())
-}
-
-/// Splits a dead letter into its header and the original fields, which may reuse the header's names.
-fn split(message: &StreamMessage) -> (&Fields, &Fields) {
-    let mut unseen = BTreeSet::from(HEADER_FIELDS.map(str::as_bytes));
-    // The header ends at the first field that is not a header field, or that repeats one.
-    let header = message.fields.iter().take_while(|(name, _)| unseen.remove(&name[..]));
-    message.fields.split_at(header.count())
-}
-
-/// Returns the index of `key` if it is a shard of the group's stream.
-fn shard_index(group: &GroupKey, key: &[u8]) -> Option<u32> {
-    let key = std::str::from_utf8(key).ok()?;
-    let index = key.strip_prefix(group.stream_prefix())?.strip_prefix(':')?;
-    index.parse().ok()
-}
-
 /// Returns the shard and the message to append for a dead letter, or `None` if there are no shards.
 fn redriven(group: &GroupKey, message: StreamMessage, shard_count: u32) -> Option<(u32, NewMessage)> {
     let (header, original) = split(&message);
@@ -463,10 +435,14 @@ fn redriven(group: &GroupKey, message: StreamMessage, shard_count: u32) -> Optio
         Some(key) => shard_of(key, shard_count)?,
         None => source.unwrap_or(0).checked_rem(shard_count)?,
     };
+    let origin = field(header, dead_letter::STREAM).zip(field(header, dead_letter::ID));
+    let origin = origin.map(|(shard_key, id)| [shard_key, id].join(&b' '));
     let header_length = header.len();
     let mut fields = message.fields;
     fields.drain(..header_length);
-    fields.retain(|(name, _)| name != envelope::ONLY_GROUP.as_bytes() && name != envelope::EPOCH.as_bytes());
+    let replaced = [envelope::ORIGINAL, envelope::ONLY_GROUP, envelope::EPOCH].map(str::as_bytes);
+    fields.retain(|(name, _)| !replaced.contains(&name.as_slice()));
+    fields.extend(origin.map(|origin| (envelope::ORIGINAL.into(), origin)));
     fields.push((envelope::ONLY_GROUP.into(), group.consumer_group().into()));
     Some((shard, fields))
 }

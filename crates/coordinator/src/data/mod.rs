@@ -2,17 +2,22 @@
 //!
 //! Each change but a skip runs under the stream mutex, which keeps the stream's groups and shards fixed.
 
+mod dead_letter_list;
 mod dead_letters;
 mod deletion;
 mod list;
 mod pending;
 pub(crate) mod pressure;
 mod pressure_plan;
+mod redrive_order;
 mod removal;
 mod repair;
 mod retention;
 pub(crate) mod retention_holders;
+mod scan;
+mod selection;
 mod skip;
+mod skip_targets;
 mod stream;
 pub(crate) mod worker;
 
@@ -24,6 +29,8 @@ use rsc_actors::storage::Storage;
 use rsc_actors::storage::catalog::Catalog;
 use tokio::sync::{Mutex, Notify};
 
+pub use self::dead_letter_list::DeadLetterQuery;
+pub use self::skip::SkipResult;
 use self::retention_holders::HeldRetention;
 use crate::admin::task::AdminTasks;
 use crate::query::routing::Routing;

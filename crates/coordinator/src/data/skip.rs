@@ -1,8 +1,9 @@
-//! Dead-letters a pending message on an operator's request (protocol: "Skip").
+//! Dead-letters pending messages on an operator's request (protocol: "Skip").
 //!
-//! The coordinator copies the message and records the skip in the shard's fence. Only the shard's
+//! The coordinator copies a message and records the skip in the shard's fence. Only the shard's
 //! owner knows whether a handler is running, so it acknowledges the message. The coordinator does that
-//! only while no client may read the shard.
+//! only while no client may read the shard. A shard's list of skips is short, so a request works in
+//! rounds: it fills the lists, and continues as they empty.
 //!
 //! A skip takes no mutex and changes no metadata, so nothing that waits for the message can delay it.
 
@@ -15,120 +16,271 @@ use rsc_core::ShardSet;
 use rsc_protocol::envelope::{self, dead_letter};
 use rsc_protocol::keys::{dead_letter_key, shard_key};
 use rsc_protocol::monitoring::EntryId;
-use rsc_protocol::pending::{KeyState, SkipRequest, SkipResponse};
-use rsc_protocol::{ErrorCode, GroupKey};
+use rsc_protocol::pending::{MAX_SKIPS, SkipRequest, SkipResponse};
+use rsc_protocol::selection::Selection;
+use rsc_protocol::{ErrorCode, GroupKey, pluralize};
 use rsc_store::{MessageRange, NewMessage, PendingEntry, SkipOutcome, SkipStep, StoreError};
 
 use super::DataOperations;
+use super::selection::{self, ErrorCounts};
+use super::skip_targets::{self, Target, check_owner, not_pending, read_pending};
 use super::stream::failed;
 use crate::admin::validate::check_reason;
 use crate::metrics;
 use crate::stream::groups::load_group;
-use crate::stream::shell_arguments;
 
-/// How long a request waits for the owner, which looks for skips once per second.
+/// How long a request waits for acknowledgements. An owner looks for skips once per second.
 const MAX_WAIT: Duration = Duration::from_secs(4);
+/// How long a request waits for an owner that keeps it from recording a skip.
+const MAX_STALL: Duration = Duration::from_secs(15);
+/// How long a request goes on recording skips.
+const MAX_DURATION: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Leaves room for the last error in the 1,024 characters of `rsc-error`.
 const MAX_REQUESTER_CHARS: usize = 200;
 
-/// One request to skip a message.
+/// The outcome of a request that has found its messages.
+#[derive(Debug)]
+pub struct SkipResult {
+    /// The skipped messages, even if the request has failed afterwards.
+    pub response: SkipResponse,
+    /// Why the request has failed.
+    pub error: Option<CoordinatorError>,
+}
+
+/// How a request identifies its messages.
+enum Scope {
+    One { shard: u32, id: EntryId },
+    Selected(Selection),
+}
+
+/// One request to skip messages.
 struct Skip {
     data: Arc<DataOperations>,
     group: GroupKey,
-    shard: u32,
-    id: EntryId,
-    stream_key: String,
+    requester: String,
     dead_letter_key: String,
+    deadline: Instant,
+}
+
+/// A message and how far its skip has come.
+struct Item {
+    target: Target,
+    stage: Stage,
+}
+
+enum Stage {
+    /// The skip is not recorded yet. The error is the reason, if there has been an attempt.
+    Waiting(Option<CoordinatorError>),
+    /// The skip is recorded. The message says whether it is acknowledged too.
+    Recorded,
+    /// The message has been handled, or skipped by another request.
+    Gone(CoordinatorError),
+}
+
+impl Item {
+    fn is_waiting(&self) -> bool {
+        matches!(self.stage, Stage::Waiting(_))
+    }
+
+    fn awaits_acknowledgement(&self) -> bool {
+        matches!(self.stage, Stage::Recorded) && !self.target.message.is_acknowledged
+    }
+}
+
+impl Scope {
+    fn of(request: &SkipRequest) -> Result<Self> {
+        let selection = request.selection();
+        selection::validate(&selection)?;
+        match (request.shard_index, request.id) {
+            (Some(shard), Some(id)) if selection.is_empty() => Ok(Scope::One { shard, id }),
+            (None, None) if !selection.is_empty() => Ok(Scope::Selected(selection)),
+            _ => Err(CoordinatorError::invalid(
+                "either shardIndex and id, or a selection by key or error is required",
+            )),
+        }
+    }
 }
 
 impl DataOperations {
-    /// Copies a pending message to the group's dead-letter stream and has it acknowledged.
+    /// Copies pending messages to the group's dead-letter stream and has them acknowledged.
     ///
     /// # Errors
-    /// Same as [`Queries::metadata`](crate::Queries::metadata), plus `NOT_FOUND` if the message is not
-    /// pending, and `SKIP_NOT_SUPPORTED` and `SKIP_LIST_FULL`.
-    pub async fn skip(self: &Arc<Self>, group: &GroupKey, request: SkipRequest) -> Result<SkipResponse> {
+    /// Same as [`Queries::metadata`](crate::Queries::metadata), plus `NOT_FOUND` if the named message is
+    /// not pending, and `SKIP_NOT_SUPPORTED` and `SKIP_LIST_FULL`. Once the messages are found, an
+    /// error is part of the result.
+    pub async fn skip(self: &Arc<Self>, group: &GroupKey, request: SkipRequest) -> Result<SkipResult> {
         check_reason(&request.requested_by, &request.reason, "the message is skipped")?;
+        let scope = Scope::of(&request)?;
         self.storage.messages()?;
         let skip = Skip {
             data: Arc::clone(self),
             group: group.clone(),
-            shard: request.shard_index,
-            id: request.id,
-            stream_key: shard_key(group.stream_prefix(), request.shard_index),
+            requester: request.requested_by.chars().take(MAX_REQUESTER_CHARS).collect(),
             dead_letter_key: dead_letter_key(group),
+            deadline: Instant::now() + MAX_DURATION,
         };
-        let in_doubt = (!request.dry_run).then_some(InDoubt::Skip(request.id));
         let operation = async move {
-            let result = skip.run(&request).await;
+            let result = skip.run(&scope, request.dry_run).await;
             if !request.dry_run {
-                metrics::admin_operation("skip", &result);
+                let outcome = match &result {
+                    Ok(SkipResult { error: None, .. }) => Ok(()),
+                    Ok(SkipResult { error: Some(error), .. }) | Err(error) => Err(error.clone()),
+                };
+                metrics::admin_operation("skip", &outcome);
             }
             result
         };
-        self.tasks.run_detached(in_doubt, operation).await
+        self.tasks.run_detached((!request.dry_run).then_some(InDoubt::Skip), operation).await
     }
 }
 
 impl Skip {
-    async fn run(&self, request: &SkipRequest) -> Result<SkipResponse> {
+    async fn run(&self, scope: &Scope, dry_run: bool) -> Result<SkipResult> {
         let group = load_group(&self.data.catalog, &self.group).await?;
-        if !group.read_set().contains(self.shard) {
-            let message = format!("group {} does not read shard {}", self.group, self.shard);
-            return Err(CoordinatorError::new(ErrorCode::NotFound, message));
-        }
-        let found = self.data.storage.messages()?.pending(&self.group, self.shard, &[self.id]).await;
-        let found = found.map_err(failed("read a pending entry", &self.stream_key))?;
-        let entry = found.entries.get(&self.id).ok_or_else(|| self.not_pending())?;
-        let owner = group.owners().get(&self.shard).map(|owner| (*owner).to_owned());
-        let report = found.report.unwrap_or_default();
-        if let Some(owner) = &owner
-            && !report.is_from(owner, group.instance_id_of(owner))
-        {
-            return Err(self.unsupported_by(owner));
-        }
-        let reported = report.keys.iter().find(|row| row.id == self.id);
+        let targets = match scope {
+            Scope::One { shard, id } => skip_targets::by_id(&self.data, &group, *shard, *id).await?,
+            Scope::Selected(selection) => skip_targets::by_selection(&self.data, &group, selection).await?,
+        };
+        // Fails if the key has another type.
+        self.has_dead_letter(EntryId::MIN).await?;
         let mut response = SkipResponse {
-            dry_run: request.dry_run,
-            shard_index: self.shard,
-            id: self.id,
-            is_running: owner.is_some() && reported.is_some_and(|row| row.state == KeyState::Running),
-            owner,
-            dead_letter_key: None,
-            dead_letter_id: None,
-            is_acknowledged: false,
+            dry_run,
+            dead_letter_key: self.dead_letter_key.clone(),
+            remaining: targets.excess,
+            warnings: targets.warnings(),
+            ..SkipResponse::default()
         };
+        let to_item =
+            |target| Item { target, stage: if dry_run { Stage::Recorded } else { Stage::Waiting(None) } };
+        let mut items: Vec<Item> = targets.found.into_iter().map(to_item).collect();
+        let mut error = if dry_run { None } else { self.skip_all(&mut items).await.err() };
 
-        // A repeated request copies the message again only if its dead letter is gone.
-        let recorded = found.skips.get(&self.id).copied();
-        let is_kept = self.exists(&self.dead_letter_key, recorded.unwrap_or(EntryId::MIN)).await?;
-        if request.dry_run {
-            let has_message = is_kept || self.exists(&self.stream_key, self.id).await?;
-            response.dead_letter_key = has_message.then(|| self.dead_letter_key.clone());
-            return Ok(response);
-        }
-        response.dead_letter_id = if is_kept {
-            recorded
-        } else {
-            let requester: String = request.requested_by.chars().take(MAX_REQUESTER_CHARS).collect();
-            let mut error = format!("skipped by {requester}");
-            if let Some(last_error) = reported.and_then(|row| row.last_error.as_ref()) {
-                error = format!("{error}: {last_error}");
+        let is_selection = matches!(scope, Scope::Selected(_));
+        let mut errors = ErrorCounts::default();
+        let mut obstacle = None;
+        for Item { target, stage } in items {
+            match stage {
+                Stage::Recorded => {
+                    errors.add(target.last_error.as_deref());
+                    response.messages.push(target.message);
+                }
+                Stage::Waiting(reason) => {
+                    response.remaining += 1;
+                    obstacle = obstacle.or(reason);
+                }
+                Stage::Gone(_) if is_selection => {}
+                Stage::Gone(reason) => error = error.or(Some(reason)),
             }
-            let attempts = reported.map_or(entry.deliveries, |row| row.attempts);
-            let dead_letter = self.copy(attempts, error).await?;
-            self.record(dead_letter, recorded).await?
-        };
-        response.dead_letter_key = response.dead_letter_id.map(|_| self.dead_letter_key.clone());
-        let acknowledged = self.wait_until_acknowledged().await;
-        response.is_acknowledged =
-            acknowledged.map_err(|error| error.with_in_doubt(InDoubt::Skip(self.id)))?;
-        Ok(response)
+        }
+        if is_selection {
+            response.errors = errors.most_frequent();
+        }
+        if response.messages.is_empty() {
+            let out_of_time = (response.remaining > 0).then(CoordinatorError::store_timeout);
+            return Ok(SkipResult { response, error: error.or(obstacle).or(out_of_time) });
+        }
+        response.warnings.extend(obstacle.map(|obstacle| obstacle.to_string()));
+        let context =
+            format!("stopped after skipping {}", pluralize(response.messages.len() as u64, "message"));
+        let error = error.map(|error| {
+            let code = error.code;
+            error.context(code, &context).with_in_doubt(InDoubt::Skip)
+        });
+        Ok(SkipResult { response, error })
     }
 
-    /// Returns whether the stream at `key` has the entry `id`. Fails if the key has another type.
-    async fn exists(&self, key: &str, id: EntryId) -> Result<bool> {
+    /// Works on all shards until their messages are acknowledged, or nothing moves any more.
+    async fn skip_all(&self, items: &mut [Item]) -> Result<()> {
+        let count_waiting = |items: &[Item]| items.iter().filter(|item| item.is_waiting()).count();
+        let mut progress_at = Instant::now();
+        loop {
+            let waiting_before = count_waiting(items);
+            let shard_of = |item: &Item| item.target.message.shard_index;
+            let by_shard: Vec<&mut [Item]> =
+                items.chunk_by_mut(|one, next| shard_of(one) == shard_of(next)).collect();
+            for of_shard in by_shard {
+                self.advance(shard_of(&of_shard[0]), of_shard).await?;
+            }
+            let waiting = count_waiting(items);
+            if waiting < waiting_before {
+                progress_at = Instant::now();
+                continue;
+            }
+            let is_done = waiting == 0 && !items.iter().any(Item::awaits_acknowledgement);
+            let timeout = if waiting == 0 { MAX_WAIT } else { MAX_STALL };
+            if is_done || progress_at.elapsed() >= timeout || self.must_stop() {
+                return Ok(());
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    fn must_stop(&self) -> bool {
+        Instant::now() >= self.deadline || self.data.runtime.shutdown.is_terminating()
+    }
+
+    /// Completes the recorded skips of a shard where that is possible, and records further ones.
+    async fn advance(&self, shard: u32, items: &mut [Item]) -> Result<()> {
+        let (waiting, mut recorded): (Vec<&mut Item>, Vec<&mut Item>) =
+            items.iter_mut().partition(|item| item.is_waiting());
+        recorded.retain(|item| item.awaits_acknowledgement());
+        let next: Vec<&mut Item> = waiting.into_iter().take(MAX_SKIPS).collect();
+        let ids: Vec<EntryId> = recorded.iter().chain(&next).map(|item| item.target.message.id).collect();
+        if ids.is_empty() {
+            return Ok(());
+        }
+        // The entries are read before the metadata. An owner that the metadata does not show yet
+        // must therefore claim them afterwards, which makes the acknowledgement fail.
+        let mut found = read_pending(&self.data, &self.group, shard, &ids).await?;
+        let read_at = Instant::now();
+        let group = load_group(&self.data.catalog, &self.group).await?;
+        let is_free = group.are_free(&ShardSet::from_iter([shard]));
+        for item in recorded {
+            item.target.message.is_acknowledged = match found.entries.get(&item.target.message.id) {
+                Some(entry) => is_free && self.acknowledge(&item.target, entry, read_at).await?,
+                None => true,
+            };
+        }
+
+        for item in next {
+            let id = item.target.message.id;
+            let recorded = found.skips.get(&id).copied();
+            item.stage = if !found.entries.contains_key(&id) {
+                Stage::Gone(not_pending(&self.group, shard, id))
+            } else if let Err(error) = check_owner(&group, shard, &found) {
+                Stage::Waiting(Some(error))
+            } else if recorded.is_none() && found.skips.len() >= MAX_SKIPS {
+                Stage::Waiting(Some(self.list_full(&item.target)))
+            } else if self.data.runtime.shutdown.is_terminating() {
+                Stage::Waiting(Some(CoordinatorError::terminating()))
+            } else if self.must_stop() {
+                Stage::Waiting(None)
+            } else {
+                self.copy_and_record(&mut item.target, recorded).await?
+            };
+            if matches!(item.stage, Stage::Recorded) {
+                found.skips.insert(id, item.target.message.dead_letter_id.unwrap_or(EntryId::MIN));
+            }
+        }
+        Ok(())
+    }
+
+    async fn copy_and_record(&self, target: &mut Target, recorded: Option<EntryId>) -> Result<Stage> {
+        // A repeated request copies the message again only if its dead letter is gone.
+        let is_kept = match recorded {
+            Some(dead_letter) => self.has_dead_letter(dead_letter).await?,
+            None => false,
+        };
+        let dead_letter = if is_kept { recorded } else { self.copy(target).await? };
+        target.message.dead_letter_id = dead_letter;
+        target.message.has_dead_letter = dead_letter.is_some();
+        if is_kept { Ok(Stage::Recorded) } else { self.record(target, recorded).await }
+    }
+
+    /// Returns whether the dead-letter stream has the entry `id`. Fails if the key has another type.
+    async fn has_dead_letter(&self, id: EntryId) -> Result<bool> {
+        let key = &self.dead_letter_key;
         let page = self.data.storage.messages()?.preview_stream(key, &MessageRange::only(id)).await;
         let page = page.map_err(failed("read a message", key))?;
         report_progress();
@@ -139,17 +291,23 @@ impl Skip {
     }
 
     /// Stores the dead letter and returns its ID, or `None` if the message was trimmed or deleted.
-    async fn copy(&self, attempts: u64, error: String) -> Result<Option<EntryId>> {
+    async fn copy(&self, target: &Target) -> Result<Option<EntryId>> {
         let store = self.data.storage.messages()?;
+        let id = target.message.id;
+        let stream_key = self.stream_key(target);
+        let mut error = format!("skipped by {}", self.requester);
+        if let Some(last_error) = &target.last_error {
+            error = format!("{error}: {last_error}");
+        }
         let _only_copy = self.data.skip_copy.lock().await;
-        let page = store.read_stream(&self.stream_key, &MessageRange::only(self.id)).await;
-        let mut page = page.map_err(failed("read a message", &self.stream_key))?;
+        let page = store.read_stream(&stream_key, &MessageRange::only(id)).await;
+        let mut page = page.map_err(failed("read a message", &stream_key))?;
         report_progress();
         let Some(message) = page.messages.pop() else { return Ok(None) };
         let header = [
-            (dead_letter::STREAM, self.stream_key.clone()),
-            (dead_letter::ID, self.id.to_string()),
-            (dead_letter::DELIVERIES, attempts.to_string()),
+            (dead_letter::STREAM, stream_key),
+            (dead_letter::ID, id.to_string()),
+            (dead_letter::DELIVERIES, target.attempts.to_string()),
             (dead_letter::GROUP, self.group.consumer_group().to_owned()),
             (dead_letter::ERROR, error),
         ];
@@ -162,97 +320,61 @@ impl Skip {
         fields.extend(reserved.into_iter().chain(own));
         let added = store.add_dead_letter(&self.dead_letter_key, fields).await;
         report_progress();
-        added
-            .map(Some)
-            .map_err(|error| self.write_failed("store a dead letter", &self.dead_letter_key, error))
+        added.map(Some).map_err(|error| write_failed("store a dead letter", &self.dead_letter_key, error))
     }
 
-    /// Records the skip and returns `dead_letter`. Deletes that dead letter if the skip is refused.
-    async fn record(
-        &self,
-        dead_letter: Option<EntryId>,
-        replaces: Option<EntryId>,
-    ) -> Result<Option<EntryId>> {
+    /// Records the skip. Deletes the target's dead letter if the skip is refused.
+    async fn record(&self, target: &Target, replaces: Option<EntryId>) -> Result<Stage> {
         let store = self.data.storage.messages()?;
+        let shard = target.message.shard_index;
+        let id = target.message.id;
+        let dead_letter = target.message.dead_letter_id;
         let step = SkipStep::Record { dead_letter: dead_letter.unwrap_or(EntryId::MIN), replaces };
-        let error = match store.skip(&self.group, self.shard, self.id, step).await {
-            Ok(SkipOutcome::Done) => return Ok(dead_letter),
-            Ok(SkipOutcome::NotPending) => self.not_pending(),
+        let refusal = match store.skip(&self.group, shard, id, step).await {
+            Ok(SkipOutcome::Done) => return Ok(Stage::Recorded),
+            Ok(SkipOutcome::NotPending) => Ok(Stage::Gone(not_pending(&self.group, shard, id))),
             Ok(SkipOutcome::Changed) => {
-                let message = format!("another request has just skipped message {}", self.id);
-                CoordinatorError::new(ErrorCode::StateVersionConflict, message)
+                let message = format!("another request has just skipped message {id}");
+                Ok(Stage::Gone(CoordinatorError::new(ErrorCode::StateVersionConflict, message)))
             }
-            Ok(SkipOutcome::Full) => {
-                let message =
-                    format!("too many skipped messages in {} wait for their owner", self.stream_key);
-                CoordinatorError::new(ErrorCode::SkipListFull, message).with_hint("restart that member")
-            }
+            Ok(SkipOutcome::Full) => Ok(Stage::Waiting(Some(self.list_full(target)))),
             Err(error) if may_have_executed(&error) => {
-                return Err(self.write_failed("record a skip", &self.stream_key, error));
+                return Err(write_failed("record a skip", &self.stream_key(target), error));
             }
-            Err(error) => failed("record a skip", &self.stream_key)(error),
+            Err(error) => Err(failed("record a skip", &self.stream_key(target))(error)),
         };
         if let Some(id) = dead_letter {
             let deleted = store.delete_messages(&self.dead_letter_key, &[id]).await;
             let failed = failed("delete a surplus dead letter", &self.dead_letter_key);
-            deleted.map_err(|error| failed(error).with_in_doubt(InDoubt::Skip(self.id)))?;
+            deleted.map_err(|error| failed(error).with_in_doubt(InDoubt::Skip))?;
         }
-        Err(error)
+        refusal
     }
 
-    /// Waits for the owner's acknowledgement, or acknowledges the message if the shard is free.
-    async fn wait_until_acknowledged(&self) -> Result<bool> {
+    /// Acknowledges a message in a free shard, unless it has been claimed since `entry` was read.
+    async fn acknowledge(&self, target: &Target, entry: &PendingEntry, read_at: Instant) -> Result<bool> {
+        // Half of the time allows for clocks that differ in speed and resolution.
+        let elapsed_ms = u64::try_from(read_at.elapsed().as_millis() / 2).unwrap_or(u64::MAX);
+        let idle_ms = entry.idle_ms.map(|idle| idle.saturating_add(elapsed_ms));
+        let step = SkipStep::Acknowledge(PendingEntry { idle_ms, ..*entry });
         let store = self.data.storage.messages()?;
-        let shards = ShardSet::from_iter([self.shard]);
-        let deadline = Instant::now() + MAX_WAIT;
-        loop {
-            // The entry is read before the metadata. An owner that the metadata does not show yet
-            // must therefore claim it afterwards, which makes the acknowledgement fail.
-            let found = store.pending(&self.group, self.shard, &[self.id]).await;
-            let found = found.map_err(failed("read a pending entry", &self.stream_key))?;
-            let read_at = Instant::now();
-            let Some(entry) = found.entries.get(&self.id) else { return Ok(true) };
-            if load_group(&self.data.catalog, &self.group).await?.are_free(&shards) {
-                // Half of the time allows for clocks that differ in speed and resolution.
-                let elapsed_ms = u64::try_from(read_at.elapsed().as_millis() / 2).unwrap_or(u64::MAX);
-                let idle_ms = entry.idle_ms.map(|idle| idle.saturating_add(elapsed_ms));
-                let step = SkipStep::Acknowledge(PendingEntry { idle_ms, ..*entry });
-                let outcome = store.skip(&self.group, self.shard, self.id, step).await;
-                if outcome.map_err(failed("acknowledge a message", &self.stream_key))? == SkipOutcome::Done {
-                    return Ok(true);
-                }
-            }
-            if Instant::now() >= deadline || self.data.runtime.shutdown.is_terminating() {
-                return Ok(false);
-            }
-            report_progress();
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+        let outcome = store.skip(&self.group, target.message.shard_index, target.message.id, step).await;
+        report_progress();
+        Ok(outcome.map_err(failed("acknowledge a message", &self.stream_key(target)))? == SkipOutcome::Done)
     }
 
-    fn write_failed(&self, operation: &'static str, key: &str, error: StoreError) -> CoordinatorError {
-        let in_doubt = may_have_executed(&error).then_some(InDoubt::Skip(self.id));
-        failed(operation, key)(error).with_in_doubt(in_doubt)
+    fn stream_key(&self, target: &Target) -> String {
+        shard_key(self.group.stream_prefix(), target.message.shard_index)
     }
 
-    fn not_pending(&self) -> CoordinatorError {
-        let message = format!(
-            "message {} in {} is not pending: it was already acknowledged or skipped, or has not been delivered",
-            self.id, self.stream_key
-        );
-        CoordinatorError::new(ErrorCode::NotFound, message)
-            .with_hint(format!("see rsc pending {}", shell_arguments(&self.group)))
+    fn list_full(&self, target: &Target) -> CoordinatorError {
+        let message =
+            format!("too many skipped messages in {} wait for their owner", self.stream_key(target));
+        CoordinatorError::new(ErrorCode::SkipListFull, message).with_hint("restart that member")
     }
+}
 
-    fn unsupported_by(&self, owner: &str) -> CoordinatorError {
-        let message = format!(
-            "member {owner:?} does not report on shard {}, so it may be handling the message",
-            self.shard
-        );
-        CoordinatorError::new(ErrorCode::SkipNotSupported, message).with_hint(format!(
-            "unless it has just started, run rsc pause {} --shard {}, skip again and resume",
-            shell_arguments(&self.group),
-            self.shard
-        ))
-    }
+fn write_failed(operation: &'static str, key: &str, error: StoreError) -> CoordinatorError {
+    let in_doubt = may_have_executed(&error).then_some(InDoubt::Skip);
+    failed(operation, key)(error).with_in_doubt(in_doubt)
 }

@@ -23,6 +23,11 @@ pub trait PendingMessages: Send + Sync + 'static {
         ids: &[EntryId],
     ) -> Result<ShardPending, StoreError>;
 
+    /// Reads the shard's last valid report, with the further messages of its author's failure list.
+    ///
+    /// The author may be a former owner, and the messages may no longer be pending.
+    async fn blocked(&self, group: &GroupKey, shard: u32) -> Result<Option<ShardReport>, StoreError>;
+
     /// Appends a dead letter to the stream at `key`, and returns its ID.
     async fn add_dead_letter(&self, key: &str, fields: NewMessage) -> Result<EntryId, StoreError>;
 

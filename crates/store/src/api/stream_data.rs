@@ -6,6 +6,7 @@ use async_trait::async_trait;
 use rsc_protocol::Timestamp;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::ShardLayout;
+use rsc_protocol::selection::Selection;
 use rsc_protocol::streams::Retention;
 use serde::{Deserialize, Serialize};
 
@@ -194,6 +195,9 @@ pub struct DeadLetterChange {
     pub action: DeadLetterAction,
     /// The selected IDs, or none to select all up to `last_id`.
     pub ids: BTreeSet<EntryId>,
+    /// The key and the error that the dead letters must have.
+    #[serde(default, skip_serializing_if = "Selection::is_empty")]
+    pub selection: Selection,
     /// The highest ID that may be changed.
     pub last_id: EntryId,
 }

@@ -1,10 +1,10 @@
-//! Runs `pending.lua` and `skip.lua`, and stores dead letters (protocol: "Blocked keys").
+//! Runs `pending.lua`, `blocked.lua` and `skip.lua`, and stores dead letters (protocol: "Blocked keys").
 
 use async_trait::async_trait;
 use rsc_protocol::GroupKey;
 use rsc_protocol::keys::{fence_key, shard_key};
 use rsc_protocol::monitoring::EntryId;
-use rsc_protocol::pending::{MAX_REPORT_BYTES, ShardReport, parse_skips};
+use rsc_protocol::pending::{MAX_FAILURES_BYTES, MAX_REPORT_BYTES, ShardReport, parse_skips};
 use rsc_redis::ConnectionRole;
 use tokio::time::Instant;
 
@@ -42,6 +42,16 @@ impl PendingMessages for RedisStore {
             report: optional(report, bytes)?.and_then(|json| ShardReport::decode(&json)),
             skips: parse_skips(&text(skips)?),
         })
+    }
+
+    async fn blocked(&self, group: &GroupKey, shard: u32) -> Result<Option<ShardReport>, StoreError> {
+        let fence = fence_key(group.stream_prefix(), shard);
+        let arguments =
+            [group.consumer_group().to_owned(), MAX_REPORT_BYTES.to_string(), MAX_FAILURES_BYTES.to_string()];
+        let [report, failures] = row(self.run_bulk(&SCRIPTS.blocked, &[&fence], &arguments).await?)?;
+        let Some(mut report) = ShardReport::decode(&bytes(report)?) else { return Ok(None) };
+        report.add_failures(&bytes(failures)?);
+        Ok(Some(report))
     }
 
     async fn add_dead_letter(&self, key: &str, fields: NewMessage) -> Result<EntryId, StoreError> {

@@ -1,31 +1,38 @@
 //! `rsc dlq`.
 
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 use reqwest::Method;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pluralize;
-use rsc_protocol::streams::{DeadLetterList, DeadLetterResponse};
+use rsc_protocol::selection::Selection;
+use rsc_protocol::streams::{DeadLetter, DeadLetterList, DeadLetterResponse, DeadLetterSummary};
 use serde_json::json;
 
 use super::mutation::{Mutation, Outcome};
+use super::selection::{SelectionArguments, error_lines, error_rows, key_text};
 use super::tail::format_fields;
 use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::args::{ChangeArguments, CommonArguments, GroupArguments};
-use crate::admin::error::{CommandResult, EXIT_CODES};
-use crate::admin::output::format::escaped;
+use crate::admin::error::{CommandError, CommandResult, EXIT_CODES, Exit};
+use crate::admin::output::format::{at_least, escaped, field, or_none, plain};
 use crate::admin::output::screen::Screen;
+use crate::admin::output::shell::shell_command;
+use crate::admin::output::table::TableBuilder;
+
+/// A longer key or error is cut in the list.
+const MAX_CELL_WIDTH: usize = 80;
 
 #[derive(Debug, Subcommand)]
 pub enum DlqCommand {
-    /// List a group's dead letters, oldest first
+    /// Count a group's dead letters by error, and list them oldest first
     #[command(after_long_help = EXIT_CODES)]
     List(ListArguments),
     /// Return dead letters to the stream, for the group that failed to process them
     #[command(after_long_help = EXIT_CODES)]
-    Redrive(SelectionArguments),
+    Redrive(ActionArguments),
     /// Delete dead letters
     #[command(after_long_help = EXIT_CODES)]
-    Purge(SelectionArguments),
+    Purge(ActionArguments),
 }
 
 /// Identifies a dead-letter stream.
@@ -41,6 +48,14 @@ struct QueueArguments {
 pub struct ListArguments {
     #[command(flatten)]
     queue: QueueArguments,
+    /// Print all fields of this dead letter
+    #[arg(value_name = "ID", conflicts_with = "after")]
+    id: Option<EntryId>,
+    #[command(flatten)]
+    selection: SelectionArguments,
+    /// Print all fields of each dead letter
+    #[arg(long)]
+    details: bool,
     /// Maximum number of dead letters, 1 to 1000
     #[arg(long, value_name = "N", default_value_t = 100)]
     limit: u32,
@@ -50,15 +65,18 @@ pub struct ListArguments {
 }
 
 #[derive(Args, Clone, Debug)]
-pub struct SelectionArguments {
+#[command(group = ArgGroup::new("messages").args(["ids", "all", "key", "error"]).required(true).multiple(true))]
+pub struct ActionArguments {
     #[command(flatten)]
     queue: QueueArguments,
     /// Dead letter IDs, as shown by rsc dlq list
-    #[arg(value_name = "ID", required_unless_present = "all", conflicts_with = "all")]
+    #[arg(value_name = "ID", conflicts_with_all = ["all", "selection"])]
     ids: Vec<EntryId>,
     /// Select all of the group's dead letters
-    #[arg(long)]
+    #[arg(long, conflicts_with = "selection")]
     all: bool,
+    #[command(flatten)]
+    selection: SelectionArguments,
     /// Reason for the audit log
     #[arg(long, value_name = "TEXT")]
     reason: String,
@@ -81,40 +99,101 @@ pub(crate) async fn dlq(client: &Client, screen: &Screen, command: &DlqCommand) 
         DlqCommand::Redrive(arguments) => (arguments, "redrive", "redriven"),
         DlqCommand::Purge(arguments) => (arguments, "purge", "purged"),
     };
-    let SelectionArguments { queue, ids, all, reason, change } = arguments;
+    let ActionArguments { queue, ids, all, selection, reason, change } = arguments;
     let path = ["streams", &queue.group.stream, "groups", &queue.group.group, "dead-letters", action];
-    let body = json!({"ids": ids, "all": all, "reason": reason});
-    let describe = |DeadLetterResponse { dead_letter_key, dry_run, count }| {
-        let count = pluralize(count, "dead letter");
-        let would_be = if dry_run { "would be " } else { "" };
-        let lines = vec![format!("{count} {would_be}{done} from {dead_letter_key}")];
+    let Selection { key, error } = selection.selection();
+    let body = json!({"ids": ids, "all": all, "key": key, "error": error, "reason": reason});
+    let describe = |response: DeadLetterResponse| {
+        let count = pluralize(response.count, "dead letter");
+        let would_be = if response.dry_run { "would be " } else { "" };
+        let mut lines = vec![format!("{count} {would_be}{done} from {}", response.dead_letter_key)];
+        lines.extend(error_lines(&response.errors, response.count));
+        if !response.out_of_order_keys.is_empty() {
+            let keys: Vec<String> = response.out_of_order_keys.iter().map(key_text).collect();
+            lines.push(format!("- the keys that are out of order include {}", keys.join(", ")));
+        }
         Outcome { lines, rejection: None }
     };
     Mutation { method: Method::POST, path: &path, body }.run(client, screen, change, describe).await
 }
 
 async fn list(client: &Client, screen: &Screen, arguments: &ListArguments) -> CommandResult {
-    let QueueArguments { group, .. } = &arguments.queue;
-    let path = monitoring_path(&group.stream, &group.group, &["dead-letters"]);
+    let page = fetch_page(client, arguments).await?;
+    if let Some(id) = arguments.id.filter(|_| page.messages.is_empty()) {
+        return Err(CommandError::new(
+            Exit::NotFound,
+            format!("no dead letter {id} in {}", page.dead_letter_key),
+        ));
+    }
+    if screen.is_json() {
+        return screen.json(&json!(page).to_string());
+    }
+    let Some(first) = page.messages.first() else {
+        let matching = if arguments.selection.selection().is_empty() { "" } else { "matching " };
+        return screen.print(&escaped(&format!("no {matching}dead letters in {}", page.dead_letter_key)));
+    };
+    if let Some(summary) = page.summary.as_ref().filter(|_| arguments.id.is_none()) {
+        print_summary(screen, &page.dead_letter_key, summary)?;
+    }
+    if arguments.details || arguments.id.is_some() {
+        for DeadLetter { entry, .. } in &page.messages {
+            Screen::write(&format!("{}  {}", entry.id, format_fields(entry)))?;
+        }
+    } else {
+        print_rows(screen, &page.messages)?;
+        let GroupArguments { stream, group } = &arguments.queue.group;
+        let command = shell_command("dlq list", &[stream, group, &first.entry.id.to_string()], "");
+        screen.print(&format!("to see all of the first one: {command}"))?;
+    }
+    page.next.map_or(Ok(()), |next| screen.print(&format!("next page: --after {next}")))
+}
+
+/// Returns the first page that is not empty, or the last one.
+async fn fetch_page(client: &Client, arguments: &ListArguments) -> CommandResult<DeadLetterList> {
+    let GroupArguments { stream, group } = &arguments.queue.group;
+    let path = monitoring_path(stream, group, &["dead-letters"]);
+    let selection = arguments.selection.selection();
     let mut after = arguments.after;
-    // A page can hold only entries that are not dead letters of this group.
-    let page = loop {
+    loop {
         let mut query = vec![("limit", arguments.limit.to_string())];
+        query.extend(selection.conditions().map(|(name, text)| (name, text.to_owned())));
+        query.extend(arguments.id.map(|id| ("id", id.to_string())));
         query.extend(after.map(|id| ("after", id.to_string())));
         let page: DeadLetterList = client.get(&path, &query).await?.value;
         after = page.next;
         if after.is_none() || !page.messages.is_empty() {
-            break page;
+            return Ok(page);
         }
+    }
+}
+
+fn print_summary(screen: &Screen, dead_letter_key: &str, summary: &DeadLetterSummary) -> CommandResult {
+    let count = pluralize(summary.count, "dead letter");
+    screen.print(&escaped(&format!("{}{count} in {dead_letter_key}", at_least(summary.is_at_least))))?;
+    let mut table = TableBuilder::new(screen, &["COUNT", "ERROR"]).wrappable(&[("ERROR", 60)]);
+    for (count, error) in error_rows(&summary.errors, summary.count) {
+        table.row([plain(count), field(error)]);
+    }
+    table.print()?;
+    Screen::write("")
+}
+
+/// Prints one line for each dead letter. The error gets the space that is left.
+fn print_rows(screen: &Screen, dead_letters: &[DeadLetter]) -> CommandResult {
+    let names = ["ID", "KEY", "SHARD", "ATTEMPTS", "ERROR"];
+    let to_row = |dead_letter: &DeadLetter| {
+        [
+            plain(dead_letter.entry.id),
+            or_none(dead_letter.key.as_ref().map(key_text)),
+            or_none(dead_letter.shard_index.map(|shard| shard.to_string())),
+            or_none(dead_letter.attempts.map(|attempts| attempts.to_string())),
+            or_none(dead_letter.error.as_ref()),
+        ]
     };
-    if screen.is_json() {
-        return screen.json(&json!(page).to_string());
-    }
-    if page.messages.is_empty() {
-        return screen.print(&escaped(&format!("no dead letters in {}", page.dead_letter_key)));
-    }
-    for message in &page.messages {
-        Screen::write(&format!("{}  {}", message.id, format_fields(message)))?;
-    }
-    after.map_or(Ok(()), |next| screen.print(&format!("next page: --after {next}")))
+    let mut table = TableBuilder::new(screen, &names)
+        .wrappable(&[("ERROR", 30)])
+        .single_line(MAX_CELL_WIDTH)
+        .optional(&["ATTEMPTS", "SHARD"]);
+    dead_letters.iter().for_each(|dead_letter| table.row(to_row(dead_letter)));
+    table.print()
 }

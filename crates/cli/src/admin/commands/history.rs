@@ -1,8 +1,9 @@
 //! `rsc history` and `rsc audit`.
 
 use clap::Args;
-use rsc_protocol::audit::AuditResponse;
+use rsc_protocol::audit::{AuditEntry, AuditResponse};
 use rsc_protocol::monitoring::{EntryId, HistoryResponse};
+use rsc_protocol::pluralize;
 
 use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::args::{CommonArguments, GroupArguments, PageArguments};
@@ -93,7 +94,7 @@ pub(crate) async fn audit(client: &Client, screen: &Screen, arguments: &AuditArg
             or_none(entry.requested_by.as_ref()),
             or_none(entry.reason.as_ref()),
             plain(row.id),
-            field(subject(&entry.path)),
+            field(subject(&entry.path) + &affected_messages(entry).unwrap_or_default()),
         ]);
     }
     table.print()?;
@@ -108,6 +109,19 @@ fn subject(path: &str) -> String {
         None => vec![path],
     };
     percent_encoding::percent_decode_str(&names.join(" ")).decode_utf8_lossy().into_owned()
+}
+
+/// Describes the messages of a skip, redrive or purge, as a suffix for its subject.
+fn affected_messages(entry: &AuditEntry) -> Option<String> {
+    let requested = entry.before.clone().unwrap_or_default();
+    if let Some((id, shard)) = requested["id"].as_str().zip(requested["shardIndex"].as_u64()) {
+        return Some(format!(": message {id} in shard {shard}"));
+    }
+    let count = pluralize(entry.after.as_ref()?["count"].as_u64()?, "message");
+    Some(match serde_json::from_value::<Vec<String>>(requested["selectedBy"].clone()) {
+        Ok(names) => format!(": {count} by {}", names.join(" and ")),
+        Err(_) => format!(": {count}"),
+    })
 }
 
 fn print_next_page(screen: &Screen, next: Option<EntryId>) -> CommandResult {

@@ -1,17 +1,14 @@
-//! `rsc pending` and `rsc skip`.
+//! `rsc pending`.
 
 use clap::Args;
-use reqwest::Method;
-use rsc_protocol::keys::shard_key;
-use rsc_protocol::monitoring::{EntryId, FieldText, MessagesResponse};
-use rsc_protocol::pending::{KeyState, PendingKey, PendingResponse, SkipResponse};
+use rsc_protocol::monitoring::{EntryId, MessagesResponse};
+use rsc_protocol::pending::{KeyState, PendingKey, PendingResponse};
 use rsc_protocol::pluralize;
-use serde_json::json;
 
-use super::mutation::{Mutation, Outcome};
+use super::selection;
 use super::tail::format_fields;
 use crate::admin::api::client::{Client, monitoring_path};
-use crate::admin::args::{ChangeArguments, CommonArguments, GroupArguments};
+use crate::admin::args::{CommonArguments, GroupArguments};
 use crate::admin::error::{CommandError, CommandResult, Exit};
 use crate::admin::output::format::{Field, duration, field, or_none, or_unknown, plain, state, wire_name};
 use crate::admin::output::screen::Screen;
@@ -32,29 +29,6 @@ pub struct PendingArguments {
     /// ID of the message to print
     #[arg(long, value_name = "ID", requires = "shard")]
     id: Option<EntryId>,
-    #[command(flatten)]
-    pub(crate) common: CommonArguments,
-}
-
-/// Dead-letter a pending message, so that its key continues.
-///
-/// The message goes to STREAM:GROUP:dlq, from where rsc dlq redrive returns it. If its handler is
-/// running, the key continues when that attempt ends. Other groups are not affected.
-#[derive(Args, Clone, Debug)]
-pub struct SkipArguments {
-    #[command(flatten)]
-    group: GroupArguments,
-    /// Shard of the message, as shown by rsc pending
-    #[arg(long, value_name = "N")]
-    shard: u32,
-    /// ID of the message, as shown by rsc pending
-    #[arg(long, value_name = "ID")]
-    id: EntryId,
-    /// Reason for the audit log
-    #[arg(long, value_name = "TEXT")]
-    reason: String,
-    #[command(flatten)]
-    change: ChangeArguments,
     #[command(flatten)]
     pub(crate) common: CommonArguments,
 }
@@ -98,15 +72,17 @@ pub(crate) async fn pending(client: &Client, screen: &Screen, arguments: &Pendin
         return Ok(());
     }
     let skip = shell_command("skip", &[stream, group], &format!("{flags} --reason TEXT"));
-    screen.print(&format!("to dead-letter it: {skip}"))
+    screen.print(&format!("to dead-letter it: {skip}"))?;
+    if blocked_keys < 2 || first.last_error.is_none() {
+        return Ok(());
+    }
+    let skip = shell_command("skip", &[stream, group], "--error TEXT --reason TEXT --dry-run");
+    screen.print(&format!("to dead-letter all with one error: {skip}"))
 }
 
 /// Returns a row's key as text, with escape sequences if it is not UTF-8.
 pub(super) fn key_text(row: &PendingKey) -> Option<String> {
-    row.key.as_ref().map(|FieldText(bytes)| match str::from_utf8(bytes) {
-        Ok(text) => text.to_owned(),
-        Err(_) => bytes.escape_ascii().to_string(),
-    })
+    row.key.as_ref().map(selection::key_text)
 }
 
 fn fields_of(row: &PendingKey) -> [Field; 9] {
@@ -141,33 +117,4 @@ async fn print_message(
         return screen.json(&response.text);
     }
     Screen::write(&format!("{id}  {}", format_fields(message)))
-}
-
-pub(crate) async fn skip(client: &Client, screen: &Screen, arguments: &SkipArguments) -> CommandResult {
-    let SkipArguments { group, shard, id, reason, change, .. } = arguments;
-    let path = ["streams", &group.stream, "groups", &group.group, "skip"];
-    let body = json!({"shardIndex": shard, "id": id, "reason": reason});
-    let describe = |response| describe_skip(group, &response);
-    Mutation { method: Method::POST, path: &path, body }.run(client, screen, change, describe).await
-}
-
-fn describe_skip(GroupArguments { stream, group }: &GroupArguments, response: &SkipResponse) -> Outcome {
-    let message = format!("message {} in {}", response.id, shard_key(stream, response.shard_index));
-    let verb = if response.dry_run { "would be" } else { "was" };
-    let mut lines = vec![match &response.dead_letter_key {
-        Some(key) => format!("{message} {verb} dead-lettered to {key}"),
-        None => format!("{message} {verb} skipped without a dead letter, because it was trimmed or deleted"),
-    }];
-    let is_waiting = if response.dry_run { response.is_running } else { !response.is_acknowledged };
-    lines.extend(is_waiting.then(|| match &response.owner {
-        Some(owner) => format!(
-            "- its key continues when member {owner:?} has no handler running for it; restart a member that hangs"
-        ),
-        None => "- its key continues with the shard's next owner".to_owned(),
-    }));
-    if let Some(id) = response.dead_letter_id {
-        let redrive = shell_command("dlq redrive", &[stream, group, &id.to_string()], "--reason TEXT");
-        lines.push(format!("- to process it again: {redrive}"));
-    }
-    Outcome { lines, rejection: None }
 }

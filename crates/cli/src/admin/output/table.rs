@@ -28,6 +28,7 @@ pub(crate) struct TableBuilder {
     optional: Vec<String>,
     abbreviated: Vec<String>,
     required_if_filled: Vec<String>,
+    max_line_width: Option<usize>,
     rows: Vec<Vec<Field>>,
 }
 
@@ -40,6 +41,7 @@ impl TableBuilder {
             optional: Vec::new(),
             abbreviated: Vec::new(),
             required_if_filled: Vec::new(),
+            max_line_width: None,
             rows: Vec::new(),
         }
     }
@@ -65,6 +67,12 @@ impl TableBuilder {
     /// Sets the columns whose names may be abbreviated. A name is abbreviated alike in all of them.
     pub(crate) fn abbreviated(mut self, names: &[&str]) -> Self {
         self.abbreviated = names.iter().map(|&name| name.to_owned()).collect();
+        self
+    }
+
+    /// Cuts text instead of wrapping it. No column is wider than `max_width`, even in piped output.
+    pub(crate) fn single_line(mut self, max_width: usize) -> Self {
+        self.max_line_width = Some(max_width);
         self
     }
 
@@ -127,7 +135,11 @@ impl TableBuilder {
         let mut cells = Vec::new();
         for (field, width) in row.iter().zip(widths) {
             if let Some(width) = width {
-                cells.push(self.colored(Cell::new(hard_wrapped(&field.text, *width)), field.tone));
+                let text = match self.max_line_width {
+                    Some(max_width) => cut(&field.text, max_width.min(*width)),
+                    None => hard_wrapped(&field.text, *width),
+                };
+                cells.push(self.colored(Cell::new(text), field.tone));
             }
         }
         cells
@@ -230,6 +242,19 @@ impl TableBuilder {
         };
         cell.fg(color)
     }
+}
+
+/// Cuts `text` to `width` columns, the last of which is then an ellipsis.
+fn cut(text: &str, width: usize) -> String {
+    if text.width() <= width {
+        return text.to_owned();
+    }
+    let mut used = 1;
+    let fits = |character: &char| {
+        used += character.width().unwrap_or(0);
+        used <= width
+    };
+    text.chars().take_while(fits).chain(['…']).collect()
 }
 
 /// Width requirements of a column.

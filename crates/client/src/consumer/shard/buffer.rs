@@ -580,6 +580,11 @@ impl Buffer {
         self.queues.values().filter_map(KeyQueue::failed).min_by_key(|failed| failed.id)
     }
 
+    /// Returns each key's first message if it has failed, with the length of its queue.
+    pub(super) fn failures(&self) -> impl Iterator<Item = (FailedMessage, usize)> {
+        self.queues.values().filter_map(|queue| Some((queue.failed()?, queue.len())))
+    }
+
     /// Returns the queue that holds `id`, or that `id` is waiting to enter. Searches all queues.
     pub(super) fn queue_of(&self, id: EntryId) -> Option<QueueId> {
         if let Some(index) = self.waiting_position(id) {

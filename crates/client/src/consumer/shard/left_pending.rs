@@ -6,7 +6,9 @@ use std::time::Duration;
 use foldhash::HashMap;
 use rsc_protocol::envelope;
 use rsc_protocol::monitoring::EntryId;
-use rsc_protocol::pending::{KeyReport, KeyState, MAX_REPORTED_KEYS, shorten_error, shorten_key};
+use rsc_protocol::pending::{
+    KeyReport, KeyState, MAX_LISTED_FAILURES, MAX_REPORTED_KEYS, shorten_error, shorten_key,
+};
 
 use super::key_queue::Disposition;
 use super::slot::{FailingTime, Slot};
@@ -41,7 +43,7 @@ impl LeftPending {
                     queue_length: 1,
                 };
                 self.rows.insert(id, report);
-                if self.rows.len() > MAX_REPORTED_KEYS {
+                if self.rows.len() > MAX_LISTED_FAILURES {
                     self.rows.pop_last();
                 }
                 if self.failing_times.len() < MAX_FAILING_TIMES {
@@ -68,7 +70,12 @@ impl LeftPending {
         self.failing_times.get(&id).copied()
     }
 
+    /// Returns the rows that can be in a report.
     pub(super) fn rows(&self) -> impl Iterator<Item = &KeyReport> {
+        self.all_rows().take(MAX_REPORTED_KEYS)
+    }
+
+    pub(super) fn all_rows(&self) -> impl Iterator<Item = &KeyReport> {
         self.rows.values()
     }
 }

@@ -27,6 +27,7 @@ pub(crate) mod budget;
 pub(crate) mod buffer;
 pub(crate) mod claims;
 mod epochs;
+mod failure_list;
 pub(crate) mod fence;
 mod fetcher;
 pub(crate) mod key_queue;

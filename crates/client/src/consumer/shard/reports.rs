@@ -11,10 +11,13 @@ use ::redis::Value;
 use futures_util::future::join;
 use rsc_protocol::keys::fence_key;
 use rsc_protocol::monitoring::EntryId;
-use rsc_protocol::pending::{REPORT_FIELD_PREFIX, SKIP_FIELD_PREFIX, SKIPS_LUA, parse_skips};
+use rsc_protocol::pending::{
+    FAILURES_FIELD_PREFIX, REPORT_FIELD_PREFIX, SKIP_FIELD_PREFIX, SKIPS_LUA, parse_skips,
+};
 use rsc_redis::CommandError;
 use tokio::time::timeout;
 
+use super::failure_list::FailureList;
 use super::session::ShardSession;
 use super::{claims, fence};
 use crate::consumer::lease::Phase;
@@ -43,7 +46,8 @@ return skips";
 /// This precedes the first claim, so that a skipped message cannot crash another owner. It also
 /// precedes the first read, after which a skip from before a seek would match a replayed message.
 pub(super) async fn start(session: &ShardSession) -> Result<(), CommandError> {
-    let (applied, _) = join(apply_skips(session), store(session, &session.empty_report().encode())).await;
+    let report = session.empty_report().encode();
+    let (applied, _) = join(apply_skips(session), store(session, &report, Some(""))).await;
     applied
 }
 
@@ -51,26 +55,34 @@ pub(super) async fn start(session: &ShardSession) -> Result<(), CommandError> {
 pub(crate) async fn run(session: &ShardSession) -> Infallible {
     let empty = session.empty_report().encode();
     let mut stored = empty.clone();
+    let mut failures = FailureList::default();
     let mut rounds = 0_usize;
     loop {
         let _ = timeout(INTERVAL, session.wake_reports.notified()).await;
-        let is_idle = !session.has_unfinished() && stored == empty;
-        // A drained shard keeps its last report, whose errors are still of use.
-        let is_drained = session.lease.phase() != Phase::Reading && session.progress().running == 0;
-        if is_idle || is_drained {
+        let is_idle = !session.has_unfinished() && stored == empty && failures.is_empty();
+        if is_idle || is_drained(session) {
             continue;
         }
         rounds = rounds.wrapping_add(1);
-        if rounds.is_multiple_of(REPEAT_AFTER) {
+        let repeat = rounds.is_multiple_of(REPEAT_AFTER);
+        if repeat {
             stored.clear();
         }
         let round = async {
             forget_acknowledged(session, rounds).await?;
             apply_skips(session).await?;
             let report = session.report().encode();
-            if report != stored {
-                store(session, &report).await?;
+            let list = failures.due(session, &report, repeat);
+            // The buffer may have been cleared during this round.
+            if is_drained(session) {
+                return Ok(());
+            }
+            if report != stored || list.is_some() {
+                store(session, &report, list.as_deref()).await?;
                 stored = report;
+            }
+            if let Some(list) = list {
+                failures.set_stored(list);
             }
             Ok::<_, CommandError>(())
         };
@@ -79,6 +91,11 @@ pub(crate) async fn run(session: &ShardSession) -> Infallible {
             tracing::debug!(stream = session.key(), %error, "failed to report blocked keys");
         }
     }
+}
+
+/// A drained shard keeps its last report, whose errors are still of use.
+fn is_drained(session: &ShardSession) -> bool {
+    session.lease.phase() != Phase::Reading && session.progress().running == 0
 }
 
 /// Lets go of the messages that wait for a retry although another client has acknowledged them.
@@ -92,9 +109,15 @@ async fn forget_acknowledged(session: &ShardSession, round: usize) -> Result<(),
     Ok(())
 }
 
-async fn store(session: &ShardSession, report: &str) -> Result<(), CommandError> {
+async fn store(session: &ShardSession, report: &str, failures: Option<&str>) -> Result<(), CommandError> {
     let (key, field) = fence_field(session, REPORT_FIELD_PREFIX);
-    fence::send(session, ::redis::cmd("HSET").arg(key).arg(field).arg(report)).await
+    let mut command = ::redis::cmd("HSET");
+    command.arg(key).arg(field).arg(report);
+    if let Some(failures) = failures {
+        let (_, field) = fence_field(session, FAILURES_FIELD_PREFIX);
+        command.arg(field).arg(failures);
+    }
+    fence::send(session, &command).await
 }
 
 async fn apply_skips(session: &ShardSession) -> Result<(), CommandError> {

@@ -8,13 +8,14 @@ use std::time::Duration;
 use foldhash::{HashMap, HashSet};
 use parking_lot::Mutex;
 use rsc_protocol::monitoring::EntryId;
-use rsc_protocol::pending::{MAX_REPORTED_KEYS, ShardReport};
+use rsc_protocol::pending::{KeyReport, MAX_REPORTED_KEYS, ShardReport};
 use rsc_protocol::{AssignedShard, envelope};
 use rsc_redis::{RedisClientError, ReplicationError};
 use tokio::sync::{Notify, watch};
 
 use super::budget::Budget;
 use super::buffer::{Buffer, FetchPlan, QueueId, Removal};
+use super::failure_list;
 use super::fence::Owner;
 use super::key_queue::Disposition;
 use super::left_pending::LeftPending;
@@ -662,6 +663,12 @@ impl ShardSession {
         let with_row = state.left_pending.rows().filter(|row| state.retry_at.contains_key(&row.id)).count();
         let blocked_keys = (blocked + state.retry_at.len() - with_row) as u64;
         ShardReport { blocked_keys, keys, ..self.empty_report() }
+    }
+
+    /// See [`failure_list::rows`].
+    pub(super) fn failures(&self) -> Vec<KeyReport> {
+        let state = self.state.lock();
+        failure_list::rows(state.buffer.failures(), state.left_pending.all_rows())
     }
 
     /// Returns a report that only identifies its author.

@@ -14,6 +14,7 @@ end
 -- A group of the same name must not inherit skips, and a report has message data. A former owner stays
 -- fenced, because an empty field does not name it. A damaged fence has no fields.
 if redis.call('TYPE', KEYS[2]).ok == 'hash' then
-  redis.call('HDEL', KEYS[2], 'owner:' .. ARGV[1], 'report:' .. ARGV[1], 'skip:' .. ARGV[1])
+  local group = ARGV[1]
+  redis.call('HDEL', KEYS[2], 'owner:' .. group, 'report:' .. group, 'failures:' .. group, 'skip:' .. group)
 end
 return 1

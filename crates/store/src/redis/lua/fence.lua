@@ -17,7 +17,8 @@ local shard, fence, group = KEYS[1], KEYS[2], ARGV[1]
 local function read_fence()
   local all, fields = redis.call('HGETALL', fence), {}
   for i = 1, #all, 2 do
-    if not string.match(all[i], '^report:') and not string.match(all[i], '^skip:') then
+    local kind = string.match(all[i], '^(%a+):')
+    if kind ~= 'report' and kind ~= 'failures' and kind ~= 'skip' then
       table.insert(fields, all[i])
       table.insert(fields, all[i + 1])
     end

@@ -1,0 +1,121 @@
+//! `rsc skip`.
+
+use std::collections::BTreeSet;
+
+use clap::{ArgGroup, Args};
+use reqwest::Method;
+use rsc_protocol::keys::shard_key;
+use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::pending::{SkipResponse, SkippedMessage};
+use rsc_protocol::pluralize;
+use serde_json::json;
+
+use super::mutation::{Mutation, Outcome};
+use super::selection::{SelectionArguments, error_lines, key_text};
+use crate::admin::api::client::Client;
+use crate::admin::args::{ChangeArguments, CommonArguments, GroupArguments};
+use crate::admin::error::CommandResult;
+use crate::admin::output::screen::Screen;
+use crate::admin::output::shell::shell_command;
+
+/// Dead-letter pending messages, so that their keys continue.
+///
+/// Name one message with --shard and --id, or select up to 1000 blocked ones with --key and --error.
+/// They go to STREAM:GROUP:dlq, from where rsc dlq redrive returns them. If a handler is running, its
+/// key continues when that attempt ends. Other groups are not affected.
+#[derive(Args, Clone, Debug)]
+#[command(group = ArgGroup::new("messages").args(["id", "key", "error"]).required(true).multiple(true))]
+pub struct SkipArguments {
+    #[command(flatten)]
+    group: GroupArguments,
+    /// Shard of the message, as shown by rsc pending
+    #[arg(long, value_name = "N", requires = "id", conflicts_with = "selection")]
+    shard: Option<u32>,
+    /// ID of the message, as shown by rsc pending
+    #[arg(long, value_name = "ID", requires = "shard", conflicts_with = "selection")]
+    id: Option<EntryId>,
+    #[command(flatten)]
+    selection: SelectionArguments,
+    /// Reason for the audit log
+    #[arg(long, value_name = "TEXT")]
+    reason: String,
+    #[command(flatten)]
+    change: ChangeArguments,
+    #[command(flatten)]
+    pub(crate) common: CommonArguments,
+}
+
+pub(crate) async fn skip(client: &Client, screen: &Screen, arguments: &SkipArguments) -> CommandResult {
+    let SkipArguments { group, shard, id, selection, reason, change, .. } = arguments;
+    let path = ["streams", &group.stream, "groups", &group.group, "skip"];
+    let selection = selection.selection();
+    let body = json!({"shardIndex": shard, "id": id, "key": selection.key, "error": selection.error, "reason": reason});
+    let describe = |response: SkipResponse| match response.messages.as_slice() {
+        [] => Outcome::line("no blocked message matches; see rsc pending".to_owned()),
+        [message] if selection.is_empty() => describe_one(group, &response, message),
+        _ => describe_selected(group, &response),
+    };
+    Mutation { method: Method::POST, path: &path, body }.run(client, screen, change, describe).await
+}
+
+/// Returns whether the key does not continue at once.
+fn is_waiting(response: &SkipResponse, message: &SkippedMessage) -> bool {
+    if response.dry_run { message.is_running } else { !message.is_acknowledged }
+}
+
+fn describe_one(
+    GroupArguments { stream, group }: &GroupArguments,
+    response: &SkipResponse,
+    message: &SkippedMessage,
+) -> Outcome {
+    let name = format!("message {} in {}", message.id, shard_key(stream, message.shard_index));
+    let verb = if response.dry_run { "would be" } else { "was" };
+    let mut lines = vec![if message.has_dead_letter {
+        format!("{name} {verb} dead-lettered to {}", response.dead_letter_key)
+    } else {
+        format!("{name} {verb} skipped without a dead letter, because it was trimmed or deleted")
+    }];
+    lines.extend(is_waiting(response, message).then(|| match &message.owner {
+        Some(owner) => format!(
+            "- its key continues when member {owner:?} has no handler running for it; restart a member that hangs"
+        ),
+        None => "- its key continues with the shard's next owner".to_owned(),
+    }));
+    if let Some(id) = message.dead_letter_id {
+        let redrive = shell_command("dlq redrive", &[stream, group, &id.to_string()], "--reason TEXT");
+        lines.push(format!("- to process it again: {redrive}"));
+    }
+    Outcome { lines, rejection: None }
+}
+
+fn describe_selected(GroupArguments { stream, group }: &GroupArguments, response: &SkipResponse) -> Outcome {
+    let SkipResponse { dry_run, dead_letter_key, messages, errors, remaining, .. } = response;
+    let total = messages.len() as u64;
+    let would_be = if *dry_run { "would be " } else { "" };
+    let mut lines =
+        vec![format!("{} {would_be}dead-lettered to {dead_letter_key}", pluralize(total, "message"))];
+    lines.extend(error_lines(errors, total));
+    let keys: BTreeSet<String> =
+        messages.iter().filter_map(|message| message.key.as_ref()).map(key_text).collect();
+    if !keys.is_empty() {
+        lines.push(format!("- {}: {}", pluralize(keys.len() as u64, "key"), Vec::from_iter(keys).join(", ")));
+    }
+    let deleted = messages.iter().filter(|message| !message.has_dead_letter).count();
+    if deleted > 0 {
+        lines.push(format!("- {deleted} without a dead letter, because the message was trimmed or deleted"));
+    }
+    let waiting = messages.iter().filter(|message| is_waiting(response, message)).count();
+    if waiting > 0 {
+        lines.push(format!(
+            "- {waiting} pending until a running handler returns; restart a member that hangs"
+        ));
+    }
+    if *remaining > 0 {
+        lines.push(format!("- {remaining} more match; run the command again"));
+    }
+    if !dry_run {
+        let pending = shell_command("pending", &[stream, group], "");
+        lines.push(format!("- later messages of these keys can fail too; see {pending}"));
+    }
+    Outcome { lines, rejection: None }
+}

@@ -1,0 +1,257 @@
+//! Finds the messages that a skip names or selects (protocol: "Skip").
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use rsc_actors::error::{CoordinatorError, Result};
+use rsc_actors::runtime::timeout::report_progress;
+use rsc_core::{Group, ShardSet};
+use rsc_protocol::hash::shard_of;
+use rsc_protocol::keys::shard_key;
+use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::pending::{KeyReport, KeyState, MAX_SKIPS, SkippedMessage, shorten_key};
+use rsc_protocol::selection::Selection;
+use rsc_protocol::{ErrorCode, GroupKey, envelope, pluralize};
+use rsc_store::{PendingEntry, ShardPending, StreamMessage};
+
+use super::DataOperations;
+use super::scan::{Budget, Scan};
+use super::selection::{matches_error, matches_key};
+use super::stream::failed;
+use crate::stream::shell_arguments;
+
+/// The most messages that one request skips.
+const MAX_TARGETS: usize = 1_000;
+const MAX_SEARCH_TIME: Duration = Duration::from_secs(20);
+
+/// A pending message to skip.
+pub(super) struct Target {
+    pub(super) message: SkippedMessage,
+    pub(super) attempts: u64,
+    pub(super) last_error: Option<String>,
+}
+
+#[derive(Default)]
+pub(super) struct Targets {
+    /// In ID order within each shard.
+    pub(super) found: Vec<Target>,
+    /// The matching messages beyond [`MAX_TARGETS`].
+    pub(super) excess: u64,
+    /// The blocked keys that were not compared with the selection.
+    unexamined_keys: u64,
+    /// The shards with pending messages for which no report was compared with the selection.
+    unexamined_shards: ShardSet,
+}
+
+impl Targets {
+    pub(super) fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if self.unexamined_keys > 0 {
+            let keys = pluralize(self.unexamined_keys, "blocked key");
+            warnings.push(format!("{keys} could not be examined yet; repeat the request in a few seconds"));
+        }
+        if !self.unexamined_shards.is_empty() {
+            let shards = self.unexamined_shards.describe();
+            warnings.push(format!("the pending messages of {shards} could not be examined; see rsc pending"));
+        }
+        warnings
+    }
+}
+
+impl Target {
+    fn new(
+        owner: Option<&str>,
+        shard: u32,
+        id: EntryId,
+        entry: PendingEntry,
+        row: Option<&KeyReport>,
+    ) -> Self {
+        Target {
+            message: SkippedMessage {
+                shard_index: shard,
+                id,
+                key: None,
+                is_running: owner.is_some() && row.is_some_and(|row| row.state == KeyState::Running),
+                owner: owner.map(str::to_owned),
+                has_dead_letter: true,
+                dead_letter_id: None,
+                is_acknowledged: false,
+            },
+            attempts: row.map_or(entry.deliveries, |row| row.attempts),
+            last_error: row.and_then(|row| row.last_error.clone()),
+        }
+    }
+}
+
+/// Finds the message `id`.
+///
+/// # Errors
+/// `NOT_FOUND` if it is not pending, and `SKIP_NOT_SUPPORTED`.
+pub(super) async fn by_id(data: &DataOperations, group: &Group, shard: u32, id: EntryId) -> Result<Targets> {
+    if !group.read_set().contains(shard) {
+        let message = format!("group {} does not read shard {shard}", group.key);
+        return Err(CoordinatorError::new(ErrorCode::NotFound, message));
+    }
+    let found = read_pending(data, &group.key, shard, &[id]).await?;
+    let entry = found.entries.get(&id).ok_or_else(|| not_pending(&group.key, shard, id))?;
+    check_owner(group, shard, &found)?;
+    let (rows, _) = read_blocked(data, &group.key, shard).await?.unwrap_or_default();
+    let mut target = Target::new(group.owners().get(&shard).copied(), shard, id, *entry, rows.get(&id));
+    let message = read_message(data, &group.key, shard, id, &mut Budget::lasting(MAX_SEARCH_TIME)).await?;
+    let is_kept = found.skips.get(&id).is_some_and(|dead_letter| *dead_letter != EntryId::MIN);
+    target.message.has_dead_letter = is_kept || message.is_some();
+    Ok(Targets { found: vec![target], ..Targets::default() })
+}
+
+/// Finds the blocked messages that match `selection`.
+pub(super) async fn by_selection(
+    data: &DataOperations,
+    group: &Group,
+    selection: &Selection,
+) -> Result<Targets> {
+    // The key can be in any shard, but its current one must not be left out for lack of time.
+    let likely = selection.key.as_ref().and_then(|key| shard_of(key.as_bytes(), group.shard_count));
+    let mut shards: Vec<u32> = group.read_set().iter().collect();
+    shards.sort_by_key(|shard| Some(*shard) != likely);
+    let mut search = Search {
+        data,
+        group,
+        selection,
+        budget: Budget::lasting(MAX_SEARCH_TIME),
+        targets: Targets::default(),
+    };
+    for shard in shards {
+        search.search_shard(shard).await?;
+    }
+    Ok(search.targets)
+}
+
+struct Search<'a> {
+    data: &'a DataOperations,
+    group: &'a Group,
+    selection: &'a Selection,
+    budget: Budget,
+    targets: Targets,
+}
+
+impl Search<'_> {
+    async fn search_shard(&mut self, shard: u32) -> Result<()> {
+        let group = self.group;
+        let found = read_pending(self.data, &group.key, shard, &[]).await?;
+        if found.count == 0 {
+            return Ok(());
+        }
+        let blocked = match check_owner(group, shard, &found) {
+            Ok(()) if !self.budget.is_spent() => read_blocked(self.data, &group.key, shard).await?,
+            _ => None,
+        };
+        let Some((mut rows, unlisted)) = blocked else {
+            self.targets.unexamined_shards.insert(shard);
+            return Ok(());
+        };
+        self.targets.unexamined_keys += unlisted.min(found.count);
+        // A held or busy message is not the reason why its key waits.
+        rows.retain(|_, row| {
+            matches!(row.state, KeyState::Failing | KeyState::Running | KeyState::Delayed)
+                && matches_error(self.selection, row.last_error.as_deref())
+        });
+        let owner = group.owners().get(&shard).copied();
+        let ids: Vec<EntryId> = rows.keys().copied().collect();
+        for ids in ids.chunks(MAX_SKIPS) {
+            for (id, entry) in read_pending(self.data, &group.key, shard, ids).await?.entries {
+                self.examine(Target::new(owner, shard, id, entry, rows.get(&id))).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds a message with a matching error, if its key matches too.
+    async fn examine(&mut self, mut target: Target) -> Result<()> {
+        let is_full = self.targets.found.len() == MAX_TARGETS;
+        let needs_key = self.selection.key.is_some();
+        if self.budget.is_spent() && needs_key {
+            self.targets.unexamined_keys += 1;
+            return Ok(());
+        }
+        // A report has only the start of a key, if any, so the message decides.
+        if needs_key || !(is_full || self.budget.is_spent()) {
+            let SkippedMessage { shard_index, id, .. } = target.message;
+            let message = read_message(self.data, &self.group.key, shard_index, id, &mut self.budget).await?;
+            let mut fields = message.iter().flat_map(|message| &message.fields);
+            let key =
+                fields.rfind(|(name, _)| name == envelope::KEY.as_bytes()).map(|(_, key)| key.as_slice());
+            if !matches_key(self.selection, key) {
+                return Ok(());
+            }
+            target.message.key = key.map(shorten_key);
+            target.message.has_dead_letter = message.is_some();
+        }
+        if is_full {
+            self.targets.excess += 1;
+        } else {
+            self.targets.found.push(target);
+        }
+        Ok(())
+    }
+}
+
+pub(super) async fn read_pending(
+    data: &DataOperations,
+    group: &GroupKey,
+    shard: u32,
+    ids: &[EntryId],
+) -> Result<ShardPending> {
+    let found = data.storage.messages()?.pending(group, shard, ids).await;
+    report_progress();
+    found.map_err(failed("read pending entries", &shard_key(group.stream_prefix(), shard)))
+}
+
+/// Returns the reported messages of a shard, and the number of blocked keys that are not among them.
+async fn read_blocked(
+    data: &DataOperations,
+    group: &GroupKey,
+    shard: u32,
+) -> Result<Option<(BTreeMap<EntryId, KeyReport>, u64)>> {
+    let report = data.storage.messages()?.blocked(group, shard).await;
+    let report = report.map_err(failed("read blocked keys", &shard_key(group.stream_prefix(), shard)))?;
+    Ok(report.map(|report| {
+        let listed = report.keys.iter().filter(|row| row.state != KeyState::Busy).count();
+        let unlisted = report.blocked_keys.saturating_sub(listed as u64);
+        (report.keys.into_iter().map(|row| (row.id, row)).collect(), unlisted)
+    }))
+}
+
+async fn read_message(
+    data: &DataOperations,
+    group: &GroupKey,
+    shard: u32,
+    id: EntryId,
+    budget: &mut Budget,
+) -> Result<Option<StreamMessage>> {
+    let key = shard_key(group.stream_prefix(), shard);
+    Ok(Scan::oldest_first(&data.storage, &key, id, id).next_page(budget).await?.pop())
+}
+
+/// Fails with `SKIP_NOT_SUPPORTED` if the shard has an owner that has not promised to follow skips.
+pub(super) fn check_owner(group: &Group, shard: u32, found: &ShardPending) -> Result<()> {
+    let owners = group.owners();
+    let Some(owner) = owners.get(&shard) else { return Ok(()) };
+    if found.report.as_ref().is_some_and(|report| report.is_from(owner, group.instance_id_of(owner))) {
+        return Ok(());
+    }
+    let message =
+        format!("member {owner:?} does not report on shard {shard}, so it may be handling the message");
+    Err(CoordinatorError::new(ErrorCode::SkipNotSupported, message).with_hint(format!(
+        "unless it has just started, run rsc pause {} --shard {shard}, skip again and resume",
+        shell_arguments(&group.key)
+    )))
+}
+
+pub(super) fn not_pending(group: &GroupKey, shard: u32, id: EntryId) -> CoordinatorError {
+    let message = format!(
+        "message {id} in {} is not pending: it was already acknowledged or skipped, or has not been delivered",
+        shard_key(group.stream_prefix(), shard)
+    );
+    CoordinatorError::new(ErrorCode::NotFound, message)
+        .with_hint(format!("see rsc pending {}", shell_arguments(group)))
+}
