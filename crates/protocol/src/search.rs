@@ -51,7 +51,7 @@ pub struct KeyMessage {
     /// The message of which this one is a redriven copy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub redriven_from: Option<MessageRef>,
-    /// What became of the message in the group. Empty if the request has `states=false`.
+    /// Its status in the group. Empty if the request has `states=false`.
     #[serde(flatten)]
     pub status: MessageStatus,
 }
@@ -64,7 +64,7 @@ impl KeyMessage {
     }
 }
 
-/// What became of a message in one group. A field is absent if it is unknown or does not apply.
+/// The status of a message in one group. A field is absent if it is unknown or does not apply.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]

@@ -234,6 +234,6 @@ async fn rejects_invalid_searches() {
         let response = fixture.daemon.api().get(&fixture.search_path(query)).await;
         assert!(response.expect_error(ErrorCode::InvalidRequest).contains(expected), "{query}");
     }
-    fixture.expect("tail orders --key k --group nobody --follow", 3, &["GROUP_NOT_FOUND"]).await;
+    fixture.expect("tail orders --key k --group missing --follow", 3, &["GROUP_NOT_FOUND"]).await;
     fixture.expect("tail orders --group billing", 2, &["--key"]).await;
 }
