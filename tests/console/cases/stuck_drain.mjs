@@ -60,6 +60,13 @@ export default async function ({ page, url, until }) {
     return b.draining.size > 0;
   });
   const others = startHeartbeats([c], 200);
+  // The member expires within seconds, which a busy browser can miss, so the page gets a recording.
+  const read = (view) => call(url, "GET", `monitoring/streams/orders/groups/billing/${view}`);
+  const recording = await until("worker-b is silent", async () => {
+    const [assignments, members] = await Promise.all([read("assignments"), read("members")]);
+    return assignments.revokeProgress.some((row) => row.silentSince) && { assignments, members };
+  });
+  for (const [view, json] of Object.entries(recording)) await page.route(`**/billing/${view}`, (route) => route.fulfill({ json }));
   await until("the missing heartbeats are shown", async () => /"worker-b" has stopped sending heartbeats/.test(await page.locator(".problems").innerText()));
   assert.doesNotMatch(await reasonText(), /fenced in|SIGKILL/);
   assert.match(await page.locator(".members tr", { hasText: "worker-b" }).innerText(), /no heartbeats: expires in/);
