@@ -21,7 +21,7 @@ use crate::stream::groups::load_group;
 /// Well below the time that the CLI and the console wait for a response.
 const MAX_SEARCH_TIME: Duration = Duration::from_secs(4);
 const MAX_PAGE_BYTES: u64 = 4 << 20;
-/// What a field costs besides its name and value, so that a page of tiny fields is small too.
+/// The memory that a field takes besides its name and value, in bytes.
 const FIELD_OVERHEAD: u64 = 128;
 
 /// Selects a page of dead letters.

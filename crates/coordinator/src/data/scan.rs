@@ -15,7 +15,7 @@ const PAGE_SIZE: usize = 500;
 const MAX_MESSAGES: usize = 100_000;
 const MAX_BYTES: u64 = 256 << 20;
 
-/// What a search may still read.
+/// The messages, bytes and time that a search has left.
 pub(super) struct Budget {
     messages: usize,
     bytes: u64,

@@ -11,7 +11,7 @@ use super::slot::FailedMessage;
 /// Storing a list delays the next one by a round for each multiple of this size.
 const BYTES_PER_ROUND: usize = 32 * 1_024;
 
-/// What a session has stored. An empty text stands for no list.
+/// The list that a session has stored. An empty text stands for no list.
 #[derive(Default)]
 pub(super) struct FailureList {
     stored: String,
