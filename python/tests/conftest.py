@@ -2,6 +2,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
+from postgres import postgres as postgres
 from servers import REDIS_SERVER, RSC, Servers
 from support import Stream
 
