@@ -396,7 +396,7 @@ groups:
       - alert: RscClientPublishFails
         expr: |
           count by (stream) (
-            rate(rsc_client_producer_failed_total{reason!~"closed|too_large|no_fields"}[1m]) > 0
+            rate(rsc_client_producer_failed_total{reason!~"closed|too_large|invalid_data|no_fields"}[1m]) > 0
             or rsc_client_command_missing{role="producer"} == 1
           )
           unless on (stream) min_over_time(rsc_group_healthy[5m]) == 0

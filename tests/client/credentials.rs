@@ -56,7 +56,7 @@ impl Fixture {
         wait_for_heartbeats(consumer, 2).await;
         wait_until("routing is refreshed", async || producer.health().last_refresh_error.is_none()).await;
         let delivered = self.log.numbers().len();
-        producer.publish("key", [("number", "1")]).await.unwrap();
+        producer.publish_fields("key", [("number", "1")]).await.unwrap();
         self.log.wait_for_messages(delivered + 1).await;
         assert_eq!(self.log.shard_events(), ["+0"]);
     }

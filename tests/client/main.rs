@@ -1,4 +1,4 @@
-//! Tests of the client library, `rsc consume` and `rsc produce` against real coordinators and Redis.
+//! Tests of the client library, and of the commands that run it, against real coordinators and Redis.
 #![allow(
     clippy::expect_used,
     clippy::panic,
@@ -20,6 +20,7 @@ mod failover;
 mod metrics;
 mod optional_commands;
 mod producer;
+mod readiness;
 mod server_versions;
 mod sidecar;
 mod support;

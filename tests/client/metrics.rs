@@ -40,7 +40,7 @@ async fn emitted_metrics_match_documentation() {
         .unwrap();
     for number in 0..10_u64 {
         let key = number.to_string();
-        producer.publish(&key, [("number", &key)]).await.unwrap();
+        producer.publish_fields(&key, [("number", &key)]).await.unwrap();
     }
     assert!(producer.publish_batch(vec![producer::Message::new("without fields")]).await[0].is_err());
     assert_eq!(value(&handle, "rsc_client_producer_published_total", &[]), 10.0);

@@ -21,7 +21,7 @@ async fn exercise(redis: &RedisServer) {
     };
     let builder = Producer::builder().coordinator(daemon.url()).redis(redis.url());
     let producer = builder.stream("orders").start().await.unwrap();
-    producer.publish("key", [("number", "1")]).await.unwrap();
+    producer.publish_fields("key", [("number", "1")]).await.unwrap();
     let a = start("a").await;
     log.wait_for_messages(1).await;
     let b = start("b").await;

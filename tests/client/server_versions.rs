@@ -291,7 +291,7 @@ async fn producer_publishes_nothing_until_it_has_every_command() {
         let producer = builder.redis(fixture.user(&restricted).await).start().await.unwrap();
         let assert_denied = async || {
             let length = fixture.length().await;
-            let error = producer.publish("key", [("number", "1")]).await.unwrap_err();
+            let error = producer.publish_fields("key", [("number", "1")]).await.unwrap_err();
             assert!(error.to_string().contains(&format!("run {command} on")), "{command}: {error}");
             assert!(!error.may_be_published() && !producer.health().can_route(), "{command}");
             assert_eq!(fixture.length().await, length, "{command}");
@@ -300,7 +300,7 @@ async fn producer_publishes_nothing_until_it_has_every_command() {
         assert_denied().await;
         fixture.user(&rules.join(" ")).await;
         wait_until("the producer is healthy", async || producer.health().can_route()).await;
-        producer.publish("key", [("number", "1")]).await.unwrap();
+        producer.publish_fields("key", [("number", "1")]).await.unwrap();
         fixture.user(&restricted).await;
         // Few batches use these, so only the periodic check notices.
         if command == "EVAL" || command == "HSET" {
@@ -318,6 +318,6 @@ async fn clients_name_a_renamed_command() {
     let consumer = consumer_builder(&fixture.daemon, &redis, &log, "a").start(recording_handler(&log)).await;
     wait_for_denial(&consumer.unwrap(), "has no command XRANGE").await;
     let builder = Producer::builder().coordinator(fixture.daemon.url()).redis(redis.url()).stream("orders");
-    let error = builder.start().await.unwrap().publish("key", [("number", "1")]).await.unwrap_err();
+    let error = builder.start().await.unwrap().publish_fields("key", [("number", "1")]).await.unwrap_err();
     assert!(error.to_string().contains("has no command HMGET"), "{error}");
 }

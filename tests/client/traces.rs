@@ -41,10 +41,10 @@ async fn handler_span_links_to_publishing_span() {
         .unwrap();
     let span = tracing::info_span!("checkout");
     let published = span.context().span().span_context().clone();
-    producer.publish("a", [("number", "0")]).instrument(span).await.unwrap();
+    producer.publish_fields("a", [("number", "0")]).instrument(span).await.unwrap();
     let invalid = Message::new("a").field("number", "1").trace_context("nonsense", None);
     producer.publish_batch(vec![invalid]).await.remove(0).unwrap();
-    let forged = producer.publish("a", [("rsc-key", "b")]).await;
+    let forged = producer.publish_fields("a", [("rsc-key", "b")]).await;
     assert!(matches!(forged, Err(PublishError::ReservedField { .. })), "{forged:?}");
 
     let _consumer =

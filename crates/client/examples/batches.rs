@@ -10,12 +10,17 @@
 
 use rsc_client::consumer::{BoxError, Consumer, Message};
 
+#[derive(serde::Deserialize)]
+struct Order {
+    number: u64,
+}
+
 /// `Ok` acknowledges the whole batch. After an error, each message comes again in a batch of its own,
 /// so that only the faulty ones are retried.
 async fn insert(batch: Vec<Message>) -> Result<(), BoxError> {
     let mut rows: Vec<u64> = Vec::new();
     for message in &batch {
-        rows.push(message.json("number")?);
+        rows.push(message.parse::<Order>()?.number);
     }
     println!("inserted {rows:?}");
     Ok(())

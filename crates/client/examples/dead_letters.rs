@@ -15,9 +15,14 @@ use std::time::Duration;
 
 use rsc_client::consumer::{BoxError, Consumer, Message, Permanent};
 
+#[derive(serde::Deserialize)]
+struct Order {
+    number: u64,
+}
+
 async fn charge(message: Message) -> Result<(), BoxError> {
     // No retry can fix a malformed message.
-    let number: u64 = message.json("number").map_err(Permanent::new)?;
+    let Order { number } = message.parse().map_err(Permanent::new)?;
     println!("order {number}, attempt {}", message.delivery_count());
     match number {
         13 => Err(Permanent::new("the customer does not exist").into()),

@@ -27,7 +27,7 @@ return 1
 
 /// Writes to the key's row, unless a later owner has written to it.
 async fn write(database: &mut MultiplexedConnection, table: &str, message: &Message) -> Result<(), BoxError> {
-    let key = String::from_utf8_lossy(message.key().ok_or("the message has no key")?);
+    let key = message.key_text().ok_or("the message has no key")?;
     let token = message.fencing_token().ok_or("the coordinator provides no fencing tokens")?;
     let script = redis::Script::new(UPDATE_ACCOUNT);
     let mut call = script.key(format!("{table}:{key}"));

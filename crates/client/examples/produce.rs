@@ -9,6 +9,11 @@
 
 use rsc_client::producer::{Message, Producer};
 
+#[derive(serde::Serialize)]
+struct Order {
+    number: u64,
+}
+
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut arguments = std::env::args().skip(1);
@@ -17,19 +22,16 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let coordinator = argument("http://127.0.0.1:8080");
     let redis = argument("redis://127.0.0.1:6379");
     let producer = Producer::builder().coordinator(coordinator).redis(redis).stream(stream).start().await?;
-    for number in 0..100_u32 {
+    for number in 0..100 {
         let key = format!("customer-{}", number % 10);
-        match producer
-            .publish(&key, [("key", key.as_bytes()), ("number", number.to_string().as_bytes())])
-            .await
-        {
+        match producer.publish(&key, &Order { number }).await {
             Ok(published) => println!("{key}: {} {}", published.stream_key, published.id),
             Err(error) if error.may_be_published() => println!("{key}: outcome unknown: {error}"),
             Err(error) => println!("{key}: {error}"),
         }
     }
-    let batch = (0..10_u32).map(|number| Message::new("customer-7").field("number", number.to_string()));
-    let published = producer.publish_batch(batch.collect()).await;
+    let batch = (0..10).map(|number| Message::new("customer-7").data(&Order { number }));
+    let published = producer.publish_batch(batch.collect::<Result<_, _>>()?).await;
     println!(
         "{} published in a batch; {:?}",
         published.iter().filter(|outcome| outcome.is_ok()).count(),

@@ -10,6 +10,11 @@
 
 use rsc_client::consumer::{BoxError, Consumer};
 
+#[derive(serde::Deserialize)]
+struct Order {
+    number: u64,
+}
+
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
     let mut arguments = std::env::args().skip(1);
@@ -31,8 +36,8 @@ async fn main() -> Result<(), BoxError> {
     // `receive` returns at most one message per key, and `None` when the consumer stops.
     while let Some(batch) = receiver.receive(100).await {
         for delivery in batch {
-            match delivery.json::<u64>("number") {
-                Ok(number) => {
+            match delivery.parse() {
+                Ok(Order { number }) => {
                     println!("pulled {number}");
                     // This fails only if the shard was lost. Its next owner repeats the message.
                     if let Err(lost) = delivery.ack() {

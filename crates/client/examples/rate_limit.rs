@@ -20,6 +20,11 @@ use tokio::sync::Mutex;
 
 const INTERVAL: Duration = Duration::from_millis(100);
 
+#[derive(serde::Deserialize)]
+struct Order {
+    number: u64,
+}
+
 /// The earliest next start of each key that has had a message recently.
 ///
 /// A key has one consumer at a time, so the limit needs no shared store.
@@ -42,7 +47,7 @@ impl RateLimit {
 async fn handle(limit: Arc<RateLimit>, message: Message) -> Result<(), BoxError> {
     let key = message.key().unwrap_or_default();
     limit.acquire(key).await?;
-    println!("{}: order {}", String::from_utf8_lossy(key), message.text("number")?);
+    println!("{}: order {}", String::from_utf8_lossy(key), message.parse::<Order>()?.number);
     Ok(())
 }
 

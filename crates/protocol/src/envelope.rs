@@ -13,6 +13,11 @@ pub const ONLY_GROUP: &str = "rsc-only-group";
 /// The epoch of the layout that routed the message (protocol: "Key order").
 pub const EPOCH: &str = "rsc-epoch";
 
+/// The field that holds a message's payload as a JSON document (protocol: "Typed messages").
+///
+/// It is a convention and not reserved: it belongs to the application's fields.
+pub const DATA: &str = "data";
+
 /// Returns whether `name` is an envelope field rather than part of the application's message.
 #[must_use]
 pub fn is_reserved(name: &[u8]) -> bool {

@@ -1,6 +1,7 @@
 //! Runs the demo's consumers with the client library, and reports what their callbacks see.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -120,7 +121,10 @@ async fn consume(
             on_lost.send(Change::Lost(shard.index()));
             async {}
         })
-        .start(move |message: Message| std::future::ready(traffic::handle(&message, &totals)))
+        .start(move |message: Message| {
+            traffic::handle(&message, &totals);
+            std::future::ready(Ok::<(), Infallible>(()))
+        })
         .await?;
     tokio::select! {
         _ = leave_requested => {}

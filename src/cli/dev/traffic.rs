@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use rsc_client::consumer::{BoxError, Message};
+use rsc_client::consumer::Message;
 use rsc_client::producer::Producer;
 use serde::{Deserialize, Serialize};
 use tokio::time::{MissedTickBehavior, interval};
@@ -15,8 +15,6 @@ pub(super) const INITIAL_SHARDS: u32 = 12;
 /// A key that the banner suggests for `rsc tail`.
 pub(super) const EXAMPLE_KEY: &str = "customer-7";
 
-/// The message field that holds the JSON.
-const ORDER_FIELD: &str = "order";
 const CUSTOMERS: u64 = 50;
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -59,8 +57,9 @@ pub(super) async fn publish_orders(producer: Producer, totals: Arc<Totals>) {
         ticker.tick().await;
         let customer = format!("customer-{}", number % CUSTOMERS);
         let order = Order { number, customer, cents: rand::random_range(100..10_000) };
-        match publish(&producer, &order).await {
-            Ok(()) => {
+        // The customer is the partition key, so each customer's orders are handled in order.
+        match producer.publish(&order.customer, &order).await {
+            Ok(_) => {
                 totals.published.fetch_add(1, Ordering::Relaxed);
             }
             Err(error) => tracing::debug!(number, %error, "failed to publish an order"),
@@ -68,21 +67,12 @@ pub(super) async fn publish_orders(producer: Producer, totals: Arc<Totals>) {
     }
 }
 
-/// The customer is the partition key, so each customer's orders are handled in order.
-async fn publish(producer: &Producer, order: &Order) -> Result<(), BoxError> {
-    let json = serde_json::to_string(order)?;
-    producer.publish(&order.customer, [(ORDER_FIELD, json)]).await?;
-    Ok(())
-}
-
-/// Handles one message. The library acknowledges it on success, and retries it on failure.
+/// Handles one message.
 ///
 /// A message without an order, such as one from `rsc produce demo`, is only counted.
-pub(super) fn handle(message: &Message, totals: &Totals) -> Result<(), BoxError> {
-    if let Some(json) = message.field(ORDER_FIELD) {
-        let order: Order = serde_json::from_slice(json)?;
+pub(super) fn handle(message: &Message, totals: &Totals) {
+    if let Ok(order) = message.parse::<Order>() {
         tracing::debug!(?order, shard = message.shard(), "handled an order");
     }
     totals.handled.fetch_add(1, Ordering::Relaxed);
-    Ok(())
 }

@@ -298,7 +298,7 @@ const CLIENT: &[Metric] = define! {
         "Batches whose reply was lost, so that the producer had to ask for their receipt.";
     Counter rsc_client_producer_failed_total(reason)
         "Failed publishes: `routing_expired`, `routing_rejected`, `no_shards`, `stale_route`, \
-         `out_of_memory`, `too_large`, `no_fields`, `reserved_field`, `rejected`, \
+         `out_of_memory`, `too_large`, `invalid_data`, `no_fields`, `reserved_field`, `rejected`, \
          `unavailable`, `closed`, `unknown` (may have succeeded).";
     Histogram rsc_client_producer_publish_seconds()
         "Latency of a successful publish. Each message of a batch reports the batch's latency.";

@@ -1,6 +1,7 @@
 //! Parallel processing by key, retries in place and dead letters.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -61,6 +62,41 @@ async fn failing_message_blocks_only_its_key_and_is_reported() {
     let report = consumer.health().await.to_string();
     assert!(report.starts_with(&format!("orders:0: message {} has failed ", ids[0])), "{report}");
     assert!(report.ends_with(": out of stock"), "{report}");
+}
+
+/// The failing key has more messages than the normal read-ahead, so some are parked and fetched again.
+#[tokio::test]
+async fn key_field_orders_and_isolates_messages_of_other_producers() {
+    let (redis, daemon, _stream, log) = setup(1).await;
+    let keys = [["stuck"; 200].as_slice(), &["other"; 3]].concat();
+    let mut rows = redis::pipe();
+    for (number, key) in keys.iter().enumerate() {
+        rows.cmd("XADD").arg(("orders:0", "*", "key", key, "number", number));
+    }
+    rows.exec(&mut redis::Client::open(redis.url()).unwrap()).unwrap();
+    let is_failing = Arc::new(AtomicBool::new(true));
+    let handled = Arc::new(Mutex::new(Vec::new()));
+    let handler = {
+        let is_failing = Arc::clone(&is_failing);
+        let handled = Arc::clone(&handled);
+        move |message: Message| {
+            let number = number(&message);
+            if number == 0 && is_failing.load(Ordering::Relaxed) {
+                return std::future::ready(Err("out of stock"));
+            }
+            handled.lock().unwrap().push((message.key_text().map(str::to_owned), number));
+            std::future::ready(Ok(()))
+        }
+    };
+    let builder = consumer_builder(&daemon, &redis, &log, "a").key_field("key").concurrency(4);
+    let _consumer = builder.retry_delay(ms(10)).max_retry_delay(ms(50)).start(handler).await.unwrap();
+
+    wait_until("the other key is handled", async || handled.lock().unwrap().len() >= 3).await;
+    is_failing.store(false, Ordering::Relaxed);
+    wait_until("all are handled", async || handled.lock().unwrap().len() >= keys.len()).await;
+
+    let row = |number: u64| (Some(keys[number as usize].to_owned()), number);
+    assert_eq!(*handled.lock().unwrap(), (200..203).chain(0..200).map(row).collect::<Vec<_>>());
 }
 
 #[tokio::test]

@@ -198,7 +198,7 @@ async fn start_producer(daemon: &Daemon, redis: &RedisServer) -> Producer {
 }
 
 async fn publish_moving_key(producer: &Producer, number: u64) {
-    producer.publish(moving_key(), [("number", number.to_string())]).await.unwrap();
+    producer.publish_fields(moving_key(), [("number", number.to_string())]).await.unwrap();
 }
 
 async fn resize(stream: &Stream, shards: u32) {

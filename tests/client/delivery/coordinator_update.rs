@@ -42,7 +42,7 @@ async fn publish(
             continue;
         }
         let sequence = next.fetch_add(1, Ordering::Relaxed).to_string();
-        let published = producer.publish(&sequence, [("sequence", &sequence)]).await;
+        let published = producer.publish_fields(&sequence, [("sequence", &sequence)]).await;
         assert!(published.is_ok(), "message {sequence}: {published:?}");
     }
     producer.close().await;

@@ -260,7 +260,7 @@ async fn order_check_fails_if_key_order_is_given_up() {
     let mut deployment = Deployment::start(1, 1, timing, &arguments).await;
     let producer = deployment.producer().start().await.unwrap();
     let publish = async |sequence: usize| {
-        producer.publish("key", [("sequence", sequence.to_string())]).await.unwrap().shard
+        producer.publish_fields("key", [("sequence", sequence.to_string())]).await.unwrap().shard
     };
     // The key's first shard takes four seconds to read. Its next shard has a single message.
     for sequence in 0..BACKLOG {

@@ -125,7 +125,7 @@ async fn publish_key(
     for sequence in (0..).take_while(|_| !is_stopping.load(Ordering::Relaxed)) {
         let sent = Sent { key, sequence };
         let fields = [("key", key.to_string()), ("sequence", sequence.to_string())];
-        let result = producer.publish(format!("customer-{key}"), fields).await;
+        let result = producer.publish_fields(format!("customer-{key}"), fields).await;
         {
             let mut outcomes = outcomes.lock().unwrap();
             match result {

@@ -74,7 +74,7 @@ pub(super) async fn start(redis: &RedisServer, layout: ShardLayout) -> Producer 
 }
 
 pub(super) async fn publish(producer: &Producer, key: &str, number: u64) -> Result<Published, PublishError> {
-    producer.publish(key, [("number", number.to_string())]).await
+    producer.publish_fields(key, [("number", number.to_string())]).await
 }
 
 pub(super) fn message(number: u64) -> Message {

@@ -38,7 +38,7 @@ async fn count(redis: &RedisServer, shards: u32) -> usize {
 }
 
 async fn publish(producer: &Producer, number: u64) -> Result<Published, PublishError> {
-    producer.publish(format!("key-{number}"), [("number", number.to_string())]).await
+    producer.publish_fields(format!("key-{number}"), [("number", number.to_string())]).await
 }
 
 #[tokio::test]

@@ -55,7 +55,7 @@ impl Fixture {
 }
 
 async fn publish(producer: &Producer) -> Result<String, PublishError> {
-    producer.publish("key", [("field", "value")]).await.map(|published| published.id)
+    producer.publish_fields("key", [("field", "value")]).await.map(|published| published.id)
 }
 
 #[tokio::test]
@@ -344,7 +344,7 @@ async fn publish_during_slot_migration(
     let newcomer = builder().command_timeout(COMMAND_TIMEOUT).start().await.unwrap();
     let moving_key =
         (0..).map(|number| format!("key-{number}")).find(|key| shard_of(key.as_bytes(), 6) == Some(3));
-    newcomer.publish(moving_key.unwrap(), [("number", "0")]).await.unwrap();
+    newcomer.publish_fields(moving_key.unwrap(), [("number", "0")]).await.unwrap();
     let fence = fence_key(stream, 3);
     tokio::task::block_in_place(|| {
         for node in [from, to] {

@@ -56,7 +56,7 @@ impl Publisher {
                     break;
                 }
                 let (started, text) = (Instant::now(), number.to_string());
-                let outcome = producer.publish(key(number), [("number", text)]).await;
+                let outcome = producer.publish_fields(key(number), [("number", text)]).await;
                 let elapsed = started.elapsed();
                 assert!(
                     elapsed < COMMAND_TIMEOUT + 2 * PUBLISH_TIMEOUT + SLACK,

@@ -1,13 +1,14 @@
 //! Consumer configuration and startup.
 
 use std::path::PathBuf;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use rsc_protocol::GroupKey;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::names::check_member_id;
+use rsc_protocol::{GroupKey, envelope};
 use rsc_redis::{CommandError, ConnectionSettings, RedisClientError};
 use tokio::runtime::Handle;
 
@@ -18,10 +19,9 @@ use super::incarnation::Incarnation;
 use super::message::{BoxError, DecodeError, Handler, Message};
 use super::metrics::Metrics;
 use super::options::{AckMode, FailureMode, Options, Order};
-use super::permissions;
 use super::retry::RetryPolicy;
 use super::runtime::callbacks::RebalanceEvent;
-use super::runtime::worker;
+use super::runtime::{startup, worker};
 use crate::clock::Clock;
 use crate::credentials::Credentials;
 use crate::error::StartError;
@@ -61,6 +61,7 @@ impl Consumer {
                 member_id: random_member_id(),
                 concurrency: 1,
                 order: Order::default(),
+                key_field: None,
                 read_ahead: 128,
                 max_buffered: MAX_READ_AHEAD,
                 max_buffer_bytes: 64 << 20,
@@ -162,6 +163,17 @@ impl ConsumerBuilder {
     /// Sets which messages are processed one at a time, in order. Default: [`Order::Key`].
     pub fn order(mut self, order: Order) -> Self {
         self.options.order = order;
+        self
+    }
+
+    /// Sets the field that has the key of messages from other producers, such as Debezium's `key`.
+    /// Default: none, so such messages are processed one at a time per shard.
+    ///
+    /// They then get order and isolation per key, like those with an `rsc-key`, which takes precedence.
+    /// The field stays in [`Message::fields`]. A key is in order only while its producer writes it to
+    /// one shard, because a resize cannot hold back a plain `XADD` (protocol: "Message order").
+    pub fn key_field(mut self, name: impl Into<String>) -> Self {
+        self.options.key_field = Some(name.into());
         self
     }
 
@@ -343,8 +355,9 @@ impl ConsumerBuilder {
     /// with [`AckMode::XackDel`] or [`FailureMode::Xnack`] does this call wait until Redis answers.
     /// Drop the future to stop waiting.
     ///
-    /// While Redis denies a command that the consumer needs, it stays out of its group and handles
-    /// nothing. Its [health](Consumer::health) and log name the command.
+    /// The consumer stays out of its group until Redis has answered, and leaves again at once if that
+    /// Redis lacks the group. It also stays out while Redis denies a command that it needs. Its
+    /// [health](Consumer::health) and log give the reason.
     ///
     /// # Errors
     /// Fails if a setting is invalid, Redis rejects the configuration (wrong mode or password), or
@@ -436,7 +449,7 @@ impl ConsumerBuilder {
         }
         self.options.clamp_durations();
         let retries = self.options.retry_policy();
-        warn_if_limit_is_short(&retries);
+        warn_if_limit_is_short(&group, &retries);
         let (redis, runtime) = Redis::with_runtime(&settings, self.options.command_timeout)?;
         let is_connected = self.connect(&redis, &group).await?;
         let use_xackdel = (self.options.ack_mode != AckMode::Xack).into();
@@ -457,9 +470,12 @@ impl ConsumerBuilder {
             background: runtime.handle().clone(),
             application: Handle::current(),
         };
-        // A consumer that cannot work must not take shards from the others. Each shard is checked again.
-        if is_connected && let Ok(denial) = permissions::check(&context, 0).await {
-            context.redis_activity.set_denial(denial);
+        // Otherwise, and if the check fails, the watchdog repeats it.
+        if is_connected {
+            let _ = startup::check(&context).await;
+        }
+        if !context.redis_activity.has_used_stream.load(Ordering::Relaxed) {
+            context.redis_activity.set_outage(Some(startup::unchecked()));
         }
         Ok(Receiver(Consumer::spawn(runtime, context, coordinator, incarnation, self.callbacks)))
     }
@@ -467,11 +483,12 @@ impl ConsumerBuilder {
     /// Uses a new thread, because files can block and a forked thread would repeat random IDs.
     async fn incarnation(&self, group: &GroupKey, background: &Handle) -> Result<Incarnation, StartError> {
         let member_id = self.options.member_id.clone();
-        let role = Role::new(group, self.has_member_id.then(|| member_id.clone()));
+        let group = group.clone();
+        let role = Role::new(&group, self.has_member_id.then(|| member_id.clone()));
         let state_dir = self.state_dir.clone();
         let task = background.spawn_blocking(move || match state_dir {
-            Some(directory) => Incarnation::with_state_dir(member_id, &directory, role),
-            None => Incarnation::new(member_id),
+            Some(directory) => Incarnation::with_state_dir(group, member_id, &directory, role),
+            None => Incarnation::new(group, member_id),
         });
         task.await.map_err(|error| StartError::Thread(error.into()))
     }
@@ -489,6 +506,11 @@ impl ConsumerBuilder {
         }
         if !(1..=MAX_READ_AHEAD).contains(&options.read_ahead) {
             return Err(StartError::invalid_setting("read_ahead", "must be between 1 and 10000"));
+        }
+        if let Some(name) = &options.key_field
+            && (name.is_empty() || envelope::is_reserved(name.as_bytes()))
+        {
+            return Err(StartError::invalid_setting("key_field", "must not be empty or a reserved field"));
         }
         if options.member_id.is_empty() {
             return Err(StartError::invalid_setting("member_id", "must not be empty"));
@@ -534,7 +556,7 @@ impl ConsumerBuilder {
                 Err(error) => {
                     if !std::mem::replace(&mut has_warned, true) {
                         let command = if needs_xackdel { "XACKDEL" } else { "XNACK" };
-                        tracing::warn!(command, %error, "waiting for Redis to check for a required command");
+                        log!(warn, group, command, %error, "waiting for Redis to check for a required command");
                     }
                     tokio::time::sleep(DETECTION_RETRY_DELAY).await;
                 }
@@ -552,11 +574,13 @@ impl ConsumerBuilder {
     }
 }
 
-fn warn_if_limit_is_short(retries: &RetryPolicy) {
+fn warn_if_limit_is_short(group: &GroupKey, retries: &RetryPolicy) {
     let Some(max_deliveries) = retries.max_deliveries else { return };
     let gives_up_after = retries.total_delay(max_deliveries.saturating_sub(1));
     if gives_up_after < SHORT_LIMIT {
-        tracing::warn!(
+        log!(
+            warn,
+            group,
             max_deliveries,
             ?gives_up_after,
             hint = "set retry_for instead",

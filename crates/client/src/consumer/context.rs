@@ -107,6 +107,8 @@ impl Context {
 /// The results of recent Redis commands, from which the watchdog decides whether Redis is usable.
 #[derive(Default)]
 pub(crate) struct RedisActivity {
+    /// Whether the group was ever found in Redis, with every required permission.
+    pub(crate) has_used_stream: AtomicBool,
     has_succeeded: AtomicBool,
     has_failed: AtomicBool,
     outage: Mutex<Option<RedisClientError>>,
@@ -144,7 +146,7 @@ impl RedisActivity {
     }
 
     /// Replaces the result of the permission check, and logs a change.
-    pub(crate) fn set_denial(&self, denial: Option<Denial>) {
+    pub(crate) fn set_denial(&self, group: &GroupKey, denial: Option<Denial>) {
         let error = denial.as_ref().map(Denial::to_string);
         let previous = std::mem::replace(&mut *self.denial.lock(), denial);
         if previous.map(|previous| previous.to_string()) == error {
@@ -152,9 +154,9 @@ impl RedisActivity {
         }
         match error {
             Some(error) => {
-                tracing::error!(error, "required Redis command is missing; staying out of the group")
+                log!(error, group, error, "required Redis command is missing; staying out of the group")
             }
-            None => tracing::info!("required Redis commands are available; joining the group"),
+            None => log!(info, group, "required Redis commands are available; joining the group"),
         }
     }
 }

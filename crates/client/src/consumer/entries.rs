@@ -21,6 +21,8 @@ pub(crate) struct Entry {
     pub(crate) envelope: Vec<Field>,
     /// The application's fields.
     pub(crate) fields: Vec<Field>,
+    /// The index in `fields` of the key of a message that has no `rsc-key`.
+    key_index: Option<usize>,
     /// The approximate memory use in bytes.
     pub(crate) size: usize,
 }
@@ -36,7 +38,17 @@ impl Entry {
     pub(crate) fn from_parts(id: String, position: EntryId, mut fields: Vec<Field>) -> Self {
         let data: usize = fields.iter().map(|(name, value)| name.len() + value.len() + FIELD_OVERHEAD).sum();
         let envelope = fields.extract_if(.., |(name, _)| envelope::is_reserved(name)).collect();
-        Entry { id, position, envelope, fields, size: data + ENTRY_OVERHEAD }
+        Entry { id, position, envelope, fields, key_index: None, size: data + ENTRY_OVERHEAD }
+    }
+
+    /// Takes the key from the last field with this name, unless the message has an `rsc-key`.
+    pub(crate) fn use_key_field(&mut self, name: &str) {
+        self.key_index = self.fields.iter().rposition(|(field, _)| field == name.as_bytes());
+    }
+
+    /// Returns the key that orders the message, if it has one.
+    pub(crate) fn key(&self) -> Option<&[u8]> {
+        self.reserved(envelope::KEY).or_else(|| Some(&self.fields.get(self.key_index?)?.1))
     }
 
     /// Returns the epoch of the layout that routed the message, or 0 if it has none.

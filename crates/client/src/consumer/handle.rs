@@ -260,7 +260,7 @@ impl Consumer {
     pub async fn run_until_signal(&self) -> Result<StopReport, MemberRejected> {
         let result = tokio::select! {
             () = shutdown_signal() => {
-                tracing::info!("shutdown signal received; releasing shards");
+                log!(info, self.member().context.group, "shutdown signal received; releasing shards");
                 Ok(())
             }
             result = self.terminated() => result,
@@ -300,7 +300,11 @@ impl Inner {
             () = deadline => true,
         };
         if unconfirmed {
-            tracing::warn!("leave not confirmed; shards are reassigned when the lease expires");
+            log!(
+                warn,
+                self.member.context.group,
+                "leave not confirmed; shards are reassigned when the lease expires"
+            );
         }
         self.member.abort();
         // Wait for `on_lost`, but not again for callbacks that have already timed out.
@@ -332,7 +336,13 @@ impl Inner {
         }
         for session in self.sessions(|session| session.in_callback.load(Ordering::Relaxed)) {
             let phase = session.lease.phase();
-            tracing::error!(stream = session.key(), ?phase, "callback still running at shutdown");
+            log!(
+                error,
+                self.member.context.group,
+                shard = session.key(),
+                ?phase,
+                "callback still running at shutdown"
+            );
             report.unfinished.push(session.lease.index);
         }
         report
@@ -350,7 +360,7 @@ impl Drop for Inner {
                 runtime.handle().block_on(async { timeout(SHUTDOWN_GRACE, all_finished(&sessions)).await });
         });
         if let Err(error) = thread {
-            tracing::error!(%error, "failed to spawn the shutdown thread; skipping on_lost callbacks");
+            log!(error, self.member.context.group, %error, "failed to spawn the shutdown thread; skipping on_lost callbacks");
         }
     }
 }

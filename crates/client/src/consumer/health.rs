@@ -1,6 +1,7 @@
 //! Consumer health reports.
 
 use std::fmt;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use rsc_protocol::lag::ENTRIES_READ_LUA;
@@ -48,6 +49,32 @@ pub struct MemberHealth {
     /// The cause and the remedy, if idle shards are polled for lack of connections. That delays their
     /// messages by up to 100 ms, but does not affect [`Health::is_ok`].
     pub polling: Option<String>,
+    /// Whether the consumer has ever found its group in Redis, with every permission that it needs.
+    pub has_used_stream: bool,
+    /// Why Redis is unusable, also while the consumer is suspended.
+    redis_error: Option<RedisClientError>,
+}
+
+impl MemberHealth {
+    /// Returns why a readiness probe should fail, or `None` if the consumer is ready.
+    ///
+    /// A consumer is ready from the time it has used its stream and joined its group until it stops.
+    /// So a rollout with a wrong setting halts, while a later outage, which affects every replica,
+    /// takes none out of service.
+    #[must_use]
+    pub fn not_ready_reason(&self) -> Option<String> {
+        let last_error_or = |default: &str| self.last_error.clone().unwrap_or_else(|| default.to_owned());
+        if self.is_terminated {
+            Some(last_error_or("the consumer has stopped"))
+        } else if !self.has_used_stream {
+            let redis_error = self.redis_error.as_ref().map(RedisClientError::to_string);
+            Some(redis_error.unwrap_or_else(|| last_error_or("the stream has not been found in Redis yet")))
+        } else if self.since_heartbeat.is_none() {
+            Some(last_error_or("no heartbeat response yet"))
+        } else {
+            None
+        }
+    }
 }
 
 /// The health of one shard.
@@ -91,6 +118,12 @@ pub struct FailingMessage {
 }
 
 impl Health {
+    /// Returns whether a readiness probe should pass; see [`MemberHealth::not_ready_reason`].
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.member.not_ready_reason().is_none()
+    }
+
     /// Returns whether the member has a lease, and no shard is unreachable, stalled, at the limit on
     /// parked messages or has a failing message.
     #[must_use]
@@ -159,6 +192,8 @@ pub(super) fn member(member: &Member) -> MemberHealth {
             .or(status.last_error),
         is_terminated: member.is_terminated(),
         polling: member.arrivals.describe_polling(),
+        has_used_stream: member.context.redis_activity.has_used_stream.load(Ordering::Relaxed),
+        redis_error: member.context.redis_activity.error(),
     }
 }
 

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use rsc_protocol::heartbeat::MAX_COUNTER;
-use rsc_protocol::{HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, RevokingReport, Status};
+use rsc_protocol::{GroupKey, HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, RevokingReport, Status};
 
 use super::identity_file::{IdentityFile, Role, StoredIds};
 use crate::clock::wall_millis;
@@ -17,6 +17,7 @@ const MAX_RETRIES: u64 = 3;
 
 /// One consumer's IDs. They stay the same when it leaves its group and joins again.
 pub(crate) struct Incarnation {
+    group: GroupKey,
     pub(crate) member_id: String,
     pub(crate) instance_id: String,
     /// The sequence of the last heartbeat, or the one to start from.
@@ -30,8 +31,9 @@ pub(crate) struct Incarnation {
 
 impl Incarnation {
     /// Creates an incarnation that no later process can resume.
-    pub(super) fn new(member_id: String) -> Self {
+    pub(super) fn new(group: GroupKey, member_id: String) -> Self {
         Incarnation {
+            group,
             member_id,
             instance_id: random_instance_id(),
             sequence: wall_millis(),
@@ -42,16 +44,16 @@ impl Incarnation {
     }
 
     /// Resumes a dead process's incarnation, or stores a new one with `member_id`. Blocks.
-    pub(super) fn with_state_dir(member_id: String, directory: &Path, role: Role) -> Self {
-        Self::resume_or_store(member_id.clone(), directory, role).unwrap_or_else(|error| {
-            warn_unusable(directory, &error);
-            Incarnation::new(member_id)
+    pub(super) fn with_state_dir(group: GroupKey, member_id: String, directory: &Path, role: Role) -> Self {
+        Self::resume_or_store(group.clone(), member_id.clone(), directory, role).unwrap_or_else(|error| {
+            warn_unusable(&group, directory, &error);
+            Incarnation::new(group, member_id)
         })
     }
 
-    fn resume_or_store(member_id: String, directory: &Path, role: Role) -> io::Result<Self> {
+    fn resume_or_store(group: GroupKey, member_id: String, directory: &Path, role: Role) -> io::Result<Self> {
         let (mut file, stored) = IdentityFile::acquire(directory, role)?;
-        let mut incarnation = Incarnation::new(member_id);
+        let mut incarnation = Incarnation::new(group, member_id);
         if let Some(stored) = stored.filter(|ids| ids.first_sequence <= MAX_COUNTER - 2 * SEQUENCES_PER_START)
         {
             incarnation.member_id = stored.member_id;
@@ -61,7 +63,7 @@ impl Incarnation {
         }
         file.write(incarnation.ids())?;
         let member = &incarnation.member_id;
-        tracing::info!(member, file = %file.path().display(), resumed = incarnation.is_resume_unconfirmed, "identity stored");
+        log!(info, incarnation.group, member, file = %file.path().display(), resumed = incarnation.is_resume_unconfirmed, "identity stored");
         incarnation.file = Some(file);
         Ok(incarnation)
     }
@@ -102,14 +104,19 @@ impl Incarnation {
         if !self.is_resume_unconfirmed || (status != Status::InvalidRequest && retries < MAX_RETRIES) {
             return false;
         }
-        tracing::warn!(member = self.member_id, "stored identity refused; its shards wait for the lease");
+        log!(
+            warn,
+            self.group,
+            member = self.member_id,
+            "stored identity refused; its shards wait for the lease"
+        );
         self.is_resume_unconfirmed = false;
         self.instance_id = random_instance_id();
         let ids = self.ids();
         if let Some(file) = &mut self.file
             && let Err(error) = file.write(ids)
         {
-            warn_unusable(file.path(), &error);
+            warn_unusable(&self.group, file.path(), &error);
         }
         true
     }
@@ -131,6 +138,6 @@ fn random_instance_id() -> String {
     uuid::Uuid::new_v4().simple().to_string()
 }
 
-fn warn_unusable(path: &Path, error: &io::Error) {
-    tracing::warn!(path = %path.display(), %error, "cannot use state_dir; restarts wait for the lease");
+fn warn_unusable(group: &GroupKey, path: &Path, error: &io::Error) {
+    log!(warn, group, path = %path.display(), %error, "cannot use state_dir; restarts wait for the lease");
 }

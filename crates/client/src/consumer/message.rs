@@ -134,6 +134,7 @@ pub struct Message {
     pub(super) fencing_token: Option<FencingToken>,
     pub(super) delivery_count: u64,
     pub(super) last_error: Option<Arc<str>>,
+    pub(super) runs_alone: bool,
 }
 
 impl Message {
@@ -155,10 +156,27 @@ impl Message {
         &self.entry.id
     }
 
-    /// Returns the partition key, if the producer stored it (protocol: "Message envelope").
+    /// Returns the partition key, if the producer stored it (protocol: "Message envelope") or the message
+    /// has the consumer's [`key_field`](super::ConsumerBuilder::key_field).
     #[must_use]
     pub fn key(&self) -> Option<&[u8]> {
-        self.entry.reserved(envelope::KEY)
+        self.entry.key()
+    }
+
+    /// Returns the [partition key](Self::key) as text, or `None` if there is none or it is not UTF-8.
+    #[must_use]
+    pub fn key_text(&self) -> Option<&str> {
+        std::str::from_utf8(self.key()?).ok()
+    }
+
+    /// Deserializes the JSON document in the field `data` (protocol: "Typed messages").
+    ///
+    /// # Errors
+    /// Fails if the field is missing or is not a valid `T`. The error has the path to the invalid value,
+    /// such as `items[2].price`. A handler that returns it is retried, which gives a deploy time to fix
+    /// the handler; wrap it in [`Permanent`] to dead-letter the message at once.
+    pub fn parse<T: DeserializeOwned>(&self) -> Result<T, DecodeError> {
+        self.json(envelope::DATA)
     }
 
     /// Returns the W3C `traceparent` of the span that published the message, if any.
@@ -178,6 +196,14 @@ impl Message {
     #[must_use]
     pub fn last_error(&self) -> Option<&str> {
         self.last_error.as_deref()
+    }
+
+    /// Returns whether the consumer runs nothing beside this delivery, to find out whether the message
+    /// causes crashes (protocol: "Retries").
+    #[doc(hidden)]
+    #[must_use]
+    pub fn runs_alone(&self) -> bool {
+        self.runs_alone
     }
 
     /// Returns the ID of the member handling the message.
@@ -232,7 +258,7 @@ impl Message {
     /// Fails if the field is missing or is not a valid `T`.
     pub fn json<T: DeserializeOwned>(&self, name: &str) -> Result<T, DecodeError> {
         let value = self.required(name)?;
-        serde_json::from_slice(value).map_err(|error| self.malformed(name, error.into()))
+        from_json(value).map_err(|error| self.malformed(name, error))
     }
 
     /// Returns whether this consumer still owns the shard and may process the message.
@@ -278,6 +304,14 @@ impl Message {
     }
 }
 
+/// Like [`serde_json::from_slice`], but an error starts with the path to the invalid value.
+fn from_json<T: DeserializeOwned>(document: &[u8]) -> Result<T, BoxError> {
+    let mut deserializer = serde_json::Deserializer::from_slice(document);
+    let value = serde_path_to_error::deserialize(&mut deserializer)?;
+    deserializer.end()?;
+    Ok(value)
+}
+
 /// Omits field values, which may be sensitive.
 impl fmt::Debug for Message {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -288,5 +322,47 @@ impl fmt::Debug for Message {
             .field("fields", &self.fields().len())
             .field("delivery_count", &self.delivery_count)
             .finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde::{Deserialize, Serialize};
+
+    use super::*;
+
+    #[derive(Debug, Deserialize, PartialEq, Serialize)]
+    struct Order {
+        id: u128,
+        items: Vec<Item>,
+    }
+
+    #[derive(Debug, Deserialize, PartialEq, Serialize)]
+    struct Item {
+        price: u32,
+    }
+
+    fn parse_error(field: &str, document: &str) -> String {
+        let message = Message::builder().id(5, 0).field(field, document).build();
+        message.parse::<Order>().unwrap_err().to_string()
+    }
+
+    #[test]
+    fn parses_data_with_large_integers() {
+        let order = Order { id: u128::MAX, items: vec![Item { price: 3 }] };
+        let message = Message::builder().data(&order).unwrap().build();
+        assert_eq!(message.parse::<Order>().unwrap(), order);
+    }
+
+    #[test]
+    fn parse_error_names_the_field() {
+        assert_eq!(
+            parse_error("data", r#"{"id":1,"items":[{"price":1},{"price":null}]}"#),
+            "failed to decode field \"data\" of message 5-0 in test:0: items[1].price: invalid type: null, \
+             expected u32 at line 1 column 43"
+        );
+        assert!(parse_error("data", r#"{"id":1}"#).contains("missing field `items`"));
+        assert!(parse_error("data", r#"{"id":1,"items":[]} x"#).contains("trailing characters"));
+        assert!(parse_error("amount", "12").ends_with("has no field \"data\""));
     }
 }

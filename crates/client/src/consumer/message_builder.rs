@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{AssignedShard, FencingToken, envelope};
+use serde::Serialize;
 
 use super::entries::{Entry, Field};
 use super::lease::{MemberLease, Phase, ShardLease};
@@ -36,14 +37,15 @@ impl Message {
     /// use rsc_client::consumer::{BoxError, Message, Permanent};
     ///
     /// fn amount(message: &Message) -> Result<u64, BoxError> {
-    ///     Ok(message.json("amount").map_err(Permanent::new)?)
+    ///     Ok(message.parse().map_err(Permanent::new)?)
     /// }
     ///
-    /// let message = Message::builder().key("customer-7").field("amount", "12").build();
+    /// let message = Message::builder().key("customer-7").data(&12)?.build();
     /// assert_eq!(amount(&message).unwrap(), 12);
     ///
-    /// let malformed = Message::builder().field("amount", "twelve").build();
+    /// let malformed = Message::builder().data("twelve")?.build();
     /// assert!(amount(&malformed).unwrap_err().is::<Permanent>());
+    /// # Ok::<(), BoxError>(())
     /// ```
     pub fn builder() -> MessageBuilder {
         MessageBuilder {
@@ -64,6 +66,14 @@ impl MessageBuilder {
     /// Sets the partition key. Default: none.
     pub fn key(self, key: impl AsRef<[u8]>) -> Self {
         self.field(envelope::KEY, key)
+    }
+
+    /// Appends the field `data`, with `data` as a JSON document.
+    ///
+    /// # Errors
+    /// Fails if JSON cannot express the value.
+    pub fn data<T: Serialize + ?Sized>(self, data: &T) -> serde_json::Result<Self> {
+        Ok(self.field(envelope::DATA, serde_json::to_vec(data)?))
     }
 
     /// Appends a field. Names may repeat.
@@ -141,6 +151,7 @@ impl MessageBuilder {
             fencing_token: self.fencing_token,
             delivery_count: self.delivery_count,
             last_error: self.last_error,
+            runs_alone: false,
         }
     }
 }

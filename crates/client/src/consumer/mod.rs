@@ -11,7 +11,7 @@
 //!     .group("billing")
 //!     .concurrency(4)
 //!     .start(|message: Message| async move {
-//!         println!("{} {}", message.stream_key(), message.text("amount")?);
+//!         println!("{} {}", message.stream_key(), message.parse::<serde_json::Value>()?);
 //!         Ok::<(), BoxError>(())
 //!     })
 //!     .await?;
@@ -39,6 +39,15 @@
 //!
 //! The consumer reports `rsc_client_*` metrics through the `metrics` facade.
 //! `docs/reference/metrics.md` lists them. Install the recorder before starting the consumer.
+
+/// Logs an event at a `tracing` level, with the fields `stream` and `group` of a `GroupKey` first.
+///
+/// A span could hold them instead, but most log formats and filters leave spans out.
+macro_rules! log {
+    ($level:ident, $group:expr, $($event:tt)+) => {
+        tracing::$level!(stream = $group.stream_prefix(), group = $group.consumer_group(), $($event)+)
+    };
+}
 
 // From the bottom up: `options`, `retry`, `entries`, `lease`, `message`, `metrics` and `context` are
 // data; `identity_file` and `incarnation` keep the IDs; `permissions` and `shard` do the Redis I/O;

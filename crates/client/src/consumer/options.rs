@@ -48,6 +48,7 @@ pub(crate) struct Options {
     pub(crate) member_id: String,
     pub(crate) concurrency: u32,
     pub(crate) order: Order,
+    pub(crate) key_field: Option<String>,
     /// The number of messages that a shard normally reads ahead.
     pub(crate) read_ahead: usize,
     /// The number of messages that a shard may read ahead while all of its keys are busy.

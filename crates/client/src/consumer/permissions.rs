@@ -90,6 +90,6 @@ fn fall_back_to_xack(context: &Context, missing: &mut Vec<Missing>) {
     };
     missing.remove(index);
     if context.use_xackdel.swap(false, Ordering::Relaxed) {
-        tracing::info!("Redis has no XACKDEL; using XACK, which keeps messages in the stream");
+        log!(info, context.group, "Redis has no XACKDEL; using XACK, which keeps messages in the stream");
     }
 }

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use super::refresh::Fetch;
 use super::shared::Shared;
+use super::startup;
 use super::{Handle, Producer, refresh, sender};
 use crate::clock::MAX_DURATION;
 use crate::credentials::Credentials;
@@ -27,12 +28,12 @@ const MAX_MESSAGE_SIZE: usize = 512 * 1024 * 1024;
 #[derive(Clone)]
 #[must_use]
 pub struct ProducerBuilder {
-    coordinator: CoordinatorSettings,
+    pub(super) coordinator: CoordinatorSettings,
     redis: Option<ConnectionSettings>,
     stream: String,
     group: Option<String>,
     routing: ProducerSettings,
-    command_timeout: Duration,
+    pub(super) command_timeout: Duration,
     max_message_size: usize,
 }
 
@@ -133,6 +134,20 @@ impl ProducerBuilder {
         self
     }
 
+    /// Checks the settings that concern no stream, and returns those for Redis.
+    pub(super) fn check_settings(&self) -> Result<ConnectionSettings, StartError> {
+        let Some(mut settings) = self.redis.clone() else {
+            return Err(StartError::invalid_setting("redis", "a Redis URL is required"));
+        };
+        if settings.client_name == ConnectionSettings::new("").client_name {
+            "rsc-producer".clone_into(&mut settings.client_name);
+        }
+        if self.routing.publish_timeout.is_zero() {
+            return Err(StartError::invalid_setting("publish_timeout", "must be greater than zero"));
+        }
+        Ok(settings)
+    }
+
     /// Starts the producer, and waits for the first Redis connection and routing response.
     ///
     /// If Redis or the coordinators are unreachable, the producer starts and keeps retrying.
@@ -151,33 +166,21 @@ impl ProducerBuilder {
         if let Some(group) = group {
             GroupKey::new(stream, group)?;
         }
-        let Some(mut settings) = self.redis.clone() else {
-            return Err(StartError::invalid_setting("redis", "a Redis URL is required"));
-        };
-        if settings.client_name == ConnectionSettings::new("").client_name {
-            "rsc-producer".clone_into(&mut settings.client_name);
-        }
-        if self.routing.publish_timeout.is_zero() {
-            return Err(StartError::invalid_setting("publish_timeout", "must be greater than zero"));
-        }
+        let settings = self.check_settings()?;
         let coordinator = CoordinatorClient::new(&self.coordinator, stream, group)?;
         let (redis, io_runtime) = Redis::with_runtime(&settings, self.command_timeout)?;
         let routing = ProducerSettings { seed: rand::random(), ..self.routing };
-        let is_connected = match redis.connect().await {
-            Ok(()) => true,
-            Err(error @ RedisClientError::Misconfigured(_)) => return Err(error.into()),
-            Err(error) => {
-                tracing::warn!(stream, %error, "Redis is unreachable; will retry on publish");
-                false
-            }
-        };
         let (inbox, inputs) = mpsc::unbounded_channel();
         let (fetch, fetches) = watch::channel(Fetch::default());
         let shared =
             Arc::new(Shared::new(stream, group, routing, self.max_message_size, self.command_timeout, inbox));
-        if is_connected {
-            // Without an answer, the first batch checks again.
-            let _ = shared.permissions.check(&redis, 0).await;
+        match redis.connect().await {
+            Ok(()) => startup::check(&shared, &redis).await,
+            Err(error @ RedisClientError::Misconfigured(_)) => return Err(error.into()),
+            Err(error) => {
+                tracing::warn!(stream, %error, "Redis is unreachable; will retry on publish");
+                *shared.stream_error.lock() = Some(error);
+            }
         }
         let sender = io_runtime.handle().spawn(sender::run(Arc::clone(&shared), redis, inputs, fetch));
         let sender = (sender, io_runtime);

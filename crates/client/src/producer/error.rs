@@ -65,6 +65,12 @@ pub enum PublishError {
         /// Either `bytes` or `fields`.
         unit: &'static str,
     },
+    /// The data cannot be serialized as JSON, for example because a map has keys that are not text.
+    #[error("message not published: failed to serialize its data: {reason}")]
+    InvalidData {
+        /// The path to the offending value, and the serializer's error.
+        reason: String,
+    },
     /// The message has no fields.
     #[error("message not published: it needs at least one field")]
     NoFields,
@@ -138,6 +144,7 @@ impl PublishError {
             | PublishError::NoShards { .. }
             | PublishError::StaleRoute { .. }
             | PublishError::TooLarge { .. }
+            | PublishError::InvalidData { .. }
             | PublishError::NoFields
             | PublishError::ReservedField { .. }
             | PublishError::Closed => false,
@@ -145,13 +152,14 @@ impl PublishError {
     }
 
     /// Every value of [`Self::reason`].
-    pub(super) const REASONS: [&'static str; 12] = [
+    pub(super) const REASONS: [&'static str; 13] = [
         "routing_expired",
         "routing_rejected",
         "no_shards",
         "stale_route",
         "out_of_memory",
         "too_large",
+        "invalid_data",
         "no_fields",
         "reserved_field",
         "rejected",
@@ -169,6 +177,7 @@ impl PublishError {
             PublishError::StaleRoute { .. } => "stale_route",
             PublishError::OutOfMemory { .. } => "out_of_memory",
             PublishError::TooLarge { .. } => "too_large",
+            PublishError::InvalidData { .. } => "invalid_data",
             PublishError::NoFields => "no_fields",
             PublishError::ReservedField { .. } => "reserved_field",
             PublishError::Rejected { .. } | PublishError::Misconfigured { .. } => "rejected",

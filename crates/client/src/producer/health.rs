@@ -22,11 +22,32 @@ pub struct Health {
     pub permission_error: Option<RedisClientError>,
     /// Why a recent write was not confirmed as `redis.wait-replicas` requires. Publishes wait meanwhile.
     pub replication_error: Option<RedisClientError>,
+    /// Whether the producer has ever found its stream in Redis, with every permission that it needs.
+    pub has_used_stream: bool,
+    /// Why the stream has not been found, until it is.
+    pub(super) stream_error: Option<RedisClientError>,
     /// Whether [`close`](super::Producer::close) was called.
     pub is_closed: bool,
 }
 
 impl Health {
+    /// Returns why a readiness probe should fail, or `None` if the producer is ready.
+    ///
+    /// A producer is ready from the time it has received routing and found its stream in Redis until it
+    /// is closed. So a rollout with a wrong setting halts, while a later outage, which affects every
+    /// replica, takes none out of service.
+    #[must_use]
+    pub fn not_ready_reason(&self) -> Option<String> {
+        if self.is_closed {
+            Some("the producer is closed".to_owned())
+        } else if self.routing_age.is_none() {
+            let error = self.last_refresh_error.as_ref().map(RequestError::to_string);
+            Some(error.unwrap_or_else(|| "no routing response yet".to_owned()))
+        } else {
+            self.stream_error.as_ref().map(RedisClientError::to_string)
+        }
+    }
+
     /// Returns whether a message can be routed now, and no Redis command is known to be missing.
     ///
     /// It does not check whether Redis is reachable.

@@ -1,7 +1,9 @@
 //! The input and result of a publish.
 
 use rsc_protocol::envelope;
+use serde::Serialize;
 
+use super::error::PublishError;
 use crate::trace_context::{self, TraceContext};
 
 /// A message to publish: a partition key, which selects the shard, and the entry's fields.
@@ -12,7 +14,9 @@ use crate::trace_context::{self, TraceContext};
 /// ```
 /// use rsc_client::producer::Message;
 ///
-/// let message = Message::new("customer-7").field("kind", "invoice").field("amount", "12");
+/// let typed = Message::new("customer-7").data(&serde_json::json!({ "amount": 12 }))?;
+/// let raw = Message::new("customer-7").field("kind", "invoice").field("amount", "12");
+/// # Ok::<(), rsc_client::producer::PublishError>(())
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
@@ -22,9 +26,21 @@ pub struct Message {
 }
 
 impl Message {
-    /// Creates a message. Add at least one field before publishing it.
+    /// Creates a message. Add its data or at least one field before publishing it.
     pub fn new(key: impl AsRef<[u8]>) -> Self {
         Message { key: key.as_ref().to_vec(), fields: Vec::new(), trace: trace_context::current() }
+    }
+
+    /// Appends the field `data`, with `data` as a JSON document (protocol: "Typed messages").
+    ///
+    /// # Errors
+    /// Returns [`PublishError::InvalidData`] if JSON cannot express the value.
+    pub fn data<T: Serialize + ?Sized>(mut self, data: &T) -> Result<Self, PublishError> {
+        let mut document = Vec::new();
+        serde_path_to_error::serialize(data, &mut serde_json::Serializer::new(&mut document))
+            .map_err(|error| PublishError::InvalidData { reason: error.to_string() })?;
+        self.fields.push((envelope::DATA.into(), document));
+        Ok(self)
     }
 
     /// Appends a field. Names may repeat.

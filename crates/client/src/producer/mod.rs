@@ -3,6 +3,11 @@
 //! ```no_run
 //! use rsc_client::producer::Producer;
 //!
+//! #[derive(serde::Serialize)]
+//! struct Order {
+//!     amount: u64,
+//! }
+//!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! let producer = Producer::builder()
 //!     .coordinator("http://127.0.0.1:8080")
@@ -10,7 +15,7 @@
 //!     .stream("orders")
 //!     .start()
 //!     .await?;
-//! let published = producer.publish("customer-7", [("kind", "invoice"), ("amount", "12")]).await?;
+//! let published = producer.publish("customer-7", &Order { amount: 12 }).await?;
 //! println!("{} in {}", published.id, published.stream_key);
 //! producer.close().await;
 //! # Ok(())
@@ -40,6 +45,7 @@ mod batch;
 mod builder;
 mod command;
 mod error;
+mod factory;
 mod health;
 mod message;
 mod metrics;
@@ -50,11 +56,16 @@ mod refresh;
 mod replication;
 mod sender;
 mod shared;
+mod startup;
 
 use std::sync::Arc;
 
+use serde::Serialize;
+
 pub use builder::ProducerBuilder;
 pub use error::PublishError;
+#[doc(hidden)]
+pub use factory::ProducerFactory;
 pub use health::Health;
 pub use message::{Message, Published};
 
@@ -91,13 +102,30 @@ impl Producer {
         ProducerBuilder::default()
     }
 
-    /// Publishes one message to the shard for `key`.
+    /// Publishes `data` to the shard for `key`, as a JSON document in the field `data`.
+    ///
+    /// A consumer reads it with [`Message::parse`](crate::consumer::Message::parse). Pass a number or a
+    /// UUID as its text, so that producers in every language choose the same shard.
     ///
     /// If the future is dropped before it completes, the message may or may not be published.
     ///
     /// # Errors
     /// See [`PublishError`].
-    pub async fn publish<N: AsRef<[u8]>, V: AsRef<[u8]>>(
+    pub async fn publish<T: Serialize + ?Sized>(
+        &self,
+        key: impl AsRef<[u8]>,
+        data: &T,
+    ) -> Result<Published, PublishError> {
+        let message =
+            Message::new(key).data(data).inspect_err(|error| self.0.shared.metrics.failed(error))?;
+        self.publish_one(message).await
+    }
+
+    /// Like [`publish`](Self::publish), but stores the given field names and values as they are.
+    ///
+    /// # Errors
+    /// See [`PublishError`].
+    pub async fn publish_fields<N: AsRef<[u8]>, V: AsRef<[u8]>>(
         &self,
         key: impl AsRef<[u8]>,
         fields: impl IntoIterator<Item = (N, V)>,
@@ -106,6 +134,10 @@ impl Producer {
         for (name, value) in fields {
             message = message.field(name, value);
         }
+        self.publish_one(message).await
+    }
+
+    async fn publish_one(&self, message: Message) -> Result<Published, PublishError> {
         let mut outcomes = publish::publish(&self.0.shared, vec![message]).await;
         outcomes.pop().unwrap_or(Err(PublishError::Closed))
     }

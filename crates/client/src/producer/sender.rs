@@ -22,6 +22,7 @@ use super::publish::{Call, Outcome};
 use super::receipt::{Receipt, Receipts};
 use super::refresh::Fetch;
 use super::shared::{Input, Shared};
+use super::startup;
 use crate::state::{Batch, BatchOutcome, ProducerAction, ProducerEvent, RouteError, Submission};
 use crate::transport::redis::Redis;
 
@@ -53,7 +54,10 @@ pub(super) async fn run(
     let mut inputs = Vec::new();
     let mut in_flight = FuturesUnordered::new();
     let mut timer = pin!(sleep(Duration::ZERO));
-    let mut permission_checks = pin!(shared.permissions.watch(&redis));
+    let mut permission_checks = pin!(async {
+        startup::wait_until_usable(&shared, &redis).await;
+        shared.permissions.watch(&redis).await
+    });
     let mut is_open = true;
     while is_open || !sender.calls.is_empty() {
         let mut has_fired = false;

@@ -5,6 +5,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use rsc_redis::RedisClientError;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, timeout_at};
 
@@ -32,6 +33,8 @@ pub(super) struct Shared {
     pub(super) max_message_size: usize,
     pub(super) metrics: Metrics,
     pub(super) permissions: Permissions,
+    /// Why the stream has not been found in Redis, until it is.
+    pub(super) stream_error: Mutex<Option<RedisClientError>>,
     pub(super) replication: Arc<Replication>,
     /// How long a batch can be in flight, which includes recovering a lost reply.
     pub(super) max_batch_time: Duration,
@@ -72,6 +75,7 @@ impl Shared {
             clock: Clock::new(),
             metrics,
             permissions,
+            stream_error: Mutex::default(),
             replication,
             stream: stream.to_owned(),
             max_message_size,
@@ -175,6 +179,7 @@ impl Shared {
         let state = self.state.lock();
         let now = self.clock.now();
         let (sent_at, until) = state.machine.lease().unwrap_or((now, now));
+        let stream_error = self.stream_error.lock().clone();
         Health {
             shard_count: state.machine.shard_count(now),
             valid_for: until.saturating_sub(now),
@@ -182,6 +187,8 @@ impl Shared {
             last_refresh_error: state.refresh_error.clone(),
             permission_error: self.permissions.denial().map(|denial| denial.to_error()),
             replication_error: self.replication.error(now),
+            has_used_stream: stream_error.is_none(),
+            stream_error,
             is_closed: state.is_closed,
         }
     }

@@ -97,6 +97,11 @@ impl CoordinatorClient {
         })
     }
 
+    /// Returns a client for another stream, which shares this one's connections and token.
+    pub(crate) fn for_stream(&self, stream: &str) -> Self {
+        CoordinatorClient { stream: stream.to_owned(), ..self.clone() }
+    }
+
     pub(crate) async fn heartbeat(
         &self,
         request: &HeartbeatRequest,

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use ::redis::{Cmd, Value};
+use futures_util::future::select_ok;
 use parking_lot::Mutex;
 use rsc_redis::{
     CommandError, ConnectionRole, ConnectionSettings, Deadlines, Deployment, IoRuntime, RedisClient,
@@ -11,6 +12,21 @@ use rsc_redis::{
 use tokio::time::Instant;
 
 use crate::error::StartError;
+
+/// The number of shards in which a new client looks for its stream.
+const PROBED_SHARDS: u32 = 16;
+
+/// Succeeds if `probe` does for one of a stream's first shards. Otherwise returns the error of shard 0.
+///
+/// One shard is enough, because the first one can be on a cluster node that is down.
+pub(crate) async fn probe_any_shard<E, R>(probe: impl Fn(u32) -> R) -> Result<(), E>
+where
+    R: Future<Output = Result<(), E>>,
+{
+    let Err(error) = probe(0).await else { return Ok(()) };
+    let others = (1..PROBED_SHARDS).map(|shard| Box::pin(probe(shard)));
+    select_ok(others).await.map(drop).map_err(|_| error)
+}
 
 /// A Redis client that routes each command by its key.
 #[derive(Debug)]

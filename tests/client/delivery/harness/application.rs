@@ -1,4 +1,4 @@
-//! The Node applications behind `rsc consume --forward`, and the journal of what they handled.
+//! The Node applications behind `rsc sidecar`, and the journal of what they handled.
 
 use std::collections::{HashMap, HashSet};
 use std::fs;

@@ -179,15 +179,18 @@ impl Consumers {
         self.started += 1;
         let stderr = self.directory.path().join(format!("{}-{name}", self.started));
         let mut command = self.command();
-        command.args(["consume", "orders", &config.group, "--log", "-", "--member-id", name]);
+        let application = self.journal.as_deref().map(Application::start);
+        if let Some(application) = &application {
+            let forward = format!("orders={}", application.url());
+            command.args(["sidecar", "--group", &config.group, "--forward", &forward]);
+        } else {
+            command.args(["consume", "orders", &config.group]);
+        }
+        command.args(["--log", "-", "--member-id", name]);
         command.args(["--redis-url", &config.redis_url]);
         command.args(["--user", MEMBER]).env("RSC_PASSWORD", PASSWORD);
         for url in &config.coordinators {
             command.args(["--coordinator", url]);
-        }
-        let application = self.journal.as_deref().map(Application::start);
-        if let Some(application) = &application {
-            command.args(["--forward", &application.url()]);
         }
         command.args(&config.arguments).stdin(Stdio::null());
         // Lines written before a kill remain readable in the pipe.

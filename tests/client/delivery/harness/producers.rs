@@ -110,7 +110,7 @@ async fn publish_concurrently(producer: &Producer, keys: Keys, sequences: Range<
         sequence
     });
     let calls = paced.map(move |sequence| async move {
-        producer.publish(keys.of(sequence), [("sequence", sequence.to_string())]).await.map(drop)
+        producer.publish_fields(keys.of(sequence), [("sequence", sequence.to_string())]).await.map(drop)
     });
     calls.buffered(usize::MAX).collect().await
 }

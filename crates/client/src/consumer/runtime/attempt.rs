@@ -68,6 +68,7 @@ impl Attempt {
             fencing_token: session.lease.fencing_token(),
             delivery_count,
             last_error: slot.failure.as_ref().map(|failure| Arc::clone(&failure.error)),
+            runs_alone: self.turn.is_alone,
         }
     }
 
@@ -169,8 +170,14 @@ impl Attempt {
         } else {
             self.taken.session.stop_failing_time_of(self.taken.slot.entry.position, self.started_at);
         }
-        let stream = self.taken.session.key();
-        tracing::debug!(stream, id = self.taken.slot.entry.id, "message declined; it stays pending");
+        let shard = self.taken.session.key();
+        log!(
+            debug,
+            self.context().group,
+            shard,
+            id = self.taken.slot.entry.id,
+            "message declined; it stays pending"
+        );
         self.settle(Disposition::Retry(delay));
     }
 
@@ -178,9 +185,9 @@ impl Attempt {
     fn cancel(mut self, reason: &BoxError) {
         self.record_outcome(HandlerOutcome::Cancelled);
         self.taken.slot.attempts.add_interruption();
-        let stream = self.taken.session.key();
+        let shard = self.taken.session.key();
         let id = &self.taken.slot.entry.id;
-        tracing::debug!(stream, id, %reason, "message not handled; it stays pending");
+        log!(debug, self.context().group, shard, id, %reason, "message not handled; it stays pending");
         self.settle(Disposition::Retry(REQUEUE_DELAY));
     }
 
@@ -254,8 +261,10 @@ impl Attempt {
 
     fn log_retry(&self, delay: Duration) {
         let Taken { session, slot, .. } = &self.taken;
-        tracing::warn!(
-            stream = session.key(),
+        log!(
+            warn,
+            session.context.group,
+            shard = session.key(),
             id = slot.entry.id,
             deliveries = slot.attempts.count,
             retry_in_ms = delay.as_millis(),

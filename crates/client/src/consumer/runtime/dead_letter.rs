@@ -35,18 +35,26 @@ async fn run(attempt: Attempt) {
         () = message.lease.cancelled() => return,
         result = append(&attempt.taken.session, &key, &message) => result,
     };
-    let stream = message.stream_key();
+    let shard = message.stream_key();
     let id = message.id();
     let Err(failure) = result else {
         context.metrics.dead_letter();
         let deliveries = message.delivery_count();
-        tracing::warn!(stream, id, deliveries, error = message.last_error(), "message dead-lettered");
+        log!(
+            warn,
+            context.group,
+            shard,
+            id,
+            deliveries,
+            error = message.last_error(),
+            "message dead-lettered"
+        );
         return attempt.settle(Disposition::Ack);
     };
     let is_refused = matches!(failure, CommandError::Rejected(_));
     if message.is_current() {
         let error = explain(failure, &key);
-        tracing::error!(stream, id, %error, "failed to store dead letter; retrying");
+        log!(error, context.group, shard, id, %error, "failed to store dead letter; retrying");
     }
     if is_refused {
         attempt.resume_retries();

@@ -90,7 +90,13 @@ async fn record(attempts: Vec<Attempt>) -> Vec<Attempt> {
         if let Err(failure) = claims::store_records(&session, records.into_iter()).await {
             session.context.redis_activity.record_failure();
             let error = claims::describe_failure(&session, failure);
-            tracing::debug!(stream = session.key(), error, "failed to count delivery; retrying");
+            log!(
+                debug,
+                session.context.group,
+                shard = session.key(),
+                error,
+                "failed to count delivery; retrying"
+            );
             attempts.drain(..).for_each(|attempt| attempt.settle(Disposition::Retry(REQUEUE_DELAY)));
         }
         for attempt in &mut attempts {
@@ -153,7 +159,10 @@ impl Delivery {
             {
                 let messages = deliveries.len();
                 let error = error_chain(&error);
-                tracing::warn!(messages, error, "batch not handled; retrying it in halves");
+                if let Some(first) = &deliveries[0].attempt {
+                    let group = &first.taken.session.context.group;
+                    log!(warn, group, messages, error, "batch not handled; retrying it in halves");
+                }
                 for mut attempt in deliveries.iter_mut().filter_map(|delivery| delivery.attempt.take()) {
                     attempt.limit_next_batch(messages.div_ceil(2));
                     attempt.release();

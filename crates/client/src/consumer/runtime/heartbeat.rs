@@ -43,7 +43,12 @@ pub(crate) async fn run(member: Arc<Member>, incarnation: Incarnation, commands:
     match AssertUnwindSafe(stay_in_group(&member, incarnation, commands)).catch_unwind().await {
         Ok(termination) => member.terminate(termination),
         Err(_) => {
-            tracing::error!(member = member.id(), "heartbeat loop panicked; aborting member");
+            log!(
+                error,
+                member.context.group,
+                member = member.id(),
+                "heartbeat loop panicked; aborting member"
+            );
             member.abort();
         }
     }
@@ -181,7 +186,7 @@ impl<'a> HeartbeatLoop<'a> {
         self.context.wait_replicas.store(response.wait_replicas, Ordering::Relaxed);
         self.log_reason(request, &response);
         if self.logged_error.take().is_some() {
-            tracing::info!(member = self.member.id(), "heartbeats recovered");
+            log!(info, self.context.group, member = self.member.id(), "heartbeats recovered");
         }
         self.incarnation.on_response(request, &response);
         if self.incarnation.replace_if_refused(response.status, self.retries) {
@@ -201,7 +206,9 @@ impl<'a> HeartbeatLoop<'a> {
         lease.set_timing(response);
         let rebalance_timeout = lease.rebalance_timeout();
         if rebalance_timeout != previous_timeout && lease.max_drain_time() < options.longest_drain() {
-            tracing::warn!(
+            log!(
+                warn,
+                self.context.group,
                 member = self.member.id(),
                 ?rebalance_timeout,
                 cancelled_after = ?lease.max_drain_time(),
@@ -223,10 +230,10 @@ impl<'a> HeartbeatLoop<'a> {
         // Log the first failure, and after that only errors with a new code.
         let is_new = self.logged_error.as_ref().and_then(RequestError::code) != error.code();
         if error.is_permanent() && is_new {
-            tracing::error!(member, %error, "heartbeat rejected; retrying");
+            log!(error, self.context.group, member, %error, "heartbeat rejected; retrying");
             self.logged_error = Some(error);
         } else if self.logged_error.is_none() || (is_new && error.code().is_some()) {
-            tracing::warn!(member, %error, "heartbeat failed; retrying");
+            log!(warn, self.context.group, member, %error, "heartbeat failed; retrying");
             self.logged_error = Some(error);
         }
         Event::Failed { request_id: request.request_id, retry_after }
@@ -235,7 +242,7 @@ impl<'a> HeartbeatLoop<'a> {
     fn on_fatal_error(&self, error: RequestError) {
         let member = self.member;
         self.context.metrics.heartbeat_failed();
-        tracing::error!(member = member.id(), %error, "credentials rejected; stopping member");
+        log!(error, self.context.group, member = member.id(), %error, "credentials rejected; stopping member");
         let mut status = member.status.lock();
         status.last_error = Some(error.to_string());
         status.fatal_error = Some(error);
@@ -249,7 +256,14 @@ impl<'a> HeartbeatLoop<'a> {
         if self.retries % RETRIES_BETWEEN_WARNINGS == RETRIES_BEFORE_WARNING {
             let member = self.member.id();
             let reason = &response.reason;
-            tracing::warn!(member, retries = self.retries, reason, "coordinator keeps requesting retries");
+            log!(
+                warn,
+                self.context.group,
+                member,
+                retries = self.retries,
+                reason,
+                "coordinator keeps requesting retries"
+            );
         }
         // A join needs no prior membership, so this status can only refer to the group.
         let group_missing =
@@ -265,21 +279,21 @@ impl<'a> HeartbeatLoop<'a> {
         let reason = &response.reason;
         match response.status {
             _ if group_missing => {
-                let stream = self.context.group.stream_prefix();
-                let group = self.context.group.consumer_group();
-                tracing::error!(
+                log!(
+                    error,
+                    self.context.group,
                     member,
-                    stream,
-                    group,
                     reason,
                     "group does not exist; waiting for its creation"
                 );
             }
             Status::UnknownMemberId | Status::FencedMemberEpoch => {
-                tracing::warn!(member, status, reason, "membership lost")
+                log!(warn, self.context.group, member, status, reason, "membership lost")
             }
-            Status::Retry => tracing::debug!(member, status, reason, "coordinator requested a retry"),
-            _ => tracing::info!(member, status, reason, "heartbeat response"),
+            Status::Retry => {
+                log!(debug, self.context.group, member, status, reason, "coordinator requested a retry")
+            }
+            _ => log!(info, self.context.group, member, status, reason, "heartbeat response"),
         }
     }
 
@@ -328,7 +342,14 @@ impl<'a> HeartbeatLoop<'a> {
                     if let Termination::Rejected { status, reason } = &termination {
                         let member = self.member.id();
                         let status = status.as_str();
-                        tracing::error!(member, status, reason, "member permanently rejected");
+                        log!(
+                            error,
+                            self.context.group,
+                            member,
+                            status,
+                            reason,
+                            "member permanently rejected"
+                        );
                     }
                     self.termination = Some(termination);
                 }
@@ -359,7 +380,14 @@ impl<'a> HeartbeatLoop<'a> {
             }
         }
         if !assigned.is_empty() || !revoked.is_empty() {
-            tracing::info!(member = self.member.id(), ?assigned, ?revoked, "assignment changed");
+            log!(
+                info,
+                self.context.group,
+                member = self.member.id(),
+                ?assigned,
+                ?revoked,
+                "assignment changed"
+            );
         }
     }
 
@@ -442,7 +470,7 @@ async fn wait_for_lost_shards(member: &Member) {
     for poll in 1.. {
         let Some(description) = member.all_sessions().iter().find_map(active_work) else { return };
         if poll == REJOIN_POLLS_BEFORE_REPORT {
-            tracing::warn!(member = member.id(), reason = description, "rejoin is blocked");
+            log!(warn, member.context.group, member = member.id(), reason = description, "rejoin is blocked");
             member.status.lock().last_error = Some(description);
         }
         tokio::time::sleep(REJOIN_POLL_INTERVAL).await;

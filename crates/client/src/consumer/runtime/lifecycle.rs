@@ -35,7 +35,7 @@ pub(super) async fn run(
     let acks = member.context.background.spawn(acks::run(Arc::clone(&session)));
     if AssertUnwindSafe(consume(&member, &session)).catch_unwind().await.is_err() {
         // If the member kept sending heartbeats, it would own a shard that it never reads.
-        tracing::error!(stream = session.key(), "shard task panicked; aborting member");
+        log!(error, member.context.group, shard = session.key(), "shard task panicked; aborting member");
         member.abort();
         session.abandon();
     }
@@ -55,7 +55,7 @@ async fn consume(member: &Member, session: &ShardSession) {
     if session.lease.phase() == Phase::Lost {
         return;
     }
-    tracing::debug!(member = member.id(), stream = session.key(), "shard assigned");
+    log!(debug, member.context.group, member = member.id(), shard = session.key(), "shard assigned");
     let grace_expired = async {
         session.lease.lost().await;
         member.terminated().await;
@@ -73,11 +73,17 @@ async fn consume(member: &Member, session: &ShardSession) {
     }
     match outcome {
         Outcome::Drained => {
-            tracing::debug!(member = member.id(), stream = session.key(), "shard drained");
+            log!(debug, member.context.group, member = member.id(), shard = session.key(), "shard drained");
             invoke(member, session, RebalanceEvent::Revoked, pending()).await;
         }
         Outcome::Abandoned => {
-            tracing::warn!(member = member.id(), stream = session.key(), "shard lost; stopped reading");
+            log!(
+                warn,
+                member.context.group,
+                member = member.id(),
+                shard = session.key(),
+                "shard lost; stopped reading"
+            );
             let _ = timeout(HANDLER_GRACE, handlers_finished(session)).await;
             invoke(member, session, RebalanceEvent::Lost, pending()).await;
         }
@@ -96,11 +102,11 @@ async fn invoke(
     let mut task = member.context.application.spawn(run_isolated(callback));
     tokio::select! {
         result = &mut task => if let Ok(Err(Interrupted::Panicked(panic))) = result {
-            tracing::error!(stream = session.key(), ?event, panic, "callback panicked");
+            log!(error, member.context.group, shard = session.key(), ?event, panic, "callback panicked");
         },
         () = cancel => {
             task.abort();
-            tracing::error!(stream = session.key(), ?event, "callback timed out and was cancelled");
+            log!(error, member.context.group, shard = session.key(), ?event, "callback timed out and was cancelled");
         }
     }
     session.in_callback.store(false, Ordering::Relaxed);

@@ -124,7 +124,13 @@ impl Member {
         }
         if previous.is_none() {
             let reason = suspension.reason;
-            tracing::error!(member = self.id(), reason, "consumer suspended; releasing all shards");
+            log!(
+                error,
+                self.context.group,
+                member = self.id(),
+                reason,
+                "consumer suspended; releasing all shards"
+            );
             self.send(Command::Leave);
         }
     }
@@ -132,7 +138,7 @@ impl Member {
     pub(crate) fn resume(&self) {
         let previous = self.suspension.lock().take();
         if previous.is_some() {
-            tracing::info!(member = self.id(), "consumer resumed; joining the group");
+            log!(info, self.context.group, member = self.id(), "consumer resumed; joining the group");
             self.send(Command::Rejoin);
         }
     }

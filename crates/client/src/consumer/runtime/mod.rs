@@ -11,5 +11,6 @@ pub(super) mod delivery;
 pub(super) mod heartbeat;
 mod lifecycle;
 pub(super) mod member;
+pub(super) mod startup;
 pub(super) mod watchdog;
 pub(super) mod worker;

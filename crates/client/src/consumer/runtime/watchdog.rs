@@ -9,13 +9,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::{join, join3, select_ok};
+use futures_util::future::{join, select_ok};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::EntryId;
 use rsc_redis::{CommandError, ConnectionRole, ErrorDetail, RedisClientError, ServerError};
 use tokio::time::{sleep, timeout};
 
 use super::member::{Command, Member};
+use super::startup;
 use crate::consumer::context::Context;
 use crate::consumer::permissions;
 use crate::consumer::shard::key_queue::Disposition;
@@ -52,9 +53,13 @@ struct ShardsMissing(ServerError);
 
 /// Runs all checks until the member terminates.
 pub(crate) async fn run(member: Arc<Member>) {
+    let watch_access = async {
+        startup::wait_until_usable(&member).await;
+        join(watch_permissions(&member), watch_redis(&member)).await
+    };
     tokio::select! {
         _ = member.terminated() => {}
-        _ = join3(watch_handlers(&member), watch_permissions(&member), watch_redis(&member)) => {}
+        _ = join(watch_handlers(&member), watch_access) => {}
     }
 }
 
@@ -75,9 +80,9 @@ async fn watch_handlers(member: &Member) {
             parked += session.parked();
             let slow = now.checked_sub(threshold).map(|deadline| session.take_slow(deadline));
             for id in slow.unwrap_or_default() {
-                let stream = session.key();
+                let shard = session.key();
                 let threshold_ms = threshold.as_millis();
-                tracing::warn!(stream, %id, threshold_ms, "handler is still running; its key is blocked");
+                log!(warn, context.group, shard, %id, threshold_ms, "handler is still running; its key is blocked");
             }
             if let Some(failed) = session.oldest_failure() {
                 failing_for = failing_for.max(failed.failure.failing_time.at(now));
@@ -96,7 +101,7 @@ async fn watch_permissions(member: &Member) {
             sleep(RECHECK_INTERVAL).await;
             refresh_wait_replicas(member).await;
             if let Ok(denial) = permissions::check(context, denial.shard).await {
-                activity.set_denial(denial);
+                activity.set_denial(&context.group, denial);
             }
             if activity.denial().is_none() {
                 member.send(Command::Rejoin);
@@ -110,7 +115,7 @@ async fn watch_permissions(member: &Member) {
         }
         for shard in shards {
             if let Ok(Some(denial)) = permissions::check(context, shard).await {
-                activity.set_denial(Some(denial));
+                activity.set_denial(&context.group, Some(denial));
                 member.send(Command::Leave);
                 break;
             }
@@ -119,7 +124,7 @@ async fn watch_permissions(member: &Member) {
 }
 
 /// Finds out whether `WAIT` is still needed. A member that stays out of its group sends no heartbeats.
-async fn refresh_wait_replicas(member: &Member) {
+pub(super) async fn refresh_wait_replicas(member: &Member) {
     let context = &member.context;
     if context.wait_replicas() > 0
         && let Ok(RoutingResponse::Fresh { routing, .. }) =
@@ -170,7 +175,12 @@ async fn watch_redis(member: &Member) {
                 last_success = context.clock.now();
                 failing_since = None;
                 if context.redis_activity.set_outage(None) {
-                    tracing::info!(member = member.id(), "Redis is usable again; rejoining the group");
+                    log!(
+                        info,
+                        context.group,
+                        member = member.id(),
+                        "Redis is usable again; rejoining the group"
+                    );
                     member.send(Command::Rejoin);
                 }
                 continue;
@@ -188,7 +198,7 @@ async fn watch_redis(member: &Member) {
         }
         let error = explain(failure);
         if failing_for >= lease.mul_f64(OUTAGE) && !context.redis_activity.set_outage(Some(error.clone())) {
-            tracing::error!(member = member.id(), %error, "cannot use Redis; releasing all shards");
+            log!(error, context.group, member = member.id(), %error, "cannot use Redis; releasing all shards");
             member.send(Command::Leave);
         }
     }

@@ -75,10 +75,10 @@ async fn send_with_retry(
     ids: &[EntryId],
 ) -> bool {
     let context = &session.context;
-    let stream = session.key();
+    let shard = session.key();
     let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
     while !ids.is_empty() {
-        let command = command(context, stream, disposition, ids);
+        let command = command(context, shard, disposition, ids);
         let failure = match fence::send_counted(session, owner_id, &command).await {
             Ok(Fenced::Obsolete) => return false,
             // The process may have paused after the lease check, so a new owner may already have
@@ -92,13 +92,13 @@ async fn send_with_retry(
         };
         if is_shard_missing(&failure) {
             let error = failure.into_error();
-            tracing::error!(stream, %error, "acknowledgement rejected");
+            log!(error, session.context.group, shard, %error, "acknowledgement rejected");
             return false;
         }
         context.redis_activity.record_failure();
         if backoff.retries() == 0 && session.lease.is_valid() {
             let error = describe_failure(session, failure);
-            tracing::warn!(stream, %error, "acknowledgement failed; retrying");
+            log!(warn, session.context.group, shard, %error, "acknowledgement failed; retrying");
         }
         sleep(backoff.next_delay()).await;
     }
@@ -109,9 +109,11 @@ async fn send_with_retry(
 pub(crate) fn report_unacknowledged(session: &ShardSession, messages: usize, reason: &str) {
     if messages > 0 {
         session.context.metrics.unacknowledged(messages);
-        let stream = session.key();
-        tracing::warn!(
-            stream,
+        let shard = session.key();
+        log!(
+            warn,
+            session.context.group,
+            shard,
             messages,
             reason,
             "handled messages not acknowledged; they may be redelivered"

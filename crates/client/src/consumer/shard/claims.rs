@@ -122,7 +122,10 @@ pub(super) fn new_slot(context: &Context, entry: Entry) -> Slot {
 }
 
 /// Wraps a message that was just read or claimed after `attempts`.
-fn claimed_slot(context: &Context, entry: Entry, attempts: Attempts) -> Slot {
+fn claimed_slot(context: &Context, mut entry: Entry, attempts: Attempts) -> Slot {
+    if let Some(name) = &context.options.key_field {
+        entry.use_key_field(name);
+    }
     if attempts.count == 0 {
         let is_read_counted = context.retries.max_deliveries.is_none();
         return Slot::new(
@@ -258,13 +261,13 @@ pub(super) async fn ack_deleted(session: &ShardSession, missing: &[EntryId]) -> 
         deleted.extend(found.is_empty().then_some(*id));
     }
     let Some(id) = deleted.first() else { return Ok(()) };
-    let stream = session.key();
+    let shard = session.key();
     let messages = deleted.len();
     session.context.metrics.deleted(messages);
     session.deletion_warning.call_once(|| {
-        tracing::warn!(stream, first_id = %id, "pending messages were trimmed or deleted before they were handled");
+        log!(warn, session.context.group, shard, first_id = %id, "pending messages were trimmed or deleted before they were handled");
     });
-    send(session, command("XACK", &session.context, stream).arg(&deleted)).await.map(|_| ())
+    send(session, command("XACK", &session.context, shard).arg(&deleted)).await.map(|_| ())
 }
 
 /// Returns whether Redis confirms that a message was deleted or is not pending.
@@ -311,7 +314,7 @@ pub(super) async fn try_record_waiting(
 pub(crate) async fn record_waiting(session: &ShardSession, attempts: &[(EntryId, Attempts)]) {
     if let Err(failure) = try_record_waiting(session, attempts).await {
         let error = failure.into_error();
-        tracing::debug!(stream = session.key(), %error, "failed to record attempts");
+        log!(debug, session.context.group, shard = session.key(), %error, "failed to record attempts");
     }
 }
 
@@ -346,15 +349,15 @@ pub(crate) async fn remove_idle_consumers(session: &ShardSession) -> std::conver
         tokio::time::sleep(delays.next_delay()).await;
         if let Err(failure) = remove_consumers(session, session.lease.member.duration()).await {
             let error = failure.into_error();
-            tracing::debug!(stream = session.key(), %error, "failed to remove idle consumer names");
+            log!(debug, session.context.group, shard = session.key(), %error, "failed to remove idle consumer names");
         }
     }
 }
 
 async fn remove_consumers(session: &ShardSession, min_idle: Duration) -> Result<(), CommandError> {
-    let stream = session.key();
+    let shard = session.key();
     let group = session.context.group.consumer_group();
-    let reply = send(session, ::redis::cmd("XINFO").arg("CONSUMERS").arg(stream).arg(group)).await?;
+    let reply = send(session, ::redis::cmd("XINFO").arg("CONSUMERS").arg(shard).arg(group)).await?;
     for consumer in entries::parse_consumers(reply).map_err(CommandError::Unknown)? {
         if consumer.pending > 0
             || Duration::from_millis(consumer.idle) < min_idle
@@ -363,9 +366,9 @@ async fn remove_consumers(session: &ShardSession, min_idle: Duration) -> Result<
             continue;
         }
         let mut remove = ::redis::cmd("EVAL");
-        remove.arg(REMOVE_CONSUMER_SCRIPT).arg(1).arg(stream).arg(group).arg(&consumer.name);
+        remove.arg(REMOVE_CONSUMER_SCRIPT).arg(1).arg(shard).arg(group).arg(&consumer.name);
         if send(session, &remove).await? == Value::Int(1) {
-            tracing::debug!(stream, name = consumer.name, "removed idle consumer name");
+            log!(debug, session.context.group, shard, name = consumer.name, "removed idle consumer name");
         }
     }
     Ok(())

@@ -50,7 +50,13 @@ pub(super) async fn run(session: &ShardSession) {
         }
         if backoff.retries() == 0 && session.lease.is_valid() {
             let error = claims::describe_failure(session, failure);
-            tracing::warn!(stream = session.key(), error, "failed to fetch parked messages; retrying");
+            log!(
+                warn,
+                session.context.group,
+                shard = session.key(),
+                error,
+                "failed to fetch parked messages; retrying"
+            );
         }
         session.lease.while_reading(sleep(jitter(backoff.next_delay(), rand::random()))).await;
     }

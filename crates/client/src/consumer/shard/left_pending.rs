@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use foldhash::HashMap;
-use rsc_protocol::envelope;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::{KeyReport, KeyState, MAX_REPORTED_KEYS, shorten_error, shorten_key};
 
@@ -35,7 +34,7 @@ impl LeftPending {
                 let report = KeyReport {
                     id,
                     state: KeyState::Failing,
-                    key: slot.entry.reserved(envelope::KEY).map(shorten_key),
+                    key: slot.entry.key().map(shorten_key),
                     attempts: slot.attempts.count,
                     last_error: Some(shorten_error(&failure.error).to_owned()),
                     queue_length: 1,

@@ -206,8 +206,10 @@ impl<'a> Reader<'a> {
             let now = session.context.clock.now();
             if now >= self.warn_at {
                 self.warn_at = now + LIMIT_WARNING_INTERVAL;
-                tracing::warn!(
-                    stream = session.key(),
+                log!(
+                    warn,
+                    session.context.group,
+                    shard = session.key(),
                     parked = session.parked(),
                     "too many messages behind blocked keys; the shard waits"
                 );
@@ -255,11 +257,11 @@ impl<'a> Reader<'a> {
     async fn read_new(&mut self, count: usize) -> Result<bool, CommandError> {
         let session = self.session;
         let context = &session.context;
-        let stream = session.key();
-        let mut query = claims::command("XPENDING", context, stream);
+        let shard = session.key();
+        let mut query = claims::command("XPENDING", context, shard);
         query.arg(entries::range_after(self.known_up_to)).arg("+").arg(1);
         let owner = session.owner();
-        let commands = [read_command(context, stream, count, ">"), query, fence::query(session)];
+        let commands = [read_command(context, shard, count, ">"), query, fence::query(session)];
         let mut replies =
             claims::send_replicated(session, ConnectionRole::Bulk, &commands, LEASE_MARGIN).await.into_iter();
         let mut reply = || replies.next().unwrap_or_else(|| Err(CommandError::missing_reply()));
@@ -283,7 +285,7 @@ impl<'a> Reader<'a> {
         self.last_read = slots.last().map_or(self.last_read, |slot| slot.entry.position);
         let is_late = lowest.is_some_and(|lowest| first.is_none_or(|first| lowest < first));
         if is_late {
-            tracing::debug!(stream, "late read detected; claiming its messages first");
+            log!(debug, session.context.group, shard, "late read detected; claiming its messages first");
             context.metrics.late_read();
         }
         self.has_taken_over = entry == fence::Entry::Current;
@@ -354,7 +356,7 @@ impl<'a> Reader<'a> {
     /// Backs off after a failure. If the command may have run, schedules a full scan.
     async fn recover(&mut self, failure: CommandError) {
         let context = &self.session.context;
-        let stream = self.session.key();
+        let shard = self.session.key();
         self.cursor = None;
         if matches!(failure, CommandError::Unknown(_)) {
             self.batch_size = (self.batch_size / 2).max(1);
@@ -374,11 +376,11 @@ impl<'a> Reader<'a> {
         };
         let error = claims::describe_failure(self.session, failure);
         if self.last_error_kind.as_ref() == Some(&kind) {
-            tracing::debug!(stream, %error, "shard read failed again");
+            log!(debug, self.session.context.group, shard, %error, "shard read failed again");
         } else if kind == "NOGROUP" {
-            tracing::warn!(stream, %error, "shard stream or consumer group is missing; run `rsc doctor`");
+            log!(warn, self.session.context.group, shard, %error, "shard stream or consumer group is missing; run `rsc doctor`");
         } else {
-            tracing::warn!(stream, %error, "shard read failed; retrying");
+            log!(warn, self.session.context.group, shard, %error, "shard read failed; retrying");
         }
         self.last_error_kind = Some(kind);
         let backoff = jitter(self.backoff.next_delay(), rand::random());
@@ -413,7 +415,12 @@ impl<'a> Reader<'a> {
                 return lease.transition(&[Phase::Draining], Phase::Revoked).then_some(outcome);
             }
             if context.clock.now() >= session.drain_deadline() && lease.cancel() {
-                tracing::warn!(stream = session.key(), "drain timed out; cancelling handlers");
+                log!(
+                    warn,
+                    session.context.group,
+                    shard = session.key(),
+                    "drain timed out; cancelling handlers"
+                );
             }
             tokio::select! {
                 () = session.wake_reader.notified() => {}

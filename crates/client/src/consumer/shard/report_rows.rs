@@ -2,7 +2,6 @@
 
 use std::cmp::Reverse;
 
-use rsc_protocol::envelope;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::{KeyReport, KeyState, MAX_REPORTED_KEYS, shorten_error, shorten_key};
 
@@ -44,7 +43,7 @@ impl<'a> Candidate<'a> {
             Source::Queue(queue) => queue,
             Source::LeftPending(row) => return row.clone(),
         };
-        let key = queue.slots.front().and_then(|slot| slot.entry.reserved(envelope::KEY));
+        let key = queue.slots.front().and_then(|slot| slot.entry.key());
         KeyReport {
             id: self.id,
             state: self.state,

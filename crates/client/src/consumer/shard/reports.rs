@@ -76,7 +76,7 @@ pub(crate) async fn run(session: &ShardSession) -> Infallible {
         };
         if let Err(failure) = round.await {
             let error = failure.into_error();
-            tracing::debug!(stream = session.key(), %error, "failed to report blocked keys");
+            log!(debug, session.context.group, shard = session.key(), %error, "failed to report blocked keys");
         }
     }
 }

@@ -295,7 +295,12 @@ impl ShardSession {
             true
         });
         if is_new {
-            tracing::warn!(stream = self.key(), "Redis lost reads or acknowledgements; repeating messages");
+            log!(
+                warn,
+                self.context.group,
+                shard = self.key(),
+                "Redis lost reads or acknowledgements; repeating messages"
+            );
             self.started_over.notify_one();
         }
     }
@@ -396,10 +401,15 @@ impl ShardSession {
         if options.order == Order::Shard {
             return None;
         }
-        let key = entry.reserved(envelope::KEY);
+        let key = entry.key();
         if key.is_none() && options.concurrency > 1 {
             self.context.keyless_notice.call_once(|| {
-                tracing::info!(stream = self.key(), "messages without a key run one at a time per shard");
+                log!(
+                    info,
+                    self.context.group,
+                    shard = self.key(),
+                    "messages without a key run one at a time per shard"
+                );
             });
         }
         key
@@ -709,7 +719,7 @@ impl ShardSession {
             for id in ids {
                 state.forget_failure(id);
                 if state.skips.record_skip(id, now) {
-                    tracing::warn!(stream = self.key(), %id, "message skipped by an operator");
+                    log!(warn, self.context.group, shard = self.key(), %id, "message skipped by an operator");
                 }
                 if let Some(queue) = state.buffer.queue_of(id) {
                     state.remove(queue, id, Cause::Skipped);

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use rsc_protocol::envelope;
 use rsc_protocol::hash::key_hash;
 use rsc_protocol::monitoring::EntryId;
 
@@ -163,7 +162,7 @@ impl Slot {
         if watermarks.passes_all_keys(self.epoch) {
             return Admission::Start;
         }
-        watermarks.admit(self.entry.reserved(envelope::KEY), self.epoch)
+        watermarks.admit(self.entry.key(), self.epoch)
     }
 
     /// Returns whether the message has failed, or was in a batch that was not handled.
@@ -248,7 +247,7 @@ impl Ledger {
         Parked {
             id: slot.entry.position,
             epoch: slot.epoch,
-            key_hash: slot.entry.reserved(envelope::KEY).map(key_hash),
+            key_hash: slot.entry.key().map(key_hash),
             size: u32::try_from(slot.entry.size).unwrap_or(u32::MAX),
             history: history.map(Box::new),
         }

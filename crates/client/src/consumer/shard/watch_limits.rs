@@ -147,7 +147,9 @@ impl Reservation<'_> {
         let is_new = state.logged.insert(cause);
         drop(state);
         if is_new {
-            tracing::warn!(
+            log!(
+                warn,
+                self.context.group,
                 cause = cause.description(),
                 hint = cause.hint(),
                 "polling idle shards, which delays their messages by up to 100 ms"

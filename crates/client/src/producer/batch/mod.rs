@@ -196,6 +196,7 @@ impl<'a> Request<'a> {
             receipt.disable(clock.now());
             if !receipt_warned.swap(true, Ordering::Relaxed) {
                 tracing::warn!(
+                    stream = self.shared.stream,
                     key = receipt.key(),
                     %error,
                     "publishing without receipts; a lost reply leaves the outcome unknown"
@@ -269,7 +270,8 @@ impl<'a> Request<'a> {
         let Shared { clock, permissions, replication, max_batch_time, .. } = self.shared;
         let now = clock.now();
         if replication.error(now).is_none() {
-            tracing::warn!(key = self.target.stream_key, %error, "write is not confirmed; publishing waits");
+            let shard = &self.target.stream_key;
+            tracing::warn!(stream = self.shared.stream, shard, %error, "write is not confirmed; publishing waits");
         }
         replication.not_confirmed(self.target.shard, error.clone(), now.saturating_add(*max_batch_time));
         if matches!(error, ReplicationError::WaitUnavailable(_)) {
