@@ -1,7 +1,7 @@
 SHELL := bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := dev
-.PHONY: help dev test verify check lint fix docs redis properties simulate chaos delivery failover parking soak \
+.PHONY: help dev example test verify check lint fix docs redis properties simulate chaos delivery failover parking soak \
   fuzz bench container-test kubernetes-test release-test check-macos
 
 CARGO ?= cargo
@@ -13,6 +13,10 @@ dev: ## Run the demo; pass flags with ARGS='--listen 127.0.0.1:9000'
 	@$(CARGO) build --locked --bin rsc
 	@command -v valkey-server >/dev/null || scripts/install-tools redis || true
 	@exec $(CARGO) run --locked --quiet --bin rsc -- dev $(ARGS)
+
+example: ## Run the FastAPI and PostgreSQL example; pass uvicorn flags with ARGS='--port 8001'
+	@scripts/install-tools example
+	@exec scripts/python example $(ARGS)
 
 test: redis ## Run unit tests, a short simulation and the priority scenarios
 	scripts/test fast

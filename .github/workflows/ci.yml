@@ -13,7 +13,7 @@ jobs:
   linux:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
-    # As root on Debian, `make verify` installs the tools that it needs.
+    # As root on Debian, `make verify` installs the tools that it needs, including PostgreSQL.
     container:
       image: rust:1.95-bookworm
       # Reaps the servers that the tests kill.

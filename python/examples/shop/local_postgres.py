@@ -28,9 +28,9 @@ class Postgres:
         self._options: dict[str, Any] = {"cwd": self.host, "start_new_session": True}
         if os.geteuid() == 0:
             # PostgreSQL refuses to run as root.
-            nobody = pwd.getpwnam("nobody")
-            os.chown(self.host, nobody.pw_uid, nobody.pw_gid)
-            self._options |= {"user": nobody.pw_uid, "group": nobody.pw_gid, "extra_groups": []}
+            user = pwd.getpwnam("nobody")
+            os.chown(self.host, user.pw_uid, user.pw_gid)
+            self._options |= {"user": user.pw_uid, "group": user.pw_gid, "extra_groups": []}
         self._cleaner = subprocess.Popen(
             ["/bin/sh", "-c", _CLEAN_UP, "sh", self._program, self.host],
             stdin=subprocess.PIPE,

@@ -1,0 +1,41 @@
+"""A connection pool that recovers from a restart of PostgreSQL."""
+
+import os
+
+from psycopg import AsyncConnection, OperationalError
+from psycopg_pool import AsyncConnectionPool
+
+
+def create_pool() -> AsyncConnectionPool:
+    """Returns a pool for `DATABASE_URL`, to be opened with `async with`.
+
+    Each `async with pool.connection()` block is one transaction.
+    """
+
+    async def check(connection: AsyncConnection) -> None:
+        try:
+            await pool.check_connection(connection)
+        except OperationalError:
+            # Replace all dead connections now. The pool would pause after finding each one.
+            await pool.check()
+            raise
+
+    pool: AsyncConnectionPool = AsyncConnectionPool(
+        os.environ["DATABASE_URL"],
+        open=False,
+        min_size=2,
+        max_size=10,
+        check=check,
+        timeout=5,
+        # The pool's delay between attempts doubles until this time is up. It then starts over.
+        reconnect_timeout=10,
+        kwargs={
+            # These three detect a server that has vanished without closing its connections.
+            "connect_timeout": 5,
+            "keepalives_idle": 10,
+            "tcp_user_timeout": 20_000,
+            # The second limit frees the locks of a frozen process. It must outlast a publish.
+            "options": "-c statement_timeout=10s -c idle_in_transaction_session_timeout=30s",
+        },
+    )
+    return pool

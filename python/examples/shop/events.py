@@ -1,0 +1,17 @@
+"""The events of both streams. The key of each is its order's ID."""
+
+from pydantic import BaseModel
+
+
+class OrderChanged(BaseModel):
+    """An event in the stream `orders`. It replaces the order's earlier state."""
+
+    order_id: int
+    total_cents: int
+
+
+class PaymentReceived(BaseModel):
+    """An event in the stream `payments`. It adds to the order's earlier payments."""
+
+    order_id: int
+    cents: int

@@ -1,0 +1,74 @@
+"""Relays the outbox, and keeps the invoices up to date from both streams. Run one or more."""
+
+import asyncio
+import logging
+from datetime import timedelta
+from functools import partial
+
+import database
+import outbox
+from events import OrderChanged, PaymentReceived
+from psycopg_pool import AsyncConnectionPool
+
+import rsc
+
+
+async def handle_order(pool: AsyncConnectionPool, message: rsc.Message) -> None:
+    envelope = message.parse(outbox.Envelope[OrderChanged])
+    order = envelope.event
+    async with pool.connection() as db:
+        if await outbox.mark_applied(db, "orders", str(order.order_id), envelope.outbox_id):
+            await db.execute(
+                """
+                INSERT INTO invoices (order_id, total_cents) VALUES (%s, %s)
+                ON CONFLICT (order_id) DO UPDATE SET total_cents = excluded.total_cents
+                """,
+                (order.order_id, order.total_cents),
+            )
+
+
+async def handle_payment(pool: AsyncConnectionPool, message: rsc.Message) -> None:
+    envelope = message.parse(outbox.Envelope[PaymentReceived])
+    payment = envelope.event
+    async with pool.connection() as db:
+        if await outbox.mark_applied(db, "payments", str(payment.order_id), envelope.outbox_id):
+            # There is no order between streams, so a payment can arrive before its order.
+            await db.execute(
+                """
+                INSERT INTO invoices (order_id, paid_cents) VALUES (%s, %s)
+                ON CONFLICT (order_id)
+                DO UPDATE SET paid_cents = invoices.paid_cents + excluded.paid_cents
+                """,
+                (payment.order_id, payment.cents),
+            )
+
+
+async def relay(pool: AsyncConnectionPool, stream: str, stopping: asyncio.Event) -> None:
+    async with rsc.AsyncProducer(stream) as producer:
+        await outbox.relay(pool, producer, stream, stopping)
+
+
+async def main() -> None:
+    # Eight handlers and two relays use the pool's ten connections.
+    create_consumer = partial(rsc.AsyncConsumer, group="billing", concurrency=4, handler_timeout=60)
+    # An order's next event replaces a dead letter, so it is safe to give up on one.
+    orders = create_consumer("orders", retry_for=timedelta(hours=1))
+    # A payment is retried without a limit. Once a later one had been applied, a redrive of its
+    # dead letter would be ignored.
+    payments = create_consumer("payments", retry_for=None)
+
+    stopping = asyncio.Event()
+    async with database.create_pool() as pool, asyncio.TaskGroup() as relays:
+        relays.create_task(relay(pool, "orders", stopping))
+        relays.create_task(relay(pool, "payments", stopping))
+        # This returns after SIGTERM or Ctrl-C, once the running handlers have finished.
+        await rsc.async_run_all(
+            {orders: partial(handle_order, pool), payments: partial(handle_payment, pool)}
+        )
+        stopping.set()
+
+
+if __name__ == "__main__":
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s %(message)s")
+    logging.getLogger("psycopg.pool").setLevel(logging.WARNING)
+    asyncio.run(main())
