@@ -96,10 +96,10 @@ def test_serves_a_producer_and_a_consumer():
             "rsc", "create", "orders", "--group", "g", "--shards", "2", "--coordinator", coordinator
         )
         with rsc.Producer("orders", coordinator=coordinator, redis=redis) as producer:
-            producer.publish("customer-7", {"amount": "12"})
+            producer.publish("customer-7", {"amount": 12})
         with rsc.Consumer("orders", "g", coordinator=coordinator, redis=redis) as consumer:
             [delivery] = consumer.receive(timeout=TIMEOUT)
-            assert delivery.text("amount") == "12"
+            assert delivery.data == {"amount": 12}
             delivery.ack()
 
 

@@ -12,6 +12,7 @@ from ._message import Delivery, Message, Shard
 from ._metrics import METRICS_COLLECTOR
 from ._native import VERSION as __version__
 from ._producer import AsyncProducer, Producer, ProducerHealth, Published
+from ._run_all import async_run_all, run_all
 from ._settings import Credentials, RedisSettings
 from ._signals import stop_on_signals
 from .errors import (
@@ -73,5 +74,7 @@ __all__ = [
     "StopReport",
     "UnavailableError",
     "__version__",
+    "async_run_all",
+    "run_all",
     "stop_on_signals",
 ]

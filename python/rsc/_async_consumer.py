@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import contextvars
 import inspect
+import logging
 import time
 import types
 from collections.abc import Awaitable, Callable, Coroutine, Generator
@@ -11,12 +12,13 @@ from dataclasses import dataclass
 from typing import Any, Self, TypeAlias
 
 from . import _base_consumer as base
-from . import _bridge, _native, _tracing
+from . import _bridge, _django, _native, _tracing
 from . import _checks as check
 from ._base_consumer import BaseConsumer, ConsumerHealth, StopReport
 from ._checks import Duration
 from ._message import Delivery, Message, caller, received
 from ._signals import stop_on_signals
+from ._tracing import GroupName
 from .errors import ClosedError, Error, ForkError
 
 Result: TypeAlias = Awaitable[object] | None
@@ -110,7 +112,7 @@ class AsyncConsumer(BaseConsumer[Result]):
         """
         if native := self._begin_close():
             await self._wait(native, native.stopped(), lambda: None)
-        _bridge.flush_logs()
+        _bridge.flush_telemetry()
 
     async def __aenter__(self) -> Self:
         with self._entering():
@@ -142,7 +144,9 @@ class AsyncConsumer(BaseConsumer[Result]):
         """Moves the callbacks to the current event loop if their previous one has stopped."""
         task = self._callback_task
         if self._callbacks and (task is None or task.done() or not task.get_loop().is_running()):
-            self._callback_task = _spawn(_serve_callbacks(native, self._callbacks))
+            self._callback_task = _spawn(
+                _serve_callbacks(native, self._group_name, self._callbacks)
+            )
 
     async def _wait(
         self,
@@ -196,7 +200,8 @@ class AsyncConsumer(BaseConsumer[Result]):
                 if self._overdue.add_if_overdue(worker.cancelled_batch):
                     workers[index] = _Worker(runner)
                 elif worker.task is None or (worker.task.done() and not worker.has_stopped):
-                    worker.task = _spawn(self._work(worker, native, handler, limit))
+                    work = _django.run_with_own_thread(self._work, worker, native, handler, limit)
+                    worker.task = _spawn(work)
                 elif worker.batch is not None and worker.batch.is_interrupted():
                     worker.cancel()
             self._overdue.update(native)
@@ -214,8 +219,8 @@ class AsyncConsumer(BaseConsumer[Result]):
                 tasks = [worker.task for worker in workers if worker.task and worker.cancel()]
             if tasks:
                 await asyncio.wait(tasks, timeout=base.WORKER_GRACE)
-        _bridge.flush_logs()
-        if not stopped.is_done():
+        _bridge.flush_telemetry()
+        if not stopped.poll():
             raise self._fatal or ClosedError("the drain was abandoned after a second signal")
         return self._report(stopped.result())
 
@@ -292,34 +297,43 @@ def _in_own_context(coroutine: Coroutine[Any, Any, None]) -> Generator[Any, Any,
 
 
 async def _call(function: Callable[[Any], object], argument: object) -> None:
-    result = function(argument)
-    if inspect.isawaitable(result):
-        result = await result
+    uses_django = _django.is_in_use()
+    if uses_django:
+        await _django.close_connections_async()
+    try:
+        result = function(argument)
+        if inspect.isawaitable(result):
+            result = await result
+    finally:
+        if uses_django:
+            await _django.close_connections_async()
     if result is not None:
         base.check_result(result, is_async=True)
 
 
-async def _serve_callbacks(native: _native.Consumer, callbacks: base.Callbacks) -> None:
+async def _serve_callbacks(
+    native: _native.Consumer, name: GroupName, callbacks: base.Callbacks
+) -> None:
     """Does not refer to the `AsyncConsumer`, which can therefore be garbage collected."""
     base.current.set(native)
     while await _bridge.result_async(native.calls_available()):
         for call in native.take_calls():
-            _spawn(_invoke(call, callbacks[call.name]))
+            _spawn(_invoke(name, call, callbacks[call.name]))
 
 
-async def _invoke(call: _native.Call, callback: Callable[[Any], object]) -> None:
+async def _invoke(name: GroupName, call: _native.Call, callback: Callable[[Any], object]) -> None:
     if call.is_cancelled():
         return call.finish()
-    task = _spawn(_call(callback, base.shard_of(call)))
+    task = _spawn(_django.run_with_own_thread(_call, callback, base.shard_of(call)))
     try:
         while not task.done() and not call.is_cancelled():
             await asyncio.wait([task], timeout=base.CHECK_INTERVAL)
         if task.done():
             task.result()
     except Exception as error:
-        base.fail_call(call, error)
+        base.fail_call(call, name, error)
     except asyncio.CancelledError:
-        base.logger.error("%s was cancelled before it finished", call.name)
+        base.log(logging.ERROR, f"{call.name} was cancelled before it finished", name)
         raise
     finally:
         task.cancel()

@@ -8,8 +8,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Generic, Literal, TypeAlias, TypeVar
 
+from . import _bridge, _native
 from . import _checks as check
-from . import _native
 from ._checks import Duration, Path
 from ._client import Client
 from ._message import Delivery, Shard, caller, fail, pulled
@@ -22,13 +22,16 @@ R = TypeVar("R")
 
 Callbacks: TypeAlias = dict[str, Callable[[Any], object]]
 NativeHealth: TypeAlias = tuple[
-    bool, str, float, list[tuple[str, int | None, int, bool, int, bool]]
+    str | None, bool, str, float, list[tuple[str, int | None, int, bool, int, bool]]
 ]
 
 logger = logging.getLogger("rsc.consumer")
 
 # The consumer whose handler or callback is running.
 current: contextvars.ContextVar[_native.Consumer] = contextvars.ContextVar("rsc.current")
+
+# Through these, `rsc.testing` learns of the exceptions that handlers raise.
+error_observers: list[Callable[[GroupName, BaseException], None]] = []
 
 # How long `run` waits for its workers after the consumer has stopped.
 WORKER_GRACE = 1.0
@@ -76,6 +79,16 @@ class ConsumerHealth:
     """`ok`, or one line per problem. A further line says if idle shards are polled."""
     lease_remaining: float
     shards: list[ShardHealth]
+    not_ready_reason: str | None
+    """Why `is_ready` is false."""
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the consumer has found its group in Redis, has joined it, and has not stopped.
+
+        Use it for a readiness probe: a wrong address fails it, and a later outage does not.
+        """
+        return self.not_ready_reason is None
 
 
 class UnrunnableError(TypeError):
@@ -100,6 +113,7 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
         state_dir: Path | None = None,
         concurrency: int = 1,
         order: Literal["key", "shard"] = "key",
+        key_field: str | None = None,
         on_assigned: Callable[[Shard], R] | None = None,
         on_revoked: Callable[[Shard], R] | None = None,
         on_lost: Callable[[Shard], R] | None = None,
@@ -136,6 +150,8 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
                 without waiting for the lease. Linux only.
             concurrency: How many handler calls run at once, up to 1000.
             order: Whether the messages of a key or of a whole shard are handled one at a time.
+            key_field: The field with the key of messages that other producers, such as Debezium,
+                have written. Default: such messages have no key, and are handled one at a time.
             on_assigned: Runs before a shard's first message is read.
             on_revoked: Runs after a shard's last message. The next owner waits for it.
             on_lost: Runs instead of `on_revoked` if the lease expired or the drain timed out.
@@ -177,6 +193,7 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
             "state_dir": check.optional_path("state_dir", state_dir),
             "concurrency": check.count("concurrency", concurrency, high=1000),
             "order": check.choice("order", order, "key", "shard"),
+            "key_field": check.optional_text("key_field", key_field),
             "callbacks": list(self._callbacks),
             "failure_mode": check.choice("failure_mode", failure_mode, *modes),
             "max_deliveries": check.optional_count("max_deliveries", max_deliveries),
@@ -256,7 +273,9 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
             return
         try:
             if not isinstance(error, Declined):
-                logger.warning("handler raised an exception", exc_info=error)
+                for observer in error_observers:
+                    observer(self._group_name, error)
+                log(logging.WARNING, "handler raised an exception", self._group_name, error)
         finally:
             fail(batch, error)
 
@@ -274,13 +293,14 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
 
     def _health(self, report: NativeHealth | None) -> ConsumerHealth:
         if report is None:
-            return ConsumerHealth(False, "the consumer is not running", 0.0, [])
-        is_ok, description, lease_remaining, shards = report
+            reason = "the consumer is not running"
+            return ConsumerHealth(False, reason, 0.0, [], reason)
+        not_ready_reason, is_ok, description, lease_remaining, shards = report
         if problem := self._overdue.problem():
             description = problem if is_ok else f"{description}\n{problem}"
             is_ok = False
         shard_health = [ShardHealth(*shard) for shard in shards]
-        return ConsumerHealth(is_ok, description, lease_remaining, shard_health)
+        return ConsumerHealth(is_ok, description, lease_remaining, shard_health, not_ready_reason)
 
     def _report(self, report: tuple[list[int], list[int], list[int], bool]) -> StopReport:
         if self._fatal:
@@ -303,8 +323,12 @@ def shard_of(call: _native.Call) -> Shard:
     return Shard(*call.shard)
 
 
-def fail_call(call: _native.Call, error: BaseException) -> None:
+def log(level: int, message: str, name: GroupName, error: BaseException | None = None) -> None:
+    _bridge.log(logger, level, message, name._asdict(), error)
+
+
+def fail_call(call: _native.Call, name: GroupName, error: BaseException) -> None:
     try:
-        logger.error("%s raised an exception", call.name, exc_info=error)
+        log(logging.ERROR, f"{call.name} raised an exception", name, error)
     finally:
         call.finish()

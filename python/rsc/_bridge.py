@@ -18,11 +18,25 @@ from collections.abc import Callable, Iterator
 from typing import TypeVar
 
 from . import _native
+from ._metric_files import MetricFiles
 
 T = TypeVar("T")
 
 # A signal that is delivered to another thread does not interrupt the main thread's wait.
 _SIGNAL_INTERVAL = 0.25
+
+
+class _DirectWakeup:
+    """The socket for `poll_directly`. The thread that holds `lock` may read it."""
+
+    def __init__(self, fd: int) -> None:
+        self.lock = threading.Lock()
+        self.socket = socket.socket(fileno=fd)
+        self.socket.settimeout(_SIGNAL_INTERVAL)
+
+    def __del__(self) -> None:
+        # The Rust layer owns the descriptor.
+        self.socket.detach()
 
 
 class _State:
@@ -36,6 +50,8 @@ class _State:
         self.waiters: dict[int, Callable[[], object]] = {}
         self.start_lock = threading.RLock()
         self.log_lock = threading.RLock()
+        self.direct: _DirectWakeup | None = None
+        self.metric_files: MetricFiles | None = None
         self.is_started = False
         self.is_exiting = False
 
@@ -59,9 +75,13 @@ def starting() -> Iterator[None]:
     state = _state()
     with state.start_lock:
         if not state.is_started:
-            completed, logs = _native.wakeup_sockets()
-            for name, fd, action in ("rsc-wakeup", completed, _wake), ("rsc-log", logs, _log):
-                spawn(name, _listen, fd, action)
+            woken, logs, direct = _native.wakeup_sockets()
+            spawn("rsc-wakeup", _listen, woken, _wake)
+            spawn("rsc-log", _listen, logs, _log)
+            state.direct = _DirectWakeup(direct)
+            state.metric_files = MetricFiles.from_environment()
+            if state.metric_files:
+                spawn("rsc-metrics", state.metric_files.update_regularly)
             state.is_started = True
         yield
 
@@ -87,7 +107,7 @@ def _listen(fd: int, action: Callable[[], None]) -> None:
 
 def _wake() -> None:
     waiters = _state().waiters
-    for operation_id in _native.take_completed():
+    for operation_id in _native.take_woken():
         if wake := waiters.pop(operation_id, None):
             # The waiter's event loop may be closed.
             with contextlib.suppress(RuntimeError):
@@ -96,7 +116,7 @@ def _wake() -> None:
 
 def wait(operation: _native.Operation[object], timeout: float = float("inf")) -> bool:
     """Blocks until the operation is done, and returns `False` on a timeout."""
-    if operation.is_done():
+    if operation.poll():
         return True
     # A `__del__` method can get here after the thread that wakes waiters has ended.
     interval = 0.001 if sys.is_finalizing() else _SIGNAL_INTERVAL
@@ -105,7 +125,7 @@ def wait(operation: _native.Operation[object], timeout: float = float("inf")) ->
     waiters = _state().waiters
     try:
         waiters[operation.id] = done.release
-        while not operation.is_done():
+        while not operation.poll():
             if (remaining := deadline - time.monotonic()) <= 0:
                 return False
             done.acquire(timeout=min(remaining, interval))
@@ -116,16 +136,16 @@ def wait(operation: _native.Operation[object], timeout: float = float("inf")) ->
 
 async def wait_async(operation: _native.Operation[object], timeout: float | None = None) -> bool:
     """Like `wait`, on the running event loop."""
-    if operation.is_done():
+    if operation.poll():
         return True
     loop, done = asyncio.get_running_loop(), asyncio.Event()
     timer = None if timeout is None else loop.call_later(timeout, done.set)
     waiters = _state().waiters
     try:
         waiters[operation.id] = lambda: loop.call_soon_threadsafe(done.set)
-        if not operation.is_done():
+        if not operation.poll():
             await done.wait()
-        return operation.is_done()
+        return operation.poll()
     finally:
         waiters.pop(operation.id, None)
         if timer:
@@ -142,10 +162,31 @@ def result(operation: _native.Operation[T]) -> T:
     return operation.result()
 
 
+def result_directly(operation: _native.Operation[T]) -> T:
+    """Like `result`, but the Rust thread wakes this one itself, which saves a thread switch.
+
+    Only one thread at a time can wait that way, so use it for operations that end soon.
+    """
+    direct = _state().direct
+    if direct is None or not direct.lock.acquire(blocking=False):
+        return result(operation)
+    try:
+        while not operation.poll_directly():
+            with contextlib.suppress(TimeoutError):
+                direct.socket.recv(4096)
+    except BaseException:
+        operation.cancel()
+        raise
+    finally:
+        direct.lock.release()
+    return operation.result()
+
+
 async def result_async(operation: _native.Operation[T]) -> T:
     """Like `result`, on the running event loop."""
     try:
-        await wait_async(operation)
+        while not await wait_async(operation):
+            pass
     except BaseException:
         operation.cancel()
         raise
@@ -163,13 +204,22 @@ def _log() -> None:
                 return
             if (logger := logging.getLogger(name)).isEnabledFor(level):
                 fields = dict(pairs)
-                words = [
-                    fields.pop("message", ""),
-                    *(f"{k}={_quote(v)}" for k, v in fields.items()),
-                ]
+                message = fields.pop("message", "")
                 # A faulty filter or handler must not end the thread.
                 with contextlib.suppress(Exception):
-                    logger.log(level, " ".join(words), extra={"rsc_fields": fields})
+                    log(logger, level, message, fields)
+
+
+def log(
+    logger: logging.Logger,
+    level: int,
+    message: str,
+    fields: dict[str, str],
+    error: BaseException | None = None,
+) -> None:
+    """Logs a record that has `fields` both in its text and in the attribute `rsc_fields`."""
+    words = [message, *(f"{name}={_quote(value)}" for name, value in fields.items())]
+    logger.log(level, " ".join(words), exc_info=error, extra={"rsc_fields": fields})
 
 
 def _quote(value: str) -> str:
@@ -177,12 +227,19 @@ def _quote(value: str) -> str:
     return value if is_plain else json.dumps(value, ensure_ascii=False)
 
 
-def flush_logs(*, is_exiting: bool = False) -> None:
-    """Logs the queued events, unless a log handler is stuck.
+def flush_metrics(*, is_exiting: bool = False) -> None:
+    """Makes the current metrics visible to a scrape that another process serves."""
+    if files := _state().metric_files:
+        files.update(is_exiting=is_exiting)
+
+
+def flush_telemetry(*, is_exiting: bool = False) -> None:
+    """Calls `flush_metrics`, and logs the queued events unless a log handler is stuck.
 
     After `is_exiting`, nothing more is logged. The interpreter aborts if a daemon thread holds the
     lock of `sys.stderr` during finalization.
     """
+    flush_metrics(is_exiting=is_exiting)
     state = _state()
     if state.log_lock.acquire(timeout=1):
         try:

@@ -46,6 +46,12 @@ def texts(name: str, value: object) -> list[str]:
     return [text(f"each item of {name}", item) for item in value]
 
 
+def pair(name: str, value: object) -> tuple[object, object]:
+    if not isinstance(value, tuple | list) or len(value) != 2:
+        raise wrong_type(name, "a pair", value)
+    return value[0], value[1]
+
+
 def choice(name: str, value: object, *choices: str) -> str:
     if (chosen := text(name, value)) not in choices:
         raise ConfigError(f"{name} must be one of {', '.join(map(repr, choices))}")

@@ -87,4 +87,4 @@ def _stop_all() -> None:
     for consumer in consumers:
         with contextlib.suppress(ForkError):
             _bridge.wait(consumer.stopped(), deadline - time.monotonic())
-    _bridge.flush_logs(is_exiting=True)
+    _bridge.flush_telemetry(is_exiting=True)

@@ -8,12 +8,13 @@ from dataclasses import dataclass
 from typing import Any, Self
 
 from . import _base_consumer as base
-from . import _bridge, _native, _tracing
+from . import _bridge, _django, _native, _tracing
 from . import _checks as check
 from ._base_consumer import BaseConsumer, ConsumerHealth, StopReport
 from ._checks import Duration
 from ._message import Delivery, Message, caller, received
 from ._signals import stop_on_signals
+from ._tracing import GroupName
 from .errors import ClosedError, Error, ForkError
 
 
@@ -116,7 +117,7 @@ class Consumer(BaseConsumer[None]):
         """
         if native := self._begin_close():
             _bridge.wait(native.stopped())
-        _bridge.flush_logs()
+        _bridge.flush_telemetry()
 
     def __enter__(self) -> Self:
         with self._entering():
@@ -138,7 +139,9 @@ class Consumer(BaseConsumer[None]):
 
     def _on_start(self, native: _native.Consumer) -> None:
         if self._callbacks:
-            _bridge.spawn("rsc-callbacks", _serve_callbacks, native, self._callbacks)
+            _bridge.spawn(
+                "rsc-callbacks", _serve_callbacks, native, self._group_name, self._callbacks
+            )
 
     def _run(self, handler: Callable[[Any], None], limit: int | None, signals: bool) -> StopReport:
         self._check_callable("handler", handler)
@@ -167,7 +170,7 @@ class Consumer(BaseConsumer[None]):
             for worker in workers:
                 if worker.thread:
                     worker.thread.join(max(0, deadline - time.monotonic()))
-        _bridge.flush_logs()
+        _bridge.flush_telemetry()
         return self._report(stopped.result())
 
     def _work(
@@ -180,7 +183,7 @@ class Consumer(BaseConsumer[None]):
         """Ends when the consumer stops, or after a handler for which the worker was replaced."""
         base.current.set(native)
         # `run` reports why the consumer has stopped.
-        with contextlib.suppress(Error):
+        with contextlib.suppress(Error), _django.closing_connections():
             while True:
                 for batch in _bridge.result(native.receive(limit or 1, True, True)):
                     raw = batch.messages()
@@ -188,9 +191,7 @@ class Consumer(BaseConsumer[None]):
                     try:
                         argument = list(map(received, raw)) if limit else received(raw[0])
                         with _tracing.process_span(self._group_name, argument):
-                            result = handler(argument)
-                            if result is not None:
-                                base.check_result(result, is_async=False)
+                            _call(handler, argument)
                     except BaseException as error:
                         self._on_error(batch, error)
                     else:
@@ -199,25 +200,37 @@ class Consumer(BaseConsumer[None]):
                         return
 
 
-def _serve_callbacks(native: _native.Consumer, callbacks: base.Callbacks) -> None:
+def _call(function: Callable[[Any], object], argument: object) -> None:
+    _django.close_connections()
+    try:
+        result = function(argument)
+    finally:
+        _django.close_connections()
+    if result is not None:
+        base.check_result(result, is_async=False)
+
+
+def _serve_callbacks(native: _native.Consumer, name: GroupName, callbacks: base.Callbacks) -> None:
     """Does not refer to the `Consumer`, which can therefore be garbage collected."""
     while _bridge.result(native.calls_available()):
         for call in native.take_calls():
+            callback = callbacks[call.name]
             try:
-                _bridge.spawn(f"rsc-{call.name}", _invoke, native, call, callbacks[call.name])
+                _bridge.spawn(f"rsc-{call.name}", _invoke, native, name, call, callback)
             except RuntimeError:
                 # No thread can be started while the interpreter exits.
-                _invoke(native, call, callbacks[call.name])
+                _invoke(native, name, call, callback)
 
 
 def _invoke(
-    native: _native.Consumer, call: _native.Call, callback: Callable[[Any], object]
+    native: _native.Consumer, name: GroupName, call: _native.Call, callback: Callable[[Any], object]
 ) -> None:
     base.current.set(native)
     try:
         if not call.is_cancelled():
-            base.check_result(callback(base.shard_of(call)), is_async=False)
+            with _django.closing_connections():
+                _call(callback, base.shard_of(call))
     except BaseException as error:
-        base.fail_call(call, error)
+        base.fail_call(call, name, error)
     else:
         call.finish()

@@ -1,59 +1,87 @@
-"""Converts the keys and fields that an application passes to bytes."""
+"""Converts the keys, data and fields that an application passes to bytes."""
 
-import json
+import enum
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, TypeAlias
+from uuid import UUID
 
 from . import _checks as check
+from . import _json
 from .errors import InvalidMessageError
 
-Data: TypeAlias = str | bytes | bytearray | memoryview
-Value: TypeAlias = Data | Mapping[Any, Any] | list[Any] | tuple[Any, ...] | float
-Fields: TypeAlias = (
-    Mapping[Any, Value] | Sequence[tuple[Data, Value]] | Iterator[tuple[Data, Value]]
-)
-"""A message's field names and values.
+Raw: TypeAlias = str | bytes | bytearray | memoryview
+Key: TypeAlias = Raw | int | UUID
+Value: TypeAlias = Raw | Mapping[Any, Any] | list[Any] | tuple[Any, ...] | float
+Fields: TypeAlias = Mapping[Any, Value] | Sequence[tuple[Raw, Value]] | Iterator[tuple[Raw, Value]]
+"""The names and values of a message's raw fields.
 
 Strings are stored as UTF-8. Mappings, lists, tuples, numbers and booleans are stored as JSON.
 """
+EncodedFields: TypeAlias = list[tuple[bytes, bytes]]
 
 # See "Message envelope" in the protocol. A test compares these with the Rust client's names.
 RESERVED_NAMES = frozenset(
     [b"rsc-key", b"rsc-traceparent", b"rsc-tracestate", b"rsc-only-group", b"rsc-epoch"]
 )
+DATA_FIELD = "data"
 
 
-def _mapping_as_dict(value: object) -> dict[Any, Any]:
-    if not isinstance(value, Mapping):
-        raise TypeError(f"{type(value).__name__} has no JSON form")
-    return dict(value)
+class _Missing(enum.Enum):
+    NO_DATA = enum.auto()
 
 
-_to_json = json.JSONEncoder(
-    ensure_ascii=False, allow_nan=False, separators=(",", ":"), default=_mapping_as_dict
-).encode
+NO_DATA = _Missing.NO_DATA
+"""Stands for data that was not given. `None` cannot, because it is JSON's `null`."""
 
 
-def encode_message(message: object) -> tuple[bytes, list[tuple[bytes, bytes]]]:
-    key, fields = _pair("each message", message)
-    return encode("key", key), encode_fields(fields)
+def encode_key(key: object) -> bytes:
+    """Gives an integer or a UUID the text that producers in other languages use."""
+    if isinstance(key, Raw):
+        return _encode_raw("key", key)
+    if isinstance(key, int) and not isinstance(key, bool):
+        return b"%d" % key
+    if isinstance(key, UUID):
+        return str(key).encode()
+    raise check.wrong_type("key", "str, bytes, int or UUID", key)
 
 
-def encode_fields(fields: object) -> list[tuple[bytes, bytes]]:
+def decode_text(value: bytes) -> str:
+    """Decodes a key or a field name without loss, as `os.fsdecode` does for a file name."""
+    return value.decode("utf-8", "surrogateescape")
+
+
+def encode_content(data: object, fields: object) -> EncodedFields:
+    """Returns the field `data` unless it is `NO_DATA`, then `fields` unless they are `None`."""
+    pairs = [] if fields is None else _encode_fields(fields)
+    if data is NO_DATA:
+        return pairs
+    if isinstance(data, bytes | bytearray | memoryview):
+        error = check.wrong_type("data", "a value that JSON can express", data)
+        error.add_note("hint: to store bytes as they are, pass fields={'name': value}")
+        raise error
+    data_name = DATA_FIELD.encode()
+    if pairs and any(name == data_name for name, _ in pairs):
+        raise InvalidMessageError("pass either data or a field named 'data', not both")
+    return [(data_name, _json.encode(DATA_FIELD, data)), *pairs]
+
+
+def _encode_fields(fields: object) -> EncodedFields:
     pairs: Iterable[tuple[object, object]]
     if isinstance(fields, Mapping):
         pairs = fields.items()
     elif isinstance(fields, Iterable) and not isinstance(fields, str | bytes):
-        pairs = (_pair("each field", field) for field in fields)
+        pairs = (check.pair("each field", field) for field in fields)
     else:
         raise check.wrong_type("fields", "a mapping or pairs", fields)
-    return [(encode("a field name", name), _encode_value(name, value)) for name, value in pairs]
+    return [
+        (_encode_raw("a field name", name), _encode_value(name, value)) for name, value in pairs
+    ]
 
 
-def encode(name: str, value: object) -> bytes:
+def _encode_raw(name: str, value: object) -> bytes:
     if isinstance(value, str):
         try:
-            # The inverse of how `Message.fields` decodes names.
+            # The inverse of `decode_text`.
             return value.encode("utf-8", "surrogateescape")
         except UnicodeEncodeError as error:
             raise InvalidMessageError(f"{name} is not valid Unicode") from error
@@ -63,21 +91,10 @@ def encode(name: str, value: object) -> bytes:
 
 
 def _encode_value(name: object, value: object) -> bytes:
-    if isinstance(value, Data):
-        return encode("a field value", value)
+    if isinstance(value, Raw):
+        return _encode_raw("a field value", value)
     # `None` is more often a missing value than an intended `null`.
     if not isinstance(value, Mapping | list | tuple | int | float):
         expected = "str, bytes, a mapping, a list, a number or bool"
         raise check.wrong_type(f"field {name!r}", expected, value)
-    try:
-        # This turns a lone surrogate into its JSON escape.
-        return _to_json(value).encode(errors="backslashreplace")
-    except (TypeError, ValueError, RecursionError) as error:
-        kind = TypeError if isinstance(error, TypeError) else InvalidMessageError
-        raise kind(f"failed to encode field {name!r} as JSON: {error}") from error
-
-
-def _pair(name: str, value: object) -> tuple[object, object]:
-    if not isinstance(value, tuple | list) or len(value) != 2:
-        raise check.wrong_type(name, "a pair", value)
-    return value[0], value[1]
+    return _json.encode(name, value)

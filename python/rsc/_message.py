@@ -9,13 +9,24 @@ import time
 import traceback
 from dataclasses import dataclass
 from types import TracebackType
-from typing import Any, Literal, Self, TypeAlias
+from typing import Any, Literal, Self, TypeAlias, TypeVar, overload
 
 from . import _checks as check
-from . import _native, _tracing
+from . import _json, _native, _tracing
 from ._checks import Duration
-from ._fields import RESERVED_NAMES, Data, Fields, encode, encode_fields
+from ._fields import (
+    DATA_FIELD,
+    NO_DATA,
+    RESERVED_NAMES,
+    Fields,
+    Key,
+    decode_text,
+    encode_content,
+    encode_key,
+)
 from .errors import Declined, DecodeError, ForkError, InvalidMessageError, Permanent, ShardLostError
+
+T = TypeVar("T")
 
 Outcome: TypeAlias = Literal["ack", "rejected", "fail", "release"]
 
@@ -89,16 +100,18 @@ class _Constructed:
 class Message:
     """A stream entry. Its `repr` omits the fields, which may be sensitive."""
 
-    __slots__ = ("_fields", "_raw")
+    __slots__ = ("_data", "_fields", "_raw")
 
     _raw: _native.Message | _Constructed
     _fields: dict[str, bytes] | None
+    _data: Any
 
     def __init__(
         self,
-        key: Data | None,
-        fields: Fields,
+        key: Key | None,
+        data: object = NO_DATA,
         *,
+        fields: Fields | None = None,
         id: str | None = None,
         shard: int = 0,
         stream_key: str | None = None,
@@ -111,11 +124,12 @@ class Message:
         is_current: bool = True,
         lease_remaining: Duration = 15,
     ) -> None:
-        """Constructs a message for a unit test. It needs no consumer or server.
+        """Constructs a message for a unit test or `publish_batch`. It needs no server.
 
-        `key` and `fields` are as in `Producer.publish`, but `key` may be `None` and `fields` may
-        be empty, as in an entry from another producer. The other arguments set the property of
-        the same name. By default, the ID is unique and the stream key is `test:{shard}`.
+        `key`, `data` and `fields` are as in `Producer.publish`, but `key` may be `None` and the
+        content may be empty, as in an entry from another producer. The other arguments set the
+        property of the same name. By default, the ID is unique and the stream key is
+        `test:{shard}`.
 
         Raises:
             TypeError, ConfigError, InvalidMessageError: An argument is invalid.
@@ -124,15 +138,16 @@ class Message:
             id = f"{time.time_ns() // 1_000_000}-{next(_sequence)}"
         if stream_key is None:
             stream_key = f"test:{shard}"
-        pairs = encode_fields(fields)
+        pairs = encode_content(data, fields)
         for name, _ in pairs:
             if name in RESERVED_NAMES:
                 raise InvalidMessageError(f"the field name {name.decode()!r} is reserved")
         self._fields = None
+        self._data = NO_DATA
         self._raw = _Constructed(
             _id=check.text("id", id),
-            _key=None if key is None else encode("key", key),
-            _fields={name.decode(errors="surrogateescape"): value for name, value in pairs},
+            _key=None if key is None else encode_key(key),
+            _fields={decode_text(name): value for name, value in pairs},
             _shard=check.count("shard", shard, low=0),
             _stream_key=check.text("stream_key", stream_key),
             _member_id=check.text("member_id", member_id),
@@ -153,13 +168,29 @@ class Message:
         return self._raw.id()
 
     @property
-    def key(self) -> bytes | None:
-        """The partition key, if the producer stored it."""
-        return self._raw.key()
+    def key(self) -> str | None:
+        """The partition key, or `None` if another producer has stored none.
+
+        Different keys have different texts, even if they are not UTF-8. `publish` accepts such a
+        text, and `key.encode(errors="surrogateescape")` returns its bytes.
+        """
+        key = self._raw.key()
+        return None if key is None else decode_text(key)
+
+    @property
+    def data(self) -> Any:
+        """The JSON document in the field `data`, as `json.loads` returns it.
+
+        Raises:
+            DecodeError: The field is missing or is not JSON.
+        """
+        if self._data is NO_DATA:
+            self._data = self.json(DATA_FIELD)
+        return self._data
 
     @property
     def fields(self) -> dict[str, bytes]:
-        """The fields, without the envelope. If a name is repeated, the last value wins."""
+        """The raw fields, with `data` but not the envelope. Of equal names, the last one wins."""
         if self._fields is None:
             self._fields = self._raw.fields()
         return self._fields
@@ -219,6 +250,26 @@ class Message:
     def lease_remaining(self) -> float:
         """Seconds left on the lease. Heartbeats renew it, so this is not a handler deadline."""
         return self._raw.lease_remaining()
+
+    @overload
+    def parse(self, model: type[T]) -> T: ...
+    @overload
+    def parse(self, model: object) -> Any: ...
+    def parse(self, model: object) -> Any:
+        """Validates the message's data with pydantic, and returns it as an instance of `model`.
+
+        `model` is any type that pydantic supports, such as a model, a dataclass or `list[int]`.
+
+        Raises:
+            DecodeError: The data is missing or invalid. The error names the invalid fields, and
+                omits their values. Like any exception in a handler, it has the message retried.
+            ImportError: pydantic is not installed.
+        """
+        document = self._field(DATA_FIELD)
+        try:
+            return _json.parse(document, model)
+        except _json.MismatchError as error:
+            raise self._malformed(DATA_FIELD, error) from None
 
     def text(self, name: str) -> str:
         """Returns a field as text, or raises `DecodeError`."""
@@ -339,6 +390,7 @@ def received(raw: _native.Message) -> Message:
     message = object.__new__(Message)
     message._raw = raw
     message._fields = None
+    message._data = NO_DATA
     return message
 
 
@@ -347,6 +399,7 @@ def pulled(batch: _native.Batch, owner: int, group_name: _tracing.GroupName) -> 
     delivery = object.__new__(Delivery)
     delivery._raw = batch.messages()[0]
     delivery._fields = None
+    delivery._data = NO_DATA
     delivery._batch = batch
     delivery._owner = owner
     delivery._group_name = group_name

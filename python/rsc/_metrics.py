@@ -1,14 +1,17 @@
 """Exports the Rust client's metrics through `prometheus_client`, if that is installed."""
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeAlias
 
 from . import _native
 
 if TYPE_CHECKING:
     from prometheus_client import Metric
 
+# The suffix of a metric's name, the labels and the value.
+Sample: TypeAlias = tuple[str, list[tuple[str, str]], float]
+
 # The Rust client has no help texts.
-_HELP = "See docs/reference/metrics.md of Redis Stream Coordinator."
+HELP = "See docs/reference/metrics.md of Redis Stream Coordinator."
 
 
 class MetricsCollector:
@@ -21,7 +24,7 @@ class MetricsCollector:
         families: dict[str, Metric] = {}
         for name, kind, samples in _native.read_metrics():
             if name not in families:
-                families[name] = Metric(name.removesuffix("_total"), _HELP, kind)
+                families[name] = Metric(name.removesuffix("_total"), HELP, kind)
             for suffix, labels, value in samples:
                 families[name].add_sample(name + suffix, dict(labels), value)
         return list(families.values())

@@ -15,8 +15,8 @@ __all__ = [
     "Producer",
     "VERSION",
     "read_metrics",
-    "take_completed",
     "take_logs",
+    "take_woken",
     "wakeup_sockets",
 ]
 
@@ -24,11 +24,11 @@ _T_co = TypeVar("_T_co", covariant=True)
 
 VERSION: str
 
-def wakeup_sockets() -> tuple[int, int]:
-    """Returns sockets that become readable for `take_completed` and `take_logs`."""
+def wakeup_sockets() -> tuple[int, int, int]:
+    """Returns sockets that become readable for `take_woken`, `take_logs` and `poll_directly`."""
 
-def take_completed() -> list[int]:
-    """Returns the IDs of the operations that have ended since the last call."""
+def take_woken() -> list[int]:
+    """Returns the IDs of the operations that have asked for a `poll` since the last call."""
 
 def take_logs() -> tuple[list[tuple[str, int, list[tuple[str, str]]]], int]:
     """Returns the logger, level and fields of each event, and the number of dropped events."""
@@ -41,9 +41,14 @@ class Operation(Generic[_T_co]):
     def __class_getitem__(cls, key: Any) -> GenericAlias: ...
     @property
     def id(self) -> int: ...
-    def is_done(self) -> bool: ...
+    def poll(self) -> bool:
+        """Returns whether it is done. If not, its ID appears in `take_woken` when it may be."""
+
+    def poll_directly(self) -> bool:
+        """Like `poll`, but the last of the `wakeup_sockets` becomes readable instead."""
+
     def result(self) -> _T_co:
-        """Takes the result. Call it once, after `is_done` has returned `True`."""
+        """Takes the result. Call it once, after a poll has returned `True`."""
 
     def cancel(self) -> None:
         """Cancels the operation or discards its result. Received messages are put back."""
@@ -120,7 +125,8 @@ class Consumer:
     def health(
         self,
     ) -> Operation[
-        tuple[bool, str, float, list[tuple[str, int | None, int, bool, int, bool]]] | None
+        tuple[str | None, bool, str, float, list[tuple[str, int | None, int, bool, int, bool]]]
+        | None
     ]: ...
     def suspend(self, reason: str) -> None: ...
     def resume(self) -> None: ...
@@ -140,6 +146,8 @@ class Producer:
         traceparent: str | None,
         tracestate: str | None,
     ) -> Operation[list[tuple[int, str, str] | PublishError]]: ...
-    def health(self) -> tuple[bool, int | None, float, str | None, str | None, str | None]: ...
+    def health(
+        self,
+    ) -> tuple[str | None, bool, int | None, float, str | None, str | None, str | None] | None: ...
     def stop(self) -> None: ...
     def stopped(self) -> Operation[bool]: ...

@@ -9,11 +9,13 @@ from . import _bridge, _native, _tracing
 from . import _checks as check
 from ._checks import Duration, Path
 from ._client import Client
-from ._fields import Data, Fields, encode_message
+from ._fields import NO_DATA, EncodedFields, Fields, Key, encode_content, encode_key
+from ._message import Message
 from ._settings import Credentials, RedisSettings, Urls, connection
 from .errors import BatchPublishError, ForkError, ProducerClosedError, PublishError
 
 _Outcomes: TypeAlias = list[tuple[int, str, str] | PublishError]
+_Encoded: TypeAlias = tuple[bytes, EncodedFields]
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +31,8 @@ class Published:
 class ProducerHealth:
     """The state of a producer's routing and Redis permissions."""
 
+    not_ready_reason: str | None
+    """Why `is_ready` is false."""
     can_route: bool
     """Whether there is valid routing and no `permission_error`. Redis may be unreachable."""
     shard_count: int | None
@@ -39,6 +43,14 @@ class ProducerHealth:
     """Names the required commands that Redis denies or lacks. Nothing is published meanwhile."""
     replication_error: str | None = None
     """Why replicas did not confirm a recent write. Publishes wait meanwhile."""
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the started producer has found its stream in Redis, and is not closed.
+
+        Use it for a readiness probe: a wrong address fails it, and a later outage does not.
+        """
+        return self.not_ready_reason is None
 
 
 class BaseProducer(Client[_native.Producer]):
@@ -86,9 +98,10 @@ class BaseProducer(Client[_native.Producer]):
 
     def health(self) -> ProducerHealth:
         """Returns the state of the routing and the permissions, without any I/O."""
-        if not self._native:
-            return ProducerHealth(False, None, 0.0, None, None)
-        return ProducerHealth(*self._native.health())
+        report = self._native.health() if self._native else None
+        if report is None:
+            return ProducerHealth("the producer is not running", False, None, 0.0, None, None)
+        return ProducerHealth(*report)
 
     def __repr__(self) -> str:
         return f"<rsc.{type(self).__name__} {self._stream!r}>"
@@ -98,16 +111,15 @@ class BaseProducer(Client[_native.Producer]):
 
     def _publish(
         self,
-        messages: Iterable[tuple[Data, Fields]],
+        messages: list[_Encoded],
         traceparent: str | None,
         tracestate: str | None,
     ) -> _native.Operation[_Outcomes]:
-        encoded = [encode_message(message) for message in messages]
         check.optional_text("traceparent", traceparent)
         check.optional_text("tracestate", tracestate)
         if traceparent is None:
             traceparent, tracestate = _tracing.current_headers()
-        return self._open().publish(encoded, traceparent, tracestate)
+        return self._open().publish(messages, traceparent, tracestate)
 
 
 class Producer(BaseProducer):
@@ -123,35 +135,45 @@ class Producer(BaseProducer):
 
     def publish(
         self,
-        key: Data,
-        fields: Fields,
+        key: Key,
+        data: object = NO_DATA,
         *,
+        fields: Fields | None = None,
         traceparent: str | None = None,
         tracestate: str | None = None,
     ) -> Published:
         """Publishes one message, with the given W3C trace context or that of the current span.
 
-        A field value that is a mapping, list, tuple, number or `bool` is stored as JSON, which
-        `Message.json` reads. `str` and `bytes` are stored as they are.
+        Args:
+            key: Messages with the same key stay in order. An `int` or `UUID` stands for its text.
+            data: Is stored as JSON in the field `data`, which `Message.parse` and `Message.data`
+                read. Besides JSON's types, it can be or contain pydantic models, dataclasses,
+                enums, sets, `UUID`, `Decimal` (as a string) and the types of `datetime`.
+            fields: Raw fields, beside or instead of `data`.
 
         Raises:
+            TypeError: The key or a value has an unsupported type.
             PublishError: See its `is_retryable` and `may_be_published`.
         """
-        return _single(_bridge.result(self._publish([(key, fields)], traceparent, tracestate)))
+        message = encode_key(key), encode_content(data, fields)
+        return _single(_bridge.result_directly(self._publish([message], traceparent, tracestate)))
 
     def publish_batch(
         self,
-        messages: Iterable[tuple[Data, Fields]],
+        messages: Iterable[tuple[Key, object] | Message],
         *,
         traceparent: str | None = None,
         tracestate: str | None = None,
     ) -> list[Published]:
-        """Publishes `(key, fields)` pairs, keeping the order of each key.
+        """Publishes `(key, data)` pairs, keeping the order of each key.
+
+        For raw fields, pass a `Message` in place of a pair. Only its key and fields are used.
 
         Raises:
             BatchPublishError: Some messages failed. A batch is not atomic.
         """
-        return _all(_bridge.result(self._publish(messages, traceparent, tracestate)))
+        operation = self._publish(list(map(_encode, messages)), traceparent, tracestate)
+        return _all(_bridge.result_directly(operation))
 
     def close(self) -> None:
         """Rejects new messages and waits for those in flight."""
@@ -159,7 +181,7 @@ class Producer(BaseProducer):
         self._stop()
         if self._native:
             _bridge.wait(self._native.stopped())
-            _bridge.flush_logs()
+            _bridge.flush_telemetry()
 
     def __enter__(self) -> Self:
         with self._entering():
@@ -180,25 +202,28 @@ class AsyncProducer(BaseProducer):
 
     async def publish(
         self,
-        key: Data,
-        fields: Fields,
+        key: Key,
+        data: object = NO_DATA,
         *,
+        fields: Fields | None = None,
         traceparent: str | None = None,
         tracestate: str | None = None,
     ) -> Published:
         """See `Producer.publish`. If it is cancelled, the message may or may not be published."""
-        operation = self._publish([(key, fields)], traceparent, tracestate)
+        message = encode_key(key), encode_content(data, fields)
+        operation = self._publish([message], traceparent, tracestate)
         return _single(await _bridge.result_async(operation))
 
     async def publish_batch(
         self,
-        messages: Iterable[tuple[Data, Fields]],
+        messages: Iterable[tuple[Key, object] | Message],
         *,
         traceparent: str | None = None,
         tracestate: str | None = None,
     ) -> list[Published]:
         """See `Producer.publish_batch`."""
-        return _all(await _bridge.result_async(self._publish(messages, traceparent, tracestate)))
+        operation = self._publish(list(map(_encode, messages)), traceparent, tracestate)
+        return _all(await _bridge.result_async(operation))
 
     async def close(self) -> None:
         """See `Producer.close`."""
@@ -206,7 +231,7 @@ class AsyncProducer(BaseProducer):
         self._stop()
         if self._native:
             await _bridge.wait_async(self._native.stopped())
-            _bridge.flush_logs()
+            _bridge.flush_telemetry()
 
     async def __aenter__(self) -> Self:
         with self._entering():
@@ -218,13 +243,22 @@ class AsyncProducer(BaseProducer):
             await self.close()
 
 
+def _encode(message: object) -> _Encoded:
+    if isinstance(message, Message):
+        return encode_key(message.key), encode_content(NO_DATA, message.fields)
+    key, data = check.pair("each message", message)
+    return encode_key(key), encode_content(data, None)
+
+
 def _single(outcomes: _Outcomes) -> Published:
+    _bridge.flush_metrics()
     if isinstance(outcome := outcomes[0], PublishError):
         raise outcome
     return Published(*outcome)
 
 
 def _all(outcomes: _Outcomes) -> list[Published]:
+    _bridge.flush_metrics()
     results = [it if isinstance(it, PublishError) else Published(*it) for it in outcomes]
     published = [it for it in results if isinstance(it, Published)]
     if failed := [it for it in results if isinstance(it, PublishError)]:

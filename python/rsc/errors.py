@@ -45,7 +45,7 @@ class ShardLostError(Error):
 
 
 class DecodeError(Error, ValueError):
-    """A message field is missing or has the wrong format."""
+    """A message's data or one of its fields is missing or has the wrong format."""
 
 
 class PublishError(Error):
@@ -76,7 +76,7 @@ class OutOfMemoryError(PublishError):
 
 
 class InvalidMessageError(PublishError, ValueError):
-    """The message is too large, has no fields, uses a reserved field name or has invalid JSON."""
+    """The message is too large or empty, uses a reserved field name or has invalid JSON."""
 
 
 class ProducerClosedError(PublishError, ClosedError):

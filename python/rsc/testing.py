@@ -9,6 +9,7 @@ import contextlib
 import inspect
 import json
 import os
+import threading
 import time
 import urllib.error
 import urllib.request
@@ -20,14 +21,15 @@ from urllib.parse import quote
 from . import _bridge, _resp
 from . import _checks as check
 from ._async_consumer import AsyncConsumer
-from ._base_consumer import BaseConsumer
+from ._base_consumer import BaseConsumer, error_observers
 from ._checks import Duration, Path
 from ._client import Client
 from ._consumer import Consumer
-from ._fields import RESERVED_NAMES, Data, Fields
-from ._message import Message
+from ._fields import NO_DATA, RESERVED_NAMES, Fields, Key
+from ._message import Message, describe
 from ._processes import Processes, find_program
 from ._producer import AsyncProducer, Producer, Published
+from ._tracing import GroupName
 from .errors import RejectedError
 
 __all__ = ["Deployment", "Stream"]
@@ -106,11 +108,15 @@ class Deployment:
         )
         self._pid = os.getpid()
         self._clients: list[Client[Any]] = []
+        # The last exception of each group's handlers in this process.
+        self._errors: dict[GroupName, BaseException] = {}
         with contextlib.ExitStack() as stack:
             processes = stack.enter_context(Processes())
             self.redis_url = f"redis://127.0.0.1:{processes.start_redis(redis_server)}"
             arguments = "--insecure", "--redis-url", self.redis_url
             self.coordinator_url = f"http://{processes.start_coordinator(rsc, config, *arguments)}"
+            error_observers.append(self._record_error)
+            stack.callback(error_observers.remove, self._record_error)
             stack.callback(self._stop_clients)
             self._cleanup = stack.pop_all()
 
@@ -151,12 +157,14 @@ class Deployment:
         data = json.dumps({**body, "requestedBy": "rsc.testing", "reason": "test"}).encode()
         url = f"{self.coordinator_url}/coord/v1/{path}"
         request = urllib.request.Request(url, data, {"Content-Type": "application/json"})
-        without_proxies = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         try:
-            without_proxies.open(request, timeout=_REQUEST_TIMEOUT).close()
+            _send(request)
         except urllib.error.HTTPError as error:
             with error:
                 raise RejectedError(f"failed to create {path}: {error.read().decode()}") from None
+
+    def _record_error(self, name: GroupName, error: BaseException) -> None:
+        self._errors[name] = error
 
     def _stop_clients(self) -> None:
         for client in self._clients:
@@ -166,7 +174,7 @@ class Deployment:
         for client in self._clients:
             if client._native:
                 _bridge.wait(client._native.stopped(), deadline - time.monotonic())
-        _bridge.flush_logs()
+        _bridge.flush_telemetry()
 
 
 class Stream:
@@ -205,9 +213,11 @@ class Stream:
         options = {"retry_delay": 0.01, **options}
         return self._client(AsyncConsumer, self.name, self.group, **options)
 
-    def publish(self, key: Data, fields: Fields) -> Published:
+    def publish(
+        self, key: Key, data: object = NO_DATA, *, fields: Fields | None = None
+    ) -> Published:
         """Publishes one message. See `Producer.publish`."""
-        return self._producer.publish(key, fields)
+        return self._producer.publish(key, data, fields=fields)
 
     def consume(
         self,
@@ -220,7 +230,7 @@ class Stream:
         """Runs a new consumer until `is_consumed`. With `max_messages`, `handler` gets batches.
 
         Raises:
-            TimeoutError: Messages are left after `timeout` seconds. The log shows the failures.
+            TimeoutError: As in `wait_until_consumed`.
         """
         if inspect.iscoroutinefunction(handler):
             raise TypeError("handler is an async function; use async_consume")
@@ -230,7 +240,7 @@ class Stream:
                 consumer.run(handler, handle_signals=False)
             else:
                 consumer.run_batches(handler, max_messages, handle_signals=False)
-            consumed.result()
+            _raise_if_error(consumed.result())
 
     async def async_consume(
         self,
@@ -248,25 +258,32 @@ class Stream:
                 await consumer.run(handler, handle_signals=False)
             else:
                 await consumer.run_batches(handler, max_messages, handle_signals=False)
-            await consumed
+            _raise_if_error(await consumed)
 
     def is_consumed(self) -> bool:
         """Returns whether the group has acknowledged or dead-lettered every message."""
         url = self._deployment.redis_url
         return bool(_resp.call(url, "EVAL", _IS_CONSUMED, "0", self.name, self.group))
 
-    def wait_until_consumed(self, timeout: Duration = 10) -> None:
-        """Blocks until `is_consumed`, for consumers that run in another thread or process.
+    def wait_until_consumed(self, timeout: Duration = 10) -> Any:
+        """Waits until `is_consumed`, for consumers that run in another task, thread or process.
+
+        In async code, await the result. Elsewhere, the call blocks.
 
         Raises:
-            TimeoutError: Messages are left after `timeout` seconds.
+            TimeoutError: Messages are left after `timeout` seconds. It quotes the last error of the
+                group's handlers. If that was raised in this process, it is also the cause.
         """
-        self._wait(timeout, lambda: False)
+        check.seconds("timeout", timeout)
+        if _is_in_event_loop():
+            return self._wait_until_consumed_async(timeout)
+        _raise_if_error(self._wait(timeout, lambda: False))
+        return None
 
     def dead_letters(self) -> list[Message]:
         """Returns the messages in the group's dead-letter stream, oldest first.
 
-        Each has its original ID, key and fields, its `delivery_count` and its `last_error`.
+        Each has its original ID, key and content, its `delivery_count` and its `last_error`.
         """
         key = f"{self.name}:{self.group}:dlq"
         entries = _resp.call(self._deployment.redis_url, "XRANGE", key, "-", "+")
@@ -277,25 +294,75 @@ class Stream:
         self._deployment._clients.append(client)
         return client
 
-    def _stop_when_consumed(self, consumer: BaseConsumer[Any], timeout: Duration) -> None:
+    def _stop_when_consumed(
+        self, consumer: BaseConsumer[Any], timeout: Duration
+    ) -> TimeoutError | None:
         try:
-            self._wait(timeout, lambda: consumer._is_stopping)
+            return self._wait(timeout, lambda: consumer._is_stopping)
         finally:
             consumer.stop()
 
-    def _wait(self, timeout: Duration, is_cancelled: Callable[[], bool]) -> None:
+    async def _wait_until_consumed_async(self, timeout: Duration) -> None:
+        cancelled = threading.Event()
+        try:
+            _raise_if_error(await asyncio.to_thread(self._wait, timeout, cancelled.is_set))
+        finally:
+            cancelled.set()
+
+    def _wait(self, timeout: Duration, is_cancelled: Callable[[], bool]) -> TimeoutError | None:
+        """Returns the error, because asyncio drops the cause of one that another thread raises."""
         seconds = check.seconds("timeout", timeout)
         deadline = time.monotonic() + seconds
         while not is_cancelled() and not self.is_consumed():
             if time.monotonic() > deadline:
-                error = TimeoutError(
-                    f"group {self.group} has not consumed stream {self.name} after {seconds:g} s"
-                )
-                error.add_note(
-                    "hint: a failing message is retried until retry_for has passed; see the log"
-                )
-                raise error
+                return self._timeout_error(seconds)
             time.sleep(_POLL_INTERVAL)
+        # A later wait must not report an error that a retry has overcome.
+        self._deployment._errors.pop(GroupName(self.name, self.group), None)
+        return None
+
+    def _timeout_error(self, seconds: float) -> TimeoutError:
+        summary = f"group {self.group} has not consumed stream {self.name} after {seconds:g} s"
+        cause = self._deployment._errors.get(GroupName(self.name, self.group))
+        failure = self._reported_failure() if cause is None else describe(cause)
+        if failure is None:
+            error = TimeoutError(summary)
+            error.add_note("hint: no handler has failed; check that a consumer is running")
+            return error
+        error = TimeoutError(f"{summary}; its handler failed with {failure}")
+        error.add_note("hint: a failing message is retried until retry_for has passed")
+        error.__cause__ = cause
+        return error
+
+    def _reported_failure(self) -> str | None:
+        """Asks the coordinator, which knows the failures in other processes after a second."""
+        path = f"streams/{quote(self.name, safe='')}/groups/{quote(self.group, safe='')}/pending"
+        url = f"{self._deployment.coordinator_url}/coord/v1/monitoring/{path}"
+        try:
+            keys = _send(urllib.request.Request(url))["keys"]
+        except OSError:
+            return None
+        return next((key["lastError"] for key in keys if key.get("lastError")), None)
+
+
+def _send(request: urllib.request.Request) -> Any:
+    """Returns the JSON of the response."""
+    without_proxies = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with without_proxies.open(request, timeout=_REQUEST_TIMEOUT) as response:
+        return json.load(response)
+
+
+def _raise_if_error(error: TimeoutError | None) -> None:
+    if error is not None:
+        raise error
+
+
+def _is_in_event_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
 
 
 def _dead_letter(entry: list[bytes]) -> Message:
@@ -304,7 +371,7 @@ def _dead_letter(entry: list[bytes]) -> Message:
     stream_key = fields[b"rsc-stream"].decode()
     return Message(
         fields.get(b"rsc-key"),
-        {name: value for name, value in fields.items() if name not in _METADATA},
+        fields={name: value for name, value in fields.items() if name not in _METADATA},
         id=fields[b"rsc-id"].decode(),
         shard=int(stream_key.rpartition(":")[2]),
         stream_key=stream_key,

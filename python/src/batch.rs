@@ -18,6 +18,12 @@ use crate::running_keys::{KeyGuard, Owner};
 /// counts a slightly longer lease than the consumer, so one would not be enough.
 const LEASES_UNTIL_OVERDUE: u32 = 2;
 
+/// The stream and group of a consumer, for its log events.
+pub(crate) struct GroupName {
+    pub(crate) stream: String,
+    pub(crate) group: String,
+}
+
 /// Decides whether a batch may still be acknowledged.
 #[derive(Default)]
 pub(crate) struct Validity {
@@ -139,6 +145,7 @@ impl Message {
 /// Deliveries on their way to Python. If the `receive` is cancelled, they are put back uncounted.
 pub(crate) struct Received {
     pub(crate) process: &'static Process,
+    pub(crate) name: Arc<GroupName>,
     pub(crate) deliveries: Vec<Delivery>,
     /// The consumer and its handler timeout, unless the application pulls the messages itself.
     pub(crate) handler: Option<(Owner, Duration)>,
@@ -157,13 +164,12 @@ impl Received {
         if !self.deliveries.iter().all(|delivery| delivery.is_current()) {
             return Vec::new();
         }
-        let process = self.process;
         let deliveries = std::mem::take(&mut self.deliveries);
         let Some((owner, timeout)) = self.handler else {
-            return deliveries.into_iter().map(|delivery| Batch::pulled(process, delivery)).collect();
+            return deliveries.into_iter().map(|delivery| Batch::pulled(&self, delivery)).collect();
         };
-        if let Some(keys) = process.running_keys.acquire(owner, &deliveries) {
-            return vec![Batch::for_handler(process, deliveries, keys, timeout)];
+        if let Some(keys) = self.process.running_keys.acquire(owner, &deliveries) {
+            return vec![Batch::for_handler(&self, deliveries, keys, timeout)];
         }
         // Splitting a batch lets its other keys proceed.
         let reason = "another handler in this process is running the same key";
@@ -186,6 +192,7 @@ impl<'py> IntoPyObject<'py> for Received {
 /// Dropping it unsettled counts as a failure.
 #[pyclass(frozen, module = "rsc._native")]
 pub(crate) struct Batch {
+    name: Arc<GroupName>,
     unsettled: Local<Mutex<Unsettled>>,
     validity: Arc<Validity>,
     /// Whether the handler's worker has been replaced.
@@ -216,23 +223,19 @@ impl Unsettled {
 }
 
 impl Batch {
-    fn pulled(process: &'static Process, delivery: Delivery) -> Self {
-        Batch::new(process, Unsettled { deliveries: vec![delivery], ..Unsettled::default() }, None)
+    fn pulled(source: &Received, delivery: Delivery) -> Self {
+        Batch::new(source, Unsettled { deliveries: vec![delivery], ..Unsettled::default() }, None)
     }
 
-    fn for_handler(
-        process: &'static Process,
-        deliveries: Vec<Delivery>,
-        keys: KeyGuard,
-        timeout: Duration,
-    ) -> Self {
+    fn for_handler(source: &Received, deliveries: Vec<Delivery>, keys: KeyGuard, timeout: Duration) -> Self {
         let timer = HandlerTimer { started_at: Instant::now(), timeout };
-        Batch::new(process, Unsettled { keys: Some(keys), deliveries, lost_at: None }, Some(timer))
+        Batch::new(source, Unsettled { keys: Some(keys), deliveries, lost_at: None }, Some(timer))
     }
 
-    fn new(process: &'static Process, unsettled: Unsettled, timer: Option<HandlerTimer>) -> Self {
+    fn new(source: &Received, unsettled: Unsettled, timer: Option<HandlerTimer>) -> Self {
         Batch {
-            unsettled: Local::new(process, Mutex::new(unsettled)),
+            name: Arc::clone(&source.name),
+            unsettled: Local::new(source.process, Mutex::new(unsettled)),
             validity: Arc::new(Validity { timer, ..Validity::default() }),
             is_overdue: AtomicBool::new(false),
         }
@@ -253,7 +256,7 @@ impl Batch {
         };
         if let (Ok(()), Some(first)) = (result, deliveries.first()) {
             tracing::warn!(
-                stream = first.stream_key(),
+                stream = self.name.stream, group = self.name.group, shard = first.stream_key(),
                 id = first.id(),
                 reason = %interrupted,
                 "acknowledgement rejected"
@@ -291,7 +294,9 @@ impl Batch {
         let Some(first) = unsettled.deliveries.first() else { return Ok(false) };
         self.is_overdue.store(true, Ordering::Relaxed);
         tracing::warn!(
-            stream = first.stream_key(),
+            stream = self.name.stream,
+            group = self.name.group,
+            shard = first.stream_key(),
             id = first.id(),
             "handler is overdue and cannot be stopped; its key is blocked and its worker is replaced"
         );

@@ -2,13 +2,14 @@
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use pyo3::prelude::*;
 use rsc_client::consumer::{self, AckMode, ConsumerBuilder, FailureMode, Order, Receiver, ShardHealth};
 
-use crate::batch::Received;
+use crate::batch::{GroupName, Received};
 use crate::callbacks::{Call, Calls};
 use crate::error::Failure;
 use crate::lifecycle::{Lifecycle, StopSignal};
@@ -32,6 +33,7 @@ struct Settings {
     /// The names of the callbacks that are set.
     callbacks: Vec<String>,
     member_id: Option<String>,
+    key_field: Option<String>,
     state_dir: Option<PathBuf>,
     retry_for: Option<Duration>,
     max_deliveries: Option<u64>,
@@ -63,6 +65,7 @@ impl Settings {
             });
         apply!(builder, self, member_id, state_dir, retry_for, max_deliveries, read_ahead, max_buffer_bytes);
         apply!(builder, self, max_connections, retry_delay, max_retry_delay, drain_timeout, stalled_after);
+        apply!(builder, self, key_field);
         calls.rebalances(builder, &self.callbacks)
     }
 
@@ -81,6 +84,7 @@ pub(crate) struct Consumer {
     lifecycle: Local<Lifecycle<Receiver>>,
     calls: Local<Calls>,
     handler: (Owner, Duration),
+    name: Arc<GroupName>,
 }
 
 fn closed() -> Failure {
@@ -94,6 +98,8 @@ impl Consumer {
         let process = Process::get(py)?;
         let calls = Calls::new(process);
         let handler = (settings.owner(), settings.handler_timeout);
+        let name =
+            Arc::new(GroupName { stream: settings.connection.stream.clone(), group: settings.group.clone() });
         let forwarded = calls.clone();
         // The builder draws the member ID. On this thread, forked siblings would draw the same one.
         let start = move |stop: StopSignal| async move {
@@ -114,7 +120,12 @@ impl Consumer {
             consumer.terminated().await?;
             Ok(report)
         });
-        Ok(Consumer { lifecycle: Local::new(process, lifecycle), calls: Local::new(process, calls), handler })
+        Ok(Consumer {
+            lifecycle: Local::new(process, lifecycle),
+            calls: Local::new(process, calls),
+            handler,
+            name,
+        })
     }
 
     fn has_failed(&self) -> Result<bool, Failure> {
@@ -130,6 +141,7 @@ impl Consumer {
         let mut lifecycle = self.lifecycle.get()?.clone();
         let process = self.lifecycle.process;
         let handler = for_handler.then_some(self.handler);
+        let name = Arc::clone(&self.name);
         Ok(Operation::poll_or_spawn(process, async move {
             let receiver = lifecycle.started().await?.ok_or_else(closed)?;
             let deliveries =
@@ -137,7 +149,7 @@ impl Consumer {
             if deliveries.is_none() && !lifecycle.is_stopping() {
                 receiver.consumer().terminated().await?;
             }
-            Ok(Received { process, deliveries: deliveries.ok_or_else(closed)?, handler })
+            Ok(Received { process, name, deliveries: deliveries.ok_or_else(closed)?, handler })
         }))
     }
 
@@ -178,8 +190,10 @@ impl Consumer {
             let health = receiver.consumer().health().await;
             let is_ok = health.is_ok();
             let description = health.to_string();
+            let not_ready_reason = health.member.not_ready_reason();
+            let lease_remaining = health.member.lease_remaining.as_secs_f64();
             let shards: Vec<_> = health.shards.into_iter().map(fields_of).collect();
-            Ok(Some((is_ok, description, health.member.lease_remaining.as_secs_f64(), shards)))
+            Ok(Some((not_ready_reason, is_ok, description, lease_remaining, shards)))
         }))
     }
 

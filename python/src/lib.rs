@@ -36,7 +36,7 @@ mod _native {
     #[pymodule_export]
     use crate::metrics::read_metrics;
     #[pymodule_export]
-    use crate::operation::{Operation, take_completed};
+    use crate::operation::{Operation, take_woken};
     #[pymodule_export]
     use crate::process::wakeup_sockets;
     #[pymodule_export]

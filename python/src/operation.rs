@@ -1,12 +1,13 @@
-//! A Rust future whose result Python collects.
+//! A Rust future that Python polls, and whose result it collects.
 
+use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Wake, Waker};
 
 use parking_lot::Mutex;
 use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
-use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 
 use crate::error::Failure;
@@ -28,14 +29,14 @@ fn output(result: Result<impl Value, Failure>) -> Output {
 
 #[pyclass(frozen, generic, module = "rsc._native")]
 pub(crate) struct Operation {
-    /// Appears in `take_completed` when the operation ends. Zero if it never had to wait.
+    /// Appears in `take_woken` when the operation needs another `poll`.
     #[pyo3(get)]
     id: u64,
     state: Local<Mutex<State>>,
 }
 
 enum State {
-    Running(oneshot::Receiver<Output>, #[expect(dead_code, reason = "acts on drop")] AbortOnDrop),
+    Running(Pin<Box<dyn Future<Output = Output> + Send>>),
     Done(Output),
     Taken,
 }
@@ -48,43 +49,43 @@ impl Drop for AbortOnDrop {
     }
 }
 
-/// Wakes Python when a task ends, even if it panics.
-struct Completion {
-    process: &'static Process,
-    id: u64,
-    sender: Option<oneshot::Sender<Output>>,
-    output: Option<Output>,
+/// Tells Python to poll an operation again.
+enum Wakeup {
+    /// Through the Python thread that wakes any number of threads and tasks.
+    Relayed { process: &'static Process, id: u64 },
+    /// Through the socket that the waiting thread reads itself.
+    Direct(&'static Process),
 }
 
-impl Completion {
-    fn finish(mut self, output: Output) {
-        self.output = Some(output);
-    }
-}
-
-impl Drop for Completion {
-    fn drop(&mut self) {
-        let output = self.output.take().unwrap_or_else(|| output(Err::<bool, _>(Failure::internal())));
-        if self.sender.take().is_some_and(|sender| sender.send(output).is_ok()) {
-            self.process.completed.update(|ids| ids.push(self.id));
+impl Wake for Wakeup {
+    fn wake(self: Arc<Self>) {
+        match *self {
+            Wakeup::Relayed { process, id } => process.woken.update(|ids| ids.push(id)),
+            Wakeup::Direct(process) => process.direct.notify(),
         }
     }
 }
 
 impl Operation {
-    /// Runs `future` on the process's runtime. Operations start in the order they are spawned.
+    fn new(process: &'static Process, state: State) -> Self {
+        Operation {
+            id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
+            state: Local::new(process, Mutex::new(state)),
+        }
+    }
+
+    /// Runs `future` on the process's runtime, where it proceeds whatever Python does.
     pub(crate) fn spawn<T: Value>(
         process: &'static Process,
         future: impl Future<Output = Result<T, Failure>> + Send + 'static,
     ) -> Self {
-        let (id, (sender, receiver)) = (NEXT_ID.fetch_add(1, Ordering::Relaxed), oneshot::channel());
-        let completion = Completion { process, id, sender: Some(sender), output: None };
-        let task = process.runtime.spawn(async move {
-            let result = future.await;
-            completion.finish(output(result));
-        });
-        let state = State::Running(receiver, AbortOnDrop(task.abort_handle()));
-        Operation { id, state: Local::new(process, Mutex::new(state)) }
+        let task = process.runtime.spawn(future);
+        let abort = AbortOnDrop(task.abort_handle());
+        let joined = async move {
+            let _abort = abort;
+            output(task.await.unwrap_or_else(|_| Err(Failure::internal())))
+        };
+        Self::new(process, State::Running(Box::pin(joined)))
     }
 
     /// Like [`Self::spawn`], but avoids the thread switches if `future` is ready immediately.
@@ -92,13 +93,36 @@ impl Operation {
         process: &'static Process,
         future: impl Future<Output = Result<T, Failure>> + Send + 'static,
     ) -> Self {
-        let (mut future, _context) = (Box::pin(future), process.runtime.enter());
-        match future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(result) => {
-                Operation { id: 0, state: Local::new(process, Mutex::new(State::Done(output(result)))) }
-            }
+        let mut future = Box::pin(future);
+        match poll_once(process, future.as_mut(), Waker::noop()) {
+            Poll::Ready(result) => Self::new(process, State::Done(output(result))),
             Poll::Pending => Self::spawn(process, future),
         }
+    }
+
+    /// Starts `future` on the calling thread, and leaves the further polls to Python.
+    ///
+    /// This saves two thread switches. Nothing else may wait for `future`, because Python can be late.
+    pub(crate) fn without_task<T: Value>(
+        process: &'static Process,
+        future: impl Future<Output = Result<T, Failure>> + Send + 'static,
+    ) -> Self {
+        let mut future = Box::pin(async move { output(future.await) });
+        match poll_once(process, future.as_mut(), Waker::noop()) {
+            Poll::Ready(output) => Self::new(process, State::Done(output)),
+            Poll::Pending => Self::new(process, State::Running(future)),
+        }
+    }
+
+    fn poll_with(&self, wakeup: Wakeup) -> Result<bool, Failure> {
+        let mut state = self.state.get()?.lock();
+        let State::Running(future) = &mut *state else { return Ok(true) };
+        let waker = Waker::from(Arc::new(wakeup));
+        let Poll::Ready(output) = poll_once(self.state.process, future.as_mut(), &waker) else {
+            return Ok(false);
+        };
+        *state = State::Done(output);
+        Ok(true)
     }
 
     fn take(&self) -> Result<State, Failure> {
@@ -106,16 +130,20 @@ impl Operation {
     }
 }
 
+/// Polls `future` on the calling thread, with the timers of the process's runtime.
+fn poll_once<F: Future + ?Sized>(process: &Process, future: Pin<&mut F>, waker: &Waker) -> Poll<F::Output> {
+    let _context = process.runtime.enter();
+    future.poll(&mut Context::from_waker(waker))
+}
+
 #[pymethods]
 impl Operation {
-    fn is_done(&self) -> Result<bool, Failure> {
-        let mut state = self.state.get()?.lock();
-        if let State::Running(receiver, _) = &mut *state
-            && let Ok(output) = receiver.try_recv()
-        {
-            *state = State::Done(output);
-        }
-        Ok(!matches!(*state, State::Running(..)))
+    fn poll(&self) -> Result<bool, Failure> {
+        self.poll_with(Wakeup::Relayed { process: self.state.process, id: self.id })
+    }
+
+    fn poll_directly(&self) -> Result<bool, Failure> {
+        self.poll_with(Wakeup::Direct(self.state.process))
     }
 
     fn result(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
@@ -128,8 +156,8 @@ impl Operation {
     }
 }
 
-/// Returns the IDs of the operations that have ended since the last call.
+/// Returns the IDs of the operations that have been woken since the last call.
 #[pyfunction]
-pub(crate) fn take_completed() -> Vec<u64> {
-    Process::current().map(|process| process.completed.take()).unwrap_or_default()
+pub(crate) fn take_woken() -> Vec<u64> {
+    Process::current().map(|process| process.woken.take()).unwrap_or_default()
 }

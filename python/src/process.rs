@@ -21,8 +21,10 @@ pub(crate) struct Process {
     pid: u32,
     /// Runs operations and callbacks. Each client has another thread for its heartbeats.
     pub(crate) runtime: Handle,
-    /// The IDs of finished operations.
-    pub(crate) completed: Mailbox<Vec<u64>>,
+    /// The IDs of the operations that Python should poll again.
+    pub(crate) woken: Mailbox<Vec<u64>>,
+    /// Wakes the one Python thread that waits with `poll_directly`.
+    pub(crate) direct: Notifier,
     pub(crate) logs: Mailbox<Logs>,
     pub(crate) metrics: Registry,
     pub(crate) running_keys: RunningKeys,
@@ -44,12 +46,12 @@ impl Process {
         if let Some(process) = Self::current() {
             return Ok(process);
         }
-        // Unlike the multi-threaded runtime, this one starts tasks in the order Python spawns them.
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let process = Box::new(Process {
             pid: std::process::id(),
             runtime: runtime.handle().clone(),
-            completed: Mailbox::new()?,
+            woken: Mailbox::new()?,
+            direct: Notifier::new()?,
             logs: Mailbox::new()?,
             metrics: Registry::default(),
             running_keys: RunningKeys::default(),
@@ -78,11 +80,11 @@ impl Process {
     }
 }
 
-/// Returns the sockets that signal `take_completed` and `take_logs`.
+/// Returns the sockets that signal `take_woken`, `take_logs` and `poll_directly`.
 #[pyfunction]
-pub(crate) fn wakeup_sockets(py: Python<'_>) -> io::Result<(RawFd, RawFd)> {
+pub(crate) fn wakeup_sockets(py: Python<'_>) -> io::Result<(RawFd, RawFd, RawFd)> {
     let process = Process::get(py)?;
-    Ok((process.completed.reader.as_raw_fd(), process.logs.reader.as_raw_fd()))
+    Ok((process.woken.notifier.socket(), process.logs.notifier.socket(), process.direct.socket()))
 }
 
 /// A logger name, a `logging` level and the fields, which include `message`.
@@ -95,18 +97,39 @@ pub(crate) struct Logs {
     pub(crate) dropped: u64,
 }
 
-/// Data for Python, and a socket that becomes readable when there is some.
-pub(crate) struct Mailbox<T> {
-    contents: Mutex<Option<T>>,
+/// A socket that Python waits for.
+pub(crate) struct Notifier {
     reader: UnixStream,
     writer: UnixStream,
 }
 
-impl<T: Default> Mailbox<T> {
+impl Notifier {
     fn new() -> io::Result<Self> {
         let (reader, writer) = UnixStream::pair()?;
         writer.set_nonblocking(true)?;
-        Ok(Mailbox { contents: Mutex::new(None), reader, writer })
+        Ok(Notifier { reader, writer })
+    }
+
+    fn socket(&self) -> RawFd {
+        self.reader.as_raw_fd()
+    }
+
+    /// Makes the socket readable.
+    pub(crate) fn notify(&self) {
+        // If the socket is full, it is readable already.
+        let _ = (&self.writer).write(&[0]);
+    }
+}
+
+/// Data for Python, and a socket that becomes readable when there is some.
+pub(crate) struct Mailbox<T> {
+    contents: Mutex<Option<T>>,
+    notifier: Notifier,
+}
+
+impl<T: Default> Mailbox<T> {
+    fn new() -> io::Result<Self> {
+        Ok(Mailbox { contents: Mutex::new(None), notifier: Notifier::new()? })
     }
 
     pub(crate) fn update(&self, change: impl FnOnce(&mut T)) {
@@ -115,8 +138,7 @@ impl<T: Default> Mailbox<T> {
         change(contents.get_or_insert_default());
         drop(contents);
         if was_empty {
-            // If the socket is full, it is readable already.
-            let _ = (&self.writer).write(&[0]);
+            self.notifier.notify();
         }
     }
 

@@ -32,7 +32,7 @@ impl Settings {
 }
 
 /// The fields of `ProducerHealth` in Python.
-type Health = (bool, Option<u32>, f64, Option<String>, Option<String>, Option<String>);
+type Health = (Option<String>, bool, Option<u32>, f64, Option<String>, Option<String>, Option<String>);
 /// A key and its fields.
 type Outgoing<'py> = (Bytes<'py>, Vec<(Bytes<'py>, Bytes<'py>)>);
 type Bytes<'py> = Bound<'py, pyo3::types::PyBytes>;
@@ -51,6 +51,10 @@ impl From<Result<Published, PublishError>> for Outcome {
             Err(error) => Outcome::Failed(error.into()),
         }
     }
+}
+
+async fn publish(producer: producer::Producer, messages: Vec<Message>) -> Result<Vec<Outcome>, Failure> {
+    Ok(producer.publish_batch(messages).await.into_iter().map(Outcome::from).collect())
 }
 
 #[pyclass(frozen, module = "rsc._native")]
@@ -101,32 +105,40 @@ impl Producer {
                 None => message,
             }
         };
-        let (messages, start_order) =
-            (messages.into_iter().map(convert).collect(), Arc::clone(&self.start_order));
-        Ok(Operation::spawn(self.lifecycle.process, async move {
-            let producer = {
-                let _start_order = start_order.lock().await;
-                lifecycle.started().await?.ok_or(PublishError::Closed)?
-            };
-            Ok(producer.publish_batch(messages).await.into_iter().map(Outcome::from).collect::<Vec<_>>())
+        let messages = messages.into_iter().map(convert).collect();
+        let process = self.lifecycle.process;
+        if let Some(producer) = lifecycle.client()
+            && self.start_order.try_lock().is_ok()
+        {
+            return Ok(Operation::without_task(process, publish(producer, messages)));
+        }
+        let start_order = Arc::clone(&self.start_order);
+        // The first poll takes this call's place in the queue for the lock.
+        Ok(Operation::poll_or_spawn(process, async move {
+            let turn = start_order.lock().await;
+            let producer = lifecycle.started().await?.ok_or(PublishError::Closed)?;
+            // The turn ends after the first poll of `publish`, which submits the messages.
+            let (outcomes, ()) = tokio::join!(biased; publish(producer, messages), async { drop(turn) });
+            outcomes
         }))
     }
 
-    fn health(&self) -> Result<Health, Failure> {
-        let Some(producer) = self.lifecycle.get()?.client() else { return Ok(Health::default()) };
+    fn health(&self) -> Result<Option<Health>, Failure> {
+        let Some(producer) = self.lifecycle.get()?.client() else { return Ok(None) };
         let health = producer.health();
         let refresh_error = health.last_refresh_error.as_ref().map(ToString::to_string);
         let permission_error = health.permission_error.as_ref().map(ToString::to_string);
         let replication_error = health.replication_error.as_ref().map(ToString::to_string);
         let valid_for = health.valid_for.as_secs_f64();
-        Ok((
+        Ok(Some((
+            health.not_ready_reason(),
             health.can_route(),
             health.shard_count,
             valid_for,
             refresh_error,
             permission_error,
             replication_error,
-        ))
+        )))
     }
 
     fn stop(&self) -> Result<(), Failure> {

@@ -1,12 +1,14 @@
-"""Compares the consumers with a plain redis-py `XREADGROUP` and `XACK` loop.
+"""Compares the consumers and the producer with plain redis-py loops.
 
-Run it with `scripts/python bench`. Every contender reads the same backlog in its own group, and
+Run it with `scripts/python bench`. Every consumer reads the same backlog in its own group, and
 reads each message's payload. The clock runs from the first message to the last acknowledgement.
-Exits with code 1 if a consumer misses its target.
+A publisher waits for each message before it sends the next.
+Exits with code 1 if a contender misses its target.
 """
 
 import argparse
 import asyncio
+import json
 import statistics
 import sys
 import time
@@ -88,14 +90,20 @@ CONTENDERS: list[tuple[str, Callable[[Stream, str, int], Meter], float | None]] 
     ("Consumer.run", partial(consume, is_async=False, is_batch=False), 0.5),
     ("AsyncConsumer.run", partial(consume, is_async=True, is_batch=False), 0.5),
 ]
+PUBLISH = "Producer.publish"
+PUBLISH_TARGET = 0.6
+# The number of messages that a publisher sends before the other has its turn.
+TURN = 1_000
 
 
-def measure(stream: Stream, messages: int, rounds: int) -> dict[str, float]:
+def measure_consumers(stream: Stream, messages: int, rounds: int) -> dict[str, float]:
     """Returns each contender's median rate. They take turns, so that noise affects all alike."""
     with stream.producer() as producer:
         for first in range(0, messages, 500):
             numbers = range(first, min(first + 500, messages))
-            producer.publish_batch((str(n % KEYS), {"payload": PAYLOAD}) for n in numbers)
+            producer.publish_batch(
+                rsc.Message(n % KEYS, fields={"payload": PAYLOAD}) for n in numbers
+            )
     rates: dict[str, list[float]] = {name: [] for name, _, _ in CONTENDERS}
     for index, (name, run, _) in enumerate(CONTENDERS * rounds):
         group = f"run{index}"
@@ -106,23 +114,57 @@ def measure(stream: Stream, messages: int, rounds: int) -> dict[str, float]:
     return {name: statistics.median(values) for name, values in rates.items()}
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--messages", type=int, default=200_000)
-    parser.add_argument("--rounds", type=int, default=3)
-    arguments = parser.parse_args()
-    with Deployment(rsc=RSC, redis_server=REDIS_SERVER) as deployment:
-        rates = measure(Stream(deployment, shards=SHARDS), arguments.messages, arguments.rounds)
-    parser_name = "hiredis" if redis.utils.HIREDIS_AVAILABLE else "its Python parser"
-    print(f"{arguments.messages:,} messages; redis-py {redis.__version__} with {parser_name}\n")
-    print("| Consumer | Messages per second | Of the loop | Target |\n| --- | ---: | ---: | ---: |")
+def rate_of(publish: Callable[[int], object], messages: int) -> float:
+    started = time.perf_counter()
+    for n in range(messages):
+        publish(n)
+    return messages / (time.perf_counter() - started)
+
+
+def measure_publishers(stream: Stream, messages: int) -> dict[str, float]:
+    """Returns each publisher's median rate over many short turns. Only ours encodes JSON."""
+    data = {"payload": PAYLOAD.decode()}
+    fields = {"data": json.dumps(data)}
+    plain_rates, rates = [], []
+    with stream.producer() as producer:
+        for _ in range(max(messages // TURN, 1)):
+            plain_rates.append(rate_of(lambda n: stream.redis.xadd(f"x{n % SHARDS}", fields), TURN))
+            rates.append(rate_of(lambda n: producer.publish(n, data), TURN))
+    return {BASELINE: statistics.median(plain_rates), PUBLISH: statistics.median(rates)}
+
+
+def report(title: str, rates: dict[str, float]) -> list[str]:
+    """Prints a table, and returns the contenders that missed their target."""
+    targets = {name: target for name, _, target in CONTENDERS} | {PUBLISH: PUBLISH_TARGET}
+    print(f"\n| {title} | Messages per second | Of the loop | Target |")
+    print("| --- | ---: | ---: | ---: |")
     missed = []
-    for name, _, target in CONTENDERS:
-        ratio = rates[name] / rates[BASELINE]
+    for name, rate in rates.items():
+        ratio = rate / rates[BASELINE]
+        target = targets[name]
         verdict = f"{target:.0%}, {'met' if ratio >= target else 'MISSED'}" if target else ""
-        print(f"| {name} | {rates[name]:,.0f} | {ratio:.0%} | {verdict} |")
+        print(f"| {name} | {rate:,.0f} | {ratio:.0%} | {verdict} |")
         if target and ratio < target:
             missed.append(name)
+    return missed
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--messages", type=int, default=200_000, help="the backlog to consume")
+    parser.add_argument("--rounds", type=int, default=3, help="0 skips the consumers")
+    parser.add_argument("--publishes", type=int, default=30_000)
+    arguments = parser.parse_args()
+    parser_name = "hiredis" if redis.utils.HIREDIS_AVAILABLE else "its Python parser"
+    print(f"redis-py {redis.__version__} with {parser_name}")
+    missed = []
+    with Deployment(rsc=RSC, redis_server=REDIS_SERVER) as deployment:
+        rates = measure_publishers(Stream(deployment, shards=SHARDS), arguments.publishes)
+        missed += report("Publisher", rates)
+        if arguments.rounds:
+            stream = Stream(deployment, shards=SHARDS)
+            rates = measure_consumers(stream, arguments.messages, arguments.rounds)
+            missed += report("Consumer", rates)
     if missed:
         sys.exit(f"error: missed the target: {', '.join(missed)}")
 

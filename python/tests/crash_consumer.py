@@ -44,7 +44,7 @@ def callback(event: str) -> Any:
 
 def log_message(event: str, message: rsc.Message) -> None:
     fields = {"id": message.id, "deliveries": message.delivery_count}
-    fields |= {"key": (message.key or b"").decode(), "sequence": message.json("sequence")}
+    fields |= {"key": message.key or "", "sequence": message.json("sequence")}
     with lock:
         if not message.is_current:
             raise RuntimeError("the shard was lost")

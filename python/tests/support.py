@@ -56,9 +56,9 @@ class Stream:
         return rsc.Producer(self.name, **{**self.urls, **options})
 
     def publish(self, keys: str | list[str]) -> None:
-        """Publishes one message per key, numbered from 0 in the field `n`."""
+        """Publishes one message per key, whose data is its position."""
         with self.producer() as producer:
-            producer.publish_batch((key, {"n": str(n)}) for n, key in enumerate(keys))
+            producer.publish_batch((key, n) for n, key in enumerate(keys))
 
     def _groups(self) -> Iterator[tuple[str, Any]]:
         for key in self.redis.scan_iter(f"{self.name}:[0-9]*", 10_000, "stream"):
@@ -98,7 +98,7 @@ AUDIT = {"requestedBy": "test", "reason": "test"}
 
 
 def number(message: rsc.Message) -> int:
-    return int(message.fields["n"])
+    return int(message.data)
 
 
 def in_thread(function: Callable[[], T]) -> Future[T]:

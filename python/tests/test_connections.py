@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from redis import Redis, ResponseError
 from servers import RSC, Servers, free_port, wait_until
-from support import number
+from support import Stream, number
 
 import rsc
 from rsc._processes import environment
@@ -36,7 +36,7 @@ def create_stream(coordinator: str, *arguments: str) -> None:
 
 
 def exchange(producer: rsc.Producer, consumer: rsc.Consumer) -> None:
-    producer.publish_batch((str(n), {"n": str(n)}) for n in range(30))
+    producer.publish_batch((str(n), n) for n in range(30))
     missing = set(range(30))
     while missing:
         with next(consumer) as delivery:
@@ -160,6 +160,20 @@ def test_stops_while_waiting_for_redis(caplog: pytest.LogCaptureFixture) -> None
         wait_until(lambda: running.done() or "waiting for Redis" in caplog.text)
         consumer.close()
         assert not running.result().drained
+
+
+def test_is_ready_only_with_the_redis_that_has_its_stream(servers: Servers, stream: Stream) -> None:
+    def reasons(*clients: rsc.Consumer | rsc.Producer) -> set[str | None]:
+        return {client.health().not_ready_reason for client in clients}
+
+    for port in free_port(), servers.redis():
+        wrong = f"redis://127.0.0.1:{port}"
+        with stream.consumer(redis=wrong) as consumer, stream.producer(redis=wrong) as producer:
+            assert None not in reasons(consumer, producer)
+            assert not consumer.health().is_ready and not producer.health().is_ready
+    with stream.consumer() as consumer, stream.producer() as producer:
+        wait_until(lambda: consumer.health().is_ready and producer.health().is_ready)
+    assert None not in reasons(consumer, producer, stream.consumer(), stream.producer())
 
 
 def test_sentinel_failover(servers: Servers) -> None:

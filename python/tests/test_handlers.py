@@ -35,7 +35,7 @@ def test_keeps_key_order_through_retries(
 ) -> None:
     stream = new_stream(shards=3)
     stream.publish([f"k{n % 7}" for n in range(300)])
-    handled: defaultdict[bytes | None, list[int]] = defaultdict(list)
+    handled: defaultdict[str | None, list[int]] = defaultdict(list)
 
     def handle(argument: Any) -> None:
         messages = argument if batch else [argument]
@@ -46,7 +46,7 @@ def test_keeps_key_order_through_retries(
 
     with running(getattr(stream, kind)(concurrency=4), as_kind(kind, handle), batch) as report:
         wait_until(stream.is_consumed)
-    assert handled == {f"k{key}".encode(): list(range(key, 300, 7)) for key in range(7)}
+    assert handled == {f"k{key}": list(range(key, 300, 7)) for key in range(7)}
     assert report.result() == rsc.StopReport([0, 1, 2], [], [], False)
 
 
@@ -143,7 +143,7 @@ def test_finds_a_permanent_error_in_the_chain(stream: Stream) -> None:
 
     with running(stream.consumer(retry_for=3600), handle):
         wait_until(stream.is_consumed)
-    assert [letter[b"n"] for letter in stream.dead_letters()] == [b"0", b"1"]
+    assert [letter[b"data"] for letter in stream.dead_letters()] == [b"0", b"1"]
 
 
 def test_dead_letters_only_the_faulty_messages_of_a_batch(stream: Stream, kind: str) -> None:
@@ -164,7 +164,7 @@ def test_dead_letters_only_the_faulty_messages_of_a_batch(stream: Stream, kind: 
     with running(getattr(stream, kind)(max_deliveries=2), as_kind(kind, handle), 10):
         wait_until(stream.is_consumed)
     assert sorted(handled) == [0, 1, 2, 3, 4, 5, 6, 9]
-    letters = {it[b"n"]: set(it.values()) for it in stream.dead_letters()}
+    letters = {it[b"data"]: set(it.values()) for it in stream.dead_letters()}
     assert letters.keys() == {b"7", b"8"}
     assert {b"2", rb"ValueError: bad \ud800"} <= letters[b"7"]
     assert {b"1", b"rsc.errors.Permanent; caused by KeyError: 'amount'"} <= letters[b"8"]
@@ -236,11 +236,11 @@ def test_lost_handler_is_not_acknowledged_and_blocks_its_key_in_the_process(
             # The new owner gets past the blocked key, which is first in the shard.
             stream.publish("b")
             wait_until(lambda: len(calls) > 1)
-            assert [call.key for call in calls] == [b"a", b"b"]
+            assert [call.key for call in calls] == ["a", "b"]
             resume.set()
             wait_until(stream.is_consumed)
-    assert [call.key for call in calls] == [b"a", b"b", b"a"]
-    assert "acknowledgement rejected" in caplog.text
+    assert [call.key for call in calls] == ["a", "b", "a"]
+    assert f"acknowledgement rejected stream={stream.name} group=g" in caplog.text
 
 
 def test_handler_that_returns_after_the_drain_timeout_is_not_acknowledged(stream: Stream) -> None:
@@ -303,7 +303,7 @@ class Hanging:
     """A handler that hangs on keys that start with `hang`, and ignores cancellation."""
 
     def __init__(self) -> None:
-        self.calls: list[bytes | None] = []
+        self.calls: list[str | None] = []
         self.resume = threading.Event()
 
     def handler(self, kind: str) -> Any:
@@ -311,7 +311,7 @@ class Hanging:
 
     def _must_hang(self, message: rsc.Message) -> bool:
         self.calls.append(message.key)
-        return (message.key or b"").startswith(b"hang")
+        return (message.key or "").startswith("hang")
 
     def _handle(self, message: rsc.Message) -> None:
         if self._must_hang(message):
@@ -329,11 +329,11 @@ def test_hung_handler_delays_only_its_key(stream: Stream, kind: str) -> None:
     hanging = Hanging()
 
     with running(getattr(stream, kind)(handler_timeout=0.2), hanging.handler(kind)):
-        wait_until(lambda: b"a" in hanging.calls)
-        assert hanging.calls == [b"hang", b"a"]
+        wait_until(lambda: "a" in hanging.calls)
+        assert hanging.calls == ["hang", "a"]
         hanging.resume.set()
         wait_until(stream.is_consumed)
-    assert hanging.calls == [b"hang", b"a", b"hang", b"hang"]
+    assert hanging.calls == ["hang", "a", "hang", "hang"]
 
 
 def test_handoff_waits_for_a_handler_only_within_its_timeout(
@@ -367,8 +367,8 @@ def test_hung_handler_does_not_keep_its_consumer_from_rejoining(
         stream.evict(consumer.member_id)
         wait_until(lambda: lost)
         stream.publish("a")
-        wait_until(lambda: b"a" in hanging.calls)
-        assert hanging.calls == [b"hang", b"a"]
+        wait_until(lambda: "a" in hanging.calls)
+        assert hanging.calls == ["hang", "a"]
         health = consumer.health()
         assert not health.is_ok and "hung handlers: 1" in health.description
         hanging.resume.set()
@@ -381,7 +381,7 @@ def test_releases_its_shards_while_too_many_handlers_hang(stream: Stream) -> Non
     consumer = stream.consumer(member_id="m", handler_timeout=0.1)
 
     with running(consumer, hanging.handler("consumer")):
-        wait_until(lambda: b"a" in hanging.calls)
+        wait_until(lambda: "a" in hanging.calls)
         assert consumer.owned_shards == [0]
         stream.publish(["hang-10"])
         wait_until(lambda: stream.has_left("m"))
@@ -486,6 +486,42 @@ def test_run_raises_system_exit_of_a_handler(stream: Stream, kind: str) -> None:
     assert stream.pending() == 1 and stream.has_left("m")
 
 
+def test_run_all_stops_the_other_consumers_before_it_raises(
+    new_stream: Callable[..., Stream], kind: str
+) -> None:
+    healthy, fatal = new_stream(), new_stream()
+    healthy.publish("a")
+
+    def exit_program(_: list[rsc.Message]) -> None:
+        raise SystemExit(3)
+
+    handlers = {
+        getattr(healthy, kind)(member_id="m"): lambda _: fatal.publish("a"),
+        getattr(fatal, kind)(): exit_program,
+    }
+    with pytest.raises(SystemExit, match="3"):
+        if kind == "consumer":
+            rsc.run_all(handlers, max_messages=10)
+        else:
+            asyncio.run(rsc.async_run_all(handlers, max_messages=10))
+    assert healthy.is_consumed() and healthy.has_left("m")
+
+
+def test_key_field_isolates_the_keys_of_another_producer(stream: Stream) -> None:
+    for n, key in enumerate(["bad", "bad", "good"]):
+        stream.redis.xadd(f"{stream.name}:0", {"key": key, "data": n})
+    calls: set[tuple[str | None, int]] = set()
+
+    def handle(message: rsc.Message) -> None:
+        calls.add((message.key, number(message)))
+        if message.key == "bad":
+            raise ValueError
+
+    with running(stream.consumer(key_field="key"), handle):
+        wait_until(lambda: len(calls) > 1)
+    assert calls == {("bad", 0), ("good", 2)}
+
+
 def test_logs_through_logging(stream: Stream, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "rsc")
     stream.publish("a")
@@ -494,7 +530,9 @@ def test_logs_through_logging(stream: Stream, caplog: pytest.LogCaptureFixture) 
     records = {record.getMessage().split(" stream=")[0]: record for record in caplog.records}
     retry = records["handler failed; message will be retried"]
     assert (retry.name, retry.levelname) == ("rsc.consumer", "WARNING")
-    assert vars(retry)["rsc_fields"]["stream"] == f"{stream.name}:0"
+    names = {"stream": stream.name, "group": "g"}
+    assert vars(retry)["rsc_fields"].items() >= {**names, "shard": f"{stream.name}:0"}.items()
+    assert vars(records["handler raised an exception"])["rsc_fields"] == names
     assert 'error="ZeroDivisionError: division by zero"' in retry.getMessage()
     assert records["handler raised an exception"].exc_info
     assert "assignment changed" in caplog.text and "shard assigned" not in caplog.text

@@ -1,22 +1,115 @@
-"""Messages that an application constructs for its unit tests."""
+"""The content of messages, and the messages that an application constructs for its tests."""
 
 import contextlib
+import enum
+import math
 import re
+import traceback
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
 from types import MappingProxyType
-from typing import Any
+from typing import Annotated, Any
+from uuid import UUID
 
+import pydantic
 import pytest
 from servers import ROOT
 
 import rsc
 
 
+class Status(enum.Enum):
+    PAID = "paid"
+
+
+class Item(pydantic.BaseModel):
+    unit_price: Decimal = pydantic.Field(alias="unitPrice")
+
+
+@dataclass
+class Order:
+    id: UUID
+    items: list[Item]
+    status: Status
+    placed_at: datetime
+    due_on: date
+    valid_for: timedelta
+    tags: set[str]
+    serial: int
+    note: str | None
+
+
+ORDER = Order(
+    id=UUID(int=0xAB),
+    items=[Item(unitPrice=Decimal("0.10"))],
+    status=Status.PAID,
+    placed_at=datetime(2026, 1, 2, 3, 4, 5, 6, UTC),
+    due_on=date(2026, 2, 1),
+    valid_for=timedelta(minutes=1),
+    tags={"é"},
+    serial=2**70 + 1,
+    note=None,
+)
+
+
+def test_stores_data_as_json_that_parse_reads_back() -> None:
+    message = rsc.Message("a", ORDER)
+    assert message.parse(Order) == ORDER
+    assert message.data == {
+        "id": "00000000-0000-0000-0000-0000000000ab",
+        "items": [{"unitPrice": "0.10"}],
+        "status": "paid",
+        "placed_at": "2026-01-02T03:04:05.000006+00:00",
+        "due_on": "2026-02-01",
+        "valid_for": 60,
+        "tags": ["é"],
+        "serial": 2**70 + 1,
+        "note": None,
+    }
+    assert rsc.Message("a", ORDER.items[0]).parse(Item) == ORDER.items[0]
+    assert rsc.Message("a", None).parse(Annotated[Item | None, []]) is None
+    assert rsc.Message("a", "12", fields={"raw": "12"}).fields == {"data": b'"12"', "raw": b"12"}
+
+
+def test_rejects_data_that_json_cannot_express() -> None:
+    for data in b"bytes", [object()], Item, Order:
+        with pytest.raises(TypeError, match="JSON"):
+            rsc.Message("a", data)
+    cycle: list[object] = []
+    cycle.append(cycle)
+    for value in math.nan, cycle:
+        with pytest.raises(rsc.InvalidMessageError):
+            rsc.Message("a", value)
+    with pytest.raises(rsc.InvalidMessageError, match="not both"):
+        rsc.Message("a", 1, fields={"data": "2"})
+
+
+def test_key_is_text() -> None:
+    assert rsc.Message(-7).key == "-7"
+    assert rsc.Message(ORDER.id).key == str(ORDER.id)
+    assert rsc.Message("é".encode()).key == "é"
+    assert rsc.Message(b"\xfe").key != rsc.Message(b"\xff").key
+
+
+def test_validation_error_names_the_field_and_omits_its_value() -> None:
+    message = rsc.Message("a", [{"unitPrice": "secret"}] * 1000)
+    with pytest.raises(rsc.DecodeError, match=f"{message.id} in test:0: 0.unitPrice: ") as raised:
+        message.parse(list[Item])
+    assert str(raised.value).endswith("and 995 more")
+    assert "secret" not in "".join(traceback.format_exception(raised.value))
+    with pytest.raises(rsc.DecodeError, match="Invalid JSON"):
+        rsc.Message("a", fields={"data": b"\xff"}).parse(Item)
+    with pytest.raises(rsc.DecodeError, match="has no field 'data'"):
+        rsc.Message("a", fields={"n": 0}).parse(Item)
+
+
 def test_has_a_default_for_every_property() -> None:
-    message = rsc.Message("a", {"text": "é", b"\xff": b"\xfe"})
+    message = rsc.Message("a", fields={"text": "é", b"\xff": b"\xfe"})
     assert message.fields == {"text": "é".encode(), "\udcff": b"\xfe"}
-    assert (message.key, message.stream_key, message.delivery_count) == (b"a", "test:0", 1)
+    assert (message.key, message.stream_key, message.delivery_count) == ("a", "test:0", 1)
     assert message.is_current and message.fencing_token and message.lease_remaining
-    assert message.id != rsc.Message(None, message.fields).id
+    assert message.id != rsc.Message(None, fields=message.fields).id
     with pytest.raises(rsc.DecodeError, match=message.id):
         message.json("text")
 
@@ -45,15 +138,15 @@ def test_sets_every_property() -> None:
 
 def test_stores_structured_values_as_json() -> None:
     values: dict[str, Any] = {"dict": {"é\ud800": [None]}, "int": 0, "float": 1.5, "bool": False}
-    message = rsc.Message("a", values)
+    message = rsc.Message("a", fields=values)
     assert {name: message.json(name) for name in values} == values
     assert message.text("bool") == "false"
     with pytest.raises(TypeError, match="field 'tags' as JSON"):
-        rsc.Message("a", {"tags": [set()]})
+        rsc.Message("a", fields={"tags": [object()]})
     nested: Any = MappingProxyType({"inner": MappingProxyType({})})
-    assert rsc.Message("a", {"outer": nested}).text("outer") == '{"inner":{}}'
+    assert rsc.Message("a", fields={"outer": nested}).text("outer") == '{"inner":{}}'
     with pytest.raises(rsc.InvalidMessageError, match="not valid Unicode"):
-        rsc.Message("a", {"text": "\ud800"})
+        rsc.Message("a", fields={"text": "\ud800"})
 
 
 def test_delivery_records_how_it_was_settled() -> None:
@@ -74,10 +167,10 @@ def test_delivery_records_how_it_was_settled() -> None:
 
 def test_rejects_the_field_names_that_the_protocol_reserves() -> None:
     envelope = (ROOT / "crates/protocol/src/envelope.rs").read_text()
-    names = re.findall(r'^pub const \w+: &str = "(.+)";', envelope, re.MULTILINE)
+    names = re.findall(r'^pub const \w+: &str = "(rsc-.+)";', envelope, re.MULTILINE)
     assert names
     for name in names:
         with pytest.raises(rsc.InvalidMessageError, match=name):
-            rsc.Message("a", {name: "x"})
-    assert rsc.Message("a", {"rsc-other": "x"}).fields
-    assert rsc.Message("a", {}).fields == {}
+            rsc.Message("a", fields={name: "x"})
+    assert rsc.Message("a", fields={"rsc-other": "x"}).fields
+    assert rsc.Message("a").fields == {}

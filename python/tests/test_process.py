@@ -3,9 +3,10 @@
 import fcntl
 import signal
 import sys
+from collections.abc import Callable
 
 import pytest
-from servers import Servers
+from servers import Servers, wait_until
 from support import Program, Stream
 
 # Each handles a message until the file `resume` exists.
@@ -112,6 +113,38 @@ def test_default_ctrl_c_drains_and_leaves(servers: Servers, stream: Stream, api:
     assert stream.is_consumed() and stream.has_left("m")
 
 
+@pytest.mark.parametrize("api", ["sync", "async"])
+def test_signal_drains_the_consumers_of_two_streams(
+    servers: Servers, new_stream: Callable[..., Stream], api: str
+) -> None:
+    streams = [new_stream(), new_stream()]
+    for stream in streams:
+        stream.publish("a")
+    source = f"""
+        def handle(message):
+            os.write(1, ("started " + message.stream_key).encode())
+            while not os.path.exists("resume"):
+                time.sleep(0.01)
+
+        names = {[stream.name for stream in streams]}
+        if {api == "sync"}:
+            consumers = [rsc.Consumer(name, "g", **URLS, member_id="m") for name in names]
+            rsc.run_all(dict.fromkeys(consumers, handle))
+        else:
+            consumers = [rsc.AsyncConsumer(name, "g", **URLS, member_id="m") for name in names]
+            handlers = dict.fromkeys(consumers, lambda message: asyncio.to_thread(handle, message))
+            asyncio.run(rsc.async_run_all(handlers))
+    """
+    program = Program.start(servers, streams[0], PRELUDE + source)
+    for stream in streams:
+        program.wait_for(f"started {stream.name}")
+    program.process.terminate()
+    wait_until(lambda: program.output().count(DRAINING) >= 2)
+    (servers.directory / "resume").touch()
+    assert "Traceback" not in program.finish()
+    assert all(stream.is_consumed() and stream.has_left("m") for stream in streams)
+
+
 def test_signal_stops_all_consumers_and_reaches_the_application(
     servers: Servers, stream: Stream
 ) -> None:
@@ -137,9 +170,9 @@ def test_inherited_objects_raise_after_fork(servers: Servers, stream: Stream, fo
 
         def use_new_clients():
             # Unlike a blocking call, this one never returns if its wakeup is lost.
-            asyncio.run(rsc.AsyncProducer(STREAM, **URLS).publish("b", {"n": "1"}))
+            asyncio.run(rsc.AsyncProducer(STREAM, **URLS).publish("b", 1))
             with unused as producer, rsc.Consumer(*ARGS, **URLS) as consumer:
-                producer.publish("b", {"n": "1"})
+                producer.publish("b", 1)
                 print("member", consumer.member_id)
             sys.exit()
 
@@ -150,7 +183,7 @@ def test_inherited_objects_raise_after_fork(servers: Servers, stream: Stream, fo
             for _ in range(2):
                 if forked():
                     for use in (
-                        lambda: producer.publish("a", {"n": "1"}), producer.health, producer.close,
+                        lambda: producer.publish("a", 1), producer.health, producer.close,
                         consumer.receive, lambda: consumer.run(print), consumer.close,
                         lambda: delivery.is_current, delivery.ack,
                     ):
@@ -158,12 +191,12 @@ def test_inherited_objects_raise_after_fork(servers: Servers, stream: Stream, fo
                             use()
                         except rsc.ForkError as error:
                             print(error)
-                    assert delivery.fields == {"n": b"0"}
+                    assert delivery.fields == {"data": b"0"}
                     del delivery, consumer, producer
                     gc.collect()
                     use_new_clients()
             delivery.ack()
-            producer.publish("a", {"n": "1"})
+            producer.publish("a", 1)
     """
     lines = Program.start(servers, stream, fork_prelude(fork) + source).finish().splitlines()
     assert lines.count("status 0") == 3
@@ -247,7 +280,7 @@ def test_exit_without_close_sends_acknowledgements_and_leaves(
         logging.disable()
         producer = rsc.Producer(STREAM, **URLS)
         consumer = rsc.Consumer(*ARGS, **URLS, member_id="m")
-        producer.publish("a", dict(n="0"))
+        producer.publish("a", 0)
         consumer.receive()[0].ack()
 
         class Owner:
@@ -278,7 +311,7 @@ def test_exit_without_close_survives_busy_daemon_threads(servers: Servers, strea
                     function()
 
         for function in (
-            lambda: producer.publish("a", {"n": "0"}),
+            lambda: producer.publish("a", 0),
             lambda: consumer.run(lambda _: time.sleep(100)),
             consumer.receive,
             consumer.health,

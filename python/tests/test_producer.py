@@ -2,7 +2,11 @@
 
 import asyncio
 import math
+import os
 import pickle
+import signal
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from typing import Any
 
@@ -19,33 +23,37 @@ URLS: dict[str, Any] = {"coordinator": "http://127.0.0.1:1", "redis": "redis://1
 def test_round_trips_text_and_binary_data(stream: Stream) -> None:
     fields: rsc.Fields = [("text", "é"), (b"\xff", memoryview(b"\xfe")), ("json", {"a": 1})]
     with stream.producer() as producer, stream.consumer() as consumer:
-        published = producer.publish(b"\x00\xff", fields, traceparent=PARENT, tracestate="a=b")
+        published = producer.publish(
+            b"\x00\xff", None, fields=fields, traceparent=PARENT, tracestate="a=b"
+        )
         assert producer.health().shard_count == 1
         with next(consumer) as message:
             assert published == rsc.Published(message.shard, message.stream_key, message.id)
             assert (message.traceparent, message.tracestate) == (PARENT, "a=b")
-            assert (message.key, message.text("text")) == (b"\x00\xff", "é")
+            assert (message.key, message.text("text")) == ("\x00\udcff", "é")
+            assert message.data is None
             assert message.json("json") == {"a": 1} and "é" not in repr(message)
             for decode in message.text, message.json:
                 with pytest.raises(rsc.DecodeError, match=message.id):
                     decode("\udcff")
-        producer.publish("copy", message.fields)
-    assert stream.redis.xrange(published.stream_key)[1][1][b"\xff"] == b"\xfe"
+        producer.publish_batch([message])
+    (_, original), (_, copy) = stream.redis.xrange(published.stream_key)
+    assert copy[b"\xff"] == b"\xfe" and copy.items() <= original.items()
 
 
 def test_raises_typed_publish_errors(stream: Stream) -> None:
     with stream.producer(max_message_size=100) as producer:
         for fields in {}, {"rsc-key": "x"}, {"n": "x" * 101}, {"n": [math.nan]}:
             with pytest.raises(rsc.InvalidMessageError) as invalid:
-                producer.publish("a", fields)
+                producer.publish("a", fields=fields)
             assert not invalid.value.is_retryable
         with pytest.raises(rsc.BatchPublishError) as batch:
-            producer.publish_batch([("a", {"n": "0"}), ("a", {"n": "x" * 101})])
+            producer.publish_batch([("a", 0), ("a", {"n": "x" * 101})])
         assert producer.publish_batch([]) == []
         stream.redis.config_set("maxmemory", 1)
         try:
             with pytest.raises(rsc.OutOfMemoryError) as full:
-                producer.publish("a", {"n": "1"})
+                producer.publish("a", 1)
         finally:
             stream.redis.config_set("maxmemory", 0)
         assert full.value.is_retryable
@@ -53,27 +61,51 @@ def test_raises_typed_publish_errors(stream: Stream) -> None:
     assert [type(result) for result in error.results] == [rsc.Published, rsc.InvalidMessageError]
     assert not error.is_retryable and error.may_be_published
     with pytest.raises(rsc.ProducerClosedError):
-        producer.publish("a", {"n": "0"})
+        producer.publish("a", 0)
     unreachable = stream.producer(redis=f"redis://127.0.0.1:{free_port()}", publish_timeout=0.1)
     with unreachable, pytest.raises(rsc.UnavailableError) as unavailable:
-        unreachable.publish("a", {"n": "0"})
+        unreachable.publish("a", 0)
     assert unavailable.value.is_retryable and not unavailable.value.may_be_published
 
 
 def test_starts_again_after_a_failed_start(urls: tuple[str, str], new_stream: Any) -> None:
     producer = rsc.Producer("late", coordinator=urls[0], redis=urls[1])
     with pytest.raises(rsc.RejectedError, match="NOT_FOUND"):
-        producer.publish("a", {"n": "0"})
+        producer.publish("a", 0)
     new_stream(name="late")
     with producer:
-        producer.publish("a", {"n": "0"})
+        producer.publish("a", 0)
+
+
+def test_threads_share_a_producer(stream: Stream) -> None:
+    def publish(key: int) -> list[str]:
+        return [producer.publish(key, n).id for n in range(50)]
+
+    with stream.producer() as producer, ThreadPoolExecutor() as pool:
+        ids = list(pool.map(publish, range(4)))
+    entries = stream.redis.xrange(f"{stream.name}:0")
+    for key in range(4):
+        stored = [id.decode() for id, fields in entries if int(fields[b"rsc-key"]) == key]
+        assert stored == ids[key]
+
+
+def test_signal_interrupts_a_publish(stream: Stream) -> None:
+    unreachable = f"redis://127.0.0.1:{free_port()}"
+    previous = signal.signal(signal.SIGUSR1, signal.default_int_handler)
+    try:
+        with stream.producer(redis=unreachable, publish_timeout=100) as producer:
+            with pytest.raises(KeyboardInterrupt):
+                threading.Timer(0.2, os.kill, [os.getpid(), signal.SIGUSR1]).start()
+                producer.publish("a", 0)
+    finally:
+        signal.signal(signal.SIGUSR1, previous)
 
 
 def test_concurrent_publishes_keep_their_order_when_some_are_cancelled(stream: Stream) -> None:
     async def main() -> list[int]:
         # The first call starts the producer, and the others have to wait for that.
         producer = rsc.AsyncProducer(stream.name, **stream.urls)
-        tasks = [asyncio.create_task(producer.publish("a", {"n": str(n)})) for n in range(90)]
+        tasks = [asyncio.create_task(producer.publish("a", n)) for n in range(90)]
         await asyncio.sleep(0)
         for task in tasks[::3]:
             task.cancel()
@@ -82,7 +114,7 @@ def test_concurrent_publishes_keep_their_order_when_some_are_cancelled(stream: S
         return [n for n, task in enumerate(tasks) if not task.cancelled() and task.result()]
 
     confirmed = asyncio.run(main())
-    stored = [int(fields[b"n"]) for _, fields in stream.redis.xrange(f"{stream.name}:0")]
+    stored = [int(fields[b"data"]) for _, fields in stream.redis.xrange(f"{stream.name}:0")]
     assert len(confirmed) >= 60 and set(confirmed) <= set(stored) and stored == sorted(set(stored))
 
 
@@ -117,7 +149,8 @@ def test_names_the_invalid_setting(name: str, value: object, error: type[Excepti
 @pytest.mark.parametrize(
     ("key", "fields"),
     [
-        (1, {"n": "0"}),
+        (True, {"n": "0"}),
+        (1.5, {"n": "0"}),
         (None, {"n": "0"}),
         ("a", {"n": None}),
         ("a", {0: "0"}),
@@ -127,7 +160,7 @@ def test_names_the_invalid_setting(name: str, value: object, error: type[Excepti
 )
 def test_rejects_messages_of_the_wrong_type(key: Any, fields: Any) -> None:
     with pytest.raises(TypeError, match="must be"):
-        rsc.Producer("orders", **URLS).publish(key, fields)
+        rsc.Producer("orders", **URLS).publish(key, fields=fields)
 
 
 def test_reads_secrets_from_the_environment_only_with_their_address(
@@ -139,7 +172,7 @@ def test_reads_secrets_from_the_environment_only_with_their_address(
     monkeypatch.setenv("RSC_COORDINATOR", f"{URLS['coordinator']},{stream.urls['coordinator']}")
     monkeypatch.setenv("RSC_REDIS_URL", stream.urls["redis"])
     with rsc.Producer(stream.name) as producer:
-        producer.publish("a", {"n": "0"})
+        producer.publish("a", 0)
 
     monkeypatch.setenv("RSC_USER", "app")
     monkeypatch.setenv("RSC_REDIS_USERNAME", "app")
@@ -147,14 +180,14 @@ def test_reads_secrets_from_the_environment_only_with_their_address(
     with pytest.raises(rsc.ConfigError, match="RSC_PASSWORD"):
         rsc.Producer(stream.name)
     with stream.producer() as producer:
-        producer.publish("a", {"n": "1"})
+        producer.publish("a", 1)
 
 
 def test_accepts_huge_limits(stream: Stream) -> None:
     forever = dict.fromkeys(["command_timeout"], math.inf)
     redis = rsc.RedisSettings(stream.urls["redis"], connect_timeout=timedelta.max)
     with stream.producer(redis=redis, publish_timeout=10**400, **forever) as producer:
-        producer.publish("a", {"n": "0"})
+        producer.publish("a", 0)
     forever |= dict.fromkeys(["handler_timeout", "drain_timeout", "max_retry_delay"], math.inf)
     with stream.consumer(redis=redis, max_buffer_bytes=2**63 - 1, **forever) as consumer:
         assert number(consumer.receive(2**63 - 1, timeout=math.inf)[0]) == 0

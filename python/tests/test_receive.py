@@ -97,7 +97,7 @@ def test_cancelled_receive_loses_and_counts_nothing(
             for n in range(150):
                 task = asyncio.create_task(consumer.receive())
                 await asyncio.sleep(0.001)
-                await producer.publish("a", {"n": str(n)})
+                await producer.publish("a", n)
                 await asyncio.sleep(random.choice([0, 0.0005]))
                 # Let Rust finish the receive while the event loop cannot collect it.
                 in_thread(lambda: random.choice([0, stream.pending()])).result()
@@ -121,7 +121,7 @@ def test_shares_clients_between_event_loops(stream: Stream) -> None:
     producer = rsc.AsyncProducer(stream.name, **stream.urls)
 
     async def exchange(numbers: range) -> list[int]:
-        await asyncio.gather(*(producer.publish(str(n), {"n": str(n)}) for n in numbers))
+        await asyncio.gather(*(producer.publish(str(n), n) for n in numbers))
         received = []
         async for delivery in consumer:
             with delivery:
@@ -153,7 +153,7 @@ def test_waiting_loop_takes_over_the_callbacks(stream: Stream) -> None:
 
     waiting = asyncio.run(start_other_loop())
     stream.scale(2)
-    stream.redis.xadd(f"{stream.name}:1", {"n": "7"})
+    stream.redis.xadd(f"{stream.name}:1", {"data": "7"})
     [delivery] = waiting.result()
     delivery.ack()
     asyncio.run(consumer.close())

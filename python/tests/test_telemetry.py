@@ -15,9 +15,10 @@ from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+from prometheus_client.multiprocess import MultiProcessCollector
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
-from servers import Servers, wait_until
+from servers import Servers, free_port, http, is_listening, wait_until
 from support import Program, Stream, running
 
 import rsc
@@ -54,7 +55,7 @@ def test_scrape_has_the_series_of_all_alerts_until_the_clients_close(
             raise ValueError
 
     with stream.producer() as producer, running(consumer := stream.consumer(), handle):
-        producer.publish("a", {"n": "0"})
+        producer.publish("a", 0)
         wait_until(stream.is_consumed)
         samples = scrape(metrics_url, stream)
 
@@ -93,11 +94,11 @@ def test_forked_child_reports_only_its_own_metrics(servers: Servers, stream: Str
 
         warnings.simplefilter("ignore", DeprecationWarning)
         with rsc.Producer(STREAM, **URLS) as producer:
-            producer.publish_batch([("a", {"n": "0"})] * 5)
+            producer.publish_batch([("a", 0)] * 5)
             if os.fork() == 0:
                 report("inherited")
                 with rsc.Producer(STREAM, **URLS) as own:
-                    own.publish("a", {"n": "0"})
+                    own.publish("a", 0)
                 report("child")
                 os._exit(0)
             os.wait()
@@ -107,15 +108,87 @@ def test_forked_child_reports_only_its_own_metrics(servers: Servers, stream: Str
     assert output.splitlines() == ["inherited None", "child 1.0", "parent 5.0"]
 
 
+WEB_APPLICATION = """
+import json, os, rsc
+from prometheus_client import CollectorRegistry, Counter, make_wsgi_app, multiprocess
+
+producer = rsc.Producer(os.environ["STREAM"])
+requests = Counter("requests", "The application's own metric.", ["stream"])
+registry = CollectorRegistry()
+multiprocess.MultiProcessCollector(registry)
+
+def app(environ, start_response):
+    if environ["PATH_INFO"] == "/metrics":
+        return make_wsgi_app(registry)(environ, start_response)
+    requests.labels(os.environ["STREAM"]).inc()
+    producer.publish("a", 0)
+    start_response("200 OK", [])
+    return [json.dumps(os.getpid()).encode()]
+"""
+
+
+def test_multiprocess_scrape_adds_up_all_gunicorn_workers(servers: Servers, stream: Stream) -> None:
+    (servers.directory / "web.py").write_text(WEB_APPLICATION)
+    (directory := servers.directory / "metrics").mkdir()
+    port = free_port()
+    url = f"http://127.0.0.1:{port}"
+    # Replacing the workers makes sure that at least three publish.
+    options = f"--preload --workers 3 --max-requests 25 --bind 127.0.0.1:{port}"
+    servers.spawn(
+        *[sys.executable, "-m", "gunicorn", *options.split(), "web:app"],
+        HOME=str(servers.directory),
+        STREAM=stream.name,
+        PROMETHEUS_MULTIPROC_DIR=str(directory),
+        RSC_COORDINATOR=stream.urls["coordinator"],
+        RSC_REDIS_URL=stream.urls["redis"],
+    )
+    wait_until(lambda: is_listening(port))
+
+    workers = [http(url) for _ in range(60)]
+    samples = scrape(f"{url}/metrics", stream)
+    assert len(set(workers)) >= 3
+    assert [sample.value for sample in samples if sample.name == "requests_total"] == [60]
+    assert values(samples, "producer_published_total") == [60]
+    assert values(samples, "producer_publish_seconds_count") == [60]
+    assert values(samples, "producer_publish_seconds_bucket", le="+Inf") == [60]
+
+
+def test_multiprocess_mode_drops_only_the_gauges_of_a_killed_process(
+    servers: Servers, stream: Stream
+) -> None:
+    stream.publish("a")
+    registry = prometheus_client.CollectorRegistry()
+    MultiProcessCollector(registry, servers.directory)
+
+    def start_consumer(member_id: str) -> Any:
+        options = {**stream.urls, "member_id": member_id}
+        source = f"import rsc; rsc.Consumer({stream.name!r}, 'g', **{options}).run(print)"
+        variables = {"PROMETHEUS_MULTIPROC_DIR": str(servers.directory)}
+        return servers.spawn(sys.executable, "-c", source, **variables)[0]
+
+    def collect(name: str, **labels: str) -> list[float]:
+        samples = [sample for family in registry.collect() for sample in family.samples]
+        return values(samples, name, **labels)
+
+    killed = start_consumer("killed")
+    wait_until(lambda: collect("messages_handled_total", outcome="done") == [1])
+    wait_until(lambda: collect("shards", member="killed", state="owned") == [1])
+    killed.kill()
+    killed.wait()
+    start_consumer("next")
+    wait_until(lambda: not collect("shards", member="killed"))
+    assert collect("messages_handled_total", outcome="done") == [1]
+
+
 def test_package_works_without_the_extras(servers: Servers, stream: Stream) -> None:
     source = f"""
 import sys
-sys.modules.update(opentelemetry=None, prometheus_client=None)
+sys.modules.update(opentelemetry=None, prometheus_client=None, pydantic=None, django=None)
 import rsc
 with rsc.Producer({stream.name!r}, **{stream.urls!r}) as producer:
-    producer.publish("a", {{"n": "0"}})
+    producer.publish("a", 0)
 with rsc.Consumer({stream.name!r}, "g", **{stream.urls!r}) as consumer:
-    consumer.run(lambda message: consumer.stop())
+    consumer.run(lambda message: (consumer.stop(), message.data))
 """
     Program(*servers.spawn(sys.executable, "-c", source)).finish()
     assert stream.is_consumed()
@@ -206,10 +279,10 @@ def test_publish_stores_the_given_context_or_the_current_one(stream: Stream) -> 
     headers = {"traceparent": TRACEPARENT, "tracestate": "a=b"}
     remote = trace.get_current_span(TraceContextTextMapPropagator().extract(headers))
     with stream.producer() as producer:
-        producer.publish("a", {"n": "0"})
+        producer.publish("a", 0)
         with trace.use_span(remote):
-            producer.publish("a", {"n": "0"})
-            producer.publish("a", {"n": "0"}, traceparent="own")
+            producer.publish("a", 0)
+            producer.publish("a", 0, traceparent="own")
     assert trace_fields(stream) == [
         {},
         {b"rsc-traceparent": TRACEPARENT.encode(), b"rsc-tracestate": b"a=b"},

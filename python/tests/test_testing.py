@@ -74,17 +74,58 @@ def test_consumes_each_group_separately(deployment: Deployment) -> None:
     with pytest.raises(rsc.RejectedError, match="streams/separate"):
         deployment.create_stream("separate")
     for n in range(3):
-        billing.publish(str(n), {"n": n})
+        billing.publish(n, n)
     seen: list[int] = []
 
     async def handle(messages: list[rsc.Message]) -> None:
-        seen.extend(message.json("n") for message in messages)
+        seen.extend(message.data for message in messages)
 
     asyncio.run(billing.async_consume(handle, max_messages=10))
     assert sorted(seen) == [0, 1, 2]
     billing.wait_until_consumed(0)
     with pytest.raises(TimeoutError, match="group audit"):
         audit.consume(lambda message: message.json("missing"), timeout=0.3)
+
+
+def test_async_test_awaits_its_own_worker_and_gets_its_error(deployment: Deployment) -> None:
+    stream = deployment.create_stream("awaited")
+
+    async def main() -> None:
+        has_failed = asyncio.Event()
+
+        async def handle(message: rsc.Message) -> None:
+            if message.data == "bad":
+                has_failed.set()
+                raise KeyError("amount")
+
+        async with rsc.AsyncConsumer(stream.name, stream.group, **deployment.urls) as consumer:
+            worker = asyncio.create_task(consumer.run(handle))
+            stream.publish("a", "good")
+            await stream.wait_until_consumed(60)
+            stream.publish("a", "bad")
+            await has_failed.wait()
+            with pytest.raises(TimeoutError, match="KeyError: 'amount'") as raised:
+                await stream.wait_until_consumed(0)
+            assert isinstance(raised.value.__cause__, KeyError)
+        await worker
+
+    asyncio.run(main())
+
+
+def test_reports_the_error_of_a_handler_in_another_process(
+    deployment: Deployment, servers: Servers
+) -> None:
+    stream = deployment.create_stream("remote")
+    stream.publish("a", 0)
+    source = f"import rsc; rsc.Consumer('remote', 'remote', **{deployment.urls}).run(int)"
+    servers.spawn(sys.executable, "-c", source)
+
+    def timeout_text() -> str:
+        with pytest.raises(TimeoutError) as raised:
+            stream.wait_until_consumed(0.1)
+        return str(raised.value)
+
+    wait_until(lambda: "failed with TypeError: int()" in timeout_text())
 
 
 def test_ignores_a_key_that_is_only_named_like_a_shard(deployment: Deployment) -> None:

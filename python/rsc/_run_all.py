@@ -1,0 +1,103 @@
+"""Runs the consumers of several streams in one process."""
+
+import asyncio
+from collections.abc import Callable, Mapping
+from typing import Any, TypeVar
+
+from . import _bridge
+from . import _checks as check
+from ._async_consumer import AsyncConsumer, Result
+from ._base_consumer import CHECK_INTERVAL, BaseConsumer, StopReport
+from ._consumer import Consumer
+from ._signals import stop_on_signals
+
+C = TypeVar("C", bound=BaseConsumer[Any])
+
+
+def run_all(
+    handlers: Mapping[Consumer, Callable[[Any], None]],
+    *,
+    max_messages: int | None = None,
+    handle_signals: bool = True,
+) -> list[StopReport]:
+    """Runs each consumer with its handler, as `Consumer.run` does, until all have stopped.
+
+    A failing handler affects only its own stream. If `run` raises for one consumer, the others stop
+    gracefully, and then the error is raised.
+
+    Args:
+        max_messages: If given, the handlers get batches, as in `Consumer.run_batches`.
+        handle_signals: Whether to apply `stop_on_signals`.
+
+    Returns:
+        The report of each consumer, in the order of `handlers`.
+    """
+    _check_arguments(Consumer, handlers, max_messages, handle_signals)
+    reports: dict[Consumer, StopReport] = {}
+    errors: list[BaseException] = []
+
+    def run(consumer: Consumer) -> None:
+        try:
+            reports[consumer] = consumer._run(handlers[consumer], max_messages, False)
+        except BaseException as error:
+            errors.append(error)
+            _stop_all(handlers)
+
+    with stop_on_signals(*handlers if handle_signals else []):
+        try:
+            threads = [_bridge.spawn("rsc-run", run, consumer) for consumer in handlers]
+            for thread in threads:
+                # A signal that is delivered to another thread does not interrupt `join`.
+                while thread.is_alive():
+                    thread.join(CHECK_INTERVAL)
+        except BaseException:
+            _stop_all(handlers)
+            for consumer in handlers:
+                consumer.close()
+            raise
+    if errors:
+        raise errors[0]
+    return [reports[consumer] for consumer in handlers]
+
+
+async def async_run_all(
+    handlers: Mapping[AsyncConsumer, Callable[[Any], Result]],
+    *,
+    max_messages: int | None = None,
+    handle_signals: bool = True,
+) -> list[StopReport]:
+    """Like `run_all`, for asyncio. Cancelling it stops all consumers gracefully."""
+    _check_arguments(AsyncConsumer, handlers, max_messages, handle_signals)
+    reports: dict[AsyncConsumer, StopReport] = {}
+    errors: list[BaseException] = []
+
+    async def run(consumer: AsyncConsumer) -> None:
+        try:
+            reports[consumer] = await consumer._run(handlers[consumer], max_messages, False)
+        except BaseException as error:
+            # A `SystemExit` that left its task would end the event loop before the others drain.
+            errors.append(error)
+            _stop_all(handlers)
+
+    with stop_on_signals(*handlers if handle_signals else []):
+        await asyncio.gather(*map(run, handlers), return_exceptions=True)
+    if errors:
+        raise errors[0]
+    return [reports[consumer] for consumer in handlers]
+
+
+def _check_arguments(
+    kind: type[C], handlers: Mapping[C, object], max_messages: object, handle_signals: object
+) -> None:
+    if not isinstance(handlers, Mapping):
+        raise check.wrong_type("handlers", "a mapping of consumers to handlers", handlers)
+    for consumer, handler in handlers.items():
+        check.instance("each key of handlers", consumer, kind)
+        consumer._check_callable("handler", handler)
+    check.optional_count("max_messages", max_messages)
+    check.instance("handle_signals", handle_signals, bool)
+
+
+def _stop_all(handlers: Mapping[C, object]) -> None:
+    for consumer in handlers:
+        consumer.stop()
