@@ -77,7 +77,7 @@ services:
     command: [produce, orders, --user, app, --redis-url, "redis://redis:6379", --count, "1000000000", --rate, 50/s]
 
   # With --profile sidecar, a Node application bills the orders and publishes invoices. Services stop
-  # before their dependencies: first app-consumer, then app, then app-producer.
+  # before their dependencies: first the sidecar, then app.
   billing:
     <<: *client
     profiles: [sidecar]
@@ -92,15 +92,6 @@ services:
     environment: { <<: *client-environment, RSC_PASSWORD: change-me }
     restart: "no"
 
-  app-producer:
-    <<: *client
-    profiles: [sidecar]
-    command: [produce, invoices, --user, app, --redis-url, "redis://redis:6379", --listen, "0.0.0.0:9000"]
-    environment: &sidecar-environment
-      <<: *client-environment
-      RSC_SIDECAR_SECRET: &sidecar-secret ${RSC_SIDECAR_SECRET:-a-secret-of-the-demonstration}
-    stop_grace_period: 20s
-
   app:
     image: ${NODE_IMAGE:-docker.io/library/node:22-slim}
     profiles: [sidecar]
@@ -108,20 +99,24 @@ services:
     volumes: ["../examples/node/app.mjs:/app.mjs:ro"]
     environment:
       HOST: 0.0.0.0
-      PUBLISH_URL: http://app-producer:9000/publish
-      RSC_SIDECAR_SECRET: *sidecar-secret
-    depends_on: [app-producer]
-    # As process 1, Node would ignore SIGTERM.
-    init: true
+      SIDECAR_URL: http://sidecar:9000
+      RSC_SIDECAR_SECRET: &sidecar-secret ${RSC_SIDECAR_SECRET:-a-secret-of-the-demonstration}
     restart: on-failure
 
-  app-consumer:
+  sidecar:
     <<: *client
     profiles: [sidecar]
-    command: [consume, orders, billing, --user, app, --redis-url, "redis://redis:6379", --forward, "http://app:3000/orders"]
-    environment: *sidecar-environment
+    command:
+      - sidecar
+      - --group=billing
+      - --forward=orders=http://app:3000/orders
+      - --listen=0.0.0.0:9000
+      - --user=app
+      - --redis-url=redis://redis:6379
+    environment: { <<: *client-environment, RSC_SIDECAR_SECRET: *sidecar-secret }
     depends_on: [app]
-    stop_grace_period: 45s
+    # --drain-timeout, 10 s to leave the group, and the running publish requests.
+    stop_grace_period: 60s
 
   prometheus:
     image: ${PROMETHEUS_IMAGE:-docker.io/prom/prometheus:v3.5.0}

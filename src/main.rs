@@ -47,6 +47,7 @@ fn main() -> ExitCode {
             with_configuration(arguments.sources(), |loaded| print_document(&loaded.config.to_masked_toml()?))
         }
         Command::HashPassword => finish(cli::maintenance::hash_password::run()),
+        Command::Sidecar(arguments) => finish(rsc_cli::stream::sidecar::run(&arguments)),
         Command::Consume(arguments) => finish(rsc_cli::stream::consume::run(&arguments)),
         Command::Doctor(arguments) => with_configuration(arguments.config.sources(), |loaded| {
             cli::maintenance::doctor::run(loaded, &arguments)

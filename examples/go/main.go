@@ -3,19 +3,31 @@ package main
 
 import (
 	"bytes"
+	"context"
 	"encoding/json"
 	"fmt"
 	"io"
 	"log"
 	"net/http"
 	"os"
+	"os/signal"
+	"syscall"
 )
 
-type message struct {
-	ID     string            `json:"id,omitempty"`
-	Shard  int               `json:"shard,omitempty"`
-	Key    string            `json:"key"`
-	Fields map[string]string `json:"fields"`
+type message[Data any] struct {
+	ID    string `json:"id,omitempty"`
+	Shard int    `json:"shard,omitempty"`
+	Key   string `json:"key"`
+	Data  Data   `json:"data"`
+}
+
+type order struct {
+	Amount *int64 `json:"amount"`
+}
+
+type invoice struct {
+	Order  string `json:"order"`
+	Amount int64  `json:"amount"`
 }
 
 func setting(name, fallback string) string {
@@ -25,7 +37,7 @@ func setting(name, fallback string) string {
 	return fallback
 }
 
-// Returns the Authorization header that the application and its sidecars send.
+// Returns the Authorization header that the application and its sidecar send.
 func authorization() string {
 	if secret := os.Getenv("RSC_SIDECAR_SECRET"); secret != "" {
 		return "Bearer " + secret
@@ -33,12 +45,12 @@ func authorization() string {
 	return ""
 }
 
-func publish(messages ...message) error {
+func publish[Data any](stream string, messages ...message[Data]) error {
 	body, err := json.Marshal(messages)
 	if err != nil {
 		return err
 	}
-	url := setting("PUBLISH_URL", "http://127.0.0.1:9000/publish")
+	url := setting("SIDECAR_URL", "http://127.0.0.1:9000") + "/publish/" + stream
 	request, err := http.NewRequest(http.MethodPost, url, bytes.NewReader(body))
 	if err != nil {
 		return err
@@ -66,17 +78,20 @@ func handle(response http.ResponseWriter, request *http.Request) {
 		http.Error(response, "wrong secret", http.StatusUnauthorized)
 		return
 	}
-	var order message
-	if err := json.NewDecoder(request.Body).Decode(&order); err != nil {
+	body, err := io.ReadAll(request.Body)
+	if err != nil {
 		http.Error(response, err.Error(), http.StatusBadRequest)
 		return
 	}
-	if order.Key == "" { // no retry can fix this
-		http.Error(response, "the order has no customer", http.StatusUnprocessableEntity)
+	var received message[order]
+	if json.Unmarshal(body, &received) != nil || received.Key == "" || received.Data.Amount == nil {
+		// No retry can fix a 422.
+		http.Error(response, "an order needs a key and an amount", http.StatusUnprocessableEntity)
 		return
 	}
-	reference := fmt.Sprintf("%d/%s", order.Shard, order.ID) // an ID is unique only within its shard
-	if err := publish(message{Key: order.Key, Fields: map[string]string{"order": reference}}); err != nil {
+	reference := fmt.Sprintf("%d/%s", received.Shard, received.ID) // an ID is unique only within its shard
+	data := invoice{Order: reference, Amount: *received.Data.Amount}
+	if err := publish("invoices", message[invoice]{Key: received.Key, Data: data}); err != nil {
 		http.Error(response, err.Error(), http.StatusInternalServerError)
 		return
 	}
@@ -84,6 +99,18 @@ func handle(response http.ResponseWriter, request *http.Request) {
 }
 
 func main() {
+	signals := make(chan os.Signal, 1)
+	signal.Notify(signals, syscall.SIGTERM, os.Interrupt)
 	http.HandleFunc("/orders", handle)
-	log.Fatal(http.ListenAndServe("127.0.0.1:"+setting("PORT", "3000"), nil))
+	server := &http.Server{Addr: "127.0.0.1:" + setting("PORT", "3000")}
+	go func() {
+		if err := server.ListenAndServe(); err != http.ErrServerClosed {
+			log.Fatal(err)
+		}
+	}()
+	<-signals
+	// Closes the port, and waits for the running requests.
+	if err := server.Shutdown(context.Background()); err != nil {
+		log.Fatal(err)
+	}
 }

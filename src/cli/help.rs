@@ -36,7 +36,7 @@ const SECTIONS: [(&str, &[&str]); 7] = [
             "delete",
         ],
     ),
-    ("Produce and consume messages", &["produce", "consume"]),
+    ("Produce and consume messages", &["sidecar", "produce", "consume"]),
     ("Manage stream data", &["streams", "tail", "dlq", "retention", "delete-stream"]),
     ("Diagnose and recover", &["health", "doctor", "repair", "backup", "restore"]),
     ("Authentication and shell setup", &["login", "logout", "hash-password", "completions", "man-pages"]),

@@ -18,6 +18,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use rsc_cli::admin::{self, AdminCommand, RepairShardsArguments};
 use rsc_cli::stream::consume::ConsumeArguments;
 use rsc_cli::stream::produce::ProduceArguments;
+use rsc_cli::stream::sidecar::SidecarArguments;
 
 use crate::cli::args::ConfigArguments;
 use crate::cli::dev::DevArguments;
@@ -53,6 +54,7 @@ pub(crate) enum Command {
     HashPassword,
     // Variants without a doc comment take their help text from the argument struct.
     Init(InitArguments),
+    Sidecar(Box<SidecarArguments>),
     Consume(Box<ConsumeArguments>),
     Produce(Box<ProduceArguments>),
     /// Diagnose configuration and Redis problems
@@ -107,6 +109,7 @@ fn hide_env_values(command: clap::Command) -> clap::Command {
 
 fn check_tls_flags(cli: Cli) -> Result<Cli, clap::Error> {
     let result = match &cli.command {
+        Command::Sidecar(arguments) => arguments.connection.check(),
         Command::Consume(arguments) => arguments.connection.check(),
         Command::Produce(arguments) => arguments.connection.check(),
         _ => Ok(()),

@@ -1,4 +1,4 @@
-//! Checks the rate of `rsc consume --forward` with a Node application, and the takeover after its crash.
+//! Checks the rate of `rsc sidecar` with a Node application, and the takeover after its crash.
 
 use std::io::Write;
 use std::path::Path;
@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use rsc_client::Credentials;
 use rsc_client::producer::{Message, Producer};
 use rsc_protocol::admin::GroupResponse;
+use rsc_protocol::envelope::DATA;
 use rsc_testkit::{ChildGuard, free_port};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -43,7 +44,7 @@ const WRK_SCRIPT: &str = r#"
 wrk.method = "POST"
 wrk.headers["Content-Type"] = "application/json"
 wrk.body = '{"id":"1767225600000-0","key":"1234","shard":3,"deliveries":1,"fencingToken":1767225000000,'
-  .. '"fields":{"amount":"12"},"binaryFields":{}}'
+  .. '"data":{"amount":12},"fields":{},"binaryFields":{}}'
 "#;
 
 pub(crate) fn run(program: &Program, messages: u64) -> Result<()> {
@@ -161,7 +162,7 @@ impl Benchmark<'_> {
 
     fn start_sidecar(&self, stream: &str, application: &Application) -> Result<ChildGuard> {
         let mut command = Command::new(self.rsc);
-        command.args(["consume", stream, GROUP, "--forward", &application.url()]);
+        command.args(["sidecar", "--group", GROUP, "--forward", &format!("{stream}={}", application.url())]);
         command.args(["--concurrency", &CONCURRENCY.to_string(), "--log-filter", "off"]);
         command.args(["--coordinator", &self.coordinator(), "--redis-url", &self.redis]);
         command.args(["--user", "bench"]).env("RSC_PASSWORD", "bench");
@@ -172,7 +173,8 @@ impl Benchmark<'_> {
 async fn publish(producer: &Producer, mut keys: impl Iterator<Item = u64>) -> Result<()> {
     loop {
         let batch = keys.by_ref().take(PUBLISH_BATCH);
-        let batch: Vec<_> = batch.map(|key| Message::new(key.to_string()).field("amount", "12")).collect();
+        let batch: Vec<_> =
+            batch.map(|key| Message::new(key.to_string()).field(DATA, r#"{"amount":12}"#)).collect();
         if batch.is_empty() {
             return Ok(());
         }

@@ -8,6 +8,8 @@ use rsc_client::{ConnectionSettings, Credentials, RedisMode, RedisUrl, SettingNa
 
 use crate::args::UsageError;
 
+/// The heading of [`ConnectionArguments`] in grouped help.
+pub(crate) const CONNECTION: &str = "Connection";
 pub(crate) const PASSWORD_ENV: &str = "RSC_PASSWORD";
 
 /// Returns the password in [`PASSWORD_ENV`], unless it is unset or empty.

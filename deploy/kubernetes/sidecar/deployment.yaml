@@ -1,8 +1,8 @@
-# An application that gets the stream orders, and publishes to the stream invoices, over HTTP.
+# An application that gets the stream orders, and publishes to any stream, over HTTP.
 #
-# The consumer must drain while the application still runs, and the application must be able to
-# publish until it ends. Kubernetes stops the main container first, and then the init containers with
-# restartPolicy: Always in reverse order. The consumer is therefore the main container.
+# The sidecar must drain while the application still runs. Kubernetes stops the main container first,
+# and then the init containers with restartPolicy: Always, so the sidecar is the main container. If
+# the application also publishes outside its handlers, swap the two.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -17,23 +17,29 @@ spec:
       labels:
         app.kubernetes.io/name: billing
     spec:
-      # --drain-timeout (30 s), 10 s to leave the group, 10 s for the application, and 20 s for the
-      # producer's running requests.
+      # --drain-timeout (30 s), 10 s to leave the group, 20 s for the running publish requests, and
+      # 10 s for the application.
       terminationGracePeriodSeconds: 70
       automountServiceAccountToken: false
       enableServiceLinks: false
       initContainers:
-        - name: producer
+        # Your application. It listens on 127.0.0.1:3000 and must exit on SIGTERM.
+        - name: application
           restartPolicy: Always
+          image: registry.example.org/billing
+      containers:
+        - name: sidecar
           image: redis-stream-coordinator:0.3.0
           args:
-            - produce
-            - invoices
+            - sidecar
+            - --group=billing
+            - --forward=orders=http://127.0.0.1:3000/orders
             - --listen=127.0.0.1:9000
-            - --status-listen=0.0.0.0:9101
+            - --retry-for=1h
+            - --status-listen=0.0.0.0:9100
             - --user=app
             - --redis-url=redis://redis.databases:6379
-          env: &credentials
+          env:
             - name: RSC_COORDINATOR
               value: http://rsc.streams:8080
             - name: RSC_PASSWORD
@@ -42,49 +48,22 @@ spec:
                   name: billing
                   key: rsc-password
           ports:
-            - name: producer-status
-              containerPort: 9101
-          # The application starts once this succeeds.
-          startupProbe:
+            - name: status
+              containerPort: 9100
+          livenessProbe:
+            httpGet:
+              path: /livez
+              port: status
+          # Halts a rollout that cannot use its streams, or whose application does not start. It keeps
+          # passing during a later outage of Redis or the coordinators. Do not use /readyz in a startup
+          # probe, because it waits for the application.
+          readinessProbe:
             httpGet:
               path: /readyz
-              port: producer-status
-            periodSeconds: 1
-            failureThreshold: 60
-          securityContext: &unprivileged
+              port: status
+          securityContext:
             runAsNonRoot: true
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities:
               drop: [ALL]
-        # Your application. It listens on 127.0.0.1:3000 and must exit on SIGTERM.
-        - name: application
-          restartPolicy: Always
-          image: registry.example.org/billing
-      containers:
-        - name: consumer
-          image: redis-stream-coordinator:0.3.0
-          args:
-            - consume
-            - orders
-            - billing
-            - --forward=http://127.0.0.1:3000/orders
-            - --retry-for=1h
-            - --status-listen=0.0.0.0:9102
-            - --user=app
-            - --redis-url=redis://redis.databases:6379
-          env: *credentials
-          ports:
-            - name: consumer-status
-              containerPort: 9102
-          livenessProbe:
-            httpGet:
-              path: /livez
-              port: consumer-status
-          # Stops a rollout whose application does not start. Remove it if the pod also serves
-          # requests that must continue while the coordinators are unreachable.
-          readinessProbe:
-            httpGet:
-              path: /readyz
-              port: consumer-status
-          securityContext: *unprivileged

@@ -1,4 +1,4 @@
-//! Helpers for running `rsc consume` and `rsc produce`.
+//! Helpers for running `rsc sidecar`, `rsc consume` and `rsc produce`.
 
 use std::fs::{self, File};
 use std::io::{PipeReader, PipeWriter, Write};
@@ -47,9 +47,13 @@ impl Fixture {
         arguments: &[&str],
     ) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
-        command.args([subcommand, "orders", group, "--coordinator", coordinator]);
+        match subcommand {
+            "sidecar" => command.args([subcommand, "--group", group]).env_remove("RSC_SIDECAR_SECRET"),
+            _ => command.args([subcommand, "orders", group]),
+        };
+        command.args(["--coordinator", coordinator]);
         command.args(["--redis-url", &self.redis.url()]).args(arguments);
-        if subcommand == "consume" && !arguments.iter().any(|argument| argument.starts_with("--forward")) {
+        if subcommand == "consume" {
             command.arg("--discard");
         }
         command.env_remove("RSC_TOKEN").env_remove("RSC_COORDINATOR_CA_FILE");
@@ -85,6 +89,25 @@ impl Fixture {
 
     pub(crate) fn stderr(&self) -> String {
         fs::read_to_string(self.path("stderr")).unwrap()
+    }
+
+    /// Returns the address that the observed process prints after `prefix`.
+    pub(crate) async fn address(&self, prefix: &str) -> String {
+        let find = || Some(self.stderr().split_once(prefix)?.1.split_once('\n')?.0.to_owned());
+        wait_until("the process listens", async || find().is_some()).await;
+        find().unwrap()
+    }
+
+    /// Waits until a response of the observed process's `--status-listen` contains `expected`.
+    pub(crate) async fn wait_for_status(&self, path: &str, expected: &str) {
+        rsc_client::install_crypto_provider();
+        let client = reqwest::Client::builder().no_proxy().build().unwrap();
+        let url = format!("http://{}{path}", self.address("status on http://").await);
+        wait_until(&format!("{path} contains {expected}"), async || {
+            let Ok(response) = client.get(&url).send().await else { return false };
+            response.text().await.unwrap().contains(expected)
+        })
+        .await;
     }
 
     pub(crate) async fn members(&self) -> Vec<serde_json::Value> {

@@ -7,7 +7,6 @@ mod blocked_stderr;
 mod connection;
 mod consume;
 pub(crate) mod fixture;
-mod listen;
 mod produce;
 mod redis_login;
 #[cfg(target_os = "linux")]

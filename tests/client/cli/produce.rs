@@ -63,7 +63,7 @@ async fn publishes_and_logs_generated_messages() {
             text("id"),
             text("key"),
             line["sequence"].as_u64().unwrap(),
-            "x".repeat(30),
+            format!("\"{}\"", "x".repeat(28)),
         ));
     }
     assert_eq!(reported, messages.into_iter().collect());
@@ -72,22 +72,26 @@ async fn publishes_and_logs_generated_messages() {
 #[tokio::test]
 async fn reads_messages_from_stdin() {
     let fixture = Fixture::new(4).await;
-    let (code, stderr) = run(&fixture, &[], b"one\tfirst\ttab\r\ntwo\t\none\tlast");
+    let json = r#"{"id": 18446744073709551617, "price": 1.10}"#;
+    let input = format!("one\tfirst\ttab\r\ntwo\t\none\t{json}\ntwo\t12");
+    let (code, stderr) = run(&fixture, &[], input.as_bytes());
     assert_eq!(code, 0, "{stderr}");
-    let mut messages: Vec<_> = stored_messages(&fixture, "value")
+    let mut messages: Vec<_> = stored_messages(&fixture, "data")
         .await
         .into_iter()
         .map(|(.., key, sequence, value)| (sequence, key, value))
         .collect();
     messages.sort();
-    let expected = [(0, "one", "first\ttab"), (1, "two", ""), (2, "one", "last")];
+    let expected = [(0, "one", r#""first\ttab""#), (1, "two", r#""""#), (2, "one", json), (3, "two", "12")];
     assert_eq!(messages, expected.map(|(sequence, key, value)| (sequence, key.to_owned(), value.to_owned())));
     // An invalid line stops the command. Earlier lines are published.
     let (code, stderr) = run(&fixture, &[], b"three\tx\nfour\nfive\ty\n");
     assert_eq!(code, 1);
     assert!(stderr.contains("line 2: no tab") && stderr.contains("published 1 message in"), "{stderr}");
     assert!(stderr.contains("the remaining input was not published"), "{stderr}");
-    assert_eq!(stored_messages(&fixture, "value").await.len(), 4);
+    assert_eq!(stored_messages(&fixture, "data").await.len(), 5);
+    let (code, stderr) = run(&fixture, &[], b"six\t{amount: 12}\n");
+    assert!(code == 1 && stderr.contains("line 1: the value starts with {"), "{stderr}");
     // The error quotes only an excerpt of a long line.
     let (code, stderr) = run(&fixture, &[], &[b'x'; 100_000]);
     assert_eq!(code, 1);

@@ -1,28 +1,36 @@
 // Prints each request as a JSON line, and responds as its message says. Usage: node application.mjs PORT
 //
 // The field `responses` lists an action for each request with that message. After those, it gets 204.
+// It acts as a proxy whose backend is down from the action "down" until SIGHUP.
 import { writeSync } from "node:fs";
 import { createServer } from "node:http";
-import { json } from "node:stream/consumers";
+import { text } from "node:stream/consumers";
 
 const requestsById = new Map();
 const held = [];
+let isDown = false;
 
 const server = createServer(async (request, response) => {
-  const body = await json(request);
   const { url, headers, socket } = request;
-  writeSync(1, `${JSON.stringify({ url, headers, body, atMs: Date.now() })}\n`);
+  if (url === "/health") return response.writeHead(isDown ? 502 : 200).end();
+  const raw = await text(request);
+  const body = JSON.parse(raw);
+  writeSync(1, `${JSON.stringify({ url, headers, body, raw: raw.slice(0, 1000), atMs: Date.now() })}\n`);
   const earlier = requestsById.get(body.id) ?? 0;
   requestsById.set(body.id, earlier + 1);
   const action = JSON.parse(body.fields.responses ?? "[]")[earlier] ?? { status: 204 };
   // Acts as if its keep-alive timeout always expired just when the next request is under way.
   if (Date.now() - socket.lastUsed > 1000) return socket.destroy();
   socket.lastUsed = Date.now();
+  isDown ||= action === "down";
+  if (isDown) return response.writeHead(502).end();
   if (action === "reset") return socket.resetAndDestroy();
   if (action === "crash") return process.kill(process.pid, "SIGKILL");
   if (action === "hold") return held.push(response);
   response.writeHead(action.status, action.headers);
   if (action.body === "endless") return writeForever(response);
+  if (action.body === "cut") return response.write("x".repeat(100_000), () => setTimeout(() => socket.destroy(), 400));
+  if (action.body === "large") return response.end("x".repeat(1_000_000));
   if (action.body === "stalled") return response.flushHeaders();
   response.end(action.body === "echo" ? headers.authorization : action.body);
 }).listen(process.argv[2], "127.0.0.1");
@@ -32,4 +40,5 @@ function writeForever(response) {
 }
 
 process.on("SIGTERM", () => server.close());
+process.on("SIGHUP", () => (isDown = false));
 process.on("SIGUSR2", () => held.splice(0).forEach((response) => response.writeHead(204).end()));

@@ -1,16 +1,20 @@
-//! Runs the programs in `examples`, and the one in the README, between real sidecars.
+//! Runs the programs in `examples`, and the one in the README, behind a real sidecar.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::process::Command;
 
 use rsc_testkit::{RawConnection, Stream, free_port, wait_until};
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 
-use crate::cli::fixture::{Fixture, finish, spawn};
-use crate::support::{add_keyed, add_message, wait_until_acked};
+use crate::cli::fixture::{Fixture, spawn};
+use crate::support::wait_until_acked;
 
 const SECRET: &str = "a-secret-of-the-examples";
-const ORDER: &str = r#"{"id":"1-0","key":"forged","fields":{}}"#;
+const ORDER: &str = r#"{"id":"1-0","key":"posted","shard":0,"data":{"amount":1},"fields":{}}"#;
 const ORIGIN: &str = "origin: https://example.org\r\n";
 
 /// Posts `body` to an application, and returns the status.
@@ -22,25 +26,32 @@ async fn post(port: u16, headers: &str, body: &str) -> u16 {
     connection.read_response(true).await.status
 }
 
-/// Checks that `application` publishes an invoice for each order, and rejects one without a key, web
-/// pages, and callers without the secret.
+/// Reads the head of a response, which may be an interim one, and returns its status.
+async fn read_status(connection: &mut TcpStream) -> String {
+    let mut head = String::new();
+    while !head.ends_with("\r\n\r\n") {
+        head.push(connection.read_u8().await.unwrap().into());
+    }
+    head.split(' ').nth(1).unwrap().to_owned()
+}
+
+/// Checks that `application` publishes an invoice for each order, rejects one without an amount, web
+/// pages and callers without the secret, and finishes its requests on SIGTERM.
 async fn check(application: &mut Command) {
     const KEY: &str = "caf\u{e9} \"7\"";
     let fixture = Fixture::new(1).await;
     Stream::create(&fixture.daemon.api(), "invoices", 1, &["accounting"]).await;
-    let ids = add_keyed(&fixture.redis, [KEY; 3]).await;
-    add_message(&fixture.redis, 0, 3).await;
+    let mut ids: Vec<String> = Vec::new();
+    for data in [r#"{"amount":12}"#, r#"{"note": "rush", "amount": 5}"#, r#""no amount""#] {
+        ids.push(fixture.redis.command(&["XADD", "orders:0", "*", "rsc-key", KEY, "data", data]).await);
+    }
     let port = free_port();
     let publish_address = format!("127.0.0.1:{}", free_port());
-
-    let mut producer = Command::new(env!("CARGO_BIN_EXE_rsc"));
-    producer.args(["produce", "invoices", "--listen", &publish_address]);
-    producer.args(["--coordinator", &fixture.daemon.url(), "--redis-url", &fixture.redis.url()]);
-    application.env("PORT", port.to_string()).env("PUBLISH_URL", format!("http://{publish_address}/publish"));
-    let url = format!("http://127.0.0.1:{port}/orders");
-    let mut consumer = fixture.command("consume", &["--forward", &url, "--max-deliveries", "100"]);
-    let _processes = [&mut producer, application, &mut consumer]
-        .map(|command| spawn(command.env("RSC_SIDECAR_SECRET", SECRET)));
+    let forward = format!("orders=http://127.0.0.1:{port}/orders");
+    let mut sidecar = fixture.command("sidecar", &["--forward", &forward, "--listen", &publish_address]);
+    application.env("PORT", port.to_string()).env("SIDECAR_URL", format!("http://{publish_address}"));
+    let [_sidecar, mut application] =
+        [&mut sidecar, application].map(|command| spawn(command.env("RSC_SIDECAR_SECRET", SECRET)));
 
     wait_until("the last order is dead-lettered", async || fixture.redis.exists("orders:g:dlq")).await;
     wait_until_acked(&fixture.redis, 1).await;
@@ -52,10 +63,25 @@ async fn check(application: &mut Command) {
             fixture.redis.command(&["XRANGE", key, "-", "+"]).await;
         entries.iter().map(|(_, fields)| fields[field].clone()).collect()
     };
-    let references: Vec<String> = ids.iter().map(|id| format!("0/{id}")).collect();
-    assert_eq!(read("invoices:0", "order").await, references);
-    assert_eq!(read("invoices:0", "rsc-key").await, [KEY; 3]);
-    assert_eq!(read("orders:g:dlq", "rsc-error").await, ["HTTP 422: the order has no customer"]);
+    let invoices: Vec<Value> =
+        read("invoices:0", "data").await.iter().map(|data| serde_json::from_str(data).unwrap()).collect();
+    let invoice = |id: &str, amount: u32| json!({"order": format!("0/{id}"), "amount": amount});
+    assert_eq!(invoices, [invoice(&ids[0], 12), invoice(&ids[1], 5)]);
+    assert_eq!(read("invoices:0", "rsc-key").await, [KEY; 2]);
+    assert_eq!(read("orders:g:dlq", "rsc-error").await, ["HTTP 422: an order needs a key and an amount"]);
+
+    // The interim response shows that the request is running when the signal arrives.
+    let mut running = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
+    let headers = format!("host: localhost\r\nauthorization: Bearer {SECRET}\r\nexpect: 100-continue");
+    let head = format!("POST /orders HTTP/1.1\r\n{headers}\r\ncontent-length: {}\r\n\r\n", ORDER.len());
+    running.write_all(head.as_bytes()).await.unwrap();
+    assert_eq!(read_status(&mut running).await, "100");
+    application.signal(Signal::TERM);
+    let is_closed = async || TcpStream::connect(("127.0.0.1", port)).await.is_err();
+    wait_until("the port is closed", is_closed).await;
+    running.write_all(ORDER.as_bytes()).await.unwrap();
+    assert_eq!(read_status(&mut running).await, "204");
+    assert_eq!(application.wait().await.status.code(), Some(0));
 }
 
 #[tokio::test]
@@ -85,15 +111,16 @@ async fn java_example_consumes_and_publishes() {
 #[tokio::test]
 async fn readme_example_acknowledges() {
     let fixture = Fixture::new(1).await;
-    add_keyed(&fixture.redis, ["a"]).await;
+    fixture.redis.exec(&["XADD", "orders:0", "*", "rsc-key", "a", "data", r#"{"amount":12}"#]);
     let port = free_port();
     let readme = fs::read_to_string("README.md").unwrap();
     let program = readme.split("```js\n").nth(1).unwrap().split("```").next().unwrap();
     let program = program.replace("3000", &port.to_string());
     let _application = spawn(Command::new("node").args(["--input-type=module", "--eval", &program]));
-    let sidecar = fixture.consume(&["--forward", &format!("http://127.0.0.1:{port}"), "--count", "1"]);
-    let (code, stderr) = finish(sidecar).await;
-    assert_eq!(code, Some(0), "{stderr}");
+    let forward = format!("--forward=orders=http://127.0.0.1:{port}");
+    let _sidecar =
+        fixture.spawn_observed(fixture.command("sidecar", &[&forward, "--status-listen=127.0.0.1:0"]));
+    fixture.wait_for_status("/metrics", r#"outcome="done"} 1"#).await;
 
     for (headers, body, status) in [(ORIGIN, ORDER, 400), ("", "{", 400), ("", "{}", 400), ("", ORDER, 200)] {
         assert_eq!(post(port, headers, body).await, status, "{headers}{body}");

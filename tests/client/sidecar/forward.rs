@@ -1,10 +1,10 @@
-//! `rsc consume --forward`, with the application in `application.mjs`.
+//! `rsc sidecar --forward`, with the application in `application.mjs`.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::process::Command;
 
-use rsc_testkit::{ChildGuard, free_port, wait_until};
+use rsc_testkit::{ChildGuard, RawConnection, Stream, free_port, wait_until};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -14,16 +14,15 @@ use crate::support::{pending_entries, wait_until_acked};
 const SECRET: &str = "a-secret-of-the-forwarding-test";
 const TRACEPARENT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 
-/// A stream with one shard, and the ports of an application and of its sidecar's status.
+/// A stream with one shard, and the port of an application.
 struct Forwarding {
     fixture: Fixture,
     port: u16,
-    status_port: u16,
 }
 
 impl Forwarding {
     async fn new() -> Self {
-        Forwarding { fixture: Fixture::new(1).await, port: free_port(), status_port: free_port() }
+        Forwarding { fixture: Fixture::new(1).await, port: free_port() }
     }
 
     fn start_application(&self) -> ChildGuard {
@@ -33,9 +32,9 @@ impl Forwarding {
     }
 
     fn start_sidecar(&self, arguments: &[&str]) -> ChildGuard {
-        let forward = format!("--forward=http://127.0.0.1:{}/orders?v=1", self.port);
-        let mut command = self.fixture.command("consume", &[arguments, &[&forward]].concat());
-        command.arg(format!("--status-listen=127.0.0.1:{}", self.status_port));
+        let forward = format!("--forward=orders=http://127.0.0.1:{}/orders?v=1", self.port);
+        let mut command = self.fixture.command("sidecar", &[arguments, &[&forward]].concat());
+        command.arg("--status-listen=127.0.0.1:0");
         command.args(["--retry-delay", "10ms"]).env("RSC_SIDECAR_SECRET", SECRET);
         // No request would arrive through this proxy.
         command.envs(["http_proxy", "HTTP_PROXY", "ALL_PROXY"].map(|name| (name, "http://127.0.0.1:1")));
@@ -45,8 +44,12 @@ impl Forwarding {
 
     /// Publishes a message to which the application gives these responses, and then 204.
     async fn publish(&self, key: &str, responses: Value) {
+        self.publish_to("orders", key, responses).await;
+    }
+
+    async fn publish_to(&self, stream: &str, key: &str, responses: Value) {
         let responses = responses.to_string();
-        let command = ["XADD", "orders:0", "*", "rsc-key", key, "responses", &responses];
+        let command = ["XADD", &format!("{stream}:0"), "*", "rsc-key", key, "responses", &responses];
         self.fixture.redis.command::<String>(&command).await;
     }
 
@@ -66,17 +69,6 @@ impl Forwarding {
         entries.iter().map(|(_, fields)| (fields["rsc-key"].clone(), fields["rsc-error"].clone())).collect()
     }
 
-    async fn wait_for_status(&self, path: &str, expected: &str) {
-        rsc_client::install_crypto_provider();
-        let client = reqwest::Client::builder().no_proxy().build().unwrap();
-        let url = format!("http://127.0.0.1:{}{path}", self.status_port);
-        wait_until(&format!("{path} contains {expected}"), async || {
-            let Ok(response) = client.get(&url).send().await else { return false };
-            response.text().await.unwrap().contains(expected)
-        })
-        .await;
-    }
-
     async fn wait_for_member(&self, state: &str) {
         let has_state = async || self.fixture.members().await.iter().any(|member| member["state"] == state);
         wait_until(&format!("the member is {state}"), has_state).await;
@@ -92,7 +84,8 @@ fn deliveries(requests: &[Value], key: &str) -> Vec<u64> {
 async fn posts_any_message_as_documented() {
     let forwarding = Forwarding::new().await;
     let large = "x".repeat(8 << 20);
-    let messages: [&[(&[u8], &[u8])]; 3] = [
+    let data = r#"{"id": 123456789012345678901234567890, "price": 1.10}"#;
+    let messages: [&[(&[u8], &[u8])]; 4] = [
         &[
             (b"rsc-key", b"customer-7"),
             (b"rsc-traceparent", TRACEPARENT.as_bytes()),
@@ -103,8 +96,9 @@ async fn posts_any_message_as_documented() {
             (b"image", b"\xff\x00\x01"),
             (b"caf\xe9", b"\"\n"),
         ],
-        &[(b"rsc-key", b"\xff"), (b"rsc-traceparent", b"not\r\nvalid")],
+        &[(b"rsc-key", b"\xff"), (b"rsc-traceparent", b"not\r\nvalid"), (b"data", b"{not JSON")],
         &[(b"large", large.as_bytes())],
+        &[(b"id", b"7"), (b"data", data.as_bytes())],
     ];
     let mut connection = forwarding.fixture.redis.connection().await;
     for (number, fields) in (1..).zip(messages) {
@@ -112,9 +106,11 @@ async fn posts_any_message_as_documented() {
         command.arg("orders:0").arg(format!("{number}-0")).arg(fields);
         command.exec_async(&mut connection).await.unwrap();
     }
-    let _processes = [forwarding.start_application(), forwarding.start_sidecar(&["--concurrency", "1"])];
+    let _application = forwarding.start_application();
+    let _sidecar = forwarding.start_sidecar(&["--concurrency=1", "--key-field=id"]);
 
-    let requests = forwarding.requests(3).await;
+    let mut requests = forwarding.requests(4).await;
+    requests.sort_by_key(|request| request["body"]["id"].to_string());
     let token = requests[0]["body"]["fencingToken"].as_u64().unwrap();
     let expected = json!({
         "id": "1-0", "key": "customer-7", "shard": 0, "deliveries": 1, "fencingToken": token,
@@ -129,6 +125,11 @@ async fn posts_any_message_as_documented() {
     assert_eq!([&requests[1]["body"]["key"], &requests[1]["headers"]["traceparent"]], [&Value::Null; 2]);
     assert_eq!(requests[1]["body"]["keyBase64"], "/w==");
     assert!(requests[2]["body"]["fields"]["large"] == large);
+    assert_eq!(requests[1]["body"].get("data"), None);
+    assert_eq!(requests[1]["body"]["fields"], json!({"data": "{not JSON"}));
+    let raw = requests[3]["raw"].as_str().unwrap();
+    assert!(raw.contains(&format!(r#""data":{data},"fields":{{"id":"7"}}"#)), "{raw}");
+    assert_eq!(requests[3]["body"]["key"], "7");
 
     let document = fs::read_to_string("docs/reference/sidecar.openapi.json").unwrap();
     let mut document: Value = serde_json::from_str(&document).unwrap();
@@ -136,7 +137,7 @@ async fn posts_any_message_as_documented() {
     schema["additionalProperties"] = json!(false);
     assert!(requests.iter().all(|request| jsonschema::is_valid(&schema, &request["body"])));
     wait_until_acked(&forwarding.fixture.redis, 1).await;
-    forwarding.wait_for_status("/metrics", "rsc_client_").await;
+    forwarding.fixture.wait_for_status("/metrics", "rsc_client_").await;
 }
 
 #[tokio::test]
@@ -147,8 +148,8 @@ async fn response_decides_what_happens_to_the_message() {
     let endless_error = format!("HTTP 500: {}", "x".repeat(1_000));
     // The key, the responses, the `deliveries` of each request, and the start of the dead letter's error.
     let cases: [(&str, Value, &[u64], Option<&str>); 12] = [
-        ("endless success", json!([{"status": 200, "body": "endless"}]), &[1], None),
-        ("stalled success", json!([{"status": 200, "body": "stalled"}]), &[1], None),
+        ("large success", json!([{"status": 200, "body": "large"}]), &[1], None),
+        ("stalled success", twice(json!({"status": 200, "body": "stalled"})), &[1, 2], Some("timed out")),
         ("permanent", json!([{"status": 422, "body": "no amount"}]), &[1], Some("HTTP 422: no amount")),
         ("delayed", json!([delayed(429, "1"), delayed(503, "0")]), &[1, 1, 1], None),
         ("busy", twice(json!({"status": 503})), &[1, 2], Some("HTTP 503")),
@@ -182,6 +183,59 @@ async fn response_decides_what_happens_to_the_message() {
 }
 
 #[tokio::test]
+async fn success_that_is_cut_off_is_a_failure() {
+    let forwarding = Forwarding::new().await;
+    forwarding.publish("a", json!([{"status": 200, "body": "cut"}])).await;
+    let _processes = [forwarding.start_application(), forwarding.start_sidecar(&["--max-deliveries", "1"])];
+    wait_until("it is dead-lettered", async || !forwarding.dead_letters().await.is_empty()).await;
+    let error = &forwarding.dead_letters().await["a"];
+    assert!(error.starts_with("HTTP 200, but the response was cut off"), "{error}");
+}
+
+#[tokio::test]
+async fn failure_counts_only_while_the_health_check_passes() {
+    let forwarding = Forwarding::new().await;
+    forwarding.publish("during the outage", json!(["down"])).await;
+    let mut application = forwarding.start_application();
+    let health = format!("--health-url=http://127.0.0.1:{}/health", forwarding.port);
+    let _sidecar = forwarding.start_sidecar(&[&health, "--max-deliveries=1"]);
+    forwarding.requests(1).await;
+    forwarding.wait_for_member("EXPIRED").await;
+    forwarding.fixture.wait_for_status("/readyz", "the health check failed: HTTP 502").await;
+
+    application.signal(Signal::HUP);
+    wait_until_acked(&forwarding.fixture.redis, 1).await;
+    assert!(deliveries(&forwarding.requests(2).await, "during the outage").iter().all(|count| *count == 1));
+    forwarding.publish("bad", json!([{"status": 502}])).await;
+    wait_until("it is dead-lettered", async || !forwarding.dead_letters().await.is_empty()).await;
+    assert_eq!(Vec::from_iter(forwarding.dead_letters().await.into_keys()), ["bad"]);
+}
+
+#[tokio::test]
+async fn trouble_of_one_stream_does_not_stop_the_others() {
+    let forwarding = Forwarding::new().await;
+    for stream in ["unreachable", "stuck"] {
+        Stream::create(&forwarding.fixture.daemon.api(), stream, 1, &["g"]).await;
+        forwarding.publish_to(stream, stream, json!(["hold"])).await;
+    }
+    let unreachable = format!("--forward=unreachable=http://127.0.0.1:{}", free_port());
+    let stuck = format!("--forward=stuck=http://127.0.0.1:{}/stuck", forwarding.port);
+    let missing = format!("--forward=missing=http://127.0.0.1:{}/missing", forwarding.port);
+    let _application = forwarding.start_application();
+    let _sidecar = forwarding.start_sidecar(&[&missing, &unreachable, &stuck, "--concurrency=1"]);
+    assert_eq!(forwarding.requests(1).await[0]["url"], "/stuck");
+
+    forwarding.publish("a", json!([])).await;
+    assert_eq!(forwarding.requests(2).await[1]["url"], "/orders?v=1");
+    forwarding.fixture.wait_for_status("/readyz", "missing: ").await;
+    forwarding.fixture.wait_for_status("/readyz", "; unreachable: ").await;
+
+    Stream::create(&forwarding.fixture.daemon.api(), "missing", 1, &["g"]).await;
+    forwarding.publish_to("missing", "a", json!([])).await;
+    assert_eq!(forwarding.requests(3).await[2]["url"], "/missing");
+}
+
+#[tokio::test]
 async fn does_not_reuse_a_connection_that_the_application_may_be_closing() {
     let forwarding = Forwarding::new().await;
     let delayed = json!([{"status": 429, "headers": {"retry-after": "1.2"}}]);
@@ -196,12 +250,12 @@ async fn does_not_reuse_a_connection_that_the_application_may_be_closing() {
 async fn is_a_member_only_while_the_application_listens() {
     let forwarding = Forwarding::new().await;
     let _sidecar = forwarding.start_sidecar(&["--max-deliveries", "2"]);
-    forwarding.wait_for_status("/readyz", "cannot connect to the application").await;
+    forwarding.fixture.wait_for_status("/readyz", "cannot connect to the application").await;
     assert!(forwarding.fixture.members().await.is_empty());
 
     // No request tells an idle sidecar of the crash.
     let application = forwarding.start_application();
-    forwarding.wait_for_status("/readyz", "UP").await;
+    forwarding.fixture.wait_for_status("/readyz", "UP").await;
     drop(application);
     forwarding.wait_for_member("EXPIRED").await;
 
@@ -236,6 +290,33 @@ async fn crash_of_the_application_dead_letters_only_its_cause() {
 }
 
 #[tokio::test]
+async fn crash_is_not_blamed_on_another_stream() {
+    let forwarding = Forwarding::new().await;
+    let redis = &forwarding.fixture.redis;
+    Stream::create(&forwarding.fixture.daemon.api(), "other", 1, &["g"]).await;
+    forwarding.publish("innocent", json!(["hold"])).await;
+    let application = forwarding.start_application();
+    let other = format!("--forward=other=http://127.0.0.1:{}", forwarding.port);
+    let _sidecar = forwarding.start_sidecar(&[&other, "--max-deliveries", "1"]);
+    forwarding.requests(1).await;
+    forwarding.publish_to("other", "poison", json!(["crash"])).await;
+    application.wait().await;
+    forwarding.wait_for_member("EXPIRED").await;
+
+    // The two messages run in either order, and the application restarts after the poison.
+    let mut application = forwarding.start_application();
+    forwarding.requests(3).await;
+    application.signal(Signal::USR2);
+    application.wait().await;
+    wait_until("the poison is dead-lettered", async || redis.exists("other:g:dlq")).await;
+    let mut application = forwarding.start_application();
+    forwarding.requests(4).await;
+    application.signal(Signal::USR2);
+    wait_until_acked(redis, 1).await;
+    assert_eq!(forwarding.dead_letters().await, BTreeMap::new());
+}
+
+#[tokio::test]
 async fn refused_request_is_no_delivery_and_running_one_keeps_its_shard() {
     let forwarding = Forwarding::new().await;
     forwarding.publish("running", json!(["hold"])).await;
@@ -259,19 +340,25 @@ async fn refused_request_is_no_delivery_and_running_one_keeps_its_shard() {
 }
 
 #[tokio::test]
-async fn sigterm_ends_the_wait_for_the_application_but_drains_requests() {
+async fn sigterm_drains_requests_and_publishes_until_they_end() {
     let forwarding = Forwarding::new().await;
     let mut waiting = forwarding.start_sidecar(&[]);
-    forwarding.wait_for_status("/readyz", "cannot connect to the application").await;
+    forwarding.fixture.wait_for_status("/readyz", "cannot connect to the application").await;
     waiting.signal(Signal::TERM);
     assert_eq!(finish(waiting).await.0, Some(0));
 
     forwarding.publish("a", json!(["hold"])).await;
     let mut application = forwarding.start_application();
-    let mut sidecar = forwarding.start_sidecar(&[]);
+    let mut sidecar = forwarding.start_sidecar(&["--listen=127.0.0.1:0"]);
     forwarding.requests(1).await;
     sidecar.signal(Signal::TERM);
     forwarding.wait_for_member("LEAVING").await;
+    let mut connection = RawConnection::open(&forwarding.fixture.address("listening on http://").await).await;
+    let body = r#"[{"key":"b","data":1}]"#;
+    let headers = format!("authorization: Bearer {SECRET}\r\ncontent-type: application/json\r\n");
+    let head = format!("POST /publish/orders HTTP/1.1\r\n{headers}content-length: {}", body.len());
+    connection.send(format!("{head}\r\n\r\n{body}").as_bytes()).await;
+    assert_eq!(connection.read_response(false).await.status, 200);
     application.signal(Signal::USR2);
     assert_eq!(finish(sidecar).await.0, Some(0));
     assert_eq!(pending_entries(&forwarding.fixture.redis, 0).await, []);
@@ -281,15 +368,19 @@ async fn sigterm_ends_the_wait_for_the_application_but_drains_requests() {
 async fn rejects_invalid_arguments_without_waiting_for_the_application() {
     let fixture = Fixture::new(1).await;
     for (arguments, expected) in [
-        (["--forward=localhost:3000", "--count=1"], "expected an http:// URL"),
-        (["--forward=https://127.0.0.1:1", "--count=1"], "expected an http:// URL"),
-        (["--forward=http://me:hunter2@127.0.0.1:1", "--count=1"], "must not contain credentials"),
-        (["--forward=http://127.0.0.1:1", "--concurrency=0"], "--concurrency"),
-        (["--forward=http://127.0.0.1:1", "--fail-key=a"], "cannot be used with"),
-        (["--forward=http://127.0.0.1:1", "--discard"], "cannot be used with"),
-        (["--forward=http://127.0.0.1:1", "--state-dir=unused"], "cannot be used with"),
+        (&[][..], "--forward <STREAM=URL>|--listen <ADDRESS>"),
+        (&["--forward=http://127.0.0.1:1/?password=hunter2"], "expected STREAM=URL"),
+        (&["--forward==http://127.0.0.1:1"], "--forward"),
+        (&["--forward=a=localhost:3000"], "expected an http:// URL"),
+        (&["--forward=a=https://127.0.0.1:1"], "expected an http:// URL"),
+        (&["--forward=a=http://me:hunter2@127.0.0.1:1"], "must not contain credentials"),
+        (&["--forward=a=http://127.0.0.1:1", "--forward=a=http://127.0.0.1:2"], "appears twice"),
+        (&["--forward=a=http://127.0.0.1:1", "--health-url=/health"], "--health-url: expected"),
+        (&["--forward=a=http://127.0.0.1:1", "--concurrency=0"], "--concurrency"),
+        (&["--forward=a=http://127.0.0.1:1", "--fail-key=a"], "unexpected argument"),
+        (&["--listen=127.0.0.1:0", "--publish-timeout=0s"], "--publish-timeout"),
     ] {
-        let (code, stderr) = finish(spawn(&mut fixture.command("consume", &arguments))).await;
+        let (code, stderr) = finish(spawn(&mut fixture.command("sidecar", arguments))).await;
         assert_eq!(code, Some(2), "{stderr}");
         assert!(stderr.contains(expected) && !stderr.contains("hunter2"), "{stderr}");
     }

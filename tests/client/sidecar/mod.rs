@@ -1,4 +1,6 @@
-//! Tests of `rsc consume --forward`, and of the examples that use both sidecars.
+//! Tests of `rsc sidecar`, and of the examples that use it.
 
 mod examples;
 mod forward;
+mod publish;
+mod status;

@@ -18,7 +18,13 @@ use super::{KEYS, PUBLISH_BATCH, ROUNDS, Target, connect, percentile};
 use crate::Program;
 use crate::deployment::{Deployment, Server};
 
-const VALUE: [u8; 100] = [b'x'; 100];
+/// A JSON string of 100 bytes, as `rsc produce --count` generates it.
+const VALUE: [u8; 100] = {
+    let mut value = [b'x'; 100];
+    value[0] = b'"';
+    value[99] = b'"';
+    value
+};
 /// As long as a time in Unix microseconds.
 const SENT_AT: &str = "1800000000000000";
 
@@ -114,7 +120,7 @@ async fn pipeline(server: &RedisServer, target: &Target, messages: u64) -> Resul
             let shard = shard_of(key.as_bytes(), target.layout.shard_count).context("no shards")?;
             pipeline.cmd("XADD").arg(&shard_keys[shard as usize]).arg("NOMKSTREAM").arg("*");
             pipeline.arg(("key", &key, "sequence", number, "sent_at", SENT_AT));
-            pipeline.arg(("value", &VALUE[..], envelope::KEY, &key));
+            pipeline.arg((envelope::DATA, &VALUE[..], envelope::KEY, &key));
         }
         pipeline.query_async::<Vec<String>>(&mut connection).await?;
     }
@@ -125,7 +131,7 @@ async fn library(target: &Target, calls: usize, size: u64, messages: u64) -> Res
     let message = |number: u64| {
         let key = key(number);
         let message = Message::new(&key).field("key", &key).field("sequence", number.to_string());
-        message.field("sent_at", SENT_AT).field("value", VALUE)
+        message.field("sent_at", SENT_AT).field(envelope::DATA, VALUE)
     };
     let call = |first: u64| {
         target.producer.publish_batch((first..messages.min(first + size)).map(message).collect())

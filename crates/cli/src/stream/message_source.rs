@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use parking_lot::{Condvar, Mutex};
+use serde::de::IgnoredAny;
 use thiserror::Error;
 use tokio::sync::mpsc;
 
@@ -19,14 +20,13 @@ const MAX_LINE_BYTES: usize = READ_AHEAD_BYTES;
 /// The key and payload of a message.
 pub(crate) struct Input {
     pub(crate) key: Vec<u8>,
-    /// The name of the payload field.
-    pub(crate) name: &'static str,
-    pub(crate) value: Vec<u8>,
+    /// The value of the field `data`.
+    pub(crate) data: Vec<u8>,
 }
 
 impl Input {
     pub(crate) fn bytes(&self) -> usize {
-        self.key.len() + self.value.len()
+        self.key.len() + self.data.len()
     }
 }
 
@@ -39,6 +39,8 @@ pub(crate) enum InputError {
     TooLong { number: u64 },
     #[error("line {number}: no tab between key and value in {excerpt:?} ({length} bytes)")]
     NoTab { number: u64, excerpt: String, length: usize },
+    #[error("line {number}: the value starts with {{ but is not valid JSON: {cause}")]
+    InvalidJson { number: u64, cause: serde_json::Error },
 }
 
 /// The result of [`MessageSource::next`].
@@ -65,9 +67,10 @@ pub(crate) enum MessageSource {
 }
 
 impl MessageSource {
-    /// Generates `count` messages of `size` bytes, cycling through `keys` keys.
+    /// Generates `count` messages with a JSON string of `size` bytes, cycling through `keys` keys.
     pub(crate) fn generated(count: u64, keys: u64, size: usize) -> Self {
-        MessageSource::Generated { next: 0, count, keys, value: vec![b'x'; size] }
+        let value = format!("\"{}\"", "x".repeat(size.saturating_sub(2))).into_bytes();
+        MessageSource::Generated { next: 0, count, keys, value }
     }
 
     /// Reads a tab-separated key and value from each line of standard input.
@@ -112,13 +115,12 @@ impl MessageSource {
     pub(crate) async fn next(&mut self, max: usize, max_bytes: usize) -> Next {
         match self {
             MessageSource::Generated { next, count, keys, value } => {
-                let max = max.min((max_bytes / value.len().max(1)).max(1));
+                let max = max.min((max_bytes / value.len()).max(1));
                 let numbers = *next..(*next).saturating_add(max as u64).min(*count);
                 *next = numbers.end;
                 let item = |number: u64| Input {
                     key: format!("key-{}", number % *keys).into_bytes(),
-                    name: "data",
-                    value: value.clone(),
+                    data: value.clone(),
                 };
                 let lines: Vec<Input> = numbers.map(item).collect();
                 if lines.is_empty() { Next::End } else { Next::Lines(lines) }
@@ -195,5 +197,18 @@ fn parse_line(line: &[u8], number: u64) -> Result<Input, InputError> {
         let excerpt = String::from_utf8_lossy(&line[..line.len().min(MAX_EXCERPT_BYTES)]).into_owned();
         return Err(InputError::NoTab { number, excerpt, length: line.len() });
     };
-    Ok(Input { key: line[..tab].to_vec(), name: "value", value: line[tab + 1..].to_vec() })
+    let data = to_json(&line[tab + 1..]).map_err(|cause| InputError::InvalidJson { number, cause })?;
+    Ok(Input { key: line[..tab].to_vec(), data })
+}
+
+/// Turns text that is not a JSON document into a JSON string. Bytes that are not text stay as they are.
+///
+/// Fails for a mistyped object, which as a string would fail in every handler.
+fn to_json(value: &[u8]) -> serde_json::Result<Vec<u8>> {
+    let Ok(text) = str::from_utf8(value) else { return Ok(value.to_vec()) };
+    match serde_json::from_str::<IgnoredAny>(text) {
+        Ok(_) => Ok(value.to_vec()),
+        Err(error) if text.trim_start().starts_with('{') => Err(error),
+        Err(_) => serde_json::to_vec(text),
+    }
 }

@@ -1,10 +1,16 @@
-//! `rsc consume` and `rsc produce`, which run the client library as an HTTP sidecar or from a shell.
+//! `rsc sidecar`, `rsc consume` and `rsc produce`, which run the client library.
 
 pub mod consume;
+mod consumer_arguments;
+mod consumer_log;
+mod counter;
 pub(crate) mod delivery_log;
+mod http_server;
 mod message_source;
 pub mod produce;
-mod sidecar;
+mod producer_arguments;
+pub mod sidecar;
+mod status;
 mod window;
 
 use std::process::ExitCode;

@@ -1,27 +1,26 @@
 //! `rsc produce`: publishes generated messages or lines from standard input.
 
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use bytesize::ByteSize;
 use clap::Args;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
-use rsc_client::producer::{Message, Producer, PublishError, Published};
-use rsc_protocol::pluralize;
+use rsc_client::producer::{Message, Producer, ProducerBuilder, PublishError, Published};
+use rsc_protocol::{envelope, pluralize};
 use serde::Serialize;
 use tokio::time::Instant;
 
 use super::delivery_log::{DeliveryLog, Key, now_us};
 use super::message_source::{Input, MessageSource, Next};
-use super::sidecar::listen::Listener;
-use super::sidecar::status::StatusArguments;
+use super::producer_arguments::ProducerArguments;
 use super::start_error;
+use super::status::StatusArguments;
 use super::window::{Load, Window};
+use crate::args::UsageError;
 use crate::connection::ConnectionArguments;
 use crate::process::log_writer::print_line;
 use crate::process::logging::report_lost_lines;
@@ -29,19 +28,20 @@ use crate::process::signals::Signals;
 
 /// Publish messages to a stream.
 ///
-/// With --listen, publishes the messages that your application posts to /publish as JSON.
+/// Reads one message per line from standard input, as a key and a value separated by a tab, or generates
+/// messages with --count. The value goes to the field data: a JSON document as it is, and other text as
+/// a JSON string. A value that starts with { must be valid JSON. Each message also has the fields key,
+/// sequence and sent_at (Unix microseconds).
 ///
-/// Otherwise, reads one message per line from standard input, as a key and a value separated by a
-/// tab, or generates messages with --count. Each message has the fields key, sequence, sent_at (Unix
-/// microseconds), and either value (standard input) or data (generated). A message is sent again if
-/// its reply is lost, but never published twice. Failed messages are reported. SIGTERM or SIGINT
-/// finishes the messages in flight and exits; a second signal exits immediately.
+/// A message is sent again if its reply is lost, but never published twice. Failed messages are
+/// reported. SIGTERM or SIGINT finishes the messages in flight and exits; a second signal exits
+/// immediately.
 ///
 /// Exit codes: 0 all messages published; 1 some failed or were skipped, or the credentials expired;
 /// 2 invalid arguments.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:\n  rsc produce orders --count 1000 --rate 100/s --log published.jsonl\n  \
-    printf 'customer-7\\tinvoice\\n' | rsc produce orders")]
+    printf 'customer-7\\t{\"amount\": 12}\\n' | rsc produce orders")]
 pub struct ProduceArguments {
     /// Stream prefix, such as orders
     stream: String,
@@ -50,10 +50,6 @@ pub struct ProduceArguments {
     /// Where the coordinators and Redis are.
     #[command(flatten)]
     pub connection: ConnectionArguments,
-    /// Publish the messages of POST /publish requests to this address, such as 127.0.0.1:9000,
-    /// instead of standard input; any but a loopback address needs a secret in RSC_SIDECAR_SECRET
-    #[arg(long, value_name = "ADDRESS", conflicts_with_all = ["count", "keys", "size", "rate", "first_sequence", "batch", "log"])]
-    listen: Option<SocketAddr>,
     #[command(flatten)]
     status: StatusArguments,
     /// Generate N messages [default: read standard input]
@@ -65,7 +61,7 @@ pub struct ProduceArguments {
     /// Number of keys that generated messages cycle through
     #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(1..), requires = "count")]
     keys: u64,
-    /// Size of the data field in generated messages, up to 512 MiB
+    /// Size of the data field in generated messages, which is a JSON string, up to 512 MiB
     #[arg(long, value_name = "BYTES", default_value_t = 100, requires = "count", value_parser = clap::value_parser!(u64).range(..=512 << 20))]
     size: u64,
     /// Sequence number of the first message
@@ -75,12 +71,8 @@ pub struct ProduceArguments {
     /// than --publish-timeout fails all of them
     #[arg(long, value_name = "N", default_value_t = 20_000, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     batch: u64,
-    /// Reject messages whose field names and values exceed this size [default: 512MiB]
-    #[arg(long, value_name = "SIZE")]
-    max_message_size: Option<ByteSize>,
-    /// How long a message may wait for routing or for Redis to be available
-    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = humantime::parse_duration)]
-    publish_timeout: Duration,
+    #[command(flatten)]
+    producer: ProducerArguments,
     /// How long to wait for a reply from Redis
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = humantime::parse_duration)]
     command_timeout: Duration,
@@ -147,20 +139,14 @@ async fn produce(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {
         log = DeliveryLog::open(arguments.log.as_deref()) => Arc::new(log?),
         () = signals.next() => return Ok(interrupted_at_startup()),
     };
-    let listener = arguments.listen.map(Listener::bind).transpose()?;
     let status = arguments.status.serve()?;
-    let started = builder(arguments).credentials(arguments.connection.credentials()?).start();
+    let started = builder(arguments)?.start();
     let producer = tokio::select! {
         started = started => started.map_err(start_error)?,
         () = signals.next() => return Ok(interrupted_at_startup()),
     };
-    status.set_check(readiness(producer.clone()));
-    if let Some(listener) = listener {
-        // The longest call: see `ProducerBuilder::publish_timeout`.
-        let publish_time =
-            arguments.publish_timeout.saturating_mul(2).saturating_add(arguments.command_timeout);
-        return listener.serve(&producer, publish_time, &status, signals).await;
-    }
+    let checked = producer.clone();
+    status.set_check(move || checked.health().not_ready_reason());
     let mut source = match arguments.count {
         Some(count) => MessageSource::generated(count, arguments.keys, usize::try_from(arguments.size)?),
         None => MessageSource::standard_input()?,
@@ -173,7 +159,7 @@ async fn produce(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {
     let mut reached_end = false;
     let mut fatal_error = None;
     let mut input_error = None;
-    let timeout = arguments.command_timeout.min(arguments.publish_timeout);
+    let timeout = arguments.command_timeout.min(arguments.producer.publish_timeout);
     let mut window = Window::new(usize::try_from(arguments.batch)?, timeout);
     let mut in_flight = FuturesOrdered::new();
     loop {
@@ -255,21 +241,6 @@ async fn produce(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {
     Ok(if failed == 0 && !interrupted { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Returns the check for `/readyz`.
-fn readiness(producer: Producer) -> impl Fn() -> Result<(), String> {
-    move || {
-        let health = producer.health();
-        if let Some(error) = &health.permission_error {
-            return Err(error.to_string());
-        }
-        match &health.last_refresh_error {
-            _ if health.can_route() => Ok(()),
-            Some(error) => Err(format!("no shard to route to: {error}")),
-            None => Err("no shard to route to".to_owned()),
-        }
-    }
-}
-
 fn interrupted_at_startup() -> ExitCode {
     print_line("interrupted before any message was published");
     ExitCode::FAILURE
@@ -327,7 +298,7 @@ async fn publish(producer: &Producer, lines: Vec<Input>, first_sequence: u64, lo
             .field("key", &line.key)
             .field("sequence", sequence.to_string())
             .field("sent_at", &sent_at)
-            .field(line.name, &line.value);
+            .field(envelope::DATA, &line.data);
         keys.push(line.key);
         messages.push(message);
     }
@@ -412,26 +383,12 @@ impl RateLimiter {
     }
 }
 
-fn builder(arguments: &ProduceArguments) -> rsc_client::producer::ProducerBuilder {
-    let connection = &arguments.connection;
-    let mut builder = Producer::builder()
-        .redis(connection.redis("rsc-produce"))
-        .stream(&arguments.stream)
-        .publish_timeout(arguments.publish_timeout)
-        .command_timeout(arguments.command_timeout);
+fn builder(arguments: &ProduceArguments) -> Result<ProducerBuilder, UsageError> {
+    let mut builder = arguments.producer.builder(&arguments.connection, "rsc-produce")?;
     if let Some(group) = &arguments.group {
         builder = builder.group(group);
     }
-    for url in &connection.coordinator.coordinators {
-        builder = builder.coordinator(url);
-    }
-    if let Some(path) = &connection.coordinator.coordinator_ca_file {
-        builder = builder.coordinator_ca_file(path);
-    }
-    if let Some(size) = arguments.max_message_size {
-        builder = builder.max_message_size(usize::try_from(size.as_u64()).unwrap_or(usize::MAX));
-    }
-    builder
+    Ok(builder.stream(&arguments.stream).command_timeout(arguments.command_timeout))
 }
 
 #[cfg(test)]

@@ -170,13 +170,16 @@ impl ProducerBuilder {
         let coordinator = CoordinatorClient::new(&self.coordinator, stream, group)?;
         let (redis, io_runtime) = Redis::with_runtime(&settings, self.command_timeout)?;
         let routing = ProducerSettings { seed: rand::random(), ..self.routing };
+        let connected = match redis.connect().await {
+            Err(error @ RedisClientError::Misconfigured(_)) => return Err(error.into()),
+            connected => connected,
+        };
         let (inbox, inputs) = mpsc::unbounded_channel();
         let (fetch, fetches) = watch::channel(Fetch::default());
         let shared =
             Arc::new(Shared::new(stream, group, routing, self.max_message_size, self.command_timeout, inbox));
-        match redis.connect().await {
+        match connected {
             Ok(()) => startup::check(&shared, &redis).await,
-            Err(error @ RedisClientError::Misconfigured(_)) => return Err(error.into()),
             Err(error) => {
                 tracing::warn!(stream, %error, "Redis is unreachable; will retry on publish");
                 *shared.stream_error.lock() = Some(error);

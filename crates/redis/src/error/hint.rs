@@ -5,7 +5,7 @@
 pub enum SettingNameStyle {
     /// Keys of the coordinator's configuration: `redis.urls`.
     ConfigKeys,
-    /// Flags of `rsc consume` and `rsc produce`: `--redis-url`.
+    /// Flags of `rsc sidecar`, `rsc consume` and `rsc produce`: `--redis-url`.
     CliFlags,
     /// Fields of the library API: `ConnectionSettings::urls`.
     #[default]

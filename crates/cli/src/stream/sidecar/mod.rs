@@ -1,13 +1,161 @@
-//! The HTTP side of `rsc produce` and `rsc consume`, for applications in any language.
+//! `rsc sidecar`: the client library behind HTTP, for applications in any language (ADR 0049).
 //!
 //! `docs/reference/sidecar.openapi.json` describes the requests and responses.
 
-mod budget;
-mod counter;
-pub(crate) mod forward;
-pub(crate) mod listen;
-mod messages;
-pub(crate) mod secret;
-mod socket;
-pub(crate) mod status;
+mod forward;
+mod publish;
+mod secret;
 mod trace_context;
+
+use std::net::SocketAddr;
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use anyhow::Context;
+use clap::{ArgGroup, Args};
+
+use self::forward::Forwarder;
+use self::publish::Publisher;
+use self::secret::Secret;
+use super::consumer_arguments::{CONSUMING, ConsumerArguments};
+use super::consumer_log::{ConsumerLog, LogArguments};
+use super::producer_arguments::ProducerArguments;
+use super::status::{MONITORING, StatusArguments};
+use crate::connection::{CONNECTION, ConnectionArguments};
+use crate::process::signals::Signals;
+
+const APPLICATION: &str = "Application";
+/// The name of the sidecar's connections in `CLIENT LIST`.
+const CLIENT_NAME: &str = "rsc-sidecar";
+
+/// Consume and publish over HTTP for an application in any language.
+///
+/// Each message of a --forward stream is posted to your application as JSON. A complete 2xx response
+/// acknowledges it, 422 is a permanent failure, and 429 or 503 with Retry-After delays its key.
+/// Anything else is a failure. While the application refuses connections or fails --health-url, other
+/// consumers get the shards. The options for consuming and failures apply to each stream separately.
+///
+/// With --listen, your application publishes to any stream by posting to /publish/STREAM. If
+/// RSC_SIDECAR_SECRET is set, requests in both directions carry it as a bearer token.
+///
+/// SIGTERM or SIGINT finishes the running deliveries, releases all shards, and only then stops
+/// publishing; a second signal exits immediately.
+///
+/// Exit codes: 0 clean shutdown; 1 error; 2 invalid arguments; 3 unclean shutdown, as for rsc consume.
+#[derive(Args, Clone, Debug)]
+#[command(group = ArgGroup::new("work").args(["forward", "listen"]).multiple(true).required(true))]
+#[command(
+    override_usage = "rsc sidecar [OPTIONS] [--group <GROUP> --forward <STREAM=URL>...] [--listen <ADDRESS>]"
+)]
+#[command(after_help = "Example:\n  rsc sidecar --group billing --listen 127.0.0.1:9000 \\\n    \
+    --forward orders=http://127.0.0.1:3000/orders \\\n    \
+    --forward payments=http://127.0.0.1:3000/payments")]
+pub struct SidecarArguments {
+    /// Consumer group of the forwarded streams
+    #[arg(long, help_heading = APPLICATION)]
+    group: Option<String>,
+    /// Post each message of STREAM to this http:// URL; repeat for several streams
+    #[arg(long, value_name = "STREAM=URL", requires = "group", help_heading = APPLICATION)]
+    forward: Vec<String>,
+    /// Accept POST /publish/STREAM at this address, such as 127.0.0.1:9000; any but a loopback address
+    /// needs a secret in RSC_SIDECAR_SECRET
+    #[arg(long, value_name = "ADDRESS", help_heading = APPLICATION)]
+    listen: Option<SocketAddr>,
+    /// Release the shards, and count no failure, while a GET of this http:// URL gives no 2xx within
+    /// 5 s; set it if a proxy such as nginx is in front of the application
+    #[arg(long, value_name = "URL", requires = "forward", help_heading = APPLICATION)]
+    health_url: Option<String>,
+    /// Number of requests at the same time, per stream
+    #[arg(long, value_name = "N", default_value_t = 16, help_heading = CONSUMING)]
+    concurrency: u32,
+    #[command(flatten)]
+    consumer: ConsumerArguments,
+    #[command(flatten, next_help_heading = "Publishing")]
+    producer: ProducerArguments,
+    #[command(flatten, next_help_heading = MONITORING)]
+    status: StatusArguments,
+    #[command(flatten)]
+    log: LogArguments,
+    /// Where the coordinators and Redis are.
+    #[command(flatten, next_help_heading = CONNECTION)]
+    pub connection: ConnectionArguments,
+}
+
+/// Runs `rsc sidecar` and returns its exit code.
+///
+/// # Errors
+/// Fails if the arguments are invalid or the command cannot continue.
+pub fn run(arguments: &SidecarArguments) -> anyhow::Result<ExitCode> {
+    super::block_on(&arguments.log.log_filter, serve(arguments))
+}
+
+async fn serve(arguments: &SidecarArguments) -> anyhow::Result<ExitCode> {
+    let mut signals = Signals::listen().context("failed to install signal handlers")?;
+    let secret = Secret::from_env()?;
+    let forwarder = Forwarder::new(&arguments.forward, arguments.health_url.as_deref(), secret.as_ref())?;
+    let forwarder = Arc::new(forwarder);
+    let readiness = arguments.status.serve()?;
+    let log = tokio::select! {
+        log = ConsumerLog::open(&arguments.log) => Arc::new(log?),
+        () = signals.next() => return Ok(ExitCode::SUCCESS),
+    };
+    let publisher = start_publisher(arguments, secret)?;
+
+    let consumers = async {
+        let group = arguments.group.as_deref().unwrap_or_default();
+        let builder = || {
+            let builder = arguments.consumer.builder(&arguments.connection, CLIENT_NAME)?;
+            Ok(builder.group(group).concurrency(arguments.concurrency))
+        };
+        let checked = Arc::clone(&forwarder);
+        readiness.set_check(move || checked.not_ready_reason());
+        forwarder.run(builder, &log).await
+    };
+    let ended = tokio::select! {
+        () = signals.next() => Ok(()),
+        // The error is reported after the summary.
+        () = log.failed() => Ok(()),
+        error = consumers, if !arguments.forward.is_empty() => Err(error),
+        // The consumers use the same servers, so their readiness covers the publisher.
+        Some(error) = async {
+            let publisher = publisher.as_ref()?;
+            Some(publisher.run(arguments.forward.is_empty().then_some(&readiness)).await)
+        } => Err(error),
+    };
+
+    readiness.set_check(|| Some("shutting down".to_owned()));
+    log.begin_shutdown();
+    let stopping = async {
+        // A running delivery may still publish.
+        let reports = forwarder.stop().await;
+        if let Some(publisher) = &publisher {
+            publisher.stop().await;
+        }
+        reports
+    };
+    let reports = tokio::select! {
+        reports = stopping => reports,
+        () = signals.next() => anyhow::bail!(
+            "aborted by a second signal; shards are reassigned when the lease expires, and running \
+             requests may have been published"
+        ),
+    };
+    if reports.is_empty() {
+        return ended.map(|()| ExitCode::SUCCESS);
+    }
+    let exit_code = log.summarize(&reports);
+    ended?;
+    Ok(exit_code?)
+}
+
+fn start_publisher(
+    arguments: &SidecarArguments,
+    secret: Option<Secret>,
+) -> anyhow::Result<Option<Publisher>> {
+    let Some(address) = arguments.listen else { return Ok(None) };
+    let command_timeout = arguments.consumer.command_timeout;
+    let builder = arguments.producer.builder(&arguments.connection, CLIENT_NAME)?;
+    // The longest call: see `ProducerBuilder::publish_timeout`.
+    let publish_time = arguments.producer.publish_timeout.saturating_mul(2).saturating_add(command_timeout);
+    Publisher::start(address, secret, builder.command_timeout(command_timeout), publish_time).map(Some)
+}

@@ -6,8 +6,9 @@ use std::collections::BTreeMap;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use rsc_client::consumer::Message;
-use rsc_protocol::FencingToken;
+use rsc_protocol::{FencingToken, envelope};
 use serde::Serialize;
+use serde_json::value::RawValue;
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -21,13 +22,16 @@ pub(super) struct Body<'a> {
     deliveries: u64,
     /// At most 2^53 (protocol: "Validation"), so JavaScript reads it exactly.
     fencing_token: Option<FencingToken>,
+    /// The field `data` with its exact text, if it is a JSON document. Otherwise it is a raw field.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    data: Option<&'a RawValue>,
     fields: BTreeMap<Cow<'a, str>, &'a str>,
     binary_fields: BTreeMap<Cow<'a, str>, String>,
 }
 
 impl<'a> Body<'a> {
     pub(super) fn new(message: &'a Message) -> Self {
-        let key = message.key().and_then(|key| str::from_utf8(key).ok());
+        let key = message.key_text();
         let mut body = Body {
             id: message.id(),
             key,
@@ -35,11 +39,16 @@ impl<'a> Body<'a> {
             shard: message.shard(),
             deliveries: message.delivery_count(),
             fencing_token: message.fencing_token(),
+            data: None,
             fields: BTreeMap::new(),
             binary_fields: BTreeMap::new(),
         };
         for (name, value) in message.fields() {
             body.set_field(name, value);
+        }
+        body.data = body.fields.get(envelope::DATA).copied().and_then(|text| serde_json::from_str(text).ok());
+        if body.data.is_some() {
+            body.fields.remove(envelope::DATA);
         }
         body
     }

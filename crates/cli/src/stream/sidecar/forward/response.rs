@@ -5,9 +5,12 @@ use std::time::{Duration, SystemTime};
 use reqwest::header::RETRY_AFTER;
 use reqwest::{Response, StatusCode};
 use rsc_client::consumer::{BoxError, Declined, Permanent};
+use thiserror::Error;
 use tokio::time::timeout;
 
-/// A body is read only this far and for this long. Beyond that, its connection is closed.
+use super::root_cause;
+
+/// The body of a failure is read only this far and for this long. Beyond that, its connection is closed.
 const MAX_BODY_BYTES: usize = 64 << 10;
 const BODY_TIMEOUT: Duration = Duration::from_millis(250);
 /// With the status, this fits into the error of a dead letter.
@@ -17,25 +20,42 @@ const MIN_DELAY: Duration = Duration::from_millis(100);
 /// A mistaken `Retry-After`, such as a timestamp, must not block its key for good.
 const MAX_DELAY: Duration = Duration::from_secs(60 * 60);
 
-/// Succeeds if the status is 2xx.
+/// A 2xx response ended early, so its handler may have failed after it sent the status.
+#[derive(Debug, Error)]
+#[error("HTTP {code}, but the response was cut off: {cause}")]
+pub(super) struct CutOff {
+    code: u16,
+    cause: String,
+}
+
+/// Succeeds if the status is 2xx and the body is complete.
 ///
 /// # Errors
-/// Returns [`struct@Declined`] for 429 or 503 with a valid `Retry-After`. Any other error has the status
-/// and the start of the body, without `secret`. For 422 it is [`Permanent`].
+/// Returns [`CutOff`] for an incomplete 2xx, and [`struct@Declined`] for 429 or 503 with a valid
+/// `Retry-After`. Any other error has the status and the start of the body, without `secret`. For 422
+/// it is [`Permanent`].
 pub(super) async fn interpret(response: Response, secret: Option<&str>) -> Result<(), BoxError> {
     let status = response.status();
+    if status.is_success() {
+        let cut_off = |error| CutOff { code: status.as_u16(), cause: root_cause(error) };
+        return Ok(discard_body(response).await.map_err(cut_off)?);
+    }
     let retry_after = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
     let delay = retry_after.and_then(|text| parse_retry_after(text, SystemTime::now()));
-    // The connection can be used again only if the body is read.
     let body = read_start(response).await;
     match (status, delay) {
-        _ if status.is_success() => Ok(()),
         (StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE, Some(delay)) => {
             Err(Declined::after(delay).into())
         }
         (StatusCode::UNPROCESSABLE_ENTITY, _) => Err(Permanent::new(describe(status, &body, secret)).into()),
         _ => Err(describe(status, &body, secret).into()),
     }
+}
+
+/// Reads a body to its end. The caller limits the time.
+pub(super) async fn discard_body(mut response: Response) -> reqwest::Result<()> {
+    while response.chunk().await?.is_some() {}
+    Ok(())
 }
 
 async fn read_start(mut response: Response) -> Vec<u8> {

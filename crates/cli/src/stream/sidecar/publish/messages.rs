@@ -1,4 +1,4 @@
-//! Parses the body of `POST /publish`, and rejects every message that the producer would reject.
+//! Parses the body of a publish request, and rejects every message that the producer would reject.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -11,6 +11,7 @@ use rsc_protocol::ordering::MAX_PUBLISH_FIELDS;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{Error, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
+use serde_json::value::RawValue;
 
 const MAX_MESSAGES: usize = 10_000;
 /// The limit for all messages together. A short field takes far more memory than JSON.
@@ -77,10 +78,30 @@ impl<'de> Visitor<'de> for Messages {
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct Unchecked {
-    key: Option<String>,
+    key: Option<Key>,
     key_base64: Option<String>,
+    /// The exact text, so that no number is rounded.
+    #[serde(default, deserialize_with = "including_null")]
+    data: Option<Box<RawValue>>,
     fields: Option<Fields>,
     binary_fields: Option<Fields>,
+}
+
+fn including_null<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Box<RawValue>>, D::Error> {
+    Box::deserialize(deserializer).map(Some)
+}
+
+/// A string, or the digits of an integer of any size.
+struct Key(String);
+
+impl<'de> Deserialize<'de> for Key {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let json = <&RawValue>::deserialize(deserializer)?.get();
+        if json.bytes().all(|byte| byte.is_ascii_digit() || byte == b'-') {
+            return Ok(Key(json.to_owned()));
+        }
+        serde_json::from_str(json).map(Key).map_err(|_| Error::custom("expected a string or an integer"))
+    }
 }
 
 /// A valid message and the number of its fields.
@@ -92,11 +113,14 @@ struct Checked {
 impl Unchecked {
     fn check(self) -> Result<Checked, String> {
         let mut message = match (self.key, self.key_base64) {
-            (Some(key), None) => Message::new(key),
+            (Some(Key(key)), None) => Message::new(key),
             (None, Some(key)) => Message::new(decode("keyBase64", &key)?),
             _ => return Err("a message needs either key or keyBase64".to_owned()),
         };
-        let Fields(text) = self.fields.unwrap_or_default();
+        let Fields(mut text) = self.fields.unwrap_or_default();
+        if let Some(data) = self.data {
+            text.insert(0, (envelope::DATA.to_owned(), Box::<str>::from(data).into_string()));
+        }
         let Fields(binary) = self.binary_fields.unwrap_or_default();
         let fields = text.len() + binary.len();
         if !(1..=MAX_PUBLISH_FIELDS).contains(&fields) {
@@ -122,7 +146,7 @@ impl Unchecked {
 }
 
 fn field_count_error() -> String {
-    format!("a message needs 1 to {MAX_PUBLISH_FIELDS} fields")
+    format!("a message needs data, or 1 to {MAX_PUBLISH_FIELDS} fields")
 }
 
 fn decode(name: &str, text: &str) -> Result<Vec<u8>, String> {
@@ -142,7 +166,7 @@ impl<'de> Visitor<'de> for MessageVisitor {
     type Value = Checked;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("an object with key and fields")
+        formatter.write_str("an object with key and data")
     }
 
     fn visit_map<A: MapAccess<'de>>(self, object: A) -> Result<Checked, A::Error> {

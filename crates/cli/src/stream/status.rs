@@ -4,19 +4,25 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use actix_web::HttpResponse;
 use actix_web::http::KeepAlive;
-use actix_web::web::{self, Data};
-use actix_web::{App, HttpResponse, HttpServer};
+use actix_web::web::{self, Data, ServiceConfig};
 use anyhow::Context;
 use clap::Args;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use parking_lot::RwLock;
 use serde_json::json;
 
-use super::socket;
+use super::http_server::{self, Connections};
 use crate::process::log_writer::print_line;
 
+/// The heading of the flags for status and logs in grouped help.
+pub(super) const MONITORING: &str = "Monitoring";
+
 const MAX_CONNECTIONS: usize = 128;
+/// While the server is full, it closes connections of this age. It so works through a full backlog of
+/// silent ones well within the one second that a Kubernetes probe waits.
+const CONNECTION_GRACE: Duration = Duration::from_millis(25);
 /// How often to fold histogram samples into buckets. Without this they pile up between scrapes.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -29,8 +35,8 @@ pub(crate) struct StatusArguments {
     status_listen: Option<SocketAddr>,
 }
 
-/// Returns the reason why the process is not ready.
-type Check = Box<dyn Fn() -> Result<(), String> + Send + Sync>;
+/// Returns the reason why the process is not ready, if there is one.
+type Check = Box<dyn Fn() -> Option<String> + Send + Sync>;
 
 /// Decides the response to `/readyz`. Clones share the decision.
 #[derive(Clone)]
@@ -38,7 +44,7 @@ pub(crate) struct Readiness(Arc<RwLock<Check>>);
 
 impl Readiness {
     /// Replaces the check, which is called for each request and must not block.
-    pub(crate) fn set_check(&self, check: impl Fn() -> Result<(), String> + Send + Sync + 'static) {
+    pub(crate) fn set_check(&self, check: impl Fn() -> Option<String> + Send + Sync + 'static) {
         *self.0.write() = Box::new(check);
     }
 }
@@ -48,28 +54,22 @@ impl StatusArguments {
     ///
     /// Call this before starting a client, because it installs the metrics recorder.
     pub(crate) fn serve(&self) -> anyhow::Result<Readiness> {
-        let readiness = Readiness(Arc::new(RwLock::new(Box::new(|| Err("starting".to_owned())))));
+        let readiness = Readiness(Arc::new(RwLock::new(Box::new(|| Some("starting".to_owned())))));
         let Some(address) = self.status_listen else { return Ok(readiness) };
-        let socket = socket::bind("--status-listen", address)?;
+        let socket = http_server::bind("--status-listen", address)?;
         let address = socket.local_addr()?;
         let recorder = Data::new(install_recorder()?);
         let shared = Data::new(readiness.clone());
-        let application = move || {
-            App::new()
+        let routes = move |config: &mut ServiceConfig| {
+            config
                 .app_data(recorder.clone())
                 .app_data(shared.clone())
                 .route("/livez", web::get().to(livez))
                 .route("/readyz", web::get().to(readyz))
-                .route("/metrics", web::get().to(metrics))
+                .route("/metrics", web::get().to(metrics));
         };
-        let server = HttpServer::new(application)
-            .workers(1)
-            .max_connections(MAX_CONNECTIONS)
-            // actix limits the time for a request's head only if it is the first of its connection.
-            .keep_alive(KeepAlive::Disabled)
-            .disable_signals()
-            .listen(socket)?;
-        tokio::spawn(server.run());
+        let connections = Connections::new(MAX_CONNECTIONS, CONNECTION_GRACE);
+        tokio::spawn(http_server::serve(socket, connections, KeepAlive::Disabled, Duration::ZERO, routes)?);
         print_line(&format!("status on http://{address}"));
         Ok(readiness)
     }
@@ -93,10 +93,12 @@ async fn livez() -> HttpResponse {
 }
 
 async fn readyz(readiness: Data<Readiness>) -> HttpResponse {
-    let result = (readiness.0.read())();
-    match result {
-        Ok(()) => livez().await,
-        Err(reason) => HttpResponse::ServiceUnavailable().json(json!({ "status": "DOWN", "reason": reason })),
+    let not_ready_reason = (readiness.0.read())();
+    match not_ready_reason {
+        None => livez().await,
+        Some(reason) => {
+            HttpResponse::ServiceUnavailable().json(json!({ "status": "DOWN", "reason": reason }))
+        }
     }
 }
 

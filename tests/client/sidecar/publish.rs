@@ -1,45 +1,43 @@
-//! `rsc produce --listen` and `--status-listen`.
+//! `rsc sidecar --listen`.
 
+use std::collections::BTreeMap;
 use std::process::Command;
 
-use rsc_testkit::{Api, ChildGuard, RawConnection, RawResponse, wait_until};
+use rsc_testkit::{Api, ChildGuard, RawConnection, RawResponse, Stream, wait_until};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::fixture::{Fixture, finish, spawn};
+use crate::cli::fixture::{Fixture, finish, spawn};
 
 const MESSAGE: &str = r#"{"key":"k","fields":{"n":"1"}}"#;
 const JSON: &str = "host: localhost\r\ncontent-type: application/json\r\n";
 
 fn command(fixture: &Fixture, listen: &str, arguments: &[&str]) -> Command {
-    let mut command = fixture.command("produce", arguments);
-    command.args(["--listen", listen]).env_remove("RSC_SIDECAR_SECRET");
+    let mut command = fixture.command("sidecar", arguments);
+    command.args(["--listen", listen]);
     command
-}
-
-/// Returns the address that the process prints after `prefix`.
-async fn address(fixture: &Fixture, prefix: &str) -> String {
-    let find = || Some(fixture.stderr().split_once(prefix)?.1.split_once('\n')?.0.to_owned());
-    wait_until("the process listens", async || find().is_some()).await;
-    find().unwrap()
 }
 
 async fn start(fixture: &Fixture, arguments: &[&str]) -> (ChildGuard, String) {
     let process = fixture.spawn_observed(command(fixture, "127.0.0.1:0", arguments));
-    (process, address(fixture, "listening on http://").await)
+    (process, fixture.address("listening on http://").await)
 }
 
 /// Sends a request's head, and leaves its body to the caller.
-async fn begin(address: &str, headers: &str, length: usize) -> RawConnection {
+async fn begin(address: &str, stream: &str, headers: &str, length: usize) -> RawConnection {
     let mut connection = RawConnection::open(address).await;
-    let head = format!("POST /publish HTTP/1.1\r\n{headers}content-length: {length}\r\n\r\n");
+    let head = format!("POST /publish/{stream} HTTP/1.1\r\n{headers}content-length: {length}\r\n\r\n");
     connection.send(head.as_bytes()).await;
     connection
 }
 
-/// Posts `body`, and checks the response against the OpenAPI document.
 async fn post(address: &str, headers: &str, body: &str) -> RawResponse {
-    let mut connection = begin(address, headers, body.len()).await;
+    post_to(address, "orders", headers, body).await
+}
+
+/// Posts `body`, and checks the response against the OpenAPI document.
+async fn post_to(address: &str, stream: &str, headers: &str, body: &str) -> RawResponse {
+    let mut connection = begin(address, stream, headers, body.len()).await;
     connection.try_send(body.as_bytes()).await;
     let response = connection.read_response(false).await;
     let pointer = format!("responses/{}/content/application~1json/schema", response.status);
@@ -50,7 +48,7 @@ async fn post(address: &str, headers: &str, body: &str) -> RawResponse {
 fn is_documented(pointer: &str, value: &Value) -> bool {
     let mut document: Value =
         serde_json::from_str(include_str!("../../../docs/reference/sidecar.openapi.json")).unwrap();
-    document["$ref"] = format!("#/paths/~1publish/post/{pointer}").into();
+    document["$ref"] = format!("#/paths/~1publish~1%7Bstream%7D/post/{pointer}").into();
     jsonschema::is_valid(&document, value)
 }
 
@@ -95,10 +93,72 @@ async fn publishes_in_order_and_returns_each_outcome() {
     assert!(response.status == 424 && outcomes[0]["id"].is_string(), "{outcomes}");
     assert_eq!(outcomes[1]["mayBePublished"], false);
 
-    let status = Api::new(&address(&fixture, "status on http://").await);
+    let status = Api::new(&fixture.address("status on http://").await);
     status.get("/livez").await.success();
-    status.get("/readyz").await.success();
+    fixture.wait_for_status("/readyz", "UP").await;
     assert_eq!(status.metric("rsc_client_producer_published_total").await, 3.0);
+}
+
+#[tokio::test]
+async fn stores_data_and_integer_keys_exactly() {
+    let fixture = Fixture::new(1).await;
+    let (_process, address) = start(&fixture, &[]).await;
+    let data = r#"{"id": 123456789012345678901234567890, "price": 1.10, "note": "\u00e9"}"#;
+    let body = format!(
+        r#"[{{"key": 18446744073709551617, "data": {data}, "fields": {{"n": "1"}}}}, {{"key": -7, "data": null}}]"#
+    );
+    let schema = "requestBody/content/application~1json/schema";
+    assert!(is_documented(schema, &json!([{"key": 7, "data": null}])));
+    assert_eq!(post(&address, JSON, &body).await.status, 200);
+    let entries: Vec<(String, BTreeMap<String, String>)> =
+        fixture.redis.command(&["XRANGE", "orders:0", "-", "+"]).await;
+    let stored: Vec<[&str; 2]> =
+        entries.iter().map(|(_, fields)| [&*fields["rsc-key"], &*fields["data"]]).collect();
+    assert_eq!(stored, [["18446744073709551617", data], ["-7", "null"]]);
+    assert_eq!(entries[0].1["n"], "1");
+}
+
+#[tokio::test]
+async fn starts_a_producer_only_for_a_stream_that_exists() {
+    let fixture = Fixture::new(1).await;
+    let (_process, address) = start(&fixture, &["--status-listen", "127.0.0.1:0"]).await;
+    let body = format!("[{MESSAGE}]");
+    for (stream, status) in [("later", 404), ("", 404), ("%7Ba%7D", 400), ("%2E%2E", 400), ("%ff", 400)] {
+        assert_eq!(post_to(&address, stream, JSON, &body).await.status, status, "{stream}");
+    }
+    assert_eq!(post_to(&address, "%6Frders", JSON, &body).await.status, 200);
+    let mut status = RawConnection::open(&fixture.address("status on http://").await).await;
+    let metrics = String::from_utf8(status.request("GET", "/metrics", "").await.body).unwrap();
+    assert!(metrics.contains(r#"stream="orders""#) && !metrics.contains("later"), "{metrics}");
+
+    Stream::create(&fixture.daemon.api(), "later", 1, &["g"]).await;
+    assert_eq!(post_to(&address, "later", JSON, &body).await.status, 200);
+
+    drop(fixture.daemon);
+    let response = post_to(&address, "unknown", JSON, &body).await;
+    assert_eq!((response.status, &response.json()[0]["retryable"]), (503, &json!(true)));
+}
+
+#[tokio::test]
+async fn replaces_unused_producers_beyond_the_limit() {
+    const LIMIT: usize = 64;
+    let fixture = Fixture::new(1).await;
+    let (_process, address) = start(&fixture, &[]).await;
+    for number in 0..LIMIT + 3 {
+        Stream::create(&fixture.daemon.api(), &format!("s{number}"), 1, &["g"]).await;
+        let mut connection = RawConnection::open(&address).await;
+        assert_eq!(connection.request("POST", &format!("/publish/s{number}"), "[]").await.status, 200);
+        if number == 0 {
+            wait_until("the producer has connected", async || connections(&fixture).await == 1).await;
+        }
+    }
+    wait_until("three producers have closed", async || connections(&fixture).await == LIMIT).await;
+    assert_eq!(post_to(&address, "s0", JSON, &format!("[{MESSAGE}]")).await.status, 200);
+}
+
+/// Counts the sidecar's connections to Redis.
+async fn connections(fixture: &Fixture) -> usize {
+    fixture.redis.command::<String>(&["CLIENT", "LIST"]).await.matches("name=rsc-sidecar").count()
 }
 
 #[tokio::test]
@@ -111,6 +171,9 @@ async fn rejected_request_publishes_nothing() {
     };
     for (second, expected) in [
         (r#"{"key":"k","fields":{"n":1}}"#, "[1].fields.n: invalid type"),
+        (r#"{"key":1.5,"data":1}"#, "[1].key: expected a string or an integer"),
+        (r#"{"key":"k","data":{"a":}}"#, "[1].data: expected value"),
+        (r#"{"key":"k","data":1,"fields":{"data":"1"}}"#, r#""data" appears twice"#),
         (r#"{"key":"k","feilds":{"n":"1"}}"#, "unknown field `feilds`"),
         (r#"{"fields":{"n":"1"}}"#, "[1]: a message needs either key or keyBase64"),
         (r#"{"key":"k","fields":{}}"#, "1 to 3900 fields"),
@@ -150,7 +213,7 @@ async fn other_addresses_need_the_secret() {
 
     command.env("RSC_SIDECAR_SECRET", "open-sesame\n");
     let _process = fixture.spawn_observed(command);
-    let address = address(&fixture, "listening on http://").await;
+    let address = fixture.address("listening on http://").await;
     let headers = "host: sidecar\r\ncontent-type: application/json\r\n";
     for (authorization, status) in [
         ("", 401),
@@ -167,16 +230,18 @@ async fn other_addresses_need_the_secret() {
 async fn limits_the_memory_of_one_request_and_of_all() {
     const MAX_BODY: usize = 16 << 20;
     let fixture = Fixture::new(1).await;
+    Stream::create(&fixture.daemon.api(), "other", 1, &["g"]).await;
     let (_process, address) = start(&fixture, &[]).await;
-    assert_eq!(begin(&address, JSON, MAX_BODY + 1).await.read_response(false).await.status, 413);
+    assert_eq!(begin(&address, "orders", JSON, MAX_BODY + 1).await.read_response(false).await.status, 413);
 
     // Any four of these uploads fit into the memory, and none of them finishes.
     let mut stalled = Vec::new();
     for sent in [MAX_BODY - 1, MAX_BODY - 1, MAX_BODY - 1, MAX_BODY - 1, 5] {
-        let mut connection = begin(&address, JSON, MAX_BODY).await;
+        let mut connection = begin(&address, "orders", JSON, MAX_BODY).await;
         connection.send(&vec![b' '; sent]).await;
         stalled.push(connection);
     }
+    assert_eq!(post_to(&address, "other", JSON, &format!("[{MESSAGE}]")).await.status, 200);
     let mut statuses = Vec::new();
     for connection in &mut stalled {
         statuses.push(connection.read_response(false).await.status);
@@ -194,7 +259,7 @@ async fn idle_connections_cannot_take_every_slot() {
     let mut kept = 0;
     for _ in 0..800 {
         let mut connection = RawConnection::open(&address).await;
-        let response = connection.request("POST", "/publish", "[]").await;
+        let response = connection.request("POST", "/publish/orders", "[]").await;
         if response.header("connection") != "close" {
             kept += 1;
             connections.push(connection);
@@ -207,11 +272,11 @@ async fn idle_connections_cannot_take_every_slot() {
 async fn signal_finishes_running_requests() {
     let fixture = Fixture::new(1).await;
     let (mut process, publish) = start(&fixture, &["--status-listen", "127.0.0.1:0"]).await;
-    let status = Api::new(&address(&fixture, "status on http://").await);
+    let status = Api::new(&fixture.address("status on http://").await);
     let body = format!("[{MESSAGE}]");
-    let mut running = begin(&publish, JSON, body.len()).await;
+    let mut running = begin(&publish, "orders", JSON, body.len()).await;
     let mut idle = RawConnection::open(&publish).await;
-    assert_eq!(idle.request("POST", "/publish", &body).await.status, 200);
+    assert_eq!(idle.request("POST", "/publish/orders", &body).await.status, 200);
 
     process.signal(Signal::TERM);
     idle.expect_closed().await;

@@ -1,121 +1,44 @@
-//! `rsc produce --listen`: publishes the messages of `POST /publish` requests.
+//! Answers one `POST /publish/{stream}`.
 
-use std::net::{SocketAddr, TcpListener};
-use std::process::ExitCode;
+use std::borrow::Cow;
+use std::sync::Arc;
 use std::time::Duration;
 
 use actix_web::http::header::{self, HeaderMap};
 use actix_web::http::{ConnectionType, Method, StatusCode};
-use actix_web::web::{self, Data, Payload};
-use actix_web::{App, HttpMessage, HttpRequest, HttpResponse, HttpServer};
+use actix_web::web::{Data, Payload};
+use actix_web::{HttpMessage, HttpRequest, HttpResponse};
 use futures_util::StreamExt;
-use rsc_client::producer::{Message, Producer, PublishError, Published};
+use percent_encoding::percent_decode_str;
+use rsc_client::producer::{Message, PublishError, Published};
+use rsc_protocol::names::check_stream_prefix;
 use serde::Serialize;
 use serde_json::json;
 use url::{Host, Url};
 
 use super::budget::{Budget, Exhausted, Reservation};
-use super::counter::Counter;
 use super::messages::Messages;
-use super::secret::{SECRET_ENV, Secret};
-use super::socket;
-use super::status::Readiness;
-use super::trace_context::{self, TraceContext};
-use crate::args::UsageError;
-use crate::process::log_writer::print_line;
-use crate::process::signals::Signals;
+use super::producers::{NoProducer, Producers};
+use crate::stream::http_server::Connections;
+use crate::stream::sidecar::secret::{SECRET_ENV, Secret};
+use crate::stream::sidecar::trace_context::{self, TraceContext};
 
 const MAX_BODY_BYTES: usize = 16 << 20;
 /// How long a client may take to send its body.
-const BODY_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the rest of a rejected body is discarded, so that its sender can read the response.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Further connections wait to be accepted. This leaves files for Redis under a limit of 1,024.
-const MAX_CONNECTIONS: usize = 768;
+pub(super) const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 /// With more connections than this, each is closed after its response. actix does not limit the time
 /// for a second request's head, so idle or stalled clients could otherwise take all of them.
 const MAX_KEPT_CONNECTIONS: usize = 512;
-/// Longer than common clients keep an idle connection, so that closing it does not hit a request.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// The failure of a lookup is repeated for each message, and can quote a response of any length.
+const MAX_ERROR_CHARACTERS: usize = 400;
+const ONLY_ROUTE: &str = "the only route is POST /publish/STREAM";
 
-/// A bound socket. Its clients wait until [`serve`](Self::serve) is called.
-pub(crate) struct Listener {
-    socket: TcpListener,
-    secret: Option<Secret>,
-}
-
-impl Listener {
-    /// Binds `address`, which must be a loopback address unless a secret is set.
-    pub(crate) fn bind(address: SocketAddr) -> anyhow::Result<Self> {
-        let secret = Secret::from_env()?;
-        if secret.is_none() && !address.ip().to_canonical().is_loopback() {
-            let message =
-                format!("--listen: {address} is not a loopback address, so {SECRET_ENV} must be set");
-            return Err(UsageError::new(message).into());
-        }
-        Ok(Listener { socket: socket::bind("--listen", address)?, secret })
-    }
-
-    /// Serves until a signal arrives, and then finishes the running requests.
-    ///
-    /// `publish_time` is the longest that the producer takes for one call.
-    pub(crate) async fn serve(
-        self,
-        producer: &Producer,
-        publish_time: Duration,
-        readiness: &Readiness,
-        mut signals: Signals,
-    ) -> anyhow::Result<ExitCode> {
-        let address = self.socket.local_addr()?;
-        let connections = Counter::default();
-        let state = Data::new(State {
-            producer: producer.clone(),
-            secret: self.secret,
-            budget: Budget::default(),
-            connections: connections.clone(),
-        });
-        let server =
-            HttpServer::new(move || App::new().app_data(state.clone()).default_service(web::to(respond)))
-                .workers(1)
-                .max_connections(MAX_CONNECTIONS)
-                .keep_alive(IDLE_TIMEOUT)
-                .client_disconnect_timeout(CLOSE_TIMEOUT)
-                .on_connect(move |_, data| {
-                    data.insert(connections.increment());
-                })
-                .shutdown_timeout(BODY_TIMEOUT.saturating_add(publish_time).as_secs().saturating_add(1))
-                .disable_signals()
-                .listen(self.socket)?
-                .run();
-        let handle = server.handle();
-        let mut server = tokio::spawn(server);
-        print_line(&format!("listening on http://{address}"));
-        let ended = tokio::select! {
-            () = signals.next() => Ok(ExitCode::SUCCESS),
-            error = producer.fatal_error() => Err(error.into()),
-            result = &mut server => {
-                result??;
-                anyhow::bail!("the HTTP server stopped")
-            }
-        };
-        readiness.set_check(|| Err("shutting down".to_owned()));
-        let drain = async {
-            handle.stop(true).await;
-            producer.close().await;
-        };
-        tokio::select! {
-            () = drain => ended,
-            () = signals.next() => anyhow::bail!("aborted by a second signal; running requests may have been published"),
-        }
-    }
-}
-
-struct State {
-    producer: Producer,
-    secret: Option<Secret>,
-    budget: Budget,
-    /// The open connections.
-    connections: Counter,
+/// What all requests share.
+pub(super) struct State {
+    pub(super) producers: Arc<Producers>,
+    pub(super) secret: Option<Secret>,
+    pub(super) budget: Budget,
+    pub(super) connections: Arc<Connections>,
 }
 
 /// The reason why nothing of a request was published.
@@ -151,7 +74,7 @@ impl From<Exhausted> for Rejection {
 }
 
 /// One element of the response.
-#[derive(Serialize)]
+#[derive(Clone, Serialize)]
 #[serde(untagged, rename_all_fields = "camelCase")]
 enum Outcome {
     Published { shard: u32, id: String },
@@ -171,34 +94,64 @@ impl From<Result<Published, PublishError>> for Outcome {
     }
 }
 
-async fn respond(
-    request: HttpRequest,
-    payload: Payload,
-    state: Data<State>,
-) -> actix_web::Result<HttpResponse> {
-    let (messages, reservation) = match receive(&request, payload, &state).await {
-        Ok(received) => received,
-        Err(rejection) => return Ok(rejection.into_response()),
+pub(super) async fn respond(request: HttpRequest, payload: Payload, state: Data<State>) -> HttpResponse {
+    publish(&request, payload, &state).await.unwrap_or_else(Rejection::into_response)
+}
+
+async fn publish(request: &HttpRequest, payload: Payload, state: &State) -> Result<HttpResponse, Rejection> {
+    check_caller(request.headers(), state.secret.as_ref())?;
+    let stream = parse_stream(request.path())?;
+    check_head(request)?;
+    state.connections.protect(request);
+    let (messages, reservation) = receive(request, payload, state.budget.reservation(&stream)).await?;
+    let (outcomes, reservation) = match state.producers.get(&stream).await {
+        Ok(producer) => {
+            // The task keeps the reservation while the producer has the messages, even if the client leaves.
+            let publishing =
+                tokio::spawn(async move { (producer.publish_batch(messages).await, reservation) });
+            let (results, reservation) = publishing.await.map_err(internal_error)?;
+            (results.into_iter().map(Outcome::from).collect(), reservation)
+        }
+        Err(error) => (vec![failure_without_producer(&stream, &error)?; messages.len()], reservation),
     };
-    // The task keeps the reservation while the producer has the messages, even if the client leaves.
-    let producer = state.producer.clone();
-    let publishing = tokio::spawn(async move { (producer.publish_batch(messages).await, reservation) });
-    let (results, reservation) = publishing.await.map_err(actix_web::error::ErrorInternalServerError)?;
-    let status = response_status(&results);
-    let outcomes: Vec<Outcome> = results.into_iter().map(Outcome::from).collect();
-    let body = reservation.into_body(serde_json::to_vec(&outcomes)?);
-    let mut response = HttpResponse::build(status).content_type("application/json").body(body);
-    if state.connections.get() > MAX_KEPT_CONNECTIONS {
+    let body = reservation.into_body(serde_json::to_vec(&outcomes).map_err(internal_error)?);
+    let mut response =
+        HttpResponse::build(response_status(&outcomes)).content_type("application/json").body(body);
+    if state.connections.count() > MAX_KEPT_CONNECTIONS {
         response.head_mut().set_connection_type(ConnectionType::Close);
     }
     Ok(response)
 }
 
+fn internal_error(error: impl std::error::Error) -> Rejection {
+    Rejection::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
+}
+
+/// Returns the outcome of each message, or rejects the request if its stream is the problem.
+fn failure_without_producer(stream: &str, error: &NoProducer) -> Result<Outcome, Rejection> {
+    let reason: String = error.to_string().chars().take(MAX_ERROR_CHARACTERS).collect();
+    let message = format!("message not published to {stream}: {reason}");
+    let retryable = match error {
+        NoProducer::Lookup(error) => match error.code() {
+            Some("STREAM_NOT_FOUND") => return Err(Rejection::new(StatusCode::NOT_FOUND, message)),
+            Some("FORBIDDEN") => return Err(Rejection::new(StatusCode::FORBIDDEN, message)),
+            _ => !error.is_permanent(),
+        },
+        NoProducer::TooMany => return Err(Rejection::new(StatusCode::TOO_MANY_REQUESTS, message)),
+        NoProducer::TimedOut => true,
+        NoProducer::Start(_) => false,
+    };
+    Ok(Outcome::Failed { error: message, retryable, may_be_published: false })
+}
+
 /// Returns 200 only if every message was published, for callers that check nothing else.
-fn response_status(results: &[Result<Published, PublishError>]) -> StatusCode {
-    if results.iter().all(Result::is_ok) {
+fn response_status(outcomes: &[Outcome]) -> StatusCode {
+    if outcomes.iter().all(|outcome| matches!(outcome, Outcome::Published { .. })) {
         StatusCode::OK
-    } else if results.iter().all(|result| result.as_ref().is_err_and(|error| !error.may_be_published())) {
+    } else if outcomes
+        .iter()
+        .all(|outcome| matches!(outcome, Outcome::Failed { may_be_published: false, .. }))
+    {
         StatusCode::SERVICE_UNAVAILABLE
     } else {
         // Many HTTP clients repeat a request after a 503, which would duplicate messages here.
@@ -206,16 +159,13 @@ fn response_status(results: &[Result<Published, PublishError>]) -> StatusCode {
     }
 }
 
-/// Checks a request and reads all of its messages.
+/// Reads all messages of a request.
 async fn receive(
     request: &HttpRequest,
     payload: Payload,
-    state: &State,
+    mut reservation: Reservation,
 ) -> Result<(Vec<Message>, Reservation), Rejection> {
     let headers = request.headers();
-    check_caller(headers, state.secret.as_ref())?;
-    check_head(request)?;
-    let mut reservation = state.budget.reservation();
     let body =
         tokio::time::timeout(BODY_TIMEOUT, read_body(payload, &mut reservation)).await.map_err(|_| {
             let message = format!("the body did not arrive within {} s", BODY_TIMEOUT.as_secs());
@@ -258,14 +208,24 @@ fn allows_dns_rebinding(host: &str) -> bool {
     !matches!(url.host(), Some(Host::Domain("localhost") | Host::Ipv4(_) | Host::Ipv6(_)))
 }
 
+/// Returns the stream that a path names.
+fn parse_stream(path: &str) -> Result<Cow<'_, str>, Rejection> {
+    let encoded = path.strip_prefix("/publish/").filter(|encoded| !encoded.is_empty());
+    let encoded = encoded.ok_or_else(|| Rejection::new(StatusCode::NOT_FOUND, ONLY_ROUTE))?;
+    let invalid = |reason: &str| Rejection::new(StatusCode::BAD_REQUEST, format!("invalid stream: {reason}"));
+    let stream = percent_decode_str(encoded).decode_utf8().map_err(|_| invalid("the name is not UTF-8"))?;
+    check_stream_prefix(&stream).map_err(|error| invalid(&error.to_string()))?;
+    // In the coordinator's URL, these would name another resource.
+    if stream == "." || stream == ".." {
+        return Err(invalid("the name must not be `.` or `..`"));
+    }
+    Ok(stream)
+}
+
 fn check_head(request: &HttpRequest) -> Result<(), Rejection> {
     let headers = request.headers();
-    let only_route = "the only route is POST /publish";
-    if request.path() != "/publish" {
-        return Err(Rejection::new(StatusCode::NOT_FOUND, only_route));
-    }
     if request.method() != Method::POST {
-        return Err(Rejection::new(StatusCode::METHOD_NOT_ALLOWED, only_route));
+        return Err(Rejection::new(StatusCode::METHOD_NOT_ALLOWED, ONLY_ROUTE));
     }
     // A web page cannot send this type to another origin without asking first.
     let is_json = request.content_type().eq_ignore_ascii_case("application/json");

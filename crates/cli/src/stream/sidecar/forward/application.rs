@@ -1,0 +1,238 @@
+//! Delivers messages to an HTTP server, and finds out when that server is down.
+
+use std::convert::Infallible;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use reqwest::header::CONTENT_TYPE;
+use rsc_client::consumer::{BoxError, Consumer, Declined, Interrupted, Message, Permanent};
+use tokio::net::TcpStream;
+use tokio::sync::{Mutex, watch};
+use tokio::time::{Instant, sleep, timeout};
+use url::Url;
+
+use super::health::HealthCheck;
+use super::request::Body;
+use super::response::{self, CutOff};
+use super::{http_client, root_cause};
+use crate::stream::counter::Counter;
+use crate::stream::sidecar::secret::Secret;
+use crate::stream::sidecar::trace_context;
+
+/// The reason for which a consumer starts suspended.
+pub(super) const WAITING: &str = "waiting for the application";
+
+/// The interval at which an application without running requests is checked.
+const PROBE_INTERVAL: Duration = Duration::from_millis(200);
+/// A dying process can close a connection this much earlier than its port and its other connections.
+const CRASH_CHECK_DELAY: Duration = Duration::from_millis(20);
+/// Allows two SYN retransmissions, which occur when the application's accept queue is full.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Far below any server's keep-alive timeout. A request that crosses the server's closing of an idle
+/// connection could not be told from one that crashed its handler.
+const IDLE_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// The HTTP server that handles the messages of one or more streams.
+pub(super) struct Application {
+    client: reqwest::Client,
+    /// The host and port. Unlike a URL, they are safe to log.
+    address: String,
+    secret: Option<Secret>,
+    health: Option<Arc<HealthCheck>>,
+    /// The running requests.
+    running: Counter,
+    /// The number of responses so far.
+    responses: AtomicU64,
+    /// The number of connections so far that closed without a complete response.
+    breaks: AtomicU64,
+    /// The running calls of [`Self::has_crashed`].
+    crash_checks: Counter,
+    /// The reason for which a request last failed to connect.
+    connect_error: watch::Sender<String>,
+    /// Why the application cannot handle messages, while that is so.
+    unavailable: watch::Sender<Option<String>>,
+    /// Held during the request for a message that is suspected of crashing the application. A consumer
+    /// runs one of those at a time, but that of another stream would share the blame.
+    suspect: Mutex<()>,
+}
+
+impl Application {
+    /// Prepares requests to the host and port of `url`, without connecting.
+    pub(super) fn new(
+        url: &Url,
+        secret: Option<Secret>,
+        health: Option<Arc<HealthCheck>>,
+    ) -> anyhow::Result<Self> {
+        Ok(Application {
+            client: http_client(url, |builder| {
+                builder.connect_timeout(CONNECT_TIMEOUT).pool_idle_timeout(IDLE_TIMEOUT)
+            })?,
+            address: format!("{}:{}", url.host_str().unwrap_or_default(), url.port().unwrap_or(80)),
+            secret,
+            health,
+            running: Counter::default(),
+            responses: AtomicU64::new(0),
+            breaks: AtomicU64::new(0),
+            crash_checks: Counter::default(),
+            connect_error: watch::Sender::default(),
+            unavailable: watch::Sender::new(Some(WAITING.to_owned())),
+            suspect: Mutex::default(),
+        })
+    }
+
+    /// Posts `message` to `url`, and returns the result of its handler.
+    ///
+    /// # Errors
+    /// See [`response::interpret`]. A message that could not be sent, or that failed while the health
+    /// check did, is [`struct@Declined`].
+    pub(super) async fn deliver(&self, url: &Url, message: &Message) -> Result<(), BoxError> {
+        let mut _suspect = None;
+        if message.runs_alone() {
+            _suspect = Some(self.suspect.try_lock().map_err(|_| Declined)?);
+        }
+        let started_at = Instant::now();
+        let result = self.post(url, message).await;
+        let Some(health) = &self.health else { return result };
+        match result {
+            Ok(()) => {
+                health.record_handled();
+                Ok(())
+            }
+            Err(error) if error.is::<Declined>() || error.is::<Permanent>() || error.is::<Interrupted>() => {
+                Err(error)
+            }
+            Err(error) => Err(if health.was_down_since(started_at).await { Declined.into() } else { error }),
+        }
+    }
+
+    async fn post(&self, url: &Url, message: &Message) -> Result<(), BoxError> {
+        let _running = self.running.increment();
+        let secret = self.secret.as_ref().map(Secret::expose);
+        let mut request = self.client.post(url.clone()).header(CONTENT_TYPE, "application/json");
+        if let Some(context) = trace_context::validate(message.traceparent(), message.tracestate()) {
+            request = request.header("traceparent", context.parent);
+            if let Some(state) = context.state {
+                request = request.header("tracestate", state);
+            }
+        }
+        if let Some(secret) = secret {
+            request = request.bearer_auth(secret);
+        }
+        let responses_before = self.responses.load(Ordering::Relaxed);
+        match request.body(serde_json::to_vec(&Body::new(message))?).send().await {
+            Ok(response) => {
+                self.responses.fetch_add(1, Ordering::Relaxed);
+                match response::interpret(response, secret).await {
+                    Err(error) if error.is::<CutOff>() => Err(self.explain_break(error.to_string()).await),
+                    result => result,
+                }
+            }
+            Err(error) if error.is_connect() => {
+                // A full backlog also causes a timeout, but such an application answers other requests.
+                let is_busy = error.is_timeout() && self.responses.load(Ordering::Relaxed) > responses_before;
+                if !is_busy {
+                    self.connect_error.send_replace(root_cause(error));
+                }
+                Err(Declined.into())
+            }
+            Err(error) => {
+                let error = format!("no response from the application: {}", root_cause(error));
+                Err(self.explain_break(error).await)
+            }
+        }
+    }
+
+    /// Returns the result for a connection that closed without a complete response.
+    async fn explain_break(&self, error: String) -> BoxError {
+        if self.has_crashed().await { Interrupted::Crashed(error).into() } else { error.into() }
+    }
+
+    /// Returns whether a connection that closed early is part of a crash: the port has
+    /// closed too, or other connections closed with it, as when a worker process dies.
+    ///
+    /// A crash ends every running request, so it says little about the message of any one of them.
+    async fn has_crashed(&self) -> bool {
+        let earlier_breaks = self.breaks.fetch_add(1, Ordering::Relaxed);
+        let _checking = self.crash_checks.increment();
+        let is_refused =
+            async || self.probe().await.is_err_and(|error| error.kind() != io::ErrorKind::TimedOut);
+        let is_evident = self.crash_checks.get() > 1 || is_refused().await;
+        sleep(CRASH_CHECK_DELAY).await;
+        is_evident || self.breaks.load(Ordering::Relaxed) > earlier_breaks + 1 || is_refused().await
+    }
+
+    /// Returns why the application cannot handle messages, while that is so.
+    pub(super) fn unavailable_reason(&self) -> Option<String> {
+        self.unavailable.borrow().clone()
+    }
+
+    /// Keeps `consumer`, which must start suspended, in its group only while the application is available.
+    pub(super) async fn suspend_while_unavailable(&self, consumer: &Consumer) -> Infallible {
+        let mut unavailable = self.unavailable.subscribe();
+        loop {
+            let reason = unavailable.borrow_and_update().clone();
+            match reason {
+                // An application that shuts down closes its port but finishes its requests, and the next
+                // owner must not run beside them. The requests to one that crashed have already ended.
+                Some(reason) => consumer.drain_and_suspend(reason),
+                None => consumer.resume(),
+            }
+            let _ = unavailable.changed().await;
+        }
+    }
+
+    /// Keeps track of whether the application accepts connections and passes its health check.
+    pub(super) async fn monitor(&self) -> Infallible {
+        tracing::info!(address = self.address, "{WAITING}");
+        loop {
+            let reason = match self.check().await {
+                Some(reason) => reason,
+                None => self.run_until_unavailable().await,
+            };
+            self.unavailable.send_replace(Some(reason));
+            sleep(PROBE_INTERVAL).await;
+        }
+    }
+
+    /// Returns why the application is unavailable, if it is.
+    async fn check(&self) -> Option<String> {
+        match self.probe().await {
+            Ok(()) => self.health.as_ref()?.error(),
+            Err(error) => Some(self.describe_connect_error(&error.to_string())),
+        }
+    }
+
+    async fn run_until_unavailable(&self) -> String {
+        let mut connect_error = self.connect_error.subscribe();
+        self.unavailable.send_replace(None);
+        tokio::select! {
+            error = self.probe_until_failure() => self.describe_connect_error(&error.to_string()),
+            Ok(()) = connect_error.changed() => self.describe_connect_error(&connect_error.borrow()),
+            Some(error) = async { Some(self.health.as_ref()?.failure().await) } => error,
+        }
+    }
+
+    fn describe_connect_error(&self, error: &str) -> String {
+        format!("cannot connect to the application at {}: {error}", self.address)
+    }
+
+    async fn probe_until_failure(&self) -> io::Error {
+        loop {
+            sleep(PROBE_INTERVAL).await;
+            // A running request would notice a crash, and probes would fill a busy server's backlog.
+            if self.running.get() == 0
+                && let Err(error) = self.probe().await
+            {
+                return error;
+            }
+        }
+    }
+
+    /// Opens a connection and closes it. Keeping it open would block a single-threaded server.
+    async fn probe(&self) -> io::Result<()> {
+        timeout(CONNECT_TIMEOUT, TcpStream::connect(&self.address)).await??;
+        Ok(())
+    }
+}

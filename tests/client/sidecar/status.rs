@@ -1,0 +1,66 @@
+//! `--status-listen`.
+
+use std::process::{Command, Stdio};
+
+use rsc_testkit::{Api, RawConnection, RedisServer, free_port};
+use tokio::io::AsyncReadExt;
+use tokio::net::{TcpListener, TcpStream};
+
+use crate::cli::fixture::Fixture;
+
+#[tokio::test]
+async fn is_not_ready_with_a_wrong_address() {
+    let fixture = Fixture::new(1).await;
+    let application = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let forward = format!("sidecar --group g --forward orders=http://{}", application.local_addr().unwrap());
+    let listen = "sidecar --listen 127.0.0.1:0";
+    let closed = format!("127.0.0.1:{}", free_port());
+    let closed_redis = format!("redis://{closed}");
+    let other_redis = RedisServer::start();
+    let coordinator = fixture.daemon.url();
+    for (arguments, redis, coordinator, reason) in [
+        (forward.as_str(), &closed_redis, &coordinator, closed.as_str()),
+        (&forward, &other_redis.url(), &coordinator, "orders:0"),
+        (listen, &closed_redis, &coordinator, &closed),
+        (listen, &fixture.redis.url(), &format!("http://{closed}"), &closed),
+        ("consume orders g --discard", &closed_redis, &coordinator, &closed),
+        ("produce orders", &closed_redis, &coordinator, &closed),
+    ] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
+        command.args(arguments.split(' ')).args(["--redis-url", redis, "--coordinator", coordinator]);
+        command.arg("--status-listen=127.0.0.1:0").stdin(Stdio::piped());
+        let _process = fixture.spawn_observed(command);
+        fixture.wait_for_status("/readyz", reason).await;
+    }
+}
+
+#[tokio::test]
+async fn answers_despite_silent_connections() {
+    let fixture = Fixture::new(1).await;
+    let command = fixture.command("sidecar", &["--listen=127.0.0.1:0", "--status-listen=127.0.0.1:0"]);
+    let _sidecar = fixture.spawn_observed(command);
+    for prefix in ["status on http://", "listening on http://"] {
+        let address = fixture.address(prefix).await;
+        let mut silent = Vec::new();
+        for _ in 0..900 {
+            silent.push(TcpStream::connect(&address).await.unwrap());
+        }
+        if prefix.starts_with("status") {
+            Api::new(&address).get("/livez").await.success();
+        } else {
+            let mut connection = RawConnection::open(&address).await;
+            assert_eq!(connection.request("POST", "/publish/orders", "[]").await.status, 200);
+        }
+        assert!(is_any_closed_silently(silent).await, "{prefix}");
+    }
+}
+
+/// A server that only waits for the time limit of a request sends a 408 on every connection.
+async fn is_any_closed_silently(connections: Vec<TcpStream>) -> bool {
+    for mut connection in connections {
+        if connection.read(&mut [0]).await.unwrap() == 0 {
+            return true;
+        }
+    }
+    false
+}
