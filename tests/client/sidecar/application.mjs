@@ -30,7 +30,7 @@ const server = createServer(async (request, response) => {
   response.writeHead(action.status, action.headers);
   if (action.body === "endless") return writeForever(response);
   if (action.body === "cut") return response.write("x".repeat(100_000), () => setTimeout(() => socket.destroy(), 400));
-  if (action.body === "large") return response.end("x".repeat(1_000_000));
+  if (action.body === "large") return response.end("x".repeat(200_000));
   if (action.body === "stalled") return response.flushHeaders();
   response.end(action.body === "echo" ? headers.authorization : action.body);
 }).listen(process.argv[2], "127.0.0.1");

@@ -206,7 +206,7 @@ async fn failure_counts_only_while_the_health_check_passes() {
     application.signal(Signal::HUP);
     wait_until_acked(&forwarding.fixture.redis, 1).await;
     assert!(deliveries(&forwarding.requests(2).await, "during the outage").iter().all(|count| *count == 1));
-    forwarding.publish("bad", json!([{"status": 502}])).await;
+    forwarding.publish("bad", json!(vec![json!({"status": 502}); 10])).await;
     wait_until("it is dead-lettered", async || !forwarding.dead_letters().await.is_empty()).await;
     assert_eq!(Vec::from_iter(forwarding.dead_letters().await.into_keys()), ["bad"]);
 }
@@ -356,7 +356,10 @@ async fn sigterm_drains_requests_and_publishes_until_they_end() {
     let mut connection = RawConnection::open(&forwarding.fixture.address("listening on http://").await).await;
     let body = r#"[{"key":"b","data":1}]"#;
     let headers = format!("authorization: Bearer {SECRET}\r\ncontent-type: application/json\r\n");
-    let head = format!("POST /publish/orders HTTP/1.1\r\n{headers}content-length: {}", body.len());
+    let head = format!(
+        "POST /publish/orders HTTP/1.1\r\nhost: localhost\r\n{headers}content-length: {}",
+        body.len()
+    );
     connection.send(format!("{head}\r\n\r\n{body}").as_bytes()).await;
     assert_eq!(connection.read_response(false).await.status, 200);
     application.signal(Signal::USR2);
