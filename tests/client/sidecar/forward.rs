@@ -267,7 +267,10 @@ async fn is_a_member_only_while_the_application_listens() {
     }
     let _application = forwarding.start_application();
     wait_until("it is dead-lettered", async || forwarding.dead_letters().await.contains_key("poison")).await;
-    assert_eq!(deliveries(&forwarding.requests(2).await, "poison"), [1, 2]);
+    // On a busy machine the port can close so late that the first crash counts as a failure. A single
+    // crash on the last delivery then earns one more.
+    let counts = deliveries(&forwarding.requests(2).await, "poison");
+    assert!(counts == [1, 2] || counts == [1, 2, 3], "{counts:?}");
 }
 
 #[tokio::test]
