@@ -30,8 +30,8 @@ class MismatchError(Exception):
 def _simplify(value: object) -> object:
     """Converts a value that `json` does not know. The result may contain further ones."""
     if serializer := getattr(type(value), "__pydantic_serializer__", None):
-        # Validation expects the aliases.
-        return serializer.to_python(value, mode="json", by_alias=True)
+        # Validation expects the aliases, and may reject computed fields.
+        return serializer.to_python(value, mode="json", by_alias=True, round_trip=True)
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
     match value:

@@ -117,7 +117,7 @@ async fn measure(deployment: &Deployment, traffic: Traffic) -> Result<Measuremen
             ticks.tick().await;
             if traffic != Traffic::Busy {
                 let key = (published % OTHER_KEYS).to_string();
-                producer.publish(key, [("sent", recorder.now_us().to_string())]).await?;
+                producer.publish_fields(key, [("sent", recorder.now_us().to_string())]).await?;
                 published += 1;
             }
         }

@@ -161,7 +161,7 @@ fn publishes_keyed_json_and_follows_a_resize() {
     let line = wait_until_blocking("rsc tail finds the key", || {
         rsc(&url, &["tail", "demo", "--key", "customer-7"]).lines().next().map(str::to_owned)
     });
-    let json = line.split_whitespace().find_map(|field| field.strip_prefix("order=")).expect(&line);
+    let json = line.split_whitespace().find_map(|field| field.strip_prefix("data=")).expect(&line);
     assert_eq!(serde_json::from_str::<serde_json::Value>(json).unwrap()["customer"], "customer-7");
 
     rsc(&url, &["scale", "demo", "13", "--reason", "test"]);

@@ -93,7 +93,7 @@ async fn publish_singly(producer: &Producer, tasks: u64, messages: u64) -> Resul
         let producer = producer.clone();
         tokio::spawn(async move {
             for number in (first..messages).step_by(tasks as usize) {
-                producer.publish(key(number), [("value", VALUE)]).await?;
+                producer.publish_fields(key(number), [("value", VALUE)]).await?;
             }
             Ok(())
         })

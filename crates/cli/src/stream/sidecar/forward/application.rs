@@ -92,9 +92,11 @@ impl Application {
         if message.runs_alone() {
             _suspect = Some(self.suspect.try_lock().map_err(|_| Declined)?);
         }
+        let Some(health) = &self.health else { return self.post(url, message).await };
         let started_at = Instant::now();
+        let delivery = health.deliveries.increment();
         let result = self.post(url, message).await;
-        let Some(health) = &self.health else { return result };
+        drop(delivery);
         match result {
             Ok(()) => {
                 health.record_handled();

@@ -10,6 +10,7 @@ use url::Url;
 
 use super::application::WAITING;
 use super::{http_client, root_cause};
+use crate::stream::counter::Counter;
 use crate::stream::sidecar::secret::Secret;
 
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -21,6 +22,8 @@ pub(super) struct HealthCheck {
     secret: Option<Secret>,
     /// The start of the last completed check. The lock allows one check at a time.
     checked_at: Mutex<Option<Instant>>,
+    /// The running deliveries, behind which a check can wait.
+    pub(super) deliveries: Counter,
     /// Whether a message was handled since the last check began.
     has_handled: AtomicBool,
     state: watch::Sender<State>,
@@ -41,6 +44,7 @@ impl HealthCheck {
             url,
             secret,
             checked_at: Mutex::default(),
+            deliveries: Counter::default(),
             has_handled: AtomicBool::new(false),
             state: watch::Sender::new(State { error: Some(WAITING.to_owned()), failed_at: None }),
         })
@@ -114,9 +118,15 @@ impl HealthCheck {
                 Ok(())
             }
             Ok(response) => Err(format!("HTTP {}", response.status().as_u16())),
-            // The check waited behind deliveries, so the application is only busy.
-            Err(error) if error.is_timeout() && self.has_handled.load(Ordering::Relaxed) => Ok(()),
+            Err(error) if error.is_timeout() && self.is_busy() => Ok(()),
             Err(error) => Err(root_cause(error)),
         }
+    }
+
+    /// Returns whether deliveries may have occupied every worker of the application during a check.
+    ///
+    /// If the application hangs instead, the check fails once those deliveries have timed out.
+    fn is_busy(&self) -> bool {
+        self.deliveries.get() > 0 || self.has_handled.load(Ordering::Relaxed)
     }
 }

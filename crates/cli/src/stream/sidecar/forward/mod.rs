@@ -6,15 +6,18 @@ mod request;
 mod response;
 
 use std::convert::Infallible;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Context;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
 use rsc_client::consumer::{Consumer, ConsumerBuilder, MemberRejected, Message, StopReport};
 use rsc_protocol::names::check_stream_prefix;
 use tokio::task::JoinSet;
+use tokio::time::sleep;
 use url::Url;
 
 use self::application::{Application, WAITING};
@@ -23,6 +26,9 @@ use super::secret::{SECRET_ENV, Secret};
 use crate::args::UsageError;
 use crate::stream::consumer_log::ConsumerLog;
 use crate::stream::start_error;
+
+/// The delay before a stream whose member was rejected gets a new consumer.
+const RESTART_DELAY: Duration = Duration::from_secs(5);
 
 /// The forwarded streams.
 pub(super) struct Forwarder {
@@ -37,7 +43,7 @@ struct Route {
     stream: String,
     url: Url,
     application: Arc<Application>,
-    consumer: OnceLock<Consumer>,
+    consumer: Mutex<Option<Consumer>>,
 }
 
 impl Forwarder {
@@ -47,26 +53,31 @@ impl Forwarder {
         health_url: Option<&str>,
         secret: Option<&Secret>,
     ) -> anyhow::Result<Self> {
-        let health = match health_url {
-            Some(url) => Some(Arc::new(HealthCheck::new(parse_url("--health-url", url)?, secret.cloned())?)),
-            None => None,
-        };
+        let health_url = health_url.map(|url| parse_url("--health-url", url)).transpose()?;
+        let forwards =
+            forwards.iter().map(|forward| parse_forward(forward)).collect::<Result<Vec<_>, _>>()?;
+        // A check on the host and port of one application says nothing about another.
+        let health_origin = health_url.as_ref().map(Url::origin);
+        let checked_origin =
+            health_origin.filter(|origin| forwards.iter().any(|(_, url)| url.origin() == *origin));
+        let health = health_url.map(|url| HealthCheck::new(url, secret.cloned())).transpose()?.map(Arc::new);
         let mut routes: Vec<Route> = Vec::new();
         let mut applications = Vec::new();
-        for forward in forwards {
-            let (stream, url) = parse_forward(forward)?;
+        for (stream, url) in forwards {
             if routes.iter().any(|route| route.stream == stream) {
                 return Err(UsageError::new(format!("--forward: the stream {stream} appears twice")).into());
             }
             let application = match routes.iter().find(|route| route.url.origin() == url.origin()) {
                 Some(route) => Arc::clone(&route.application),
                 None => {
-                    let application = Arc::new(Application::new(&url, secret.cloned(), health.clone())?);
+                    let is_checked = checked_origin.as_ref().is_none_or(|origin| *origin == url.origin());
+                    let health = health.clone().filter(|_| is_checked);
+                    let application = Arc::new(Application::new(&url, secret.cloned(), health)?);
                     applications.push(Arc::clone(&application));
                     application
                 }
             };
-            routes.push(Route { stream: stream.to_owned(), url, application, consumer: OnceLock::new() });
+            routes.push(Route { stream: stream.to_owned(), url, application, consumer: Mutex::default() });
         }
         Ok(Forwarder { routes, applications, health })
     }
@@ -81,22 +92,28 @@ impl Forwarder {
         log: &Arc<ConsumerLog>,
     ) -> anyhow::Error {
         let mut monitors = JoinSet::new();
-        for application in self.applications.iter().cloned() {
+        for application in &self.applications {
+            let application = Arc::clone(application);
             monitors.spawn(async move { application.monitor().await });
         }
         if let Some(health) = self.health.clone() {
             monitors.spawn(async move { health.poll().await });
         }
-        let run_route = async |route: &Route| route.run(builder()?, log).await;
-        let mut running: FuturesUnordered<_> = self.routes.iter().map(run_route).collect();
-        while let Some(ended) = running.next().await {
-            match ended {
+        let run_route = async |route: &Route| -> anyhow::Result<Infallible> {
+            loop {
+                let Err(error) = route.run(builder()?, log).await;
                 // The consumer has logged the rejection, which concerns only its own group.
-                Err(error) if is_rejected_by_group(&error) && !running.is_empty() => {}
-                Err(error) => return error,
+                if self.routes.len() == 1 || !is_rejected_by_group(&error) {
+                    return Err(error);
+                }
+                sleep(RESTART_DELAY).await;
             }
+        };
+        let mut running: FuturesUnordered<_> = self.routes.iter().map(run_route).collect();
+        match running.next().await {
+            Some(Err(error)) => error,
+            None => anyhow::anyhow!("no stream is forwarded"),
         }
-        anyhow::anyhow!("no stream is forwarded")
     }
 
     /// Lists the streams that have never been usable, or whose application is unavailable now.
@@ -108,7 +125,8 @@ impl Forwarder {
 
     /// Finishes the running deliveries and releases all shards.
     pub(super) async fn stop(&self) -> Vec<StopReport> {
-        join_all(self.routes.iter().filter_map(|route| route.consumer.get()).map(Consumer::stop)).await
+        let consumers: Vec<Consumer> = self.routes.iter().filter_map(Route::consumer).collect();
+        join_all(consumers.iter().map(Consumer::stop)).await
     }
 }
 
@@ -128,9 +146,9 @@ impl Route {
             }
         };
         let consumer = builder.start(handler).await.map_err(start_error)?;
-        let consumer = self.consumer.get_or_init(|| consumer);
+        *self.consumer.lock() = Some(consumer.clone());
         tokio::select! {
-            never = self.application.suspend_while_unavailable(consumer) => Ok(never),
+            never = self.application.suspend_while_unavailable(&consumer) => Ok(never),
             ended = consumer.terminated() => {
                 ended?;
                 anyhow::bail!("the consumer of {} has stopped", self.stream)
@@ -138,8 +156,12 @@ impl Route {
         }
     }
 
+    fn consumer(&self) -> Option<Consumer> {
+        self.consumer.lock().clone()
+    }
+
     fn not_ready_reason(&self) -> Option<String> {
-        let Some(consumer) = self.consumer.get() else { return Some("starting".to_owned()) };
+        let Some(consumer) = self.consumer() else { return Some("starting".to_owned()) };
         consumer.member_health().not_ready_reason().or_else(|| self.application.unavailable_reason())
     }
 }
