@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::monitoring::{EntryId, FieldText};
+use crate::search::MessageRef;
 use crate::selection::{ErrorCount, Selection};
 
 /// Followed by the group, the field of a shard's fence that has the owner's [`ShardReport`].
@@ -245,6 +246,8 @@ pub struct SkipRequest {
     /// Select the messages whose last error, or its pattern, contains this text. Needs the `MESSAGES`
     /// role.
     pub error: Option<String>,
+    /// Limit the selection to these messages.
+    pub only: Option<BTreeSet<MessageRef>>,
     /// The requester, for the audit log and the dead letters. Must not be blank.
     pub requested_by: String,
     /// The reason, for the audit log. Must not be blank.
@@ -280,6 +283,18 @@ pub struct SkipResponse {
     pub remaining: u64,
     /// Why the selection may have missed messages.
     pub warnings: Vec<String>,
+    /// In the dry run of a selection, the request fields that limit the real request to `messages`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub confirm_with: Option<SkipLimit>,
+}
+
+/// Fields of a [`SkipRequest`] that leave out what has begun to fail since its dry run.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct SkipLimit {
+    /// The messages that the dry run has listed.
+    pub only: BTreeSet<MessageRef>,
 }
 
 /// A message in a [`SkipResponse`].

@@ -278,6 +278,8 @@ pub struct DeadLetterRequest {
     /// Select the dead letters whose error, or its pattern, contains this text. Needs the `MESSAGES`
     /// role.
     pub error: Option<String>,
+    /// Leave out the dead letters after this ID. It does not apply to `ids`.
+    pub last_id: Option<EntryId>,
     /// Count the selected dead letters, and change nothing.
     #[serde(default)]
     pub dry_run: bool,
@@ -314,6 +316,18 @@ pub struct DeadLetterResponse {
     /// The first 256 bytes of up to 20 keys that are out of order. Needs the `MESSAGES` role.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub out_of_order_keys: Vec<FieldText>,
+    /// In a dry run, the request fields that limit the real request to the counted dead letters.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub confirm_with: Option<DeadLetterLimit>,
+}
+
+/// Fields of a [`DeadLetterRequest`] that leave out what has arrived since its dry run.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct DeadLetterLimit {
+    /// The last dead letter that the dry run has considered.
+    pub last_id: EntryId,
 }
 
 impl DeadLetterResponse {

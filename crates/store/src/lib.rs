@@ -29,8 +29,8 @@ pub use api::stream_data::{
     StreamData, StreamDeletion, StreamSettings, Trim, TrimHolder,
 };
 pub use api::stream_reads::{
-    GroupView, HistoryPage, KeyMatches, MessagePage, MessageRange, ShardView, StreamMessage, StreamReads, StreamView,
-    Undelivered,
+    GroupView, HistoryPage, KeyMatches, MessagePage, MessageRange, ShardView, StreamMessage, StreamReads,
+    StreamView, Undelivered,
 };
 pub use api::traits::{
     GroupHistory, GroupIndex, GroupStore, HealthCheck, MessageStore, MetadataStore, StreamAdmin,

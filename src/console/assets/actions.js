@@ -33,6 +33,8 @@ export function confirmPlan({ title, text, fields, action, session, send, show, 
   const audit = auditFields(session);
   const plan = h("div", { class: "plan", "aria-live": "polite" });
   let edits = 0;
+  // The request fields that limit the change to what the plan shows.
+  let confirmWith = {};
   const dialog = new Dialog(
     title,
     [h("p", {}, text), fields.map((item) => item.element), audit.fields, plan],
@@ -43,6 +45,7 @@ export function confirmPlan({ title, text, fields, action, session, send, show, 
           const planned = edits;
           const result = await send({ ...audit.body(), dryRun: true });
           if (planned !== edits) return;
+          confirmWith = result.confirmWith;
           replace(
             plan,
             show(result),
@@ -57,7 +60,7 @@ export function confirmPlan({ title, text, fields, action, session, send, show, 
         text: action,
         danger: true,
         run: async () => {
-          const result = await send(audit.body());
+          const result = await send({ ...audit.body(), ...confirmWith });
           dialog.close();
           onDone(result);
         },

@@ -116,7 +116,7 @@ export class KeySearch {
 
   stateCell(message) {
     const { state, keyState, attempts, lastError, deadLetterId } = message;
-    const [text, kind] = STATES[state];
+    const [text, kind] = STATES[state] ?? [state, ""];
     const facts = [keyState?.toLowerCase(), attempts ? plural(attempts, "attempt") : null].filter(Boolean);
     const deadLetters = groupUrl(this.group, "dead-letters", { key: this.key });
     return [

@@ -172,7 +172,9 @@ async fn warns_about_slow_handler() {
     let id = add_message(&fixture.redis, 0, 0).await;
     let arguments = ["--handler-delay", "10m", "--stalled-after", "300ms"];
     let _running = fixture.spawn_observed(fixture.command("consume", &arguments));
-    let expected = format!("its key is blocked stream=\"orders\" group=\"g\" shard=\"orders:0\" id={id} threshold_ms=300");
+    let expected = format!(
+        "its key is blocked stream=\"orders\" group=\"g\" shard=\"orders:0\" id={id} threshold_ms=300"
+    );
     wait_until("the warning is logged", async || fixture.stderr().contains(&expected)).await;
 }
 

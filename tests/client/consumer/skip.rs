@@ -135,6 +135,13 @@ async fn skips_all_messages_with_one_error_and_no_others() {
         let other = rsc(&daemon, "skip orders g --error amount --key customer-3 --reason r").await;
         assert!(other.contains("no blocked message matches") && dead_letters(&redis).is_empty(), "{other}");
 
+        // A confirmed plan limits the selection, and cannot extend it.
+        let only = json!([{"id": ids[0], "shardIndex": 0}, {"id": ids[30], "shardIndex": 0}]);
+        let request =
+            json!({"error": "amount", "only": only, "requestedBy": "t", "reason": "r", "dryRun": true});
+        let limited = daemon.api().post("/coord/v1/streams/orders/groups/g/skip", &request).await.success();
+        assert_eq!(limited["confirmWith"]["only"], json!([only[1]]));
+
         let done = rsc(&daemon, "skip orders g --error amount --reason r").await;
         assert!(done.starts_with("200 messages dead-lettered"), "{done}");
         wait_until("the skips are acknowledged", async || pending(&daemon).await.pending == 30).await;

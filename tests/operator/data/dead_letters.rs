@@ -81,6 +81,23 @@ async fn counts_lists_and_changes_a_selection() {
 }
 
 #[tokio::test]
+async fn confirmed_purge_keeps_what_has_arrived_since_its_dry_run() {
+    let fixture = Fixture::new().await;
+    let add = |number| fixture.redis.exec(&["XADD", DLQ, "*", "rsc-error", "refused", "n", number]);
+    let api = fixture.daemon.api();
+    let path = "/coord/v1/streams/orders/groups/billing/dead-letters/purge";
+    let mut request = json!({"all": true, "requestedBy": "test", "reason": "r", "dryRun": true});
+    add("1");
+    let plan = api.post(path, &request).await.success();
+    add("2");
+
+    request["dryRun"] = json!(false);
+    request["lastId"] = plan["confirmWith"]["lastId"].clone();
+    assert_eq!(api.post(path, &request).await.success()["count"], 1);
+    assert_eq!(fixture.messages(DLQ), ["rsc-error refused n 2"]);
+}
+
+#[tokio::test]
 async fn says_which_messages_a_redrive_publishes_out_of_order() {
     let fixture = Fixture::new().await;
     let keys = (0..).map(|number| format!("k{number}")).filter(|key| shard_of(key.as_bytes(), 2) == Some(0));

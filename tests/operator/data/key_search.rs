@@ -221,7 +221,8 @@ async fn follows_a_key_to_its_next_shard() {
     };
     expect_next(&first).await;
     expect_next(&fixture.add(1, &key)).await;
-    fixture.stream.scale(3).await;
+    let migration = fixture.stream.scale(3).await;
+    fixture.stream.wait_for(&migration, MigrationState::Deprecated).await;
     expect_next(&fixture.add(2, &key)).await;
 }
 

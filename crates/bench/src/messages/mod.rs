@@ -184,7 +184,9 @@ impl Target {
         let mut ticks = tokio::time::interval(LATENCY_INTERVAL);
         for number in 0..LATENCY_SAMPLES {
             ticks.tick().await;
-            self.producer.publish_fields(number.to_string(), [("sent", recorder.now_us().to_string())]).await?;
+            self.producer
+                .publish_fields(number.to_string(), [("sent", recorder.now_us().to_string())])
+                .await?;
         }
         recorder.wait_for(KEYS + LATENCY_SAMPLES).await?;
         self.finish(reader).await?;

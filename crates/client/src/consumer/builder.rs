@@ -355,7 +355,7 @@ impl ConsumerBuilder {
     /// with [`AckMode::XackDel`] or [`FailureMode::Xnack`] does this call wait until Redis answers.
     /// Drop the future to stop waiting.
     ///
-    /// The consumer stays out of its group until Redis has answered, and leaves again at once if that
+    /// The consumer stays out of its group until Redis has answered, and leaves within a second if that
     /// Redis lacks the group. It also stays out while Redis denies a command that it needs. Its
     /// [health](Consumer::health) and log give the reason.
     ///

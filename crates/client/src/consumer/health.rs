@@ -53,6 +53,8 @@ pub struct MemberHealth {
     pub has_used_stream: bool,
     /// Why Redis is unusable, also while the consumer is suspended.
     redis_error: Option<RedisClientError>,
+    /// Whether that error is a missing permission.
+    is_denied: bool,
 }
 
 impl MemberHealth {
@@ -60,13 +62,13 @@ impl MemberHealth {
     ///
     /// A consumer is ready from the time it has used its stream and joined its group until it stops.
     /// So a rollout with a wrong setting halts, while a later outage, which affects every replica,
-    /// takes none out of service.
+    /// takes none out of service. A missing Redis permission does, because it is a wrong setting too.
     #[must_use]
     pub fn not_ready_reason(&self) -> Option<String> {
         let last_error_or = |default: &str| self.last_error.clone().unwrap_or_else(|| default.to_owned());
         if self.is_terminated {
             Some(last_error_or("the consumer has stopped"))
-        } else if !self.has_used_stream {
+        } else if !self.has_used_stream || self.is_denied {
             let redis_error = self.redis_error.as_ref().map(RedisClientError::to_string);
             Some(redis_error.unwrap_or_else(|| last_error_or("the stream has not been found in Redis yet")))
         } else if self.since_heartbeat.is_none() {
@@ -194,6 +196,7 @@ pub(super) fn member(member: &Member) -> MemberHealth {
         polling: member.arrivals.describe_polling(),
         has_used_stream: member.context.redis_activity.has_used_stream.load(Ordering::Relaxed),
         redis_error: member.context.redis_activity.error(),
+        is_denied: member.context.redis_activity.denial().is_some(),
     }
 }
 

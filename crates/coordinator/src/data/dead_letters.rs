@@ -13,7 +13,7 @@ use rsc_protocol::keys::{dead_letter_key, shard_key};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::{MAX_PUBLISH_FIELDS, ShardLayout};
 use rsc_protocol::selection::Selection;
-use rsc_protocol::streams::{DeadLetterRequest, DeadLetterResponse};
+use rsc_protocol::streams::{DeadLetterLimit, DeadLetterRequest, DeadLetterResponse};
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
 use rsc_store::{
     AppendError, DeadLetterAction, DeadLetterChange, MessagePage, MessageRange, MutexToken, NewMessage,
@@ -115,7 +115,7 @@ impl DataOperations {
         request: DeadLetterRequest,
     ) -> Result<DeadLetterResponse> {
         let selection = request.selection();
-        let DeadLetterRequest { requested_by, reason, all, ids, dry_run, .. } = request;
+        let DeadLetterRequest { requested_by, reason, all, ids, last_id, dry_run, .. } = request;
         check_reason(&requested_by, &reason, "the dead letters are changed")?;
         selection::validate(&selection)?;
         if [all, !ids.is_empty(), !selection.is_empty()].into_iter().filter(|is_set| *is_set).count() != 1 {
@@ -125,7 +125,8 @@ impl DataOperations {
         let queue = Queue::open(self, group).await?;
         let in_doubt = (!dry_run).then(|| InDoubt::DeadLetters(group.clone()));
         let operation = async move {
-            let change = queue.plan(action, ids.into_iter().collect(), selection).await?;
+            let change = queue.plan(action, ids.into_iter().collect(), selection, last_id).await?;
+            let confirm_with = dry_run.then_some(DeadLetterLimit { last_id: change.last_id });
             let prediction = match action {
                 // The redrive itself reports what is wrong with a shard, and only if it needs that shard.
                 DeadLetterAction::Redrive => {
@@ -144,6 +145,7 @@ impl DataOperations {
                 dry_run,
                 count,
                 errors: errors.most_frequent(),
+                confirm_with,
                 ..DeadLetterResponse::default()
             };
             if let Some(prediction) = prediction {
@@ -202,17 +204,19 @@ impl Queue {
         }
     }
 
-    /// Selects `ids`, or all current dead letters that match `selection` if there are none.
+    /// Selects `ids`, or else the current dead letters up to `last_id` that match `selection`.
     async fn plan(
         &self,
         action: DeadLetterAction,
         ids: BTreeSet<EntryId>,
         selection: Selection,
+        last_id: Option<EntryId>,
     ) -> Result<DeadLetterChange> {
         // Fix the end first, so that messages that fail again are not redriven again.
         let newest =
             MessageRange { lowest: EntryId::MIN, highest: EntryId::MAX, newest_first: true, limit: 1 };
         let end = self.read(newest, None).await?.messages.first().map_or(EntryId::MIN, |message| message.id);
+        let end = last_id.map_or(end, |last_id| last_id.min(end));
         Ok(DeadLetterChange {
             consumer_group: self.group.consumer_group().to_owned(),
             created_at: self.created_at,

@@ -30,8 +30,8 @@ use rsc_actors::storage::catalog::Catalog;
 use tokio::sync::{Mutex, Notify};
 
 pub use self::dead_letter_list::DeadLetterQuery;
-pub use self::skip::SkipResult;
 use self::retention_holders::HeldRetention;
+pub use self::skip::SkipResult;
 use crate::admin::task::AdminTasks;
 use crate::query::routing::Routing;
 use crate::stream::stream_lock::StreamLocks;

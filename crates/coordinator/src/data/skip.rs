@@ -7,6 +7,7 @@
 //!
 //! A skip takes no mutex and changes no metadata, so nothing that waits for the message can delay it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -16,7 +17,8 @@ use rsc_core::ShardSet;
 use rsc_protocol::envelope::{self, dead_letter};
 use rsc_protocol::keys::{dead_letter_key, shard_key};
 use rsc_protocol::monitoring::EntryId;
-use rsc_protocol::pending::{MAX_SKIPS, SkipRequest, SkipResponse};
+use rsc_protocol::pending::{MAX_SKIPS, SkipLimit, SkipRequest, SkipResponse};
+use rsc_protocol::search::MessageRef;
 use rsc_protocol::selection::Selection;
 use rsc_protocol::{ErrorCode, GroupKey, pluralize};
 use rsc_store::{MessageRange, NewMessage, PendingEntry, SkipOutcome, SkipStep, StoreError};
@@ -34,7 +36,7 @@ const MAX_WAIT: Duration = Duration::from_secs(4);
 /// How long a request waits for an owner that keeps it from recording a skip.
 const MAX_STALL: Duration = Duration::from_secs(15);
 /// How long a request goes on recording skips.
-const MAX_DURATION: Duration = Duration::from_secs(60);
+const MAX_DURATION: Duration = Duration::from_secs(45);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Leaves room for the last error in the 1,024 characters of `rsc-error`.
 const MAX_REQUESTER_CHARS: usize = 200;
@@ -51,7 +53,7 @@ pub struct SkipResult {
 /// How a request identifies its messages.
 enum Scope {
     One { shard: u32, id: EntryId },
-    Selected(Selection),
+    Selected { selection: Selection, only: Option<BTreeSet<MessageRef>> },
 }
 
 /// One request to skip messages.
@@ -93,8 +95,12 @@ impl Scope {
         let selection = request.selection();
         selection::validate(&selection)?;
         match (request.shard_index, request.id) {
-            (Some(shard), Some(id)) if selection.is_empty() => Ok(Scope::One { shard, id }),
-            (None, None) if !selection.is_empty() => Ok(Scope::Selected(selection)),
+            (Some(shard), Some(id)) if selection.is_empty() && request.only.is_none() => {
+                Ok(Scope::One { shard, id })
+            }
+            (None, None) if !selection.is_empty() => {
+                Ok(Scope::Selected { selection, only: request.only.clone() })
+            }
             _ => Err(CoordinatorError::invalid(
                 "either shardIndex and id, or a selection by key or error is required",
             )),
@@ -140,7 +146,9 @@ impl Skip {
         let group = load_group(&self.data.catalog, &self.group).await?;
         let targets = match scope {
             Scope::One { shard, id } => skip_targets::by_id(&self.data, &group, *shard, *id).await?,
-            Scope::Selected(selection) => skip_targets::by_selection(&self.data, &group, selection).await?,
+            Scope::Selected { selection, only } => {
+                skip_targets::by_selection(&self.data, &group, selection, only.as_ref()).await?
+            }
         };
         // Fails if the key has another type.
         self.has_dead_letter(EntryId::MIN).await?;
@@ -156,7 +164,7 @@ impl Skip {
         let mut items: Vec<Item> = targets.found.into_iter().map(to_item).collect();
         let mut error = if dry_run { None } else { self.skip_all(&mut items).await.err() };
 
-        let is_selection = matches!(scope, Scope::Selected(_));
+        let is_selection = matches!(scope, Scope::Selected { .. });
         let mut errors = ErrorCounts::default();
         let mut obstacle = None;
         for Item { target, stage } in items {
@@ -175,6 +183,11 @@ impl Skip {
         }
         if is_selection {
             response.errors = errors.most_frequent();
+            let listed = response
+                .messages
+                .iter()
+                .map(|message| MessageRef { id: message.id, shard_index: message.shard_index });
+            response.confirm_with = dry_run.then(|| SkipLimit { only: listed.collect() });
         }
         if response.messages.is_empty() {
             let out_of_time = (response.remaining > 0).then(CoordinatorError::store_timeout);

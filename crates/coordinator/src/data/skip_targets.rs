@@ -1,6 +1,6 @@
 //! Finds the messages that a skip names or selects (protocol: "Skip").
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use rsc_actors::error::{CoordinatorError, Result};
@@ -10,6 +10,7 @@ use rsc_protocol::hash::shard_of;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::{KeyReport, KeyState, MAX_SKIPS, SkippedMessage, shorten_key};
+use rsc_protocol::search::MessageRef;
 use rsc_protocol::selection::Selection;
 use rsc_protocol::{ErrorCode, GroupKey, envelope, pluralize};
 use rsc_store::{PendingEntry, ShardPending, StreamMessage};
@@ -48,7 +49,9 @@ impl Targets {
         let mut warnings = Vec::new();
         if self.unexamined_keys > 0 {
             let keys = pluralize(self.unexamined_keys, "blocked key");
-            warnings.push(format!("{keys} could not be examined yet; repeat the request in a few seconds"));
+            warnings.push(format!(
+                "{keys} could not be examined; any that are failing are found by a later request"
+            ));
         }
         if !self.unexamined_shards.is_empty() {
             let shards = self.unexamined_shards.describe();
@@ -103,11 +106,12 @@ pub(super) async fn by_id(data: &DataOperations, group: &Group, shard: u32, id: 
     Ok(Targets { found: vec![target], ..Targets::default() })
 }
 
-/// Finds the blocked messages that match `selection`.
+/// Finds the blocked messages that match `selection`, among `only` if that is given.
 pub(super) async fn by_selection(
     data: &DataOperations,
     group: &Group,
     selection: &Selection,
+    only: Option<&BTreeSet<MessageRef>>,
 ) -> Result<Targets> {
     // The key can be in any shard, but its current one must not be left out for lack of time.
     let likely = selection.key.as_ref().and_then(|key| shard_of(key.as_bytes(), group.shard_count));
@@ -117,6 +121,7 @@ pub(super) async fn by_selection(
         data,
         group,
         selection,
+        only,
         budget: Budget::lasting(MAX_SEARCH_TIME),
         targets: Targets::default(),
     };
@@ -130,6 +135,7 @@ struct Search<'a> {
     data: &'a DataOperations,
     group: &'a Group,
     selection: &'a Selection,
+    only: Option<&'a BTreeSet<MessageRef>>,
     budget: Budget,
     targets: Targets,
 }
@@ -150,10 +156,10 @@ impl Search<'_> {
             return Ok(());
         };
         self.targets.unexamined_keys += unlisted.min(found.count);
-        // A held or busy message is not the reason why its key waits.
-        rows.retain(|_, row| {
-            matches!(row.state, KeyState::Failing | KeyState::Running | KeyState::Delayed)
+        rows.retain(|&id, row| {
+            is_blocking(row)
                 && matches_error(self.selection, row.last_error.as_deref())
+                && self.only.is_none_or(|only| only.contains(&MessageRef { id, shard_index: shard }))
         });
         let owner = group.owners().get(&shard).copied();
         let ids: Vec<EntryId> = rows.keys().copied().collect();
@@ -192,6 +198,16 @@ impl Search<'_> {
             self.targets.found.push(target);
         }
         Ok(())
+    }
+}
+
+/// Returns whether a reported message is the reason why its key waits.
+fn is_blocking(row: &KeyReport) -> bool {
+    match row.state {
+        KeyState::Failing | KeyState::Delayed => true,
+        // A first attempt may well succeed, and would then be repeated by a redrive.
+        KeyState::Running => row.last_error.is_some() || row.attempts > 1,
+        _ => false,
     }
 }
 

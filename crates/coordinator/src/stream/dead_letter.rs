@@ -29,7 +29,7 @@ impl<'a> Parsed<'a> {
         let (header, original) = split(message);
         let text = |name| str::from_utf8(field(header, name)?).ok();
         is_dead_letter_of(group, message).then(|| Parsed {
-            key: field(original, envelope::KEY),
+            key: last_field(original, envelope::KEY),
             error: field(header, dead_letter::ERROR).map(String::from_utf8_lossy),
             shard: field(header, dead_letter::STREAM).and_then(|key| shard_index(group, key)),
             source_id: text(dead_letter::ID).and_then(|id| id.parse().ok()),
@@ -53,6 +53,11 @@ type Fields = [(Vec<u8>, Vec<u8>)];
 
 pub(crate) fn field<'a>(fields: &'a Fields, name: &str) -> Option<&'a [u8]> {
     fields.iter().find(|(found, _)| found == name.as_bytes()).map(|(_, value)| value.as_slice())
+}
+
+/// Like [`field`], but the last of several values counts, as it does for consumers.
+fn last_field<'a>(fields: &'a Fields, name: &str) -> Option<&'a [u8]> {
+    fields.iter().rfind(|(found, _)| found == name.as_bytes()).map(|(_, value)| value.as_slice())
 }
 
 /// Splits a dead letter into its header and the original fields, which may reuse the header's names.

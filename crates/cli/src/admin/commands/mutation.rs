@@ -3,7 +3,7 @@
 use reqwest::Method;
 use rsc_protocol::ErrorBody;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use crate::admin::api::client::Client;
 use crate::admin::args::ChangeArguments;
@@ -28,6 +28,13 @@ pub(super) struct Outcome {
     pub(super) rejection: Option<ErrorBody>,
 }
 
+/// A dry run that the user is asked to confirm.
+struct Plan {
+    summary: String,
+    /// The request fields that limit the change to what the summary describes.
+    confirm_with: Map<String, Value>,
+}
+
 impl Outcome {
     pub(super) fn line(text: String) -> Self {
         Outcome { lines: vec![text], rejection: None }
@@ -36,15 +43,21 @@ impl Outcome {
 
 impl Mutation<'_> {
     /// Like [`Self::send`], but on a terminal the user confirms a dry run first.
+    ///
+    /// The request then covers no more than the dry run has shown.
     pub(super) async fn run<T: DeserializeOwned>(
-        self,
+        mut self,
         client: &Client,
         screen: &Screen,
         change: &ChangeArguments,
         describe: impl Fn(T) -> Outcome,
     ) -> CommandResult {
         if !change.dry_run && change.needs_confirmation() {
-            confirm(&self.summarize(client, change, &describe).await?)?;
+            let Plan { summary, confirm_with } = self.plan(client, change, &describe).await?;
+            confirm(&summary)?;
+            for (name, value) in confirm_with {
+                self.body[name] = value;
+            }
         }
         self.send(client, screen, change, describe).await
     }
@@ -72,19 +85,19 @@ impl Mutation<'_> {
         Err(would_be_rejected(api_error(rejection.error_code, &rejection.message)))
     }
 
-    /// Describes the request's dry run for the confirmation prompt.
-    async fn summarize<T: DeserializeOwned>(
+    /// Requests the dry run for the confirmation prompt.
+    async fn plan<T: DeserializeOwned>(
         &self,
         client: &Client,
         change: &ChangeArguments,
         describe: impl Fn(T) -> Outcome,
-    ) -> CommandResult<String> {
+    ) -> CommandResult<Plan> {
         let body = self.full_body(client, change, true)?;
         let response = match client.mutate(self.method.clone(), self.path, &body).await {
             Ok(response) => response,
             // The conflict may clear in the meantime.
             Err(error) if error.exit == Exit::Conflict => {
-                return Ok(would_be_rejected(error).message);
+                return Ok(Plan { summary: would_be_rejected(error).message, confirm_with: Map::new() });
             }
             Err(error) => return Err(error),
         };
@@ -92,7 +105,7 @@ impl Mutation<'_> {
         let mut parts = vec![plan.lines.join(" ")];
         parts.extend(warnings_of(&response.text));
         parts.extend(plan.rejection.map(|rejection| format!("{WOULD_BE_REJECTED}: {}", rejection.message)));
-        Ok(parts.join(" - "))
+        Ok(Plan { summary: parts.join(" - "), confirm_with: field_of(&response.text, "confirmWith") })
     }
 
     /// Returns the body with `requestedBy` and `dryRun`.
@@ -116,9 +129,14 @@ pub(super) fn would_be_rejected(error: CommandError) -> CommandError {
 
 /// Returns the `warnings` of a JSON response.
 fn warnings_of(response: &str) -> Vec<String> {
+    field_of(response, "warnings")
+}
+
+/// Returns a field of a JSON response, or the default if it is missing or has another type.
+fn field_of<T: DeserializeOwned + Default>(response: &str, name: &str) -> T {
     let mut response: Value = serde_json::from_str(response).unwrap_or_default();
-    let warnings = response.get_mut("warnings").map(Value::take).unwrap_or_default();
-    serde_json::from_value(warnings).unwrap_or_default()
+    let value = response.get_mut(name).map(Value::take).unwrap_or_default();
+    serde_json::from_value(value).unwrap_or_default()
 }
 
 /// Prints warnings to standard error.

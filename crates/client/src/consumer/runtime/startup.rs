@@ -1,4 +1,4 @@
-//! Keeps a new consumer out of its group until it has found that group in Redis.
+//! Keeps a new consumer from holding shards until it has found its group in Redis.
 //!
 //! Heartbeats do not depend on Redis, so a consumer with a wrong address or database would otherwise
 //! keep shards from the others and look healthy to a rollout.
