@@ -217,8 +217,15 @@ async fn even_backlog_of_a_slow_handler_is_read_once_and_not_ahead_of_the_budget
     let consumer = builder.start(handler).await.unwrap();
     log.wait_for_messages(120).await;
     wait_for_heartbeats(&consumer, 1).await;
-    // The budget holds 30 messages. Others are finished, and their acknowledgement is on its way.
-    assert!(pending_entries(&redis, 0).await.len() <= 30 + 8);
+    // Pending entries also include finished messages, whose acknowledgement can be slow.
+    let newest = pending_entries(&redis, 0).await.pop().map_or("0-0".to_owned(), |(id, ..)| id);
+    let started = log.numbers().len();
+    let read: Vec<redis::Value> = redis.query(&["XRANGE", "orders:0", "-", &newest]);
+    assert!(
+        read.len() <= started + 30,
+        "the budget holds 30 messages: {} read, {started} started",
+        read.len()
+    );
     assert_eq!(redis.call_count("xclaim"), 0);
 }
 

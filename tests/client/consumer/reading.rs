@@ -284,7 +284,9 @@ async fn redeliveries_do_not_starve_new_messages() {
         .await
         .unwrap();
     // All messages keep failing, so a scan takes longer than the interval between scans.
-    log.wait_for_messages(900).await;
+    for round in 1..=3 {
+        log.wait_for_messages(round * 300).await;
+    }
     add_messages(&redis, 1, 300..400).await;
     wait_until("the new ones are handled", async || {
         log.numbers().into_iter().filter(|number| *number >= 300).count() == 100

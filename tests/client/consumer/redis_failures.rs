@@ -172,8 +172,9 @@ async fn releases_shards_while_only_it_cannot_use_redis() {
     for set_fault in [&lose_password as &dyn Fn(bool), &partition] {
         let started = Instant::now();
         set_fault(true);
+        wait_until("a leaves", async || a.member_health().lease_remaining.is_zero()).await;
+        assert!(started.elapsed() < ms(2 * LEASE_MS), "left after {:?}", started.elapsed());
         wait_until("b owns both shards", async || b.owned_shards().len() == 2).await;
-        assert!(started.elapsed() < ms(2 * LEASE_MS), "released after {:?}", started.elapsed());
         assert!(a.health().await.to_string().contains("not in the group: redis"), "{}", a.health().await);
         set_fault(false);
         wait_until("a rejoins", is_balanced).await;

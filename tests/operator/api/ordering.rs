@@ -278,7 +278,10 @@ async fn replayed_shard_is_not_stranded() {
     let daemon = daemon(&redis).start();
     let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
     let stream = Stream::create(&api, "orders", 2, &["g"]).await;
-    add(&redis, "orders:1", 1..=3);
+    // A retention pass that is already running would trim messages with old IDs.
+    for _ in 0..3 {
+        redis.exec(&["XADD", "orders:1", "*", "n", "1"]);
+    }
     redis.exec(&["XGROUP", "SETID", "orders:1", "g", "$"]);
     resize(&stream, 1).await;
     expect(&cli, "create orders late", 0, &[]).await;

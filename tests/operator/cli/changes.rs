@@ -10,7 +10,8 @@ use rsc_testkit::{Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stab
 #[tokio::test]
 async fn dry_run_changes_nothing_and_agrees_with_the_real_command() {
     let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).long_lease().set("producer", "routing-cache-ttl", "60s");
+    // The member and the migration must outlast some eighty commands.
+    let daemon = Daemon::redis(&redis).lease(300_000, 300_000).set("producer", "routing-cache-ttl", "300s");
     let daemon = daemon.set("streams", "max-shard-count", "9").start();
     let api = daemon.api();
     let stream = Stream::create(&api, "orders", 4, &["a", "b"]).await;
