@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 fn configure(daemon: DaemonBuilder) -> DaemonBuilder {
     let daemon = daemon.lease(3_000, 6_000).short_routing_ttl();
     // Killed coordinators leave their mutexes behind.
-    daemon.set("coordination", "mutex-ttl", "400ms").set("redis", "command-timeout", "300ms")
+    daemon.set("coordination", "mutex-ttl", "800ms").set("redis", "command-timeout", "600ms")
 }
 
 /// A stream with running consumers, and coordinators that crash on demand.
