@@ -1,4 +1,4 @@
-//! What `rsc consume` and `rsc sidecar` report: the lines of `--log`, and the final summary.
+//! The lines of `--log` and the final summary of `rsc consume` and `rsc sidecar`.
 
 use std::path::PathBuf;
 use std::process::ExitCode;

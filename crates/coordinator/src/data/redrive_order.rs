@@ -52,8 +52,6 @@ struct Search<'a> {
     group: &'a GroupKey,
     layout: ShardLayout,
     hasher: RandomState,
-    /// The number of selected dead letters without a key, which have no key order to break.
-    without_key: u64,
     /// In the order of the redrive.
     selected: Vec<Selected>,
     /// The places of the messages that have a dead letter, selected or not.
@@ -78,7 +76,6 @@ pub(super) async fn predict(
         group,
         layout: data.routing.of_stream(group.stream_prefix()).await?.layout,
         hasher: RandomState::new(),
-        without_key: 0,
         selected: Vec::new(),
         dead: HashSet::new(),
         newest: HashMap::new(),
@@ -131,10 +128,8 @@ impl Search<'_> {
     }
 
     fn add_dead_letter(&mut self, parsed: &Parsed<'_>, is_selected: bool) {
-        let Some(key) = parsed.key else {
-            self.without_key += u64::from(is_selected);
-            return;
-        };
+        // Its order stays unknown, because the consumers may take its key from another field.
+        let Some(key) = parsed.key else { return };
         let Some(source) = parsed.shard.zip(parsed.source_id) else { return };
         let first = parsed.redriven_from.map_or(source, |original| (original.shard_index, original.id));
         self.dead.extend([source, first]);
@@ -200,7 +195,7 @@ impl Search<'_> {
     }
 
     fn finish(mut self) -> Prediction {
-        let mut prediction = Prediction { in_order: self.without_key, ..Prediction::default() };
+        let mut prediction = Prediction::default();
         for selected in self.selected {
             let newest = self.newest.entry(selected.key_hash).or_insert(EntryId::MIN);
             let shard = selected.first_shard;

@@ -8,8 +8,8 @@ use rsc_actors::runtime::timeout::report_progress;
 use rsc_core::{Group, ShardSet};
 use rsc_protocol::hash::shard_of;
 use rsc_protocol::keys::shard_key;
-use rsc_protocol::monitoring::EntryId;
-use rsc_protocol::pending::{KeyReport, KeyState, MAX_SKIPS, SkippedMessage, shorten_key};
+use rsc_protocol::monitoring::{EntryId, FieldText};
+use rsc_protocol::pending::{KeyReport, KeyState, MAX_KEY_BYTES, MAX_SKIPS, SkippedMessage, shorten_key};
 use rsc_protocol::search::MessageRef;
 use rsc_protocol::selection::Selection;
 use rsc_protocol::{ErrorCode, GroupKey, envelope, pluralize};
@@ -165,14 +165,16 @@ impl Search<'_> {
         let ids: Vec<EntryId> = rows.keys().copied().collect();
         for ids in ids.chunks(MAX_SKIPS) {
             for (id, entry) in read_pending(self.data, &group.key, shard, ids).await?.entries {
-                self.examine(Target::new(owner, shard, id, entry, rows.get(&id))).await?;
+                let row = rows.get(&id);
+                let reported_key = row.and_then(|row| row.key.as_ref());
+                self.examine(Target::new(owner, shard, id, entry, row), reported_key).await?;
             }
         }
         Ok(())
     }
 
     /// Adds a message with a matching error, if its key matches too.
-    async fn examine(&mut self, mut target: Target) -> Result<()> {
+    async fn examine(&mut self, mut target: Target, reported_key: Option<&FieldText>) -> Result<()> {
         let is_full = self.targets.found.len() == MAX_TARGETS;
         let needs_key = self.selection.key.is_some();
         if self.budget.is_spent() && needs_key {
@@ -186,6 +188,9 @@ impl Search<'_> {
             let mut fields = message.iter().flat_map(|message| &message.fields);
             let key =
                 fields.rfind(|(name, _)| name == envelope::KEY.as_bytes()).map(|(_, key)| key.as_slice());
+            // Only the consumer knows its `key_field`. A key that it may have shortened cannot be compared.
+            let reported_key = reported_key.map(|FieldText(key)| key.as_slice());
+            let key = key.or(reported_key.filter(|key| key.len() + size_of::<char>() <= MAX_KEY_BYTES));
             if !matches_key(self.selection, key) {
                 return Ok(());
             }

@@ -16,6 +16,7 @@ use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::{EntryId, FieldText, Message, MessagesResponse, OffsetsResponse, SortOrder};
 use rsc_protocol::routing::ProducerRouting;
 use rsc_protocol::{ErrorCode, Timestamp};
+use serde::de::IgnoredAny;
 use serde_json::json;
 
 use super::key_search::KeySearch;
@@ -346,10 +347,16 @@ pub(super) fn memory_size(message: &Message) -> usize {
     message.fields.iter().map(|(name, value)| name.0.len() + value.0.len() + FIELD_OVERHEAD_BYTES).sum()
 }
 
-/// Formats a message's fields on one line, as `name=value`. Unusual text is quoted.
+/// Returns whether `text` is a JSON object or array, whose brackets show where it ends.
+fn is_json_structure(text: &str) -> bool {
+    text.starts_with(['{', '[']) && serde_json::from_str::<IgnoredAny>(text).is_ok()
+}
+
+/// Formats a message's fields on one line, as `name=value`. Unusual text is quoted, unless it is JSON.
 pub(super) fn format_fields(message: &Message) -> String {
     let text = |FieldText(bytes): &FieldText| match std::str::from_utf8(bytes) {
         Ok(text) if !text.is_empty() && !text.contains([' ', '=', '\\']) => escaped(text),
+        Ok(text) if is_json_structure(text) => escaped(text),
         Ok(text) => escaped(&format!("{text:?}")),
         Err(_) => format!("\"{}\"", bytes.escape_ascii()),
     };

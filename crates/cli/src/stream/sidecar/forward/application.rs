@@ -94,14 +94,14 @@ impl Application {
         }
         let Some(health) = &self.health else { return self.post(url, message).await };
         let started_at = Instant::now();
-        let delivery = health.deliveries.increment();
+        let mut delivery = health.start_delivery();
         let result = self.post(url, message).await;
+        if result.is_ok() {
+            delivery.succeed();
+        }
         drop(delivery);
         match result {
-            Ok(()) => {
-                health.record_handled();
-                Ok(())
-            }
+            Ok(()) => Ok(()),
             Err(error) if error.is::<Declined>() || error.is::<Permanent>() || error.is::<Interrupted>() => {
                 Err(error)
             }

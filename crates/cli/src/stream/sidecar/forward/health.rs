@@ -10,7 +10,7 @@ use url::Url;
 
 use super::application::WAITING;
 use super::{http_client, root_cause};
-use crate::stream::counter::Counter;
+use crate::stream::counter::{Counter, Guard};
 use crate::stream::sidecar::secret::Secret;
 
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -23,7 +23,9 @@ pub(super) struct HealthCheck {
     /// The start of the last completed check. The lock allows one check at a time.
     checked_at: Mutex<Option<Instant>>,
     /// The running deliveries, behind which a check can wait.
-    pub(super) deliveries: Counter,
+    deliveries: Counter,
+    /// Whether a slow delivery has failed since the application last succeeded with anything.
+    is_stalled: AtomicBool,
     /// Whether a message was handled since the last check began.
     has_handled: AtomicBool,
     state: watch::Sender<State>,
@@ -36,6 +38,39 @@ struct State {
     failed_at: Option<Instant>,
 }
 
+enum Outcome {
+    Up,
+    Down(String),
+    /// The check may have waited behind deliveries, so it says nothing.
+    Busy,
+}
+
+/// A running delivery. It has failed unless [`Self::succeed`] is called.
+pub(super) struct Delivery<'a> {
+    health: &'a HealthCheck,
+    started_at: Instant,
+    has_succeeded: bool,
+    _running: Guard,
+}
+
+impl Delivery<'_> {
+    pub(super) fn succeed(&mut self) {
+        self.has_succeeded = true;
+    }
+}
+
+/// Also runs if the handler timeout cancels the delivery.
+impl Drop for Delivery<'_> {
+    fn drop(&mut self) {
+        if self.has_succeeded {
+            self.health.has_handled.store(true, Ordering::Relaxed);
+            self.health.is_stalled.store(false, Ordering::Relaxed);
+        } else if self.started_at.elapsed() >= TIMEOUT {
+            self.health.is_stalled.store(true, Ordering::Relaxed);
+        }
+    }
+}
+
 impl HealthCheck {
     pub(super) fn new(url: Url, secret: Option<Secret>) -> anyhow::Result<Self> {
         Ok(HealthCheck {
@@ -45,6 +80,7 @@ impl HealthCheck {
             secret,
             checked_at: Mutex::default(),
             deliveries: Counter::default(),
+            is_stalled: AtomicBool::new(false),
             has_handled: AtomicBool::new(false),
             state: watch::Sender::new(State { error: Some(WAITING.to_owned()), failed_at: None }),
         })
@@ -69,8 +105,9 @@ impl HealthCheck {
         failed.ok().and_then(|state| state.error.clone()).unwrap_or_default()
     }
 
-    pub(super) fn record_handled(&self) {
-        self.has_handled.store(true, Ordering::Relaxed);
+    pub(super) fn start_delivery(&self) -> Delivery<'_> {
+        let running = self.deliveries.increment();
+        Delivery { health: self, started_at: Instant::now(), has_succeeded: false, _running: running }
     }
 
     /// Returns whether the application has been down at any time since `start`.
@@ -95,17 +132,21 @@ impl HealthCheck {
             return;
         }
         let started_at = Instant::now();
-        let error = self.request().await.err().map(|error| format!("the health check failed: {error}"));
-        self.state.send_modify(|state| {
-            if error.is_some() {
-                state.failed_at = Some(Instant::now());
+        match self.request().await {
+            Outcome::Up => {
+                self.is_stalled.store(false, Ordering::Relaxed);
+                self.state.send_modify(|state| state.error = None);
             }
-            state.error = error;
-        });
+            Outcome::Down(error) => self.state.send_modify(|state| {
+                state.failed_at = Some(Instant::now());
+                state.error = Some(format!("the health check failed: {error}"));
+            }),
+            Outcome::Busy => {}
+        }
         *checked_at = Some(started_at);
     }
 
-    async fn request(&self) -> Result<(), String> {
+    async fn request(&self) -> Outcome {
         let mut request = self.client.get(self.url.clone());
         if let Some(secret) = &self.secret {
             request = request.bearer_auth(secret.expose());
@@ -115,18 +156,19 @@ impl HealthCheck {
             Ok(response) if response.status().is_success() => {
                 // Closing early would put an error into the server's log.
                 let _ = super::response::discard_body(response).await;
-                Ok(())
+                Outcome::Up
             }
-            Ok(response) => Err(format!("HTTP {}", response.status().as_u16())),
-            Err(error) if error.is_timeout() && self.is_busy() => Ok(()),
-            Err(error) => Err(root_cause(error)),
+            Ok(response) => Outcome::Down(format!("HTTP {}", response.status().as_u16())),
+            Err(error) if error.is_timeout() && self.is_busy() => Outcome::Busy,
+            Err(error) => Outcome::Down(root_cause(error)),
         }
     }
 
     /// Returns whether deliveries may have occupied every worker of the application during a check.
     ///
-    /// If the application hangs instead, the check fails once those deliveries have timed out.
+    /// If the application hangs instead, the check fails once one of those deliveries has timed out.
     fn is_busy(&self) -> bool {
-        self.deliveries.get() > 0 || self.has_handled.load(Ordering::Relaxed)
+        let is_working = self.deliveries.get() > 0 && !self.is_stalled.load(Ordering::Relaxed);
+        is_working || self.has_handled.load(Ordering::Relaxed)
     }
 }

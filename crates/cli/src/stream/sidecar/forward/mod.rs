@@ -15,6 +15,7 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use rsc_client::consumer::{Consumer, ConsumerBuilder, MemberRejected, Message, StopReport};
+use rsc_protocol::Status;
 use rsc_protocol::names::check_stream_prefix;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -131,7 +132,7 @@ impl Forwarder {
 }
 
 fn is_rejected_by_group(error: &anyhow::Error) -> bool {
-    matches!(error.downcast_ref(), Some(MemberRejected::Protocol { .. }))
+    matches!(error.downcast_ref(), Some(MemberRejected::Protocol { status: Status::InvalidRequest, .. }))
 }
 
 impl Route {

@@ -33,7 +33,7 @@ const MAX_KEPT_CONNECTIONS: usize = 512;
 const MAX_ERROR_CHARACTERS: usize = 400;
 const ONLY_ROUTE: &str = "the only route is POST /publish/STREAM";
 
-/// What all requests share.
+/// The state that all requests share.
 pub(super) struct State {
     pub(super) producers: Arc<Producers>,
     pub(super) secret: Option<Secret>,
