@@ -404,7 +404,8 @@ async fn errors_omit_url_credentials() {
         .await
         .unwrap();
     let last_error = || async { secret.health().await.member.last_error.clone() };
-    wait_until("a heartbeat fails", async || last_error().await.is_some()).await;
+    let is_from_heartbeat = |error: String| !error.starts_with("not in the group");
+    wait_until("a heartbeat fails", async || last_error().await.is_some_and(is_from_heartbeat)).await;
     let reported = last_error().await.unwrap();
     assert!(reported.contains("127.0.0.1") && !reported.contains("hunter2"), "{reported}");
     secret.stop().await;

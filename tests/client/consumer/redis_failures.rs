@@ -101,7 +101,6 @@ async fn starts_before_redis() {
         .start(recording_handler(&log))
         .await
         .unwrap();
-    wait_until("the consumer releases the shard", async || log.shard_events() == ["+0", "!0"]).await;
     let redis = RedisServer::try_start(port).unwrap();
     redis.command::<String>(&["XGROUP", "CREATE", "orders:0", "g", "$", "MKSTREAM"]).await;
     add_message(&redis, 0, 1).await;

@@ -62,7 +62,7 @@ impl MemberHealth {
     ///
     /// A consumer is ready from the time it has used its stream and joined its group until it stops.
     /// So a rollout with a wrong setting halts, while a later outage, which affects every replica,
-    /// takes none out of service. A missing Redis permission does, because it is a wrong setting too.
+    /// makes none unready. A missing Redis permission does, because it is a wrong setting too.
     #[must_use]
     pub fn not_ready_reason(&self) -> Option<String> {
         let last_error_or = |default: &str| self.last_error.clone().unwrap_or_else(|| default.to_owned());

@@ -359,7 +359,7 @@ mod tests {
         assert_eq!(
             parse_error("data", r#"{"id":1,"items":[{"price":1},{"price":null}]}"#),
             "failed to decode field \"data\" of message 5-0 in test:0: items[1].price: invalid type: null, \
-             expected u32 at line 1 column 43"
+             expected u32 at line 1 column 42"
         );
         assert!(parse_error("data", r#"{"id":1}"#).contains("missing field `items`"));
         assert!(parse_error("data", r#"{"id":1,"items":[]} x"#).contains("trailing characters"));

@@ -35,7 +35,7 @@ impl Health {
     ///
     /// A producer is ready from the time it has received routing and found its stream in Redis until it
     /// is closed. So a rollout with a wrong setting halts, while a later outage, which affects every
-    /// replica, takes none out of service.
+    /// replica, makes none unready.
     #[must_use]
     pub fn not_ready_reason(&self) -> Option<String> {
         if self.is_closed {

@@ -53,7 +53,7 @@ pub(super) async fn wait_until_usable(member: &Member) {
         let is_group_registered = member.status.lock().last_success_at.is_some();
         let error = match check(context).await {
             Ok(()) => None,
-            // Only a heartbeat can tell a wrong database from a group that nobody has created yet.
+            // Only a heartbeat can tell a wrong database from a group that does not exist yet.
             Err(failure) if claims::is_shard_missing(&failure) && !is_group_registered => None,
             Err(failure) => Some(explain(failure)),
         };
