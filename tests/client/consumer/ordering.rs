@@ -89,9 +89,15 @@ async fn key_field_orders_and_isolates_messages_of_other_producers() {
         }
     };
     let builder = consumer_builder(&daemon, &redis, &log, "a").key_field("key").concurrency(4);
-    let _consumer = builder.retry_delay(ms(10)).max_retry_delay(ms(50)).start(handler).await.unwrap();
+    let _consumer = builder.retry_delay(ms(500)).max_retry_delay(ms(500)).start(handler).await.unwrap();
 
     wait_until("the other key is handled", async || handled.lock().unwrap().len() >= 3).await;
+    let path = "/coord/v1/monitoring/streams/orders/groups/g/pending";
+    let is_reported = async || {
+        let row = &daemon.api().get(path).await.success()["keys"][0];
+        row["state"] == "FAILING" && row["key"] == "stuck"
+    };
+    wait_until("the failing key is reported", is_reported).await;
     is_failing.store(false, Ordering::Relaxed);
     wait_until("all are handled", async || handled.lock().unwrap().len() >= keys.len()).await;
 

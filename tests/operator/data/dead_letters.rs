@@ -143,6 +143,19 @@ async fn redrives_a_message_once_however_often_it_was_stored() {
 }
 
 #[tokio::test]
+async fn redrives_once_if_a_message_and_its_copy_are_both_dead_letters() {
+    let fixture = Fixture::new().await;
+    let add = |id, extra: &[&str]| {
+        let header = ["XADD", DLQ, "*", "rsc-stream", "orders:0", "rsc-id", id, "rsc-key", "k"];
+        fixture.redis.exec(&[&header, extra, &["n", "1"]].concat());
+    };
+    add("2-0", &["rsc-original", "orders:0 1-0"]);
+    add("1-0", &[]);
+    fixture.expect("dlq redrive orders billing --all --reason r", 0, &["2 dead letters"]).await;
+    assert_eq!(fixture.messages("orders:0").len() + fixture.messages("orders:1").len(), 1);
+}
+
+#[tokio::test]
 async fn keeps_dead_letters_that_were_not_appended() {
     let fixture = Fixture::new().await;
     fixture.exec("XADD orders:billing:dlq * rsc-stream orders:1 n 1");

@@ -43,12 +43,20 @@ impl Entry {
 
     /// Takes the key from the last field with this name, unless the message has an `rsc-key`.
     pub(crate) fn use_key_field(&mut self, name: &str) {
-        self.key_index = self.fields.iter().rposition(|(field, _)| field == name.as_bytes());
+        if self.reserved(envelope::KEY).is_none() {
+            self.key_index = self.fields.iter().rposition(|(field, _)| field == name.as_bytes());
+        }
     }
 
     /// Returns the key that orders the message, if it has one.
     pub(crate) fn key(&self) -> Option<&[u8]> {
-        self.reserved(envelope::KEY).or_else(|| Some(&self.fields.get(self.key_index?)?.1))
+        self.reserved(envelope::KEY).or_else(|| self.key_field_value())
+    }
+
+    /// Returns the value of the consumer's `key_field`, if that is the message's key.
+    pub(crate) fn key_field_value(&self) -> Option<&[u8]> {
+        let (_name, value) = self.fields.get(self.key_index?)?;
+        Some(value)
     }
 
     /// Returns the epoch of the layout that routed the message, or 0 if it has none.

@@ -79,12 +79,15 @@ struct Published {
 impl Published {
     /// Returns `None` if the dead letter does not name its message.
     fn origin_of(&self, group: &GroupKey, dead_letter: &StreamMessage) -> Option<Origin> {
-        let (header, original) = split(dead_letter);
-        Some(Origin {
-            shard: shard_index(group, field(header, dead_letter::STREAM)?)?,
-            id: str::from_utf8(field(header, dead_letter::ID)?).ok()?.parse().ok()?,
-            fields_hash: self.hasher.hash_one(original),
-        })
+        let parsed = Parsed::of(group, dead_letter)?;
+        // After a seek, both a message and its redriven copy can have a dead letter.
+        let (shard, id) = match parsed.redriven_from {
+            Some(original) => (original.shard_index, original.id),
+            None => parsed.shard.zip(parsed.source_id)?,
+        };
+        let (_header, fields) = split(dead_letter);
+        let own_fields: Vec<_> = fields.iter().filter(|(name, _)| !envelope::is_reserved(name)).collect();
+        Some(Origin { shard, id, fields_hash: self.hasher.hash_one((parsed.key, own_fields)) })
     }
 
     /// Forgets all messages if there are too many.

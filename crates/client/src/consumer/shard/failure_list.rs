@@ -54,7 +54,7 @@ pub(super) fn rows<'a>(
     let to_row = |(message, queue_length): (FailedMessage, usize)| KeyReport {
         id: message.id,
         state: KeyState::Failing,
-        key: None,
+        key: message.key_field_value,
         attempts: message.attempts,
         last_error: Some(shorten_error(&message.failure.error).to_owned()),
         queue_length: queue_length as u64,

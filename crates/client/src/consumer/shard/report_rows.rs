@@ -44,12 +44,13 @@ impl<'a> Candidate<'a> {
             Source::LeftPending(row) => return row.clone(),
         };
         let key = queue.slots.front().and_then(|slot| slot.entry.key());
+        let failed = queue.failed();
         KeyReport {
             id: self.id,
             state: self.state,
-            key: key.map(shorten_key),
+            key: key.map(shorten_key).or_else(|| failed.as_ref()?.key_field_value.clone()),
             attempts: self.attempts,
-            last_error: queue.failed().map(|failed| shorten_error(&failed.failure.error).to_owned()),
+            last_error: failed.map(|failed| shorten_error(&failed.failure.error).to_owned()),
             queue_length: self.queue_length,
         }
     }

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rsc_protocol::hash::key_hash;
-use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::monitoring::{EntryId, FieldText};
+use rsc_protocol::pending::shorten_key;
 
 use crate::consumer::entries::Entry;
 use crate::consumer::retry::{Attempts, RetryPolicy};
@@ -77,6 +78,8 @@ pub(crate) struct FailedMessage {
     pub(crate) id: EntryId,
     pub(crate) attempts: u64,
     pub(crate) failure: Arc<Failure>,
+    /// The start of a key from `key_field`. The coordinator can read only an `rsc-key` itself.
+    pub(crate) key_field_value: Option<FieldText>,
 }
 
 /// The part of a shard's memory that a message counts towards.
@@ -108,6 +111,8 @@ struct History {
     attempts: Attempts,
     failure: Option<Arc<Failure>>,
     isolation: Isolation,
+    /// See [`FailedMessage::key_field_value`].
+    key_field_value: Option<FieldText>,
 }
 
 /// The messages of one [`Pool`].
@@ -191,7 +196,13 @@ impl Slot {
 
     pub(super) fn failed(&self) -> Option<FailedMessage> {
         let failure = self.failure.clone()?;
-        Some(FailedMessage { id: self.entry.position, attempts: self.attempts.count, failure })
+        let key_field_value = self.entry.key_field_value().map(shorten_key);
+        Some(FailedMessage {
+            id: self.entry.position,
+            attempts: self.attempts.count,
+            failure,
+            key_field_value,
+        })
     }
 }
 
@@ -210,8 +221,13 @@ impl Parked {
     }
 
     pub(super) fn failed(&self) -> Option<FailedMessage> {
-        let failure = self.history.as_ref()?.failure.clone()?;
-        Some(FailedMessage { id: self.id, attempts: self.attempts().count, failure })
+        let history = self.history.as_ref()?;
+        Some(FailedMessage {
+            id: self.id,
+            attempts: history.attempts.count,
+            failure: history.failure.clone()?,
+            key_field_value: history.key_field_value.clone(),
+        })
     }
 }
 
@@ -243,6 +259,7 @@ impl Ledger {
             attempts: slot.attempts,
             failure: slot.failure.as_ref().map(shorten),
             isolation: slot.isolation,
+            key_field_value: slot.entry.key_field_value().map(shorten_key),
         });
         Parked {
             id: slot.entry.position,

@@ -13,7 +13,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
 use url::Url;
 
-use super::health::HealthCheck;
+use super::health::{Delivery, HealthCheck};
 use super::request::Body;
 use super::response::{self, CutOff};
 use super::{http_client, root_cause};
@@ -92,15 +92,12 @@ impl Application {
         if message.runs_alone() {
             _suspect = Some(self.suspect.try_lock().map_err(|_| Declined)?);
         }
-        let Some(health) = &self.health else { return self.post(url, message).await };
-        let started_at = Instant::now();
-        let mut delivery = health.start_delivery();
-        let result = self.post(url, message).await;
-        if result.is_ok() {
-            delivery.succeed();
+        let Some(health) = &self.health else { return self.post(url, message, None).await };
+        if health.has_hung().await {
+            return Err(Declined.into());
         }
-        drop(delivery);
-        match result {
+        let started_at = Instant::now();
+        match self.post(url, message, Some(health.start_delivery())).await {
             Ok(()) => Ok(()),
             Err(error) if error.is::<Declined>() || error.is::<Permanent>() || error.is::<Interrupted>() => {
                 Err(error)
@@ -109,7 +106,12 @@ impl Application {
         }
     }
 
-    async fn post(&self, url: &Url, message: &Message) -> Result<(), BoxError> {
+    async fn post(
+        &self,
+        url: &Url,
+        message: &Message,
+        mut delivery: Option<Delivery<'_>>,
+    ) -> Result<(), BoxError> {
         let _running = self.running.increment();
         let secret = self.secret.as_ref().map(Secret::expose);
         let mut request = self.client.post(url.clone()).header(CONTENT_TYPE, "application/json");
@@ -126,6 +128,9 @@ impl Application {
         match request.body(serde_json::to_vec(&Body::new(message))?).send().await {
             Ok(response) => {
                 self.responses.fetch_add(1, Ordering::Relaxed);
+                if let Some(delivery) = &mut delivery {
+                    delivery.record_status(response.status());
+                }
                 match response::interpret(response, secret).await {
                     Err(error) if error.is::<CutOff>() => Err(self.explain_break(error.to_string()).await),
                     result => result,
@@ -165,9 +170,12 @@ impl Application {
         is_evident || self.breaks.load(Ordering::Relaxed) > earlier_breaks + 1 || is_refused().await
     }
 
-    /// Returns why the application cannot handle messages, while that is so.
-    pub(super) fn unavailable_reason(&self) -> Option<String> {
-        self.unavailable.borrow().clone()
+    /// Returns why the application cannot handle messages, unless it is only slow.
+    ///
+    /// An unready pod gets no web traffic, which at peak load would overload the other replicas too.
+    pub(super) fn not_ready_reason(&self) -> Option<String> {
+        let is_slow = self.health.as_ref().is_some_and(|health| health.is_slow());
+        self.unavailable.borrow().clone().filter(|_| !is_slow)
     }
 
     /// Keeps `consumer`, which must start suspended, in its group only while the application is available.

@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use reqwest::StatusCode;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep};
 use url::Url;
@@ -24,10 +25,10 @@ pub(super) struct HealthCheck {
     checked_at: Mutex<Option<Instant>>,
     /// The running deliveries, behind which a check can wait.
     deliveries: Counter,
-    /// Whether a slow delivery has failed since the application last succeeded with anything.
+    /// Whether a delivery has timed out since the application last answered anything.
     is_stalled: AtomicBool,
-    /// Whether a message was handled since the last check began.
-    has_handled: AtomicBool,
+    /// Whether the application has answered a delivery since the last check began.
+    has_answered: AtomicBool,
     state: watch::Sender<State>,
 }
 
@@ -36,34 +37,45 @@ struct State {
     error: Option<String>,
     /// The end of the last check that failed.
     failed_at: Option<Instant>,
+    /// Whether every check since one that passed has only timed out.
+    is_slow: bool,
+}
+
+impl State {
+    fn record_failure(&mut self, error: &str) {
+        self.failed_at = Some(Instant::now());
+        self.error = Some(format!("the health check failed: {error}"));
+    }
 }
 
 enum Outcome {
     Up,
     Down(String),
+    TimedOut,
     /// The check may have waited behind deliveries, so it says nothing.
     Busy,
 }
 
-/// A running delivery. It has failed unless [`Self::succeed`] is called.
+/// A running delivery. It counts as unanswered unless [`Self::record_status`] says otherwise.
 pub(super) struct Delivery<'a> {
     health: &'a HealthCheck,
     started_at: Instant,
-    has_succeeded: bool,
+    is_answered: bool,
     _running: Guard,
 }
 
 impl Delivery<'_> {
-    pub(super) fn succeed(&mut self) {
-        self.has_succeeded = true;
+    pub(super) fn record_status(&mut self, status: StatusCode) {
+        // These come from the proxy, whereas any other status shows that the application works.
+        self.is_answered = !matches!(status, StatusCode::BAD_GATEWAY | StatusCode::GATEWAY_TIMEOUT);
     }
 }
 
 /// Also runs if the handler timeout cancels the delivery.
 impl Drop for Delivery<'_> {
     fn drop(&mut self) {
-        if self.has_succeeded {
-            self.health.has_handled.store(true, Ordering::Relaxed);
+        if self.is_answered {
+            self.health.has_answered.store(true, Ordering::Relaxed);
             self.health.is_stalled.store(false, Ordering::Relaxed);
         } else if self.started_at.elapsed() >= TIMEOUT {
             self.health.is_stalled.store(true, Ordering::Relaxed);
@@ -81,8 +93,12 @@ impl HealthCheck {
             checked_at: Mutex::default(),
             deliveries: Counter::default(),
             is_stalled: AtomicBool::new(false),
-            has_handled: AtomicBool::new(false),
-            state: watch::Sender::new(State { error: Some(WAITING.to_owned()), failed_at: None }),
+            has_answered: AtomicBool::new(false),
+            state: watch::Sender::new(State {
+                error: Some(WAITING.to_owned()),
+                failed_at: None,
+                is_slow: false,
+            }),
         })
     }
 
@@ -98,6 +114,16 @@ impl HealthCheck {
         self.state.borrow().error.clone()
     }
 
+    /// Returns whether the check fails only by timing out, which other traffic can cause too.
+    pub(super) fn is_slow(&self) -> bool {
+        self.state.borrow().is_slow
+    }
+
+    /// Returns whether the application has hung. After a delivery has timed out, this waits for a check.
+    pub(super) async fn has_hung(&self) -> bool {
+        self.is_stalled.load(Ordering::Relaxed) && self.was_down_since(Instant::now()).await
+    }
+
     /// Waits until a check fails, and returns the reason.
     pub(super) async fn failure(&self) -> String {
         let mut state = self.state.subscribe();
@@ -107,7 +133,7 @@ impl HealthCheck {
 
     pub(super) fn start_delivery(&self) -> Delivery<'_> {
         let running = self.deliveries.increment();
-        Delivery { health: self, started_at: Instant::now(), has_succeeded: false, _running: running }
+        Delivery { health: self, started_at: Instant::now(), is_answered: false, _running: running }
     }
 
     /// Returns whether the application has been down at any time since `start`.
@@ -135,11 +161,18 @@ impl HealthCheck {
         match self.request().await {
             Outcome::Up => {
                 self.is_stalled.store(false, Ordering::Relaxed);
-                self.state.send_modify(|state| state.error = None);
+                self.state.send_modify(|state| {
+                    state.error = None;
+                    state.is_slow = false;
+                });
             }
             Outcome::Down(error) => self.state.send_modify(|state| {
-                state.failed_at = Some(Instant::now());
-                state.error = Some(format!("the health check failed: {error}"));
+                state.is_slow = false;
+                state.record_failure(&error);
+            }),
+            Outcome::TimedOut => self.state.send_modify(|state| {
+                state.is_slow |= state.error.is_none();
+                state.record_failure("timed out");
             }),
             Outcome::Busy => {}
         }
@@ -151,7 +184,7 @@ impl HealthCheck {
         if let Some(secret) = &self.secret {
             request = request.bearer_auth(secret.expose());
         }
-        self.has_handled.store(false, Ordering::Relaxed);
+        self.has_answered.store(false, Ordering::Relaxed);
         match request.send().await {
             Ok(response) if response.status().is_success() => {
                 // Closing early would put an error into the server's log.
@@ -160,6 +193,7 @@ impl HealthCheck {
             }
             Ok(response) => Outcome::Down(format!("HTTP {}", response.status().as_u16())),
             Err(error) if error.is_timeout() && self.is_busy() => Outcome::Busy,
+            Err(error) if error.is_timeout() => Outcome::TimedOut,
             Err(error) => Outcome::Down(root_cause(error)),
         }
     }
@@ -169,6 +203,6 @@ impl HealthCheck {
     /// If the application hangs instead, the check fails once one of those deliveries has timed out.
     fn is_busy(&self) -> bool {
         let is_working = self.deliveries.get() > 0 && !self.is_stalled.load(Ordering::Relaxed);
-        is_working || self.has_handled.load(Ordering::Relaxed)
+        is_working || self.has_answered.load(Ordering::Relaxed)
     }
 }

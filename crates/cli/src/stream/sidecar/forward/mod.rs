@@ -163,7 +163,7 @@ impl Route {
 
     fn not_ready_reason(&self) -> Option<String> {
         let Some(consumer) = self.consumer() else { return Some("starting".to_owned()) };
-        consumer.member_health().not_ready_reason().or_else(|| self.application.unavailable_reason())
+        consumer.member_health().not_ready_reason().or_else(|| self.application.not_ready_reason())
     }
 }
 
