@@ -21,7 +21,7 @@ use rsc_store::{SettingsError, StoreError};
 
 use cli::{Command, ConfigCommand, RepairCommand};
 
-/// A heartbeat makes many small allocations, some of which are freed on another thread (ADR 0028).
+/// A heartbeat makes many small allocations, some of which are freed on another thread.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

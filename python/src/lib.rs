@@ -1,6 +1,6 @@
 //! `rsc._native`, the non-blocking layer between the Python package and the Rust client.
 //!
-//! Two rules keep the interpreter and the client independent (ADR 0038):
+//! Two rules keep the interpreter and the client independent:
 //!
 //! - Rust threads never touch Python objects. They store results and wake Python through a socket.
 //! - No function here blocks or releases the GIL. All waiting happens in Python, where signals,

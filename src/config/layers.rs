@@ -1,7 +1,7 @@
 //! Merges defaults, file, environment and flags; later layers win (protocol: "Configuration").
 //!
-//! figment merges the layers and tracks where each value came from. ADR 0003 explains why its TOML
-//! and environment providers are not used.
+//! figment merges the layers and tracks where each value came from. Its own providers are not
+//! used, because values are parsed by the type of their key: the password `007` must not become 7.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};

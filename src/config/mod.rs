@@ -1,4 +1,4 @@
-//! Loads and validates the configuration (protocol: "Configuration", ADR 0003).
+//! Loads and validates the configuration (protocol: "Configuration").
 //!
 //! [`load`] is the entry point. `config/rsc.toml` lists every key with its default.
 

@@ -1,7 +1,7 @@
 //! Group and member gauges, computed from the stored metadata when Prometheus scrapes.
 //!
-//! Each scrape starts empty, so deleted groups and members leave no stale series (ADR 0002). The
-//! number of series is capped, and the groups that most need attention come first (ADR 0036).
+//! Each scrape starts empty, so deleted groups and members leave no stale series. The
+//! number of series is capped, and the groups that most need attention come first.
 
 use std::cmp::Reverse;
 use std::sync::Arc;

@@ -43,7 +43,7 @@ pub(super) enum MutexState {
     MaybeHeld,
 }
 
-/// The replication of the stored metadata. Only relevant with `redis.wait-replicas` (ADR 0017).
+/// The replication of the stored metadata. Only relevant with `redis.wait-replicas` (protocol: "Replicas").
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Replication {
     /// Enough replicas have every grant.

@@ -34,7 +34,7 @@ pub struct Catalog {
     pub storage: Arc<Storage>,
     /// The groups that have an actor in this process.
     pub registry: Arc<Registry>,
-    /// A shared copy of the group index (ADR 0036).
+    /// A shared copy of the group index.
     pub index: IndexCache,
 }
 

@@ -1,4 +1,4 @@
-//! The commands of `rsc` that only use the HTTP API or the client library (ADR 0023).
+//! The commands of `rsc` that only use the HTTP API or the client library.
 //!
 //! This crate does not depend on the server, so a command can do nothing that another program could
 //! not do through the API. The `rsc` binary adds the commands that need the server's code.

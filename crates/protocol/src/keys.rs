@@ -68,7 +68,7 @@ impl Keys {
         format!("{}:groups", self.prefix)
     }
 
-    /// The set of tombstone keys, which coordinators remove when they are old enough (ADR 0043).
+    /// The set of tombstone keys, which coordinators remove when they are old enough (ADR 0007).
     #[must_use]
     pub fn tombstones(&self) -> String {
         format!("{}:tombstones", self.prefix)
@@ -100,7 +100,7 @@ impl Keys {
         format!("{}:{{{stream_prefix}}}:stream-mutex", self.prefix)
     }
 
-    /// The hash that names a stream's shards and groups beyond its groups' metadata (ADR 0041).
+    /// The hash that names a stream's shards and groups beyond its groups' metadata.
     #[must_use]
     pub fn manifest(&self, stream_prefix: &str) -> String {
         format!("{}:{{{stream_prefix}}}:manifest", self.prefix)

@@ -1,4 +1,4 @@
-//! Commands that access Redis directly: `doctor`, `repair`, `backup` and `restore` (ADR 0018).
+//! Commands that access Redis directly: `doctor`, `repair`, `backup` and `restore`.
 
 pub(crate) mod backup;
 mod backup_file;

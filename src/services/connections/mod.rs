@@ -2,7 +2,7 @@
 //!
 //! Making a new connection wait for room would let stalled clients block healthy ones. Every
 //! connection is therefore admitted, and room is made by closing those that have held the most for
-//! the longest (ADR 0042).
+//! the longest (protocol: "Connection limits").
 
 mod connection;
 #[cfg(test)]

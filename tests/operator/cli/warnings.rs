@@ -1,4 +1,4 @@
-//! Warnings about consumers that violate the protocol (ADR 0030).
+//! Warnings about consumers that violate the protocol.
 
 use rsc_testkit::{Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable, wait_until};
 

@@ -1,5 +1,4 @@
-//! `rsc restore` loses the reply from Redis. It must not write twice or misreport the outcome (ADR
-//! 0018).
+//! `rsc restore` loses the reply from Redis. It must not write twice or misreport the outcome.
 
 use std::path::PathBuf;
 

@@ -129,7 +129,7 @@ async fn commit(
     Ok(committed)
 }
 
-/// Returns whether replicas must acknowledge the metadata before the replies are sent (ADR 0017).
+/// Returns whether replicas must acknowledge the metadata before the replies are sent (protocol: "Replicas").
 fn must_wait_for_replicas(txn: &Txn<'_>, batch: &Batch<'_>, decision: &mut Decision) -> bool {
     if txn.env.settings.wait_replicas == 0 {
         return false;

@@ -77,7 +77,7 @@ pub(super) fn assigns_new_shards(txn: &Txn<'_>, batch: &Batch<'_>, decision: &mu
     })
 }
 
-/// Reports newly assigned shards as pending, because a failover could lose their grants (ADR 0017).
+/// Reports newly assigned shards as pending, because a failover could lose their grants.
 ///
 /// Members keep the shards that they are already reading, and their leases are still renewed.
 pub(super) fn withhold_new_shards(txn: &Txn<'_>, batch: &Batch<'_>, decision: &mut Decision) {

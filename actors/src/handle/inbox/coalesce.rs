@@ -1,4 +1,4 @@
-//! Coalesces actor wake-ups so that concurrent requests share a transaction (ADR 0028).
+//! Coalesces actor wake-ups so that concurrent requests share a transaction.
 //!
 //! Waking the actor for the first of ten readable sockets would spend a Redis round trip on one
 //! heartbeat. Instead, the thread defers wake-ups until polling its sockets yields no new request.

@@ -2,7 +2,7 @@
 //!
 //! A heartbeat with a positive epoch for an unknown group is the only evidence of such a loss.
 //! Other members may still be reading, so a recreated group must not grant shards until their
-//! leases have expired (protocol: "Metadata correction", ADR 0011).
+//! leases have expired (protocol: "Metadata correction").
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Admin commands that use the coordinator's HTTP API (ADR 0023).
+//! Admin commands that use the coordinator's HTTP API.
 
 mod api;
 mod args;

@@ -1,5 +1,5 @@
 //! Shortens default retention on the Redis nodes that are short of memory (protocol: "Default
-//! retention", ADR 0054).
+//! retention").
 //!
 //! This runs beside the retention pass, which visits the streams in turn and can take minutes.
 

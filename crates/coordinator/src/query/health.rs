@@ -1,4 +1,4 @@
-//! Health and metrics of all groups, with a bounded number of reads per request (ADR 0036).
+//! Health and metrics of all groups, with a bounded number of reads per request.
 //!
 //! A request reads the groups that most need attention. A background scan finds those groups.
 

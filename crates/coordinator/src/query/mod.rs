@@ -29,7 +29,7 @@ pub struct Queries {
     storage: Arc<Storage>,
     catalog: Arc<Catalog>,
     health: Arc<Health>,
-    /// Lets a request report on all groups without reading them (ADR 0036).
+    /// Lets a request report on all groups without reading them.
     last_reads: LastReads,
     full_lists: Semaphore,
 }

@@ -1,7 +1,7 @@
 //! Producer routing, which belongs to the stream (protocol: "Producer routing").
 //!
 //! Every request reads the routing state of each group of the stream. Only the names of those
-//! groups come from a cache (ADR 0036).
+//! groups come from a cache.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! The `routing` field, which lets a routing request skip the snapshot (ADR 0036).
+//! The `routing` field, which lets a routing request skip the snapshot.
 
 use rsc_protocol::{LATEST_STORAGE_FORMAT, SCHEMA_VERSION};
 

@@ -1,4 +1,4 @@
-//! Detects consumers that keep violating the protocol (ADR 0030).
+//! Detects consumers that keep violating the protocol.
 //!
 //! A single rejected heartbeat is normal, so a decision only returns it as an [`Anomaly`].
 //! [`AnomalyTracker`] counts these in memory and promotes persistent ones to a stored [`Warning`],

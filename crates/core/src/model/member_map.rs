@@ -1,7 +1,7 @@
 //! A map from member id with hashed lookup and sorted iteration.
 //!
 //! A heartbeat looks up its member many times, which is too slow with a `BTreeMap` in large
-//! groups (ADR 0028).
+//! groups.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;

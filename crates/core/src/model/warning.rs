@@ -1,4 +1,4 @@
-//! Warnings about misbehaving consumers (ADR 0030). No protocol rule depends on them.
+//! Warnings about misbehaving consumers. No protocol rule depends on them.
 
 use rsc_protocol::{HeartbeatEpoch, ShardSet, Timestamp};
 use serde::{Deserialize, Serialize};

@@ -1,13 +1,13 @@
 //! A reconnecting connection that reports whether a failed command may have been executed.
 //!
 //! It wraps [`MultiplexedConnection`] instead of the redis-rs `ConnectionManager`, which in version
-//! 1.8.1 (ADR 0009):
+//! 1.8.1:
 //! - does not distinguish a failed connect (not sent) from a failed request (outcome unknown),
 //! - caches non-I/O connect errors, such as a wrong password, forever, and
 //! - keeps an unresponsive connection until TCP times out after about 15 minutes.
 //!
 //! A NAT or load balancer can drop a connection without notice. A write that is then sent on it has
-//! an unknown outcome and cannot be resent, so a doubtful connection is checked first (ADR 0044).
+//! an unknown outcome and cannot be resent, so a doubtful connection is checked first (ADR 0016).
 
 use std::fmt;
 use std::io;

@@ -1,7 +1,7 @@
 //! The runtimes that drive connections: a shared I/O thread, or the calling thread.
 //!
 //! Passing a command to the I/O thread and back costs two thread switches, so busy threads drive
-//! their own connections (ADR 0028).
+//! their own connections.
 
 use std::cell::RefCell;
 use std::sync::Arc;

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 const GROUP_FIELD: &str = "group:";
 const SHARD_FIELD: &str = "shard:";
 
-/// The groups and shards that a stream has had, which outlive its groups' metadata (ADR 0041).
+/// The groups and shards that a stream has had, which outlive its groups' metadata.
 ///
 /// Each is one field of a hash, so that concurrent additions need no mutex.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -133,7 +133,7 @@ pub enum AppendError {
 pub struct StreamSettings {
     /// The replay window in milliseconds, or `None` if retention is off.
     pub retention_window_ms: Option<u64>,
-    /// Whether the window is the default one, which memory pressure shortens (ADR 0054).
+    /// Whether the window is the default one, which memory pressure shortens.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_default_retention: bool,
     /// While retention is on, the stream's groups as of the last creation or change of the window.

@@ -1,4 +1,4 @@
-//! Reads a group's routing state without its members (ADR 0036).
+//! Reads a group's routing state without its members.
 
 use rsc_core::{ROUTING_FIELDS, RoutingState, load_routing};
 use rsc_protocol::GroupKey;

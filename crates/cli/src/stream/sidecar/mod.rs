@@ -1,4 +1,4 @@
-//! `rsc sidecar`: the client library behind HTTP, for applications in any language (ADR 0049).
+//! `rsc sidecar`: the client library behind HTTP, for applications in any language.
 //!
 //! `docs/reference/sidecar.openapi.json` describes the requests and responses.
 

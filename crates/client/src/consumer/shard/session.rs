@@ -217,7 +217,7 @@ impl ShardSession {
         }
     }
 
-    /// Returns when the running drain times out (ADR 0053).
+    /// Returns when the running drain times out (protocol: "Shard handoff").
     pub(super) fn drain_deadline(&self) -> Duration {
         let options = &self.context.options;
         let member = &self.lease.member;

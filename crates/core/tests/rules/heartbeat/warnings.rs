@@ -1,4 +1,4 @@
-//! Warnings about misbehaving consumers (ADR 0030).
+//! Warnings about misbehaving consumers.
 
 use rsc_core::{AnomalyTracker, Command, MAX_WARNINGS_PER_KIND, WarningKind};
 use rsc_protocol::HeartbeatEpoch;
