@@ -8,25 +8,54 @@ import pytest
 from servers import ROOT, RSC, Servers, wait_until
 from support import Program, Stream
 
-
-def snippet(page: str, index: int, stream: Stream) -> str:
-    """Returns one of a page's Python examples, changed to use `stream`."""
-    source = (ROOT / page).read_text().split("```python\n")[1 + index].split("```")[0]
-    assert len(source.splitlines()) <= 10
-    source = source.replace("http://127.0.0.1:8080", stream.urls["coordinator"])
-    source = source.replace("redis://127.0.0.1:6379", stream.urls["redis"])
-    return source.replace('"orders"', repr(stream.name))
+GUIDE = "docs/guides/python.md"
 
 
-@pytest.mark.parametrize("page", ["README.md", "python/README.md", "docs/guides/python.md"])
-def test_documented_consumer_handles_each_documented_producer(
-    servers: Servers, new_stream: Callable[..., Stream], page: str
+def snippet(page: str, index: int) -> str:
+    """Returns one of a page's Python examples."""
+    return (ROOT / page).read_text().split("```python\n")[1 + index].split("```")[0]
+
+
+def start(servers: Servers, source: str, stream: Stream) -> Program:
+    """Runs an example, changed to use `stream`."""
+    coordinator, redis = stream.urls["coordinator"], stream.urls["redis"]
+    source = source.replace("http://127.0.0.1:8080", coordinator)
+    source = source.replace("redis://127.0.0.1:6379", redis)
+    source = source.replace('"orders"', repr(stream.name))
+    command = sys.executable, "-u", "-c", source
+    return Program(*servers.spawn(*command, RSC_COORDINATOR=coordinator, RSC_REDIS_URL=redis))
+
+
+def test_readme_example_handles_its_order(
+    servers: Servers, new_stream: Callable[..., Stream]
 ) -> None:
     stream = new_stream(group="billing")
-    consumer = Program(*servers.spawn(sys.executable, "-u", "-c", snippet(page, 0, stream)))
+    program = start(servers, snippet("README.md", 0), stream)
+    program.wait_for("customer-7 ordered 12")
+    wait_until(stream.is_consumed)
 
-    Program(*servers.spawn(sys.executable, "-c", snippet("README.md", 1, stream))).finish()
-    consumer.wait_for("customer-7 {'amount': 12}")
+    program.process.send_signal(signal.SIGTERM)
+    program.finish()
+
+
+@pytest.mark.parametrize(
+    ("page", "index", "output"),
+    [
+        ("python/README.md", 0, "customer-7 {'amount': 12}"),
+        (GUIDE, 0, "customer-7 {'amount': 12}"),
+        (GUIDE, 2, "[{'amount': 12}]"),
+        (GUIDE, 3, "customer-7 {'amount': 12}"),
+    ],
+)
+def test_documented_consumer_handles_each_documented_producer(
+    servers: Servers, new_stream: Callable[..., Stream], page: str, index: int, output: str
+) -> None:
+    stream, payments = new_stream(group="billing"), new_stream(group="billing")
+    source = snippet(page, index).replace('"payments"', repr(payments.name))
+    consumer = start(servers, source, stream)
+
+    start(servers, snippet(GUIDE, 1), stream).finish()
+    consumer.wait_for(output)
     urls = ["--coordinator", stream.urls["coordinator"], "--redis-url", stream.urls["redis"]]
     Program(*servers.spawn(RSC, "produce", stream.name, "--count", "1", *urls)).finish()
     wait_until(stream.is_consumed)

@@ -1,4 +1,4 @@
-//! Compiles the Rust examples in the README and the guides.
+//! Compiles the Rust examples in the guides.
 //!
 //! The client cannot do this, because a published crate must not read files outside its directory.
 
@@ -13,7 +13,3 @@ struct Producing;
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/guides/testing.md")]
 struct Testing;
-
-#[cfg(doctest)]
-#[doc = include_str!("../../../README.md")]
-struct Readme;

@@ -1,4 +1,4 @@
-//! Runs the programs in `examples`, and the one in the README, behind a real sidecar.
+//! Runs the programs in `examples` behind a real sidecar.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -106,23 +106,4 @@ async fn go_example_consumes_and_publishes() {
 #[tokio::test]
 async fn java_example_consumes_and_publishes() {
     check(Command::new("java").arg("examples/java/App.java")).await;
-}
-
-#[tokio::test]
-async fn readme_example_acknowledges() {
-    let fixture = Fixture::new(1).await;
-    fixture.redis.exec(&["XADD", "orders:0", "*", "rsc-key", "a", "data", r#"{"amount":12}"#]);
-    let port = free_port();
-    let readme = fs::read_to_string("README.md").unwrap();
-    let program = readme.split("```js\n").nth(1).unwrap().split("```").next().unwrap();
-    let program = program.replace("3000", &port.to_string());
-    let _application = spawn(Command::new("node").args(["--input-type=module", "--eval", &program]));
-    let forward = format!("--forward=orders=http://127.0.0.1:{port}");
-    let _sidecar =
-        fixture.spawn_observed(fixture.command("sidecar", &[&forward, "--status-listen=127.0.0.1:0"]));
-    fixture.wait_for_status("/metrics", r#"outcome="done"} 1"#).await;
-
-    for (headers, body, status) in [(ORIGIN, ORDER, 400), ("", "{", 400), ("", "{}", 400), ("", ORDER, 200)] {
-        assert_eq!(post(port, headers, body).await, status, "{headers}{body}");
-    }
 }
