@@ -31,6 +31,7 @@ check: test
 	$(CARGO) fmt --all -- --check
 	scripts/install-tools all
 	scripts/check-rules
+	scripts/check-chart
 	scripts/check-dependencies
 	scripts/check-workflows
 	$(MAKE) --no-print-directory lint
@@ -114,8 +115,8 @@ bench: redis ## Measure message throughput and heartbeat cost (BENCH_SECONDS)
 container-test: ## Build and test the container image; needs podman and root
 	scripts/container-test
 
-kubernetes-test: ## Validate the Kubernetes manifests
-	scripts/check-kubernetes
+kubernetes-test: ## Test the Helm chart under traffic in a cluster (KUBE_CONTEXT, RSC_IMAGE)
+	tests/kubernetes/run.py
 
 release-test: redis ## Install and test the output of scripts/release, without Rust
 	scripts/release-test

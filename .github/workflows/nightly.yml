@@ -38,3 +38,32 @@ jobs:
         with:
           persist-credentials: false
       - run: make chaos
+
+  kubernetes:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    env:
+      RSC_IMAGE: redis-stream-coordinator:nightly
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - name: Install kind, kubectl and Helm
+        run: |
+          {
+            dirname "$(scripts/install-conda-package kubernetes-kind=0.31.0 kind)"
+            dirname "$(scripts/install-conda-package kubernetes-client=1.34.3 kubectl)"
+            dirname "$(scripts/install-conda-package kubernetes-helm=4.2.0 helm)"
+          } >>"$GITHUB_PATH"
+      - name: Build the image, and copy rsc out of it
+        run: |
+          docker build --file deploy/Dockerfile --tag "$RSC_IMAGE" .
+          docker cp "$(docker create "$RSC_IMAGE"):/usr/local/bin/rsc" "$RUNNER_TEMP/rsc"
+      - name: Start a cluster
+        run: |
+          kind create cluster --name rsc --wait 5m
+          kind load docker-image --name rsc "$RSC_IMAGE"
+      - run: make kubernetes-test KUBE_CONTEXT=kind-rsc RSC_BINARY="$RUNNER_TEMP/rsc"

@@ -80,7 +80,7 @@ fn alerts_and_dashboard_use_documented_metrics() {
 
 #[test]
 fn keda_example_uses_a_documented_metric() {
-    let used = metrics(&read("deploy/kubernetes/keda/scaled-object.yaml"));
+    let used = metrics(&read("deploy/helm/examples/scaled-object.yaml"));
     assert!(!used.is_empty() && used.is_subset(&documented()), "{used:?}");
 }
 

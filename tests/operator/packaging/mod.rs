@@ -2,7 +2,6 @@
 
 mod deploy;
 mod docs;
-mod kubernetes;
 mod layers;
 mod production;
 mod release;

@@ -1,0 +1,32 @@
+# Has KEDA scale the consumers of the group billing on the stream orders by their lag. It needs the
+# chart's monitoring. Remove `replicas` from the Deployment.
+apiVersion: keda.sh/v1alpha1
+kind: ScaledObject
+metadata:
+  name: billing
+spec:
+  scaleTargetRef:
+    name: billing
+  # With 0, allow about 30 s plus the polling interval until the first consumer starts: idle streams
+  # are checked less often (docs/operations/lag.md, "Cost").
+  minReplicaCount: 1
+  # The shard count. Further consumers would get no shard.
+  maxReplicaCount: 12
+  pollingInterval: 15
+  advanced:
+    horizontalPodAutoscalerConfig:
+      behavior:
+        # Each change of the replica count starts a rebalance.
+        scaleDown:
+          stabilizationWindowSeconds: 300
+  triggers:
+    - type: prometheus
+      metadata:
+        serverAddress: http://prometheus-operated.monitoring:9090
+        # Every coordinator exports the same group, so take the maximum rather than the sum.
+        query: max(rsc_group_lag{stream="orders", group="billing"})
+        # Unacknowledged messages per consumer. Keep it at most 1000: a longer backlog can be reported
+        # as at least 1000 per shard.
+        threshold: "1000"
+        # A stale sample has no series. Treat that as an error rather than as no lag.
+        ignoreNullValues: "false"
