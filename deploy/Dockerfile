@@ -22,6 +22,8 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
     install -D -s "target/$host/${PROFILE/#dev/debug}/rsc" /image/usr/local/bin/rsc; \
     install -D -m 644 /etc/ssl/certs/ca-certificates.crt /image/etc/ssl/certs/ca-certificates.crt; \
     install -D -m 644 -t /image/usr/share/doc/rsc LICENSE-APACHE LICENSE-MIT; \
+    install -d /image/etc/rsc; \
+    printf '[server]\nlisten = "0.0.0.0:8080"\n' >/image/etc/rsc/rsc.toml; \
     echo 'hosts: files dns' >/image/etc/nsswitch.conf; \
     echo 'rsc:x:65532:65532::/:/usr/sbin/nologin' >/image/etc/passwd; \
     echo 'rsc:x:65532:' >/image/etc/group
@@ -37,9 +39,9 @@ LABEL org.opencontainers.image.title="Redis Stream Coordinator" \
       org.opencontainers.image.revision="${COMMIT}"
 COPY --from=build /image/ /
 USER 65532:65532
-ENV RSC_SERVER__LISTEN=0.0.0.0:8080
-EXPOSE 8080
-# Set RSC_COORDINATOR when using another port or HTTPS.
-HEALTHCHECK --interval=10s --timeout=6s --start-period=10s --retries=3 CMD ["/usr/local/bin/rsc", "health"]
+# The ports of the image's own rsc.toml, and of the production guide.
+EXPOSE 8080 8443
+HEALTHCHECK --interval=10s --timeout=6s --start-period=10s --retries=3 \
+  CMD ["/usr/local/bin/rsc", "config", "probe", "--config", "/etc/rsc/rsc.toml"]
 ENTRYPOINT ["/usr/local/bin/rsc"]
-CMD ["serve"]
+CMD ["serve", "--config", "/etc/rsc/rsc.toml"]

@@ -32,11 +32,21 @@ x-client: &client
   <<: *rsc
   depends_on:
     proxy: { condition: service_started }
-    coordinator-a: { condition: service_healthy }
+    stream: { condition: service_completed_successfully }
   environment: &client-environment
     RSC_COORDINATOR: http://proxy:8080
     RSC_PASSWORD: change-me-too
   healthcheck: { disable: true }
+
+# Runs once at every `up`. `up --wait` accepts its exit only if another service waits for it.
+x-create: &create
+  <<: *client
+  depends_on:
+    coordinator-a: { condition: service_healthy }
+  environment:
+    RSC_COORDINATOR: http://coordinator-a:8080
+    RSC_PASSWORD: change-me
+  restart: "no"
 
 services:
   redis:
@@ -59,10 +69,8 @@ services:
     depends_on: [coordinator-a, coordinator-b]
 
   stream:
-    <<: *client
+    <<: *create
     command: [create, orders, load-test, --shards, "12", --if-not-exists, --user, ops]
-    environment: { <<: *client-environment, RSC_PASSWORD: change-me }
-    restart: "no"
 
   consumer:
     <<: *client
@@ -71,7 +79,6 @@ services:
     # Longer than --drain-timeout.
     stop_grace_period: 45s
 
-  # Exits and restarts until the stream exists.
   producer:
     <<: *client
     command: [produce, orders, --user, app, --redis-url, "redis://redis:6379", --count, "1000000000", --rate, 50/s]
@@ -79,18 +86,16 @@ services:
   # With --profile sidecar, a Node application bills the orders and publishes invoices. Services stop
   # before their dependencies: first the sidecar, then app.
   billing:
-    <<: *client
+    <<: *create
     profiles: [sidecar]
-    command: [create, orders, billing, --shards, "12", --if-not-exists, --user, ops]
-    environment: { <<: *client-environment, RSC_PASSWORD: change-me }
-    restart: on-failure
+    command: [create, orders, billing, --if-not-exists, --user, ops]
+    depends_on:
+      stream: { condition: service_completed_successfully }
 
   invoices:
-    <<: *client
+    <<: *create
     profiles: [sidecar]
-    command: [create, invoices, --group, accounting, --shards, "4", --user, ops]
-    environment: { <<: *client-environment, RSC_PASSWORD: change-me }
-    restart: "no"
+    command: [create, invoices, --group, accounting, --shards, "4", --if-not-exists, --user, ops]
 
   app:
     image: ${NODE_IMAGE:-docker.io/library/node:22-slim}
@@ -114,7 +119,11 @@ services:
       - --user=app
       - --redis-url=redis://redis:6379
     environment: { <<: *client-environment, RSC_SIDECAR_SECRET: *sidecar-secret }
-    depends_on: [app]
+    depends_on:
+      app: { condition: service_started }
+      proxy: { condition: service_started }
+      billing: { condition: service_completed_successfully }
+      invoices: { condition: service_completed_successfully }
     # --drain-timeout, 10 s to leave the group, and the running publish requests.
     stop_grace_period: 60s
 

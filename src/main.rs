@@ -33,7 +33,7 @@ fn main() -> ExitCode {
     match cli::parse().command {
         Command::Serve(arguments) => with_configuration(arguments.sources(), |loaded| {
             let _traces = telemetry::logging::init_logging_and_traces(&loaded.config.telemetry)?;
-            server::run(loaded.config)
+            server::run(loaded.config, &arguments.sources())
         }),
         Command::Dev(arguments) => finish(cli::dev::run(arguments)),
         Command::Init(arguments) => finish(cli::init::run(&arguments)),
@@ -45,6 +45,9 @@ fn main() -> ExitCode {
         }
         Command::Config { command: ConfigCommand::Show(arguments) } => {
             with_configuration(arguments.sources(), |loaded| print_document(&loaded.config.to_masked_toml()?))
+        }
+        Command::Config { command: ConfigCommand::Probe(arguments) } => {
+            with_configuration(arguments.sources(), |loaded| cli::probe::run(&loaded.config.server))
         }
         Command::HashPassword => finish(cli::maintenance::hash_password::run()),
         Command::Sidecar(arguments) => finish(rsc_cli::stream::sidecar::run(&arguments)),

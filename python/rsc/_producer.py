@@ -76,8 +76,9 @@ class BaseProducer(Client[_native.Producer]):
             coordinator: The URL of each coordinator instance. Default: `RSC_COORDINATOR`, with
                 `RSC_COORDINATOR_CA_FILE`, and `RSC_TOKEN` or `RSC_USER` and `RSC_PASSWORD`.
             redis: A URL, or the settings for Cluster, Sentinel or custom TLS. Default:
-                `RSC_REDIS_URL`, with `RSC_REDIS_CA_FILE`, `RSC_REDIS_USERNAME`, and
-                `RSC_REDIS_PASSWORD` or `RSC_REDIS_PASSWORD_FILE`.
+                `RSC_REDIS_URL`, with `RSC_REDIS_MODE`, `RSC_REDIS_SENTINEL_MASTER`,
+                `RSC_REDIS_CA_FILE`, `RSC_REDIS_USERNAME`, and `RSC_REDIS_PASSWORD` or
+                `RSC_REDIS_PASSWORD_FILE`.
             credentials: Credentials for the coordinator.
             coordinator_ca_file: PEM file of CAs trusted for `https://`. Default: the system roots.
             group: A group to fetch routing through, which only other implementations require.

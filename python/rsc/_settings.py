@@ -1,14 +1,19 @@
 """Connection settings. Their `repr` omits URLs and passwords."""
 
 import os
+import re
 from collections.abc import Mapping
-from typing import Literal, Self, TypeAlias
+from typing import Literal, Self, TypeAlias, cast, get_args
 
 from . import _checks as check
 from ._checks import Duration, Path
 from .errors import ConfigError
 
 Urls: TypeAlias = str | list[str] | tuple[str, ...]
+_Mode: TypeAlias = Literal["standalone", "cluster", "sentinel"]
+
+# Only a comma before a scheme separates URLs, so a password can contain commas.
+_URL_SEPARATOR = re.compile(r",\s*(?=[^,]*://)")
 
 
 class Credentials:
@@ -59,7 +64,7 @@ class RedisSettings:
         sentinel_master: The master's name, in sentinel mode.
         username, password, database: Override the URL.
         password_file: A file with the password, read again for every new connection.
-        ca_file: PEM file of trusted CAs. Default: the system roots.
+        ca_file: PEM file of trusted CAs, read for every new connection. Default: the system roots.
         certificate_file, key_file: PEM files for mutual TLS.
         server_name: The name to verify in certificates. Default: each server's host.
         tls_insecure: Accepts any server certificate, which lets an attacker pose as the server.
@@ -71,7 +76,7 @@ class RedisSettings:
         self,
         urls: Urls,
         *,
-        mode: Literal["standalone", "cluster", "sentinel"] = "standalone",
+        mode: _Mode = "standalone",
         sentinel_master: str | None = None,
         username: str | None = None,
         password: str | None = None,
@@ -133,8 +138,19 @@ def _credentials_from_environment() -> Credentials | None:
 
 
 def _redis_from_environment() -> RedisSettings:
+    urls = _URL_SEPARATOR.split(_required_variable("RSC_REDIS_URL", "redis"))
+    mode = _variable("RSC_REDIS_MODE") or "standalone"
+    master = _variable("RSC_REDIS_SENTINEL_MASTER")
+    if mode not in get_args(_Mode):
+        raise ConfigError("RSC_REDIS_MODE must be standalone, cluster or sentinel")
+    if (mode == "sentinel") != (master is not None):
+        raise ConfigError(
+            "RSC_REDIS_MODE=sentinel and RSC_REDIS_SENTINEL_MASTER require each other"
+        )
     return RedisSettings(
-        _required_variable("RSC_REDIS_URL", "redis"),
+        urls,
+        mode=cast(_Mode, mode),
+        sentinel_master=master,
         username=_variable("RSC_REDIS_USERNAME"),
         password=_variable("RSC_REDIS_PASSWORD"),
         password_file=_variable("RSC_REDIS_PASSWORD_FILE"),

@@ -174,6 +174,11 @@ def test_reads_secrets_from_the_environment_only_with_their_address(
     with rsc.Producer(stream.name) as producer:
         producer.publish("a", 0)
 
+    with monkeypatch.context() as patch:
+        patch.setenv("RSC_REDIS_MODE", "sentinel")
+        with pytest.raises(rsc.ConfigError, match="RSC_REDIS_SENTINEL_MASTER"):
+            rsc.Producer(stream.name)
+
     monkeypatch.setenv("RSC_USER", "app")
     monkeypatch.setenv("RSC_REDIS_USERNAME", "app")
     monkeypatch.setenv("RSC_REDIS_PASSWORD", "wrong")

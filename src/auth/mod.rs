@@ -11,11 +11,14 @@ mod tokens;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::Context;
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use moka::sync::Cache;
+use parking_lot::RwLock;
 use rand::RngExt;
 use rand::distr::Alphanumeric;
 use ring::hmac;
@@ -29,7 +32,7 @@ use self::limits::{RateLimited, RateLimiter, rate_limit_address};
 use self::logins::LoginLimiter;
 use self::passwords::{Password, PasswordChecker};
 use self::tokens::{Claims, TokenCodec, TokenError, unix_seconds};
-use crate::config::{Network, Role, SecurityConfig};
+use crate::config::{Network, Role, SecurityConfig, UserConfig};
 
 /// 24 alphanumeric characters give 142 bits of entropy.
 const GENERATED_PASSWORD_LENGTH: usize = 24;
@@ -49,16 +52,19 @@ pub(crate) struct Caller {
     pub(crate) streams: Streams,
     /// Token expiry in Unix seconds. `None` if no token was used.
     pub(crate) expires_at: Option<u64>,
+    /// The fingerprint of the password that the caller proved to know.
+    credential: Arc<str>,
 }
 
 impl Caller {
     pub(crate) fn anonymous() -> Self {
-        Caller { user: None, roles: Vec::new(), streams: Streams::default(), expires_at: None }
-    }
-
-    /// Whether the caller's token has expired.
-    pub(crate) fn is_expired(&self) -> bool {
-        self.expires_at.is_some_and(|at| unix_seconds() >= at)
+        Caller {
+            user: None,
+            roles: Vec::new(),
+            streams: Streams::default(),
+            expires_at: None,
+            credential: Arc::default(),
+        }
     }
 
     pub(crate) fn has_permission(&self, permission: Permission) -> bool {
@@ -104,7 +110,11 @@ pub(crate) struct IssuedToken {
 /// Verifies credentials, issues tokens and enforces per-caller rate limits.
 pub(crate) struct Authenticator {
     /// `None` if authentication is disabled (`--insecure`).
-    users: Option<BTreeMap<String, User>>,
+    users: Option<RwLock<BTreeMap<String, Arc<User>>>>,
+    /// Whether the users come from the configuration, rather than being generated.
+    has_configured_users: AtomicBool,
+    /// The key of the password fingerprints.
+    credential_key: hmac::Key,
     passwords: PasswordChecker,
     tokens: TokenCodec,
     /// Avoids verifying the same signature for every heartbeat.
@@ -118,11 +128,11 @@ pub(crate) struct Authenticator {
 }
 
 struct User {
-    password: Password,
+    password: Arc<Password>,
     roles: Vec<Role>,
     streams: Streams,
     /// Password fingerprint embedded in tokens, so that changing the password revokes them.
-    credential: String,
+    credential: Arc<str>,
 }
 
 impl User {
@@ -132,6 +142,7 @@ impl User {
             roles: self.roles.clone(),
             streams: self.streams.clone(),
             expires_at,
+            credential: Arc::clone(&self.credential),
         }
     }
 }
@@ -151,34 +162,11 @@ impl Authenticator {
             Some(secret) => secret.expose().as_bytes().to_vec(),
             None => rand::random::<[u8; 32]>().to_vec(),
         };
-        let passwords = PasswordChecker::new(config.users.iter().map(|user| user.password.expose()))
-            .map_err(rng_error)?;
-        let key = hmac::Key::new(hmac::HMAC_SHA256, &secret);
-        let user = |name: &str, password: &str, roles: &[Role], streams: Option<&[String]>| User {
-            password: passwords.prepare(password),
-            roles: roles.to_vec(),
-            streams: Streams::new(streams),
-            credential: credential(&key, name, password),
-        };
-        let mut users = BTreeMap::new();
-        for configured in &config.users {
-            let name = &configured.username;
-            let account =
-                user(name, configured.password.expose(), &configured.roles, configured.streams.as_deref());
-            users.insert(name.clone(), account);
-        }
-        let generated = (users.is_empty() && !insecure).then(|| {
-            let password: String = rand::rng()
-                .sample_iter(Alphanumeric)
-                .take(GENERATED_PASSWORD_LENGTH)
-                .map(char::from)
-                .collect();
-            users.insert(GENERATED_USER.to_owned(), user(GENERATED_USER, &password, &[Role::Admin], None));
-            GeneratedCredentials { user: GENERATED_USER, password }
-        });
         let auth = Authenticator {
-            users: (!insecure).then_some(users),
-            passwords,
+            users: (!insecure).then(RwLock::default),
+            has_configured_users: AtomicBool::new(false),
+            credential_key: hmac::Key::new(hmac::HMAC_SHA256, &secret),
+            passwords: PasswordChecker::new().map_err(rng_error)?,
             tokens: TokenCodec::new(&secret, config.token_ttl).context("invalid security.token-secret")?,
             verified_tokens: Cache::new(TOKEN_CACHE_CAPACITY),
             failed_logins: LoginLimiter::per_minute(config.rate_limit.failed_logins_per_minute),
@@ -188,7 +176,65 @@ impl Authenticator {
             metrics_require_auth: config.metrics_require_auth && !insecure,
             trusted_proxies: config.trusted_proxies.clone(),
         };
-        Ok((auth, generated))
+        if config.users.is_empty() {
+            let generated = auth.generate_admin();
+            return Ok((auth, generated));
+        }
+        auth.set_users(&config.users);
+        Ok((auth, None))
+    }
+
+    /// Adds an administrator with a random password, unless authentication is disabled.
+    fn generate_admin(&self) -> Option<GeneratedCredentials> {
+        let users = self.users.as_ref()?;
+        let characters = rand::rng().sample_iter(Alphanumeric).take(GENERATED_PASSWORD_LENGTH);
+        let password: String = characters.map(char::from).collect();
+        let admin = self.prepare_user(GENERATED_USER, &password, &[Role::Admin], None);
+        users.write().insert(GENERATED_USER.to_owned(), admin);
+        Some(GeneratedCredentials { user: GENERATED_USER, password })
+    }
+
+    /// Replaces all users. Those whose password is unchanged keep their tokens.
+    pub(crate) fn set_users(&self, configured: &[UserConfig]) {
+        let Some(users) = &self.users else { return };
+        let prepared = configured.iter().map(|user| {
+            let UserConfig { username, password, roles, streams } = user;
+            (username.clone(), self.prepare_user(username, password.expose(), roles, streams.as_deref()))
+        });
+        let prepared = prepared.collect();
+        self.passwords.choose_decoy(configured.iter().map(|user| user.password.expose()));
+        *users.write() = prepared;
+        self.has_configured_users.store(true, Ordering::Relaxed);
+    }
+
+    fn prepare_user(
+        &self,
+        name: &str,
+        password: &str,
+        roles: &[Role],
+        streams: Option<&[String]>,
+    ) -> Arc<User> {
+        let credential = credential(&self.credential_key, name, password);
+        // An unchanged password stays verified, so that a reload causes no hashing.
+        let password = match self.user_with(name, &credential) {
+            Some(current) => Arc::clone(&current.password),
+            None => Arc::new(self.passwords.prepare(password)),
+        };
+        let streams = Streams::new(streams);
+        Arc::new(User { password, roles: roles.to_vec(), streams, credential: credential.into() })
+    }
+
+    pub(crate) fn has_configured_users(&self) -> bool {
+        self.has_configured_users.load(Ordering::Relaxed)
+    }
+
+    /// Whether the caller's token has expired, or its user has changed since it authenticated.
+    pub(crate) fn is_outdated(&self, caller: &Caller) -> bool {
+        let Some(name) = &caller.user else { return false };
+        let is_unchanged = self
+            .user_with(name, &caller.credential)
+            .is_some_and(|user| user.roles == caller.roles && user.streams == caller.streams);
+        !is_unchanged || caller.expires_at.is_some_and(|at| unix_seconds() >= at)
     }
 
     pub(crate) fn is_enabled(&self) -> bool {
@@ -221,8 +267,7 @@ impl Authenticator {
     }
 
     fn bearer(&self, token: &str) -> Result<Caller, AuthError> {
-        // Users and roles are fixed at startup, so only expiry can invalidate a cached token.
-        if let Some(caller) = self.verified_tokens.get(token).filter(|caller| !caller.is_expired()) {
+        if let Some(caller) = self.verified_tokens.get(token).filter(|caller| !self.is_outdated(caller)) {
             return Ok(caller);
         }
         let claims = self.tokens.verify(token)?;
@@ -233,9 +278,17 @@ impl Authenticator {
     }
 
     /// Returns the user that a token was issued to, unless the token is revoked.
-    fn token_user(&self, claims: &Claims) -> Option<&User> {
-        let user = self.users.as_ref()?.get(&claims.sub)?;
-        bool::from(user.credential.as_bytes().ct_eq(claims.cred.as_bytes())).then_some(user)
+    fn token_user(&self, claims: &Claims) -> Option<Arc<User>> {
+        self.user_with(&claims.sub, &claims.cred)
+    }
+
+    /// Returns a user, unless it was removed or its password no longer has this fingerprint.
+    fn user_with(&self, name: &str, credential: &str) -> Option<Arc<User>> {
+        self.user(name).filter(|user| user.credential.as_bytes().ct_eq(credential.as_bytes()).into())
+    }
+
+    fn user(&self, name: &str) -> Option<Arc<User>> {
+        self.users.as_ref()?.read().get(name).cloned()
     }
 
     /// Authenticates a username and password.
@@ -248,8 +301,8 @@ impl Authenticator {
         password: &str,
         source: Source<'_>,
     ) -> Result<Caller, AuthError> {
-        let account = self.users.as_ref().and_then(|users| users.get(user));
-        let stored = account.map(|account| &account.password);
+        let account = self.user(user);
+        let stored = account.as_ref().map(|account| &*account.password);
         // An expired token counts, because an outage may have delayed the refresh.
         let claims = source.previous_token.and_then(|token| self.tokens.verify_signature(token).ok());
         let has_token = claims.is_some_and(|claims| claims.sub == user && self.token_user(&claims).is_some());
@@ -258,18 +311,20 @@ impl Authenticator {
         // passwords that were verified before.
         attempt.check().map_err(AuthError::RateLimited)?;
         let start_verification = || attempt.start_verification().map_err(AuthError::RateLimited);
-        let is_valid = match self.passwords.matches_cached(user, password) {
+        let is_valid = match self.passwords.matches_cached(stored, password) {
             Some(true) => true,
             Some(false) => {
                 // Count first: guesses that wait for a hash must not get free looks at the cache.
                 attempt.record_failure().map_err(AuthError::RateLimited)?;
                 // Hash anyway, so that timing does not reveal which users are active.
-                self.passwords.verify(user, stored, password, || Ok::<(), AuthError>(())).await?;
+                self.passwords.verify(stored, password, || Ok::<(), AuthError>(())).await?;
                 return Err(AuthError::WrongCredentials);
             }
-            None => self.passwords.verify(user, stored, password, start_verification).await?,
+            None => self.passwords.verify(stored, password, start_verification).await?,
         };
-        let Some(account) = account.filter(|_| is_valid) else {
+        // The users may have been reloaded while the password was hashed.
+        let verified = account.filter(|_| is_valid);
+        let Some(account) = verified.and_then(|account| self.user_with(user, &account.credential)) else {
             attempt.record_failure().map_err(AuthError::RateLimited)?;
             return Err(AuthError::WrongCredentials);
         };
@@ -297,16 +352,15 @@ impl Authenticator {
         self.mutations.acquire(rate_limit_key(caller, address))
     }
 
-    /// Issues a token. Returns `None` if the caller is not a configured user or signing fails.
+    /// Issues a token. Returns `None` if the caller is anonymous or signing fails.
     pub(crate) fn issue(&self, caller: &Caller) -> Option<IssuedToken> {
         let name = caller.user.as_deref()?;
-        let user = self.users.as_ref()?.get(name)?;
-        let (token, claims) = self.tokens.issue(name, &user.credential).ok()?;
+        let (token, claims) = self.tokens.issue(name, &caller.credential).ok()?;
         Some(IssuedToken {
             token,
             expires_at: claims.exp,
             expires_in: claims.exp.saturating_sub(claims.iat),
-            roles: user.roles.clone(),
+            roles: caller.roles.clone(),
         })
     }
 }
@@ -516,6 +570,30 @@ mod tests {
         let results =
             futures_util::future::join_all(guesses.map(|guess| auth.log_in("a", guess, LOCALHOST))).await;
         assert!(matches!(results[10], Err(AuthError::RateLimited(_))), "{results:?}");
+    }
+
+    #[tokio::test]
+    async fn reload_keeps_only_unchanged_passwords_verified() {
+        let hash = passwords::hash("old").unwrap();
+        let users = |second: &str| {
+            format!(
+                "users = [{{ username = 'a', password = '{hash}', roles = ['READ'] }},\n\
+                 {{ username = 'b', password = '{second}', roles = ['READ'] }}]"
+            )
+        };
+        let auth = from_toml(&users(&hash));
+        auth.log_in("a", "old", LOCALHOST).await.unwrap();
+        let changed: SecurityConfig = toml::from_str(&users("new")).unwrap();
+        // The only hashing permits are taken, so the login is still waiting during the reload.
+        let permits = auth.passwords.permits.acquire_many(2).await.unwrap();
+        let reload = async {
+            auth.set_users(&changed.users);
+            auth.log_in("a", "old", LOCALHOST).await.unwrap();
+            drop(permits);
+        };
+        let (during, ()) = tokio::join!(biased; auth.log_in("b", "old", LOCALHOST), reload);
+        assert_eq!(during, Err(AuthError::WrongCredentials));
+        assert_eq!(auth.log_in("b", "old", LOCALHOST).await, Err(AuthError::WrongCredentials));
     }
 
     #[test]

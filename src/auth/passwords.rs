@@ -1,7 +1,6 @@
 //! Verifies plaintext and Argon2 passwords without revealing through timing whether a user exists.
 
-use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use argon2::Argon2;
@@ -10,7 +9,6 @@ use argon2::password_hash::{PasswordHasher, PasswordVerifier};
 use parking_lot::RwLock;
 use ring::hmac;
 use ring::rand::SystemRandom;
-use subtle::ConstantTimeEq;
 use tokio::sync::Semaphore;
 
 use crate::config::is_hash;
@@ -21,7 +19,14 @@ const MAX_CONCURRENT_HASHES: usize = 2;
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One user's password.
-pub(crate) enum Password {
+pub(crate) struct Password {
+    stored: Stored,
+    /// An HMAC of the password once it is verified, because Basic authentication sends it with every
+    /// request. It does not expire, so a full hashing queue cannot affect active users.
+    verified: OnceLock<hmac::Tag>,
+}
+
+enum Stored {
     /// An HMAC of the plaintext password, so that comparison leaks neither content nor length.
     Plaintext(hmac::Tag),
     /// A PHC string, `$argon2id$v=19$…`.
@@ -31,12 +36,9 @@ pub(crate) enum Password {
 /// Verifies passwords with bounded concurrency and caches successes.
 pub(crate) struct PasswordChecker {
     key: hmac::Key,
-    /// An HMAC of each user's verified password, because Basic authentication sends it with every
-    /// request. Entries do not expire, so a full hashing queue cannot affect active users.
-    verified: RwLock<HashMap<String, [u8; 32]>>,
-    permits: Arc<Semaphore>,
+    pub(super) permits: Arc<Semaphore>,
     /// Hashed for unknown and plaintext users, to equalize timing.
-    decoy: Option<String>,
+    decoy: RwLock<Option<String>>,
 }
 
 /// Timed out waiting for a hashing permit.
@@ -52,33 +54,34 @@ pub(crate) fn hash(password: &str) -> Result<String, argon2::password_hash::Erro
 }
 
 impl PasswordChecker {
-    /// Creates a checker that uses the first hash in `configured` as its decoy.
+    /// Creates a checker without a decoy.
     ///
     /// # Errors
     /// Fails if the system's random number generator is unavailable.
-    pub(crate) fn new<'a>(
-        mut configured: impl Iterator<Item = &'a str>,
-    ) -> Result<Self, ring::error::Unspecified> {
+    pub(crate) fn new() -> Result<Self, ring::error::Unspecified> {
         let key = hmac::Key::generate(hmac::HMAC_SHA256, &SystemRandom::new())?;
-        let decoy = configured.find(|password| is_hash(password)).map(str::to_owned);
-        let verified = RwLock::default();
         let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_HASHES));
-        Ok(PasswordChecker { key, verified, permits, decoy })
+        Ok(PasswordChecker { key, permits, decoy: RwLock::default() })
+    }
+
+    /// Uses the first hash in `configured` as the decoy.
+    pub(crate) fn choose_decoy<'a>(&self, mut configured: impl Iterator<Item = &'a str>) {
+        *self.decoy.write() = configured.find(|password| is_hash(password)).map(str::to_owned);
     }
 
     /// Converts a configured password into the form that [`Self::verify`] takes.
     pub(crate) fn prepare(&self, configured: &str) -> Password {
-        if is_hash(configured) {
-            Password::Hashed(configured.to_owned())
+        let stored = if is_hash(configured) {
+            Stored::Hashed(configured.to_owned())
         } else {
-            Password::Plaintext(hmac::sign(&self.key, configured.as_bytes()))
-        }
+            Stored::Plaintext(self.tag(configured))
+        };
+        Password { stored, verified: OnceLock::new() }
     }
 
-    /// Compares `candidate` with the user's verified password. Returns `None` if there is none yet.
-    pub(crate) fn matches_cached(&self, user: &str, candidate: &str) -> Option<bool> {
-        let tag = self.tag(user, candidate);
-        self.verified.read().get(user).map(|verified| verified.ct_eq(&tag).into())
+    /// Compares `candidate` with the verified password. Returns `None` if there is none yet.
+    pub(crate) fn matches_cached(&self, password: Option<&Password>, candidate: &str) -> Option<bool> {
+        password?.verified.get().map(|tag| self.matches(tag, candidate))
     }
 
     /// Checks `candidate` against `password`, which is `None` for an unknown user.
@@ -90,20 +93,18 @@ impl PasswordChecker {
     /// Returns [`Busy`] if the wait times out, or the error from `start_verification`.
     pub(crate) async fn verify<E: From<Busy>>(
         &self,
-        user: &str,
         password: Option<&Password>,
         candidate: &str,
         start_verification: impl Fn() -> Result<(), E>,
     ) -> Result<bool, E> {
-        let plaintext_matches = match password {
-            Some(Password::Plaintext(tag)) => {
-                Some(hmac::verify(&self.key, candidate.as_bytes(), tag.as_ref()).is_ok())
-            }
-            Some(Password::Hashed(_)) | None => None,
+        let stored = password.map(|password| &password.stored);
+        let plaintext_matches = match stored {
+            Some(Stored::Plaintext(tag)) => Some(self.matches(tag, candidate)),
+            Some(Stored::Hashed(_)) | None => None,
         };
-        let hash = match password {
-            Some(Password::Hashed(hash)) => Some(hash),
-            Some(Password::Plaintext(_)) | None => self.decoy.as_ref(),
+        let hash = match stored {
+            Some(Stored::Hashed(hash)) => Some(hash.clone()),
+            Some(Stored::Plaintext(_)) | None => self.decoy.read().clone(),
         };
         let is_valid = match hash {
             None => {
@@ -115,11 +116,10 @@ impl PasswordChecker {
                     tokio::time::timeout(QUEUE_TIMEOUT, Arc::clone(&self.permits).acquire_owned()).await;
                 let Ok(Ok(permit)) = permit else { return Err(Busy.into()) };
                 start_verification()?;
-                if self.matches_cached(user, candidate) == Some(true) {
+                if self.matches_cached(password, candidate) == Some(true) {
                     // A concurrent request verified the same credentials during the wait.
                     return Ok(true);
                 }
-                let hash = hash.clone();
                 let guess = candidate.to_owned();
                 let computed = tokio::task::spawn_blocking(move || {
                     let is_valid = PasswordHash::new(&hash)
@@ -131,22 +131,20 @@ impl PasswordChecker {
                 plaintext_matches.unwrap_or(is_valid && password.is_some())
             }
         };
-        if is_valid {
-            self.verified.write().insert(user.to_owned(), self.tag(user, candidate));
+        if is_valid && let Some(password) = password {
+            password.verified.get_or_init(|| self.tag(candidate));
         }
         Ok(is_valid)
     }
 
-    /// Returns a keyed hash by which a verified password is recognized without hashing it again.
-    fn tag(&self, user: &str, candidate: &str) -> [u8; 32] {
-        let mut context = hmac::Context::with_key(&self.key);
-        // The length prefix distinguishes ("a", "bc") from ("ab", "c").
-        context.update(&u64::try_from(user.len()).unwrap_or(u64::MAX).to_be_bytes());
-        context.update(user.as_bytes());
-        context.update(candidate.as_bytes());
-        let mut tag = [0; 32];
-        tag.copy_from_slice(context.sign().as_ref());
-        tag
+    /// Returns a keyed hash by which a password is recognized.
+    fn tag(&self, password: &str) -> hmac::Tag {
+        hmac::sign(&self.key, password.as_bytes())
+    }
+
+    /// Compares in constant time.
+    fn matches(&self, tag: &hmac::Tag, candidate: &str) -> bool {
+        hmac::verify(&self.key, candidate.as_bytes(), tag.as_ref()).is_ok()
     }
 }
 
@@ -154,13 +152,19 @@ impl PasswordChecker {
 mod tests {
     use super::*;
 
+    fn checker(configured: &str) -> PasswordChecker {
+        let passwords = PasswordChecker::new().unwrap();
+        passwords.choose_decoy([configured].into_iter());
+        passwords
+    }
+
     #[tokio::test]
     async fn verifies_plaintext_and_hashed_passwords() {
         let hashed = hash("pass wörd").unwrap();
         assert!(is_hash(&hashed), "{hashed}");
         assert_ne!(hash("pass wörd").unwrap(), hashed, "hashes should be salted");
         for configured in ["pass wörd", hashed.as_str()] {
-            let passwords = PasswordChecker::new([configured].into_iter()).unwrap();
+            let passwords = checker(configured);
             let password = passwords.prepare(configured);
             for (candidate, expected) in [
                 ("pass wörd", true),
@@ -169,17 +173,13 @@ mod tests {
                 ("pass wörd ", false),
                 (&*hashed, false),
             ] {
-                let is_valid =
-                    passwords.verify("anna", Some(&password), candidate, || Ok::<(), Busy>(())).await;
+                let is_valid = passwords.verify(Some(&password), candidate, || Ok::<(), Busy>(())).await;
                 assert_eq!(is_valid, Ok(expected), "{configured} {candidate}");
             }
-            assert_eq!(
-                passwords.verify("missing", None, "pass wörd", || Ok::<(), Busy>(())).await,
-                Ok(false)
-            );
-            assert_eq!(passwords.matches_cached("anna", "pass wörd"), Some(true));
-            assert_eq!(passwords.matches_cached("anna", "pass word"), Some(false));
-            assert_eq!(passwords.matches_cached("missing", "pass wörd"), None);
+            assert_eq!(passwords.verify(None, "pass wörd", || Ok::<(), Busy>(())).await, Ok(false));
+            assert_eq!(passwords.matches_cached(Some(&password), "pass wörd"), Some(true));
+            assert_eq!(passwords.matches_cached(Some(&password), "pass word"), Some(false));
+            assert_eq!(passwords.matches_cached(None, "pass wörd"), None);
         }
     }
 
@@ -194,8 +194,8 @@ mod tests {
         // Occupy the only blocking thread, so that the hash cannot finish.
         let (_release, blocked) = std::sync::mpsc::channel::<()>();
         runtime.spawn_blocking(move || blocked.recv());
-        let passwords = PasswordChecker::new([hash("right").unwrap().as_str()].into_iter()).unwrap();
-        let abandoned = passwords.verify("missing", None, "wrong", || Ok::<(), Busy>(()));
+        let passwords = checker(&hash("right").unwrap());
+        let abandoned = passwords.verify(None, "wrong", || Ok::<(), Busy>(()));
         assert_eq!(futures_util::FutureExt::now_or_never(abandoned), None);
         assert_eq!(passwords.permits.available_permits(), MAX_CONCURRENT_HASHES - 1);
     }
@@ -203,13 +203,13 @@ mod tests {
     #[tokio::test]
     async fn rechecks_cache_after_waiting() {
         let hashed = hash("right").unwrap();
-        let passwords = PasswordChecker::new([hashed.as_str()].into_iter()).unwrap();
+        let passwords = checker(&hashed);
         let password = passwords.prepare(&hashed);
         let permits = passwords.permits.acquire_many(2).await.unwrap();
         // The password is wrong, so only the cache entry added during the wait can make it pass.
-        let waiting = passwords.verify("anna", Some(&password), "known", || Ok::<(), Busy>(()));
+        let waiting = passwords.verify(Some(&password), "known", || Ok::<(), Busy>(()));
         let meanwhile = async {
-            passwords.verified.write().insert("anna".to_owned(), passwords.tag("anna", "known"));
+            password.verified.get_or_init(|| passwords.tag("known"));
             drop(permits);
         };
         let (is_valid, ()) = tokio::join!(waiting, meanwhile);

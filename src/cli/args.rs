@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use rsc_redis::split_urls;
 
 use crate::config::{Flag, Sources};
 
@@ -30,7 +31,8 @@ pub(crate) struct StoreArguments {
     /// Metadata store: redis or memory
     #[arg(long, value_name = "TYPE")]
     store: Option<String>,
-    /// Redis server, such as redis://user:password@host:6379/0; may be repeated
+    /// Redis server, such as redis://user:password@host:6379/0; repeat the flag or separate with commas
+    /// for several [default: redis.urls, or else RSC_REDIS_URL with the other RSC_REDIS_* variables]
     #[arg(long, value_name = "URL")]
     redis_url: Vec<String>,
     /// Kind of Redis deployment: standalone, cluster or sentinel
@@ -64,7 +66,7 @@ impl StoreArguments {
         let urls = (!self.redis_url.is_empty()).then(|| Flag {
             name: "--redis-url",
             key: "redis.urls",
-            value: self.redis_url.clone().into(),
+            value: self.redis_url.iter().flat_map(|list| split_urls(list)).collect::<Vec<_>>().into(),
         });
         let flags = [
             flag("--store", "store.type", &self.store),

@@ -1,13 +1,14 @@
 //! The `rsc` command line (protocol: "Configuration").
 //!
-//! Each module imports only from those before it: `args`, `help`, `dev`, `init`, `maintenance`.
-//! The commands that need none of the server's code are in [`rsc_cli`].
+//! Each module imports only from those before it: `args`, `help`, `dev`, `init`, `maintenance`,
+//! `probe`. The commands that need none of the server's code are in [`rsc_cli`].
 
 pub(crate) mod args;
 pub(crate) mod dev;
 mod help;
 pub(crate) mod init;
 pub(crate) mod maintenance;
+pub(crate) mod probe;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -151,6 +152,8 @@ pub(crate) enum ConfigCommand {
     Check(ConfigArguments),
     /// Print the merged configuration as TOML, secrets masked
     Show(ConfigArguments),
+    /// Check that the local coordinator with this configuration is ready
+    Probe(ConfigArguments),
 }
 
 /// Subcommands of `rsc repair`.

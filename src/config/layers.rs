@@ -10,6 +10,7 @@ use std::time::Duration;
 use figment::error::{Error as FigmentError, Kind};
 use figment::value::{Dict, Map, Value};
 use figment::{Figment, Metadata, Profile, Provider};
+use rsc_redis::{RedisVariables, Setting, SettingNameStyle, split_urls};
 
 use super::error::{Origin, one_line};
 use super::keys::{self, KeyKind};
@@ -20,7 +21,7 @@ use super::{Config, ConfigError, validate};
 pub(crate) struct Sources {
     /// The file named by `--config`.
     pub(crate) file: Option<PathBuf>,
-    /// Environment variables. Only `RSC_<SECTION>__<KEY>` variables are used.
+    /// Environment variables. Only `RSC_<SECTION>__<KEY>` and the clients' `RSC_REDIS_*` are used.
     pub(crate) environment: Vec<(OsString, OsString)>,
     pub(crate) flags: Vec<Flag>,
     /// Whether `--insecure` was given.
@@ -59,6 +60,7 @@ pub(crate) fn load(sources: &Sources) -> Result<LoadedConfig, ConfigError> {
     if let Some(path) = &sources.file {
         layers.push(file_layer(&base, path)?);
     }
+    let first_variable = layers.len();
     let mut environment = sources.environment.clone();
     // Sort, so that the reported error is deterministic.
     environment.sort_unstable();
@@ -72,6 +74,10 @@ pub(crate) fn load(sources: &Sources) -> Result<LoadedConfig, ConfigError> {
             .iter()
             .map(|flag| Layer::for_key(Origin::Flag(flag.name), flag.key, flag.value.clone())),
     );
+    // The clients' variables apply together or not at all, so their password goes only to their URL.
+    if !layers.iter().skip(1).any(|layer| Figment::from(layer).contains("redis.urls")) {
+        layers.splice(first_variable..first_variable, client_layers(&base, &sources.environment)?);
+    }
 
     let merged = layers.iter().skip(1).fold(base, |merged, layer| merged.merge(layer));
     let mut config: Config =
@@ -155,16 +161,33 @@ impl Provider for &Layer {
 fn file_layer(base: &Figment, path: &Path) -> Result<Layer, ConfigError> {
     let bytes = std::fs::read(path).map_err(|source| ConfigError::Read { path: path.to_owned(), source })?;
     let text = String::from_utf8(bytes).map_err(|_| ConfigError::NotUtf8 { path: path.to_owned() })?;
-    let table: toml::Table = toml::from_str(&text).map_err(|error| {
+    let mut table: toml::Table = toml::from_str(&text).map_err(|error| {
         let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
         ConfigError::syntax(path, before.matches('\n').count() + 1, error.message())
     })?;
     let origin = Origin::File(path.to_owned());
     check_names(&table, "", &origin)?;
+    // Symbolic links stay unresolved, because Kubernetes updates a Secret by replacing their targets.
+    let file =
+        std::path::absolute(path).map_err(|source| ConfigError::Read { path: path.to_owned(), source })?;
+    resolve_paths(&mut table, file.parent().unwrap_or(&file));
     let value = Value::serialize(&table).map_err(|error| ConfigError::from_figment(error, &origin))?;
     let layer = Layer { origin, values: value.into_dict().unwrap_or_default() };
     layer.validate_on(base)?;
     Ok(layer)
+}
+
+/// Resolves relative paths against `directory`. The name of every key with a path ends in `-file`.
+fn resolve_paths(table: &mut toml::Table, directory: &Path) {
+    for (name, value) in table.iter_mut() {
+        match value {
+            toml::Value::Table(inner) => resolve_paths(inner, directory),
+            toml::Value::String(path) if name.ends_with("-file") && !path.is_empty() => {
+                *path = directory.join(path.as_str()).to_string_lossy().into_owned();
+            }
+            _ => {}
+        }
+    }
 }
 
 /// Rejects unknown keys.
@@ -213,6 +236,30 @@ fn environment_layer(base: &Figment, name: OsString, value: OsString) -> Result<
         return Err(ConfigError::key(key, origin, "the value is not UTF-8 text"));
     };
     parse_environment_value(base, key, &origin, &text).map(Some)
+}
+
+/// Builds a layer for each of the clients' Redis variables, or none unless `RSC_REDIS_URL` is set.
+fn client_layers(base: &Figment, environment: &[(OsString, OsString)]) -> Result<Vec<Layer>, ConfigError> {
+    let value_of = |setting: Setting| {
+        let variable = setting.name(SettingNameStyle::Environment);
+        environment.iter().find(|(name, value)| name == variable && !value.is_empty()).map(|(_, value)| value)
+    };
+    let mut layers = Vec::new();
+    if value_of(Setting::Urls).is_none() {
+        return Ok(layers);
+    }
+    for setting in RedisVariables::SETTINGS {
+        let Some(value) = value_of(setting) else { continue };
+        let key = setting.name(SettingNameStyle::ConfigKeys);
+        let origin = Origin::Environment(setting.name(SettingNameStyle::Environment).to_owned());
+        let text =
+            value.to_str().ok_or_else(|| ConfigError::key(key, &origin, "the value is not UTF-8 text"))?;
+        let value = if setting == Setting::Urls { Value::from(split_urls(text)) } else { Value::from(text) };
+        let layer = Layer::for_key(origin, key, value);
+        layer.validate_on(base)?;
+        layers.push(layer);
+    }
+    Ok(layers)
 }
 
 /// Parses an environment value as the type of its key.

@@ -20,9 +20,10 @@ pub(crate) use layers::{Flag, LoadedConfig, Sources, load};
 pub(crate) use sections::{
     AuditConfig, AuditSink, CoordinationConfig, LagConfig, LogFormat, ProducerConfig, RedisConfig, RedisMode,
     SecurityConfig, ServerConfig, ServerTlsConfig, StoreConfig, StoreType, StreamsConfig, TelemetryConfig,
+    UserConfig,
 };
 pub(crate) use users::{Role, is_hash};
-pub(crate) use values::{MASK, Network};
+pub(crate) use values::{MASK, Network, RedisUrl};
 
 /// The complete configuration, with one field per TOML table.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

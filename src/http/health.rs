@@ -30,7 +30,7 @@ pub(crate) async fn check_ready(state: &AppState) -> Result<(), ApiError> {
         Ok(ready) => Ok(ready?),
         Err(_) => Err(ApiError::new(
             ErrorCode::RedisUnavailable,
-            format!("the store did not respond within {} s", READY_TIMEOUT.as_secs()),
+            format!("Redis did not respond within {} s", READY_TIMEOUT.as_secs()),
         )),
     }
 }

@@ -3,7 +3,9 @@
 pub(crate) mod bootstrap;
 mod listener;
 mod metered_stream;
+mod reload;
 pub(crate) mod tls;
+mod users;
 
 use std::net::SocketAddr;
 use std::process::ExitCode;
@@ -22,8 +24,9 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinHandle;
 
 use self::listener::{Listener, listen};
+use self::users::ConfiguredUsers;
 use crate::auth::{Authenticator, GeneratedCredentials};
-use crate::config::{Config, ServerConfig};
+use crate::config::{Config, ServerConfig, Sources};
 use crate::http::{AppState, RequestPermits};
 use crate::services::audit::AuditLog;
 use crate::services::events::EventHub;
@@ -33,23 +36,25 @@ use crate::telemetry::metrics;
 /// The part of the shutdown timeout that is reserved for stopping group actors.
 const RESERVED_FOR_GROUPS: Duration = Duration::from_secs(1);
 
-/// Runs the server until SIGTERM or SIGINT.
+/// Runs the server until SIGTERM or SIGINT. `config` was loaded from `sources`.
 ///
 /// The exit code is 0 after a graceful shutdown, and 1 after a timeout or a second signal.
 ///
 /// # Errors
 /// Fails if the server cannot start or stops unexpectedly.
-pub(crate) fn run(config: Config) -> anyhow::Result<ExitCode> {
+pub(crate) fn run(config: Config, sources: &Sources) -> anyhow::Result<ExitCode> {
     panic::install_hook();
     open_files::raise_limit();
     let metrics = metrics::install()?;
-    rt::System::new().block_on(serve(config, metrics))
+    rt::System::new().block_on(serve(config, sources, metrics))
 }
 
-async fn serve(config: Config, metrics: PrometheusHandle) -> anyhow::Result<ExitCode> {
+async fn serve(config: Config, sources: &Sources, metrics: PrometheusHandle) -> anyhow::Result<ExitCode> {
     // Install handlers first, so that a signal during startup is not lost.
     let mut stop = StopSignals::install()?;
-    let mut running = RunningServer::start(&config, metrics).await?;
+    // SIGHUP must not end the process, even if there is nothing to reload.
+    let _hangups = reload::hangups()?;
+    let mut running = RunningServer::start(&config, sources, metrics).await?;
     let signal = tokio::select! {
         signal = stop.next() => signal,
         ended = &mut running.serving => bail!("the HTTP server stopped unexpectedly: {ended:?}"),
@@ -71,15 +76,18 @@ pub(crate) struct RunningServer {
     upkeep: JoinHandle<()>,
     deadlines: JoinHandle<()>,
     event_poller: JoinHandle<()>,
-    /// The certificate reload task, if TLS is configured.
-    certificate: Option<JoinHandle<()>>,
+    reloaders: Vec<JoinHandle<()>>,
 }
 
 impl RunningServer {
     /// Starts the server. Must be called inside an actix system.
     ///
     /// An unreachable store is tolerated; a misconfigured one is an error.
-    pub(crate) async fn start(config: &Config, metrics: PrometheusHandle) -> anyhow::Result<Self> {
+    pub(crate) async fn start(
+        config: &Config,
+        sources: &Sources,
+        metrics: PrometheusHandle,
+    ) -> anyhow::Result<Self> {
         let instance_id = bootstrap::new_instance_id();
         let certificate = tls::Certificate::load(&config.server.tls)?;
         let (auth, generated) = Authenticator::new(&config.security, config.insecure)?;
@@ -122,6 +130,19 @@ impl RunningServer {
             group_metrics: GroupMetrics::new(&config.telemetry),
             metrics: metrics.clone(),
         });
+        let mut reloaders = Vec::new();
+        if let Some(certificate) = &certificate {
+            reloaders.push(reload::spawn(Arc::clone(certificate), certificate.started_with.clone())?);
+        }
+        // A pipe can be read only once.
+        if !config.insecure && sources.file.as_ref().is_some_and(|file| file.is_file()) {
+            let users = ConfiguredUsers {
+                sources: sources.clone(),
+                started_with: config.clone(),
+                state: state.clone(),
+            };
+            reloaders.push(reload::spawn(Arc::new(users), config.clone())?);
+        }
         let Listener { server, address, connections } = listen(config, state, certificate.as_ref())?;
         let console = console_url(address, certificate.is_some());
         let running = RunningServer {
@@ -132,7 +153,7 @@ impl RunningServer {
             upkeep: rt::spawn(run_upkeep(metrics)),
             deadlines: rt::spawn(connections.enforce_deadlines()),
             event_poller,
-            certificate: certificate.map(|certificate| rt::spawn(certificate.watch())),
+            reloaders,
         };
         log_security_notices(config, generated.as_ref());
         tracing::info!(
@@ -169,9 +190,7 @@ impl RunningServer {
         self.upkeep.abort();
         self.deadlines.abort();
         self.event_poller.abort();
-        if let Some(certificate) = &self.certificate {
-            certificate.abort();
-        }
+        self.reloaders.iter().for_each(JoinHandle::abort);
         let complete = requests.is_ok() && groups.is_ok();
         let took_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
         tracing::info!(took_ms, complete, "stopped");

@@ -2,7 +2,6 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::RwLock;
 use rustls::ServerConfig;
@@ -12,9 +11,8 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
+use super::reload::Reloadable;
 use crate::config::ServerTlsConfig;
-
-const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
 const CERTIFICATE_FILE: &str = "server.tls.certificate-file";
 const KEY_FILE: &str = "server.tls.key-file";
@@ -39,18 +37,14 @@ pub(crate) enum CertificateError {
 pub(crate) struct Certificate {
     certificate_file: PathBuf,
     key_file: PathBuf,
-    current: RwLock<Loaded>,
-}
-
-#[derive(Debug)]
-struct Loaded {
-    key: Arc<CertifiedKey>,
-    files: Files,
+    /// The contents of the files at startup.
+    pub(super) started_with: Files,
+    current: RwLock<Arc<CertifiedKey>>,
 }
 
 /// The raw file contents, compared to detect changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Files {
+pub(super) struct Files {
     certificate: Vec<u8>,
     key: Vec<u8>,
 }
@@ -69,7 +63,8 @@ impl Certificate {
         Ok(Some(Arc::new(Certificate {
             certificate_file: certificate_file.clone(),
             key_file: key_file.clone(),
-            current: RwLock::new(Loaded { key, files }),
+            started_with: files,
+            current: RwLock::new(key),
         })))
     }
 
@@ -84,51 +79,27 @@ impl Certificate {
             .with_cert_resolver(Arc::clone(self) as Arc<dyn ResolvesServerCert>);
         Ok(config)
     }
+}
 
-    /// Reloads the files periodically, keeping the previous certificate if they are invalid.
-    pub(crate) async fn watch(self: Arc<Self>) {
-        let mut last_error = None;
-        loop {
-            tokio::time::sleep(RELOAD_INTERVAL).await;
-            let certificate = Arc::clone(&self);
-            let result = tokio::task::spawn_blocking(move || certificate.reload()).await;
-            match result {
-                Ok(Ok(true)) => {
-                    last_error = None;
-                    tracing::info!(
-                        file = %self.certificate_file.display(),
-                        "reloaded TLS certificate"
-                    );
-                }
-                Ok(Ok(false)) => last_error = None,
-                Ok(Err(error)) => {
-                    let error = format!("{error:#}");
-                    // Log each distinct error once.
-                    if last_error.as_ref() != Some(&error) {
-                        tracing::error!(error, "failed to reload TLS certificate; keeping the previous one");
-                        last_error = Some(error);
-                    }
-                }
-                Err(_) => {}
-            }
-        }
+impl Reloadable for Certificate {
+    const NAME: &'static str = "TLS certificate";
+
+    type Contents = Files;
+
+    fn read(&self) -> anyhow::Result<Files> {
+        Ok(Files::read(&self.certificate_file, &self.key_file)?)
     }
 
-    /// Reloads the certificate and returns whether it changed.
-    fn reload(&self) -> anyhow::Result<bool> {
-        let files = Files::read(&self.certificate_file, &self.key_file)?;
-        if self.current.read().files == files {
-            return Ok(false);
-        }
-        let key = Arc::new(files.parse(&self.certificate_file, &self.key_file)?);
-        *self.current.write() = Loaded { key, files };
-        Ok(true)
+    fn apply(&self, files: &Files) -> anyhow::Result<()> {
+        let key = files.parse(&self.certificate_file, &self.key_file)?;
+        *self.current.write() = Arc::new(key);
+        Ok(())
     }
 }
 
 impl ResolvesServerCert for Certificate {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(Arc::clone(&self.current.read().key))
+        Some(Arc::clone(&self.current.read()))
     }
 }
 
@@ -179,15 +150,15 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         write(directory.path());
         let certificate = Certificate::load(&config(directory.path())).unwrap().unwrap();
-        let used = || certificate.current.read().key.cert.clone();
+        let used = || certificate.current.read().cert.clone();
+        let reload = || certificate.apply(&certificate.read().unwrap());
         let first = used();
-        assert!(!certificate.reload().unwrap());
         write(directory.path());
-        assert!(certificate.reload().unwrap());
+        reload().unwrap();
         let second = used();
         assert_ne!(first, second);
         std::fs::write(directory.path().join("key.pem"), "half").unwrap();
-        let error = format!("{:#}", certificate.reload().unwrap_err());
+        let error = format!("{:#}", reload().unwrap_err());
         assert!(error.contains("server.tls.key-file") && error.contains("key.pem"), "{error}");
         assert_eq!(used(), second);
     }

@@ -9,6 +9,7 @@
 )]
 #![cfg_attr(not(target_os = "linux"), allow(dead_code, unused_imports, reason = "some tests need Linux"))]
 
+mod ca_rotation;
 mod cli;
 mod consumer;
 mod credentials;

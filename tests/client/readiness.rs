@@ -27,7 +27,7 @@ async fn clients_are_ready_only_once_redis_answers() {
 }
 
 #[tokio::test]
-async fn clients_of_the_wrong_database_are_not_ready_and_keep_no_shards() {
+async fn clients_of_the_wrong_database_are_not_ready_and_take_no_shards() {
     let (redis, daemon, _stream, log) = setup(2).await;
     let right = consumer_builder(&daemon, &redis, &log, "a").start(recording_handler(&log)).await.unwrap();
     let wrong_url = format!("{}?db=2", redis.url());
@@ -37,9 +37,10 @@ async fn clients_of_the_wrong_database_are_not_ready_and_keep_no_shards() {
     let producer = builder.stream("orders").start().await.unwrap();
 
     let blames_database = |reason: Option<String>| reason.expect("it is ready").contains("database");
-    wait_until("the consumer leaves", async || blames_database(wrong.member_health().not_ready_reason()))
+    wait_until("the consumer notices", async || blames_database(wrong.member_health().not_ready_reason()))
         .await;
     wait_for_heartbeats(&right, 2).await;
+    assert_eq!(wrong.member_health().since_heartbeat, None, "the consumer has joined");
     wait_until("the other consumer owns all shards", async || right.owned_shards().len() == 2).await;
     wait_until("the producer has routing", async || producer.health().routing_age.is_some()).await;
     assert!(blames_database(producer.health().not_ready_reason()));

@@ -146,9 +146,10 @@ async fn shipped_rules(redis: &RedisServer, user: &str) -> Vec<String> {
         include_str!("../../docs/operations/redis.md").contains(&format!(">secret {rules}\n")),
         "{rules}"
     );
-    // Redis 6.2 has no selectors.
-    let rules = rules.replace("(~orders:receipt:* +get +set +pexpire)", "+get +set +pexpire");
     let mut rules: Vec<String> = rules.split(' ').map(str::to_owned).collect();
+    if !has_selectors(redis).await {
+        rules = without_selectors(&rules);
+    }
     for command in ["xackdel", "xnack"] {
         if user == "orders-consumer" && redis.has_command(command).await {
             rules.push(format!("+{command}"));
@@ -157,10 +158,22 @@ async fn shipped_rules(redis: &RedisServer, user: &str) -> Vec<String> {
     rules
 }
 
+/// Redis 7 added both selectors and functions.
+async fn has_selectors(redis: &RedisServer) -> bool {
+    redis.has_command("FUNCTION").await
+}
+
+/// Grants the commands of the selectors on all of the user's keys.
+fn without_selectors(rules: &[String]) -> Vec<String> {
+    let rules = rules.iter().filter(|rule| !rule.starts_with('('));
+    rules.map(|rule| rule.trim_end_matches(')').to_owned()).collect()
+}
+
 /// Returns each required command, and the rules without it.
 fn without_each_command(rules: &[String]) -> Vec<(String, String)> {
     // The last two are required with `redis.wait-replicas`, which has tests of its own.
     let optional = ["client|setname", "info", "cluster|slots", "asking", "wait", "pexpire"];
+    let rules = without_selectors(rules);
     let commands = rules.iter().filter_map(|rule| rule.strip_prefix('+'));
     let without = |command: &str| {
         let others: Vec<&str> =

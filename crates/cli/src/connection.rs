@@ -4,13 +4,16 @@ use std::ffi::OsStr;
 use std::path::PathBuf;
 
 use clap::Args;
-use rsc_client::{ConnectionSettings, Credentials, RedisMode, RedisUrl, SettingNameStyle, TlsSettings};
+use rsc_client::{
+    ConnectionSettings, Credentials, RedisUrl, RedisVariables, SettingNameStyle, SettingsError, split_urls,
+};
 
 use crate::args::UsageError;
 
 /// The heading of [`ConnectionArguments`] in grouped help.
 pub(crate) const CONNECTION: &str = "Connection";
 pub(crate) const PASSWORD_ENV: &str = "RSC_PASSWORD";
+const DEFAULT_REDIS_URL: &str = "redis://127.0.0.1:6379";
 
 /// Returns the password in [`PASSWORD_ENV`], unless it is unset or empty.
 pub(crate) fn password_from_env() -> Option<String> {
@@ -49,31 +52,28 @@ pub struct ConnectionArguments {
     /// File with a bearer token; it is read again every minute and when the token is rejected
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
-    /// Redis URL, such as redis://user:password@host:6379/0; repeat for several nodes
-    #[arg(
-        long = "redis-url",
-        value_name = "URL",
-        env = "RSC_REDIS_URL",
-        default_value = "redis://127.0.0.1:6379"
-    )]
+    /// Redis URL, such as redis://user:password@host:6379/0; repeat the flag or separate with commas for
+    /// several nodes [default: redis://127.0.0.1:6379] [env: RSC_REDIS_URL]
+    #[arg(long = "redis-url", value_name = "URL")]
     redis_urls: Vec<String>,
-    /// Redis deployment mode
-    #[arg(long, value_name = "MODE", default_value = "standalone", value_parser = ["standalone", "cluster", "sentinel"])]
-    redis_mode: String,
-    /// Redis username; overrides the one in the URL
-    #[arg(long, value_name = "NAME", env = "RSC_REDIS_USERNAME")]
+    /// Redis deployment mode [default: standalone] [env: RSC_REDIS_MODE]
+    #[arg(long, value_name = "MODE", value_parser = ["standalone", "cluster", "sentinel"])]
+    redis_mode: Option<String>,
+    /// Redis username; overrides the one in the URL [env: RSC_REDIS_USERNAME]
+    #[arg(long, value_name = "NAME")]
     redis_username: Option<String>,
-    /// Redis password; overrides the one in the URL
-    #[arg(long, value_name = "PASSWORD", env = "RSC_REDIS_PASSWORD", hide_env_values = true)]
+    /// Redis password; overrides the one in the URL [env: RSC_REDIS_PASSWORD]
+    #[arg(long, value_name = "PASSWORD")]
     redis_password: Option<String>,
     /// File with the Redis password; it is read again for every new connection
-    #[arg(long, value_name = "FILE", env = "RSC_REDIS_PASSWORD_FILE", hide_env_values = true)]
+    /// [env: RSC_REDIS_PASSWORD_FILE]
+    #[arg(long, value_name = "FILE")]
     redis_password_file: Option<PathBuf>,
     /// Accept any certificate from a rediss:// server, which lets an attacker pose as it
     #[arg(long)]
     redis_tls_insecure: bool,
-    /// PEM file of CAs trusted for rediss:// [default: system roots]
-    #[arg(long, value_name = "FILE", env = "RSC_REDIS_CA_FILE")]
+    /// PEM file of CAs trusted for rediss:// [default: system roots] [env: RSC_REDIS_CA_FILE]
+    #[arg(long, value_name = "FILE")]
     redis_ca_file: Option<PathBuf>,
     /// PEM file with the client certificate for rediss://
     #[arg(long, value_name = "FILE", requires = "redis_key_file")]
@@ -81,8 +81,8 @@ pub struct ConnectionArguments {
     /// PEM file with the client certificate's private key
     #[arg(long, value_name = "FILE", requires = "redis_certificate_file")]
     redis_key_file: Option<PathBuf>,
-    /// Name of the master monitored by Sentinel
-    #[arg(long, value_name = "NAME", required_if_eq("redis_mode", "sentinel"))]
+    /// Name of the master monitored by Sentinel [env: RSC_REDIS_SENTINEL_MASTER]
+    #[arg(long, value_name = "NAME")]
     sentinel_master: Option<String>,
 }
 
@@ -147,11 +147,13 @@ impl CoordinatorArguments {
 impl ConnectionArguments {
     /// Rejects TLS flags without a TLS URL, because the user evidently expects encryption.
     pub fn check(&self) -> Result<(), TlsFlagError> {
-        let redis_tls_files = [&self.redis_ca_file, &self.redis_certificate_file, &self.redis_key_file];
+        // An invalid variable is reported when the client starts.
+        let redis = self.redis_values().unwrap_or_default();
+        let redis_tls_files = [&redis.ca_file, &self.redis_certificate_file, &self.redis_key_file];
         let expects_tls = self.redis_tls_insecure || redis_tls_files.iter().any(|file| file.is_some());
         // An invalid URL gets a more precise error when the client starts.
         let is_plaintext = |url: &String| url.parse::<RedisUrl>().is_ok_and(|url| !url.is_tls());
-        if expects_tls && self.redis_urls.iter().all(is_plaintext) {
+        if expects_tls && !redis.urls.is_empty() && redis.urls.iter().all(is_plaintext) {
             return Err(TlsFlagError::Redis);
         }
         self.coordinator.check()
@@ -176,28 +178,36 @@ impl ConnectionArguments {
     }
 
     /// Returns the Redis settings. `client_name` appears in `CLIENT LIST`.
-    pub(crate) fn redis(&self, client_name: &str) -> ConnectionSettings {
-        let mode = match self.redis_mode.as_str() {
-            "cluster" => RedisMode::Cluster,
-            "sentinel" => RedisMode::Sentinel { master: self.sentinel_master.clone().unwrap_or_default() },
-            _ => RedisMode::Standalone,
-        };
-        ConnectionSettings {
-            mode,
-            urls: self.redis_urls.clone(),
-            client_name: client_name.to_owned(),
-            username: self.redis_username.clone(),
-            password: self.redis_password.clone(),
-            password_file: self.redis_password_file.clone(),
-            tls: TlsSettings {
-                ca_file: self.redis_ca_file.clone(),
-                certificate_file: self.redis_certificate_file.clone(),
-                key_file: self.redis_key_file.clone(),
-                insecure: self.redis_tls_insecure,
-                ..TlsSettings::default()
-            },
-            name_style: SettingNameStyle::CliFlags,
-            ..ConnectionSettings::new("")
+    pub(crate) fn redis(&self, client_name: &str) -> Result<ConnectionSettings, UsageError> {
+        let settings =
+            self.redis_values().and_then(|values| values.into_settings(SettingNameStyle::CliFlags));
+        let mut settings = settings.map_err(|error| UsageError::new(error.to_string()))?;
+        client_name.clone_into(&mut settings.client_name);
+        settings.tls.certificate_file.clone_from(&self.redis_certificate_file);
+        settings.tls.key_file.clone_from(&self.redis_key_file);
+        settings.tls.insecure = self.redis_tls_insecure;
+        Ok(settings)
+    }
+
+    /// Returns the `RSC_REDIS_*` variables, each overridden by its flag.
+    ///
+    /// If `RSC_REDIS_URL` is set, the other variables belong to those servers. The password is then
+    /// never sent to another one that `--redis-url` names.
+    fn redis_values(&self) -> Result<RedisVariables, SettingsError> {
+        let flag_urls: Vec<String> = self.redis_urls.iter().flat_map(|list| split_urls(list)).collect();
+        let mut environment = RedisVariables::read()?;
+        if !environment.urls.is_empty() && !flag_urls.iter().all(|url| environment.urls.contains(url)) {
+            environment = RedisVariables::default();
         }
+        let urls = [flag_urls, environment.urls].into_iter().find(|urls| !urls.is_empty());
+        Ok(RedisVariables {
+            urls: urls.unwrap_or_else(|| vec![DEFAULT_REDIS_URL.to_owned()]),
+            mode: self.redis_mode.clone().or(environment.mode),
+            sentinel_master: self.sentinel_master.clone().or(environment.sentinel_master),
+            username: self.redis_username.clone().or(environment.username),
+            password: self.redis_password.clone().or(environment.password),
+            password_file: self.redis_password_file.clone().or(environment.password_file),
+            ca_file: self.redis_ca_file.clone().or(environment.ca_file),
+        })
     }
 }

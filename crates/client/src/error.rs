@@ -22,7 +22,7 @@ pub enum StartError {
     /// A setting is missing or out of range.
     #[error("{setting}: {reason}")]
     InvalidSetting {
-        /// The name of the builder method.
+        /// The name of the builder method or environment variable.
         setting: &'static str,
         /// The requirement that was not met.
         reason: &'static str,

@@ -204,7 +204,10 @@ impl TransportError {
             Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)) => {
                 return Some("the server does not use TLS, so use http://");
             }
-            Some(rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer)) => {
+            // The signature is bad if only another CA of the same name is trusted.
+            Some(rustls::Error::InvalidCertificate(
+                rustls::CertificateError::UnknownIssuer | rustls::CertificateError::BadSignature,
+            )) => {
                 return Some("trust its CA with --coordinator-ca-file (coordinator_ca_file in the library)");
             }
             _ => {}

@@ -34,6 +34,8 @@ pub use rsc_redis::{
     ConnectionSettings, RedisClientError, RedisMode, RedisUrl, ServerError, SettingNameStyle, SettingsError,
     TlsError, TlsSettings,
 };
+#[doc(hidden)]
+pub use rsc_redis::{RedisVariables, split_urls};
 
 /// The upper bounds, in seconds, with which the CLI and the Python package export the client's
 /// histograms. Configure your recorder with them to aggregate across languages.

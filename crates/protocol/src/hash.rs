@@ -3,6 +3,9 @@
 /// Number of slots of a Redis Cluster.
 pub const CLUSTER_SLOTS: u16 = 16_384;
 
+/// Limits how much of a partition key the coordinator has to read.
+const HASHED_KEY_BYTES: usize = 65_536;
+
 const SLOT_CRC: crc::Crc<u16> = crc::Crc::<u16>::new(&crc::CRC_16_XMODEM);
 
 /// MurmurHash3 x86 32-bit of `bytes`.
@@ -23,7 +26,7 @@ pub fn affinity_score(host: &str, port: u16, stream: &str, group: &str) -> u32 {
 /// Returns the hash that identifies a partition key among the held keys (protocol: "Held keys").
 #[must_use]
 pub fn key_hash(partition_key: &[u8]) -> u32 {
-    murmur3_32(partition_key, 0)
+    murmur3_32(partition_key.get(..HASHED_KEY_BYTES).unwrap_or(partition_key), 0)
 }
 
 /// Returns the shard for a partition key, or `None` if `shard_count` is 0.

@@ -7,7 +7,11 @@ local function raise_fence(shard, fence, epoch, count, previous)
     return nil
   end
   if (tonumber(stored[1]) or 0) > tonumber(epoch) then
-    return { stored[1], stored[2], stored[3] }
+    -- Any client can write these fields, and no valid number is this long.
+    local function shortened(value)
+      return value and string.sub(value, 1, 32)
+    end
+    return { shortened(stored[1]), shortened(stored[2]), shortened(stored[3]) }
   end
   if redis.call('TYPE', shard).ok == 'stream' then
     local max = math.max(tonumber(stored[4]) or 0, tonumber(count), tonumber(previous))

@@ -58,6 +58,7 @@ impl Deployment {
                 suppress_warnings: Arc::clone(&suppress_warnings),
                 name_style: settings.name_style,
                 last_failure: parking_lot::Mutex::default(),
+                has_connected: AtomicBool::default(),
                 probe_cache: parking_lot::Mutex::default(),
             })
         };

@@ -17,6 +17,7 @@ mod values;
 
 pub use client::{CommandProbe, RedisClient};
 pub use config::address::{Address, Endpoint, NodeMappings};
+pub use config::environment::{RedisVariables, split_urls};
 pub use config::settings::{ConnectionSettings, RedisMode};
 pub use config::tls::{TlsSettings, Trust, client_config};
 pub use config::url::RedisUrl;

@@ -25,8 +25,8 @@ pub use api::sample::{
 };
 pub use api::shard_usage::{AcknowledgedRange, ShardSize};
 pub use api::stream_data::{
-    AppendError, Appended, DeadLetterAction, DeadLetterChange, NewMessage, PendingOperation, PendingWork,
-    StreamData, StreamDeletion, StreamSettings, Trim, TrimHolder,
+    AppendError, Appended, DeadLetterAction, DeadLetterChange, MAX_COPIED_BYTES, NewMessage,
+    PendingOperation, PendingWork, StreamData, StreamDeletion, StreamSettings, Trim, TrimHolder,
 };
 pub use api::stream_reads::{
     GroupView, HistoryPage, KeyMatches, MessagePage, MessageRange, ShardView, StreamMessage, StreamReads,

@@ -157,7 +157,7 @@ async fn run_coordinator(
     let config = configuration(arguments, store)?;
     logging::init_logging(&config.telemetry)?;
     panic::install_hook();
-    let running = RunningServer::start(&config, metrics::install()?).await?;
+    let running = RunningServer::start(&config, &Sources::default(), metrics::install()?).await?;
     let url = format!("http://{}", running.address);
     let result = run_demo(&url, &config.coordination, store, arguments.seconds, signals).await;
     running.coordinator.begin_termination();

@@ -4,31 +4,98 @@ use anyhow::Context;
 use ring::digest::{SHA256, digest};
 
 const SHIPPED_USERS: &str = include_str!("../../../deploy/redis/users.acl");
-/// The start of every key pattern in [`SHIPPED_USERS`] that stands for a stream.
-const EXAMPLE_STREAM: &str = "~orders:";
+/// Stands for a stream in the key patterns of [`SHIPPED_USERS`].
+const EXAMPLE_STREAM: &str = "orders:";
 
-/// Returns the rules of a user who may do everything that the `shipped_users` may, on `streams`.
-///
-/// The rules contain only a hash of the password.
-pub(super) fn rules(shipped_users: &[&str], streams: &[String], password: &str) -> anyhow::Result<String> {
-    let hash = hex(digest(&SHA256, password.as_bytes()).as_ref());
-    let mut rules = vec![format!("on #{hash}")];
-    for user in shipped_users {
-        let start = format!("user {user} off >");
-        let (_placeholder, permissions) = SHIPPED_USERS
-            .lines()
-            .find_map(|line| line.strip_prefix(&start)?.split_once(' '))
-            .with_context(|| format!("users.acl has no user {user}"))?;
-        rules.extend(permissions.split(' ').map(|rule| apply_to_streams(rule, streams)));
+/// The permissions of one or more shipped users. Each item is a rule or a whole selector.
+pub(super) struct Permissions(Vec<&'static str>);
+
+impl Permissions {
+    pub(super) fn admin() -> anyhow::Result<Self> {
+        Self::of(&["admin"])
     }
-    Ok(rules.join(" "))
+
+    pub(super) fn coordinator() -> anyhow::Result<Self> {
+        Self::of(&["maintenance"])
+    }
+
+    pub(super) fn application() -> anyhow::Result<Self> {
+        Self::of(&["orders-consumer", "orders-producer"])
+    }
+
+    fn of(shipped_users: &[&str]) -> anyhow::Result<Self> {
+        let mut rules = Vec::new();
+        for user in shipped_users {
+            let start = format!("user {user} off >");
+            let (_placeholder, permissions) = SHIPPED_USERS
+                .lines()
+                .find_map(|line| line.strip_prefix(&start)?.split_once(' '))
+                .with_context(|| format!("users.acl has no user {user}"))?;
+            rules.extend(split_rules(permissions));
+        }
+        Ok(Permissions(rules))
+    }
+
+    /// Returns the rules of a user who has these permissions on `streams`.
+    ///
+    /// The rules contain only a hash of the password.
+    pub(super) fn user_rules(&self, streams: &[String], password: &str) -> String {
+        let hash = hex(digest(&SHA256, password.as_bytes()).as_ref());
+        let mut rules = vec![format!("on #{hash}")];
+        for rule in &self.0 {
+            if rule.contains(EXAMPLE_STREAM) {
+                rules.extend(streams.iter().map(|stream| apply_to_stream(rule, stream)));
+            } else {
+                rules.push((*rule).to_owned());
+            }
+        }
+        rules.join(" ")
+    }
+
+    /// Returns the rules that extend a user who has `current_rules` to `streams`.
+    pub(super) fn missing_rules(&self, streams: &[String], current_rules: &str) -> Vec<String> {
+        // Redis reorders and merges commands when it lists a user, but keeps the key patterns.
+        let current: Vec<&str> = key_patterns(current_rules).collect();
+        let per_stream = self.0.iter().filter(|rule| rule.contains(EXAMPLE_STREAM));
+        per_stream
+            .flat_map(|rule| streams.iter().map(|stream| apply_to_stream(rule, stream)))
+            .filter(|rule| key_patterns(rule).any(|pattern| !current.contains(&pattern)))
+            .collect()
+    }
 }
 
-/// Repeats a key pattern of the example stream for each of `streams`. Other rules are unchanged.
-fn apply_to_streams(rule: &str, streams: &[String]) -> String {
-    let Some((selector_start, suffix)) = rule.split_once(EXAMPLE_STREAM) else { return rule.to_owned() };
-    let patterns: Vec<String> = streams.iter().map(|stream| format!("~{stream}:{suffix}")).collect();
-    format!("{selector_start}{}", patterns.join(" "))
+/// Splits at the spaces that are outside of selectors.
+fn split_rules(permissions: &str) -> impl Iterator<Item = &str> {
+    let mut is_in_selector = false;
+    permissions.split(move |character| {
+        match character {
+            '(' => is_in_selector = true,
+            ')' => is_in_selector = false,
+            _ => {}
+        }
+        character == ' ' && !is_in_selector
+    })
+}
+
+fn key_patterns(rules: &str) -> impl Iterator<Item = &str> {
+    rules.split([' ', '(', ')']).filter(|rule| rule.contains('~'))
+}
+
+fn apply_to_stream(rule: &str, stream: &str) -> String {
+    rule.replace(EXAMPLE_STREAM, &format!("{stream}:"))
+}
+
+/// Returns whether one Redis key can belong to both streams or patterns, as `orders:eu:0` belongs to
+/// `orders` and `orders:eu`.
+pub(super) fn share_keys(one: &str, other: &str) -> bool {
+    // Every key pattern ends with `*`, so only the text before its first wildcard keeps it apart.
+    let fixed_part = |stream: &str| match stream.split_once(['*', '?']) {
+        Some((start, _)) => start.to_owned(),
+        None => format!("{stream}:"),
+    };
+    let one = fixed_part(one);
+    let other = fixed_part(other);
+    one.starts_with(&other) || other.starts_with(&one)
 }
 
 pub(super) fn hex(bytes: &[u8]) -> String {
@@ -39,12 +106,33 @@ pub(super) fn hex(bytes: &[u8]) -> String {
 mod tests {
     use super::*;
 
+    fn example() -> Permissions {
+        Permissions(split_rules("%R~orders:* +xread (+xadd ~orders:*:dlq ~orders:x:{orders:*})").collect())
+    }
+
     #[test]
-    fn replaces_the_example_stream_also_in_selectors() {
-        let streams = ["mail".to_owned(), "shop-*".to_owned()];
-        let rules = rules(&["orders-producer"], &streams, "secret").unwrap();
-        assert!(rules.contains(" ~mail:* ~shop-*:* +xadd "), "{rules}");
-        assert!(rules.contains(" (~mail:receipt:* ~shop-*:receipt:* +get +set +pexpire)"), "{rules}");
-        assert!(!rules.contains("orders") && !rules.contains("secret"), "{rules}");
+    fn repeats_patterns_and_selectors_for_each_stream() {
+        let rules = example().user_rules(&["a".to_owned(), "b-*".to_owned()], "secret");
+        let expected =
+            " %R~a:* %R~b-*:* +xread (+xadd ~a:*:dlq ~a:x:{a:*}) (+xadd ~b-*:*:dlq ~b-*:x:{b-*:*})";
+        assert!(rules.ends_with(expected) && !rules.contains("secret"), "{rules}");
+    }
+
+    #[test]
+    fn extends_a_user_only_to_new_streams() {
+        let streams = ["a".to_owned(), "b".to_owned()];
+        let current = example().user_rules(&streams[..1], "secret");
+        assert_eq!(example().missing_rules(&streams, &current), ["%R~b:*", "(+xadd ~b:*:dlq ~b:x:{b:*})"]);
+    }
+
+    #[test]
+    fn nested_names_and_patterns_share_keys() {
+        for (one, other) in [("a", "a"), ("a", "a:eu"), ("shop-*", "shop-eu"), ("s*", "shop-*"), ("a?", "ab")]
+        {
+            assert!(share_keys(one, other) && share_keys(other, one), "{one} {other}");
+        }
+        for (one, other) in [("a", "ab"), ("a:eu", "a:us"), ("shop-*", "shop"), ("a", "eu:a")] {
+            assert!(!share_keys(one, other) && !share_keys(other, one), "{one} {other}");
+        }
     }
 }

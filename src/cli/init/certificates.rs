@@ -16,16 +16,21 @@ pub(super) struct ServerCertificate {
 ///
 /// It is valid from 1975 to 4096, the defaults of `rcgen`, because nothing would renew it.
 pub(super) fn generate(service: &str, mut hosts: Vec<String>) -> Result<ServerCertificate, rcgen::Error> {
+    hosts.sort_unstable();
     hosts.dedup();
+    // During a rotation, a bundle holds two CAs, which TLS libraries tell apart by name.
+    let serial: u32 = rand::random();
     let mut ca = CertificateParams::default();
-    ca.distinguished_name.push(DnType::CommonName, format!("rsc {service} CA"));
+    ca.distinguished_name.push(DnType::CommonName, format!("rsc {service} CA {serial:08x}"));
     ca.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     ca.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     let ca = CertifiedIssuer::self_signed(ca, KeyPair::generate()?)?;
 
     let mut server = CertificateParams::new(hosts)?;
     server.distinguished_name.push(DnType::CommonName, format!("rsc {service}"));
-    server.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+    // The nodes of a Redis Cluster also present their certificate to each other as clients.
+    server.extended_key_usages =
+        vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     server.use_authority_key_identifier_extension = true;
     let key = KeyPair::generate()?;
     let certificate = server.signed_by(&key, &ca)?;

@@ -7,44 +7,156 @@ use std::fmt;
 use std::net::IpAddr;
 
 use rsc_cli::args::UsageError;
-use url::Url;
+use rsc_protocol::names::check_stream_prefix;
+use url::{Position, Url};
 
-use super::InitArguments;
-use crate::config::StoreConfig;
+use super::{InitArguments, acl};
+use crate::config::{RedisConfig, RedisMode};
 
 const HTTPS_PORT: u16 = 443;
-const REDIS_PORT: u16 = 6379;
+pub(super) const REDIS_PORT: u16 = 6379;
+const SENTINEL_PORT: u16 = 26379;
+const MAX_NAME_LENGTH: usize = 64;
+/// The coordinator users that are not applications.
+const RESERVED_NAMES: [&str; 2] = ["operator", "prometheus"];
 
-/// The validated arguments.
-pub(super) struct Deployment {
-    /// An absolute path.
-    pub(super) directory: String,
-    pub(super) streams: Vec<String>,
-    pub(super) coordinators: Vec<Endpoint>,
-    pub(super) redis: Endpoint,
+/// Returns the directory as an absolute path.
+pub(super) fn directory(arguments: &InitArguments) -> Result<String, UsageError> {
+    let directory = std::path::absolute(&arguments.directory).unwrap_or_default();
+    let Some(directory) = directory.to_str().filter(|path| is_literal(path, "/-_.+@")) else {
+        let rule = "may contain only ASCII letters, digits and /-_.+@";
+        return Err(UsageError::new(format!("the directory {directory:?} {rule}")));
+    };
+    Ok(directory.trim_end_matches('/').to_owned())
 }
 
-impl Deployment {
-    pub(super) fn parse(arguments: &InitArguments) -> Result<Self, UsageError> {
-        let directory = std::path::absolute(&arguments.directory).unwrap_or_default();
-        let Some(directory) = directory.to_str().filter(|path| is_literal(path, "/-_.+@")) else {
-            let rule = "may contain only ASCII letters, digits and /-_.+@";
-            return Err(UsageError::new(format!("the directory {directory:?} {rule}")));
-        };
-        arguments.streams.iter().try_for_each(|stream| check_stream(stream))?;
-        let coordinator = |url: &String| Endpoint::parse("--coordinator", url, "https", HTTPS_PORT);
-        Ok(Deployment {
-            directory: directory.trim_end_matches('/').to_owned(),
-            streams: arguments.streams.clone(),
-            coordinators: arguments.coordinators.iter().map(coordinator).collect::<Result<_, _>>()?,
-            redis: Endpoint::parse("--redis-url", &arguments.redis_url, "rediss", REDIS_PORT)?,
-        })
+/// An application, which has one coordinator user and one Redis user.
+pub(super) struct Application {
+    pub(super) name: String,
+    pub(super) streams: Vec<String>,
+}
+
+impl Application {
+    /// Validates `--app` and `--stream` for coordinators that store their keys under `key_prefix`.
+    pub(super) fn parse(arguments: &InitArguments, key_prefix: &str) -> Result<Self, UsageError> {
+        let streams = arguments.streams.clone();
+        streams.iter().try_for_each(|stream| check_stream(stream, key_prefix))?;
+        let default_name = || streams.first().map(|stream| name_from_stream(stream));
+        let name = arguments.app.clone().or_else(default_name).unwrap_or_default();
+        check_name(&name)?;
+        Ok(Application { name, streams })
     }
+}
+
+/// Returns the name of an application's Redis user.
+pub(super) fn redis_user(application: &str) -> String {
+    format!("rsc-{application}")
+}
+
+/// Turns `shop-*` into `shop`, and `orders:eu` into `orders-eu`.
+fn name_from_stream(stream: &str) -> String {
+    stream.replace([':', '*'], "-").trim_matches(['-', '_', '.']).to_owned()
+}
+
+pub(super) fn check_name(name: &str) -> Result<(), UsageError> {
+    let problem = if !is_literal(name, "-_.") || name.starts_with(['-', '_', '.']) {
+        "must start with an ASCII letter or digit, and contain only those and -_.".to_owned()
+    } else if name.len() > MAX_NAME_LENGTH {
+        format!("is longer than {MAX_NAME_LENGTH} characters")
+    } else if RESERVED_NAMES.contains(&name) {
+        "is reserved".to_owned()
+    } else {
+        return Ok(());
+    };
+    Err(UsageError::new(format!("the application name {name:?} {problem}; choose another with --app")))
+}
+
+/// The validated addresses of a new deployment. Neither list is empty.
+pub(super) struct Addresses {
+    pub(super) coordinators: Vec<Endpoint>,
+    pub(super) redis: Vec<Endpoint>,
+    pub(super) redis_mode: RedisMode,
+    pub(super) sentinel_master: Option<String>,
+}
+
+impl Addresses {
+    pub(super) fn parse(arguments: &InitArguments) -> Result<Self, UsageError> {
+        let redis_mode = requested_mode(arguments)?.unwrap_or(RedisMode::Standalone);
+        let coordinators = coordinators(arguments)?;
+        let redis = redis_servers(arguments, redis_mode)?;
+        let sentinel_master = arguments.sentinel_master.clone();
+        let problem = if coordinators.is_empty() || redis.is_empty() {
+            "a new deployment requires --coordinator and --redis-url; the directory has no rsc.toml"
+        } else if redis_mode == RedisMode::Standalone && redis.len() > 1 {
+            "several Redis URLs require --redis-mode cluster or sentinel"
+        } else if (redis_mode == RedisMode::Sentinel) != sentinel_master.is_some() {
+            "--redis-mode sentinel and --sentinel-master require each other"
+        } else if sentinel_master.as_ref().is_some_and(|master| !is_literal(master, "-_.")) {
+            "--sentinel-master may contain only ASCII letters, digits and -_."
+        } else {
+            return Ok(Addresses { coordinators, redis, redis_mode, sentinel_master });
+        };
+        Err(UsageError::new(problem.to_owned()))
+    }
+}
+
+pub(super) fn mode_name(mode: RedisMode) -> &'static str {
+    match mode {
+        RedisMode::Standalone => "standalone",
+        RedisMode::Cluster => "cluster",
+        RedisMode::Sentinel => "sentinel",
+    }
+}
+
+fn requested_mode(arguments: &InitArguments) -> Result<Option<RedisMode>, UsageError> {
+    let Some(name) = &arguments.redis_mode else { return Ok(None) };
+    let modes = [RedisMode::Standalone, RedisMode::Cluster, RedisMode::Sentinel];
+    match modes.into_iter().find(|mode| mode_name(*mode) == name) {
+        Some(mode) => Ok(Some(mode)),
+        None => Err(UsageError::new("--redis-mode must be standalone, cluster or sentinel".to_owned())),
+    }
+}
+
+pub(super) fn coordinators(arguments: &InitArguments) -> Result<Vec<Endpoint>, UsageError> {
+    let parse = |url: &String| Endpoint::parse("--coordinator", url, "https", HTTPS_PORT);
+    arguments.coordinators.iter().map(parse).collect()
+}
+
+fn redis_servers(arguments: &InitArguments, mode: RedisMode) -> Result<Vec<Endpoint>, UsageError> {
+    let parse = |url: &String| match mode {
+        RedisMode::Sentinel => Endpoint::parse_sentinel(url),
+        RedisMode::Standalone | RedisMode::Cluster => {
+            Endpoint::parse("--redis-url", url, "rediss", REDIS_PORT)
+        }
+    };
+    arguments.redis_urls.iter().map(parse).collect()
+}
+
+/// Rejects Redis flags that disagree with an existing deployment.
+pub(super) fn check_same_redis(arguments: &InitArguments, redis: &RedisConfig) -> Result<(), UsageError> {
+    let is_configured = |server: &Endpoint| redis.urls.iter().any(|url| url.address() == server.address());
+    let flag = if requested_mode(arguments)?.is_some_and(|mode| mode != redis.mode) {
+        "--redis-mode"
+    } else if arguments.sentinel_master.is_some() && arguments.sentinel_master != redis.sentinel_master {
+        "--sentinel-master"
+    } else if !redis_servers(arguments, redis.mode)?.iter().all(is_configured) {
+        "--redis-url"
+    } else {
+        return Ok(());
+    };
+    Err(differs(flag, "rsc.toml"))
+}
+
+pub(super) fn differs(flag: &str, file: &str) -> UsageError {
+    let hint = "omit it to add an application, or use another directory for a new deployment";
+    UsageError::new(format!("{flag} differs from the existing {file}; {hint}"))
 }
 
 /// A server's address. Displays as a URL.
 pub(super) struct Endpoint {
     scheme: &'static str,
+    /// A sentinel's `USER:PASSWORD@`, or empty.
+    login: String,
     /// An IPv6 address is in brackets.
     host: String,
     pub(super) port: u16,
@@ -62,7 +174,26 @@ impl Endpoint {
         if url.scheme() != scheme || port == 0 || has_credentials || has_suffix {
             return Err(invalid());
         }
-        Ok(Endpoint { scheme, host: host.to_owned(), port })
+        Ok(Endpoint { scheme, login: String::new(), host: host.to_owned(), port })
+    }
+
+    /// Parses the URL of a sentinel, which has its own users.
+    fn parse_sentinel(text: &str) -> Result<Self, UsageError> {
+        let form = "rediss://[USER:PASSWORD@]HOST[:PORT], with special characters percent-encoded";
+        let invalid = || UsageError::new(format!("--redis-url must have the form {form}"));
+        let url = Url::parse(text).map_err(|_| invalid())?;
+        let login = &url[Position::BeforeUsername..Position::BeforeHost];
+        if !login.is_empty() && (url.password().is_none() || !is_literal(login, "-_.%:@")) {
+            return Err(invalid());
+        }
+        let anonymous = url.as_str().replacen(login, "", 1);
+        let endpoint =
+            Self::parse("--redis-url", &anonymous, "rediss", SENTINEL_PORT).map_err(|_| invalid())?;
+        Ok(Endpoint { login: login.to_owned(), ..endpoint })
+    }
+
+    fn address(&self) -> String {
+        format!("{}:{}", self.host, self.port)
     }
 
     /// Returns the host as a certificate names it.
@@ -89,7 +220,7 @@ impl Endpoint {
 
 impl fmt::Display for Endpoint {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}://{}:{}", self.scheme, self.host, self.port)
+        write!(formatter, "{}://{}{}", self.scheme, self.login, self.address())
     }
 }
 
@@ -98,17 +229,15 @@ fn is_literal(text: &str, punctuation: &str) -> bool {
     !text.is_empty() && text.chars().all(is_allowed)
 }
 
-fn check_stream(stream: &str) -> Result<(), UsageError> {
+fn check_stream(stream: &str, key_prefix: &str) -> Result<(), UsageError> {
     if !is_literal(stream, "-_.:*") {
         let rule = "may contain only ASCII letters, digits and -_.:*";
         return Err(UsageError::new(format!("--stream {stream:?} {rule}")));
     }
+    check_stream_prefix(stream).map_err(|error| UsageError::new(format!("--stream: {error}")))?;
     // An application that could write the coordinator's keys would bypass its authentication.
-    let reserved = format!("{}:", StoreConfig::default().key_prefix);
-    let keys = format!("{stream}:");
-    let fixed_part = keys.split('*').next().unwrap_or_default();
-    if reserved.starts_with(fixed_part) || fixed_part.starts_with(&reserved) {
-        let problem = format!("would give the application access to the coordinator's keys, {reserved}*");
+    if acl::share_keys(stream, key_prefix) {
+        let problem = format!("would give the application access to the coordinator's keys, {key_prefix}:*");
         return Err(UsageError::new(format!("--stream {stream:?} {problem}")));
     }
     Ok(())
@@ -116,15 +245,38 @@ fn check_stream(stream: &str) -> Result<(), UsageError> {
 
 #[cfg(test)]
 mod tests {
+    use rsc_protocol::keys::DEFAULT_KEY_PREFIX;
+
     use super::*;
 
     #[test]
     fn rejects_streams_that_widen_the_acl() {
         for stream in ["", "*", "*s", "red*", "redis-stream", "redis-stream:coord:x", "a +@all", "a\nb"] {
-            assert!(check_stream(stream).is_err(), "{stream:?}");
+            assert!(check_stream(stream, DEFAULT_KEY_PREFIX).is_err(), "{stream:?}");
         }
         for stream in ["orders", "shop-*", "red", "eu:orders"] {
-            assert!(check_stream(stream).is_ok(), "{stream:?}");
+            assert!(check_stream(stream, DEFAULT_KEY_PREFIX).is_ok(), "{stream:?}");
+        }
+    }
+
+    #[test]
+    fn names_are_usable_as_users_and_files() {
+        for (stream, name) in [("orders", "orders"), ("shop-*", "shop"), ("orders:eu", "orders-eu")] {
+            assert_eq!(name_from_stream(stream), name);
+            assert!(check_name(name).is_ok(), "{name}");
+        }
+        for name in ["", "../a", ".a", "-a", "a b", "a:b", "operator", "prometheus", &"a".repeat(65)] {
+            assert!(check_name(name).is_err(), "{name}");
+        }
+    }
+
+    #[test]
+    fn only_sentinels_have_a_login() {
+        let parse = |url| Endpoint::parse_sentinel(url).map(|endpoint| endpoint.to_string());
+        assert_eq!(parse("rediss://rsc:p%24@a").unwrap(), "rediss://rsc:p%24@a:26379");
+        assert_eq!(parse("rediss://a:1").unwrap(), "rediss://a:1");
+        for url in ["rediss://rsc:$(p)@a", "rediss://rsc@a", "redis://rsc:p@a", "mailto:a@b"] {
+            assert!(parse(url).is_err(), "{url}");
         }
     }
 

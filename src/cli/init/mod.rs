@@ -1,91 +1,100 @@
-//! `rsc init`: writes the files of a secured deployment (ADR 0050).
+//! `rsc init`: writes the files of a secured deployment, and adds applications to it (ADR 0050).
 
 mod acl;
+mod applications;
 mod certificates;
+mod directory;
 mod files;
 mod inputs;
+mod redis_users;
 
-use std::fs::{DirBuilder, OpenOptions};
-use std::io::Write;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::Args;
-use rsc_cli::args::UsageError;
 use rsc_cli::process::stdio;
+use rsc_protocol::keys::DEFAULT_KEY_PREFIX;
 
-use files::GeneratedFile;
-use inputs::Deployment;
+use applications::ExistingDeployment;
+use directory::{Directory, FileChange};
+use inputs::{Addresses, Application};
 
-/// Write the configuration, certificates and accounts for production.
+/// Set up a secured deployment, or add an application to one.
 ///
-/// Generates every password and key, connects to nothing and never overwrites a file. The files
-/// refer to each other by absolute path, so use the same directory on every host.
+/// In a new directory, writes the configuration, certificates and accounts, and connects to nothing.
+///
+/// In a directory that has rsc.toml, adds an application with its own users, and writes NAME.env.
+/// It also updates the running Redis servers, as the user admin with redis-admin.password, or with
+/// RSC_REDIS__USERNAME and RSC_REDIS__PASSWORD. If it cannot, it prints the commands to run.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct InitArguments {
-    /// Output directory, such as /etc/rsc; if missing, it is created so that only you can open it
+    /// The deployment's directory, such as /etc/rsc; if missing, it is created so that only you can
+    /// open it
     #[arg(value_name = "DIRECTORY")]
     directory: PathBuf,
     /// Stream that the application may use, or a pattern such as shop-*; may be repeated
-    #[arg(long = "stream", value_name = "STREAM", required = true)]
+    #[arg(long = "stream", value_name = "STREAM", required_unless_present = "remove")]
     streams: Vec<String>,
+    /// Name of the application; required to share a stream with another one [default: from the
+    /// first stream]
+    #[arg(long, value_name = "NAME")]
+    app: Option<String>,
+    /// Remove the application that --app names; its streams are kept
+    #[arg(long, requires = "app")]
+    #[arg(conflicts_with_all = ["streams", "coordinators", "redis_urls", "redis_mode", "sentinel_master"])]
+    remove: bool,
     /// URL at which clients reach a coordinator, such as https://rsc-a:8443; repeat the flag or
     /// separate with commas for several instances
-    #[arg(long = "coordinator", value_name = "URL", value_delimiter = ',', required = true)]
+    #[arg(long = "coordinator", value_name = "URL", value_delimiter = ',')]
     coordinators: Vec<String>,
-    /// URL at which coordinators and clients reach Redis, such as rediss://redis:6380
-    #[arg(long, value_name = "URL")]
-    redis_url: String,
+    /// URL at which coordinators and clients reach Redis, such as rediss://redis:6380; list every
+    /// cluster node or sentinel in the same way
+    #[arg(long = "redis-url", value_name = "URL", value_delimiter = ',')]
+    redis_urls: Vec<String>,
+    /// Kind of Redis deployment: standalone, cluster or sentinel [default: standalone]
+    #[arg(long, value_name = "MODE")]
+    redis_mode: Option<String>,
+    /// Name under which the sentinels know the master
+    #[arg(long, value_name = "NAME")]
+    sentinel_master: Option<String>,
 }
 
-/// Writes the files and prints what each one is for.
+/// Writes the files and prints what has changed.
 ///
 /// # Errors
-/// Fails if an argument is invalid, or a file exists or cannot be written. No file is left behind.
+/// Fails, and changes nothing, if an argument is invalid, a name is taken, or a file cannot be
+/// written. A Redis server that cannot be updated is only reported.
 pub(crate) fn run(arguments: &InitArguments) -> anyhow::Result<ExitCode> {
-    let deployment = Deployment::parse(arguments)?;
-    let files = files::generate(&deployment)?;
-    let directory = &deployment.directory;
-    write_all(Path::new(directory), &files)?;
+    let directory = inputs::directory(arguments)?;
+    let config = Path::new(&directory).join(files::CONFIG_FILE);
+    let exists = config.try_exists().with_context(|| format!("failed to read {}", config.display()))?;
+    let existing = || ExistingDeployment::load(Directory::open(Path::new(&directory))?);
+    let lines = match &arguments.app {
+        Some(name) if arguments.remove => existing()?.remove(name)?,
+        _ if exists => existing()?.add(arguments)?,
+        _ => create(&directory, arguments)?,
+    };
+    stdio::print(&(lines.join("\n") + "\n"))
+}
 
-    let mut lines = vec![format!("wrote to {directory}:")];
-    lines.extend(files.iter().map(|file| format!("  {:<21}{}", file.name, file.purpose)));
+/// Writes a new deployment, and returns a report.
+fn create(directory: &str, arguments: &InitArguments) -> anyhow::Result<Vec<String>> {
+    let application = Application::parse(arguments, DEFAULT_KEY_PREFIX)?;
+    let files = files::generate(directory, &Addresses::parse(arguments)?, &application)?;
+    Directory::create(Path::new(directory))?.apply(&files)?;
+
+    let mut lines = vec![format!("wrote to {directory}, for the application {}:", application.name)];
+    lines.extend(describe(&files));
     lines.push(format!(
         "\nnext:\n  \
          redis-server {directory}/redis.conf --dir DATA_DIRECTORY\n  \
          rsc serve --config {directory}/rsc.toml\n  \
-         set -a; . {directory}/operator.env; rsc health\n"
+         set -a; . {directory}/operator.env; rsc health"
     ));
-    stdio::print(&lines.join("\n"))
+    Ok(lines)
 }
 
-/// Writes all files or none, because their passwords only work together.
-fn write_all(directory: &Path, files: &[GeneratedFile]) -> anyhow::Result<()> {
-    let mut paths = files.iter().map(|file| directory.join(file.name));
-    if let Some(existing) = paths.find(|path| path.symlink_metadata().is_ok()) {
-        let message = format!("{} already exists; nothing was written", existing.display());
-        return Err(UsageError::new(message).into());
-    }
-    // Redis makes its data files and a rewritten redis.conf readable by everyone.
-    let created_directory = DirBuilder::new().recursive(true).mode(0o700).create(directory);
-    created_directory.with_context(|| format!("failed to create {}", directory.display()))?;
-
-    let mut created = Vec::new();
-    let result = files.iter().try_for_each(|file| {
-        let path = directory.join(file.name);
-        let failure = || format!("failed to write {}", path.display());
-        let opened = OpenOptions::new().write(true).create_new(true).mode(file.mode).open(&path);
-        let mut output = opened.with_context(failure)?;
-        created.push(path.clone());
-        output.write_all(file.text.as_bytes()).with_context(failure)
-    });
-    if result.is_err() {
-        for path in created {
-            // The caller needs the first error, not one from cleaning up.
-            let _ = std::fs::remove_file(path);
-        }
-    }
-    result
+fn describe(changes: &[FileChange]) -> Vec<String> {
+    changes.iter().map(|change| format!("  {:<20} {}", change.name, change.purpose)).collect()
 }

@@ -26,6 +26,39 @@ fn sample() -> (String, Config) {
 }
 
 #[test]
+fn resolves_relative_paths_of_a_file_against_its_directory() {
+    let text = "[server.tls]\ncertificate-file = 'tls/a.crt'\nkey-file = '/a.key'";
+    let tls = from_file_and(text, Sources::default()).unwrap().server.tls;
+    assert_eq!(tls.certificate_file, Some(std::env::temp_dir().join("tls/a.crt")));
+    assert_eq!(tls.key_file, Some("/a.key".into()));
+
+    let tls = from_file_and(text, environment(&[("RSC_SERVER__TLS__KEY_FILE", "b.key")])).unwrap().server.tls;
+    assert_eq!(tls.key_file, Some("b.key".into()));
+}
+
+#[test]
+fn uses_client_variables_only_if_nothing_else_names_redis() {
+    let variables = [
+        ("RSC_REDIS_URL", "redis://a,redis://b"),
+        ("RSC_REDIS_MODE", "cluster"),
+        ("RSC_REDIS_PASSWORD", "007"),
+        ("RSC_REDIS_CA_FILE", ""),
+    ];
+    let with = |name, value| load_with(&[&variables[..], &[(name, value)]].concat()).redis;
+    let redis = load_with(&variables).redis;
+    assert_eq!((redis.urls.len(), redis.mode), (2, RedisMode::Cluster));
+    assert_eq!(redis.password.unwrap().expose(), "007");
+    assert_eq!(with("RSC_REDIS__PASSWORD", "own").password.unwrap().expose(), "own");
+
+    assert_eq!(with("RSC_REDIS__URLS", "redis://c").password, None);
+    let config = from_file_and("redis.urls = ['redis://c']", environment(&variables)).unwrap();
+    assert_eq!(config.redis.password, None);
+    assert_eq!(load_with(&variables[1..]), Config::default());
+    let message = load_error(&[("RSC_REDIS_URL", "http://:hunter2@a")]);
+    assert!(message.contains("variable RSC_REDIS_URL") && !message.contains("hunter2"), "{message}");
+}
+
+#[test]
 fn uses_defaults_without_sources() {
     assert_eq!(load(&Sources::default()).unwrap().config, Config::default());
 }

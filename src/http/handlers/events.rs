@@ -29,7 +29,7 @@ pub(crate) const PARAMETERS: &[&str] = &["stream", "group", "lastEventId"];
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 /// Keeps proxies from closing an idle stream, and detects disconnected clients.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
-/// How often an idle stream checks for shutdown and token expiry.
+/// How often an idle stream checks for shutdown, token expiry and changes to its user.
 const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The `data` field of an event.
@@ -57,8 +57,8 @@ impl Filter {
     }
 }
 
-/// Streams events until the client disconnects or lags, its token expires, or the server shuts
-/// down.
+/// Streams events until the client disconnects or lags, its token expires, its user changes, or the
+/// server shuts down.
 pub(crate) async fn events(request: HttpRequest, state: Data<AppState>) -> Result<HttpResponse, ApiError> {
     let query = Query::of(&request)?;
     let parameter = |name: &str| query.get(name).map(str::to_owned);
@@ -228,7 +228,7 @@ impl Feed {
     }
 
     fn should_close(&self) -> bool {
-        self.state.coordinator.is_terminating() || self.caller.is_expired()
+        self.state.coordinator.is_terminating() || self.state.auth.is_outdated(&self.caller)
     }
 
     fn encode(&mut self, event: &Event) -> Bytes {

@@ -128,7 +128,8 @@ impl RequestObserver {
         let is_terminating = state.is_ok_and(|state| state.coordinator.is_terminating());
         let renderable = route != HEARTBEAT || response.status() != StatusCode::OK;
         security_headers::add(response.headers_mut(), is_https, renderable);
-        if is_terminating {
+        let lacks_redis = error.as_ref().is_some_and(|error| error.code == ErrorCode::RedisUnavailable);
+        if is_terminating || lacks_redis {
             // Move keep-alive clients to another instance.
             response.response_mut().head_mut().set_connection_type(ConnectionType::Close);
         }

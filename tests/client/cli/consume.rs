@@ -238,14 +238,26 @@ async fn stops_when_log_write_fails() {
 }
 
 #[tokio::test]
+async fn ignores_sighup_without_a_terminal() {
+    let fixture = Fixture::new(1).await;
+    let mut running = fixture.spawn_observed(fixture.command("consume", &["--status-listen=127.0.0.1:0"]));
+    fixture.wait_for_status("/readyz", "UP").await;
+    running.signal(Signal::HUP);
+    wait_until("the signal arrives", async || fixture.stderr().contains("ignoring SIGHUP")).await;
+    fixture.wait_for_status("/readyz", "UP").await;
+    running.signal(Signal::TERM);
+    assert_eq!(running.wait().await.status.code(), Some(0));
+    assert!(!fixture.stderr().contains("actix_server"), "{}", fixture.stderr());
+}
+
+#[tokio::test]
 async fn logs_missing_group() {
     let fixture = Fixture::new(1).await;
     let mut running =
         fixture.spawn_observed(fixture.command_for("consume", "missing", &fixture.daemon.url(), &[]));
     wait_until("the error is logged", async || {
         let stderr = fixture.stderr();
-        stderr.contains("group does not exist; waiting for its creation")
-            && stderr.contains("group=\"missing\"")
+        stderr.contains("create it with `rsc create`") && stderr.contains("group=\"missing\"")
     })
     .await;
     running.signal(Signal::TERM);

@@ -6,6 +6,7 @@ mod blocked_log;
 mod blocked_stderr;
 mod connection;
 mod consume;
+mod environment;
 pub(crate) mod fixture;
 mod produce;
 mod redis_login;

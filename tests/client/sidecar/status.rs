@@ -22,6 +22,7 @@ async fn is_not_ready_with_a_wrong_address() {
         (forward.as_str(), &closed_redis, &coordinator, closed.as_str()),
         (&forward, &other_redis.url(), &coordinator, "orders:0"),
         (listen, &closed_redis, &coordinator, &closed),
+        (listen, &format!("{}?db=2", fixture.redis.url()), &coordinator, "database is empty"),
         (listen, &fixture.redis.url(), &format!("http://{closed}"), &closed),
         ("consume orders g --discard", &closed_redis, &coordinator, &closed),
         ("produce orders", &closed_redis, &coordinator, &closed),

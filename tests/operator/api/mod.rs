@@ -25,4 +25,5 @@ pub(crate) mod stream_patterns;
 pub(crate) mod stream_reads;
 pub(crate) mod tls;
 pub(crate) mod traces;
+mod user_reload;
 mod web_pages;

@@ -29,7 +29,7 @@ async fn maps_failures_to_exit_codes() {
         (vec!["create", "orders", "--group", "audit"], 4, "to add a group, run rsc create orders audit"),
         (vec!["create", "orders", "g"], 4, "GROUP_ALREADY_EXISTS"),
         (vec!["groups", "--coordinator", UNREACHABLE], 5, "no coordinator is available"),
-        (vec!["watch", "--coordinator", UNREACHABLE], 5, "no coordinator is available"),
+        (vec!["watch", "--coordinator", UNREACHABLE], 5, "coordinators that cannot reach Redis"),
     ] {
         let run = cli.run(&arguments).await;
         assert_eq!(run.code, code, "{arguments:?} {run:?}");

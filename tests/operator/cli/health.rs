@@ -18,6 +18,13 @@ async fn reports_readiness_and_liveness() {
     let run = cli.run(&["health", "--output", "json"]).await;
     assert_eq!((run.code, &run.json()["coordinators"][0]["ready"]), (5, &false.into()), "{run:?}");
     assert!(run.stderr.contains("not ready") && run.stderr.contains(&daemon.url()), "{run:?}");
+    for command in [&["health"][..], &["explain", "orders", "g"], &["groups"], &["create", "orders"]] {
+        let run = cli.run(command).await;
+        assert!(run.code == 5 && run.stderr.contains("cannot use Redis"), "{run:?}");
+        assert!(run.stderr.contains("rsc doctor") && !run.stderr.contains("--coordinator"), "{run:?}");
+    }
+    // The client's next connection may go to an instance that can reach Redis.
+    assert_eq!(daemon.api().get("/coord/v1/monitoring/groups").await.header("connection"), "close");
     let run = cli.run(&["health", "--live"]).await.expect_success();
     assert_eq!(run.stdout, format!("{} is alive\n", daemon.url()));
 }
@@ -28,4 +35,5 @@ async fn fails_unless_every_address_is_a_ready_coordinator() {
     let run = Cli::for_urls(&[&daemon.url(), "http://127.0.0.1:9"]).run(&["health"]).await;
     assert_eq!(run.code, 5, "{run:?}");
     assert!(run.stdout.contains(&daemon.url()) && run.stderr.contains("127.0.0.1:9"), "{run:?}");
+    assert!(run.stderr.contains("load balancer") && run.stderr.contains("rsc doctor"), "{run:?}");
 }

@@ -302,6 +302,9 @@ async fn declined_confirmation_changes_nothing() {
     let (shown, status) =
         PtyCommand::run(&cli, &["scale", "orders", "5", "--reason", "r", "--wait"], 200).end();
     assert!(status.success() && !shown.contains("[y/N]"), "{shown}");
+    let purge = ["dlq", "purge", "orders", "g", "--all", "--reason", "r"];
+    let (shown, status) = PtyCommand::run(&cli, &purge, 200).end();
+    assert!(status.success() && shown.contains("0 dead letters") && !shown.contains("[y/N]"), "{shown}");
     let mut prompt = PtyCommand::run(&cli, &["evict", "orders", "g", "m1", "--reason", "r"], 200);
     prompt.wait_for("continue? [y/N]");
     prompt.type_in("y\n");

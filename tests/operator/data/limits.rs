@@ -57,6 +57,20 @@ async fn shortens_a_message_that_exceeds_a_page_but_redrives_all_of_it() {
 }
 
 #[tokio::test]
+async fn does_not_copy_a_message_above_the_limit() {
+    let fixture = Fixture::new().await;
+    // Many small fields count as a large message, and are cheaper to read than 64 MiB.
+    let fields = vec![""; 1_100_000];
+    for key in [DLQ, "orders:0"] {
+        fixture.redis.exec(&[&["XADD", key, "1-1"], &fields[..]].concat());
+    }
+    fixture.exec("XCLAIM orders:0 billing gone 0 1-1 FORCE JUSTID");
+    fixture.fill(DLQ, 1);
+    fixture.expect("dlq redrive orders billing --all --reason r", 2, &["1-1 is too large"]).await;
+    fixture.expect("skip orders billing --shard 0 --id 1-1 --reason r", 2, &["1-1 is too large"]).await;
+}
+
+#[tokio::test]
 #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 async fn unread_pages_share_a_memory_limit() {
     let fixture = Fixture::new().await;

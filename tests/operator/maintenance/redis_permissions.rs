@@ -199,3 +199,30 @@ async fn maintenance_user_runs_every_maintenance_command() {
     let denied = acl_log(&redis).await;
     assert!(denied.iter().all(|entry| entry.contains("config|get")), "{denied:?}");
 }
+
+#[test]
+fn clients_write_only_the_keys_that_they_need() {
+    let directory = tempfile::tempdir().unwrap();
+    let redis = server(&directory);
+    let run_as = |role: &str, command: &str| {
+        let login = format!("orders-{role}:{}_PASSWORD", role.to_uppercase());
+        let client = redis::Client::open(format!("redis://{login}@127.0.0.1:{}", redis.port())).unwrap();
+        let (name, arguments) = command.split_once(' ').unwrap();
+        let arguments: Vec<&str> = arguments.split(' ').collect();
+        redis::cmd(name).arg(arguments).exec(&mut client.get_connection().unwrap())
+    };
+    run_as("producer", "XADD orders:0 * a b").unwrap();
+    run_as("consumer", "XADD orders:billing:dlq * a b").unwrap();
+    for (role, command) in [
+        ("consumer", "XADD orders:0 MAXLEN 0 * a b"),
+        ("consumer", "EVAL redis.call('XADD',KEYS[1],'MAXLEN',0,'*','a','b') 1 orders:0"),
+        ("consumer", "XADD orders:fence:{orders:0} * a b"),
+        ("consumer", "HSET orders:mail:dlq a b"),
+        ("producer", "XADD orders:billing:dlq MAXLEN 0 * a b"),
+        ("producer", "HSET orders:1 a b"),
+    ] {
+        let error = run_as(role, command).unwrap_err().to_string();
+        assert!(error.contains("access"), "{role}: {command}: {error}");
+    }
+    assert_eq!(redis.query::<u64>(&["XLEN", "orders:0"]), 1);
+}

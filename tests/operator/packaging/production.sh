@@ -59,6 +59,13 @@ admin() {
   REDISCLI_AUTH=$(cat ~/rsc/redis-admin.password) redis --user admin "$@"
 }
 
+# Runs a Redis command as the application with the environment file $1.
+redis_as() (
+  . "$1"
+  shift
+  REDISCLI_AUTH=$RSC_REDIS_PASSWORD redis --user "$RSC_REDIS_USERNAME" "$@"
+)
+
 get() {
   curl -sS --cacert ~/rsc/coordinator-ca.crt -w ' status %{http_code}' "https://localhost:$1" "${@:2}"
 }
@@ -97,11 +104,10 @@ step 3
 redis_server=$!
 eventually PONG admin PING
 expect NOAUTH redis PING
-REDISCLI_AUTH=$(as app printenv RSC_REDIS_PASSWORD) \
-  expect NOPERM redis --user rsc-app HSET redis-stream:coord:probe field value
+expect NOPERM redis_as ~/rsc/app.env HSET redis-stream:coord:probe field value
 admin ACL LOG RESET
 
-step 4
+step 4 2>~/coordinators.log
 second_coordinator=$!
 for port in "$first_port" "$second_port"; do
   eventually 'status 200' get "$port/readyz"
@@ -109,6 +115,9 @@ for port in "$first_port" "$second_port"; do
   expect 'status 401' get "$port/coord/v1/streams/orders/producer-routing"
   expect 'status 200' get "$port/metrics" --user "prometheus:$(cat ~/rsc/prometheus.password)"
 done
+
+expect '^ready' rsc config probe --config ~/rsc/rsc.toml
+expect 'not ready' rsc config probe --config ~/rsc/rsc.toml --listen 127.0.0.1:1
 
 step 5
 expect 'is the default' rsc retention orders
@@ -133,6 +142,15 @@ as operator rsc scale orders 6 --reason test --yes
 publish_and_drain 60
 expect '^[1-9][0-9]*-[0-9]+$' admin XINFO STREAM orders:5
 
+# One command adds an application to the running deployment.
+expect 'updated and saved' rsc init ~/rsc --stream mail
+[ -n "$(find ~/rsc/redis.conf -perm 600)" ] || fail "others can read the rewritten redis.conf"
+as operator rsc create mail --group send --shards 1
+# Logging in before both coordinators know the user would count against the rate limit.
+eventually '^2$' grep -c 'reloaded.*users' ~/coordinators.log
+as mail rsc produce mail --count 1
+as mail rsc consume mail send --discard --count 1
+
 # A group uses one coordinator at a time, so lose each of them once.
 kill -9 "$second_coordinator"
 expect_new_grants
@@ -143,11 +161,28 @@ expect_new_grants
 
 [ -z "$(admin ACL LOG)" ] || fail "Redis denied a command: $(admin ACL LOG)"
 
-# Redis reloads the messages and the metadata from its append-only file.
+# Applications stay apart, also if one comes from another directory.
+rsc init ~/other --stream sms --coordinator https://localhost --redis-url "rediss://localhost:$redis_port"
+expect '^OK' admin <~/other/redis-users.txt
+expect '^0$' redis_as ~/other/app.env XACK sms:0 group 1-1
+expect NOPERM redis_as ~/other/app.env XADD orders:0 MAXLEN 0 '*' a b
+expect NOPERM redis_as ~/rsc/mail.env XADD orders:0 MAXLEN 0 '*' a b
+expect NOPERM redis_as ~/rsc/app.env XADD sms:0 MAXLEN 0 '*' a b
+expect 'rsc-sms already exists' rsc init ~/rsc --stream sms
+expect 'updated and saved' rsc init ~/rsc --stream orders --app orders-2
+cp ~/rsc/app.env ~/removed.env
+expect 'updated and saved' rsc init ~/rsc --app orders --remove
+expect WRONGPASS redis_as ~/removed.env PING
+eventually 'status 401' get "$second_port/coord/v1/streams/orders/producer-routing" \
+  --user "orders:$(sed -n 's/^RSC_PASSWORD=//p' ~/removed.env)"
+
+# Redis reloads the users from its configuration, and the data from its append-only file.
 as operator rsc retention orders --default --reason test --yes
-as app rsc produce orders --count 60
+as orders-2 rsc produce orders --count 60
 admin SHUTDOWN || true
 wait "$redis_server"
 step 3
 eventually '^60$' count_messages
 eventually '^[1-9][0-9]*$' admin HLEN 'redis-stream:coord:{orders:trial}:metadata'
+expect '^0$' redis_as ~/rsc/mail.env XACK mail:0 send 1-1
+eventually 'status 200' get "$second_port/readyz"

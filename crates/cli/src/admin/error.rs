@@ -15,6 +15,9 @@ pub(crate) const EXIT_CODES: &str = "Exit codes:
   4  conflict with the current state (409, 422)
   5  coordinator unavailable or rate limited (429, 503)";
 
+const REDIS_HINT: &str = "the coordinator is running, but cannot use Redis: check Redis, or run rsc doctor \
+                          with the coordinator's configuration";
+
 /// Process exit codes; see [`EXIT_CODES`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Exit {
@@ -55,11 +58,12 @@ impl CommandError {
     /// Converts a coordinator's error response.
     pub(crate) fn from_response(status: u16, response: &ErrorResponse) -> Self {
         let doubt = if response.in_doubt { " (the change may have been applied)" } else { "" };
-        CommandError {
+        let error = CommandError {
             exit: exit_for_status(status),
             message: format!("{}: {}{doubt}", response.error_code, response.message),
             code: ErrorCode::ALL.iter().copied().find(|code| code.as_str() == response.error_code),
-        }
+        };
+        if error.code == Some(ErrorCode::RedisUnavailable) { error.with_hint(REDIS_HINT) } else { error }
     }
 
     pub(crate) fn with_hint(mut self, hint: &str) -> Self {

@@ -12,11 +12,14 @@ use crate::connection::{PASSWORD_ENV, password_from_env};
 
 const MAX_INPUT_BYTES: u64 = 8_192;
 
-/// Prints `summary` and fails unless the user confirms.
-pub(crate) fn confirm(summary: &str) -> CommandResult {
+/// Prints the lines of `summary` and fails unless the user confirms.
+pub(crate) fn confirm(summary: &[String]) -> CommandResult {
     let io_error =
         |error: io::Error| CommandError::failed(format!("failed to prompt for confirmation: {error}"));
-    write!(io::stderr(), "{}\ncontinue? [y/N] ", escaped(summary)).map_err(io_error)?;
+    for line in summary {
+        writeln!(io::stderr(), "{}", escaped(line)).map_err(io_error)?;
+    }
+    write!(io::stderr(), "continue? [y/N] ").map_err(io_error)?;
     let mut response = String::new();
     io::stdin().lock().read_line(&mut response).map_err(io_error)?;
     if matches!(response.trim().to_lowercase().as_str(), "y" | "yes") {

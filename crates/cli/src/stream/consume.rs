@@ -29,7 +29,7 @@ const LOAD_TESTING: &str = "Load testing";
 /// consuming them, use rsc tail. To pass them to an application, use rsc sidecar.
 ///
 /// SIGTERM or SIGINT finishes the running handlers, releases all shards and exits; a second signal
-/// exits immediately.
+/// exits immediately. SIGHUP is ignored unless it runs on a terminal.
 ///
 /// Exit codes: 0 clean shutdown; 1 error; 2 invalid arguments; 3 unclean shutdown. A shutdown is
 /// unclean if shards were abandoned (messages may be redelivered) or the coordinator did not
@@ -95,7 +95,7 @@ fn check_destination(arguments: &ConsumeArguments) -> Result<(), UsageError> {
 }
 
 async fn consume(arguments: &ConsumeArguments) -> anyhow::Result<ExitCode> {
-    let mut signals = Signals::listen().context("failed to install signal handlers")?;
+    let mut signals = Signals::listen_as_service().context("failed to install signal handlers")?;
     let readiness = arguments.status.serve()?;
     let log = tokio::select! {
         log = ConsumerLog::open(&arguments.log) => Arc::new(log?),

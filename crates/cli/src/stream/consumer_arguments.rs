@@ -105,7 +105,7 @@ impl ConsumerArguments {
         client_name: &str,
     ) -> Result<ConsumerBuilder, UsageError> {
         let mut builder = Consumer::builder()
-            .redis(connection.redis(client_name))
+            .redis(connection.redis(client_name)?)
             .credentials(connection.credentials()?)
             .order(match self.order {
                 OrderArg::Key => Order::Key,

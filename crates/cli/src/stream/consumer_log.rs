@@ -26,7 +26,7 @@ pub(super) struct LogArguments {
     #[arg(long, value_name = "FILE", help_heading = MONITORING)]
     pub(super) log: Option<PathBuf>,
     /// Filter for logs on standard error, such as info or rsc_client=debug
-    #[arg(long, value_name = "FILTER", default_value = "info", value_parser = crate::process::logging::parse_filter, help_heading = MONITORING)]
+    #[arg(long, value_name = "FILTER", default_value = "info,actix_server=warn", value_parser = crate::process::logging::parse_filter, help_heading = MONITORING)]
     pub(super) log_filter: String,
 }
 

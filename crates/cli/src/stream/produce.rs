@@ -35,7 +35,7 @@ use crate::process::signals::Signals;
 ///
 /// A message is sent again if its reply is lost, but never published twice. Failed messages are
 /// reported. SIGTERM or SIGINT finishes the messages in flight and exits; a second signal exits
-/// immediately.
+/// immediately. SIGHUP is ignored unless it runs on a terminal.
 ///
 /// Exit codes: 0 all messages published; 1 some failed or were skipped, or the credentials expired;
 /// 2 invalid arguments.
@@ -134,7 +134,7 @@ pub fn run(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {
 }
 
 async fn produce(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {
-    let mut signals = Signals::listen().context("failed to install signal handlers")?;
+    let mut signals = Signals::listen_as_service().context("failed to install signal handlers")?;
     let log = tokio::select! {
         log = DeliveryLog::open(arguments.log.as_deref()) => Arc::new(log?),
         () = signals.next() => return Ok(interrupted_at_startup()),

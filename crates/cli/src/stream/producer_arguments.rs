@@ -27,7 +27,7 @@ impl ProducerArguments {
         client_name: &str,
     ) -> Result<ProducerBuilder, UsageError> {
         let mut builder = Producer::builder()
-            .redis(connection.redis(client_name))
+            .redis(connection.redis(client_name)?)
             .credentials(connection.credentials()?)
             .publish_timeout(self.publish_timeout);
         for url in &connection.coordinator.coordinators {

@@ -86,6 +86,20 @@ impl Consumer {
 }
 
 impl ConsumerBuilder {
+    /// Creates a builder for the servers that the environment names, as in the `app.env` of `rsc init`.
+    ///
+    /// `RSC_COORDINATOR` is required, and separates several URLs with commas. The coordinator's other
+    /// variables are `RSC_COORDINATOR_CA_FILE`, and `RSC_TOKEN` or `RSC_USER` and `RSC_PASSWORD`. See
+    /// [`ConnectionSettings::from_env`] for those of Redis.
+    ///
+    /// # Errors
+    /// Names the variable that is missing or invalid.
+    pub fn from_env() -> Result<Self, StartError> {
+        let builder =
+            ConsumerBuilder { coordinator: CoordinatorSettings::from_env()?, ..Consumer::builder() };
+        Ok(builder.redis(ConnectionSettings::from_env()?))
+    }
+
     /// Adds a coordinator URL, such as `http://127.0.0.1:8080`.
     ///
     /// Call once per instance, in any order. Members of a group that have the same URLs prefer the
@@ -102,6 +116,8 @@ impl ConsumerBuilder {
     }
 
     /// Sets the PEM file of CAs trusted for `https://` coordinators. Default: the system roots.
+    ///
+    /// The file is read again for every new connection.
     pub fn coordinator_ca_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.coordinator.ca_file = Some(path.into());
         self

@@ -62,6 +62,16 @@ impl Default for ProducerBuilder {
 }
 
 impl ProducerBuilder {
+    /// Creates a builder for the servers that the environment names, like
+    /// [`ConsumerBuilder::from_env`](crate::consumer::ConsumerBuilder::from_env).
+    ///
+    /// # Errors
+    /// Names the variable that is missing or invalid.
+    pub fn from_env() -> Result<Self, StartError> {
+        let builder = ProducerBuilder { coordinator: CoordinatorSettings::from_env()?, ..Self::default() };
+        Ok(builder.redis(ConnectionSettings::from_env()?))
+    }
+
     /// Adds a coordinator URL, such as `http://127.0.0.1:8080`.
     ///
     /// Call once per instance, in any order. The producer prefers one of them, and uses another one
@@ -72,6 +82,8 @@ impl ProducerBuilder {
     }
 
     /// Sets the PEM file of CAs trusted for `https://` coordinators. Default: the system roots.
+    ///
+    /// The file is read again for every new connection.
     pub fn coordinator_ca_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.coordinator.ca_file = Some(path.into());
         self

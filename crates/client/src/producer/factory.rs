@@ -12,6 +12,8 @@ use crate::transport::redis::Redis;
 /// The stream that is looked up to check a coordinator. It need not exist.
 const ANY_STREAM: &str = "rsc-connection-check";
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+const EMPTY_DATABASE: &str = "the Redis database is empty; create a stream with `rsc create`, or check that \
+    the Redis server and database are those of the coordinator";
 
 /// Creates producers that differ only in their stream.
 pub struct ProducerFactory {
@@ -46,7 +48,9 @@ impl ProducerFactory {
         self.coordinator.for_stream(stream).routing(None, LOOKUP_TIMEOUT).await.map(drop)
     }
 
-    /// Connects to Redis and to a coordinator, and returns why one of them did not answer.
+    /// Connects to Redis and to a coordinator, and returns why one of them cannot be used yet.
+    ///
+    /// No stream is known that could be looked for, so only an empty database reveals a wrong Redis.
     ///
     /// # Errors
     /// Fails if one of them rejects the settings, such as a password.
@@ -58,10 +62,12 @@ impl ProducerFactory {
             Err(error) => return Ok(Some(error.to_string())),
         }
         match self.look_up(ANY_STREAM).await {
-            Ok(()) => Ok(None),
-            Err(error) if matches!(error.code(), Some("STREAM_NOT_FOUND" | "FORBIDDEN")) => Ok(None),
-            Err(error) if error.is_fatal() => Err(StartError::Rejected(error)),
-            Err(error) => Ok(Some(error.to_string())),
+            Ok(()) => {}
+            Err(error) if matches!(error.code(), Some("STREAM_NOT_FOUND" | "FORBIDDEN")) => {}
+            Err(error) if error.is_fatal() => return Err(StartError::Rejected(error)),
+            Err(error) => return Ok(Some(error.to_string())),
         }
+        let is_empty = redis.is_empty(self.redis.selected_database()).await;
+        Ok(is_empty.then(|| EMPTY_DATABASE.to_owned()))
     }
 }

@@ -1,5 +1,6 @@
 //! The HTTP client for heartbeats and producer routing (protocol: "HTTP API").
 
+use std::env::{self, VarError};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,6 +26,30 @@ pub(crate) struct CoordinatorSettings {
     pub(crate) urls: Vec<String>,
     pub(crate) credentials: Credentials,
     pub(crate) ca_file: Option<PathBuf>,
+}
+
+impl CoordinatorSettings {
+    /// Reads the variables that [`crate::consumer::ConsumerBuilder::from_env`] describes.
+    pub(crate) fn from_env() -> Result<Self, StartError> {
+        let required = |name| variable(name)?.ok_or(StartError::invalid_setting(name, "must be set"));
+        let urls = required("RSC_COORDINATOR")?.split(',').map(str::to_owned).collect();
+        let credentials = match (variable("RSC_TOKEN")?, variable("RSC_USER")?) {
+            (Some(token), _) => Credentials::token(token),
+            (None, Some(user)) => Credentials::login(user, required("RSC_PASSWORD")?),
+            (None, None) => Credentials::default(),
+        };
+        let ca_file = variable("RSC_COORDINATOR_CA_FILE")?.map(PathBuf::from);
+        Ok(CoordinatorSettings { urls, credentials, ca_file })
+    }
+}
+
+/// Returns the value of an environment variable, unless it is unset or empty.
+fn variable(name: &'static str) -> Result<Option<String>, StartError> {
+    match env::var(name) {
+        Ok(value) if !value.is_empty() => Ok(Some(value)),
+        Ok(_) | Err(VarError::NotPresent) => Ok(None),
+        Err(VarError::NotUnicode(_)) => Err(StartError::invalid_setting(name, "must be UTF-8 text")),
+    }
 }
 
 /// A client for one stream or group. After a transport or server error, it switches to the next

@@ -196,8 +196,7 @@ impl Redis {
     /// Returns the commands that all masters support. Probes only `key` if the masters are unknown.
     pub(crate) async fn capabilities(&self, key: &str) -> Result<Capabilities, CommandError> {
         let mut capabilities = Capabilities { xackdel: true, xnack: true };
-        let probes = (0..MAX_PROBES).map(|number| format!("probe:{number}"));
-        let mut keys = self.client.one_key_per_master(probes);
+        let mut keys = self.one_key_per_master();
         if keys.is_empty() {
             keys.push(key.to_owned());
         }
@@ -207,6 +206,27 @@ impl Redis {
             capabilities.xnack &= !unknown.contains(&"XNACK");
         }
         Ok(capabilities)
+    }
+
+    /// Returns whether every master reports that `database` has no keys. `INFO` is optional, so an error
+    /// counts as no.
+    pub(crate) async fn is_empty(&self, database: i64) -> bool {
+        let mut command = ::redis::cmd("INFO");
+        command.arg("keyspace");
+        let line_start = format!("db{database}:");
+        let keys = self.one_key_per_master();
+        for key in &keys {
+            let info = self.command(key, &command).await.ok().and_then(|reply| rsc_redis::text(reply).ok());
+            let lacks_database = |info: String| info.starts_with("# Keyspace") && !info.contains(&line_start);
+            if !info.is_some_and(lacks_database) {
+                return false;
+            }
+        }
+        !keys.is_empty()
+    }
+
+    fn one_key_per_master(&self) -> Vec<String> {
+        self.client.one_key_per_master((0..MAX_PROBES).map(|number| format!("probe:{number}")))
     }
 }
 

@@ -21,7 +21,7 @@ use rsc_store::{
 };
 
 use super::selection::{self, ErrorCounts, matches_error, matches_key};
-use super::stream::failed;
+use super::stream::{failed, too_large_to_copy};
 use super::{DataOperations, pending, redrive_order};
 use crate::admin::validate::check_reason;
 use crate::metrics;
@@ -376,6 +376,10 @@ impl Queue {
         let mut batches: BTreeMap<u32, ShardBatch> = BTreeMap::new();
         for dead_letter in dead_letters {
             let id = dead_letter.id;
+            if dead_letter.omitted_bytes.is_some() {
+                changed.error.get_or_insert_with(|| too_large_to_copy(id).with_hint("purge it by its ID"));
+                continue;
+            }
             let Some((shard, message)) = redriven(&self.group, dead_letter, routing.shard_count) else {
                 let error = CoordinatorError::invalid(format!("stream {prefix} has no shards"));
                 return Err(error.with_hint("scale it first"));

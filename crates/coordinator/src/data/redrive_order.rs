@@ -100,8 +100,7 @@ impl Prediction {
         }
         if unknown > 0 {
             response.warnings.push(format!(
-                "{} may arrive out of order: newer messages of the same key may have been handled; a \
-                 resize, retention, a missing rsc-key or the size of the stream prevents the answer",
+                "{} may arrive out of order: newer messages of the same key could not be ruled out",
                 pluralize(unknown, "message")
             ));
         }

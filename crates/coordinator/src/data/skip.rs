@@ -26,7 +26,7 @@ use rsc_store::{MessageRange, NewMessage, PendingEntry, SkipOutcome, SkipStep, S
 use super::DataOperations;
 use super::selection::{self, ErrorCounts};
 use super::skip_targets::{self, Target, check_owner, not_pending, read_pending};
-use super::stream::failed;
+use super::stream::{failed, too_large_to_copy};
 use crate::admin::validate::check_reason;
 use crate::metrics;
 use crate::stream::groups::load_group;
@@ -317,6 +317,9 @@ impl Skip {
         let mut page = page.map_err(failed("read a message", &stream_key))?;
         report_progress();
         let Some(message) = page.messages.pop() else { return Ok(None) };
+        if message.omitted_bytes.is_some() {
+            return Err(too_large_to_copy(id).with_hint("acknowledge it with XACK, which keeps no copy"));
+        }
         let header = [
             (dead_letter::STREAM, stream_key),
             (dead_letter::ID, id.to_string()),

@@ -7,8 +7,9 @@ use rsc_actors::runtime::timeout::report_progress;
 use rsc_actors::storage::catalog::Catalog;
 use rsc_actors::storage::{Storage, index};
 use rsc_core::Group;
+use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{ErrorCode, GroupKey};
-use rsc_store::{GroupView, StoreError, StreamSettings};
+use rsc_store::{GroupView, MAX_COPIED_BYTES, StoreError, StreamSettings};
 
 use crate::stream::groups::{candidates_for_stream, candidates_in};
 use crate::stream::managed_keys::ManagedKeys;
@@ -123,4 +124,10 @@ pub(super) fn failed(operation: &'static str, name: &str) -> impl Fn(StoreError)
             _ => logged,
         }
     }
+}
+
+/// Returns the error for a message that the store did not read completely.
+pub(super) fn too_large_to_copy(id: EntryId) -> CoordinatorError {
+    let limit = MAX_COPIED_BYTES >> 20;
+    CoordinatorError::invalid(format!("message {id} is too large to copy: the limit is {limit} MiB"))
 }

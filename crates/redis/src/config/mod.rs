@@ -1,6 +1,8 @@
 //! Settings, addresses and TLS configuration.
 
 pub(crate) mod address;
+mod ca_file;
+pub(crate) mod environment;
 pub(crate) mod login;
 pub(crate) mod settings;
 pub(crate) mod tls;

@@ -108,6 +108,13 @@ impl ConnectionSettings {
         urls.any(|url| url.is_tls() && (self.tls.insecure || url.is_insecure()))
     }
 
+    /// Returns the number of the database, from [`Self::database`] or else the URLs.
+    #[must_use]
+    pub fn selected_database(&self) -> i64 {
+        let from_url = self.urls.iter().find_map(|url| url.parse::<RedisUrl>().ok()?.database());
+        self.database.or(from_url.map(i64::from)).unwrap_or(0)
+    }
+
     /// Validates the settings and the files without connecting.
     ///
     /// # Errors
@@ -166,8 +173,8 @@ impl ConnectionSettings {
 
     /// Returns the login for the data servers.
     fn login(&self, urls: &[RedisUrl]) -> Result<Login, SettingsError> {
-        let url_database = self.common_part("database", urls.iter().filter_map(RedisUrl::database))?;
-        let database = self.database.or(url_database.map(i64::from)).unwrap_or(0);
+        self.common_part("database", urls.iter().filter_map(RedisUrl::database))?;
+        let database = self.selected_database();
         if database < 0 {
             return Err(self.invalid(Setting::Database, InvalidValue::NegativeDatabase(database)));
         }

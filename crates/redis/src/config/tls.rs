@@ -10,13 +10,14 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use tokio_rustls::rustls::client::WantsClientCert;
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use tokio_rustls::rustls::client::{Resumption, WantsClientCert};
 use tokio_rustls::rustls::{
     self, ClientConfig, ConfigBuilder, DigitallySignedStruct, RootCertStore, SignatureScheme,
 };
 
 use crate::config::address::Address;
+use crate::config::ca_file::CaFile;
 use crate::error::{
     Cause, ErrorDetail, Hint, InvalidValue, RedisClientError, Setting, SettingNameStyle, SettingsError,
     TlsError,
@@ -27,7 +28,8 @@ const CHECK_CLIENT_CERTIFICATE: Hint = Hint::Check(&[Setting::CertificateFile, S
 /// TLS settings. All files are in PEM format.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsSettings {
-    /// Trusted CA certificates. Defaults to those of the operating system.
+    /// Trusted CA certificates, which are read again for every new connection. Defaults to those of
+    /// the operating system.
     pub ca_file: Option<PathBuf>,
     /// The client certificate chain, for servers with `tls-auth-clients`.
     pub certificate_file: Option<PathBuf>,
@@ -62,7 +64,7 @@ impl Tls {
         let default_trust = if settings.insecure { Trust::None } else { Trust::System };
         let trust = settings.ca_file.as_deref().map_or(default_trust, Trust::File);
         let builder = config_builder(trust).map_err(|error| invalid(Setting::CaFile, error.into()))?;
-        let mut config = match (&settings.certificate_file, &settings.key_file) {
+        let config = match (&settings.certificate_file, &settings.key_file) {
             (None, None) => builder.with_no_client_auth(),
             (Some(chain_file), Some(key_file)) => {
                 let invalid_chain = |error: TlsError| invalid(Setting::CertificateFile, error.into());
@@ -76,6 +78,7 @@ impl Tls {
             (Some(_), None) => return Err(requires(Setting::CertificateFile, Setting::KeyFile)),
             (None, Some(_)) => return Err(requires(Setting::KeyFile, Setting::CertificateFile)),
         };
+        let mut config = without_resumption(config);
         if settings.insecure {
             let schemes = config.crypto_provider().signature_verification_algorithms.supported_schemes();
             config.dangerous().set_certificate_verifier(Arc::new(AnyCertificate { schemes }));
@@ -193,7 +196,7 @@ pub enum Trust<'a> {
     None,
     /// The operating system's trust store.
     System,
-    /// A PEM file.
+    /// A PEM file, which is read again for every new connection.
     File(&'a Path),
 }
 
@@ -202,29 +205,35 @@ pub enum Trust<'a> {
 /// # Errors
 /// Fails if the trusted certificates cannot be loaded.
 pub fn client_config(trust: Trust<'_>) -> Result<ClientConfig, TlsError> {
-    Ok(config_builder(trust)?.with_no_client_auth())
+    Ok(without_resumption(config_builder(trust)?.with_no_client_auth()))
+}
+
+/// A resumed session skips verification, so it would outlive the removal of its CA.
+fn without_resumption(mut config: ClientConfig) -> ClientConfig {
+    config.resumption = Resumption::disabled();
+    config
 }
 
 fn config_builder(trust: Trust<'_>) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, TlsError> {
-    let mut roots = RootCertStore::empty();
-    match trust {
-        Trust::None => {}
-        Trust::System => {
-            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-            if roots.is_empty() {
-                return Err(TlsError::NoSystemRoots);
-            }
-        }
-        Trust::File(path) => {
-            for certificate in load_certificates(path)? {
-                roots.add(certificate).map_err(|error| certificate_error(path, error))?;
-            }
-        }
-    }
     let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .with_safe_default_protocol_versions()
         .map_err(|error| TlsError::Provider(Arc::new(error)))?;
-    Ok(builder.with_root_certificates(roots))
+    Ok(match trust {
+        Trust::None => builder.with_root_certificates(RootCertStore::empty()),
+        Trust::System => builder.with_root_certificates(system_roots()?),
+        Trust::File(path) => {
+            builder.dangerous().with_custom_certificate_verifier(Arc::new(CaFile::open(path)?))
+        }
+    })
+}
+
+fn system_roots() -> Result<RootCertStore, TlsError> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    if roots.is_empty() {
+        return Err(TlsError::NoSystemRoots);
+    }
+    Ok(roots)
 }
 
 fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -66,6 +66,8 @@ pub struct Dialer {
     pub name_style: SettingNameStyle,
     /// When one of the connections last broke or timed out. The others may have the same fault.
     pub(crate) last_failure: Mutex<Option<Instant>>,
+    /// Whether a connection has ever been opened.
+    pub(crate) has_connected: AtomicBool,
     /// Recent probe results. A successful connection clears the entry for its address.
     pub(crate) probe_cache: Mutex<HashMap<Address, CachedProbe>>,
 }
@@ -100,7 +102,25 @@ impl Drop for Driver {
 
 impl Dialer {
     /// Opens a connection.
+    ///
+    /// Once the settings have worked, a TLS error is transient: during a rotation, a server can get its
+    /// new certificate before this process gets the new CA.
     pub(crate) async fn dial(&self, endpoint: &Endpoint) -> Result<Established, RedisClientError> {
+        match self.open_or_diagnose(endpoint).await {
+            Ok(established) => {
+                self.has_connected.store(true, Ordering::Relaxed);
+                Ok(established)
+            }
+            Err(RedisClientError::Misconfigured(detail))
+                if detail.cause.is_tls_failure() && self.has_connected.load(Ordering::Relaxed) =>
+            {
+                Err(RedisClientError::Unavailable(detail))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn open_or_diagnose(&self, endpoint: &Endpoint) -> Result<Established, RedisClientError> {
         let opened = self.open(endpoint).await;
         let Endpoint::Tcp(address) = endpoint else { return opened };
         match &opened {

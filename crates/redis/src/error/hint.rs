@@ -7,6 +7,8 @@ pub enum SettingNameStyle {
     ConfigKeys,
     /// Flags of `rsc sidecar`, `rsc consume` and `rsc produce`: `--redis-url`.
     CliFlags,
+    /// Environment variables: `RSC_REDIS_URL`. Like `StructFields` for a setting that has none.
+    Environment,
     /// Fields of the library API: `ConnectionSettings::urls`.
     #[default]
     StructFields,
@@ -74,12 +76,27 @@ impl Setting {
         match style {
             SettingNameStyle::ConfigKeys => key,
             SettingNameStyle::CliFlags => flag,
+            SettingNameStyle::Environment => self.variable().unwrap_or(field),
             SettingNameStyle::StructFields => field,
             SettingNameStyle::PythonUrl if self == Self::Urls => "redis",
             SettingNameStyle::PythonArguments | SettingNameStyle::PythonUrl => match self {
                 Self::SentinelMaster => "sentinel_master",
                 _ => field.rsplit_once("::").map_or(field, |(_, name)| name),
             },
+        }
+    }
+
+    fn variable(self) -> Option<&'static str> {
+        match self {
+            Self::Mode => Some("RSC_REDIS_MODE"),
+            Self::SentinelMaster => Some("RSC_REDIS_SENTINEL_MASTER"),
+            Self::Urls => Some("RSC_REDIS_URL"),
+            Self::Username => Some("RSC_REDIS_USERNAME"),
+            Self::Password => Some("RSC_REDIS_PASSWORD"),
+            Self::PasswordFile => Some("RSC_REDIS_PASSWORD_FILE"),
+            Self::Database => Some("the database in RSC_REDIS_URL"),
+            Self::CaFile => Some("RSC_REDIS_CA_FILE"),
+            _ => None,
         }
     }
 }

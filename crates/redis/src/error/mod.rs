@@ -244,6 +244,13 @@ pub enum Cause {
     Other(Arc<dyn std::error::Error + Send + Sync>),
 }
 
+impl Cause {
+    /// Returns whether one side of a TLS handshake rejected the other.
+    pub(crate) fn is_tls_failure(&self) -> bool {
+        matches!(self, Self::TlsHandshake(_) | Self::TlsAlert(_) | Self::CaAsServerCertificate)
+    }
+}
+
 fn describe_banner(banner: Option<&str>) -> String {
     match banner {
         None => String::new(),

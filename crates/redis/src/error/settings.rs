@@ -36,6 +36,12 @@ pub enum InvalidValue {
     SentinelPassword,
     #[error("the address {0} is not supported in this mode")]
     UnsupportedAddress(String),
+    #[error("must be standalone, cluster or sentinel")]
+    Mode,
+    #[error("is required in sentinel mode, and not allowed in any other")]
+    SentinelMaster,
+    #[error("not UTF-8 text")]
+    NotUtf8,
     #[error("at least one URL is required")]
     NoUrl,
     #[error("{0} URLs, but standalone mode takes exactly one")]

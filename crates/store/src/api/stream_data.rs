@@ -14,6 +14,9 @@ use crate::api::shard_usage::{AcknowledgedRange, ShardSize};
 use crate::api::stream_reads::{MessagePage, MessageRange};
 use crate::api::types::StoreError;
 
+/// The size of the largest message that the coordinator reads completely, in order to copy it.
+pub const MAX_COPIED_BYTES: usize = 64 << 20;
+
 /// Trims, moves and deletes messages.
 ///
 /// Methods fail with a [`StoreError`] if Redis is unavailable or rejects a command. A write that
@@ -85,6 +88,7 @@ pub trait StreamData: Send + Sync + 'static {
     async fn preview_stream(&self, key: &str, range: &MessageRange) -> Result<MessagePage, StoreError>;
 
     /// Reads complete messages from the stream at `key`: at most 4 MiB, or one larger message.
+    /// One above [`MAX_COPIED_BYTES`] is shortened, and has `omitted_bytes`.
     async fn read_stream(&self, key: &str, range: &MessageRange) -> Result<MessagePage, StoreError>;
 
     /// Appends messages to a shard in order, with the script that producers use (protocol: "Key order

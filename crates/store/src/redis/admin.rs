@@ -87,9 +87,7 @@ impl RedisAdmin {
         if let Some(sentinels) = &self.deployment.sentinels {
             let master = sentinels.master().await?.to_string();
             let mut nodes = vec![RedisNode { address: master.clone(), role: NodeRole::Master }];
-            // Best effort: the master may be unresponsive or deny `ROLE`.
-            let role = self.send(&master, &redis::cmd("ROLE")).await;
-            let mut replicas = role.ok().and_then(parse_role_replicas).unwrap_or_default();
+            let mut replicas = self.connected_replicas(&master).await;
             // Only the sentinels know about disconnected replicas.
             for (_, reply) in sentinels.query_all("REPLICAS").await {
                 replicas.extend(reply.ok().and_then(parse_sentinel_replicas).unwrap_or_default());
@@ -112,6 +110,14 @@ impl RedisAdmin {
             Err(error) => return Err(error),
         };
         Ok(vec![RedisNode { address, role }])
+    }
+
+    /// Lists the replicas that are connected to `master`. Node mappings are not applied.
+    ///
+    /// Best effort: the master may be unresponsive or deny `ROLE`.
+    pub async fn connected_replicas(&self, master: &str) -> Vec<Address> {
+        let role = self.send(master, &redis::cmd("ROLE")).await;
+        role.ok().and_then(parse_role_replicas).unwrap_or_default()
     }
 
     /// Sends `SENTINEL <subcommand> <master>` to each sentinel. Returns nothing in other modes.

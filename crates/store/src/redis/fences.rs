@@ -13,7 +13,7 @@ use rsc_protocol::hash::key_hash;
 use rsc_protocol::heartbeat::MAX_COUNTER;
 use rsc_protocol::keys::{fence_key, shard_key};
 use rsc_protocol::monitoring::EntryId;
-use rsc_protocol::ordering::{MAX_SHARD_COUNT, OWNER_FIELD_PREFIX, ShardLayout};
+use rsc_protocol::ordering::{MAX_SHARD_COUNT, ShardLayout};
 use rsc_redis::{KeyHint, WrongTypeError};
 
 use super::RedisStore;
@@ -202,8 +202,7 @@ pub(super) fn damaged_fence(key: &str) -> StoreError {
 }
 
 fn parse_fields(fields: &BTreeMap<&str, &str>) -> Option<ShardFence> {
-    // Consumers also record themselves on shards that have no layout.
-    if fields.keys().all(|name| name.starts_with(OWNER_FIELD_PREFIX)) {
+    if fields.is_empty() {
         return Some(ShardFence::default());
     }
     let count = |name| fields.get(name)?.parse().ok().filter(|count| *count <= MAX_SHARD_COUNT);

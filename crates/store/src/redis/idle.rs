@@ -1,4 +1,4 @@
-//! Plain commands with which the sampler watches idle streams and dead letters (ADR 0034).
+//! Cheap reads with which the sampler watches idle streams and dead letters (ADR 0034).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,12 +8,14 @@ use rsc_core::ShardSet;
 use rsc_protocol::keys::shard_key;
 
 use super::RedisStore;
-use super::reply::{list, number, optional, parse_id, text, unexpected};
+use super::reply::{list, number, optional, parse_id, row, text, unexpected};
 use crate::api::sample::{GroupCounters, ShardCounters};
 use crate::api::types::StoreError;
 
 /// Shards per round trip.
 const BATCH_SIZE: usize = 125;
+/// Sent with `EVAL`, because a pipeline cannot recover from `NOSCRIPT`.
+const COUNTERS_SCRIPT: &str = concat!(include_str!("lua/groups.lua"), include_str!("lua/counters.lua"));
 
 impl RedisStore {
     pub(super) async fn read_counters(
@@ -26,12 +28,12 @@ impl RedisStore {
         for batch in shards.chunks(BATCH_SIZE) {
             let mut commands = Vec::new();
             for key in batch.iter().map(|shard| shard_key(stream_prefix, *shard)) {
-                commands.push((key.clone(), redis::cmd("XLEN").arg(&key).to_owned()));
-                commands.push((key.clone(), redis::cmd("XINFO").arg("GROUPS").arg(&key).to_owned()));
+                let command = redis::cmd("EVAL").arg(COUNTERS_SCRIPT).arg(1).arg(&key).to_owned();
+                commands.push((key, command));
             }
-            let mut replies = self.monitoring_pipeline("counters", &commands).await?.into_iter();
-            for shard in batch {
-                if let (Some(Ok(length)), Some(Ok(groups))) = (replies.next(), replies.next()) {
+            for (shard, reply) in batch.iter().zip(self.monitoring_pipeline("counters", &commands).await?) {
+                if let Ok(reply) = reply {
+                    let [length, groups] = row(reply)?;
                     let groups = list(groups)?.into_iter().map(parse_group).collect::<Result<_, _>>()?;
                     counters.insert(*shard, ShardCounters { length: number(length)?, groups });
                 }
@@ -68,10 +70,10 @@ impl RedisStore {
 }
 
 /// Parses a row of `XINFO GROUPS`.
-fn parse_group(row: Value) -> Result<(String, GroupCounters), StoreError> {
+fn parse_group(group: Value) -> Result<(String, GroupCounters), StoreError> {
     let mut name = String::new();
     let mut counters = GroupCounters::default();
-    for (field, value) in row.into_map_iter().map_err(|_| unexpected("expected a consumer group"))? {
+    for (field, value) in group.into_map_iter().map_err(|_| unexpected("expected a consumer group"))? {
         match text(field)?.as_str() {
             "name" => name = text(value)?,
             "last-delivered-id" => counters.cursor = parse_id(value)?,

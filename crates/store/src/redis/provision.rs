@@ -80,7 +80,7 @@ pub(super) async fn provision(
         }
         // A full Redis replies `OOM` even if the group exists. `XPENDING` succeeds only if it does.
         let exists = |key: &str| {
-            redis::cmd("XPENDING").arg(key).arg(consumer_group).arg("-").arg("+").arg(1).to_owned()
+            redis::cmd("XPENDING").arg(key).arg(consumer_group).arg("-").arg("+").arg(0).to_owned()
         };
         if !failures.is_empty() && failures.iter().all(|(_, error)| error.is_out_of_memory()) {
             let checks: Vec<_> = failures.iter().map(|(key, _)| (key.clone(), exists(key))).collect();

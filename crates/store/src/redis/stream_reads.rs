@@ -19,6 +19,7 @@ use super::reply::{bytes, list, number, optional, parse_id, row, text, unexpecte
 use super::scripts::SCRIPTS;
 use super::stream_admin::parse_blocker;
 use crate::api::sample::{SampleOptions, ShardCounters, ShardSample};
+use crate::api::stream_data::MAX_COPIED_BYTES;
 use crate::api::stream_reads::{
     GroupView, HistoryPage, KeyMatches, MessagePage, MessageRange, ShardView, StreamMessage, StreamReads,
     StreamView, Undelivered,
@@ -44,6 +45,7 @@ type Field = (Vec<u8>, Vec<u8>);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Oversized {
     Shorten,
+    /// Keep it complete, up to [`MAX_COPIED_BYTES`].
     Keep,
 }
 
@@ -259,7 +261,11 @@ impl RedisStore {
     ) -> Result<MessagePage, StoreError> {
         let mut arguments = range_arguments(range).to_vec();
         arguments.push(MAX_PAGE_BYTES.to_string());
-        arguments.push(u8::from(oversized == Oversized::Shorten).to_string());
+        let max_message_bytes = match oversized {
+            Oversized::Shorten => MAX_PAGE_BYTES,
+            Oversized::Keep => MAX_COPIED_BYTES,
+        };
+        arguments.push(max_message_bytes.to_string());
         let _permit = self.page_permits.acquire().await;
         let [kind, more, entries] = row(self.run_bulk(&SCRIPTS.page, &[key], &arguments).await?)?;
         Ok(MessagePage {

@@ -1,6 +1,7 @@
 //! Store tests against real Redis servers, in one binary to limit link time.
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used, reason = "test helpers may panic")]
 
+mod bounded_reads;
 mod cluster;
 mod connection;
 mod contract;

@@ -186,6 +186,11 @@ impl Daemon {
         self.log()
     }
 
+    /// Returns the path of the file that [`DaemonBuilder::secure`] wrote.
+    pub fn config_file(&self) -> PathBuf {
+        self.log.with_file_name("rsc.toml")
+    }
+
     /// Returns the process id.
     pub fn pid(&self) -> u32 {
         self.child.id()
@@ -218,6 +223,11 @@ impl Daemon {
     /// Sends SIGINT.
     pub fn interrupt(&self) {
         self.signal(Signal::INT);
+    }
+
+    /// Sends SIGHUP.
+    pub fn hang_up(&self) {
+        self.signal(Signal::HUP);
     }
 
     /// Sends SIGSTOP.

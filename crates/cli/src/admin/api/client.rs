@@ -33,6 +33,8 @@ const EVENT_STREAM: &str = "text/event-stream";
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Short enough for a container's health check, which does not depend on the report.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(4);
+const UNREACHABLE_HINT: &str = "check --coordinator, and then Redis with rsc doctor: a load balancer or \
+                                Service may remove coordinators that cannot reach Redis";
 
 #[derive(Clone)]
 enum Credentials {
@@ -239,7 +241,7 @@ impl Client {
     async fn probe_one(&self, coordinator: &Coordinator, name: &str) -> CommandResult {
         let to_error = |failure| match failure {
             Failure::Unavailable(reason) | Failure::OutcomeUnknown(reason) => {
-                CommandError::new(Exit::Unreachable, reason)
+                CommandError::new(Exit::Unreachable, reason).with_hint(UNREACHABLE_HINT)
             }
             Failure::Rejected(error) => {
                 CommandError::new(error.exit, format!("{}: {error}", coordinator.address()))
@@ -479,8 +481,8 @@ fn date(response: &Response) -> Option<Timestamp> {
 }
 
 pub(crate) fn all_unavailable(unavailable: &[String]) -> CommandError {
-    let message = format!("no coordinator is available: {}; check --coordinator", unavailable.join("; "));
-    CommandError::new(Exit::Unreachable, message)
+    let message = format!("no coordinator is available: {}", unavailable.join("; "));
+    CommandError::new(Exit::Unreachable, message).with_hint(UNREACHABLE_HINT)
 }
 
 fn outcome_unknown(cause: &str) -> CommandError {

@@ -216,7 +216,8 @@ pub(crate) async fn seek(client: &Client, screen: &Screen, arguments: &SeekArgum
     let SeekArguments { to, only, cancel, no_wait, control } = arguments;
     let body = |dry_run: bool| json!({"to": to, "shards": only.shards, "dryRun": dry_run});
     if !cancel && !control.change.dry_run && control.change.needs_confirmation() {
-        confirm(&describe_seek(&control.send(client, Method::POST, "seek", body(true)).await?.value))?;
+        let plan = control.send(client, Method::POST, "seek", body(true)).await?;
+        confirm(&[describe_seek(&plan.value)])?;
     }
     let response = if *cancel {
         control.send(client, Method::DELETE, "seek", json!({})).await?

@@ -137,7 +137,7 @@ fn with_retention(summary: String, stream: &str, retention: Option<Retention>, d
         let command = shell_command("retention", &[stream], "--default --reason TEXT");
         setting += &format!(": existing keys are not trimmed unless you run {command}");
     }
-    Outcome { lines: vec![summary, setting], rejection: None }
+    Outcome::lines(vec![summary, setting])
 }
 
 /// Returns the requested group, or any group of the requested stream, if it is usable.

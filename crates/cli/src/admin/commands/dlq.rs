@@ -112,7 +112,7 @@ pub(crate) async fn dlq(client: &Client, screen: &Screen, command: &DlqCommand) 
             let keys: Vec<String> = response.out_of_order_keys.iter().map(key_text).collect();
             lines.push(format!("- the keys that are out of order include {}", keys.join(", ")));
         }
-        Outcome { lines, rejection: None }
+        Outcome { is_empty: response.count == 0, ..Outcome::lines(lines) }
     };
     Mutation { method: Method::POST, path: &path, body }.run(client, screen, change, describe).await
 }

@@ -230,9 +230,11 @@ pub(crate) async fn repair(
     let RepairShardsArguments { stream, reason, change, .. } = arguments;
     let path = ["streams", stream, "repair"];
     let mutation = Mutation { method: Method::POST, path: &path, body: json!({"reason": reason}) };
-    mutation
-        .run(client, screen, change, |repair| Outcome { lines: describe_repair(&repair), rejection: None })
-        .await
+    let describe = |repair: RepairResponse| Outcome {
+        is_empty: repair.groups.is_empty(),
+        ..Outcome::lines(describe_repair(&repair))
+    };
+    mutation.run(client, screen, change, describe).await
 }
 
 fn describe_repair(repair: &RepairResponse) -> Vec<String> {

@@ -26,18 +26,41 @@ pub(super) struct Mutation<'a> {
 pub(super) struct Outcome {
     pub(super) lines: Vec<String>,
     pub(super) rejection: Option<ErrorBody>,
+    /// Whether the request matches nothing, which needs no confirmation.
+    pub(super) is_empty: bool,
 }
 
-/// A dry run that the user is asked to confirm.
-struct Plan {
-    summary: String,
-    /// The request fields that limit the change to what the summary describes.
-    confirm_with: Map<String, Value>,
+/// The dry run that precedes a confirmation.
+enum Plan {
+    Change {
+        summary: Vec<String>,
+        /// The request fields that limit the change to what the summary describes.
+        confirm_with: Map<String, Value>,
+    },
+    /// There is nothing to change, and so nothing to confirm.
+    Empty { outcome: Outcome, response: String },
 }
 
 impl Outcome {
     pub(super) fn line(text: String) -> Self {
-        Outcome { lines: vec![text], rejection: None }
+        Self::lines(vec![text])
+    }
+
+    pub(super) fn lines(lines: Vec<String>) -> Self {
+        Outcome { lines, rejection: None, is_empty: false }
+    }
+
+    /// Prints the lines after `note`, or the JSON `response`. Fails if a rejection is predicted.
+    fn print(self, screen: &Screen, note: &str, response: &str) -> CommandResult {
+        if screen.is_json() {
+            screen.json(response)?;
+        } else {
+            let lines: Vec<String> = self.lines.iter().map(|line| escaped(line)).collect();
+            screen.print(&format!("{note}{}", lines.join("\n")))?;
+        }
+        print_warnings(&warnings_of(response));
+        let Some(rejection) = self.rejection else { return Ok(()) };
+        Err(would_be_rejected(api_error(rejection.error_code, &rejection.message)))
     }
 }
 
@@ -53,10 +76,14 @@ impl Mutation<'_> {
         describe: impl Fn(T) -> Outcome,
     ) -> CommandResult {
         if !change.dry_run && change.needs_confirmation() {
-            let Plan { summary, confirm_with } = self.plan(client, change, &describe).await?;
-            confirm(&summary)?;
-            for (name, value) in confirm_with {
-                self.body[name] = value;
+            match self.plan(client, change, &describe).await? {
+                Plan::Empty { outcome, response } => return outcome.print(screen, "", &response),
+                Plan::Change { summary, confirm_with } => {
+                    confirm(&summary)?;
+                    for (name, value) in confirm_with {
+                        self.body[name] = value;
+                    }
+                }
             }
         }
         self.send(client, screen, change, describe).await
@@ -72,17 +99,8 @@ impl Mutation<'_> {
     ) -> CommandResult {
         let body = self.full_body(client, change, change.dry_run)?;
         let response = client.mutate(self.method, self.path, &body).await?;
-        let Outcome { lines, rejection } = describe(response.value);
-        if screen.is_json() {
-            screen.json(&response.text)?;
-        } else {
-            let note = if change.dry_run { "dry run, nothing was changed: " } else { "" };
-            let lines: Vec<String> = lines.iter().map(|line| escaped(line)).collect();
-            screen.print(&format!("{note}{}", lines.join("\n")))?;
-        }
-        print_warnings(&warnings_of(&response.text));
-        let Some(rejection) = rejection else { return Ok(()) };
-        Err(would_be_rejected(api_error(rejection.error_code, &rejection.message)))
+        let note = if change.dry_run { "dry run, nothing was changed: " } else { "" };
+        describe(response.value).print(screen, note, &response.text)
     }
 
     /// Requests the dry run for the confirmation prompt.
@@ -97,15 +115,20 @@ impl Mutation<'_> {
             Ok(response) => response,
             // The conflict may clear in the meantime.
             Err(error) if error.exit == Exit::Conflict => {
-                return Ok(Plan { summary: would_be_rejected(error).message, confirm_with: Map::new() });
+                let summary = vec![would_be_rejected(error).message];
+                return Ok(Plan::Change { summary, confirm_with: Map::new() });
             }
             Err(error) => return Err(error),
         };
-        let plan = describe(response.value);
-        let mut parts = vec![plan.lines.join(" ")];
-        parts.extend(warnings_of(&response.text));
-        parts.extend(plan.rejection.map(|rejection| format!("{WOULD_BE_REJECTED}: {}", rejection.message)));
-        Ok(Plan { summary: parts.join(" - "), confirm_with: field_of(&response.text, "confirmWith") })
+        let outcome = describe(response.value);
+        if outcome.is_empty {
+            return Ok(Plan::Empty { outcome, response: response.text });
+        }
+        let mut summary = outcome.lines;
+        summary.extend(warnings_of(&response.text).iter().map(|warning| format!("warning: {warning}")));
+        summary
+            .extend(outcome.rejection.map(|rejection| format!("{WOULD_BE_REJECTED}: {}", rejection.message)));
+        Ok(Plan::Change { summary, confirm_with: field_of(&response.text, "confirmWith") })
     }
 
     /// Returns the body with `requestedBy` and `dryRun`.

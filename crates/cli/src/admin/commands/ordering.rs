@@ -72,7 +72,7 @@ fn describe_outcome(
     if response.has_later_resize {
         lines.push("- it may still wait for a later resize".to_owned());
     }
-    Outcome { lines, rejection: None }
+    Outcome::lines(lines)
 }
 
 /// Describes the shards that a group must finish after a resize to keep key order.

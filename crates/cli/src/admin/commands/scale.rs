@@ -114,7 +114,7 @@ pub(crate) async fn scale(client: &Client, screen: &Screen, arguments: &ScaleArg
         // Also prompt on a conflict: it may clear, and the request could then remove shards.
         if !plan.shards_to_drain.is_empty() || !plan.refusals.is_empty() || !plan.warnings.is_empty() {
             problems::describe_groups(&plan.group_problems).iter().for_each(|line| print_line(line));
-            confirm(&summary(&plan))?;
+            confirm(&[summary(&plan)])?;
         }
     }
     let response = client.mutate(Method::POST, &path, &arguments.request(client, false)?).await?;

@@ -51,7 +51,10 @@ pub(crate) async fn skip(client: &Client, screen: &Screen, arguments: &SkipArgum
     let selection = selection.selection();
     let body = json!({"shardIndex": shard, "id": id, "key": selection.key, "error": selection.error, "reason": reason});
     let describe = |response: SkipResponse| match response.messages.as_slice() {
-        [] => Outcome::line("no blocked message matches; see rsc pending".to_owned()),
+        [] => Outcome {
+            is_empty: true,
+            ..Outcome::line("no blocked message matches; see rsc pending".to_owned())
+        },
         [message] if selection.is_empty() => describe_one(group, &response, message),
         _ => describe_selected(group, &response),
     };
@@ -85,7 +88,7 @@ fn describe_one(
         let redrive = shell_command("dlq redrive", &[stream, group, &id.to_string()], "--reason TEXT");
         lines.push(format!("- to process it again: {redrive}"));
     }
-    Outcome { lines, rejection: None }
+    Outcome::lines(lines)
 }
 
 fn describe_selected(GroupArguments { stream, group }: &GroupArguments, response: &SkipResponse) -> Outcome {
@@ -117,5 +120,5 @@ fn describe_selected(GroupArguments { stream, group }: &GroupArguments, response
         let pending = shell_command("pending", &[stream, group], "");
         lines.push(format!("- later messages of these keys can fail too; see {pending}"));
     }
-    Outcome { lines, rejection: None }
+    Outcome::lines(lines)
 }

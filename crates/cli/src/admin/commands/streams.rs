@@ -162,7 +162,7 @@ fn describe_retention(stream: &str, response: &RetentionResponse) -> Outcome {
     }
     let mut lines = vec![summary];
     lines.extend(response.held_by.iter().map(|holder| format!("- {}", describe_holder(stream, holder))));
-    Outcome { lines, rejection: None }
+    Outcome::lines(lines)
 }
 
 /// Describes a stream's retention. `verb` is "is" or "would be".
@@ -243,5 +243,5 @@ fn describe_deletion(stream: &str, response: DeleteStreamResponse) -> Outcome {
             group.consumer_group, group.undelivered, group.pending
         ));
     }
-    Outcome { lines, rejection: response.rejection }
+    Outcome { rejection: response.rejection, ..Outcome::lines(lines) }
 }

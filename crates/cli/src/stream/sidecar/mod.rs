@@ -39,7 +39,7 @@ const CLIENT_NAME: &str = "rsc-sidecar";
 /// RSC_SIDECAR_SECRET is set, requests in both directions carry it as a bearer token.
 ///
 /// SIGTERM or SIGINT finishes the running deliveries, releases all shards, and only then stops
-/// publishing; a second signal exits immediately.
+/// publishing; a second signal exits immediately. SIGHUP is ignored unless it runs on a terminal.
 ///
 /// Exit codes: 0 clean shutdown; 1 error; 2 invalid arguments; 3 unclean shutdown, as for rsc consume.
 #[derive(Args, Clone, Debug)]
@@ -90,7 +90,7 @@ pub fn run(arguments: &SidecarArguments) -> anyhow::Result<ExitCode> {
 }
 
 async fn serve(arguments: &SidecarArguments) -> anyhow::Result<ExitCode> {
-    let mut signals = Signals::listen().context("failed to install signal handlers")?;
+    let mut signals = Signals::listen_as_service().context("failed to install signal handlers")?;
     let secret = Secret::from_env()?;
     let forwarder = Forwarder::new(&arguments.forward, arguments.health_url.as_deref(), secret.as_ref())?;
     let forwarder = Arc::new(forwarder);

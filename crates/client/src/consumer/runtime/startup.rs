@@ -21,8 +21,8 @@ use crate::transport::redis::probe_any_shard;
 /// The reason for staying out if Redis works but lacks the group.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the stream or its consumer group does not exist in this Redis ({0}); check that the Redis server \
-     and database are those of the stream, then run `rsc doctor`"
+    "the stream or its consumer group does not exist in this Redis ({0}); create it with \
+     `rsc create`, or check that the Redis server and database are those of the stream"
 )]
 struct GroupMissing(ServerError);
 
@@ -43,20 +43,16 @@ pub(crate) async fn check(context: &Context) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// Repeats [`check`] until it passes, and keeps the member out of its group meanwhile.
+/// Repeats [`check`] until it passes. The member sends no heartbeat before that.
+///
+/// A wrong database looks like a group that does not exist yet. A heartbeat could tell them apart, but
+/// it would take shards from the other members.
 pub(super) async fn wait_until_usable(member: &Member) {
     let context = &member.context;
     let activity = &context.redis_activity;
     let mut has_logged = false;
     while !activity.has_used_stream.load(Ordering::Relaxed) {
-        // Read before the probe, because the group can be created at any moment.
-        let is_group_registered = member.status.lock().last_success_at.is_some();
-        let error = match check(context).await {
-            Ok(()) => None,
-            // Only a heartbeat can tell a wrong database from a group that does not exist yet.
-            Err(failure) if claims::is_shard_missing(&failure) && !is_group_registered => None,
-            Err(failure) => Some(explain(failure)),
-        };
+        let error = check(context).await.err().map(explain);
         if let Some(error) = &error
             && !std::mem::replace(&mut has_logged, true)
         {

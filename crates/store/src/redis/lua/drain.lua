@@ -1,4 +1,5 @@
 -- The drain check, prepended to the scripts that inspect shards (protocol: "Resizing").
+-- Follows groups.lua.
 --
 -- It writes nothing and does a bounded amount of work. The pending list and the stream are
 -- intersected by seeking alternately in each, so a long run of acknowledged messages or of dangling
@@ -236,7 +237,7 @@ local function find_blockers(key, coordinated, cursors, budget)
   local blocked = false
   local inconclusive = false
   local exists = {}
-  for _, info in ipairs(redis.call('XINFO', 'GROUPS', key)) do
+  for _, info in ipairs(consumer_groups(key)) do
     local group = to_table(info)
     exists[group.name] = true
     local undelivered, is_lower_bound, oldest = count_after(key, group['last-delivered-id'])

@@ -2,6 +2,10 @@
 
 -- What a field costs besides its text, so that a message of many small fields counts as large.
 local FIELD_OVERHEAD = 64
+-- A key's hash covers only this much of it (protocol: "Held keys").
+local HASHED_KEY_BYTES = 65536
+-- A longer stamp is not a number that fits an epoch.
+local MAX_STAMP_BYTES = 64
 
 -- Returns a group's last delivered ID, or nil if the shard does not have the group.
 local function last_delivered(shard, group)
@@ -22,9 +26,9 @@ local function summarize(message)
   for i = 1, #fields, 2 do
     bytes = bytes + #fields[i] + #fields[i + 1] + FIELD_OVERHEAD
     if fields[i] == 'rsc-epoch' then
-      summary[2] = fields[i + 1]
+      summary[2] = #fields[i + 1] <= MAX_STAMP_BYTES and fields[i + 1]
     elseif fields[i] == 'rsc-key' then
-      summary[3] = fields[i + 1]
+      summary[3] = string.sub(fields[i + 1], 1, HASHED_KEY_BYTES)
     end
   end
   return summary, bytes

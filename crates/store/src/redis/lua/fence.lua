@@ -10,27 +10,61 @@
 
 -- The search for the oldest pending message skips at most this many runs of dangling entries.
 local MAX_DANGLING_RUNS = 2000
+-- Applications can write to the fence. Beyond these limits, it counts as damaged.
+local MAX_FENCE_BYTES = 33554432
+local MAX_BOUNDARIES = 10000
+-- Fits a message ID, and thus every name and value that the coordinator needs.
+local MAX_TEXT_BYTES = 41
+local LAYOUT_FIELDS = { epoch = true, shardCount = true, previousShardCount = true, maxShardCount = true }
+-- The reply for a damaged fence, whose epoch is not a number.
+local DAMAGED = { 0, { 'epoch', '' }, false, false, 0 }
 
 local shard, fence, group = KEYS[1], KEYS[2], ARGV[1]
 
--- Returns the fence's names and values, without the large ones that are about blocked keys.
+-- Whether HGETALL would stall Redis. The estimate comes first, because the exact size takes long to
+-- add up if there are many fields. The command is optional.
+local function is_oversized()
+  for _, samples in ipairs({ 1000, 0 }) do
+    local bytes = redis.pcall('MEMORY', 'USAGE', fence, 'SAMPLES', samples)
+    if type(bytes) ~= 'number' then
+      return false
+    elseif bytes > MAX_FENCE_BYTES then
+      return true
+    end
+  end
+  return false
+end
+
+-- Returns the names and values of the fence's layout and boundaries, or nil if it is damaged.
 local function read_fence()
-  local all, fields = redis.call('HGETALL', fence), {}
+  local all, fields, boundaries = redis.call('HGETALL', fence), {}, 0
   for i = 1, #all, 2 do
-    local kind = string.match(all[i], '^(%a+):')
-    if kind ~= 'report' and kind ~= 'failures' and kind ~= 'skip' then
-      table.insert(fields, all[i])
-      table.insert(fields, all[i + 1])
+    local name, value = all[i], all[i + 1]
+    local is_short = #name <= MAX_TEXT_BYTES and #value <= MAX_TEXT_BYTES
+    local is_boundary = is_short and string.find(name, '^after:%d+$') and string.find(value, '^%d+%-%d+$')
+    if is_boundary then
+      boundaries = boundaries + 1
+    end
+    if boundaries > MAX_BOUNDARIES or (LAYOUT_FIELDS[name] and not is_short) then
+      return nil
+    end
+    if is_boundary or LAYOUT_FIELDS[name] then
+      table.insert(fields, name)
+      table.insert(fields, value)
     end
   end
   return fields
 end
 
+local fields = not is_oversized() and read_fence()
+if not fields then
+  return DAMAGED
+end
 if ARGV[6] and redis.call('TYPE', shard).ok == 'none' then
   redis.call('XGROUP', 'CREATE', shard, ARGV[6], '0', 'MKSTREAM')
 end
 if redis.call('TYPE', shard).ok ~= 'stream' then
-  return { 0, read_fence(), false, false, 0 }
+  return { 0, fields, false, false, 0 }
 end
 
 local function first_message(start, stop)
@@ -39,21 +73,21 @@ end
 
 -- Stores the shard's last ID for the fence's epoch, and drops the epochs that have no messages left.
 local function record_boundary()
-  local fields = to_table(read_fence())
-  local name = 'after:' .. fields.epoch
-  if fields[name] then
+  local stored = to_table(read_fence())
+  local name = 'after:' .. stored.epoch
+  if stored[name] then
     return
   end
   local last = redis.call('XREVRANGE', shard, '+', '-', 'COUNT', 1)[1]
-  fields[name] = last and last[1] or '0-0'
-  redis.call('HSET', fence, name, fields[name])
+  stored[name] = last and last[1] or '0-0'
+  redis.call('HSET', fence, name, stored[name])
   local epochs = {}
-  for field in pairs(fields) do
+  for field in pairs(stored) do
     epochs[#epochs + 1] = string.match(field, '^after:(%d+)$')
   end
   table.sort(epochs, function(one, other) return tonumber(one) < tonumber(other) end)
   for i = 2, #epochs do
-    if first_message('-', fields['after:' .. epochs[i]]) then
+    if first_message('-', stored['after:' .. epochs[i]]) then
       break
     end
     redis.call('HDEL', fence, 'after:' .. epochs[i - 1])
@@ -65,9 +99,12 @@ if ARGV[3] then
   redis.call('XACK', shard, '', '0-0')
   raise_fence(shard, fence, ARGV[3], ARGV[4], ARGV[5])
   record_boundary()
+  fields = read_fence()
+  if not fields then
+    return DAMAGED
+  end
 end
 
-local fields = read_fence()
 if group == '' then
   return { 1, fields, false, false, 0 }
 end

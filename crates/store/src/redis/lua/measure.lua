@@ -21,7 +21,7 @@ end
 
 local length = shard_length()
 local all_groups = {}
-for i, info in ipairs(redis.call('XINFO', 'GROUPS', key)) do
+for i, info in ipairs(consumer_groups(key)) do
   all_groups[i] = to_table(info)
 end
 -- Unlike the large-message cache, the memory use does not show which messages are large.

@@ -1,8 +1,8 @@
 -- Reads one page of a stream, one entry at a time: the size of an entry is unknown until it is read.
 -- Follows shorten.lua.
 -- KEYS: 1 stream
--- ARGV: 1 XRANGE or XREVRANGE, 2 first ID, 3 last ID, 4 maximum entries, 5 maximum bytes, 6 '1' to
--- shorten an entry that exceeds a page by itself
+-- ARGV: 1 XRANGE or XREVRANGE, 2 first ID, 3 last ID, 4 maximum entries, 5 maximum bytes, 6 the size
+-- above which an entry is shortened to a page
 -- Returns { type, 1 if more entries follow, entries }. Each entry is { ID, fields, omitted bytes }.
 
 local max_entries, max_bytes = tonumber(ARGV[4]), tonumber(ARGV[5])
@@ -31,7 +31,7 @@ while kind == 'stream' do
   if #entries >= max_entries or (#entries > 0 and bytes > max_bytes) then
     return { kind, 1, entries }
   end
-  if bytes > max_bytes and ARGV[6] == '1' then
+  if bytes > tonumber(ARGV[6]) then
     fields, omitted = shorten(fields, max_bytes)
   end
   entries[#entries + 1] = { id, fields, omitted }

@@ -32,7 +32,7 @@ end
 
 local groups = {}
 local exists = {}
-for i, info in ipairs(redis.call('XINFO', 'GROUPS', key)) do
+for i, info in ipairs(consumer_groups(key)) do
   groups[i] = to_table(info)
   exists[groups[i].name] = true
 end

@@ -155,8 +155,7 @@ impl RedisStore {
         for (((prefix, name), (key, _)), reply) in labels.into_iter().zip(commands).zip(replies) {
             let Some(error) = reply.err().filter(ServerError::is_permission_denied) else { continue };
             let entry = missing.entry(prefix).or_insert_with(|| MissingPermissions {
-                // The key of the `UNLINK` probe would mean nothing to an operator.
-                key: if name == "UNLINK" { shard_key(prefix, 0) } else { key },
+                key,
                 pattern: format!("{prefix}:*"),
                 stream_prefix: Some(prefix.to_owned()),
                 commands: Vec::new(),
@@ -172,27 +171,30 @@ impl RedisStore {
 
 /// Returns a no-op form of each command that the coordinator runs on a shard and its fence.
 ///
-/// Redis checks permissions first, so an invalid argument turns a write into a no-op.
+/// Redis checks permissions first, so an invalid argument turns a write into a no-op, and keeps a read
+/// from returning what an application wrote. A command that has no such argument gets an unused name.
 fn shard_probes(stream_prefix: &str) -> Vec<(&'static str, String, Cmd)> {
-    let call_on = |key: &str, name: &'static str, before: &[&str], after: &[&str]| {
+    let call = |name: &'static str, key: &str, arguments: &[&str]| {
         let mut parts = name.split('|');
         let mut command = redis::cmd(parts.next().unwrap_or_default());
-        command.arg(parts.collect::<Vec<_>>()).arg(before).arg(key).arg(after);
+        command.arg(parts.collect::<Vec<_>>()).arg(arguments);
         (name, key.to_owned(), command)
     };
     let shard = shard_key(stream_prefix, 0);
     let fence = fence_key(stream_prefix, 0);
-    let on_shard = |name, after: &[&str]| call_on(&shard, name, &[], after);
-    let on_fence = |name, after: &[&str]| call_on(&fence, name, &[], after);
-    // Any argument is valid for a deletion, so it gets a name that nothing has.
+    let on_shard = |name, after: &[&str]| call(name, &shard, &[&[shard.as_str()], after].concat());
+    let on_fence = |name, after: &[&str]| call(name, &fence, &[&[fence.as_str()], after].concat());
     let unused = uuid::Uuid::new_v4().as_u128().to_string();
+    // The hash tags keep these keys on the shard's server.
+    let unused_shard = format!("{shard}:{{{shard}}}:{unused}");
+    let unused_fence = format!("{fence}:{unused}");
     vec![
-        call_on(&shard, "EVALSHA", &["0000000000000000000000000000000000000000", "1"], &[]),
+        call("EVALSHA", &shard, &["0000000000000000000000000000000000000000", "1", &shard]),
         on_shard("TYPE", &[]),
-        on_shard("XINFO|GROUPS", &[]),
-        on_shard("XINFO|STREAM", &[]),
-        on_shard("XRANGE", &["0-1", "0-1"]),
-        on_shard("XREVRANGE", &["0-1", "0-1"]),
+        call("XINFO|GROUPS", &shard, &[&unused_shard]),
+        on_shard("XINFO|STREAM", &["x"]),
+        on_shard("XRANGE", &["x", "x"]),
+        on_shard("XREVRANGE", &["x", "x"]),
         on_shard("XPENDING", &[""]),
         on_shard("XACK", &["", "0-0"]),
         on_shard("XLEN", &[]),
@@ -202,11 +204,10 @@ fn shard_probes(stream_prefix: &str) -> Vec<(&'static str, String, Cmd)> {
         on_shard("XGROUP|CREATE", &["", "x"]),
         on_shard("XGROUP|SETID", &["", "x"]),
         on_shard("XGROUP|DESTROY", &[&unused]),
-        on_fence("HGETALL", &[]),
-        on_fence("HMGET", &[""]),
+        call("HGETALL", &fence, &[&unused_fence]),
+        on_fence("HMGET", &[&unused]),
         on_fence("HSET", &["", "", ""]),
         on_fence("HDEL", &[""]),
-        // The fence's hash tag keeps this key on the shard's server.
-        call_on(&format!("{fence}:{unused}"), "UNLINK", &[], &[]),
+        call("UNLINK", &shard, &[&unused_fence]),
     ]
 }

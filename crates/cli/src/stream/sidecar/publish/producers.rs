@@ -124,7 +124,7 @@ impl Producers {
         Entry { start, used_at: Instant::now(), _task: task }
     }
 
-    /// Keeps `readiness` down until Redis and a coordinator have answered.
+    /// Keeps `readiness` down until Redis and a coordinator can be used.
     ///
     /// # Errors
     /// Fails if one of them rejects the settings, such as a password.

@@ -1,0 +1,233 @@
+//! Adds an application to an existing deployment, or removes one.
+
+use std::fs;
+
+use anyhow::Context;
+use rsc_cli::args::UsageError;
+use toml_edit::{DocumentMut, Item};
+
+use super::InitArguments;
+use super::acl::{self, Permissions};
+use super::directory::{Action, Directory, FileChange};
+use super::files::{self, CONFIG_FILE, OPERATOR_FILE, REDIS_ADMIN_FILE, REDIS_CONFIG_FILE, REDIS_USERS_FILE};
+use super::inputs::{self, Application, Endpoint};
+use super::redis_users::{self, COMMAND_KEYWORD, CONFIG_KEYWORD, NewUser, Servers, UserChange};
+use crate::config::{self, Config, Role, Sources};
+
+/// Names the administrator of Redis, instead of `redis-admin.password`.
+const ADMIN_VARIABLE: &str = "RSC_REDIS__USERNAME";
+
+/// The configuration in a directory that `rsc init` has written, with the operator's edits.
+pub(super) struct ExistingDeployment {
+    directory: Directory,
+    config: Config,
+    document: DocumentMut,
+}
+
+impl ExistingDeployment {
+    pub(super) fn load(directory: Directory) -> anyhow::Result<Self> {
+        // Other variables could hide the users that are in the file.
+        let environment = std::env::vars_os()
+            .filter(|(name, _)| name.to_str().is_some_and(|name| name.starts_with("RSC_REDIS__")))
+            .collect();
+        let sources = Sources { file: Some(directory.join(CONFIG_FILE)), environment, ..Sources::default() };
+        let config = config::load(&sources)?.config;
+        let text = directory.read(CONFIG_FILE)?.unwrap_or_default();
+        // The parser's message would quote a line, which may hold a password.
+        let document = text.parse().ok().context("failed to parse rsc.toml")?;
+        Ok(ExistingDeployment { directory, config, document })
+    }
+
+    /// Adds the application, and returns a report.
+    pub(super) fn add(mut self, arguments: &InitArguments) -> anyhow::Result<Vec<String>> {
+        let application = Application::parse(arguments, &self.config.store.key_prefix)?;
+        let name = &application.name;
+        if self.config.security.users.iter().any(|user| user.username == *name) {
+            let problem = format!("the user {name} already exists in rsc.toml");
+            return Err(UsageError::new(format!("{problem}; choose another name with --app")).into());
+        }
+        let overlaps = self.overlaps(&application);
+        if let Some(overlap) = overlaps.first().filter(|_| arguments.app.is_none()) {
+            let hint = "to share them, name the new application with --app";
+            return Err(UsageError::new(format!("{overlap}; {hint}")).into());
+        }
+        inputs::check_same_redis(arguments, &self.config.redis)?;
+
+        let password = files::secret();
+        let redis_password = files::secret();
+        let environment = [
+            self.coordinator_variables(arguments)?,
+            files::login_variables(name, &password),
+            files::redis_variables(&self.config.redis, &application, &redis_password),
+        ];
+        let environment_file =
+            files::private(&format!("{name}.env"), files::APP_PURPOSE, environment.concat());
+
+        let user = files::member(&application, &password)?;
+        match self.users()? {
+            Item::ArrayOfTables(users) => users.push(user),
+            users => {
+                users.as_array_mut().context("security.users is not a list")?.push(user.into_inline_table())
+            }
+        }
+
+        // The loaded configuration may name the administrator instead.
+        let coordinator = self.document.get("redis").and_then(|redis| redis.get("username")?.as_str());
+        let change = UserChange::Add(NewUser {
+            name: inputs::redis_user(name),
+            rules: Permissions::application()?.user_rules(&application.streams, &redis_password),
+            streams: application.streams.clone(),
+            coordinator: coordinator.unwrap_or(files::COORDINATOR_REDIS_USER).to_owned(),
+            coordinator_permissions: Permissions::coordinator()?,
+        });
+        let mut lines = vec![format!("added the application {name}:")];
+        lines.extend(self.commit(Some(environment_file), &change)?);
+        lines.extend(overlaps.iter().map(|overlap| format!("note: {overlap}")));
+        Ok(lines)
+    }
+
+    /// Removes the application, and returns a report.
+    pub(super) fn remove(mut self, name: &str) -> anyhow::Result<Vec<String>> {
+        inputs::check_name(name)?;
+        let users = &self.config.security.users;
+        let position = users.iter().position(|user| user.username == name && user.roles == [Role::Member]);
+        let Some(position) = position else {
+            return Err(UsageError::new(format!("rsc.toml has no application {name}")).into());
+        };
+        if users.len() == 1 {
+            return Err(UsageError::new(format!("{name} is the only user in rsc.toml")).into());
+        }
+        match self.users()? {
+            Item::ArrayOfTables(users) => {
+                users.remove(position);
+            }
+            users => {
+                users.as_array_mut().context("security.users is not a list")?.remove(position);
+            }
+        }
+
+        let environment_file = self.environment_file_of(name)?;
+        let deletion =
+            environment_file.map(|name| FileChange { name, purpose: "deleted", action: Action::Delete });
+        let mut lines = vec![format!("removed the application {name}, but not its streams:")];
+        lines.extend(self.commit(deletion, &UserChange::Remove { user: inputs::redis_user(name) })?);
+        Ok(lines)
+    }
+
+    fn users(&mut self) -> anyhow::Result<&mut Item> {
+        let security = self.document.get_mut("security").and_then(Item::as_table_like_mut);
+        security.and_then(|security| security.get_mut("users")).context("rsc.toml has no security.users")
+    }
+
+    /// Describes each stream of another application that `application` could read and write in Redis.
+    fn overlaps(&self, application: &Application) -> Vec<String> {
+        let mut overlaps = Vec::new();
+        for user in self.config.security.users.iter().filter(|user| user.roles.contains(&Role::Member)) {
+            for theirs in user.streams.iter().flatten() {
+                let shared = application.streams.iter().filter(|stream| acl::share_keys(stream, theirs));
+                let owner = &user.username;
+                overlaps.extend(shared.map(|stream| {
+                    format!("the stream {stream} shares Redis keys with {theirs} of the application {owner}")
+                }));
+            }
+        }
+        overlaps
+    }
+
+    /// Returns the variables that locate the coordinators. Only `operator.env` records their URLs.
+    fn coordinator_variables(&self, arguments: &InitArguments) -> anyhow::Result<String> {
+        let requested = inputs::coordinators(arguments)?;
+        let operator = self.directory.read(OPERATOR_FILE)?.unwrap_or_default();
+        let Some(recorded) = operator.lines().find_map(|line| line.strip_prefix("RSC_COORDINATOR=")) else {
+            if requested.is_empty() {
+                let message = format!("--coordinator is required, because {OPERATOR_FILE} does not name one");
+                return Err(UsageError::new(message).into());
+            }
+            return Ok(files::coordinator_variables(
+                &requested,
+                &self.directory.join(files::COORDINATOR_CA_FILE),
+            ));
+        };
+        let is_recorded = |url: &Endpoint| recorded.split(',').any(|known| known == url.to_string());
+        if !requested.iter().all(is_recorded) {
+            return Err(inputs::differs("--coordinator", OPERATOR_FILE).into());
+        }
+        let variables = operator.lines().filter(|line| line.starts_with("RSC_COORDINATOR"));
+        Ok(variables.map(|line| format!("{line}\n")).collect())
+    }
+
+    fn environment_file_of(&self, application: &str) -> anyhow::Result<Option<String>> {
+        let login = format!("RSC_USER={application}");
+        for name in [format!("{application}.env"), files::FIRST_APP_FILE.to_owned()] {
+            if self.directory.read(&name)?.is_some_and(|text| text.lines().any(|line| line == login)) {
+                return Ok(Some(name));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Writes the files, then updates the Redis servers that it can reach. Returns a report.
+    fn commit(
+        &self,
+        environment_file: Option<FileChange>,
+        change: &UserChange,
+    ) -> anyhow::Result<Vec<String>> {
+        let replace = |name: &str, text: String| FileChange {
+            name: name.to_owned(),
+            purpose: "updated",
+            action: Action::Replace { text },
+        };
+        let mut changes = Vec::from_iter(environment_file);
+        for (name, keyword) in [(REDIS_CONFIG_FILE, CONFIG_KEYWORD), (REDIS_USERS_FILE, COMMAND_KEYWORD)] {
+            let Some(text) = self.directory.read(name)? else { continue };
+            change.check(&text, keyword, name)?;
+            let edited = change.edit(&text, keyword);
+            if edited != text {
+                changes.push(replace(name, edited));
+            }
+        }
+        // Last, so that coordinators never load a change that is then undone.
+        changes.push(replace(CONFIG_FILE, self.document.to_string()));
+
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let servers = runtime.block_on(self.connect());
+        if let Ok(servers) = &servers {
+            servers.check(change)?;
+        }
+        self.directory.apply(&changes)?;
+
+        let mut lines = super::describe(&changes);
+        lines.push("\ncoordinators reload rsc.toml; copy it to those that use another file".to_owned());
+        match servers {
+            Ok(servers) => {
+                lines.extend(self.keeping_redis_config_private(|| runtime.block_on(servers.apply(change))))
+            }
+            Err(error) => {
+                lines.push(format!("Redis was NOT updated: {error:#}"));
+                lines.extend(redis_users::instructions(change, "every running master and replica"));
+            }
+        }
+        Ok(lines)
+    }
+
+    async fn connect(&self) -> anyhow::Result<Servers> {
+        if std::env::var_os(ADMIN_VARIABLE).is_some() {
+            return Servers::connect(&self.config, None).await;
+        }
+        let hint = format!("to log in as its administrator, set {ADMIN_VARIABLE} and RSC_REDIS__PASSWORD");
+        let password = self.directory.read(REDIS_ADMIN_FILE)?.context(hint)?;
+        Servers::connect(&self.config, Some(password.trim_end().to_owned())).await
+    }
+
+    /// Restores the permissions of `redis.conf`, which `CONFIG REWRITE` makes readable by everyone.
+    fn keeping_redis_config_private<T>(&self, update: impl FnOnce() -> T) -> T {
+        let path = self.directory.join(REDIS_CONFIG_FILE);
+        let before = path.metadata();
+        let result = update();
+        if let Ok(before) = before {
+            // This fails only if Redis has taken the file over as another user.
+            let _ = fs::set_permissions(&path, before.permissions());
+        }
+        result
+    }
+}

@@ -1,0 +1,120 @@
+//! `rsc init` on an existing directory, without a running Redis. `packaging/production.sh` has one.
+
+use std::collections::BTreeMap;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
+
+use rsc_testkit::rsc_path;
+use tempfile::TempDir;
+
+/// Nothing listens on port 1.
+const ADDRESSES: &str = "--coordinator https://localhost:8443 --redis-url rediss://127.0.0.1:1";
+
+struct Deployment(TempDir);
+
+impl Deployment {
+    fn new(addresses: &str) -> Self {
+        let deployment = Deployment(tempfile::tempdir().unwrap());
+        deployment.init(0, &format!("--stream orders {addresses}"));
+        deployment
+    }
+
+    /// Runs `rsc init`, checks its exit code, and returns its output.
+    fn init(&self, exit_code: i32, arguments: &str) -> String {
+        let mut command = Command::new(rsc_path());
+        let output =
+            command.env_clear().arg("init").arg(self.0.path()).args(arguments.split(' ')).output().unwrap();
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert_eq!(output.status.code(), Some(exit_code), "{arguments}: {text}");
+        text
+    }
+
+    fn files(&self) -> BTreeMap<String, String> {
+        let entries = fs::read_dir(self.0.path()).unwrap().map(Result::unwrap);
+        entries
+            .map(|entry| {
+                (entry.file_name().into_string().unwrap(), fs::read_to_string(entry.path()).unwrap())
+            })
+            .collect()
+    }
+
+    fn edit_config(&self, from: &str, to: &str) {
+        let config = &self.files()["rsc.toml"];
+        assert!(config.contains(from), "{config}");
+        fs::write(self.0.path().join("rsc.toml"), config.replace(from, to)).unwrap();
+    }
+}
+
+#[test]
+fn adding_and_removing_an_application_keeps_the_operators_edits() {
+    let deployment = Deployment::new(ADDRESSES);
+    let config = deployment.0.path().join("rsc.toml");
+    deployment.edit_config("[audit]", "# Ours.\n[lag]\nstall-timeout   = '9m' # Slow.\n\n[audit]");
+    fs::set_permissions(&config, Permissions::from_mode(0o640)).unwrap();
+    let before = deployment.files();
+
+    let report = deployment.init(0, &format!("--stream mail {ADDRESSES}"));
+    assert!(report.contains("NOT updated") && report.contains("ACL SETUSER rsc-mail on #"), "{report}");
+    let added = deployment.files();
+    assert!(added["rsc.toml"].starts_with(&before["rsc.toml"]), "{}", added["rsc.toml"]);
+    assert!(added["mail.env"].contains("RSC_REDIS_USERNAME=rsc-mail\n"));
+    for name in ["redis.conf", "redis-users.txt"] {
+        let users_with = |pattern| added[name].lines().filter(|line| line.contains(pattern)).count();
+        assert_eq!((users_with("~orders:"), users_with("~mail:")), (2, 2), "{}", added[name]);
+    }
+
+    let report = deployment.init(0, "--app mail --remove");
+    assert!(report.contains("ACL DELUSER rsc-mail"), "{report}");
+    let removed = deployment.files();
+    assert_eq!(removed["rsc.toml"], before["rsc.toml"]);
+    assert!(removed.keys().eq(before.keys()));
+    assert!(removed.values().all(|text| !text.contains("rsc-mail")));
+    assert_eq!(config.metadata().unwrap().permissions().mode() & 0o777, 0o640);
+}
+
+#[test]
+fn a_refused_change_leaves_every_file_alone() {
+    let deployment = Deployment::new(ADDRESSES);
+    let before = deployment.files();
+    for (arguments, reason) in [
+        ("--stream orders", "orders already exists"),
+        ("--stream orders:eu", "shares Redis keys with orders"),
+        ("--stream mail --stream ord*", "shares Redis keys with orders"),
+        ("--stream prometheus", "is reserved"),
+        ("--stream app", "app.env already exists"),
+        ("--stream mail --app ../mail", "must start with"),
+        ("--stream mail --redis-url rediss://elsewhere", "--redis-url differs"),
+        ("--stream mail --coordinator https://elsewhere", "--coordinator differs"),
+        ("--app operator --remove", "is reserved"),
+        ("--app mail --remove", "no application mail"),
+    ] {
+        let error = deployment.init(2, arguments);
+        assert!(error.contains(reason), "{arguments}: {error}");
+        assert_eq!(deployment.files(), before, "{arguments}");
+    }
+}
+
+#[test]
+fn a_successor_replaces_the_first_application() {
+    let deployment = Deployment::new(ADDRESSES);
+    deployment.edit_config("rediss://127.0.0.1:1", "rediss://rsc@127.0.0.1:1/2");
+    deployment.init(0, "--stream orders --app orders-2");
+    deployment.init(0, "--app orders --remove");
+    let files = deployment.files();
+    assert!(!files.contains_key("app.env"));
+    // The coordinators' login stays out of it.
+    assert!(files["orders-2.env"].contains("RSC_REDIS_URL=rediss://127.0.0.1:1/2\n"));
+}
+
+#[test]
+fn every_application_gets_the_sentinels() {
+    let urls = "rediss://rsc:lookup@127.0.0.1:1,rediss://rsc:lookup@127.0.0.1:2";
+    let redis = format!("--redis-mode sentinel --sentinel-master main --redis-url {urls}");
+    let deployment = Deployment::new(&format!("--coordinator https://localhost {redis}"));
+    deployment.init(0, "--stream mail");
+    let expected = format!("RSC_REDIS_URL={urls}\nRSC_REDIS_MODE=sentinel\nRSC_REDIS_SENTINEL_MASTER=main\n");
+    for name in ["app.env", "mail.env"] {
+        assert!(deployment.files()[name].contains(&expected), "{name}");
+    }
+}
