@@ -4,6 +4,7 @@ const SVG = "http://www.w3.org/2000/svg";
 
 /** The characters that the CLI escapes, except line breaks and tabs. */
 const INVISIBLE =
+  // eslint-disable-next-line no-control-regex
   /[\u{0}-\u{8}\u{b}\u{c}\u{e}-\u{1f}\u{7f}-\u{9f}\u{ad}\u{61c}\u{180e}\u{200b}-\u{200f}\u{2028}-\u{202e}\u{2060}-\u{2069}\u{feff}\u{fff9}-\u{fffb}\u{e0000}-\u{e007f}]/gu;
 const TEXT_ATTRIBUTES = ["title", "aria-label", "placeholder"];
 
