@@ -15,15 +15,16 @@ jobs:
     timeout-minutes: 120
     # As root on Debian, `make verify` installs the tools that it needs, including PostgreSQL.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.95.0-bookworm
       # Reaps the servers that the tests kill.
       options: --init
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5.0.0
         with:
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v2.0.5
         with:
+          micromamba-version: 2.9.0-0
           init-shell: none
       - name: Trust the checkout, which belongs to another user
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
@@ -34,9 +35,9 @@ jobs:
     runs-on: macos-15
     timeout-minutes: 60
     env:
-      RUSTUP_TOOLCHAIN: "1.95"
+      RUSTUP_TOOLCHAIN: "1.95.0"
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5.0.0
         with:
           persist-credentials: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy

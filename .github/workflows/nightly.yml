@@ -9,10 +9,41 @@ permissions:
   contents: read
 
 jobs:
+  advisories:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    container: rust:1.95.0-bookworm
+    steps:
+      - uses: actions/checkout@v5.0.0
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2.0.5
+        with:
+          micromamba-version: 2.9.0-0
+          init-shell: none
+      - run: scripts/check-dependencies advisories
+
+  long-tests:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    container:
+      image: rust:1.95.0-bookworm
+      # Reaps the servers that the tests kill.
+      options: --init
+    steps:
+      - uses: actions/checkout@v5.0.0
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2.0.5
+        with:
+          micromamba-version: 2.9.0-0
+          init-shell: none
+      - run: make long-tests
+
   simulation:
     runs-on: ubuntu-24.04
     timeout-minutes: 180
-    container: rust:1.95-bookworm
+    container: rust:1.95.0-bookworm
     strategy:
       fail-fast: false
       matrix:
@@ -20,7 +51,7 @@ jobs:
     env:
       WORLD: ${{ matrix.world }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5.0.0
         with:
           persist-credentials: false
       - name: Simulate 10,000 seeds that no earlier run has tried
@@ -30,11 +61,11 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.95.0-bookworm
       # Reaps the servers that the tests kill.
       options: --init
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5.0.0
         with:
           persist-credentials: false
       - run: make chaos

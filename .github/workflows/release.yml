@@ -1,4 +1,5 @@
-# A tag attaches the artifacts to a draft release. A manual run only keeps them with the run.
+# A tag attaches the artifacts to a draft release, and pushes the image and the chart to the
+# repository's registry. A manual run only keeps the artifacts with the run.
 name: Release
 
 on:
@@ -21,14 +22,14 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 90
     env:
-      RUSTUP_TOOLCHAIN: "1.95"
+      RUSTUP_TOOLCHAIN: "1.95.0"
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5.0.0
         with:
           persist-credentials: false
       - if: github.ref_type == 'tag'
         run: scripts/check-release-tag "$GITHUB_REF_NAME"
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v5.6.0
         with:
           python-version: "3.11"
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
@@ -38,7 +39,7 @@ jobs:
         run: brew install redis
       - run: scripts/release
       - run: make release-test
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v4.6.2
         with:
           name: packages-${{ matrix.runner }}
           path: target/release-archives
@@ -52,11 +53,11 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5.0.0
         with:
           persist-credentials: false
       - run: scripts/release-image
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v4.6.2
         with:
           name: image-${{ matrix.runner }}
           path: target/release-image
@@ -70,7 +71,7 @@ jobs:
     permissions:
       contents: write
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v4.3.0
         with:
           path: dist
           merge-multiple: true
@@ -78,3 +79,30 @@ jobs:
         env:
           GH_REPO: ${{ github.repository }}
           GH_TOKEN: ${{ github.token }}
+
+  push:
+    if: github.event_name == 'push'
+    needs: [ci, packages, image]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    permissions:
+      contents: read
+      packages: write
+    steps:
+      - uses: actions/checkout@v5.0.0
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@v4.3.0
+        with:
+          pattern: image-*
+          path: target/release-image
+          merge-multiple: true
+      - uses: mamba-org/setup-micromamba@v2.0.5
+        with:
+          micromamba-version: 2.9.0-0
+          init-shell: none
+      # Helm falls back to Docker's credentials.
+      - run: docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
+        env:
+          TOKEN: ${{ github.token }}
+      - run: scripts/release-push "ghcr.io/${GITHUB_REPOSITORY,,}"
