@@ -1,18 +1,20 @@
 SHELL := bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := dev
-.PHONY: help dev example test verify check lint fix docs redis properties simulate chaos delivery failover parking soak \
-  fuzz bench container-test kubernetes-test release-test check-macos
+.PHONY: help dev example test verify check static-checks long-tests lint fix docs redis properties simulate chaos \
+  delivery failover parking soak fuzz bench container-test kubernetes-test release-test clean-machine-test \
+  check-macos
 
 CARGO ?= cargo
 
 help: ## List the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-16s %s\n", $$1, $$2 }' Makefile
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-19s %s\n", $$1, $$2 }' Makefile
 
 dev: ## Run the demo; pass flags with ARGS='--listen 127.0.0.1:9000'
-	@$(CARGO) build --locked --bin rsc
+	@# Naming one small test selects the features of `make test`, which can then reuse this build.
+	@$(CARGO) build --locked --workspace --bin rsc --test routing_vectors
 	@command -v valkey-server >/dev/null || scripts/install-tools redis || true
-	@exec $(CARGO) run --locked --quiet --bin rsc -- dev $(ARGS)
+	@exec "$${CARGO_TARGET_DIR:-target}/debug/rsc" dev $(ARGS)
 
 example: ## Run the FastAPI and PostgreSQL example; pass uvicorn flags with ARGS='--port 8001'
 	@scripts/install-tools example
@@ -24,19 +26,30 @@ test: redis ## Run unit tests, a short simulation and the priority scenarios
 # Incremental compilation and debug information only slow down a one-off build.
 verify: export CARGO_INCREMENTAL = 0
 verify: export CARGO_PROFILE_DEV_DEBUG = false
-verify: ## Run all tests and checks, as CI does
+verify: ## Run the checks and all but the long tests, as CI does
 	@scripts/unchanged-tree $(MAKE) --no-print-directory check
 
-check: test
-	$(CARGO) fmt --all -- --check
-	scripts/install-tools all
-	scripts/check-rules
-	scripts/check-dependencies
-	scripts/check-workflows
+# The downloads overlap with the build. Nothing overlaps with tests, which need the cores.
+check:
+	$(MAKE) --no-print-directory static-checks & checks=$$!; \
+	  $(CARGO) test --locked --workspace --no-run || { wait; exit 1; }; wait $$checks
+	scripts/test fast
 	$(MAKE) --no-print-directory lint
 	scripts/test slow
 	scripts/python verify
 	scripts/test servers
+
+static-checks:
+	scripts/install-tools all
+	$(CARGO) fmt --all -- --check
+	scripts/check-lua-and-js
+	scripts/check-rules
+	scripts/check-dependencies
+	scripts/check-workflows
+
+long-tests: ## Run the long tests, and the store and client tests on every server; needs micromamba
+	scripts/install-tools all
+	scripts/test long
 
 lint: ## Run clippy and rustdoc with warnings as errors
 	$(CARGO) clippy --locked --workspace --all-targets --features rsc-python/extension -- -D warnings
@@ -83,7 +96,7 @@ parking: redis ## Run the scheduler on many random schedules, and park a million
 	$(CARGO) test --locked --release --workspace --test client -- --ignored consumer::parking
 
 SOAK_MINUTES ?= 30
-soak: redis ## Look for loss and leaks on a cluster with failovers (SOAK_MINUTES, TEST_SEED)
+soak: redis ## Live through an ordinary month with the production settings (SOAK_MINUTES)
 	SOAK_MINUTES=$(SOAK_MINUTES) scripts/python soak
 
 FUZZ ?= 3400000
@@ -119,6 +132,9 @@ kubernetes-test: ## Validate the Kubernetes manifests
 
 release-test: redis ## Install and test the output of scripts/release, without Rust
 	scripts/release-test
+
+clean-machine-test: ## Follow the README and CI's setup in a minimal Debian; needs debootstrap and root
+	scripts/clean-machine-test
 
 check-macos: ## Run clippy for macOS from Linux; needs micromamba
 	scripts/check-macos

@@ -1,4 +1,4 @@
-"""Stands in for `rsc consume --log -` in the crash test, `tests/client/delivery/crashes.rs`."""
+"""Stands in for `rsc consume --log -` in the crash and soak tests, in `tests/client/delivery`."""
 
 import argparse
 import asyncio
@@ -15,11 +15,11 @@ parser = argparse.ArgumentParser()
 parser.add_argument("api", choices=["sync", "async"])
 for name in "command", "stream", "group", "--log", "--member-id", "--redis-url", "--user":
     parser.add_argument(name)
-for name in "--retry-delay", "--handler-delay":
-    parser.add_argument(name, type=lambda text: int(text.removesuffix("ms")) / 1000, default=0)
+for name in "--retry-delay", "--retry-for":
+    parser.add_argument(name, type=lambda text: int(text.removesuffix("ms")) / 1000)
 parser.add_argument("--redis-mode", default="standalone")
 parser.add_argument("--coordinator", action="append")
-parser.add_argument("--concurrency", type=int)
+parser.add_argument("--concurrency", type=int, default=1)
 parser.add_argument("--fail-every", type=int)
 arguments = parser.parse_args()
 
@@ -51,6 +51,19 @@ def log_message(event: str, message: rsc.Message) -> None:
         log(event, message.shard, message.fencing_token, **fields)
 
 
+def begin(message: rsc.Message) -> float:
+    """Fails if the message's fields say so, and otherwise returns the seconds that it takes."""
+    log_message("delivered", message)
+    fields = message.fields
+    if "invalid" in fields:
+        log_message("failed", message)
+        raise rsc.Permanent("the order is invalid")
+    if "outageFile" in fields and os.path.exists(fields["outageFile"]):
+        log_message("failed", message)
+        raise ConnectionError("the database is down")
+    return int(fields.get("workMs", b"0")) / 1000
+
+
 def finish(message: rsc.Message) -> None:
     if next(attempts) % arguments.fail_every == 0 and message.delivery_count == 1:
         log_message("failed", message)
@@ -59,26 +72,27 @@ def finish(message: rsc.Message) -> None:
 
 
 def handle(message: rsc.Message) -> None:
-    log_message("delivered", message)
-    time.sleep(arguments.handler_delay)
+    time.sleep(begin(message))
     finish(message)
 
 
 async def handle_async(message: rsc.Message) -> None:
-    log_message("delivered", message)
-    await asyncio.sleep(arguments.handler_delay)
+    await asyncio.sleep(begin(message))
     finish(message)
 
 
 options: dict[str, Any] = {
-    "coordinator": arguments.coordinator,
-    "redis": rsc.RedisSettings(arguments.redis_url, mode=arguments.redis_mode),
-    "credentials": rsc.Credentials.login(arguments.user, os.environ["RSC_PASSWORD"]),
     "member_id": arguments.member_id,
     "concurrency": arguments.concurrency,
     "retry_delay": arguments.retry_delay,
+    "retry_for": arguments.retry_for,
     **{f"on_{event}": callback(event) for event in ("assigned", "revoked", "lost")},
 }
+# Without these flags, the client reads the variables of `rsc init`.
+if arguments.coordinator:
+    options["coordinator"] = arguments.coordinator
+    options["redis"] = rsc.RedisSettings(arguments.redis_url, mode=arguments.redis_mode)
+    options["credentials"] = rsc.Credentials.login(arguments.user, os.environ["RSC_PASSWORD"])
 if arguments.api == "sync":
     rsc.Consumer(arguments.stream, arguments.group, **options).run(handle)
 else:

@@ -104,12 +104,16 @@ async fn shows_shard_ownership() {
     browser.stop().await;
 }
 
-#[tokio::test]
-async fn shows_misbehaving_consumers() {
-    let mut browser = Browser::start();
-    follows_stuck_drain_until_fencing(&mut browser).await;
-    warns_about_zombie_in_stable_group(&mut browser).await;
-    browser.stop().await;
+mod long {
+    use super::*;
+
+    #[tokio::test]
+    async fn shows_misbehaving_consumers() {
+        let mut browser = Browser::start();
+        follows_stuck_drain_until_fencing(&mut browser).await;
+        warns_about_zombie_in_stable_group(&mut browser).await;
+        browser.stop().await;
+    }
 }
 
 #[tokio::test]

@@ -1,7 +1,7 @@
 //! A consumer that handles up to 25 messages per call, as for a bulk insert. Ctrl-C stops it.
 //!
 //! ```text
-//! cargo run -p redis-stream-coordinator-client --example batches -- orders billing
+//! cargo run --example batches -- orders billing
 //! ```
 //!
 //! Arguments: `[STREAM] [GROUP] [COORDINATOR_URL] [REDIS_URL]`. `README.md` shows how to create the

@@ -1,7 +1,7 @@
 //! A consumer that prints the messages it receives. Ctrl-C releases its shards and exits.
 //!
 //! ```text
-//! cargo run -p redis-stream-coordinator-client --example consume -- orders billing
+//! cargo run --example consume -- orders billing
 //! ```
 //!
 //! Arguments: `[STREAM] [GROUP] [COORDINATOR_URL] [REDIS_URL]`. `README.md` shows how to create the

@@ -4,7 +4,7 @@
 //! 42 fails twice and then succeeds, while the later orders of its key wait.
 //!
 //! ```text
-//! cargo run -p redis-stream-coordinator-client --example dead_letters -- orders billing
+//! cargo run --example dead_letters -- orders billing
 //! ```
 //!
 //! Arguments: `[STREAM] [GROUP] [COORDINATOR_URL] [REDIS_URL]`. `README.md` shows how to create the

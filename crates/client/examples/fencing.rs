@@ -5,7 +5,7 @@
 //! The example waits for an unprocessed message, and then ends by itself.
 //!
 //! ```text
-//! cargo run -p redis-stream-coordinator-client --example fencing -- orders billing
+//! cargo run --example fencing -- orders billing
 //! ```
 //!
 //! Arguments: `[STREAM] [GROUP] [COORDINATOR_URL] [REDIS_URL]`. `README.md` shows how to create the

@@ -1,7 +1,7 @@
 //! A producer that publishes 100 single messages and one batch.
 //!
 //! ```text
-//! cargo run -p redis-stream-coordinator-client --example produce -- orders
+//! cargo run --example produce -- orders
 //! ```
 //!
 //! Arguments: `[STREAM] [COORDINATOR_URL] [REDIS_URL]`. `README.md` shows how to create the stream.

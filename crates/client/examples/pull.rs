@@ -1,7 +1,7 @@
 //! A consumer that pulls messages in its own loop and settles each one. Ctrl-C stops it.
 //!
 //! ```text
-//! cargo run -p redis-stream-coordinator-client --example pull -- orders billing
+//! cargo run --example pull -- orders billing
 //! ```
 //!
 //! Arguments: `[STREAM] [GROUP] [COORDINATOR_URL] [REDIS_URL]`. `README.md` shows how to create the

@@ -4,7 +4,7 @@
 //! key keeps its order, and no delivery is counted.
 //!
 //! ```text
-//! cargo run -p redis-stream-coordinator-client --example rate_limit -- orders billing
+//! cargo run --example rate_limit -- orders billing
 //! ```
 //!
 //! Arguments: `[STREAM] [GROUP] [COORDINATOR_URL] [REDIS_URL]`. `README.md` shows how to create the

@@ -60,9 +60,13 @@ fn no_violation_with_rollbacks() {
     assert_no_violations(FaultMix::Rollback);
 }
 
-#[test]
-fn no_violation_with_all_faults() {
-    assert_no_violations(FaultMix::All);
+mod priority {
+    use super::*;
+
+    #[test]
+    fn no_violation_with_all_faults() {
+        assert_no_violations(FaultMix::All);
+    }
 }
 
 #[test]

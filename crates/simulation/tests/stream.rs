@@ -67,9 +67,13 @@ fn allows_unread_messages_for_one_ttl_after_the_fences_are_lost() {
     assert_eq!(run_stream(plan, false).violation, None);
 }
 
-#[test]
-fn no_violation_with_all_faults() {
-    assert_no_violations(FaultMix::All);
+mod priority {
+    use super::*;
+
+    #[test]
+    fn no_violation_with_all_faults() {
+        assert_no_violations(FaultMix::All);
+    }
 }
 
 #[test]

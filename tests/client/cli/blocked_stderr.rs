@@ -47,34 +47,39 @@ async fn producer_runs_with_blocked_stderr() {
     assert_eq!(fixture.redis.command::<usize>(&["XLEN", "orders:0"]).await, 1_000);
 }
 
-#[tokio::test]
-async fn coordinator_runs_with_blocked_stderr() {
-    let redis = RedisServer::start();
-    let (reader, writer) = std::io::pipe().unwrap();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
-    command
-        .args(["serve", "--insecure", "--listen", "127.0.0.1:0", "--redis-url", &redis.url()])
-        .env("RSC_TELEMETRY__LOG_FILTER", "trace")
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(writer);
-    let process = ChildGuard::new(command.spawn().unwrap());
-    drop(command);
-    let mut lines = BufReader::new(reader);
-    let address = wait_until_it_listens(&mut lines);
-    let api = Api::new(&address);
-    let group = api.create_stream("orders", 2).await;
-    // Overflow the log queue.
-    wait_until("dropped lines are counted", async || {
-        for _ in 0..50 {
-            api.heartbeat(&group, &join_request("m")).await;
+mod paired {
+    use super::*;
+
+    #[tokio::test]
+    async fn coordinator_runs_with_blocked_stderr() {
+        let redis = RedisServer::start();
+        let (reader, writer) = std::io::pipe().unwrap();
+        let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
+        command
+            .args(["serve", "--insecure", "--listen", "127.0.0.1:0", "--redis-url", &redis.url()])
+            .env("RSC_TELEMETRY__LOG_FILTER", "trace")
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(writer);
+        let process = ChildGuard::new(command.spawn().unwrap());
+        drop(command);
+        let mut lines = BufReader::new(reader);
+        let address = wait_until_it_listens(&mut lines);
+        let api = Api::new(&address);
+        let group = api.create_stream("orders", 2).await;
+        // Overflow the log queue. That is a fixed amount of work, so it has no time limit.
+        let mut heartbeats = 0;
+        while api.metric("rsc_log_lines_lost_total").await < 1.0 {
+            assert!(heartbeats < 40_000, "no dropped line was counted");
+            for _ in 0..200 {
+                api.heartbeat(&group, &join_request("m")).await;
+            }
+            heartbeats += 200;
         }
-        api.metric("rsc_log_lines_lost_total").await > 0.0
-    })
-    .await;
-    let (code, _) = stop_with(process, Signal::TERM).await;
-    assert_eq!(code, Some(0));
-    drop(lines);
+        let (code, _) = stop_with(process, Signal::TERM).await;
+        assert_eq!(code, Some(0));
+        drop(lines);
+    }
 }
 
 /// Returns the listen address from the startup log.

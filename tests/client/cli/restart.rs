@@ -59,40 +59,45 @@ async fn supersede(fixture: &Fixture, directory: &str) -> ChildGuard {
     process
 }
 
-#[tokio::test]
-async fn crash_loop_resumes_at_once_and_moves_no_other_shard() {
-    let fixture = Fixture::new(2).await;
-    let _neighbour = start(&fixture, "state", &[]);
-    let neighbour = nth_event(&fixture, "assigned", 2).await["member"].clone();
-    let mut process = start(&fixture, "state", &[]);
-    nth_event(&fixture, "assigned", 3).await;
-    add_messages(&fixture.redis, 2, 0..2).await;
-    nth_event(&fixture, "delivered", 2).await;
-    let mut last = fixture.events("delivered").into_iter().find(|line| line["member"] != neighbour).unwrap();
+mod exclusive {
+    use super::*;
 
-    let clock = ShiftedClock::with_offset_secs(0);
-    let mut delays = Vec::new();
-    for round in 1..=5 {
-        kill(process).await;
-        // Each process finds the clock an hour further back.
-        let offset = Duration::from_secs(3_600 * round);
-        clock.set_offset_ms(-i64::try_from(offset.as_millis()).unwrap());
-        let started = SystemTime::now();
-        process = spawn(command(&fixture, &fixture.daemon.url(), "state", &[]).envs(clock.environment()));
-        let next = nth_event(&fixture, "delivered", 2 + round as usize).await;
-        let delivered = UNIX_EPOCH + Duration::from_micros(next["atUs"].as_u64().unwrap()) + offset;
-        delays.push(delivered.duration_since(started).unwrap());
-        assert_eq!((&next["member"], &next["shard"]), (&last["member"], &last["shard"]));
-        assert!(next["fencingToken"].as_u64() > last["fencingToken"].as_u64(), "{last}, then {next}");
-        last = next;
+    #[tokio::test]
+    async fn crash_loop_resumes_at_once_and_moves_no_other_shard() {
+        let fixture = Fixture::new(2).await;
+        let _neighbour = start(&fixture, "state", &[]);
+        let neighbour = nth_event(&fixture, "assigned", 2).await["member"].clone();
+        let mut process = start(&fixture, "state", &[]);
+        nth_event(&fixture, "assigned", 3).await;
+        add_messages(&fixture.redis, 2, 0..2).await;
+        nth_event(&fixture, "delivered", 2).await;
+        let mut last =
+            fixture.events("delivered").into_iter().find(|line| line["member"] != neighbour).unwrap();
+
+        let clock = ShiftedClock::with_offset_secs(0);
+        let mut delays = Vec::new();
+        for round in 1..=5 {
+            kill(process).await;
+            // Each process finds the clock an hour further back.
+            let offset = Duration::from_secs(3_600 * round);
+            clock.set_offset_ms(-i64::try_from(offset.as_millis()).unwrap());
+            let started = SystemTime::now();
+            process = spawn(command(&fixture, &fixture.daemon.url(), "state", &[]).envs(clock.environment()));
+            let next = nth_event(&fixture, "delivered", 2 + round as usize).await;
+            let delivered = UNIX_EPOCH + Duration::from_micros(next["atUs"].as_u64().unwrap()) + offset;
+            delays.push(delivered.duration_since(started).unwrap());
+            assert_eq!((&next["member"], &next["shard"]), (&last["member"], &last["shard"]));
+            assert!(next["fencingToken"].as_u64() > last["fencingToken"].as_u64(), "{last}, then {next}");
+            last = next;
+        }
+        // A busy test machine can delay any start, but a wait in our code would delay them all.
+        delays.sort();
+        println!("first message after {delays:?}");
+        assert!(delays[0] < Duration::from_millis(500), "{delays:?}");
+        assert_eq!((fixture.events("revoked").len(), fixture.events("lost").len()), (1, 0));
+        assert_eq!(fixture.events("assigned").len(), 3 + 5);
+        assert_eq!(fs::read_dir(fixture.path("state")).unwrap().count(), 2);
     }
-    // A busy test machine can delay any start, but a wait in our code would delay them all.
-    delays.sort();
-    println!("first message after {delays:?}");
-    assert!(delays[0] < Duration::from_millis(500), "{delays:?}");
-    assert_eq!((fixture.events("revoked").len(), fixture.events("lost").len()), (1, 0));
-    assert_eq!(fixture.events("assigned").len(), 3 + 5);
-    assert_eq!(fs::read_dir(fixture.path("state")).unwrap().count(), 2);
 }
 
 #[tokio::test]

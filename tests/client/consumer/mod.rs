@@ -6,6 +6,7 @@ mod failover;
 mod fairness;
 mod lease;
 mod lifecycle;
+mod long_jobs;
 mod long_poll;
 mod network;
 mod ordering;

@@ -182,27 +182,32 @@ async fn success_ends_a_message_whose_dead_letter_does_not_fit() {
     database.expect_in_order(100, 10).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn batches_recover_after_an_outage() {
-    const KEYS: usize = 2_000;
-    let (redis, daemon, _stream, log) = setup(1).await;
-    add_among_keys(&redis, KEYS, KEYS).await;
-    let database = Database::default();
-    let calls = Arc::new(AtomicUsize::new(0));
-    let handler = {
-        let database = database.clone();
-        let calls = Arc::clone(&calls);
-        move |batch: Vec<Message>| {
-            calls.fetch_add(1, Ordering::Relaxed);
-            database.write(&batch)
-        }
-    };
-    let _consumer = consumer_builder(&daemon, &redis, &log, "a").start_batched(100, handler).await.unwrap();
-    // Halving takes two calls per message, and the first retry a third.
-    database.recover_after(3 * KEYS).await;
-    database.expect_in_order(KEYS, KEYS).await;
-    let calls = calls.load(Ordering::Relaxed) - database.failures.load(Ordering::Relaxed);
-    assert!(calls <= KEYS / 20, "{calls} calls");
+mod exclusive {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn batches_recover_after_an_outage() {
+        const KEYS: usize = 2_000;
+        let (redis, daemon, _stream, log) = setup(1).await;
+        add_among_keys(&redis, KEYS, KEYS).await;
+        let database = Database::default();
+        let calls = Arc::new(AtomicUsize::new(0));
+        let handler = {
+            let database = database.clone();
+            let calls = Arc::clone(&calls);
+            move |batch: Vec<Message>| {
+                calls.fetch_add(1, Ordering::Relaxed);
+                database.write(&batch)
+            }
+        };
+        let _consumer =
+            consumer_builder(&daemon, &redis, &log, "a").start_batched(100, handler).await.unwrap();
+        // Halving takes two calls per message, and the first retry a third.
+        database.recover_after(3 * KEYS).await;
+        database.expect_in_order(KEYS, KEYS).await;
+        let calls = calls.load(Ordering::Relaxed) - database.failures.load(Ordering::Relaxed);
+        assert!(calls <= KEYS / 20, "{calls} calls");
+    }
 }
 
 #[tokio::test]

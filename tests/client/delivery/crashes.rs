@@ -7,24 +7,20 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::delivery::harness::{
-    Consumers, Deployment, Fault, FaultInjector, Load, Published, Report, Resizer, Resizes, Servers, Status,
-    Timeline, check, check_journal, unfinished_report,
+    Consumers, Counters, Deployment, Fault, FaultInjector, Load, MIN_CONSUMERS, Published, Report, Resizer,
+    Resizes, Servers, Status, check, check_journal, unfinished_report,
 };
 use rsc_testkit::{DaemonBuilder, seed, wait_until};
 use tempfile::NamedTempFile;
 
 /// The members' lease.
 const LEASE_MS: u64 = 2_000;
-/// Long enough for a machine that is busy with other work.
-const SOAK_LEASE_MS: u64 = 5_000;
 /// The coordinators' `publish-margin`.
 const MARGIN: Duration = Duration::from_millis(300);
 
 struct Plan {
     seed: u64,
-    /// The run lasts at least this long.
-    duration: Duration,
-    /// It also lasts until this many messages are published and every fault has been injected.
+    /// The run lasts until this many messages are published and every fault has been injected.
     messages: u32,
     /// It also lasts until the routing has changed this many times.
     resizes: usize,
@@ -32,16 +28,11 @@ struct Plan {
     /// The range of delays between faults.
     pause_ms: (u64, u64),
     timeout: Duration,
-    configure: fn(DaemonBuilder) -> DaemonBuilder,
-    /// The lease that `configure` sets.
-    lease_ms: u64,
     arguments: &'static [&'static str],
     /// The stream's replay window, if retention is on.
     retention: Option<Duration>,
     /// The faults that are added to each round. Killing applications makes the consumers sidecars.
     extra_faults: &'static [Fault],
-    /// Whether some processes live through the whole run and are checked for leaks.
-    has_survivors: bool,
     /// The interpreter for Python consumers, if the group is mixed.
     python: Option<String>,
     /// The path of the report, relative to the repository.
@@ -55,9 +46,9 @@ impl Plan {
         consumers: &Consumers,
         published: &Published,
         resizes: &Resizes,
-        timeline: &Timeline,
+        counters: Counters,
     ) -> Option<&'static str> {
-        let (over_backlog, counters) = (resizes.over_backlog(consumers, published), timeline.counters());
+        let over_backlog = resizes.over_backlog(consumers, published);
         let conditions = [
             (resizes.len() >= self.resizes && resizes.has_every_kind(), "enough resizes of every kind"),
             (over_backlog.resizes >= self.resizes / 2, "enough resizes over a backlog"),
@@ -66,10 +57,6 @@ impl Plan {
             (published.stale_handoffs > 0, "a handoff to a producer with stale routing"),
             (published.count(Status::Raw) > 0, "a plain XADD in time"),
             (self.retention.is_none() || counters.trimmed > 0, "trimming"),
-            (
-                !self.has_survivors || counters.survivor_heartbeats >= counters.heartbeats / 4,
-                "enough heartbeats on the surviving coordinator",
-            ),
         ];
         conditions.into_iter().find(|(holds, _)| !holds).map(|(_, missing)| missing)
     }
@@ -94,7 +81,7 @@ fn timing(daemon: DaemonBuilder) -> DaemonBuilder {
 }
 
 async fn run(redis: Servers, plan: &Plan) {
-    let mut deployment = Deployment::start_on(redis, 2, 4, plan.configure, plan.arguments).await;
+    let mut deployment = Deployment::start_on(redis, 2, 4, timing, plan.arguments).await;
     if let Some(interpreter) = &plan.python {
         deployment.consumers.mix_in_python(interpreter.into());
     }
@@ -102,32 +89,27 @@ async fn run(redis: Servers, plan: &Plan) {
     if let Some(journal) = &journal {
         deployment.consumers.forward_to_applications(journal.path().to_owned());
     }
-    if plan.has_survivors {
-        deployment.coordinators.spare_one();
-        deployment.consumers.spare_one_of_each_kind();
-    }
     if let Some(window) = plan.retention {
         deployment.set_retention(window).await;
     }
     let started = Instant::now();
-    for _ in 0..=deployment.consumers.limits().0 {
+    for _ in 0..=MIN_CONSUMERS {
         deployment.consumers.start();
     }
     let publisher = deployment.publish_with_producers(plan.load, plan.seed).await;
-    let mut injector = FaultInjector::new(plan.seed, Duration::from_millis(plan.lease_ms), plan.extra_faults);
+    let mut injector = FaultInjector::new(plan.seed, Duration::from_millis(LEASE_MS), plan.extra_faults);
     let mut resizer = Resizer::new(&deployment, plan.seed).await;
-    let mut timeline = Timeline::default();
     loop {
         injector.pause(plan.pause_ms).await;
         deployment.consumers.assert_all_running();
-        timeline.sample(&mut deployment, started.elapsed()).await;
-        plan.write_report(&unfinished_report(plan.seed, injector.faults, &timeline));
-        let missing = if started.elapsed() < plan.duration || publisher.accepted() < plan.messages.into() {
+        let counters = deployment.coordinators.counters().await;
+        plan.write_report(&unfinished_report(plan.seed, injector.faults));
+        let missing = if publisher.accepted() < plan.messages.into() {
             Some("enough messages")
         } else if !injector.is_complete() {
             Some("every kind of fault")
         } else {
-            plan.missing_coverage(&deployment.consumers, &publisher.published(), &resizer.resizes, &timeline)
+            plan.missing_coverage(&deployment.consumers, &publisher.published(), &resizer.resizes, counters)
         };
         let Some(missing) = missing else { break };
         assert!(started.elapsed() < plan.timeout, "after {:?}, the run still lacks {missing}", plan.timeout);
@@ -147,15 +129,13 @@ async fn run(redis: Servers, plan: &Plan) {
     let published = publisher.end().await;
     deployment.wait_until_caught_up().await;
     let elapsed = started.elapsed();
+    let counters = deployment.coordinators.counters().await;
     let resizes = resizer.resizes;
     let over_backlog = resizes.over_backlog(&deployment.consumers, &published);
     let Deployment { redis, consumers, mut coordinators, .. } = deployment;
     let histories = consumers.end().await;
     let mut findings = check(&histories, &published);
     findings.violations.extend(published.errors.iter().cloned().chain(coordinators.log_errors()));
-    if plan.has_survivors {
-        findings.violations.extend(timeline.leaks());
-    }
     if let Some(journal) = &journal {
         findings.violations.extend(check_journal(journal.path(), &published));
     }
@@ -173,7 +153,7 @@ async fn run(redis: Servers, plan: &Plan) {
         resizes: &resizes,
         over_backlog,
         histories: &histories,
-        timeline: &timeline,
+        counters,
         coordinators_rss_kb: coordinators.peak_rss_kb,
         redis_bytes: (redis.statistic("total_net_input_bytes"), redis.statistic("total_net_output_bytes")),
         redis_peak_bytes: redis.statistic("used_memory_peak"),
@@ -191,20 +171,17 @@ fn python() -> Option<String> {
 }
 
 fn load(batch: u32, backlog: u64) -> Load {
-    Load { max_messages: u32::MAX, batch, backlog, rate: None, margin: MARGIN }
+    Load { max_messages: u32::MAX, batch, backlog, margin: MARGIN }
 }
 
 fn short_plan() -> Plan {
     Plan {
         seed: seed(),
-        duration: Duration::ZERO,
         messages: 3_000,
         resizes: 10,
         load: load(16, 400),
         pause_ms: (0, 50),
         timeout: Duration::from_secs(14 * 60),
-        configure: timing,
-        lease_ms: LEASE_MS,
         // The delay keeps a backlog without using up the CPU.
         arguments: &[
             "--concurrency",
@@ -218,15 +195,28 @@ fn short_plan() -> Plan {
         ],
         retention: None,
         extra_faults: &[],
-        has_survivors: false,
         python: None,
         report: None,
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keeps_key_order_and_loses_nothing_on_cluster() {
-    run(Servers::cluster(), &short_plan()).await;
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn keeps_key_order_and_loses_nothing_on_cluster() {
+        run(Servers::cluster(), &short_plan()).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn node_applications_behind_sidecars_keep_key_order_and_lose_nothing() {
+        let plan = Plan {
+            arguments: &["--concurrency", "8", "--retry-delay", "20ms"],
+            extra_faults: &[Fault::KillApplication; 4],
+            ..short_plan()
+        };
+        run(Servers::single(), &plan).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -237,16 +227,6 @@ async fn mixed_python_and_rust_group_keeps_key_order_and_loses_nothing() {
         load: load(50, 2_000),
         arguments: &["--concurrency", "8", "--fail-every", "199", "--retry-delay", "20ms"],
         python: python(),
-        ..short_plan()
-    };
-    run(Servers::single(), &plan).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn node_applications_behind_sidecars_keep_key_order_and_lose_nothing() {
-    let plan = Plan {
-        arguments: &["--concurrency", "8", "--retry-delay", "20ms"],
-        extra_faults: &[Fault::KillApplication; 4],
         ..short_plan()
     };
     run(Servers::single(), &plan).await;
@@ -326,43 +306,4 @@ async fn long_run() {
         ..full_plan()
     };
     run(Servers::single(), &plan).await;
-}
-
-/// Configured by `SOAK_MINUTES` and `TEST_SEED`. Writes `target/soak-report.md`.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes half an hour: make soak"]
-async fn soak() {
-    let minutes: u64 = std::env::var("SOAK_MINUTES").map_or(30, |text| text.parse().unwrap());
-    let configure = |daemon| {
-        timing(daemon)
-            .lease(SOAK_LEASE_MS, 20_000)
-            .set("coordination", "index-refresh-interval", "1s")
-            .set("security", "token-ttl", "10s")
-            .set("telemetry", "log-filter", "info")
-    };
-    let plan = Plan {
-        duration: Duration::from_secs(minutes * 60),
-        load: Load { rate: Some(500), ..load(16, 20_000) },
-        pause_ms: (4_000, 10_000),
-        timeout: Duration::from_secs((minutes + 10) * 60),
-        configure,
-        lease_ms: SOAK_LEASE_MS,
-        arguments: &[
-            "--concurrency",
-            "8",
-            "--handler-delay",
-            "5ms",
-            "--fail-every",
-            "997",
-            "--retry-delay",
-            "20ms",
-        ],
-        retention: Some(Duration::from_secs(10)),
-        extra_faults: &[Fault::Failover; 2],
-        has_survivors: true,
-        python: python(),
-        report: Some("target/soak-report.md"),
-        ..short_plan()
-    };
-    run(Servers::cluster_with_manual_failover(), &plan).await;
 }

@@ -6,3 +6,4 @@ mod crashes;
 mod harness;
 mod operations;
 mod rolling_restart;
+mod soak;

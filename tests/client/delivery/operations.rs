@@ -47,9 +47,13 @@ fn rounds() -> u64 {
     std::env::var("ROUNDS").map_or(10, |text| text.parse().unwrap())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_key_has_one_handler_at_a_time_and_loses_nothing() {
-    run(Servers::single(), 1, 1).await;
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn each_key_has_one_handler_at_a_time_and_loses_nothing() {
+        run(Servers::single(), 1, 1).await;
+    }
 }
 
 /// Configured by `ROUNDS`.

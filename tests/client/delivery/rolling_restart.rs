@@ -19,8 +19,7 @@ async fn restart_twice(handler_delay: &str, backlog: u64, each: u64) {
     for _ in 0..CONSUMERS {
         deployment.consumers.start();
     }
-    let load =
-        Load { max_messages: 1_000_000, batch: 50, backlog, rate: None, margin: Duration::from_secs(5) };
+    let load = Load { max_messages: 1_000_000, batch: 50, backlog, margin: Duration::from_secs(5) };
     let publisher = deployment.publish(load).await;
     let handled = deployment.consumers.handled();
     let progress = async || {

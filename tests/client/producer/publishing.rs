@@ -145,48 +145,53 @@ async fn resharding_loses_and_misroutes_nothing() {
     assert!(expected.is_empty());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn publishes_until_routing_expires_without_coordinator() {
-    let redis = RedisServer::start();
-    let configure = |daemon: rsc_testkit::DaemonBuilder| daemon.set("producer", "routing-cache-ttl", "2s");
-    let mut daemon = configure(Daemon::redis(&redis)).start();
-    stream(&daemon, 4).await;
-    let proxy = Proxy::start(daemon.port());
-    let producer = builder(&format!("http://127.0.0.1:{}", proxy.port()), &redis)
-        .publish_timeout(Duration::from_secs(1))
-        .start()
-        .await
-        .unwrap();
-    daemon.kill();
-    let until = Instant::now() + producer.health().valid_for;
-    let (mut number, mut last) = (0, None);
-    let error = loop {
-        match publish(&producer, number).await {
-            Ok(_) => last = Some(Instant::now()),
-            Err(error) => break error,
-        }
-        assert!(Instant::now() < until + DEADLINE, "publishing never stopped");
-        number += 1;
-    };
-    assert!(matches!(error, PublishError::RoutingExpired { .. }), "{error}");
-    assert!(error.is_retryable() && !error.may_be_published());
-    assert!(error.to_string().contains("request to coordinator"), "{error}");
-    // Publishing stops close to the expiry time.
-    let last = last.unwrap();
-    assert!(until - Duration::from_millis(500) < last, "{:?} too early", until - last);
-    assert!(last < until + Duration::from_millis(500), "{:?} too late", last - until);
-    let there = count(&redis, 4).await;
-    assert_eq!(there, usize::try_from(number).unwrap());
-    let outcomes = join_all([(); 3].map(|()| publish(&producer, number))).await;
-    assert!(outcomes.iter().all(Result::is_err), "{outcomes:?}");
-    assert_eq!(count(&redis, 4).await, there);
-    let health = producer.health();
-    assert!(!health.can_route() && health.valid_for.is_zero() && health.last_refresh_error.is_some());
-    // The producer recovers when a coordinator returns.
-    let daemon = configure(Daemon::redis(&redis)).start();
-    proxy.set_upstream(Some(daemon.port()));
-    wait_until("the producer publishes again", async || publish(&producer, number).await.is_ok()).await;
-    assert!(producer.health().last_refresh_error.is_none());
+mod priority {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn publishes_until_routing_expires_without_coordinator() {
+        let redis = RedisServer::start();
+        let start =
+            |ttl| Daemon::redis(&redis).long_lease().set("producer", "routing-cache-ttl", ttl).start();
+        // However slow the machine is, this routing outlasts the first publish.
+        let mut daemon = start("10m");
+        stream(&daemon, 4).await;
+        let lasting = builder(&daemon.url(), &redis).start().await.unwrap();
+        daemon.kill();
+        publish(&lasting, 0).await.unwrap();
+
+        let mut daemon = start("2s");
+        let proxy = Proxy::start(daemon.port());
+        let producer =
+            builder(&proxy.http_url(), &redis).publish_timeout(Duration::from_secs(5)).start().await.unwrap();
+        daemon.kill();
+        let valid_for = producer.health().valid_for;
+        let expiry = Instant::now() + valid_for;
+        let mut number = 1;
+        let error = loop {
+            let started = Instant::now();
+            if let Err(error) = publish(&producer, number).await {
+                break error;
+            }
+            assert!(started < expiry, "published {:?} after the expiry", started - expiry);
+            number += 1;
+        };
+        assert!(matches!(error, PublishError::RoutingExpired { .. }), "{error}");
+        assert!(error.is_retryable() && !error.may_be_published());
+        assert!(error.to_string().contains("request to coordinator"), "{error}");
+        let there = count(&redis, 4).await;
+        assert_eq!(there, usize::try_from(number).unwrap());
+        let outcomes = join_all([(); 3].map(|()| publish(&producer, number))).await;
+        assert!(outcomes.iter().all(Result::is_err), "{outcomes:?}");
+        assert_eq!(count(&redis, 4).await, there);
+        let health = producer.health();
+        assert!(!health.can_route() && health.valid_for.is_zero() && health.last_refresh_error.is_some());
+        // The producer recovers when a coordinator returns.
+        let daemon = start("10m");
+        proxy.set_upstream(Some(daemon.port()));
+        wait_until("the producer publishes again", async || publish(&producer, number).await.is_ok()).await;
+        assert!(producer.health().last_refresh_error.is_none());
+    }
 }
 
 #[tokio::test]

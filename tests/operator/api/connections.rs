@@ -43,25 +43,29 @@ async fn closes_connections_with_an_unfinished_head() {
     assert_eq!(idle.request("GET", "/livez", "").await.status, 200);
 }
 
-#[tokio::test]
-#[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
-async fn bounds_memory_of_stalled_connections() {
-    let body = format!(
-        "POST {HEARTBEAT} HTTP/1.1\r\nhost: localhost\r\ncontent-length: 1048576\r\n\r\n{}",
-        " ".repeat(1_048_575)
-    );
-    let unread_responses = "GET /openapi.json HTTP/1.1\r\nhost: a\r\n\r\n".repeat(1_500);
-    for (count, bytes) in [(400, body), (200, unread_responses)] {
-        let daemon = Daemon::memory().long_lease().start();
-        let mut member = member(&daemon).await;
-        let before = daemon.peak_memory_mib();
-        let _stalled = stall(&daemon, count, bytes.as_bytes()).await;
-        let api = daemon.api();
-        let closed = async || api.metric("rsc_http_connections_closed_total").await;
-        wait_until("connections are closed", async || closed().await > 0.0).await;
-        assert_eq!(member.request("GET", "/livez", "").await.status, 200);
-        let grown = daemon.peak_memory_mib() - before;
-        assert!(grown < 250, "{grown} MiB for {}", &bytes[..20]);
+mod paired {
+    use super::*;
+
+    #[tokio::test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
+    async fn bounds_memory_of_stalled_connections() {
+        let body = format!(
+            "POST {HEARTBEAT} HTTP/1.1\r\nhost: localhost\r\ncontent-length: 1048576\r\n\r\n{}",
+            " ".repeat(1_048_575)
+        );
+        let unread_responses = "GET /openapi.json HTTP/1.1\r\nhost: a\r\n\r\n".repeat(1_500);
+        for (count, bytes) in [(400, body), (200, unread_responses)] {
+            let daemon = Daemon::memory().long_lease().start();
+            let mut member = member(&daemon).await;
+            let before = daemon.peak_memory_mib();
+            let _stalled = stall(&daemon, count, bytes.as_bytes()).await;
+            let api = daemon.api();
+            let closed = async || api.metric("rsc_http_connections_closed_total").await;
+            wait_until("connections are closed", async || closed().await > 0.0).await;
+            assert_eq!(member.request("GET", "/livez", "").await.status, 200);
+            let grown = daemon.peak_memory_mib() - before;
+            assert!(grown < 250, "{grown} MiB for {}", &bytes[..20]);
+        }
     }
 }
 

@@ -149,21 +149,26 @@ async fn pages_contain_every_entry_once() {
     api.get(&format!("{GROUPS}?limit=0")).await.expect_error(ErrorCode::InvalidRequest);
 }
 
-#[tokio::test]
-async fn lists_are_complete_and_health_and_pages_are_cheap() {
-    let redis = RedisServer::start();
-    let daemon = start_quiet(&redis, "30s");
-    let api = daemon.api();
-    create_groups(&api, 21).await;
-    assert_eq!(api.get(GROUPS).await.parse::<GroupList>().groups.len(), 1_050);
-    let listed = Cli::for_daemon(&daemon).run(&["groups", "--output", "json"]).await.expect_success().json();
-    assert_eq!((listed["groups"].as_array().unwrap().len(), listed.get("next")), (1_050, None));
+mod paired {
+    use super::*;
 
-    // The index alone has 50 KB, and the metadata ten times as much.
-    let health = async || assert_eq!(api.get(HEALTH).await.success()["groupCount"], 1_050);
-    let page = async || drop(api.get(&format!("{GROUPS}?limit=2&after=s10:g10")).await.success());
-    let costs = [cost(&redis, async || {}, health).await, cost(&redis, async || {}, page).await];
-    assert!(costs.iter().all(|bytes| *bytes < 25_000), "{costs:?}");
+    #[tokio::test]
+    async fn lists_are_complete_and_health_and_pages_are_cheap() {
+        let redis = RedisServer::start();
+        let daemon = start_quiet(&redis, "30s");
+        let api = daemon.api();
+        create_groups(&api, 21).await;
+        assert_eq!(api.get(GROUPS).await.parse::<GroupList>().groups.len(), 1_050);
+        let listed =
+            Cli::for_daemon(&daemon).run(&["groups", "--output", "json"]).await.expect_success().json();
+        assert_eq!((listed["groups"].as_array().unwrap().len(), listed.get("next")), (1_050, None));
+
+        // The index alone has 50 KB, and the metadata ten times as much.
+        let health = async || assert_eq!(api.get(HEALTH).await.success()["groupCount"], 1_050);
+        let page = async || drop(api.get(&format!("{GROUPS}?limit=2&after=s10:g10")).await.success());
+        let costs = [cost(&redis, async || {}, health).await, cost(&redis, async || {}, page).await];
+        assert!(costs.iter().all(|bytes| *bytes < 25_000), "{costs:?}");
+    }
 }
 
 #[tokio::test]

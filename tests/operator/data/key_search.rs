@@ -190,18 +190,22 @@ async fn sees_a_dead_letter_that_is_stored_between_two_steps() {
     assert_eq!(page.messages[0].status.state, Some(MessageState::DeadLettered));
 }
 
-#[tokio::test]
-async fn prints_more_messages_than_fit_into_memory_in_order() {
-    let fixture = Fixture::new().await;
-    let key = moving_key();
-    // Many empty fields take much memory, but few bytes.
-    let script = "local fields = { 'rsc-key', ARGV[1] }
-      for i = 3, 6000 do fields[i] = '' end
-      for i = 1, 110 do redis.call('XADD', KEYS[1], '1-' .. i, unpack(fields)) end";
-    fixture.redis.exec(&["EVAL", script, "1", "orders:1", &key]);
-    let run = fixture.rsc(&format!("tail orders --key {key} --since earliest")).await.expect_success();
-    let ids: Vec<&str> = run.stdout.lines().filter_map(|line| line.split("  ").nth(2)).collect();
-    assert_eq!(ids, Vec::from_iter((1..=110).map(|sequence| format!("1-{sequence}"))));
+mod long {
+    use super::*;
+
+    #[tokio::test]
+    async fn prints_more_messages_than_fit_into_memory_in_order() {
+        let fixture = Fixture::new().await;
+        let key = moving_key();
+        // Many empty fields take much memory, but few bytes.
+        let script = "local fields = { 'rsc-key', ARGV[1] }
+          for i = 3, 6000 do fields[i] = '' end
+          for i = 1, 110 do redis.call('XADD', KEYS[1], '1-' .. i, unpack(fields)) end";
+        fixture.redis.exec(&["EVAL", script, "1", "orders:1", &key]);
+        let run = fixture.rsc(&format!("tail orders --key {key} --since earliest")).await.expect_success();
+        let ids: Vec<&str> = run.stdout.lines().filter_map(|line| line.split("  ").nth(2)).collect();
+        assert_eq!(ids, Vec::from_iter((1..=110).map(|sequence| format!("1-{sequence}"))));
+    }
 }
 
 #[tokio::test]

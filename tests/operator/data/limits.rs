@@ -56,25 +56,31 @@ async fn shortens_a_message_that_exceeds_a_page_but_redrives_all_of_it() {
     assert_eq!(fixture.rsc("tail orders --key k --output json").await.json()["omittedBytes"], omitted);
 }
 
-#[tokio::test]
-#[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
-async fn unread_pages_share_a_memory_limit() {
-    let fixture = Fixture::new().await;
-    // Binary data is cheap to encode, even in a debug build.
-    let script = "for i = 1, 7 do redis.call('XADD', KEYS[1], '*', 'data', string.rep('\\255', 524288)) end";
-    fixture.redis.exec(&["EVAL", script, "1", DLQ]);
-    let before = fixture.peak_memory();
-    let request = format!("GET {} HTTP/1.1\r\nhost: localhost\r\n\r\n", fixture.monitoring("dead-letters"));
-    let mut connections = Vec::new();
-    for _ in 0..80 {
-        let mut connection = TcpStream::connect(fixture.daemon.address()).await.unwrap();
-        connection.write_all(request.as_bytes()).await.unwrap();
-        connections.push(connection);
+mod paired {
+    use super::*;
+
+    #[tokio::test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
+    async fn unread_pages_share_a_memory_limit() {
+        let fixture = Fixture::new().await;
+        // Binary data is cheap to encode, even in a debug build.
+        let script =
+            "for i = 1, 7 do redis.call('XADD', KEYS[1], '*', 'data', string.rep('\\255', 524288)) end";
+        fixture.redis.exec(&["EVAL", script, "1", DLQ]);
+        let before = fixture.peak_memory();
+        let request =
+            format!("GET {} HTTP/1.1\r\nhost: localhost\r\n\r\n", fixture.monitoring("dead-letters"));
+        let mut connections = Vec::new();
+        for _ in 0..80 {
+            let mut connection = TcpStream::connect(fixture.daemon.address()).await.unwrap();
+            connection.write_all(request.as_bytes()).await.unwrap();
+            connections.push(connection);
+        }
+        // Wait until each connection has the start of its response, or was closed to free memory.
+        futures_util::future::join_all(connections.iter_mut().map(|connection| connection.read_u8())).await;
+        let growth = fixture.peak_memory() - before;
+        assert!(growth < 280 * MIB, "{} MiB", growth / MIB);
     }
-    // Wait until each connection has the start of its response, or was closed to free memory.
-    futures_util::future::join_all(connections.iter_mut().map(|connection| connection.read_u8())).await;
-    let growth = fixture.peak_memory() - before;
-    assert!(growth < 280 * MIB, "{} MiB", growth / MIB);
 }
 
 #[tokio::test]

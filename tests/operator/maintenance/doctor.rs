@@ -194,6 +194,8 @@ async fn reports_missing_commands() {
 async fn reports_eviction_policy_and_memory_pressure() {
     let redis = healthy().await;
     let set = async |name: &str, value: &str| redis.command::<()>(&["CONFIG", "SET", name, value]).await;
+    set("maxmemory", "0").await;
+    default_tool(&redis).doctor().await.expect("memory", "warning", "maxmemory is not set");
     set("maxmemory-policy", "allkeys-lru").await;
     default_tool(&redis).doctor().await.expect("eviction", "warning", "allkeys-lru");
     set("maxmemory", "1gb").await;

@@ -177,7 +177,7 @@ async fn reports_problems_per_node() {
     assert_eq!(problems(&report), BTreeSet::from(["acl"]));
 
     cluster.command::<redis::Value>(master, &["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]);
-    tool(&cluster).doctor().await.expect("eviction", "warning", &port(master));
+    tool(&cluster).doctor().await.expect("eviction", "error", &port(master));
     cluster.command::<redis::Value>(master, &["CONFIG", "SET", "maxmemory-policy", "noeviction"]);
 
     let waiting = tool(&cluster).set("redis", "wait-replicas", "2").doctor().await;

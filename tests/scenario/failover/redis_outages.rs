@@ -124,89 +124,98 @@ const MUTEX_TTL: Duration = Duration::from_secs(3);
 /// Concurrent requests, far more than the two HTTP workers.
 const BURST: usize = 128;
 
-/// A hung Redis server looks the same to the coordinator: open connections, but no replies.
-#[tokio::test(flavor = "multi_thread")]
-async fn responds_in_time_during_network_partition() {
-    let redis = RedisServer::start();
-    let proxy = Proxy::start(redis.port());
-    let url = proxy.redis_url();
-    let daemon = tokio::task::block_in_place(|| {
-        Daemon::builder(&["--redis-url", &url])
-            .lease(20_000, 60_000)
-            .set("server", "workers", "2")
-            .set("redis", "command-timeout", "1500ms")
-            .set("redis", "connect-timeout", "1500ms")
-            .set("coordination", "mutex-ttl", "3s")
-            .set("coordination", "mutex-acquire-timeout", "1500ms")
-            .start()
-    });
-    let api = daemon.api();
-    let group = api.create_stream("orders", 12).await;
-    // Requests for an idle group need an extra lookup.
-    api.create_stream("idle", 12).await;
-    let mut members: Vec<Member> = (0..4).map(|at| Member::new(&api, &group, &format!("m{at}"))).collect();
-    heartbeat_until_stable(&api, &group, &mut members).await;
-    let before = api.group(&group).await;
-    let owned: Vec<_> = members.iter().map(|member| member.owned.clone()).collect();
+mod exclusive {
+    use super::*;
 
-    // Start the outage with a commit and some reads in flight.
-    let mut commit = proxy.delay_next(&Keys::default().history(&group));
-    let reading = proxy.delay_next("XRANGE");
-    let mut in_flight = JoinSet::new();
-    in_flight.spawn(timed_request(api.clone(), 0, 0, join_request("late")));
-    for at in 0..40 {
-        in_flight.spawn(read_messages(api.clone(), at));
-    }
-    commit.reached().await;
-    proxy.set_partitioned(true);
-    let (stop, stopped) = watch::channel(false);
-    let alive = tokio::spawn(probe_liveness(daemon.address().to_owned(), stopped));
-    let outage_start = Instant::now();
-    // The first wave uses open connections; later waves have to reconnect.
-    for wave in 0..3 {
-        let mut requests = std::mem::take(&mut in_flight);
-        for at in 0..BURST {
-            let target = at % members.len();
-            requests.spawn(timed_request(api.clone(), wave, at, members[target].request()));
+    /// A hung Redis server looks the same to the coordinator: open connections, but no replies.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn responds_in_time_during_network_partition() {
+        let redis = RedisServer::start();
+        let proxy = Proxy::start(redis.port());
+        let url = proxy.redis_url();
+        let daemon = tokio::task::block_in_place(|| {
+            Daemon::builder(&["--redis-url", &url])
+                .lease(20_000, 60_000)
+                .set("server", "workers", "2")
+                .set("redis", "command-timeout", "1500ms")
+                .set("redis", "connect-timeout", "1500ms")
+                .set("coordination", "mutex-ttl", "3s")
+                .set("coordination", "mutex-acquire-timeout", "1500ms")
+                .start()
+        });
+        let api = daemon.api();
+        let group = api.create_stream("orders", 12).await;
+        // Requests for an idle group need an extra lookup.
+        api.create_stream("idle", 12).await;
+        let mut members: Vec<Member> =
+            (0..4).map(|at| Member::new(&api, &group, &format!("m{at}"))).collect();
+        heartbeat_until_stable(&api, &group, &mut members).await;
+        let before = api.group(&group).await;
+        let owned: Vec<_> = members.iter().map(|member| member.owned.clone()).collect();
+
+        // Start the outage with a commit and some reads in flight.
+        let mut commit = proxy.delay_next(&Keys::default().history(&group));
+        let reading = proxy.delay_next("XRANGE");
+        let mut in_flight = JoinSet::new();
+        in_flight.spawn(timed_request(api.clone(), 0, 0, join_request("late")));
+        for at in 0..40 {
+            in_flight.spawn(read_messages(api.clone(), at));
         }
-        let ready = Instant::now();
-        assert_eq!(api.get("/readyz").await.status, StatusCode::SERVICE_UNAVAILABLE);
-        assert!(ready.elapsed() < LEASE / 3, "{:?}", ready.elapsed());
-        let slowest = requests.join_all().await.into_iter().max().unwrap();
-        eprintln!("wave {wave}: the slowest response took {slowest:?}");
-        assert!(slowest < LEASE / 3, "{slowest:?}");
-    }
-    wait_until("the mutex expires", async || outage_start.elapsed() > MUTEX_TTL).await;
-    let _ = stop.send(true);
-    let probes = alive.await.unwrap();
-    assert!(probes > 10, "{probes}");
-
-    proxy.set_partitioned(false);
-    // The delayed commit must be rejected.
-    commit.release();
-    reading.release();
-    wait_until("the coordinator is ready", async || api.get("/readyz").await.status == StatusCode::OK).await;
-    for (member, owned) in members.iter_mut().zip(&owned) {
-        wait_until("a heartbeat succeeds", async || {
-            let request = member.request();
-            let http = api.try_heartbeat(&group, &request).await;
-            if http.status != StatusCode::OK {
-                return false;
+        commit.reached().await;
+        proxy.set_partitioned(true);
+        let (stop, stopped) = watch::channel(false);
+        let alive = tokio::spawn(probe_liveness(daemon.address().to_owned(), stopped));
+        let outage_start = Instant::now();
+        // The first wave uses open connections; later waves have to reconnect.
+        for wave in 0..3 {
+            let mut requests = std::mem::take(&mut in_flight);
+            for at in 0..BURST {
+                let target = at % members.len();
+                requests.spawn(timed_request(api.clone(), wave, at, members[target].request()));
             }
-            let response = http.parse();
-            member.apply(&response);
-            response.status == Status::Ok
+            let ready = Instant::now();
+            assert_eq!(api.get("/readyz").await.status, StatusCode::SERVICE_UNAVAILABLE);
+            assert!(ready.elapsed() < LEASE / 3, "{:?}", ready.elapsed());
+            let slowest = requests.join_all().await.into_iter().max().unwrap();
+            eprintln!("wave {wave}: the slowest response took {slowest:?}");
+            assert!(slowest < LEASE / 3, "{slowest:?}");
+        }
+        wait_until("the mutex expires", async || outage_start.elapsed() > MUTEX_TTL).await;
+        let _ = stop.send(true);
+        let probes = alive.await.unwrap();
+        assert!(probes > 10, "{probes}");
+
+        proxy.set_partitioned(false);
+        // The delayed commit must be rejected.
+        commit.release();
+        reading.release();
+        wait_until("the coordinator is ready", async || api.get("/readyz").await.status == StatusCode::OK)
+            .await;
+        for (member, owned) in members.iter_mut().zip(&owned) {
+            wait_until("a heartbeat succeeds", async || {
+                let request = member.request();
+                let http = api.try_heartbeat(&group, &request).await;
+                if http.status != StatusCode::OK {
+                    return false;
+                }
+                let response = http.parse();
+                member.apply(&response);
+                response.status == Status::Ok
+            })
+            .await;
+            assert_eq!(&member.owned, owned);
+        }
+        let after = api.group(&group).await;
+        assert_eq!(
+            (after.group_epoch, after.metadata_version),
+            (before.group_epoch, before.metadata_version)
+        );
+        wait_until("streams can be created", async || {
+            let body = json!({"requestedBy": "test"});
+            api.post("/coord/v1/streams/afterwards", &body).await.status == StatusCode::CREATED
         })
         .await;
-        assert_eq!(&member.owned, owned);
     }
-    let after = api.group(&group).await;
-    assert_eq!((after.group_epoch, after.metadata_version), (before.group_epoch, before.metadata_version));
-    wait_until("streams can be created", async || {
-        let body = json!({"requestedBy": "test"});
-        api.post("/coord/v1/streams/afterwards", &body).await.status == StatusCode::CREATED
-    })
-    .await;
 }
 
 /// Sends the request selected by `at`, asserts that it fails as retryable, and returns its latency.

@@ -15,7 +15,7 @@ use rsc_testkit::{
 };
 use serde_json::{Value, json};
 
-use crate::support::{assigned, expect_recovery};
+use crate::support::{OWN_LEASE, assigned, create_with_own_lease, expect_recovery};
 
 const LEASE: Duration = Duration::from_secs(3);
 
@@ -25,6 +25,7 @@ struct Fixture {
     daemon: Daemon,
     api: Api,
     group: GroupKey,
+    start_daemon: fn(&RedisServer) -> Daemon,
 }
 
 fn daemon(redis: &RedisServer) -> Daemon {
@@ -34,10 +35,20 @@ fn daemon(redis: &RedisServer) -> Daemon {
 impl Fixture {
     async fn start(shards: u32) -> Self {
         let redis = RedisServer::start();
-        let daemon = daemon(&redis);
-        let api = daemon.api();
+        let first = daemon(&redis);
+        let api = first.api();
         let group = api.create_stream("orders", shards).await;
-        Fixture { redis, daemon, api, group }
+        Fixture { redis, daemon: first, api, group, start_daemon: daemon }
+    }
+
+    /// Like [`Self::start`], but only the group's lease is short, and none of the timeouts.
+    async fn start_with_own_lease(shards: u32) -> Self {
+        let start_daemon = |redis: &RedisServer| Daemon::redis(redis).long_lease().start();
+        let redis = RedisServer::start();
+        let daemon = start_daemon(&redis);
+        let api = daemon.api();
+        let group = create_with_own_lease(&api, shards).await;
+        Fixture { redis, daemon, api, group, start_daemon }
     }
 
     fn key(&self) -> String {
@@ -56,7 +67,7 @@ impl Fixture {
     async fn roll_back_with_new_coordinator(&mut self, dump: &[u8], members: &mut [Member]) {
         self.daemon.kill();
         self.redis.restore(&self.key(), dump).await;
-        self.daemon = daemon(&self.redis);
+        self.daemon = (self.start_daemon)(&self.redis);
         self.api = self.daemon.api();
         for member in members {
             member.connect_to(&self.api);
@@ -110,114 +121,118 @@ async fn start_handoff(fixture: &Fixture) -> Vec<Member> {
     vec![a, b]
 }
 
-#[tokio::test]
-async fn repeats_sync_metadata_for_previous_version() {
-    let mut fixture = Fixture::start(4).await;
-    let mut members = start_handoff(&fixture).await;
-    let (dump, stored) = (fixture.dump().await, fixture.version().await);
-    members[0].finish_drains();
-    assert_eq!(members[0].heartbeat().await.metadata_version, stored + 1);
-    fixture.roll_back_with_new_coordinator(&dump, &mut members).await;
+mod priority {
+    use super::*;
 
-    let lost = members[0].heartbeat_ignoring_response().await;
-    assert_eq!((lost.status, lost.metadata_version), (Status::SyncMetadata, stored));
-    let repeated = members[0].heartbeat().await;
-    assert_eq!(HeartbeatResponse { response_to: lost.response_to.clone(), ..repeated }, lost);
-    assert_eq!(fixture.version().await, stored, "the version is not raised to match the member");
-}
+    #[tokio::test]
+    async fn repeats_sync_metadata_for_previous_version() {
+        let mut fixture = Fixture::start_with_own_lease(4).await;
+        let mut members = start_handoff(&fixture).await;
+        let (dump, stored) = (fixture.dump().await, fixture.version().await);
+        members[0].finish_drains();
+        assert_eq!(members[0].heartbeat().await.metadata_version, stored + 1);
+        fixture.roll_back_with_new_coordinator(&dump, &mut members).await;
 
-#[tokio::test]
-async fn returns_revoke_pending_until_all_drains_finish() {
-    let mut fixture = Fixture::start(2).await;
-    let mut members = vec![fixture.member("a"), fixture.member("b")];
-    heartbeat_until_stable(&fixture.api, &fixture.group, &mut members).await;
-    let dump = fixture.dump().await;
-    let targets = [members[0].owned.clone(), members[1].owned.clone()];
+        let lost = members[0].heartbeat_ignoring_response().await;
+        assert_eq!((lost.status, lost.metadata_version), (Status::SyncMetadata, stored));
+        let repeated = members[0].heartbeat().await;
+        assert_eq!(HeartbeatResponse { response_to: lost.response_to.clone(), ..repeated }, lost);
+        assert_eq!(fixture.version().await, stored, "the version is not raised to match the member");
+    }
 
-    // In the writes that will be lost, `a` and `b` swap shards: each owner in turn leaves, hands
-    // its shard to the standby, and rejoins as the next standby.
-    let mut standby = fixture.member("c");
-    for _ in 0..3 {
-        standby.reset();
-        standby.heartbeat().await;
-        members.push(standby);
-        standby = members.remove(0);
-        standby.leave().await;
+    #[tokio::test]
+    async fn returns_revoke_pending_until_all_drains_finish() {
+        let mut fixture = Fixture::start_with_own_lease(2).await;
+        let mut members = vec![fixture.member("a"), fixture.member("b")];
         heartbeat_until_stable(&fixture.api, &fixture.group, &mut members).await;
-    }
-    assert_eq!(members[0].owned, targets[1]);
-    fixture.roll_back_with_new_coordinator(&dump, &mut members).await;
-    for member in &mut members {
-        member.drains_slowly = true;
-        assert_eq!(member.heartbeat().await.status, Status::SyncMetadata);
-        assert_eq!((member.owned.len(), member.draining.len()), (0, 1));
-    }
+        let dump = fixture.dump().await;
+        let targets = [members[0].owned.clone(), members[1].owned.clone()];
 
-    // Even after the grace period, `b` waits for its own drain, and `a` waits for `b`.
-    members[0].finish_drains();
-    let started = Instant::now();
-    wait_until("the grace period has passed", async || {
-        for member in &mut members {
-            let response = member.heartbeat().await;
-            assert_eq!((response.status, assigned(&response)), (Status::RevokePending, BTreeSet::new()));
+        // In the writes that will be lost, `a` and `b` swap shards: each owner in turn leaves, hands
+        // its shard to the standby, and rejoins as the next standby.
+        let mut standby = fixture.member("c");
+        for _ in 0..3 {
+            standby.reset();
+            standby.heartbeat().await;
+            members.push(standby);
+            standby = members.remove(0);
+            standby.leave().await;
+            heartbeat_until_stable(&fixture.api, &fixture.group, &mut members).await;
         }
-        started.elapsed() > LEASE.mul_f64(1.2)
-    })
-    .await;
-
-    members[1].finish_drains();
-    members[1].heartbeat().await;
-    for (member, target) in members.iter_mut().zip(&targets) {
-        assert_eq!((member.heartbeat().await.status, &member.owned), (Status::Ok, target));
-    }
-}
-
-#[tokio::test]
-async fn accepts_only_revokes_that_match_stored_ownership() {
-    let mut fixture = Fixture::start(6).await;
-    let mut members = ["a", "b", "c"].map(|id| fixture.member(id));
-    heartbeat_until_stable(&fixture.api, &fixture.group, &mut members[..2]).await;
-    // `a` and `b` each start draining one shard for `c`.
-    members[2].heartbeat().await;
-    for member in &mut members[..2] {
-        member.drains_slowly = true;
-        member.heartbeat().await;
-        member.heartbeat().await;
-    }
-    let dump = fixture.dump().await;
-    let before = fixture.stored_ownership().await;
-    assert_eq!(before.iter().map(BTreeSet::len).collect::<Vec<_>>(), [3, 3, 0]);
-    // The release by `a` and the grant to `c` are lost.
-    members[0].finish_drains();
-    for member in &mut members {
-        member.heartbeat().await;
-    }
-    fixture.roll_back_with_new_coordinator(&dump, &mut members).await;
-    // A member's first evidence restarts the correction, which voids the responses to the others.
-    for member in &mut members {
-        member.heartbeat_ignoring_response().await;
-    }
-
-    // Each member reports REVOKED for every shard that it is not reading or draining.
-    let mut report_concurrently = async |expected: Status| {
+        assert_eq!(members[0].owned, targets[1]);
+        fixture.roll_back_with_new_coordinator(&dump, &mut members).await;
         for member in &mut members {
-            for shard in &(0..6).collect() - &member.owned {
-                member.draining.entry(shard).or_insert(RevokingState::Revoked);
+            member.drains_slowly = true;
+            assert_eq!(member.heartbeat().await.status, Status::SyncMetadata);
+            assert_eq!((member.owned.len(), member.draining.len()), (0, 1));
+        }
+
+        // Even after the grace period, `b` waits for its own drain, and `a` waits for `b`.
+        members[0].finish_drains();
+        let started = Instant::now();
+        wait_until("the grace period has passed", async || {
+            for member in &mut members {
+                let response = member.heartbeat().await;
+                assert_eq!((response.status, assigned(&response)), (Status::RevokePending, BTreeSet::new()));
             }
-        }
-        for response in join_all(members.iter_mut().map(Member::heartbeat)).await {
-            assert_eq!(response.status, expected, "{response:?}");
-        }
-    };
-    report_concurrently(Status::SyncMetadata).await;
-    assert_eq!(fixture.stored_ownership().await, before, "reports from the lost version release nothing");
-    report_concurrently(Status::RevokePending).await;
-    let expected = [members[0].owned.clone(), before[1].clone(), BTreeSet::new()];
-    assert_eq!(expected[0].len(), 2);
-    assert_eq!(fixture.stored_ownership().await, expected, "only the revoke by the owner is accepted");
+            started.elapsed() > OWN_LEASE.mul_f64(1.2)
+        })
+        .await;
 
-    members[1].finish_drains();
-    fixture.expect_recovery(&mut members).await;
+        members[1].finish_drains();
+        members[1].heartbeat().await;
+        for (member, target) in members.iter_mut().zip(&targets) {
+            assert_eq!((member.heartbeat().await.status, &member.owned), (Status::Ok, target));
+        }
+    }
+
+    #[tokio::test]
+    async fn accepts_only_revokes_that_match_stored_ownership() {
+        let mut fixture = Fixture::start_with_own_lease(6).await;
+        let mut members = ["a", "b", "c"].map(|id| fixture.member(id));
+        heartbeat_until_stable(&fixture.api, &fixture.group, &mut members[..2]).await;
+        // `a` and `b` each start draining one shard for `c`.
+        members[2].heartbeat().await;
+        for member in &mut members[..2] {
+            member.drains_slowly = true;
+            member.heartbeat().await;
+            member.heartbeat().await;
+        }
+        let dump = fixture.dump().await;
+        let before = fixture.stored_ownership().await;
+        assert_eq!(before.iter().map(BTreeSet::len).collect::<Vec<_>>(), [3, 3, 0]);
+        // The release by `a` and the grant to `c` are lost.
+        members[0].finish_drains();
+        for member in &mut members {
+            member.heartbeat().await;
+        }
+        fixture.roll_back_with_new_coordinator(&dump, &mut members).await;
+        // A member's first evidence restarts the correction, which voids the responses to the others.
+        for member in &mut members {
+            member.heartbeat_ignoring_response().await;
+        }
+
+        // Each member reports REVOKED for every shard that it is not reading or draining.
+        let mut report_concurrently = async |expected: Status| {
+            for member in &mut members {
+                for shard in &(0..6).collect() - &member.owned {
+                    member.draining.entry(shard).or_insert(RevokingState::Revoked);
+                }
+            }
+            for response in join_all(members.iter_mut().map(Member::heartbeat)).await {
+                assert_eq!(response.status, expected, "{response:?}");
+            }
+        };
+        report_concurrently(Status::SyncMetadata).await;
+        assert_eq!(fixture.stored_ownership().await, before, "reports from the lost version release nothing");
+        report_concurrently(Status::RevokePending).await;
+        let expected = [members[0].owned.clone(), before[1].clone(), BTreeSet::new()];
+        assert_eq!(expected[0].len(), 2);
+        assert_eq!(fixture.stored_ownership().await, expected, "only the revoke by the owner is accepted");
+
+        members[1].finish_drains();
+        fixture.expect_recovery(&mut members).await;
+    }
 }
 
 #[tokio::test]

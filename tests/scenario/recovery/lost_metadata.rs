@@ -11,6 +11,8 @@ use rsc_testkit::{
 };
 use serde_json::{Value, json};
 
+use crate::support::{OWN_LEASE, create_with_own_lease};
+
 const GROUPS: &str = "/coord/v1/monitoring/groups";
 
 fn metadata_key(group: &GroupKey) -> String {
@@ -20,13 +22,18 @@ fn metadata_key(group: &GroupKey) -> String {
 /// A stream with two members that own two shards each.
 async fn two_members(api: &Api, stream_prefix: &str) -> (GroupKey, Vec<Member>) {
     let group = api.create_stream(stream_prefix, 4).await;
-    let mut members = vec![Member::new(api, &group, "a"), Member::new(api, &group, "b")];
-    heartbeat_until_stable(api, &group, &mut members).await;
+    let members = join_two_members(api, &group).await;
+    (group, members)
+}
+
+async fn join_two_members(api: &Api, group: &GroupKey) -> Vec<Member> {
+    let mut members = vec![Member::new(api, group, "a"), Member::new(api, group, "b")];
+    heartbeat_until_stable(api, group, &mut members).await;
     // One more heartbeat each, so that later ones leave the metadata unchanged.
     for member in &mut members {
         member.heartbeat().await;
     }
-    (group, members)
+    members
 }
 
 /// Asserts that requests fail with `code` and that the group is reported as unhealthy.
@@ -56,40 +63,45 @@ async fn expect_untouched(api: &Api, group: &GroupKey, members: &mut [Member], b
     api.get(&format!("{}/producer-routing", group_path(group))).await.success();
 }
 
-#[tokio::test]
-async fn deleted_metadata_fails_closed_until_restored() {
-    let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).lease(3_000, 30_000).start();
-    let api = daemon.api();
-    let (group, mut members) = two_members(&api, "orders").await;
-    let before = api.get(&group_path(&group)).await.success();
-    assert_eq!(before["state"], "STABLE");
-    let key = metadata_key(&group);
-    let dump = redis.dump(&key).await.unwrap();
+mod priority {
+    use super::*;
 
-    let deleted_at = Instant::now();
-    redis.command::<()>(&["DEL", &key]).await;
-    wait_until("more than a lease has passed", async || {
-        expect_fails_closed(&api, &group, &mut members, ErrorCode::GroupMetadataMissing).await;
+    #[tokio::test]
+    async fn deleted_metadata_fails_closed_until_restored() {
+        let redis = RedisServer::start();
+        let daemon = Daemon::redis(&redis).long_lease().start();
+        let api = daemon.api();
+        let group = create_with_own_lease(&api, 4).await;
+        let mut members = join_two_members(&api, &group).await;
+        let before = api.get(&group_path(&group)).await.success();
+        assert_eq!(before["state"], "STABLE");
+        let key = metadata_key(&group);
+        let dump = redis.dump(&key).await.unwrap();
+
+        let deleted_at = Instant::now();
+        redis.command::<()>(&["DEL", &key]).await;
+        wait_until("more than a lease has passed", async || {
+            expect_fails_closed(&api, &group, &mut members, ErrorCode::GroupMetadataMissing).await;
+            assert!(redis.dump(&key).await.is_none());
+            deleted_at.elapsed() > OWN_LEASE.mul_f64(1.2)
+        })
+        .await;
+        assert_eq!(api.get(GROUPS).await.success()["missing"], json!([key]));
+        // A new coordinator learns from the index that the metadata should exist.
+        let newcomer = Daemon::redis(&redis).long_lease().start();
+        expect_fails_closed(&newcomer.api(), &group, &mut members, ErrorCode::GroupMetadataMissing).await;
         assert!(redis.dump(&key).await.is_none());
-        deleted_at.elapsed().as_millis() > 3_600
-    })
-    .await;
-    assert_eq!(api.get(GROUPS).await.success()["missing"], json!([key]));
-    // A new coordinator learns from the index that the metadata should exist.
-    let newcomer = Daemon::redis(&redis).lease(3_000, 30_000).start();
-    expect_fails_closed(&newcomer.api(), &group, &mut members, ErrorCode::GroupMetadataMissing).await;
-    assert!(redis.dump(&key).await.is_none());
 
-    redis.restore(&key, &dump).await;
-    expect_untouched(&api, &group, &mut members, &before).await;
-    // No member expires after the grace period either.
-    wait_until("expiry is enabled again", async || {
+        redis.restore(&key, &dump).await;
         expect_untouched(&api, &group, &mut members, &before).await;
-        api.expiry_enabled(&group).await
-    })
-    .await;
-    expect_untouched(&newcomer.api(), &group, &mut members, &before).await;
+        // No member expires after the grace period either.
+        wait_until("expiry is enabled again", async || {
+            expect_untouched(&api, &group, &mut members, &before).await;
+            api.expiry_enabled(&group).await
+        })
+        .await;
+        expect_untouched(&newcomer.api(), &group, &mut members, &before).await;
+    }
 }
 
 #[tokio::test]

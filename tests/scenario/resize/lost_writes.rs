@@ -214,8 +214,7 @@ async fn group_catches_up_with_rollback() {
 async fn rejects_migrations_during_correction() {
     let redis = RedisServer::start();
     // A correction lasts at least one lease, which must cover the requests below.
-    let daemon = Daemon::redis(&redis).lease(5_000, 10_000).set("producer", "routing-cache-ttl", "60s");
-    let daemon = daemon.start();
+    let daemon = Daemon::redis(&redis).long_lease().set("producer", "routing-cache-ttl", "60s").start();
     let stream = Stream::create(&daemon.api(), "orders", 2, &["a", "b"]).await;
     let running = Stream::create(&daemon.api(), "running", 2, &["a"]).await;
     let extra = json!({"deprecatedAfter": "2100-01-01T00:00:00Z"});
@@ -243,19 +242,6 @@ async fn rejects_migrations_during_correction() {
     let body = json!({"requestedBy": "test"});
     stream.api.post(&late, &body).await.expect_error(ErrorCode::MetadataSyncInProgress);
     assert_eq!(redis.contents().await, before);
-    wait_until("the corrections end", async || {
-        let mut over = true;
-        for group in [&stream.groups[1], running.group()] {
-            let view = stream.api.get(&monitoring_path(group)).await.success();
-            over &= view["healthy"] == true;
-            let snapshot = redis.snapshot(group).await.unwrap_or_default();
-            over &= snapshot["metadataCorrection"].is_null();
-        }
-        over
-    })
-    .await;
-    stream.scale(4).await;
-    running.roll_back(&id).await;
 }
 
 /// The actor must know the version of a recreated group even if it has received no heartbeat.

@@ -1,6 +1,7 @@
 //! Common checks on a group and its members.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use rsc_protocol::{GroupKey, HeartbeatResponse};
 use rsc_testkit::{Api, Consumer, Member, RedisServer, heartbeat_until_stable, wait_until};
@@ -35,4 +36,21 @@ pub(crate) async fn expect_recovery(
     assert_eq!(view["holds"], json!([]), "{view}");
     let owned: usize = members.iter().map(|member| member.owned.len()).sum();
     assert_eq!(view["shardCount"], owned, "{view}");
+}
+
+/// The lease of [`create_with_own_lease`].
+pub(crate) const OWN_LEASE: Duration = Duration::from_secs(5);
+
+/// Creates stream `orders` with a group whose leases a test can wait for.
+///
+/// Unlike a short lease for the whole coordinator, this needs no short Redis or mutex timeouts.
+pub(crate) async fn create_with_own_lease(api: &Api, shards: u32) -> GroupKey {
+    let body = json!({
+        "initialShardCount": shards,
+        "memberLeaseTtlMs": OWN_LEASE.as_millis(),
+        "rebalanceTimeoutMs": 600_000,
+        "requestedBy": "test",
+    });
+    api.post("/coord/v1/streams/orders", &body).await.success();
+    GroupKey::new("orders", "orders").unwrap()
 }

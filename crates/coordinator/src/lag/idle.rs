@@ -336,7 +336,10 @@ mod tests {
             Readings { at, shards: &shards, coordinated: &[], wait: Wait::default(), dead_letters };
         let key = GroupKey::new("orders", "g").unwrap();
         let group = Arc::new(SampledGroup::owned_by("m", 1));
-        Sample::next(previous, &key, group, readings, &LagSettings::default())
+        let settings = LagSettings::default();
+        let mut sample = Sample::next(previous, &key, group, readings, &settings);
+        sample.find_problems(previous, &key, &std::collections::BTreeMap::new(), &settings);
+        sample
     }
 
     #[test]

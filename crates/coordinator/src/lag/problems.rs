@@ -103,6 +103,11 @@ fn stall_kind(
         return Some(Kind::Stalled);
     }
     let Some(owner) = group.owner(shard) else { return Some(Kind::NoConsumer) };
+    // A member requests a rebalance timeout that its longest job fits into.
+    let timeout = if head.waits_for_long_job { timeout.max(group.rebalance_timeout) } else { timeout };
+    if sample.at - head.since < timeout {
+        return None;
+    }
     if head.is_overtaken {
         return Some(Kind::MessageStuck);
     }

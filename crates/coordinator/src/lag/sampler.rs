@@ -13,13 +13,15 @@ use rsc_actors::storage::Storage;
 use rsc_actors::storage::catalog::Catalog;
 use rsc_core::{Group, KeyOrder, Settings, ShardSet};
 use rsc_protocol::lag::Backlog;
+use rsc_protocol::pending::ShardReport;
 use rsc_protocol::problems::Problem;
 use rsc_protocol::{GroupKey, StoreRevision, Timestamp};
-use rsc_store::{SampleOptions, ShardSample};
+use rsc_store::{MessageStore, SampleOptions, ShardSample};
 use tokio::sync::Notify;
 
 use super::drains::{self, StalledDrain, Unmanaged};
 use super::history::{Figures, History};
+use super::long_jobs;
 use super::memory::MemoryReport;
 use super::ordering::Wait;
 use super::problems;
@@ -281,11 +283,13 @@ impl Sampler {
             }
             let dead_letters =
                 messages.dead_letter_count(key).await.map_err(|error| CoordinatorError::store(&error))?;
-            let Some(mut entry) = self.groups.get_mut(key) else { continue };
-            let previous =
-                entry.sample.take().filter(|previous| previous.group.created_at == group.created_at);
+            let previous = self.groups.get(key).and_then(|entry| entry.sample.clone());
+            let previous = previous.filter(|previous| previous.group.created_at == group.created_at);
             let readings = Readings { at, shards: &samples, coordinated: &coordinated, wait, dead_letters };
-            let sample = Sample::next(previous.as_deref(), key, group, readings, &self.settings);
+            let mut sample = Sample::next(previous.as_deref(), key, group, readings, &self.settings);
+            let reports = self.read_reports(messages, key, &sample).await;
+            sample.find_problems(previous.as_deref(), key, &reports, &self.settings);
+            let Some(mut entry) = self.groups.get_mut(key) else { continue };
             log_changes(
                 key,
                 previous.as_ref().map_or(&[], |previous| previous.problems.as_slice()),
@@ -300,6 +304,23 @@ impl Sampler {
             entry.extend_history(self.stale_after());
         }
         Ok(())
+    }
+
+    /// Reads the reports that could explain a lack of progress. One that cannot be read explains nothing.
+    async fn read_reports(
+        &self,
+        messages: &dyn MessageStore,
+        key: &GroupKey,
+        sample: &Sample,
+    ) -> BTreeMap<u32, ShardReport> {
+        let shards = long_jobs::shards_to_examine(sample, self.settings.stall_timeout);
+        let read = |shard| async move {
+            self.spend(1).await;
+            let pending = messages.pending(key, shard, &[]).await.ok()?;
+            Some((shard, pending.report?))
+        };
+        let reports = stream::iter(shards.iter()).map(read).buffer_unordered(MAX_CONCURRENT_READS);
+        reports.filter_map(std::future::ready).collect().await
     }
 
     /// Returns the group's current metadata, or `None` while its shards are being created.
@@ -343,7 +364,7 @@ impl Sampler {
 }
 
 impl Sample {
-    /// Builds the sample that follows `previous`.
+    /// Builds the sample that follows `previous`. [`Self::find_problems`] completes it.
     pub(super) fn next(
         previous: Option<&Sample>,
         key: &GroupKey,
@@ -425,9 +446,20 @@ impl Sample {
             sample.rates = previous.rates.followed_by(sample.interval_since(previous));
             sample.changed_at = if sample.differs_from(previous) { Some(at) } else { previous.changed_at };
         }
-        sample.drains = drains::find(key, &sample, previous, settings.stall_timeout);
-        sample.problems = problems::find(key, &sample, settings.stall_timeout);
         sample
+    }
+
+    /// Derives the errors from the figures and from the `reports` of the shards' owners.
+    pub(super) fn find_problems(
+        &mut self,
+        previous: Option<&Sample>,
+        key: &GroupKey,
+        reports: &BTreeMap<u32, ShardReport>,
+        settings: &LagSettings,
+    ) {
+        long_jobs::mark(self, reports);
+        self.drains = drains::find(key, self, previous, settings.stall_timeout);
+        self.problems = problems::find(key, self, settings.stall_timeout);
     }
 
     fn interval_since(&self, previous: &Sample) -> Interval {

@@ -64,7 +64,8 @@ pub(super) struct Head {
     pub(super) since: Instant,
     /// Whether later messages were acknowledged since then.
     pub(super) is_overtaken: bool,
-
+    /// Whether its owner has reported a long job since then, and no fault of this message.
+    pub(super) waits_for_long_job: bool,
     pub(super) advances: Advances,
 }
 
@@ -215,7 +216,14 @@ impl Head {
         if pending_id.is_none() && group.unread == 0 {
             return None;
         }
-        let new = Head { pending_id, next_id, since: at, is_overtaken: false, advances: Advances::default() };
+        let new = Head {
+            pending_id,
+            next_id,
+            since: at,
+            is_overtaken: false,
+            waits_for_long_job: false,
+            advances: Advances::default(),
+        };
         let Some(ShardState { head: Some(head), backlog: Some(backlog), cursor, .. }) = previous else {
             return Some(new);
         };

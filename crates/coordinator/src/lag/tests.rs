@@ -1,10 +1,12 @@
 //! Message-flow rules, applied to scripted samples that are five seconds apart.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rsc_protocol::lag::Rate;
 use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::pending::{KeyReport, KeyState, ShardReport};
 use rsc_protocol::problems::ProblemKind::{self, MessageStuck, Stalled, Trimmed};
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{CounterScope, GroupSample, ShardSample, StreamSample};
@@ -56,6 +58,17 @@ fn sample_waiting<const N: usize>(
     wait: impl Fn(u64) -> Wait,
     script: impl Fn(u64) -> [GroupSample; N],
 ) -> Sample {
+    sample_reporting(group, rounds, wait, |_| BTreeMap::new(), script)
+}
+
+fn sample_reporting<const N: usize>(
+    group: SampledGroup,
+    rounds: u64,
+    wait: impl Fn(u64) -> Wait,
+    reports: impl Fn(u64) -> BTreeMap<u32, ShardReport>,
+    script: impl Fn(u64) -> [GroupSample; N],
+) -> Sample {
+    let settings = LagSettings::default();
     let key = GroupKey::new("orders", "g").unwrap();
     let started = Instant::now();
     let group = Arc::new(group);
@@ -78,13 +91,15 @@ fn sample_waiting<const N: usize>(
         };
         let samples = (0..).zip(script(round).map(stream)).collect();
         let now = started + Duration::from_secs(5 * round);
-        sample = Some(Sample::next(
+        let mut next = Sample::next(
             sample.as_ref(),
             &key,
             Arc::clone(&group),
             Readings { at: now, shards: &samples, coordinated: &[], wait: wait(round), dead_letters: None },
-            &LagSettings::default(),
-        ));
+            &settings,
+        );
+        next.find_problems(sample.as_ref(), &key, &reports(round), &settings);
+        sample = Some(next);
     }
     sample.unwrap()
 }
@@ -113,6 +128,34 @@ fn accepts_slow_consumers() {
         };
         assert_eq!(problems(rounds, in_turn), [], "{rounds} rounds");
     }
+}
+
+/// Returns the problems of two shards without progress. `member` reports the first one's oldest message.
+fn problems_with_report(
+    rounds: u64,
+    member: &str,
+    row: impl Fn(u64) -> (KeyState, Option<&'static str>),
+) -> Vec<(ProblemKind, String)> {
+    let reports = |round| {
+        let (state, error) = row(round);
+        let last_error = error.map(str::to_owned);
+        let keys = vec![KeyReport { id: id(5), state, key: None, attempts: 1, last_error, queue_length: 1 }];
+        [(0, ShardReport { member_id: member.to_owned(), keys, ..ShardReport::default() })].into()
+    };
+    let group = SampledGroup::owned_by("m", 2);
+    kinds(&sample_reporting(group, rounds, |_| Wait::default(), reports, |_| [at(5, &[5]), at(7, &[7])]))
+}
+
+#[test]
+fn accepts_a_long_job_until_it_fails_or_exceeds_the_rebalance_timeout() {
+    let running = |_| (KeyState::Running, None);
+    assert_eq!(problems_with_report(12, "m", running), []);
+    assert_eq!(problems_with_report(13, "m", running), on(Stalled, "0-1"));
+    assert_eq!(problems_with_report(7, "former owner", running), on(Stalled, "0-1"));
+    let retrying = |_| (KeyState::Running, Some("timed out"));
+    assert_eq!(problems_with_report(7, "m", retrying), on(Stalled, "0-1"));
+    let fails_late = |round| if round < 8 { running(round) } else { (KeyState::Failing, Some("timed out")) };
+    assert_eq!(problems_with_report(9, "m", fails_late), on(Stalled, "0"));
 }
 
 #[test]

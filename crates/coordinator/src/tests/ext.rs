@@ -7,10 +7,10 @@ use redis::streams::StreamRangeReply;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, HeartbeatResponse, Status};
 use rsc_store::{RedisSettings, RedisStore};
-use rsc_testkit::{MemberState, RedisServer};
+use rsc_testkit::{DEADLINE, MemberState, RedisServer};
 use serde_json::Value;
 
-use super::settings;
+use super::MUTEX_TTL;
 use crate::Coordinator;
 use rsc_actors::error::Result;
 
@@ -91,7 +91,11 @@ pub(crate) trait RedisServerExt {
 
 impl RedisServerExt for RedisServer {
     fn store_settings(&self) -> RedisSettings {
-        RedisSettings { mutex_ttl: settings("any").mutex_ttl, ..RedisSettings::new(self.url()) }
+        let mut settings = RedisSettings::new(self.url());
+        settings.mutex_ttl = MUTEX_TTL;
+        settings.command_timeout = DEADLINE;
+        settings.connection.connect_timeout = DEADLINE;
+        settings
     }
 
     fn run<T: redis::FromRedisValue>(&self, command: &redis::Cmd) -> T {

@@ -86,7 +86,10 @@ pub(crate) fn in_system<T>(test: impl Future<Output = T>) -> T {
     result.expect("the test timed out")
 }
 
-/// Settings with short times: a lease of two seconds.
+/// The TTL of the stores' mutexes, which a slow transaction must not outlast.
+const MUTEX_TTL: Duration = Duration::from_secs(20);
+
+/// Settings with a lease of two seconds. Only tests in a `real_time` module may rely on them.
 pub(crate) fn settings(instance_id: &str) -> CoordinatorSettings {
     CoordinatorSettings {
         timing: rsc_core::Settings {
@@ -105,16 +108,18 @@ pub(crate) fn settings(instance_id: &str) -> CoordinatorSettings {
     }
 }
 
-/// Settings with a lease that outlasts any test.
+/// Settings with a lease that outlasts any test, and timeouts that a slow machine does not reach.
 pub(crate) fn long_lease(instance_id: &str) -> CoordinatorSettings {
     let mut settings = settings(instance_id);
     settings.timing.member_lease_ttl_ms = 600_000;
     settings.timing.rebalance_timeout_ms = 600_000;
+    settings.mutex_ttl = MUTEX_TTL;
+    settings.mutex_acquire_timeout = MUTEX_TTL * 2;
     settings
 }
 
 pub(crate) fn memory_store() -> Arc<MemoryStore> {
-    Arc::new(MemoryStore::new(Keys::default(), Duration::from_secs(1)))
+    Arc::new(MemoryStore::new(Keys::default(), MUTEX_TTL))
 }
 
 /// A memory store whose mutexes outlast any test.

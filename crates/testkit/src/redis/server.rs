@@ -221,7 +221,8 @@ fn spawn(port: u16, directory: &Path, options: &Options, extra_arguments: &[&str
     let mut command = Command::new(std::env::var_os(PROGRAM_VARIABLE).unwrap_or("redis-server".into()));
     match options.sentinel_config {
         Some(_) => command.arg(directory.join("sentinel.conf")).arg("--sentinel"),
-        None => command.args(["--save", "", "--repl-diskless-sync-delay", "0"]),
+        // No test reaches this limit, but the doctor warns without one.
+        None => command.args(["--save", "", "--repl-diskless-sync-delay", "0", "--maxmemory", "64gb"]),
     };
     if let Some(password) = &options.password {
         command.args(["--requirepass", password, "--masterauth", password]);

@@ -43,6 +43,12 @@ fn check_memory(address: &str, info: &Info, policy: &str, report: &mut Report) {
             report.warning("eviction", address, message, hint);
         }
     }
+    if info.number("maxmemory") == Some(0) {
+        let message = "maxmemory is not set: streams keep a day of acknowledged messages by default, \
+                       which can exhaust the machine's memory";
+        let hint = "set maxmemory to about half of the machine's memory, also in redis.conf";
+        report.warning("memory", address, message, hint);
+    }
     if limit > 0 && used >= limit / 10 * 9 {
         let message = format!(
             "{used} of {limit} bytes of maxmemory are used: publishing fails when the limit is reached"
@@ -215,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn warns_at_90_percent_of_maxmemory() {
+    fn warns_at_90_percent_of_maxmemory_and_without_it() {
         let check = |info: &str, policy: &str| {
             let mut report = Report::default();
             check_memory("a:1", &Info::parse(info), policy, &mut report);
@@ -225,6 +231,7 @@ mod tests {
         assert_eq!(check("maxmemory:1000\nused_memory:899\n", "volatile-lru"), []);
         let full = check("maxmemory:1000\nused_memory:900\n", "noeviction");
         assert_eq!(full, [("memory".to_owned(), Level::Warning)]);
-        assert_eq!(check("maxmemory:0\nused_memory:900\n", "noeviction"), []);
+        assert_eq!(check("maxmemory:0\nused_memory:900\n", "noeviction"), full);
+        assert_eq!(check("used_memory:900\n", "noeviction"), [], "the server hides its limit");
     }
 }

@@ -1,5 +1,6 @@
-// The application behind each sidecar of the crash test. Usage: node application.mjs PORT JOURNAL
-import { appendFileSync } from "node:fs";
+// The application behind each sidecar of the crash and soak tests.
+// Usage: node application.mjs PORT JOURNAL
+import { appendFileSync, existsSync } from "node:fs";
 import { createServer } from "node:http";
 import { json } from "node:stream/consumers";
 import { setTimeout } from "node:timers/promises";
@@ -11,7 +12,9 @@ let requests = 0;
 
 async function handle(request) {
   const { key, fields, deliveries } = await json(request);
-  await setTimeout(HANDLER_MS);
+  if (fields.invalid) return 422;
+  if (fields.outageFile && existsSync(fields.outageFile)) return 500;
+  await setTimeout(Number(fields.workMs ?? HANDLER_MS));
   if (++requests % FAIL_EVERY === 0 && deliveries === 1) return 500;
   appendFileSync(journal, `${fields.sequence} ${key}\n`);
   return 204;

@@ -10,7 +10,7 @@ use rsc_testkit::{ChildGuard, free_port};
 use super::publisher::{Published, Status};
 
 /// One application. It is killed on drop.
-pub(super) struct Application {
+pub(crate) struct Application {
     port: u16,
     journal: PathBuf,
     process: Option<ChildGuard>,
@@ -18,13 +18,13 @@ pub(super) struct Application {
 
 impl Application {
     /// Starts an application that appends each message that it handles to `journal`.
-    pub(super) fn start(journal: &Path) -> Self {
+    pub(crate) fn start(journal: &Path) -> Self {
         let mut application = Application { port: free_port(), journal: journal.to_owned(), process: None };
         application.start_again();
         application
     }
 
-    pub(super) fn url(&self) -> String {
+    pub(crate) fn url(&self) -> String {
         format!("http://127.0.0.1:{}/", self.port)
     }
 

@@ -31,7 +31,7 @@ use super::publish_order::{Delivery, find_overtaking};
 use super::publisher::{Published, Status};
 
 /// The maximum number of violations printed.
-pub(super) const MAX_SHOWN: usize = 20;
+pub(crate) const MAX_SHOWN: usize = 20;
 
 /// Statistics and invariant violations.
 #[derive(Clone, Debug, Default)]

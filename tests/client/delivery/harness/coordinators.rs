@@ -19,8 +19,6 @@ const ADMIN: &str = "admin";
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Counters {
     pub(crate) heartbeats: u64,
-    /// The part of `heartbeats` that the survivor handled.
-    pub(crate) survivor_heartbeats: u64,
     pub(crate) logins: u64,
     pub(crate) trimmed: u64,
 }
@@ -31,8 +29,6 @@ pub(crate) struct Coordinators {
     redis_url: String,
     redis_flags: &'static [&'static str],
     instances: Vec<(Proxy, Daemon)>,
-    /// The index of the coordinator that is never killed.
-    survivor: Option<usize>,
     /// The last counters of every process so far, by process ID.
     counters: HashMap<u32, Counters>,
     log_errors: Vec<String>,
@@ -73,54 +69,22 @@ impl Coordinators {
             redis_url,
             redis_flags,
             instances,
-            survivor: None,
             counters: HashMap::new(),
             log_errors: Vec::new(),
             peak_rss_kb: 0,
         }
     }
 
-    /// Makes one coordinator the survivor, which is never killed.
-    pub(crate) fn spare_one(&mut self) {
-        self.survivor = Some(0);
-    }
-
-    /// Returns `index`, or the next one if that is the survivor.
-    pub(super) fn victim(&self, index: usize) -> usize {
-        (index + usize::from(self.survivor == Some(index))) % self.len()
-    }
-
-    /// Swaps the survivor's address with that of the coordinator at `index`.
-    ///
-    /// Whichever address the clients prefer, the survivor then serves them for part of the run.
-    pub(super) fn move_survivor(&mut self, index: usize) {
-        let Some(survivor) = self.survivor else { return };
-        let [one, other] = self.instances.get_disjoint_mut([survivor, index]).unwrap();
-        std::mem::swap(&mut one.1, &mut other.1);
-        for (proxy, daemon) in [one, other] {
-            proxy.set_upstream(Some(daemon.port()));
-        }
-        self.survivor = Some(index);
-    }
-
-    /// Returns the process IDs of the survivor and of the others.
-    pub(super) fn pids(&self) -> (Option<u32>, Vec<u32>) {
-        let mut pids: Vec<u32> = self.instances.iter().map(|(_, daemon)| daemon.pid()).collect();
-        (self.survivor.map(|index| pids.remove(index)), pids)
-    }
-
     /// Returns the totals of all processes. A killed one counts as of the last call before its end.
-    pub(super) async fn counters(&mut self) -> Counters {
-        for (index, (_, daemon)) in self.instances.iter().enumerate() {
+    pub(crate) async fn counters(&mut self) -> Counters {
+        for (_, daemon) in &self.instances {
             let text = String::from_utf8(daemon.api().get("/metrics").await.body).unwrap();
             let sum = |name: &str, label: &str| -> u64 {
                 let lines = text.lines().filter(|line| line.starts_with(name) && line.contains(label));
                 lines.map(|line| line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap()).sum()
             };
-            let heartbeats = sum("rsc_heartbeat_total", "");
             let counters = Counters {
-                heartbeats,
-                survivor_heartbeats: if self.survivor == Some(index) { heartbeats } else { 0 },
+                heartbeats: sum("rsc_heartbeat_total", ""),
                 logins: sum("rsc_http_requests_total", "login"),
                 trimmed: sum("rsc_trimmed_messages_total", ""),
             };
@@ -128,7 +92,6 @@ impl Coordinators {
         }
         self.counters.values().fold(Counters::default(), |total, one| Counters {
             heartbeats: total.heartbeats + one.heartbeats,
-            survivor_heartbeats: total.survivor_heartbeats + one.survivor_heartbeats,
             logins: total.logins + one.logins,
             trimmed: total.trimmed + one.trimmed,
         })
@@ -154,20 +117,16 @@ impl Coordinators {
         (0..self.len()).map(|index| self.api(index)).collect()
     }
 
-    /// Sends SIGKILL. The survivor only becomes unreachable.
+    /// Sends SIGKILL.
     pub(crate) fn kill(&mut self, index: usize) {
-        if self.survivor != Some(index) {
-            self.inspect(index);
-            self.instances[index].1.kill();
-        }
+        self.inspect(index);
+        self.instances[index].1.kill();
         self.instances[index].0.set_upstream(None);
     }
 
     /// Reverts [`Self::kill`].
     pub(crate) async fn start_again(&mut self, index: usize) {
-        if self.survivor != Some(index) {
-            self.instances[index].1 = start(self.configure, &self.redis_url, self.redis_flags).await;
-        }
+        self.instances[index].1 = start(self.configure, &self.redis_url, self.redis_flags).await;
         let (proxy, daemon) = &self.instances[index];
         proxy.set_upstream(Some(daemon.port()));
     }
@@ -195,9 +154,12 @@ impl Coordinators {
     fn inspect(&mut self, index: usize) {
         let daemon = &self.instances[index].1;
         self.peak_rss_kb = self.peak_rss_kb.max(peak_rss_kb(daemon.pid()));
-        let log = daemon.log();
-        let forbidden =
-            log.lines().find(|line| FORBIDDEN_LOG_MESSAGES.iter().any(|never| line.contains(never)));
-        self.log_errors.extend(forbidden.map(str::to_owned));
+        self.log_errors.extend(find_bug(&daemon.log()));
     }
+}
+
+/// Returns the first line of a coordinator's log that indicates a bug.
+pub(crate) fn find_bug(log: &str) -> Option<String> {
+    let line = log.lines().find(|line| FORBIDDEN_LOG_MESSAGES.iter().any(|never| line.contains(never)));
+    line.map(str::to_owned)
 }

@@ -8,7 +8,6 @@ use rand::{RngExt, SeedableRng};
 use tokio::time::{sleep, timeout};
 
 use super::deployment::Deployment;
-use super::shards::MAX_SHARDS;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
@@ -25,8 +24,6 @@ pub(crate) enum Fault {
     Outage,
     /// Drops a reply to the producers, and closes their Redis connections.
     Disconnect,
-    /// Replaces a Redis master with its replica, without losing writes.
-    Failover,
     /// Kills the application behind a sidecar and restarts it.
     KillApplication,
 }
@@ -43,6 +40,9 @@ const ROUND: [Fault; 8] = [
     Fault::Disconnect,
 ];
 
+pub(crate) const MIN_CONSUMERS: usize = 2;
+const MAX_CONSUMERS: usize = 5;
+
 /// How long a fault that is aimed at a resize waits for one.
 const MAX_RESIZE_WAIT: Duration = Duration::from_millis(1_500);
 
@@ -58,7 +58,6 @@ pub(crate) struct FaultCounts {
     pub(crate) pauses: usize,
     pub(crate) outages: usize,
     pub(crate) disconnects: usize,
-    pub(crate) failovers: usize,
     pub(crate) application_kills: usize,
 }
 
@@ -92,8 +91,7 @@ impl FaultInjector {
         let replacements = kills - self.restarts;
         let counts =
             [joins, leaves, self.restarts, replacements, coordinator_kills, pauses, outages, disconnects];
-        counts.iter().all(|count| *count > 0)
-            && self.faults.failovers + self.faults.application_kills >= self.extra.len()
+        counts.iter().all(|count| *count > 0) && self.faults.application_kills >= self.extra.len()
     }
 
     /// Sleeps for a random time in the given range.
@@ -109,18 +107,17 @@ impl FaultInjector {
             self.round.shuffle(&mut self.rng);
         }
         let fault = self.round.pop().unwrap();
-        let (running, (min, max)) = (deployment.consumers.len(), deployment.consumers.limits());
-        let spared = if fault == Fault::Pause { 0 } else { deployment.consumers.survivors };
-        let victim = self.rng.random_range(spared..running);
+        let running = deployment.consumers.len();
+        let victim = self.rng.random_range(0..running);
         let is_aimed = matches!(fault, Fault::KillCoordinator | Fault::Outage | Fault::Disconnect);
         let resizing = if is_aimed { wait_for_resize(deployment).await } else { None };
         self.pause((0, if is_aimed { 20 } else { 500 })).await;
         match fault {
-            Fault::Join if running < max => {
+            Fault::Join if running < MAX_CONSUMERS => {
                 deployment.consumers.start();
                 self.faults.joins += 1;
             }
-            Fault::Leave if running > min => {
+            Fault::Leave if running > MIN_CONSUMERS => {
                 deployment.consumers.stop(victim).await;
                 self.faults.leaves += 1;
             }
@@ -138,11 +135,10 @@ impl FaultInjector {
             }
             Fault::KillCoordinator => {
                 let any = self.rng.random_range(0..deployment.coordinators.len());
-                let index = deployment.coordinators.victim(resizing.unwrap_or(any));
+                let index = resizing.unwrap_or(any);
                 deployment.coordinators.kill(index);
                 self.pause((0, 300)).await;
                 deployment.coordinators.start_again(index).await;
-                deployment.coordinators.move_survivor(index);
                 self.faults.coordinator_kills += 1;
             }
             Fault::Pause => {
@@ -164,11 +160,6 @@ impl FaultInjector {
             Fault::Disconnect => {
                 let is_lost = deployment.producer_link().drop_replies(MAX_REPLY_WAIT).await;
                 self.faults.disconnects += usize::from(is_lost);
-            }
-            Fault::Failover => {
-                let shard = deployment.shards.get(self.rng.random_range(0..MAX_SHARDS));
-                deployment.redis.fail_over(shard.key.clone()).await;
-                self.faults.failovers += 1;
             }
             Fault::KillApplication => {
                 let application = deployment.consumers.application(victim).expect("consumers are sidecars");

@@ -6,6 +6,7 @@
 
 mod application;
 mod check;
+mod consumer_process;
 mod consumers;
 mod coordinators;
 mod deployment;
@@ -25,20 +26,21 @@ mod resizer;
 mod servers;
 mod shards;
 mod steps;
-mod usage;
 
-pub(crate) use application::check_journal;
-pub(crate) use check::check;
+pub(crate) use application::{Application, check_journal};
+pub(crate) use check::{Findings, MAX_SHOWN, check};
 
+pub(crate) use consumer_process::{ConsumerProcess, python_consumer};
 pub(crate) use consumers::{Consumers, count, now_us};
+pub(crate) use coordinators::{Counters, find_bug};
 pub(crate) use history::{HandlerCall, Outcome, ProcessExit, ProcessHistory};
+pub(crate) use process::{descriptors, rss_kb};
 pub(crate) use publisher::{Load, Published, Status};
 pub(crate) use report::{Report, unfinished_report};
 
 pub(crate) use deployment::Deployment;
-pub(crate) use faults::{Fault, FaultInjector};
+pub(crate) use faults::{Fault, FaultInjector, MIN_CONSUMERS};
 pub(crate) use operator::Operator;
 pub(crate) use resizer::{Resizer, Resizes};
 pub(crate) use servers::Servers;
 pub(crate) use steps::{Operations, draw_round};
-pub(crate) use usage::Timeline;

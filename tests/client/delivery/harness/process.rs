@@ -17,12 +17,12 @@ pub(super) fn peak_rss_kb(pid: u32) -> u64 {
 }
 
 /// Returns the resident memory in kB. The process must be running.
-pub(super) fn rss_kb(pid: u32) -> u64 {
+pub(crate) fn rss_kb(pid: u32) -> u64 {
     status_field(pid, "VmRSS").unwrap().parse().unwrap()
 }
 
 /// Counts the open file descriptors. The process must be running.
-pub(super) fn descriptors(pid: u32) -> u64 {
+pub(crate) fn descriptors(pid: u32) -> u64 {
     u64::try_from(fs::read_dir(format!("/proc/{pid}/fd")).unwrap().count()).unwrap()
 }
 

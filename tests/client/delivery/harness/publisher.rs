@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
@@ -23,8 +23,6 @@ pub(crate) struct Load {
     pub(crate) batch: u32,
     /// The number of unhandled messages at which publishing waits.
     pub(crate) backlog: u64,
-    /// The average number of messages per second, or `None` for as many as the backlog allows.
-    pub(crate) rate: Option<u32>,
     /// The coordinators' `publish-margin`.
     pub(crate) margin: Duration,
 }
@@ -94,7 +92,6 @@ pub(super) struct Ledger {
     handled: Arc<AtomicU64>,
     resize_request: watch::Receiver<Option<usize>>,
     extra_batches: u32,
-    started: Instant,
 }
 
 #[derive(Default)]
@@ -111,8 +108,7 @@ impl Publisher {
         handled: Arc<AtomicU64>,
         resize_request: watch::Receiver<Option<usize>>,
     ) -> Self {
-        let (shared, started) = (Arc::default(), Instant::now());
-        let ledger = Ledger { load, shared, handled, resize_request, extra_batches: 0, started };
+        let ledger = Ledger { load, shared: Arc::default(), handled, resize_request, extra_batches: 0 };
         Publisher { ledger, tasks: JoinSet::new() }
     }
 
@@ -155,7 +151,7 @@ impl Ledger {
             }
             let accepted = self.shared.accepted.load(Ordering::Relaxed);
             let has_capacity = accepted <= count(&self.handled) + self.load.backlog;
-            if self.extra_batches > 0 || (has_capacity && self.is_due()) {
+            if self.extra_batches > 0 || has_capacity {
                 break;
             }
             sleep(Duration::from_millis(5)).await;
@@ -166,11 +162,6 @@ impl Ledger {
         let end = (start + self.load.batch).min(self.load.max_messages);
         statuses.resize(usize::try_from(end).unwrap(), Status::Unknown);
         (start < end).then_some(start..end)
-    }
-
-    fn is_due(&self) -> bool {
-        let submitted = u64::try_from(self.published().statuses.len()).unwrap();
-        self.load.rate.is_none_or(|rate| self.started.elapsed() * rate >= Duration::from_secs(submitted))
     }
 
     pub(super) fn record(&self, sequence: u32, status: Status) {

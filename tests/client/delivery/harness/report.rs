@@ -5,12 +5,12 @@ use std::time::Duration;
 use rsc_protocol::resize::Retire;
 
 use super::check::{Findings, MAX_SHOWN};
+use super::coordinators::Counters;
 use super::faults::FaultCounts;
 use super::history::ProcessHistory;
 use super::producers::PRODUCERS;
 use super::publisher::{Published, Status};
 use super::resizer::{Kind, OverBacklog, Resizes};
-use super::usage::Timeline;
 
 pub(crate) struct Report<'r> {
     pub(crate) seed: u64,
@@ -21,7 +21,7 @@ pub(crate) struct Report<'r> {
     pub(crate) resizes: &'r Resizes,
     pub(crate) over_backlog: OverBacklog,
     pub(crate) histories: &'r [ProcessHistory],
-    pub(crate) timeline: &'r Timeline,
+    pub(crate) counters: Counters,
     pub(crate) coordinators_rss_kb: u64,
     /// Network bytes received and sent by Redis.
     pub(crate) redis_bytes: (u64, u64),
@@ -29,9 +29,9 @@ pub(crate) struct Report<'r> {
 }
 
 /// Renders the report of a run that has not reached its checks.
-pub(crate) fn unfinished_report(seed: u64, faults: FaultCounts, timeline: &Timeline) -> String {
+pub(crate) fn unfinished_report(seed: u64, faults: FaultCounts) -> String {
     let result = "**unfinished**. The test is still running, or its output shows why it stopped";
-    format!("# Delivery test, TEST_SEED={seed}\n\nResult: {result}.\n\n`{faults:?}`\n\n{}", timeline.text())
+    format!("# Delivery test, TEST_SEED={seed}\n\nResult: {result}.\n\n`{faults:?}`\n")
 }
 
 impl Report<'_> {
@@ -48,7 +48,7 @@ impl Report<'_> {
             0 => "no violations".to_owned(),
             count => format!("**{count} violations**"),
         };
-        let (counters, tolerated) = (self.timeline.counters(), findings.tolerated);
+        let (counters, tolerated) = (self.counters, findings.tolerated);
         let rows = [
             ("messages", findings.messages.to_string()),
             ("lost", findings.lost.to_string()),
@@ -80,11 +80,7 @@ impl Report<'_> {
             ),
             ("coordinator kills, full outages", format!("{}, {}", faults.coordinator_kills, faults.outages)),
             ("kills of an application behind a sidecar", faults.application_kills.to_string()),
-            ("Redis failovers", faults.failovers.to_string()),
-            (
-                "heartbeats, on a coordinator that was never killed",
-                format!("{}, {}", counters.heartbeats, counters.survivor_heartbeats),
-            ),
+            ("heartbeats", counters.heartbeats.to_string()),
             ("logins", counters.logins.to_string()),
             ("messages trimmed by retention", counters.trimmed.to_string()),
             (
@@ -133,8 +129,7 @@ impl Report<'_> {
             findings.violations.iter().take(MAX_SHOWN).map(|text| format!("- `{text}`\n")).collect();
         format!(
             "# Delivery test, TEST_SEED={seed}\n\nResult: {verdict}.\n{violations}\n\
-             | | |\n| --- | --- |\n{rows}\n{}",
-            self.timeline.text()
+             | | |\n| --- | --- |\n{rows}"
         )
     }
 }

@@ -1,15 +1,12 @@
 //! The Redis deployment under test: one server or a cluster.
 
-use std::sync::Arc;
-
 use rsc_client::{ConnectionSettings, RedisMode};
-use tokio::task::spawn_blocking;
 
 use rsc_testkit::{RedisCluster, RedisServer, wait_for};
 
 pub(crate) enum Servers {
     Single(Box<RedisServer>),
-    Cluster(Arc<RedisCluster>),
+    Cluster(RedisCluster),
 }
 
 impl Servers {
@@ -19,19 +16,9 @@ impl Servers {
 
     /// Starts a cluster of three masters that never fails over, because a failover can lose writes.
     pub(crate) fn cluster() -> Self {
-        Self::cluster_with("cluster-node-timeout", "3600000")
-    }
-
-    /// Starts a cluster that fails over only on request. It keeps the short node timeout, which is
-    /// also the basis of the minimum time between elections.
-    pub(crate) fn cluster_with_manual_failover() -> Self {
-        Self::cluster_with("cluster-replica-no-failover", "yes")
-    }
-
-    fn cluster_with(setting: &str, value: &str) -> Self {
-        let servers = Servers::Cluster(Arc::new(RedisCluster::start()));
+        let servers = Servers::Cluster(RedisCluster::start());
         for node in servers.nodes() {
-            node.exec(&["CONFIG", "SET", setting, value]);
+            node.exec(&["CONFIG", "SET", "cluster-node-timeout", "3600000"]);
         }
         servers
     }
@@ -67,17 +54,6 @@ impl Servers {
             client_name: client_name.to_owned(),
             ..ConnectionSettings::new(self.url())
         }
-    }
-
-    /// Replaces the master of `key` with its synchronized replica, which loses no writes.
-    pub(super) async fn fail_over(&self, key: String) {
-        let Servers::Cluster(cluster) = self else { panic!("a single server cannot fail over") };
-        let cluster = Arc::clone(cluster);
-        let failover = spawn_blocking(move || {
-            cluster.wait_until_healthy();
-            cluster.take_over(cluster.replica_of(cluster.master_of(&key)));
-        });
-        failover.await.unwrap();
     }
 
     /// Sums a field of `INFO` over all nodes.

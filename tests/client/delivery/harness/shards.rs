@@ -87,15 +87,6 @@ impl Shards {
         }
         backlog
     }
-
-    /// Returns the number of messages in all shards.
-    pub(super) async fn stored(&self) -> u64 {
-        let mut stored = 0;
-        for shard in &self.0 {
-            stored += shard.query::<u64>(redis::cmd("XLEN").arg(&shard.key)).await.unwrap_or(0);
-        }
-        stored
-    }
 }
 
 impl Shard {

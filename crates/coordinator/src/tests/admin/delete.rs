@@ -38,33 +38,95 @@ fn active_group_needs_force_and_is_recreated_with_higher_versions() {
     });
 }
 
-/// After total data loss, a heartbeat is a new instance's only evidence that the group existed.
-#[test]
-fn recreated_group_waits_for_orphaned_leases() {
-    in_system(async {
-        let lost = start(long_lease("a"), &memory_store());
-        create(&lost, &orders(), 4).await;
-        let mut reader = MemberState::new("reader");
-        reader.heartbeat_ok(&lost, &orders()).await;
-        let mut settings = long_lease("b");
-        settings.timing.member_lease_ttl_ms = 3_000;
-        let coordinator = start(settings, &memory_store());
-        let last_heartbeat = Instant::now();
-        let response = reader.heartbeat(&coordinator, &orders()).await.unwrap();
-        assert_eq!(response.status, Status::UnknownMemberId);
-        create(&coordinator, &orders(), 4).await;
-        let mut next = MemberState::new("next");
-        let response = next.heartbeat_ok(&coordinator, &orders()).await;
-        if last_heartbeat.elapsed() < Duration::from_secs(2) {
-            assert_eq!(response.assignment.assigned_shards, [], "others may be reading");
-            assert_eq!(response.assignment.pending_shards.len(), 4);
-        }
-        eventually("the orphaned leases expire", async || {
-            next.heartbeat_ok(&coordinator, &orders()).await.assignment.assigned_shards.len() == 4
-        })
-        .await;
-        assert!(last_heartbeat.elapsed() > Duration::from_millis(2_900), "{:?}", last_heartbeat.elapsed());
-    });
+mod real_time {
+    use super::*;
+
+    /// After total data loss, a heartbeat is a new instance's only evidence that the group existed.
+    #[test]
+    fn recreated_group_waits_for_orphaned_leases() {
+        in_system(async {
+            let lost = start(long_lease("a"), &memory_store());
+            create(&lost, &orders(), 4).await;
+            let mut reader = MemberState::new("reader");
+            reader.heartbeat_ok(&lost, &orders()).await;
+            let mut settings = long_lease("b");
+            settings.timing.member_lease_ttl_ms = 3_000;
+            let coordinator = start(settings, &memory_store());
+            let last_heartbeat = Instant::now();
+            let response = reader.heartbeat(&coordinator, &orders()).await.unwrap();
+            assert_eq!(response.status, Status::UnknownMemberId);
+            create(&coordinator, &orders(), 4).await;
+            let mut next = MemberState::new("next");
+            let response = next.heartbeat_ok(&coordinator, &orders()).await;
+            if last_heartbeat.elapsed() < Duration::from_secs(2) {
+                assert_eq!(response.assignment.assigned_shards, [], "others may be reading");
+                assert_eq!(response.assignment.pending_shards.len(), 4);
+            }
+            eventually("the orphaned leases expire", async || {
+                next.heartbeat_ok(&coordinator, &orders()).await.assignment.assigned_shards.len() == 4
+            })
+            .await;
+            assert!(
+                last_heartbeat.elapsed() > Duration::from_millis(2_900),
+                "{:?}",
+                last_heartbeat.elapsed()
+            );
+        });
+    }
+
+    #[test]
+    fn expired_members_do_not_block_deletion() {
+        in_system(async {
+            let store = memory_store();
+            let mut settings = settings("a");
+            settings.timing.member_lease_ttl_ms = 1_000;
+            // Allow only one tick, so that the deletion must run maintenance itself.
+            settings.tick_interval = Duration::from_secs(3_600);
+            let coordinator = start(settings, &store);
+            create(&coordinator, &orders(), 4).await;
+            coordinator.registry().request_tick(&orders());
+            eventually("the first tick runs", || async {
+                coordinator.queries().actor(&orders()).await.unwrap().last_tick_at.is_some()
+            })
+            .await;
+            MemberState::new("m1").heartbeat_ok(&coordinator, &orders()).await;
+            let last_heartbeat = Instant::now();
+            let rejected = coordinator.groups().delete(&orders(), delete_request(false)).await;
+            assert_eq!(code(rejected), "GROUP_HAS_ACTIVE_MEMBERS");
+            eventually("the lease expires", || async {
+                last_heartbeat.elapsed() > Duration::from_millis(1_020)
+            })
+            .await;
+            let group = stored_group(&coordinator, &orders()).await;
+            assert!(group.members["m1"].is_live(), "maintenance has not run");
+            // Retry in case a pause of the test machine started a grace period.
+            eventually("the group can be deleted", || async {
+                coordinator.groups().delete(&orders(), delete_request(false)).await.is_ok()
+            })
+            .await;
+        });
+    }
+
+    #[test]
+    fn a_long_wait_for_a_mutex_is_not_a_timeout_of_redis() {
+        in_system(async {
+            let server = RedisServer::start();
+            let store = server.store_with(TIMEOUT);
+            let mut settings = settings("a");
+            settings.mutex_acquire_timeout = settings.admin_idle_timeout() * 2;
+            let coordinator = start(settings, &store);
+            create(&coordinator, &orders(), 1).await;
+            server.exec(&["SET", &Keys::default().mutex(&orders()), "other"]);
+            server.exec(&["SET", &Keys::default().stream_mutex("orders"), "other"]);
+            let groups = coordinator.groups();
+            let (existing, new) = (orders(), key("orders", "audit"));
+            let (deleted, created) = tokio::join!(
+                groups.delete(&existing, delete_request(true)),
+                groups.create(&new, group_request(None))
+            );
+            assert_eq!([code(deleted), code(created)], ["COORDINATOR_STATE_MUTEX_UNAVAILABLE"; 2]);
+        });
+    }
 }
 
 #[test]
@@ -93,37 +155,6 @@ fn requires_requester_and_reason() {
             assert_eq!(code(rejected), "INVALID_REQUEST", "{requester:?} {reason:?}");
         }
         stored_group(&coordinator, &orders()).await;
-    });
-}
-
-#[test]
-fn expired_members_do_not_block_deletion() {
-    in_system(async {
-        let store = memory_store();
-        let mut settings = settings("a");
-        settings.timing.member_lease_ttl_ms = 1_000;
-        // Allow only one tick, so that the deletion must run maintenance itself.
-        settings.tick_interval = Duration::from_secs(3_600);
-        let coordinator = start(settings, &store);
-        create(&coordinator, &orders(), 4).await;
-        coordinator.registry().request_tick(&orders());
-        eventually("the first tick runs", || async {
-            coordinator.queries().actor(&orders()).await.unwrap().last_tick_at.is_some()
-        })
-        .await;
-        MemberState::new("m1").heartbeat_ok(&coordinator, &orders()).await;
-        let last_heartbeat = Instant::now();
-        let rejected = coordinator.groups().delete(&orders(), delete_request(false)).await;
-        assert_eq!(code(rejected), "GROUP_HAS_ACTIVE_MEMBERS");
-        eventually("the lease expires", || async { last_heartbeat.elapsed() > Duration::from_millis(1_020) })
-            .await;
-        let group = stored_group(&coordinator, &orders()).await;
-        assert!(group.members["m1"].is_live(), "maintenance has not run");
-        // Retry in case a pause of the test machine started a grace period.
-        eventually("the group can be deleted", || async {
-            coordinator.groups().delete(&orders(), delete_request(false)).await.is_ok()
-        })
-        .await;
     });
 }
 
@@ -283,26 +314,5 @@ fn versions_increase_after_peer_deletes_missing_group() {
                 );
             }
         }
-    });
-}
-
-#[test]
-fn a_long_wait_for_a_mutex_is_not_a_timeout_of_redis() {
-    in_system(async {
-        let server = RedisServer::start();
-        let store = server.store_with(TIMEOUT);
-        let mut settings = settings("a");
-        settings.mutex_acquire_timeout = settings.admin_idle_timeout() * 2;
-        let coordinator = start(settings, &store);
-        create(&coordinator, &orders(), 1).await;
-        server.exec(&["SET", &Keys::default().mutex(&orders()), "other"]);
-        server.exec(&["SET", &Keys::default().stream_mutex("orders"), "other"]);
-        let groups = coordinator.groups();
-        let (existing, new) = (orders(), key("orders", "audit"));
-        let (deleted, created) = tokio::join!(
-            groups.delete(&existing, delete_request(true)),
-            groups.create(&new, group_request(None))
-        );
-        assert_eq!([code(deleted), code(created)], ["COORDINATOR_STATE_MUTEX_UNAVAILABLE"; 2]);
     });
 }

@@ -119,7 +119,7 @@ fn prepared_migration_survives_failed_request() {
     in_system(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
-        let coordinator = start(settings("a"), &store);
+        let coordinator = start(long_lease("a"), &store);
         create(&coordinator, &orders(), 1).await;
         // Provisioning is retried once.
         store.fail_next("provision", Fault::NotSent);
@@ -158,18 +158,51 @@ fn undone_migration_is_not_in_doubt() {
     });
 }
 
-#[test]
-fn times_out_within_a_third_of_a_lease() {
-    let calls = ["index", "lock_stream", "create", "provision", "commit", "unlock_stream"];
-    // Starting a server blocks the thread, so all of them start before the cases do.
-    let creation_servers = calls.map(|call| (call, RedisServer::start()));
-    let resize_server = RedisServer::start();
-    let deletion_server = RedisServer::start();
-    in_system(async {
-        let creations = creation_servers.iter().map(|(call, server)| creation_times_out(server, call));
-        join3(join_all(creations), resize_times_out(&resize_server), deletion_times_out(&deletion_server))
+mod real_time {
+    use super::*;
+
+    #[test]
+    fn times_out_within_a_third_of_a_lease() {
+        let calls = ["index", "lock_stream", "create", "provision", "commit", "unlock_stream"];
+        // Starting a server blocks the thread, so all of them start before the cases do.
+        let creation_servers = calls.map(|call| (call, RedisServer::start()));
+        let resize_server = RedisServer::start();
+        let deletion_server = RedisServer::start();
+        in_system(async {
+            let creations = creation_servers.iter().map(|(call, server)| creation_times_out(server, call));
+            join3(
+                join_all(creations),
+                resize_times_out(&resize_server),
+                deletion_times_out(&deletion_server),
+            )
             .await;
-    });
+        });
+    }
+
+    #[test]
+    fn progress_resets_timeout() {
+        in_system(async {
+            let server = RedisServer::start();
+            let store = FaultyStore::new(server.store());
+            let mut settings = settings("a");
+            settings.timing.member_lease_ttl_ms = 2_000;
+            let coordinator = start(settings, &store);
+            store.block("provision");
+            let groups = ["a", "b", "c", "d"];
+            let creation = {
+                let coordinator = coordinator.clone();
+                tokio::task::spawn_local(async move {
+                    coordinator.groups().create_stream("orders", stream_request(Some(1), &groups)).await
+                })
+            };
+            for count in 1..=groups.len() {
+                eventually("the next group is provisioned", async || store.calls("provision") == count).await;
+                tokio::time::sleep(Duration::from_millis(800)).await;
+                store.block("provision");
+            }
+            creation.await.unwrap().expect("no single step exceeds the timeout");
+        });
+    }
 }
 
 async fn creation_times_out(server: &RedisServer, blocked_call: &'static str) {
@@ -223,29 +256,4 @@ async fn start_with_other_stream(server: &RedisServer) -> (Arc<FaultyStore>, Coo
     let coordinator = start(settings, &store);
     create(&coordinator, &key("other", "g"), 1).await;
     (store, coordinator)
-}
-
-#[test]
-fn progress_resets_timeout() {
-    in_system(async {
-        let server = RedisServer::start();
-        let store = FaultyStore::new(server.store());
-        let mut settings = settings("a");
-        settings.timing.member_lease_ttl_ms = 2_000;
-        let coordinator = start(settings, &store);
-        store.block("provision");
-        let groups = ["a", "b", "c", "d"];
-        let creation = {
-            let coordinator = coordinator.clone();
-            tokio::task::spawn_local(async move {
-                coordinator.groups().create_stream("orders", stream_request(Some(1), &groups)).await
-            })
-        };
-        for count in 1..=groups.len() {
-            eventually("the next group is provisioned", async || store.calls("provision") == count).await;
-            tokio::time::sleep(Duration::from_millis(800)).await;
-            store.block("provision");
-        }
-        creation.await.unwrap().expect("no single step exceeds the timeout");
-    });
 }

@@ -192,28 +192,32 @@ fn ignores_tombstone_of_colliding_name() {
     });
 }
 
-#[test]
-fn repeated_lock_timeouts_mark_group_unhealthy() {
-    in_system(async {
-        let server = RedisServer::start();
-        let mut settings = long_lease("a");
-        settings.mutex_acquire_timeout = Duration::from_millis(50);
-        let coordinator = start(settings, &server.store());
-        create(&coordinator, &orders(), 4).await;
-        let mut member = MemberState::new("m1");
-        member.heartbeat_ok(&coordinator, &orders()).await;
-        let mutex = Keys::default().mutex(&orders());
-        let _: () = server.run(redis::cmd("SET").arg(&mutex).arg("another:token"));
-        for expected in ["IDLE", "IDLE", "UNHEALTHY"] {
-            member.heartbeat(&coordinator, &orders()).await.unwrap();
-            assert_eq!(coordinator.queries().actor(&orders()).await.unwrap().state, expected);
-        }
-        let _: i64 = server.run(redis::cmd("DEL").arg(&mutex));
-        // Retry, because the short acquire timeout can expire on a slow machine.
-        eventually("the group recovers", async || {
-            member.heartbeat(&coordinator, &orders()).await.unwrap();
-            coordinator.queries().actor(&orders()).await.unwrap().state == "IDLE"
-        })
-        .await;
-    });
+mod real_time {
+    use super::*;
+
+    #[test]
+    fn repeated_lock_timeouts_mark_group_unhealthy() {
+        in_system(async {
+            let server = RedisServer::start();
+            let mut settings = long_lease("a");
+            settings.mutex_acquire_timeout = Duration::from_millis(50);
+            let coordinator = start(settings, &server.store());
+            create(&coordinator, &orders(), 4).await;
+            let mut member = MemberState::new("m1");
+            member.heartbeat_ok(&coordinator, &orders()).await;
+            let mutex = Keys::default().mutex(&orders());
+            let _: () = server.run(redis::cmd("SET").arg(&mutex).arg("another:token"));
+            for expected in ["IDLE", "IDLE", "UNHEALTHY"] {
+                member.heartbeat(&coordinator, &orders()).await.unwrap();
+                assert_eq!(coordinator.queries().actor(&orders()).await.unwrap().state, expected);
+            }
+            let _: i64 = server.run(redis::cmd("DEL").arg(&mutex));
+            // Retry, because the short acquire timeout can expire on a slow machine.
+            eventually("the group recovers", async || {
+                member.heartbeat(&coordinator, &orders()).await.unwrap();
+                coordinator.queries().actor(&orders()).await.unwrap().state == "IDLE"
+            })
+            .await;
+        });
+    }
 }

@@ -12,7 +12,7 @@ use crate::{Coordinator, CoordinatorError, CoordinatorSettings, ScaleOutcome};
 
 /// Settings with short routing cache TTLs and frequent index refreshes.
 fn fast_settings(instance_id: &str) -> CoordinatorSettings {
-    let mut settings = settings(instance_id);
+    let mut settings = long_lease(instance_id);
     settings.timing.routing_cache_ttl_ms = 100;
     settings.timing.publish_margin_ms = 100;
     settings.index_refresh_interval = Duration::from_millis(100);
@@ -87,67 +87,119 @@ fn scale_and_delete_before_read(last_read: usize) {
     });
 }
 
-#[test]
-fn idle_peer_finishes_migration() {
-    in_system(async {
-        let server = RedisServer::start();
-        let store = server.store();
-        let with_long_wait = |instance_id| {
-            let mut settings = fast_settings(instance_id);
-            // The first instance has to stop before the migration can finish.
-            settings.timing.publish_margin_ms = 3_000;
-            settings
-        };
-        let one = start(with_long_wait("one"), &store);
-        let groups = two_groups(&one, 8).await;
-        let two = start(with_long_wait("two"), &store);
-        for group in &groups {
-            eventually("the second instance has found the group", || async {
-                two.queries().actor(group).await.is_ok_and(|actor| actor.transactions > 0)
+mod real_time {
+    use super::*;
+
+    #[test]
+    fn idle_peer_finishes_migration() {
+        in_system(async {
+            let server = RedisServer::start();
+            let store = server.store();
+            let with_long_wait = |instance_id| {
+                let mut settings = fast_settings(instance_id);
+                // An idle instance looks for changes three times per lease.
+                settings.timing.member_lease_ttl_ms = 2_000;
+                // The first instance has to stop before the migration can finish.
+                settings.timing.publish_margin_ms = 3_000;
+                settings
+            };
+            let one = start(with_long_wait("one"), &store);
+            let groups = two_groups(&one, 8).await;
+            let two = start(with_long_wait("two"), &store);
+            for group in &groups {
+                eventually("the second instance has found the group", || async {
+                    two.queries().actor(group).await.is_ok_and(|actor| actor.transactions > 0)
+                })
+                .await;
+            }
+            let id = scale(&one, 3).await.unwrap();
+            one.begin_termination();
+            one.stopped(Duration::from_secs(10)).await.unwrap();
+            for group in &groups {
+                assert!(
+                    stored_group(&two, group).await.active_resharding_id.is_some(),
+                    "the migration waits for routing caches to expire"
+                );
+            }
+            wait_for_migration(&two, &groups, &id, 3, MigrationState::Deprecated).await;
+        });
+    }
+
+    #[test]
+    fn idle_peer_expires_members_that_joined_elsewhere() {
+        in_system(async {
+            let server = RedisServer::start();
+            let store = server.store();
+            let mut timing = fast_settings("one");
+            timing.timing.member_lease_ttl_ms = 400;
+            let one = start(timing.clone(), &store);
+            create(&one, &orders(), 2).await;
+            timing.instance_id = "two".to_owned();
+            let two = start(timing.clone(), &store);
+            eventually("the second instance has loaded the group", || async {
+                two.queries().actor(&orders()).await.is_ok_and(|actor| actor.transactions > 0)
             })
             .await;
-        }
-        let id = scale(&one, 3).await.unwrap();
-        one.begin_termination();
-        one.stopped(Duration::from_secs(10)).await.unwrap();
-        for group in &groups {
-            assert!(
-                stored_group(&two, group).await.active_resharding_id.is_some(),
-                "the migration waits for routing caches to expire"
-            );
-        }
-        wait_for_migration(&two, &groups, &id, 3, MigrationState::Deprecated).await;
-    });
-}
+            MemberState::new("m1").heartbeat_ok(&one, &orders()).await;
+            one.begin_termination();
+            one.stopped(Duration::from_secs(10)).await.unwrap();
+            // Read the store directly: a read through the coordinator would request a tick.
+            eventually("the silent member has expired", || async {
+                let ReadResult::Metadata { fields, .. } = store.read(&orders()).await.unwrap() else {
+                    return false;
+                };
+                let found = rsc_core::load(&orders(), &fields, &timing.timing).unwrap();
+                found.group.live_members().next().is_none()
+            })
+            .await;
+        });
+    }
 
-#[test]
-fn idle_peer_expires_members_that_joined_elsewhere() {
-    in_system(async {
-        let server = RedisServer::start();
-        let store = server.store();
-        let mut timing = fast_settings("one");
-        timing.timing.member_lease_ttl_ms = 400;
-        let one = start(timing.clone(), &store);
-        create(&one, &orders(), 2).await;
-        timing.instance_id = "two".to_owned();
-        let two = start(timing.clone(), &store);
-        eventually("the second instance has loaded the group", || async {
-            two.queries().actor(&orders()).await.is_ok_and(|actor| actor.transactions > 0)
-        })
-        .await;
-        MemberState::new("m1").heartbeat_ok(&one, &orders()).await;
-        one.begin_termination();
-        one.stopped(Duration::from_secs(10)).await.unwrap();
-        // Read the store directly: a read through the coordinator would request a tick.
-        eventually("the silent member has expired", || async {
-            let ReadResult::Metadata { fields, .. } = store.read(&orders()).await.unwrap() else {
-                return false;
-            };
-            let found = rsc_core::load(&orders(), &fields, &timing.timing).unwrap();
-            found.group.live_members().next().is_none()
-        })
-        .await;
-    });
+    #[test]
+    fn scales_to_zero_rolls_back_and_scales_out() {
+        in_system(async {
+            let server = RedisServer::start();
+            let mut settings = fast_settings("one");
+            // Each migration has to outlast the requests that follow its start.
+            settings.timing.publish_margin_ms = 1_500;
+            let coordinator = start(settings, &server.store());
+            let groups = two_groups(&coordinator, 4).await;
+            let mut member = MemberState::new("m1");
+            member.heartbeat_ok(&coordinator, &groups[0]).await;
+            member.heartbeat_ok(&coordinator, &groups[0]).await;
+            let id = scale(&coordinator, 0).await.unwrap();
+            assert_eq!(scale(&coordinator, 0).await.unwrap(), id, "the same migration is resumed");
+            assert_eq!(code(scale(&coordinator, 2).await), "ACTIVE_MIGRATION_EXISTS");
+            let deleting = ScaleRequest { retire: Some(Retire::Delete), ..scale_request(0) };
+            let rejected = coordinator.resizes().scale("orders", None, deleting).await.unwrap_err();
+            assert!(rejected.to_string().contains("is running with retire KEEP"), "{rejected}");
+            eventually("the member has released all shards", async || {
+                member.heartbeat_ok(&coordinator, &groups[0]).await;
+                member.owned.is_empty()
+            })
+            .await;
+            wait_for_migration(&coordinator, &groups, &id, 0, MigrationState::Deprecated).await;
+            let rollback =
+                RollbackRequest { requested_by: "test".into(), reason: "a test".into(), dry_run: false };
+            let rejected = coordinator.resizes().roll_back(&groups[1], &id, rollback.clone()).await;
+            assert_eq!(code(rejected), "ROLLBACK_NOT_ALLOWED");
+            let id = scale(&coordinator, 5).await.unwrap();
+            let row =
+                coordinator.resizes().roll_back(&groups[1], &id, rollback.clone()).await.unwrap().migration;
+            assert_eq!(row.state, MigrationState::RollingBack);
+            wait_for_migration(&coordinator, &groups, &id, 0, MigrationState::RolledBack).await;
+            let again =
+                coordinator.resizes().roll_back(&groups[0], &id, rollback.clone()).await.unwrap().migration;
+            assert_eq!(again.state, MigrationState::RolledBack, "rollback is idempotent");
+            assert_eq!(
+                code(coordinator.resizes().roll_back(&groups[0], "reshard-x", rollback).await),
+                "MIGRATION_NOT_FOUND"
+            );
+            let id = scale(&coordinator, 4).await.unwrap();
+            wait_for_migration(&coordinator, &groups, &id, 4, MigrationState::Deprecated).await;
+            assert_eq!(scale(&coordinator, 4).await.unwrap(), "noop");
+        });
+    }
 }
 
 #[test]
@@ -199,50 +251,5 @@ fn undoes_partially_prepared_migration() {
         .await;
         let id = scale(&coordinator, 6).await.unwrap();
         wait_for_migration(&coordinator, &groups, &id, 6, MigrationState::Deprecated).await;
-    });
-}
-
-#[test]
-fn scales_to_zero_rolls_back_and_scales_out() {
-    in_system(async {
-        let server = RedisServer::start();
-        let mut settings = fast_settings("one");
-        // Each migration has to outlast the requests that follow its start.
-        settings.timing.publish_margin_ms = 1_500;
-        let coordinator = start(settings, &server.store());
-        let groups = two_groups(&coordinator, 4).await;
-        let mut member = MemberState::new("m1");
-        member.heartbeat_ok(&coordinator, &groups[0]).await;
-        member.heartbeat_ok(&coordinator, &groups[0]).await;
-        let id = scale(&coordinator, 0).await.unwrap();
-        assert_eq!(scale(&coordinator, 0).await.unwrap(), id, "the same migration is resumed");
-        assert_eq!(code(scale(&coordinator, 2).await), "ACTIVE_MIGRATION_EXISTS");
-        let deleting = ScaleRequest { retire: Some(Retire::Delete), ..scale_request(0) };
-        let rejected = coordinator.resizes().scale("orders", None, deleting).await.unwrap_err();
-        assert!(rejected.to_string().contains("is running with retire KEEP"), "{rejected}");
-        eventually("the member has released all shards", async || {
-            member.heartbeat_ok(&coordinator, &groups[0]).await;
-            member.owned.is_empty()
-        })
-        .await;
-        wait_for_migration(&coordinator, &groups, &id, 0, MigrationState::Deprecated).await;
-        let rollback =
-            RollbackRequest { requested_by: "test".into(), reason: "a test".into(), dry_run: false };
-        let rejected = coordinator.resizes().roll_back(&groups[1], &id, rollback.clone()).await;
-        assert_eq!(code(rejected), "ROLLBACK_NOT_ALLOWED");
-        let id = scale(&coordinator, 5).await.unwrap();
-        let row = coordinator.resizes().roll_back(&groups[1], &id, rollback.clone()).await.unwrap().migration;
-        assert_eq!(row.state, MigrationState::RollingBack);
-        wait_for_migration(&coordinator, &groups, &id, 0, MigrationState::RolledBack).await;
-        let again =
-            coordinator.resizes().roll_back(&groups[0], &id, rollback.clone()).await.unwrap().migration;
-        assert_eq!(again.state, MigrationState::RolledBack, "rollback is idempotent");
-        assert_eq!(
-            code(coordinator.resizes().roll_back(&groups[0], "reshard-x", rollback).await),
-            "MIGRATION_NOT_FOUND"
-        );
-        let id = scale(&coordinator, 4).await.unwrap();
-        wait_for_migration(&coordinator, &groups, &id, 4, MigrationState::Deprecated).await;
-        assert_eq!(scale(&coordinator, 4).await.unwrap(), "noop");
     });
 }

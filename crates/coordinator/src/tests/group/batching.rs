@@ -7,33 +7,38 @@ use rsc_protocol::Status;
 
 use crate::tests::*;
 
-#[test]
-fn batches_concurrent_heartbeats() {
-    in_system(async {
-        let server = RedisServer::start();
-        let store = FaultyStore::new(server.store());
-        let coordinator = start(long_lease("a"), &store);
-        create(&coordinator, &orders(), 100).await;
-        let mut members: Vec<MemberState> = (0..100).map(|n| MemberState::new(&format!("m{n:03}"))).collect();
-        for round in 0..4 {
-            let commits_before = store.calls("commit");
-            let heartbeats = members.iter_mut().map(|member| {
-                let coordinator = coordinator.clone();
-                let group = orders();
-                async move { member.heartbeat(&coordinator, &group).await.unwrap() }
-            });
-            let responses = join_all(heartbeats).await;
-            assert!(responses.iter().all(|response| response.status == Status::Ok));
-            let commits = store.calls("commit") - commits_before;
-            assert!(commits <= 10, "{commits} commits for 100 heartbeats in round {round}");
-        }
-        let group = stored_group(&coordinator, &orders()).await;
-        assert_eq!(group.live_members().count(), 100);
-        assert!(members.iter().all(|member| member.owned.len() == 1), "one shard per member");
-        wait_until_idle(&coordinator, &orders()).await;
-        let status = coordinator.queries().actor(&orders()).await.unwrap();
-        assert!(status.transactions <= 40, "{} transactions for 400 heartbeats", status.transactions);
-    });
+mod real_time {
+    use super::*;
+
+    #[test]
+    fn batches_concurrent_heartbeats() {
+        in_system(async {
+            let server = RedisServer::start();
+            let store = FaultyStore::new(server.store());
+            let coordinator = start(long_lease("a"), &store);
+            create(&coordinator, &orders(), 100).await;
+            let mut members: Vec<MemberState> =
+                (0..100).map(|n| MemberState::new(&format!("m{n:03}"))).collect();
+            for round in 0..4 {
+                let commits_before = store.calls("commit");
+                let heartbeats = members.iter_mut().map(|member| {
+                    let coordinator = coordinator.clone();
+                    let group = orders();
+                    async move { member.heartbeat(&coordinator, &group).await.unwrap() }
+                });
+                let responses = join_all(heartbeats).await;
+                assert!(responses.iter().all(|response| response.status == Status::Ok));
+                let commits = store.calls("commit") - commits_before;
+                assert!(commits <= 10, "{commits} commits for 100 heartbeats in round {round}");
+            }
+            let group = stored_group(&coordinator, &orders()).await;
+            assert_eq!(group.live_members().count(), 100);
+            assert!(members.iter().all(|member| member.owned.len() == 1), "one shard per member");
+            wait_until_idle(&coordinator, &orders()).await;
+            let status = coordinator.queries().actor(&orders()).await.unwrap();
+            assert!(status.transactions <= 40, "{} transactions for 400 heartbeats", status.transactions);
+        });
+    }
 }
 
 #[test]

@@ -5,8 +5,8 @@ use std::time::Duration;
 use rsc_core::Group;
 use rsc_protocol::{Epoch, HeartbeatEpoch, MetadataVersion, Status, StoreRevision};
 
-use crate::Coordinator;
 use crate::tests::*;
+use crate::{Coordinator, CoordinatorSettings};
 
 /// Metadata version, group epoch and revision, plus each member's ID, epoch and shards.
 type Fingerprint = ((MetadataVersion, Epoch, StoreRevision), Vec<(String, Epoch, Vec<u32>)>);
@@ -21,10 +21,16 @@ fn fingerprint(group: &Group) -> Fingerprint {
     ((group.metadata_version, group.group_epoch, group.store_revision), members)
 }
 
-async fn with_one_member(server: &RedisServer) -> (std::sync::Arc<FaultyStore>, Coordinator, MemberState) {
+type Fixture = (std::sync::Arc<FaultyStore>, Coordinator, MemberState);
+
+async fn with_one_member(server: &RedisServer) -> Fixture {
+    with_acquire_timeout(server, long_lease("a").mutex_acquire_timeout).await
+}
+
+async fn with_acquire_timeout(server: &RedisServer, mutex_acquire_timeout: Duration) -> Fixture {
     // A long TTL makes a leaked mutex fail the test instead of expiring.
     let store = FaultyStore::new(server.store_with(Duration::from_secs(3_600)));
-    let coordinator = start(long_lease("a"), &store);
+    let coordinator = start(CoordinatorSettings { mutex_acquire_timeout, ..long_lease("a") }, &store);
     create(&coordinator, &orders(), 4).await;
     let mut member = MemberState::new("m1");
     member.heartbeat_ok(&coordinator, &orders()).await;
@@ -196,24 +202,50 @@ fn unverifiable_commit_fails() {
     });
 }
 
-#[test]
-fn lock_timeout_after_unknown_outcome_is_an_error() {
-    in_system(async {
-        let server = RedisServer::start();
-        let (store, coordinator, _) = with_one_member(&server).await;
-        store.block("lost");
-        store.fail_next("commit", Fault::ReplyLost);
-        let heartbeat = spawn_join(&coordinator, "m2");
-        eventually("the commit is applied", || async { store.calls("lost") == 1 }).await;
-        let mutex = rsc_protocol::keys::Keys::default().mutex(&orders());
-        let _: () = server.run(redis::cmd("SET").arg(&mutex).arg("another:token"));
-        store.unblock("lost");
-        assert_eq!(
-            code(heartbeat.await.unwrap()),
-            "REDIS_UNAVAILABLE",
-            "RETRY would imply that nothing was applied"
-        );
-    });
+mod real_time {
+    use super::*;
+
+    #[test]
+    fn lock_timeout_after_unknown_outcome_is_an_error() {
+        in_system(async {
+            let server = RedisServer::start();
+            let (store, coordinator, _) = with_acquire_timeout(&server, Duration::from_secs(2)).await;
+            store.block("lost");
+            store.fail_next("commit", Fault::ReplyLost);
+            let heartbeat = spawn_join(&coordinator, "m2");
+            eventually("the commit is applied", || async { store.calls("lost") == 1 }).await;
+            let mutex = rsc_protocol::keys::Keys::default().mutex(&orders());
+            let _: () = server.run(redis::cmd("SET").arg(&mutex).arg("another:token"));
+            store.unblock("lost");
+            assert_eq!(
+                code(heartbeat.await.unwrap()),
+                "REDIS_UNAVAILABLE",
+                "RETRY would imply that nothing was applied"
+            );
+        });
+    }
+
+    #[test]
+    fn lock_timeout_is_retry_for_heartbeats_and_error_for_admin() {
+        in_system(async {
+            let server = RedisServer::start();
+            let (_, coordinator, mut m1) = with_acquire_timeout(&server, Duration::from_secs(2)).await;
+            let mutex = rsc_protocol::keys::Keys::default().mutex(&orders());
+            let _: () = server.run(redis::cmd("SET").arg(&mutex).arg("another:token"));
+            let request = m1.request();
+            let coordinator_1 = coordinator.clone();
+            let group = orders();
+            let heartbeat =
+                tokio::task::spawn_local(async move { coordinator_1.heartbeat(&group, "m1", request).await });
+            let deleted = coordinator.groups().delete(&orders(), delete_request(true)).await;
+            assert_eq!(code(deleted), "COORDINATOR_STATE_MUTEX_UNAVAILABLE");
+            let response = heartbeat.await.unwrap().unwrap();
+            assert_eq!(response.status, Status::Retry);
+            assert_eq!(response.member_epoch, m1.epoch, "RETRY echoes the request's epoch");
+            let _: i64 = server.run(redis::cmd("DEL").arg(&mutex));
+            m1.heartbeat_ok(&coordinator, &orders()).await;
+        });
+    }
 }
 
 #[test]
@@ -223,28 +255,6 @@ fn lost_lock_reply_does_not_block_group() {
         let (store, coordinator, mut m1) = with_one_member(&server).await;
         store.fail_next("lock_and_load", Fault::ReplyLost);
         assert_eq!(code(m1.heartbeat(&coordinator, &orders()).await), "REDIS_UNAVAILABLE");
-        m1.heartbeat_ok(&coordinator, &orders()).await;
-    });
-}
-
-#[test]
-fn lock_timeout_is_retry_for_heartbeats_and_error_for_admin() {
-    in_system(async {
-        let server = RedisServer::start();
-        let (_, coordinator, mut m1) = with_one_member(&server).await;
-        let mutex = rsc_protocol::keys::Keys::default().mutex(&orders());
-        let _: () = server.run(redis::cmd("SET").arg(&mutex).arg("another:token"));
-        let request = m1.request();
-        let coordinator_1 = coordinator.clone();
-        let group = orders();
-        let heartbeat =
-            tokio::task::spawn_local(async move { coordinator_1.heartbeat(&group, "m1", request).await });
-        let deleted = coordinator.groups().delete(&orders(), delete_request(true)).await;
-        assert_eq!(code(deleted), "COORDINATOR_STATE_MUTEX_UNAVAILABLE");
-        let response = heartbeat.await.unwrap().unwrap();
-        assert_eq!(response.status, Status::Retry);
-        assert_eq!(response.member_epoch, m1.epoch, "RETRY echoes the request's epoch");
-        let _: i64 = server.run(redis::cmd("DEL").arg(&mutex));
         m1.heartbeat_ok(&coordinator, &orders()).await;
     });
 }

@@ -78,50 +78,54 @@ fn persists_renewal_after_unknown_outcome() {
     });
 }
 
-#[test]
-fn backs_off_after_being_declined() {
-    in_system(async {
-        let server = RedisServer::start();
-        let store = FaultyStore::with_fast_path(server.store());
-        let coordinator = start(long_lease("a"), &store);
-        let mut member = settled_member(&coordinator).await;
-        let ttl = |command: &str, value: &[&str]| {
-            let key = rsc_protocol::keys::Keys::default().metadata(&orders());
-            server.run::<i64>(redis::cmd(command).arg(key).arg(value))
-        };
-        ttl("PEXPIRE", &["600000"]);
-        let attempts = store.calls("try_renew_leases");
-        for _ in 0..5 {
-            member.heartbeat_ok(&coordinator, &orders()).await;
-        }
-        assert_eq!(store.calls("try_renew_leases"), attempts + 1);
-        assert_eq!(ttl("PTTL", &[]), -1, "the locked path removes the TTL");
-    });
-}
+mod real_time {
+    use super::*;
 
-/// The pauses give the actor's thread time to start early if wake-ups were not coalesced.
-#[test]
-fn coalesces_requests_even_if_first_caller_disconnects() {
-    in_system(async {
-        let server = RedisServer::start();
-        let store = FaultyStore::with_fast_path(server.store());
-        let coordinator = start(long_lease("a"), &store);
-        coordinator.register_request_thread();
-        let mut member = settled_member(&coordinator).await;
-        let pause = || std::thread::sleep(std::time::Duration::from_millis(20));
-        let mut sizes = Vec::new();
-        // Retry, because an actor that just finished a transaction checks its inbox without a
-        // wake-up.
-        while sizes.last() != Some(&Some(4)) {
-            assert!(sizes.len() < 10, "{sizes:?}");
-            for _ in 0..3 {
-                pause();
-                futures_util::FutureExt::now_or_never(member.heartbeat(&coordinator, &orders()));
+    #[test]
+    fn backs_off_after_being_declined() {
+        in_system(async {
+            let server = RedisServer::start();
+            let store = FaultyStore::with_fast_path(server.store());
+            let coordinator = start(long_lease("a"), &store);
+            let mut member = settled_member(&coordinator).await;
+            let ttl = |command: &str, value: &[&str]| {
+                let key = rsc_protocol::keys::Keys::default().metadata(&orders());
+                server.run::<i64>(redis::cmd(command).arg(key).arg(value))
+            };
+            ttl("PEXPIRE", &["600000"]);
+            let attempts = store.calls("try_renew_leases");
+            for _ in 0..5 {
+                member.heartbeat_ok(&coordinator, &orders()).await;
             }
-            member.heartbeat_ok(&coordinator, &orders()).await;
-            sizes.push(coordinator.queries().actor(&orders()).await.unwrap().last_batch_size);
-        }
-    });
+            assert_eq!(store.calls("try_renew_leases"), attempts + 1);
+            assert_eq!(ttl("PTTL", &[]), -1, "the locked path removes the TTL");
+        });
+    }
+
+    /// The pauses give the actor's thread time to start early if wake-ups were not coalesced.
+    #[test]
+    fn coalesces_requests_even_if_first_caller_disconnects() {
+        in_system(async {
+            let server = RedisServer::start();
+            let store = FaultyStore::with_fast_path(server.store());
+            let coordinator = start(long_lease("a"), &store);
+            coordinator.register_request_thread();
+            let mut member = settled_member(&coordinator).await;
+            let pause = || std::thread::sleep(std::time::Duration::from_millis(20));
+            let mut sizes = Vec::new();
+            // Retry, because an actor that just finished a transaction checks its inbox without a
+            // wake-up.
+            while sizes.last() != Some(&Some(4)) {
+                assert!(sizes.len() < 10, "{sizes:?}");
+                for _ in 0..3 {
+                    pause();
+                    futures_util::FutureExt::now_or_never(member.heartbeat(&coordinator, &orders()));
+                }
+                member.heartbeat_ok(&coordinator, &orders()).await;
+                sizes.push(coordinator.queries().actor(&orders()).await.unwrap().last_batch_size);
+            }
+        });
+    }
 }
 
 #[test]

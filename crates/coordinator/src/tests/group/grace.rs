@@ -43,206 +43,210 @@ async fn assert_in_grace_period(coordinator: &Coordinator) {
     assert!(!coordinator.queries().actor(&orders()).await.unwrap().expiry_enabled);
 }
 
-#[test]
-fn expires_members_outside_grace_period() {
-    in_system(async {
-        let coordinator = start(with_lease(1_000), &memory_store());
-        let (mut m1, _) = two_members(&coordinator).await;
-        eventually("m2 is expired and m1 has everything", async || {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-            m1.heartbeat_ok(&coordinator, &orders()).await;
-            m1.owned.len() == 4
-        })
-        .await;
-    });
-}
+mod real_time {
+    use super::*;
 
-#[test]
-fn process_pause_suspends_expiry() {
-    in_system(async {
-        metrics::install_recorder();
-        let lease = Duration::from_millis(2_000);
-        let coordinator = start(with_lease(2_000), &memory_store());
-        let (mut m1, _) = two_members(&coordinator).await;
-        let pauses = metrics::counter("rsc_expiry_grace_period_total cause=process_paused");
-        for worker in 0..2 {
-            let arbiter = coordinator.actors.runtime().arbiters.arbiter(worker);
-            arbiter.spawn_fn(move || std::thread::sleep(lease + Duration::from_millis(50)));
-        }
-        until(Instant::now() + lease).await;
-        // This runs after the pause, when both leases have run out.
-        m1.heartbeat_ok(&coordinator, &orders()).await;
-        assert_in_grace_period(&coordinator).await;
-        assert!(metrics::counter("rsc_expiry_grace_period_total cause=process_paused") > pauses);
-    });
-}
+    #[test]
+    fn expires_members_outside_grace_period() {
+        in_system(async {
+            let coordinator = start(with_lease(1_000), &memory_store());
+            let (mut m1, _) = two_members(&coordinator).await;
+            eventually("m2 is expired and m1 has everything", async || {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+                m1.heartbeat_ok(&coordinator, &orders()).await;
+                m1.owned.len() == 4
+            })
+            .await;
+        });
+    }
 
-#[test]
-fn redis_outage_suspends_expiry() {
-    in_system(async {
-        let lease = Duration::from_millis(2_000);
-        let server = RedisServer::start();
-        let store = FaultyStore::new(server.store());
-        let coordinator = start(with_lease(2_000), &store);
-        let (mut m1, _) = two_members(&coordinator).await;
-        store.set_disconnected(true);
-        assert_eq!(code(m1.heartbeat(&coordinator, &orders()).await), "REDIS_UNAVAILABLE");
-        until(Instant::now() + lease).await;
-        assert_eq!(code(m1.heartbeat(&coordinator, &orders()).await), "REDIS_UNAVAILABLE");
-        store.set_disconnected(false);
-        m1.heartbeat_ok(&coordinator, &orders()).await;
-        assert_in_grace_period(&coordinator).await;
-    });
-}
-
-#[test]
-fn redis_rollback_suspends_expiry() {
-    in_system(async {
-        metrics::install_recorder();
-        let lease = Duration::from_millis(1_000);
-        let server = RedisServer::start();
-        let coordinator = start(with_lease(1_000), &server.store());
-        let (mut m1, mut m2) = two_members(&coordinator).await;
-        let regressions = metrics::counter("rsc_metadata_version_regression_total");
-
-        let old = server.dump_metadata(&orders());
-        let taken = Instant::now();
-        eventually("the old leases expire", async || {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-            m1.heartbeat_ok(&coordinator, &orders()).await;
-            m2.heartbeat_ok(&coordinator, &orders()).await;
-            taken.elapsed() > lease + Duration::from_millis(50)
-        })
-        .await;
-        // Only lease renewals are lost. Without a grace period both members would expire.
-        server.restore_metadata(&orders(), &old);
-        let response = m1.heartbeat(&coordinator, &orders()).await.unwrap();
-        assert_eq!(response.status, Status::RevokePending, "a correction is in progress");
-        assert_in_grace_period(&coordinator).await;
-        assert!(metrics::counter("rsc_metadata_version_regression_total") > regressions);
-        assert!(
-            stored_group(&coordinator, &orders()).await.metadata_correction.is_some(),
-            "the correction is stored"
-        );
-        let rejected = coordinator.groups().delete(&orders(), delete_request(true)).await;
-        assert_eq!(code(rejected), "METADATA_SYNC_IN_PROGRESS");
-        eventually("the correction ends", async || {
-            let one = m1.heartbeat(&coordinator, &orders()).await.unwrap().status;
-            let other = m2.heartbeat(&coordinator, &orders()).await.unwrap().status;
-            one == Status::Ok && other == Status::Ok
-        })
-        .await;
-        let group = stored_group(&coordinator, &orders()).await;
-        assert_eq!((group.metadata_correction, group.state), (None, GroupState::Stable));
-        assert_in_grace_period(&coordinator).await;
-    });
-}
-
-#[test]
-fn new_instance_corrects_members_ahead_of_redis() {
-    in_system(async {
-        let server = RedisServer::start();
-        let one = start(with_lease(500), &server.store());
-        let (mut m1, mut m2) = two_members(&one).await;
-
-        let old = server.dump_metadata(&orders());
-        let mut m3 = MemberState::new("m3");
-        for _ in 0..4 {
-            m3.heartbeat(&one, &orders()).await.unwrap();
-            m1.heartbeat(&one, &orders()).await.unwrap();
-            m2.heartbeat(&one, &orders()).await.unwrap();
-        }
-        // Redis loses m3's join, and the new instance never saw it.
-        server.restore_metadata(&orders(), &old);
-        let other = start(with_lease(500), &server.store());
-        let response = m1.heartbeat(&other, &orders()).await.unwrap();
-        assert_eq!(response.status, Status::SyncMetadata);
-        assert_eq!(response.metadata_version, stored_group(&other, &orders()).await.metadata_version);
-        assert_eq!(m3.heartbeat(&other, &orders()).await.unwrap().status, Status::UnknownMemberId);
-        eventually("three members share the shards again", async || {
-            for member in [&mut m1, &mut m2, &mut m3] {
-                member.heartbeat(&other, &orders()).await.unwrap();
+    #[test]
+    fn process_pause_suspends_expiry() {
+        in_system(async {
+            metrics::install_recorder();
+            let lease = Duration::from_millis(2_000);
+            let coordinator = start(with_lease(2_000), &memory_store());
+            let (mut m1, _) = two_members(&coordinator).await;
+            let pauses = metrics::counter("rsc_expiry_grace_period_total cause=process_paused");
+            for worker in 0..2 {
+                let arbiter = coordinator.actors.runtime().arbiters.arbiter(worker);
+                arbiter.spawn_fn(move || std::thread::sleep(lease + Duration::from_millis(50)));
             }
-            let group = stored_group(&other, &orders()).await;
-            group.state == GroupState::Stable && group.live_members().count() == 3
-        })
-        .await;
-    });
-}
-
-#[test]
-fn peer_commits_do_not_suspend_expiry() {
-    in_system(async {
-        let server = RedisServer::start();
-        let peer = crate::CoordinatorSettings { instance_id: "b".to_owned(), ..with_lease(4_000) };
-        let one = start(with_lease(4_000), &server.store());
-        let other = start(peer, &server.store());
-        let (mut m1, mut m2) = two_members(&one).await;
-        for _ in 0..10 {
-            m1.heartbeat_ok(&other, &orders()).await;
-            m2.heartbeat_ok(&one, &orders()).await;
-            MemberState::new("m3").heartbeat_ok(&other, &orders()).await;
-        }
-        let status = one.queries().actor(&orders()).await.unwrap();
-        assert!(status.expiry_enabled, "{status:?}");
-    });
-}
-
-#[test]
-fn clock_jump_suspends_expiry_and_grants() {
-    in_system(async {
-        let clock = ManualClock::at(Timestamp::from_millis(1_700_000_000_000));
-        let store = Arc::new(MemoryStore::with_clock(
-            Keys::default(),
-            Duration::from_secs(1),
-            Clock::Manual(clock.clone()),
-        ));
-        let coordinator = start(with_lease(1_000), &store);
-        let (mut m1, mut m2) = two_members(&coordinator).await;
-        for _ in 0..3 {
+            until(Instant::now() + lease).await;
+            // This runs after the pause, when both leases have run out.
             m1.heartbeat_ok(&coordinator, &orders()).await;
+            assert_in_grace_period(&coordinator).await;
+            assert!(metrics::counter("rsc_expiry_grace_period_total cause=process_paused") > pauses);
+        });
+    }
+
+    #[test]
+    fn redis_outage_suspends_expiry() {
+        in_system(async {
+            let lease = Duration::from_millis(2_000);
+            let server = RedisServer::start();
+            let store = FaultyStore::new(server.store());
+            let coordinator = start(with_lease(2_000), &store);
+            let (mut m1, _) = two_members(&coordinator).await;
+            store.set_disconnected(true);
+            assert_eq!(code(m1.heartbeat(&coordinator, &orders()).await), "REDIS_UNAVAILABLE");
+            until(Instant::now() + lease).await;
+            assert_eq!(code(m1.heartbeat(&coordinator, &orders()).await), "REDIS_UNAVAILABLE");
+            store.set_disconnected(false);
+            m1.heartbeat_ok(&coordinator, &orders()).await;
+            assert_in_grace_period(&coordinator).await;
+        });
+    }
+
+    #[test]
+    fn redis_rollback_suspends_expiry() {
+        in_system(async {
+            metrics::install_recorder();
+            let lease = Duration::from_millis(1_000);
+            let server = RedisServer::start();
+            let coordinator = start(with_lease(1_000), &server.store());
+            let (mut m1, mut m2) = two_members(&coordinator).await;
+            let regressions = metrics::counter("rsc_metadata_version_regression_total");
+
+            let old = server.dump_metadata(&orders());
+            let taken = Instant::now();
+            eventually("the old leases expire", async || {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+                m1.heartbeat_ok(&coordinator, &orders()).await;
+                m2.heartbeat_ok(&coordinator, &orders()).await;
+                taken.elapsed() > lease + Duration::from_millis(50)
+            })
+            .await;
+            // Only lease renewals are lost. Without a grace period both members would expire.
+            server.restore_metadata(&orders(), &old);
+            let response = m1.heartbeat(&coordinator, &orders()).await.unwrap();
+            assert_eq!(response.status, Status::RevokePending, "a correction is in progress");
+            assert_in_grace_period(&coordinator).await;
+            assert!(metrics::counter("rsc_metadata_version_regression_total") > regressions);
+            assert!(
+                stored_group(&coordinator, &orders()).await.metadata_correction.is_some(),
+                "the correction is stored"
+            );
+            let rejected = coordinator.groups().delete(&orders(), delete_request(true)).await;
+            assert_eq!(code(rejected), "METADATA_SYNC_IN_PROGRESS");
+            eventually("the correction ends", async || {
+                let one = m1.heartbeat(&coordinator, &orders()).await.unwrap().status;
+                let other = m2.heartbeat(&coordinator, &orders()).await.unwrap().status;
+                one == Status::Ok && other == Status::Ok
+            })
+            .await;
+            let group = stored_group(&coordinator, &orders()).await;
+            assert_eq!((group.metadata_correction, group.state), (None, GroupState::Stable));
+            assert_in_grace_period(&coordinator).await;
+        });
+    }
+
+    #[test]
+    fn new_instance_corrects_members_ahead_of_redis() {
+        in_system(async {
+            let server = RedisServer::start();
+            let one = start(with_lease(500), &server.store());
+            let (mut m1, mut m2) = two_members(&one).await;
+
+            let old = server.dump_metadata(&orders());
+            let mut m3 = MemberState::new("m3");
+            for _ in 0..4 {
+                m3.heartbeat(&one, &orders()).await.unwrap();
+                m1.heartbeat(&one, &orders()).await.unwrap();
+                m2.heartbeat(&one, &orders()).await.unwrap();
+            }
+            // Redis loses m3's join, and the new instance never saw it.
+            server.restore_metadata(&orders(), &old);
+            let other = start(with_lease(500), &server.store());
+            let response = m1.heartbeat(&other, &orders()).await.unwrap();
+            assert_eq!(response.status, Status::SyncMetadata);
+            assert_eq!(response.metadata_version, stored_group(&other, &orders()).await.metadata_version);
+            assert_eq!(m3.heartbeat(&other, &orders()).await.unwrap().status, Status::UnknownMemberId);
+            eventually("three members share the shards again", async || {
+                for member in [&mut m1, &mut m2, &mut m3] {
+                    member.heartbeat(&other, &orders()).await.unwrap();
+                }
+                let group = stored_group(&other, &orders()).await;
+                group.state == GroupState::Stable && group.live_members().count() == 3
+            })
+            .await;
+        });
+    }
+
+    #[test]
+    fn peer_commits_do_not_suspend_expiry() {
+        in_system(async {
+            let server = RedisServer::start();
+            let peer = crate::CoordinatorSettings { instance_id: "b".to_owned(), ..with_lease(4_000) };
+            let one = start(with_lease(4_000), &server.store());
+            let other = start(peer, &server.store());
+            let (mut m1, mut m2) = two_members(&one).await;
+            for _ in 0..10 {
+                m1.heartbeat_ok(&other, &orders()).await;
+                m2.heartbeat_ok(&one, &orders()).await;
+                MemberState::new("m3").heartbeat_ok(&other, &orders()).await;
+            }
+            let status = one.queries().actor(&orders()).await.unwrap();
+            assert!(status.expiry_enabled, "{status:?}");
+        });
+    }
+
+    #[test]
+    fn clock_jump_suspends_expiry_and_grants() {
+        in_system(async {
+            let clock = ManualClock::at(Timestamp::from_millis(1_700_000_000_000));
+            let store = Arc::new(MemoryStore::with_clock(
+                Keys::default(),
+                Duration::from_secs(1),
+                Clock::Manual(clock.clone()),
+            ));
+            let coordinator = start(with_lease(1_000), &store);
+            let (mut m1, mut m2) = two_members(&coordinator).await;
+            for _ in 0..3 {
+                m1.heartbeat_ok(&coordinator, &orders()).await;
+                m2.heartbeat_ok(&coordinator, &orders()).await;
+            }
+            assert_eq!((m1.owned.len(), m2.owned.len()), (2, 2));
+            // A step below a tenth of a lease is tolerated.
+            clock.advance(90);
+            m1.heartbeat_ok(&coordinator, &orders()).await;
+            assert!(coordinator.queries().actor(&orders()).await.unwrap().expiry_enabled);
+            // Jump past the end of both leases.
+            let jumped = Instant::now();
+            clock.advance(5_000);
+            m1.heartbeat_ok(&coordinator, &orders()).await;
+            assert_in_grace_period(&coordinator).await;
             m2.heartbeat_ok(&coordinator, &orders()).await;
-        }
-        assert_eq!((m1.owned.len(), m2.owned.len()), (2, 2));
-        // A step below a tenth of a lease is tolerated.
-        clock.advance(90);
-        m1.heartbeat_ok(&coordinator, &orders()).await;
-        assert!(coordinator.queries().actor(&orders()).await.unwrap().expiry_enabled);
-        // Jump past the end of both leases.
-        let jumped = Instant::now();
-        clock.advance(5_000);
-        m1.heartbeat_ok(&coordinator, &orders()).await;
-        assert_in_grace_period(&coordinator).await;
-        m2.heartbeat_ok(&coordinator, &orders()).await;
-        assert_eq!(m2.owned.len(), 2, "existing assignments are kept");
-        // The shards of a leaving member are not granted for one lease.
-        m2.epoch = HeartbeatEpoch::LEAVE;
-        m2.owned.clear();
-        m2.heartbeat_ok(&coordinator, &orders()).await;
-        let waiting = m1.heartbeat_ok(&coordinator, &orders()).await;
-        assert_eq!((m1.owned.len(), waiting.assignment.pending_shards.len()), (2, 2));
-        eventually("the shards are granted", async || {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-            m1.heartbeat_ok(&coordinator, &orders()).await;
-            m1.owned.len() == 4
-        })
-        .await;
-        assert!(jumped.elapsed() > Duration::from_millis(990));
-    });
-}
+            assert_eq!(m2.owned.len(), 2, "existing assignments are kept");
+            // The shards of a leaving member are not granted for one lease.
+            m2.epoch = HeartbeatEpoch::LEAVE;
+            m2.owned.clear();
+            m2.heartbeat_ok(&coordinator, &orders()).await;
+            let waiting = m1.heartbeat_ok(&coordinator, &orders()).await;
+            assert_eq!((m1.owned.len(), waiting.assignment.pending_shards.len()), (2, 2));
+            eventually("the shards are granted", async || {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+                m1.heartbeat_ok(&coordinator, &orders()).await;
+                m1.owned.len() == 4
+            })
+            .await;
+            assert!(jumped.elapsed() > Duration::from_millis(990));
+        });
+    }
 
-#[test]
-fn restart_suspends_expiry() {
-    in_system(async {
-        let server = RedisServer::start();
-        let first = start(with_lease(2_000), &server.store());
-        let (mut m1, _) = two_members(&first).await;
-        first.begin_termination();
-        first.stopped(TIMEOUT).await.unwrap();
-        until(Instant::now() + Duration::from_millis(2_050)).await;
-        let second = start(with_lease(2_000), &server.store());
-        let response = m1.heartbeat(&second, &orders()).await.unwrap();
-        assert_eq!(response.status, Status::Ok);
-        assert_in_grace_period(&second).await;
-    });
+    #[test]
+    fn restart_suspends_expiry() {
+        in_system(async {
+            let server = RedisServer::start();
+            let first = start(with_lease(2_000), &server.store());
+            let (mut m1, _) = two_members(&first).await;
+            first.begin_termination();
+            first.stopped(TIMEOUT).await.unwrap();
+            until(Instant::now() + Duration::from_millis(2_050)).await;
+            let second = start(with_lease(2_000), &server.store());
+            let response = m1.heartbeat(&second, &orders()).await.unwrap();
+            assert_eq!(response.status, Status::Ok);
+            assert_in_grace_period(&second).await;
+        });
+    }
 }

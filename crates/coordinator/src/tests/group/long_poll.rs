@@ -197,20 +197,24 @@ fn deletion_ends_long_poll() {
     });
 }
 
-/// The response must not be served from the cache.
-#[test]
-fn store_failure_at_timeout_is_an_error() {
-    in_system(async {
-        let redis = RedisServer::start();
-        let store = FaultyStore::new(redis.store());
-        let mut settings = long_lease("one");
-        settings.timing.heartbeat_interval_ms = 1_000;
-        let coordinator = start(settings, &store);
-        create(&coordinator, &orders(), 2).await;
-        let poll = park(&coordinator, reader(&coordinator, "a").await, 1_000).await;
-        store.fail_next("lock_and_load", Fault::NotSent);
-        assert_eq!(code(poll.await.unwrap().1), "REDIS_UNAVAILABLE");
-    });
+mod real_time {
+    use super::*;
+
+    /// The response must not be served from the cache.
+    #[test]
+    fn store_failure_at_timeout_is_an_error() {
+        in_system(async {
+            let redis = RedisServer::start();
+            let store = FaultyStore::new(redis.store());
+            let mut settings = long_lease("one");
+            settings.timing.heartbeat_interval_ms = 1_000;
+            let coordinator = start(settings, &store);
+            create(&coordinator, &orders(), 2).await;
+            let poll = park(&coordinator, reader(&coordinator, "a").await, 1_000).await;
+            store.fail_next("lock_and_load", Fault::NotSent);
+            assert_eq!(code(poll.await.unwrap().1), "REDIS_UNAVAILABLE");
+        });
+    }
 }
 
 #[test]

@@ -5,55 +5,65 @@ use rsc_protocol::{HeartbeatEpoch, Status};
 
 use crate::tests::*;
 
-#[test]
-fn missing_key_fails_closed_and_restore_expires_no_members() {
-    in_system(async {
-        metrics::install_recorder();
-        let restored = metrics::counter("rsc_expiry_grace_period_total cause=key_restored");
-        let server = RedisServer::start();
-        let mut settings = settings("a");
-        // Long enough for the test to finish within the grace period after the restore.
-        settings.timing.member_lease_ttl_ms = 3_000;
-        let lease = std::time::Duration::from_millis(3_000);
-        let coordinator = start(settings, &server.store());
-        create(&coordinator, &orders(), 4).await;
-        let mut member = MemberState::new("m1");
-        member.heartbeat_ok(&coordinator, &orders()).await;
-        member.heartbeat_ok(&coordinator, &orders()).await;
-        eventually("the startup grace period ends", async || {
+mod real_time {
+    use super::*;
+
+    #[test]
+    fn missing_key_fails_closed_and_restore_expires_no_members() {
+        in_system(async {
+            metrics::install_recorder();
+            let restored = metrics::counter("rsc_expiry_grace_period_total cause=key_restored");
+            let server = RedisServer::start();
+            let mut settings = settings("a");
+            // Long enough for the test to finish within the grace period after the restore.
+            settings.timing.member_lease_ttl_ms = 3_000;
+            let lease = std::time::Duration::from_millis(3_000);
+            let coordinator = start(settings, &server.store());
+            create(&coordinator, &orders(), 4).await;
+            let mut member = MemberState::new("m1");
             member.heartbeat_ok(&coordinator, &orders()).await;
-            coordinator.queries().actor(&orders()).await.unwrap().expiry_enabled
-        })
-        .await;
+            member.heartbeat_ok(&coordinator, &orders()).await;
+            eventually("the startup grace period ends", async || {
+                member.heartbeat_ok(&coordinator, &orders()).await;
+                coordinator.queries().actor(&orders()).await.unwrap().expiry_enabled
+            })
+            .await;
 
-        let dump = server.take_metadata(&orders());
-        assert_eq!(code(member.heartbeat(&coordinator, &orders()).await), "GROUP_METADATA_MISSING");
-        let mut newcomer = MemberState::new("m2");
-        assert_eq!(code(newcomer.heartbeat(&coordinator, &orders()).await), "GROUP_METADATA_MISSING");
-        assert_eq!(code(coordinator.routing().through_group(&orders()).await), "GROUP_METADATA_MISSING");
-        let created = coordinator.groups().create(&orders(), group_request(None)).await;
-        assert_eq!(code(created), "GROUP_METADATA_MISSING");
-        let summary = coordinator.queries().summary(&orders()).await.unwrap();
-        assert!(!summary.healthy);
-        let status = coordinator.queries().actor(&orders()).await.unwrap();
-        assert_eq!(status.state, "UNHEALTHY");
-        assert_eq!(status.error_code.map(rsc_protocol::ErrorCode::as_str), Some("GROUP_METADATA_MISSING"));
-        assert_eq!(coordinator.all_groups().await.unwrap().missing, [Keys::default().metadata(&orders())]);
-        assert!(!server.exists(&Keys::default().metadata(&orders())), "nothing is rebuilt");
+            let dump = server.take_metadata(&orders());
+            assert_eq!(code(member.heartbeat(&coordinator, &orders()).await), "GROUP_METADATA_MISSING");
+            let mut newcomer = MemberState::new("m2");
+            assert_eq!(code(newcomer.heartbeat(&coordinator, &orders()).await), "GROUP_METADATA_MISSING");
+            assert_eq!(code(coordinator.routing().through_group(&orders()).await), "GROUP_METADATA_MISSING");
+            let created = coordinator.groups().create(&orders(), group_request(None)).await;
+            assert_eq!(code(created), "GROUP_METADATA_MISSING");
+            let summary = coordinator.queries().summary(&orders()).await.unwrap();
+            assert!(!summary.healthy);
+            let status = coordinator.queries().actor(&orders()).await.unwrap();
+            assert_eq!(status.state, "UNHEALTHY");
+            assert_eq!(
+                status.error_code.map(rsc_protocol::ErrorCode::as_str),
+                Some("GROUP_METADATA_MISSING")
+            );
+            assert_eq!(
+                coordinator.all_groups().await.unwrap().missing,
+                [Keys::default().metadata(&orders())]
+            );
+            assert!(!server.exists(&Keys::default().metadata(&orders())), "nothing is rebuilt");
 
-        // The lease expires while the key is missing.
-        let lease_end = std::time::Instant::now() + lease;
-        eventually("the lease expires", || async { std::time::Instant::now() > lease_end }).await;
-        server.restore_metadata(&orders(), &dump);
-        let other = MemberState::new("m3").heartbeat(&coordinator, &orders()).await.unwrap();
-        assert_eq!(other.status, Status::Ok);
-        let group = stored_group(&coordinator, &orders()).await;
-        assert!(group.members["m1"].is_live(), "expiry is suspended");
-        assert!(metrics::counter("rsc_expiry_grace_period_total cause=key_restored") > restored);
-        member.heartbeat_ok(&coordinator, &orders()).await;
-        let status = coordinator.queries().actor(&orders()).await.unwrap();
-        assert_eq!((status.error_code, status.expiry_enabled), (None, false));
-    });
+            // The lease expires while the key is missing.
+            let lease_end = std::time::Instant::now() + lease;
+            eventually("the lease expires", || async { std::time::Instant::now() > lease_end }).await;
+            server.restore_metadata(&orders(), &dump);
+            let other = MemberState::new("m3").heartbeat(&coordinator, &orders()).await.unwrap();
+            assert_eq!(other.status, Status::Ok);
+            let group = stored_group(&coordinator, &orders()).await;
+            assert!(group.members["m1"].is_live(), "expiry is suspended");
+            assert!(metrics::counter("rsc_expiry_grace_period_total cause=key_restored") > restored);
+            member.heartbeat_ok(&coordinator, &orders()).await;
+            let status = coordinator.queries().actor(&orders()).await.unwrap();
+            assert_eq!((status.error_code, status.expiry_enabled), (None, false));
+        });
+    }
 }
 
 #[test]

@@ -46,47 +46,51 @@ fn follows_creation_and_deletion_by_peer() {
     });
 }
 
-#[test]
-fn expires_members_of_dead_peer() {
-    in_system(async {
-        let server = RedisServer::start();
-        let store = FaultyStore::new(server.store());
-        let dying = start(short_lease("a"), &store);
-        create(&dying, &orders(), 4).await;
-        MemberState::new("m1").heartbeat_ok(&dying, &orders()).await;
-        let survivor = start(short_lease("b"), &server.store());
-        eventually("the group is discovered", || has_actor(&survivor)).await;
-        store.set_disconnected(true);
-        // Read from Redis, because a query would wake the survivor.
-        let metadata_key = rsc_protocol::keys::Keys::default().metadata(&orders());
-        eventually("the member is expired", || async {
-            let fields = server.run(redis::cmd("HGETALL").arg(&metadata_key));
-            let loaded = rsc_core::load(&orders(), &fields, &rsc_core::Settings::default()).unwrap();
-            !loaded.group.members["m1"].is_live()
-        })
-        .await;
-    });
-}
+mod real_time {
+    use super::*;
 
-#[test]
-fn read_of_overdue_group_triggers_expiry() {
-    in_system(async {
-        let server = RedisServer::start();
-        let store = FaultyStore::new(server.store());
-        let dying = start(short_lease("a"), &store);
-        create(&dying, &orders(), 4).await;
-        let survivor = start(short_lease("b"), &server.store());
-        eventually("the survivor has loaded the empty group", || async {
-            survivor.queries().actor(&orders()).await.unwrap().transactions == 1
-        })
-        .await;
-        MemberState::new("m1").heartbeat_ok(&dying, &orders()).await;
-        store.set_disconnected(true);
-        eventually("the member is expired", || async {
-            stored_group(&survivor, &orders()).await.live_members().count() == 0
-        })
-        .await;
-    });
+    #[test]
+    fn expires_members_of_dead_peer() {
+        in_system(async {
+            let server = RedisServer::start();
+            let store = FaultyStore::new(server.store());
+            let dying = start(short_lease("a"), &store);
+            create(&dying, &orders(), 4).await;
+            MemberState::new("m1").heartbeat_ok(&dying, &orders()).await;
+            let survivor = start(short_lease("b"), &server.store());
+            eventually("the group is discovered", || has_actor(&survivor)).await;
+            store.set_disconnected(true);
+            // Read from Redis, because a query would wake the survivor.
+            let metadata_key = rsc_protocol::keys::Keys::default().metadata(&orders());
+            eventually("the member is expired", || async {
+                let fields = server.run(redis::cmd("HGETALL").arg(&metadata_key));
+                let loaded = rsc_core::load(&orders(), &fields, &rsc_core::Settings::default()).unwrap();
+                !loaded.group.members["m1"].is_live()
+            })
+            .await;
+        });
+    }
+
+    #[test]
+    fn read_of_overdue_group_triggers_expiry() {
+        in_system(async {
+            let server = RedisServer::start();
+            let store = FaultyStore::new(server.store());
+            let dying = start(short_lease("a"), &store);
+            create(&dying, &orders(), 4).await;
+            let survivor = start(short_lease("b"), &server.store());
+            eventually("the survivor has loaded the empty group", || async {
+                survivor.queries().actor(&orders()).await.unwrap().transactions == 1
+            })
+            .await;
+            MemberState::new("m1").heartbeat_ok(&dying, &orders()).await;
+            store.set_disconnected(true);
+            eventually("the member is expired", || async {
+                stored_group(&survivor, &orders()).await.live_members().count() == 0
+            })
+            .await;
+        });
+    }
 }
 
 #[test]

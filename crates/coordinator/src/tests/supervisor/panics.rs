@@ -82,22 +82,26 @@ fn crashed_actor_fails_its_batch_and_restarts() {
     });
 }
 
-#[test]
-fn restarted_actor_expires_members_without_further_requests() {
-    in_system(async {
-        let coordinator = start(settings("a"), &memory_store());
-        create(&coordinator, &orders(), 8).await;
-        spawn_join(&coordinator, "silent").await.unwrap().unwrap();
-        let crashed = AtomicBool::new(false);
-        coordinator.hooks.set_before_txn(move |_| {
-            assert!(crashed.swap(true, Ordering::SeqCst), "injected panic");
+mod real_time {
+    use super::*;
+
+    #[test]
+    fn restarted_actor_expires_members_without_further_requests() {
+        in_system(async {
+            let coordinator = start(settings("a"), &memory_store());
+            create(&coordinator, &orders(), 8).await;
+            spawn_join(&coordinator, "silent").await.unwrap().unwrap();
+            let crashed = AtomicBool::new(false);
+            coordinator.hooks.set_before_txn(move |_| {
+                assert!(crashed.swap(true, Ordering::SeqCst), "injected panic");
+            });
+            assert_eq!(code(spawn_join(&coordinator, "lost").await.unwrap()), "INTERNAL_ERROR");
+            eventually("the member expires", || async {
+                stored_group(&coordinator, &orders()).await.live_members().count() == 0
+            })
+            .await;
         });
-        assert_eq!(code(spawn_join(&coordinator, "lost").await.unwrap()), "INTERNAL_ERROR");
-        eventually("the member expires", || async {
-            stored_group(&coordinator, &orders()).await.live_members().count() == 0
-        })
-        .await;
-    });
+    }
 }
 
 #[test]

@@ -43,7 +43,7 @@ pub(super) struct Traffic {
 
 impl Traffic {
     pub(super) async fn start(deployment: &Deployment, seed: u64) -> Self {
-        let load = Load { max_messages: u32::MAX, batch: 1, backlog: 0, rate: None, margin: Duration::ZERO };
+        let load = Load { max_messages: u32::MAX, batch: 1, backlog: 0, margin: Duration::ZERO };
         let limit = Arc::default();
         let origin = Position { at_ms: now_us() / 1_000, sequence: 0 };
         // The publisher does not learn of resizes, for which it would exceed the limit.

@@ -21,6 +21,8 @@ pub(super) struct HealthCheck {
     client: reqwest::Client,
     url: Url,
     secret: Option<Secret>,
+    /// How long a check may take.
+    timeout: Duration,
     /// The start of the last completed check. The lock allows one check at a time.
     checked_at: Mutex<Option<Instant>>,
     /// The running deliveries, behind which a check can wait.
@@ -77,7 +79,7 @@ impl Drop for Delivery<'_> {
         if self.is_answered {
             self.health.has_answered.store(true, Ordering::Relaxed);
             self.health.is_stalled.store(false, Ordering::Relaxed);
-        } else if self.started_at.elapsed() >= TIMEOUT {
+        } else if self.started_at.elapsed() >= self.health.timeout {
             self.health.is_stalled.store(true, Ordering::Relaxed);
         }
     }
@@ -85,11 +87,16 @@ impl Drop for Delivery<'_> {
 
 impl HealthCheck {
     pub(super) fn new(url: Url, secret: Option<Secret>) -> anyhow::Result<Self> {
+        Self::with_timeout(url, secret, TIMEOUT)
+    }
+
+    fn with_timeout(url: Url, secret: Option<Secret>, timeout: Duration) -> anyhow::Result<Self> {
         Ok(HealthCheck {
             // A connection that stays open would block a single-threaded server.
-            client: http_client(&url, |builder| builder.timeout(TIMEOUT).pool_max_idle_per_host(0))?,
+            client: http_client(&url, |builder| builder.timeout(timeout).pool_max_idle_per_host(0))?,
             url,
             secret,
+            timeout,
             checked_at: Mutex::default(),
             deliveries: Counter::default(),
             is_stalled: AtomicBool::new(false),
@@ -204,5 +211,63 @@ impl HealthCheck {
     fn is_busy(&self) -> bool {
         let is_working = self.deliveries.get() > 0 && !self.is_stalled.load(Ordering::Relaxed);
         is_working || self.has_answered.load(Ordering::Relaxed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use super::*;
+
+    const SHORT: Duration = Duration::from_millis(50);
+
+    /// Returns a check that has passed before, of an application that now accepts connections and never
+    /// answers.
+    fn silent_application() -> (TcpListener, HealthCheck) {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}/health", listener.local_addr().unwrap());
+        let health = HealthCheck::with_timeout(url.parse().unwrap(), None, SHORT).unwrap();
+        health.state.send_modify(|state| state.error = None);
+        (listener, health)
+    }
+
+    #[tokio::test]
+    async fn application_that_is_busy_with_deliveries_stays_up() {
+        let (_listener, health) = silent_application();
+        let mut delivery = health.start_delivery();
+        health.check().await;
+        assert_eq!(health.error(), None);
+
+        // The delivery has taken longer than a check may, but it was answered.
+        delivery.record_status(StatusCode::INTERNAL_SERVER_ERROR);
+        drop(delivery);
+        assert!(!health.has_hung().await);
+    }
+
+    #[tokio::test]
+    async fn application_has_hung_once_a_delivery_and_a_check_time_out() {
+        let (_listener, health) = silent_application();
+        let _still_running = health.start_delivery();
+        let mut delivery = health.start_delivery();
+        sleep(SHORT).await;
+        delivery.record_status(StatusCode::GATEWAY_TIMEOUT);
+        drop(delivery);
+
+        assert!(health.has_hung().await);
+        assert_eq!(health.error().unwrap(), "the health check failed: timed out");
+    }
+
+    #[tokio::test]
+    async fn timeout_counts_as_slow_only_after_a_passed_check() {
+        let (_listener, health) = silent_application();
+        health.check().await;
+        assert!(health.error().is_some());
+        assert!(health.is_slow());
+
+        let starting = HealthCheck::with_timeout(health.url.clone(), None, SHORT).unwrap();
+        starting.check().await;
+        assert!(starting.error().is_some());
+        assert!(!starting.is_slow());
     }
 }

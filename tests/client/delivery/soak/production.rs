@@ -1,0 +1,244 @@
+//! The deployment of the production guide, with replicas, on one machine.
+//!
+//! Only the addresses, the passwords and `maxmemory` differ from the guide.
+
+use std::collections::HashMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use rsc_client::producer::Producer;
+use rsc_client::{ConnectionSettings, Credentials, RedisMode, TlsSettings};
+use rsc_testkit::{free_port, rsc_path, wait_until};
+
+use super::guide::{self, replace_line};
+use super::service::Service;
+
+pub(super) const STREAM: &str = "orders";
+pub(super) const GROUP: &str = "billing";
+/// Far below the guide's value, so that a few minutes of traffic exceed it.
+pub(super) const MAXMEMORY: u64 = 64 << 20;
+
+const HOST: &str = "127.0.0.1";
+const GUIDE_HOSTS: [&str; 3] = ["a.example.org", "b.example.org", "c.example.org"];
+
+type Variables = HashMap<String, String>;
+
+pub(super) struct Production {
+    /// The output of `rsc init`.
+    directory: PathBuf,
+    redis_ports: [u16; 3],
+    sentinel_ports: [u16; 3],
+    coordinator_ports: [u16; 2],
+    pub(super) redis: Vec<Service>,
+    sentinels: Vec<Service>,
+    pub(super) coordinators: Vec<Service>,
+}
+
+/// Removes the variables of `rsc` that the test has inherited.
+fn isolate(command: &mut Command) {
+    for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("RSC_")) {
+        command.env_remove(name);
+    }
+}
+
+fn rsc() -> Command {
+    let mut command = Command::new(rsc_path());
+    isolate(&mut command);
+    command
+}
+
+/// Returns the standard output of a command that must succeed.
+fn run(command: &mut Command) -> String {
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{:?}: {output:?}", command.get_args());
+    String::from_utf8(output.stdout).unwrap()
+}
+
+impl Production {
+    /// Starts all servers and creates the stream. Their files and logs go to `root`.
+    pub(super) async fn start(root: &Path) -> Self {
+        let mut production = Production {
+            directory: root.join("rsc"),
+            redis_ports: [(); 3].map(|()| free_port()),
+            sentinel_ports: [(); 3].map(|()| free_port()),
+            coordinator_ports: [(); 2].map(|()| free_port()),
+            redis: Vec::new(),
+            sentinels: Vec::new(),
+            coordinators: Vec::new(),
+        };
+        production.generate();
+        for index in 0..GUIDE_HOSTS.len() {
+            production.redis.push(production.start_redis(root, index));
+        }
+        wait_until("the replicas are connected", async || production.has_both_replicas()).await;
+        for index in 0..GUIDE_HOSTS.len() {
+            production.sentinels.push(production.start_sentinel(root, index));
+        }
+        for (index, address) in production.coordinator_addresses().iter().enumerate() {
+            let mut command = rsc();
+            command.args(["serve", "--listen", address, "--config"]).arg(production.path("rsc.toml"));
+            production
+                .coordinators
+                .push(Service::start(command, root.join(format!("coordinator-{index}.log"))));
+            wait_until("the coordinator is ready", async || production.is_ready(index)).await;
+        }
+        let shards = guide::number_after("--shards ").to_string();
+        production.operate(&["create", STREAM, "--group", GROUP, "--shards", &shards]);
+        production
+    }
+
+    fn generate(&self) {
+        let init = self.block("--sentinel-master").replace("\\\n", " ");
+        run(rsc().args(init.split_whitespace().skip(1)));
+        let section = format!("[redis]\n{}", self.block("wait-replicas = "));
+        let config = replace_line(&self.read("rsc.toml"), "[redis]", &section);
+        fs::write(self.path("rsc.toml"), config).unwrap();
+    }
+
+    fn start_redis(&self, root: &Path, index: usize) -> Service {
+        let mut config = self.read("redis.conf");
+        config = replace_line(&config, "tls-port ", &format!("tls-port {}", self.redis_ports[index]));
+        config = replace_line(&config, "maxmemory ", &format!("maxmemory {MAXMEMORY}"));
+        config += &self.block("min-replicas-to-write");
+        if index > 0 {
+            config += &format!("replicaof {HOST} {}\n", self.redis_ports[0]);
+        }
+        start_redis_server(&root.join(format!("redis-{index}")), &config, &[])
+    }
+
+    fn start_sentinel(&self, root: &Path, index: usize) -> Service {
+        let listen = format!("bind {HOST}\ntls-port {}", self.sentinel_ports[index]);
+        let config = replace_line(&self.block("sentinel monitor"), "tls-port ", &listen);
+        start_redis_server(&root.join(format!("sentinel-{index}")), &config, &["--sentinel"])
+    }
+
+    /// Returns a block of the guide with this deployment's addresses and directory.
+    ///
+    /// The guide's placeholders for passwords serve as the passwords.
+    pub(super) fn block(&self, part: &str) -> String {
+        let mut text = guide::block(part).replace("/etc/rsc", self.directory.to_str().unwrap());
+        text = text.replace("THIS_HOST", HOST);
+        text = text.replace(&format!("{} 6379", GUIDE_HOSTS[0]), &format!("{HOST} {}", self.redis_ports[0]));
+        for (host, port) in GUIDE_HOSTS.iter().zip(self.sentinel_ports) {
+            text = text.replace(&format!("{host}:26379"), &format!("{HOST}:{port}"));
+        }
+        for (host, address) in GUIDE_HOSTS.iter().zip(self.coordinator_addresses()) {
+            text = text.replace(&format!("{host}:8443"), &address);
+        }
+        assert!(!text.contains("example.org"), "the guide has another address:\n{text}");
+        text
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.directory.join(name)
+    }
+
+    fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.path(name)).unwrap()
+    }
+
+    fn variables(&self, file: &str) -> Variables {
+        let text = self.read(file);
+        let assignments = text.lines().filter_map(|line| line.split_once('='));
+        assignments.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
+    }
+
+    pub(super) fn coordinator_addresses(&self) -> [String; 2] {
+        self.coordinator_ports.map(|port| format!("{HOST}:{port}"))
+    }
+
+    /// Gives a consumer the application's variables.
+    pub(super) fn connect(&self, command: &mut Command) {
+        isolate(command);
+        command.envs(self.variables("app.env"));
+    }
+
+    /// Starts a producer with the same settings.
+    pub(super) async fn producer(&self) -> Producer {
+        let variables = self.variables("app.env");
+        let redis = ConnectionSettings {
+            mode: RedisMode::Sentinel { master: variables["RSC_REDIS_SENTINEL_MASTER"].clone() },
+            urls: variables["RSC_REDIS_URL"].split(',').map(str::to_owned).collect(),
+            username: Some(variables["RSC_REDIS_USERNAME"].clone()),
+            password: Some(variables["RSC_REDIS_PASSWORD"].clone()),
+            tls: TlsSettings {
+                ca_file: Some(variables["RSC_REDIS_CA_FILE"].clone().into()),
+                ..TlsSettings::default()
+            },
+            ..ConnectionSettings::new("")
+        };
+        let mut builder = Producer::builder()
+            .redis(redis)
+            .coordinator_ca_file(&variables["RSC_COORDINATOR_CA_FILE"])
+            .credentials(Credentials::login(&variables["RSC_USER"], &variables["RSC_PASSWORD"]))
+            .stream(STREAM);
+        for url in variables["RSC_COORDINATOR"].split(',') {
+            builder = builder.coordinator(url);
+        }
+        builder.start().await.unwrap()
+    }
+
+    /// Runs a command as the operator, and returns its output.
+    pub(super) fn operate(&self, arguments: &[&str]) -> String {
+        run(rsc().envs(self.variables("operator.env")).args(arguments))
+    }
+
+    pub(super) fn is_ready(&self, coordinator: usize) -> bool {
+        let url = format!("https://{}", self.coordinator_addresses()[coordinator]);
+        let mut health = rsc();
+        health.envs(self.variables("operator.env")).args(["health", "--coordinator", &url]);
+        health.output().unwrap().status.success()
+    }
+
+    /// Runs the doctor as the administrator of Redis. Returns its report if it has a complaint.
+    pub(super) fn doctor(&self) -> Result<(), String> {
+        let mut doctor = rsc();
+        doctor.env("RSC_REDIS__USERNAME", "admin").env("RSC_REDIS__PASSWORD", self.admin_password());
+        let output = doctor.args(["doctor", "--config"]).arg(self.path("rsc.toml")).output().unwrap();
+        let report = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        if report.contains("error: 0, warning: 0,") { Ok(()) } else { Err(report) }
+    }
+
+    fn admin_password(&self) -> String {
+        self.read("redis-admin.password").trim().to_owned()
+    }
+
+    /// Returns a Redis server's `INFO`, which has no fields while the server is down.
+    fn info(&self, index: usize) -> Variables {
+        let mut cli = Command::new("redis-cli");
+        cli.args(["--tls", "-h", HOST, "-p", &self.redis_ports[index].to_string(), "--user", "admin"]);
+        cli.arg("--cacert").arg(self.path("redis-ca.crt")).env("REDISCLI_AUTH", self.admin_password());
+        let text = String::from_utf8(cli.arg("INFO").output().unwrap().stdout).unwrap();
+        let fields = text.lines().filter_map(|line| line.split_once(':'));
+        fields.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
+    }
+
+    /// Returns the index and the `INFO` of the master that has a replica, if there is one.
+    pub(super) fn master(&self) -> Option<(usize, Variables)> {
+        let mut servers = (0..self.redis.len()).map(|index| (index, self.info(index)));
+        servers.find(|(_, info)| info.get("role").is_some_and(|role| role == "master") && replicas(info) > 0)
+    }
+
+    pub(super) fn has_both_replicas(&self) -> bool {
+        self.master().is_some_and(|(_, info)| replicas(&info) == 2)
+    }
+
+    pub(super) fn assert_running(&mut self) {
+        let services = self.redis.iter_mut().chain(&mut self.sentinels).chain(&mut self.coordinators);
+        services.for_each(Service::assert_running);
+    }
+}
+
+fn replicas(info: &Variables) -> usize {
+    info.values().filter(|value| value.contains("state=online")).count()
+}
+
+fn start_redis_server(directory: &Path, config: &str, flags: &[&str]) -> Service {
+    fs::create_dir(directory).unwrap();
+    let file = directory.join("server.conf");
+    fs::write(&file, config).unwrap();
+    let mut command = Command::new("redis-server");
+    command.arg(file).args(flags).current_dir(directory);
+    Service::start(command, directory.with_extension("log"))
+}

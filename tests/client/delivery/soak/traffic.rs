@@ -1,0 +1,139 @@
+//! Publishes steady traffic, and the special messages of the events.
+//!
+//! A message's fields tell the handlers of `crash_consumer.py` and `application.mjs` what to do.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use rsc_client::producer::{Message, Producer};
+use tokio::task::JoinHandle;
+
+use super::now;
+use crate::delivery::harness::{Published, Status};
+
+const KEYS: u32 = 61;
+/// Together, 30 messages and 237 kB a second.
+const INTERVAL: Duration = Duration::from_millis(200);
+const BATCH: usize = 6;
+const PAYLOAD_BYTES: usize = 7_900;
+const USUAL_WORK: Duration = Duration::from_millis(5);
+
+/// A message to publish.
+#[derive(Clone)]
+pub(super) struct Order {
+    pub(super) key: String,
+    /// How long its handler takes.
+    pub(super) work: Duration,
+    /// Whether its handler fails permanently.
+    pub(super) is_invalid: bool,
+    pub(super) payload_bytes: usize,
+}
+
+impl Order {
+    /// Returns a small, valid order.
+    pub(super) fn new(key: &str) -> Self {
+        Order { key: key.to_owned(), work: USUAL_WORK, is_invalid: false, payload_bytes: 0 }
+    }
+}
+
+/// What has been published so far.
+#[derive(Clone, Default)]
+pub(super) struct Ledger {
+    pub(super) published: Published,
+    pub(super) payload_bytes: u64,
+    /// The time and the error of each publish that failed.
+    pub(super) failures: Vec<(u64, String)>,
+    /// One of the steady keys in each shard.
+    pub(super) keys: BTreeMap<u32, String>,
+}
+
+struct Shared {
+    /// Locked during a publish, so that the messages of a key are numbered in order.
+    producer: tokio::sync::Mutex<Producer>,
+    ledger: Mutex<Ledger>,
+    outage_file: String,
+    is_stopping: AtomicBool,
+}
+
+pub(super) struct Traffic {
+    shared: Arc<Shared>,
+    steady: Option<JoinHandle<()>>,
+}
+
+impl Traffic {
+    /// Starts the steady traffic. Handlers fail while `outage_file` exists.
+    pub(super) fn start(producer: Producer, outage_file: &Path) -> Self {
+        let shared = Arc::new(Shared {
+            producer: producer.into(),
+            ledger: Mutex::default(),
+            outage_file: outage_file.to_str().unwrap().to_owned(),
+            is_stopping: AtomicBool::new(false),
+        });
+        Traffic { steady: Some(tokio::spawn(publish_steadily(Arc::clone(&shared)))), shared }
+    }
+
+    /// Publishes `orders` and returns their sequence numbers.
+    pub(super) async fn publish(&self, orders: &[Order]) -> Range<u32> {
+        self.shared.publish(orders).await
+    }
+
+    pub(super) fn ledger(&self) -> Ledger {
+        self.shared.ledger.lock().clone()
+    }
+
+    /// Ends the steady traffic.
+    pub(super) async fn stop(&mut self) {
+        self.shared.is_stopping.store(true, Ordering::Relaxed);
+        self.steady.take().unwrap().await.unwrap();
+    }
+}
+
+async fn publish_steadily(shared: Arc<Shared>) {
+    let order = |key| Order { payload_bytes: PAYLOAD_BYTES, ..Order::new(&format!("customer-{key}")) };
+    let mut orders = (0..KEYS).cycle().map(order);
+    let mut interval = tokio::time::interval(INTERVAL);
+    while !shared.is_stopping.load(Ordering::Relaxed) {
+        interval.tick().await;
+        let batch: Vec<Order> = orders.by_ref().take(BATCH).collect();
+        shared.publish(&batch).await;
+    }
+}
+
+impl Shared {
+    async fn publish(&self, orders: &[Order]) -> Range<u32> {
+        let producer = self.producer.lock().await;
+        let first = u32::try_from(self.ledger.lock().published.statuses.len()).unwrap();
+        let messages = orders.iter().zip(first..).map(|(order, sequence)| self.message(order, sequence));
+        let results = producer.publish_batch(messages.collect()).await;
+        let mut ledger = self.ledger.lock();
+        for (order, result) in orders.iter().zip(results) {
+            let status = match result {
+                Ok(published) => {
+                    ledger.payload_bytes += order.payload_bytes as u64;
+                    ledger.keys.entry(published.shard).or_insert_with(|| order.key.clone());
+                    Status::Confirmed
+                }
+                Err(error) => {
+                    ledger.failures.push((now(), error.to_string()));
+                    if error.may_be_published() { Status::Unknown } else { Status::Failed }
+                }
+            };
+            ledger.published.statuses.push(status);
+        }
+        first..u32::try_from(ledger.published.statuses.len()).unwrap()
+    }
+
+    fn message(&self, order: &Order, sequence: u32) -> Message {
+        let message = Message::new(&order.key)
+            .field("sequence", sequence.to_string())
+            .field("workMs", order.work.as_millis().to_string())
+            .field("outageFile", &self.outage_file)
+            .field("payload", "x".repeat(order.payload_bytes));
+        if order.is_invalid { message.field("invalid", "true") } else { message }
+    }
+}

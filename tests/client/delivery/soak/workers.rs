@@ -1,0 +1,117 @@
+//! The application's consumers, with the settings of the production guide.
+
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+
+use rsc_testkit::{free_port, rsc_path};
+
+use super::guide;
+use super::production::{GROUP, Production, STREAM};
+use crate::delivery::harness::{
+    Application, ConsumerProcess, HandlerCall, Outcome, ProcessHistory, python_consumer,
+};
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Kind {
+    Python,
+    Asyncio,
+    /// `rsc sidecar` with a Node application.
+    Sidecar,
+}
+
+pub(super) const KINDS: [Kind; 3] = [Kind::Python, Kind::Asyncio, Kind::Sidecar];
+
+pub(super) struct Worker {
+    pub(super) kind: Kind,
+    pub(super) process: ConsumerProcess,
+    /// Where it serves client metrics, if it does.
+    pub(super) metrics_address: Option<String>,
+}
+
+impl Worker {
+    /// Returns the shards that it has according to its log.
+    pub(super) fn shards(&self) -> Vec<u32> {
+        let mut shards = Vec::new();
+        self.process.visit_sessions(|session| shards.extend(session.end.is_none().then_some(session.shard)));
+        shards
+    }
+
+    pub(super) fn has_handled(&self, is_wanted: impl Fn(u32) -> bool) -> bool {
+        let mut has_handled = false;
+        self.process.visit_sessions(|session| {
+            has_handled |= successes(&session.calls).any(|call| is_wanted(call.sequence));
+        });
+        has_handled
+    }
+}
+
+fn successes(calls: &[HandlerCall]) -> impl Iterator<Item = &HandlerCall> {
+    calls.iter().filter(|call| call.outcome == Outcome::Handled)
+}
+
+pub(super) struct Workers {
+    root: PathBuf,
+    /// Oldest first.
+    pub(super) running: Vec<Worker>,
+    pub(super) ended: Vec<ProcessHistory>,
+}
+
+impl Workers {
+    /// The workers' logs go to `root`.
+    pub(super) fn new(root: &Path) -> Self {
+        Workers { root: root.to_owned(), running: Vec::new(), ended: Vec::new() }
+    }
+
+    pub(super) fn start(&mut self, kind: Kind, production: &Production) {
+        let name = format!("{kind:?}-{}", self.running.len() + self.ended.len()).to_lowercase();
+        let mut application = None;
+        let mut metrics_address = None;
+        let mut command = match kind {
+            Kind::Python => python("sync"),
+            Kind::Asyncio => python("async"),
+            Kind::Sidecar => {
+                let url = application.insert(Application::start(&self.root.join("journal"))).url();
+                let address = metrics_address.insert(format!("127.0.0.1:{}", free_port()));
+                let mut command = Command::new(rsc_path());
+                command.args(["sidecar", "--group", GROUP, "--forward", &format!("{STREAM}={url}")]);
+                command.args(["--status-listen", address]);
+                command
+            }
+        };
+        command.args(["--retry-for", &format!("{}ms", guide::number_after("retry_for=") * 1_000)]);
+        production.connect(&mut command);
+        let log = self.root.join(format!("{name}.log"));
+        let mut process = ConsumerProcess::spawn(&name, command, log, Arc::default());
+        process.application = application;
+        self.running.push(Worker { kind, process, metrics_address });
+    }
+
+    /// Stops a worker with SIGTERM.
+    pub(super) async fn stop(&mut self, index: usize) {
+        let history = self.running.remove(index).process.stop().await;
+        self.ended.push(history);
+    }
+
+    /// Returns when each message was handled, in microseconds, by sequence number.
+    pub(super) fn handled(&self) -> HashMap<u32, u64> {
+        let mut handled = HashMap::new();
+        let mut add = |calls: &[HandlerCall]| {
+            handled.extend(successes(calls).map(|call| (call.sequence, call.ended_us())));
+        };
+        self.ended.iter().flat_map(|history| &history.sessions).for_each(|session| add(&session.calls));
+        for worker in &self.running {
+            worker.process.visit_sessions(|session| add(&session.calls));
+        }
+        handled
+    }
+}
+
+fn python(api: &str) -> Command {
+    let interpreter = std::env::var_os("RSC_TEST_PYTHON").expect("RSC_TEST_PYTHON names an interpreter");
+    let mut command = python_consumer(interpreter.as_ref(), api);
+    // Like the Node application, the handler now and then fails once.
+    command.args(["consume", STREAM, GROUP, "--fail-every", "199"]);
+    command
+}
