@@ -39,9 +39,11 @@ LABEL org.opencontainers.image.title="Redis Stream Coordinator" \
       org.opencontainers.image.revision="${COMMIT}"
 COPY --from=build /image/ /
 USER 65532:65532
+# Unlike a flag in CMD, this also applies when the caller passes arguments.
+ENV RSC_CONFIG=/etc/rsc/rsc.toml
 # The ports of the image's own rsc.toml, and of the production guide.
 EXPOSE 8080 8443
 HEALTHCHECK --interval=10s --timeout=6s --start-period=10s --retries=3 \
-  CMD ["/usr/local/bin/rsc", "config", "probe", "--config", "/etc/rsc/rsc.toml"]
+  CMD ["/usr/local/bin/rsc", "config", "probe"]
 ENTRYPOINT ["/usr/local/bin/rsc"]
-CMD ["serve", "--config", "/etc/rsc/rsc.toml"]
+CMD ["serve"]

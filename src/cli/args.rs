@@ -26,7 +26,7 @@ pub(crate) struct ConfigArguments {
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct StoreArguments {
     /// Configuration file (TOML)
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, env = "RSC_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
     /// Metadata store: redis or memory
     #[arg(long, value_name = "TYPE")]

@@ -68,16 +68,17 @@ pub(crate) fn load(sources: &Sources) -> Result<LoadedConfig, ConfigError> {
         layers.extend(environment_layer(&base, name, value)?);
     }
     // Nothing overrides flags, so extracting the merged result also validates them.
+    // The clients' variables apply together or not at all, so their password goes only to their URL.
+    let names_redis = layers.iter().skip(1).any(|layer| Figment::from(layer).contains("redis.urls"));
+    if !names_redis && !flag_names_other_redis(sources) {
+        layers.splice(first_variable..first_variable, client_layers(&base, &sources.environment)?);
+    }
     layers.extend(
         sources
             .flags
             .iter()
             .map(|flag| Layer::for_key(Origin::Flag(flag.name), flag.key, flag.value.clone())),
     );
-    // The clients' variables apply together or not at all, so their password goes only to their URL.
-    if !layers.iter().skip(1).any(|layer| Figment::from(layer).contains("redis.urls")) {
-        layers.splice(first_variable..first_variable, client_layers(&base, &sources.environment)?);
-    }
 
     let merged = layers.iter().skip(1).fold(base, |merged, layer| merged.merge(layer));
     let mut config: Config =
@@ -236,6 +237,16 @@ fn environment_layer(base: &Figment, name: OsString, value: OsString) -> Result<
         return Err(ConfigError::key(key, origin, "the value is not UTF-8 text"));
     };
     parse_environment_value(base, key, &origin, &text).map(Some)
+}
+
+/// Returns whether `--redis-url` names a server that `RSC_REDIS_URL` does not.
+fn flag_names_other_redis(sources: &Sources) -> bool {
+    let variable = Setting::Urls.name(SettingNameStyle::Environment);
+    let value = sources.environment.iter().find(|(name, _)| name == variable);
+    let client_urls = value.and_then(|(_, value)| value.to_str()).map(split_urls).unwrap_or_default();
+    let flag = sources.flags.iter().find(|flag| flag.key == "redis.urls");
+    let flag_urls = flag.and_then(|flag| flag.value.deserialize::<Vec<String>>().ok());
+    flag_urls.is_some_and(|urls| urls.iter().any(|url| !client_urls.contains(url)))
 }
 
 /// Builds a layer for each of the clients' Redis variables, or none unless `RSC_REDIS_URL` is set.

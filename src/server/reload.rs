@@ -49,8 +49,8 @@ async fn watch<R: Reloadable>(part: Arc<R>, loaded: R::Contents, mut hangups: Si
             continue;
         }
         match read.and_then(|contents| part.apply(&contents).map_err(|error| format!("{error:#}"))) {
-            Ok(()) => tracing::info!("reloaded {}", R::NAME),
-            Err(error) => tracing::error!(error, "failed to reload {}; nothing was changed", R::NAME),
+            Ok(()) => tracing::info!(part = R::NAME, "reloaded"),
+            Err(error) => tracing::error!(part = R::NAME, error, "failed to reload; nothing was changed"),
         }
     }
 }

@@ -11,7 +11,7 @@ use super::acl::{self, Permissions};
 use super::directory::{Action, Directory, FileChange};
 use super::files::{self, CONFIG_FILE, OPERATOR_FILE, REDIS_ADMIN_FILE, REDIS_CONFIG_FILE, REDIS_USERS_FILE};
 use super::inputs::{self, Application, Endpoint};
-use super::redis_users::{self, COMMAND_KEYWORD, CONFIG_KEYWORD, NewUser, Servers, UserChange};
+use super::redis_users::{self, COMMAND_KEYWORD, CONFIG_KEYWORD, NewUser, Report, Servers, UserChange};
 use crate::config::{self, Config, Role, Sources};
 
 /// Names the administrator of Redis, instead of `redis-admin.password`.
@@ -39,7 +39,7 @@ impl ExistingDeployment {
     }
 
     /// Adds the application, and returns a report.
-    pub(super) fn add(mut self, arguments: &InitArguments) -> anyhow::Result<Vec<String>> {
+    pub(super) fn add(mut self, arguments: &InitArguments) -> anyhow::Result<Report> {
         let application = Application::parse(arguments, &self.config.store.key_prefix)?;
         let name = &application.name;
         if self.config.security.users.iter().any(|user| user.username == *name) {
@@ -80,14 +80,14 @@ impl ExistingDeployment {
             coordinator: coordinator.unwrap_or(files::COORDINATOR_REDIS_USER).to_owned(),
             coordinator_permissions: Permissions::coordinator()?,
         });
-        let mut lines = vec![format!("added the application {name}:")];
-        lines.extend(self.commit(Some(environment_file), &change)?);
-        lines.extend(overlaps.iter().map(|overlap| format!("note: {overlap}")));
-        Ok(lines)
+        let heading = format!("added the application {name}:");
+        let mut report = self.commit(heading, Some(environment_file), &change)?;
+        report.lines.extend(overlaps.iter().map(|overlap| format!("note: {overlap}")));
+        Ok(report)
     }
 
     /// Removes the application, and returns a report.
-    pub(super) fn remove(mut self, name: &str) -> anyhow::Result<Vec<String>> {
+    pub(super) fn remove(mut self, name: &str) -> anyhow::Result<Report> {
         inputs::check_name(name)?;
         let users = &self.config.security.users;
         let position = users.iter().position(|user| user.username == name && user.roles == [Role::Member]);
@@ -109,9 +109,8 @@ impl ExistingDeployment {
         let environment_file = self.environment_file_of(name)?;
         let deletion =
             environment_file.map(|name| FileChange { name, purpose: "deleted", action: Action::Delete });
-        let mut lines = vec![format!("removed the application {name}, but not its streams:")];
-        lines.extend(self.commit(deletion, &UserChange::Remove { user: inputs::redis_user(name) })?);
-        Ok(lines)
+        let heading = format!("removed the application {name}, but not its streams:");
+        self.commit(heading, deletion, &UserChange::Remove { user: inputs::redis_user(name) })
     }
 
     fn users(&mut self) -> anyhow::Result<&mut Item> {
@@ -169,9 +168,10 @@ impl ExistingDeployment {
     /// Writes the files, then updates the Redis servers that it can reach. Returns a report.
     fn commit(
         &self,
+        heading: String,
         environment_file: Option<FileChange>,
         change: &UserChange,
-    ) -> anyhow::Result<Vec<String>> {
+    ) -> anyhow::Result<Report> {
         let replace = |name: &str, text: String| FileChange {
             name: name.to_owned(),
             purpose: "updated",
@@ -196,18 +196,21 @@ impl ExistingDeployment {
         }
         self.directory.apply(&changes)?;
 
-        let mut lines = super::describe(&changes);
+        let mut lines = vec![heading];
+        lines.extend(super::describe(&changes));
         lines.push("\ncoordinators reload rsc.toml; copy it to those that use another file".to_owned());
         match servers {
             Ok(servers) => {
-                lines.extend(self.keeping_redis_config_private(|| runtime.block_on(servers.apply(change))))
+                let redis = self.keeping_redis_config_private(|| runtime.block_on(servers.apply(change)));
+                lines.extend(redis.lines);
+                Ok(Report { lines, ..redis })
             }
             Err(error) => {
                 lines.push(format!("Redis was NOT updated: {error:#}"));
                 lines.extend(redis_users::instructions(change, "every running master and replica"));
+                Ok(Report { lines, has_updated_redis: false })
             }
         }
-        Ok(lines)
     }
 
     async fn connect(&self) -> anyhow::Result<Servers> {

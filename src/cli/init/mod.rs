@@ -15,6 +15,7 @@ use anyhow::Context;
 use clap::Args;
 use rsc_cli::process::stdio;
 use rsc_protocol::keys::DEFAULT_KEY_PREFIX;
+use rsc_redis::{Setting, SettingNameStyle, split_urls};
 
 use applications::ExistingDeployment;
 use directory::{Directory, FileChange};
@@ -26,7 +27,8 @@ use inputs::{Addresses, Application};
 ///
 /// In a directory that has rsc.toml, adds an application with its own users, and writes NAME.env.
 /// It also updates the running Redis servers, as the user admin with redis-admin.password, or with
-/// RSC_REDIS__USERNAME and RSC_REDIS__PASSWORD. If it cannot, it prints the commands to run.
+/// RSC_REDIS__USERNAME and RSC_REDIS__PASSWORD. If it cannot, it prints the commands to run, and
+/// --remove exits with 1.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct InitArguments {
     /// The deployment's directory, such as /etc/rsc; if missing, it is created so that only you can
@@ -49,7 +51,7 @@ pub(crate) struct InitArguments {
     #[arg(long = "coordinator", value_name = "URL", value_delimiter = ',')]
     coordinators: Vec<String>,
     /// URL at which coordinators and clients reach Redis, such as rediss://redis:6380; list every
-    /// cluster node or sentinel in the same way
+    /// cluster node or sentinel in the same way [default: RSC_REDIS_URL]
     #[arg(long = "redis-url", value_name = "URL", value_delimiter = ',')]
     redis_urls: Vec<String>,
     /// Kind of Redis deployment: standalone, cluster or sentinel [default: standalone]
@@ -64,18 +66,40 @@ pub(crate) struct InitArguments {
 ///
 /// # Errors
 /// Fails, and changes nothing, if an argument is invalid, a name is taken, or a file cannot be
-/// written. A Redis server that cannot be updated is only reported.
+/// written. A Redis server that cannot be updated is only reported, but the exit code is 1 if a removed
+/// application can still log in to it.
 pub(crate) fn run(arguments: &InitArguments) -> anyhow::Result<ExitCode> {
     let directory = inputs::directory(arguments)?;
     let config = Path::new(&directory).join(files::CONFIG_FILE);
     let exists = config.try_exists().with_context(|| format!("failed to read {}", config.display()))?;
     let existing = || ExistingDeployment::load(Directory::open(Path::new(&directory))?);
-    let lines = match &arguments.app {
-        Some(name) if arguments.remove => existing()?.remove(name)?,
-        _ if exists => existing()?.add(arguments)?,
-        _ => create(&directory, arguments)?,
-    };
-    stdio::print(&(lines.join("\n") + "\n"))
+    let print = |lines: &[String]| stdio::print(&(lines.join("\n") + "\n"));
+    match &arguments.app {
+        Some(name) if arguments.remove => {
+            let report = existing()?.remove(name)?;
+            print(&report.lines)?;
+            Ok(if report.has_updated_redis { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+        }
+        _ if exists => print(&existing()?.add(arguments)?.lines),
+        _ => print(&create(&directory, &arguments.clone().with_redis_variables())?),
+    }
+}
+
+impl InitArguments {
+    /// Takes the location of Redis from the clients' variables, unless `--redis-url` is given.
+    fn with_redis_variables(mut self) -> Self {
+        let variable = |setting: Setting| {
+            std::env::var(setting.name(SettingNameStyle::Environment)).ok().filter(|value| !value.is_empty())
+        };
+        if self.redis_urls.is_empty()
+            && let Some(urls) = variable(Setting::Urls)
+        {
+            self.redis_urls = split_urls(&urls);
+            self.redis_mode = self.redis_mode.or_else(|| variable(Setting::Mode));
+            self.sentinel_master = self.sentinel_master.or_else(|| variable(Setting::SentinelMaster));
+        }
+        self
+    }
 }
 
 /// Writes a new deployment, and returns a report.

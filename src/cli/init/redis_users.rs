@@ -36,15 +36,29 @@ pub(super) struct NewUser {
     pub(super) coordinator_permissions: Permissions,
 }
 
+/// The ACL rules that a new application adds to one server or file.
+struct AddedRules {
+    coordinator: String,
+    application: String,
+}
+
+/// What a change has done and what is left to do.
+pub(super) struct Report {
+    pub(super) lines: Vec<String>,
+    /// Whether the change is in effect on every running server.
+    pub(super) has_updated_redis: bool,
+}
+
 impl NewUser {
-    /// Returns the rules that the coordinators lack, and the new user's rules.
-    fn rules_for(&self, coordinator_rules: &str) -> (String, String) {
+    /// Returns the rules to add where the coordinators have `coordinator_rules`.
+    fn rules_for(&self, coordinator_rules: &str) -> AddedRules {
         let missing = self.coordinator_permissions.missing_rules(&self.streams, coordinator_rules).join(" ");
         // Redis 6.2 has no selectors, so its operator has removed the parentheses.
         if !coordinator_rules.is_empty() && !coordinator_rules.contains('(') {
-            return (missing.replace(['(', ')'], ""), self.rules.replace(['(', ')'], ""));
+            let flatten = |rules: &str| rules.replace(['(', ')'], "");
+            return AddedRules { coordinator: flatten(&missing), application: flatten(&self.rules) };
         }
-        (missing, self.rules.clone())
+        AddedRules { coordinator: missing, application: self.rules.clone() }
     }
 }
 
@@ -76,9 +90,9 @@ impl UserChange {
                 let Some(current) = rules_in(line, keyword, &user.coordinator) else {
                     return line.to_owned();
                 };
-                let (missing, rules) = user.rules_for(current);
-                let extended = format!("{} {missing}", line.trim_end());
-                format!("{}\n{keyword} {} {rules}\n", extended.trim_end(), user.name)
+                let added = user.rules_for(current);
+                let extended = format!("{} {}", line.trim_end(), added.coordinator);
+                format!("{}\n{keyword} {} {}\n", extended.trim_end(), user.name, added.application)
             }
             UserChange::Remove { user } if rules_in(line, keyword, user).is_some() => String::new(),
             UserChange::Remove { .. } => line.to_owned(),
@@ -93,12 +107,12 @@ impl UserChange {
             UserChange::Remove { user } => return vec![format!("ACL DELUSER {user}")],
         };
         let current = find_rules(users, CONFIG_KEYWORD, &user.coordinator).unwrap_or_default();
-        let (missing, rules) = user.rules_for(current);
+        let added = user.rules_for(current);
         let mut commands = Vec::new();
-        if !missing.is_empty() {
-            commands.push(format!("{COMMAND_KEYWORD} {} {missing}", user.coordinator));
+        if !added.coordinator.is_empty() {
+            commands.push(format!("{COMMAND_KEYWORD} {} {}", user.coordinator, added.coordinator));
         }
-        commands.push(format!("{COMMAND_KEYWORD} {} {rules}", user.name));
+        commands.push(format!("{COMMAND_KEYWORD} {} {}", user.name, added.application));
         commands
     }
 }
@@ -141,8 +155,8 @@ impl Servers {
         })
     }
 
-    /// Applies the change to every server. Returns what happened and what is left to do, as lines.
-    pub(super) async fn apply(&self, change: &UserChange) -> Vec<String> {
+    /// Applies the change to every server.
+    pub(super) async fn apply(&self, change: &UserChange) -> Report {
         let mut lines = Vec::new();
         let mut is_complete = true;
         for (node, users) in &self.users {
@@ -164,7 +178,7 @@ impl Servers {
         if !is_complete {
             lines.extend(instructions(change, "each server that was not updated"));
         }
-        lines
+        Report { lines, has_updated_redis: is_complete }
     }
 
     async fn run(&self, node: &RedisNode, commands: &[String]) -> Result<(), StoreError> {

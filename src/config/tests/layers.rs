@@ -50,6 +50,12 @@ fn uses_client_variables_only_if_nothing_else_names_redis() {
     assert_eq!(redis.password.unwrap().expose(), "007");
     assert_eq!(with("RSC_REDIS__PASSWORD", "own").password.unwrap().expose(), "own");
 
+    let password_with_flag = |url: &str| {
+        let flag = Flag { name: "--redis-url", key: "redis.urls", value: vec![url].into() };
+        load(&Sources { flags: vec![flag], ..environment(&variables) }).unwrap().config.redis.password
+    };
+    assert_eq!(password_with_flag("redis://b").unwrap().expose(), "007");
+    assert_eq!(password_with_flag("redis://c"), None);
     assert_eq!(with("RSC_REDIS__URLS", "redis://c").password, None);
     let config = from_file_and("redis.urls = ['redis://c']", environment(&variables)).unwrap();
     assert_eq!(config.redis.password, None);

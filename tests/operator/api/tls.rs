@@ -70,7 +70,7 @@ async fn serves_and_reloads_certificate() {
     let second = write(directory.path());
     wait_until("the new certificate is served", async || get_livez(&daemon, &second).await.is_ok()).await;
     assert!(get_livez(&daemon, &first).await.is_err());
-    broken.wait_for_log("failed to reload TLS certificate").await;
+    broken.wait_for_log("failed to reload").await;
     assert!(get_livez(&broken, &kept).await.is_ok());
 }
 

@@ -50,7 +50,7 @@ async fn changed_users_lose_their_access_and_others_keep_it() {
     fs::write(&target, users.concat()).unwrap();
     std::os::unix::fs::symlink(&target, &link).unwrap();
     fs::rename(&link, daemon.config_file()).unwrap();
-    let log = daemon.wait_for_log("reloaded users").await;
+    let log = daemon.wait_for_log("reloaded").await;
     assert!(!log.contains("need a restart"), "{log}");
 
     let (kept_token, mut kept_events) = sessions.remove(0);

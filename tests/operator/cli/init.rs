@@ -64,7 +64,8 @@ fn adding_and_removing_an_application_keeps_the_operators_edits() {
         assert_eq!((users_with("~orders:"), users_with("~mail:")), (2, 2), "{}", added[name]);
     }
 
-    let report = deployment.init(0, "--app mail --remove");
+    // The application could still log in to Redis.
+    let report = deployment.init(1, "--app mail --remove");
     assert!(report.contains("ACL DELUSER rsc-mail"), "{report}");
     let removed = deployment.files();
     assert_eq!(removed["rsc.toml"], before["rsc.toml"]);
@@ -100,7 +101,7 @@ fn a_successor_replaces_the_first_application() {
     let deployment = Deployment::new(ADDRESSES);
     deployment.edit_config("rediss://127.0.0.1:1", "rediss://rsc@127.0.0.1:1/2");
     deployment.init(0, "--stream orders --app orders-2");
-    deployment.init(0, "--app orders --remove");
+    deployment.init(1, "--app orders --remove");
     let files = deployment.files();
     assert!(!files.contains_key("app.env"));
     // The coordinators' login stays out of it.
@@ -117,4 +118,16 @@ fn every_application_gets_the_sentinels() {
     for name in ["app.env", "mail.env"] {
         assert!(deployment.files()[name].contains(&expected), "{name}");
     }
+}
+
+#[test]
+fn a_new_deployment_takes_redis_from_the_environment() {
+    let deployment = Deployment(tempfile::tempdir().unwrap());
+    let mut command = Command::new(rsc_path());
+    command.env_clear().env("RSC_REDIS_URL", "rediss://a:1,rediss://b:2").env("RSC_REDIS_MODE", "cluster");
+    command.arg("init").arg(deployment.0.path());
+    let output = command.args(["--stream", "orders", "--coordinator", "https://localhost"]).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let variables = &deployment.files()["app.env"];
+    assert!(variables.contains("=rediss://a:1,rediss://b:2\nRSC_REDIS_MODE=cluster\n"), "{variables}");
 }

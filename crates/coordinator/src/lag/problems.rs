@@ -103,8 +103,13 @@ fn stall_kind(
         return Some(Kind::Stalled);
     }
     let Some(owner) = group.owner(shard) else { return Some(Kind::NoConsumer) };
+    let member = advances.get(owner).copied().unwrap_or_default();
+    let was_passed_over = member.second_last.is_some_and(|second_last| second_last > head.since);
+    // A long job does not explain why a member that finishes other jobs has not even read this shard.
+    let is_neglected = was_passed_over && head.pending_id.is_none();
+    let waits_for_long_job = head.waits_for_long_job && !is_neglected;
     // A member requests a rebalance timeout that its longest job fits into.
-    let timeout = if head.waits_for_long_job { timeout.max(group.rebalance_timeout) } else { timeout };
+    let timeout = if waits_for_long_job { timeout.max(group.rebalance_timeout) } else { timeout };
     if sample.at - head.since < timeout {
         return None;
     }
@@ -113,9 +118,7 @@ fn stall_kind(
     }
     // A slow member serves its shards one after another. This shard is only waiting in line until
     // the member stops, or has served another shard twice.
-    let member = advances.get(owner).copied().unwrap_or_default();
     let is_working = member.last.is_some_and(|last| sample.at - last < timeout);
-    let was_passed_over = member.second_last.is_some_and(|second_last| second_last > head.since);
     if is_working && !was_passed_over { None } else { Some(Kind::Stalled) }
 }
 

@@ -159,6 +159,19 @@ fn accepts_a_long_job_until_it_fails_or_exceeds_the_rebalance_timeout() {
 }
 
 #[test]
+fn long_jobs_do_not_excuse_a_shard_that_a_busy_member_never_reads() {
+    let reports = |round| {
+        let state = KeyState::Running;
+        let row =
+            KeyReport { id: id(1 + round), state, key: None, attempts: 1, last_error: None, queue_length: 1 };
+        [(0, ShardReport { member_id: "m".to_owned(), keys: vec![row], ..ShardReport::default() })].into()
+    };
+    let script = |round| [at(1 + round, &[1 + round]), at(5, &[])];
+    let sample = sample_reporting(SampledGroup::owned_by("m", 2), 7, |_| Wait::default(), reports, script);
+    assert_eq!(kinds(&sample), on(Stalled, "1"));
+}
+
+#[test]
 fn reports_stalled_shard_of_busy_member() {
     assert_eq!(problems(7, |round| [at(1 + round, &[1 + round]), at(5, &[5])]), on(Stalled, "1"));
 }
