@@ -67,12 +67,12 @@ pub(crate) fn load(sources: &Sources) -> Result<LoadedConfig, ConfigError> {
     for (name, value) in environment {
         layers.extend(environment_layer(&base, name, value)?);
     }
-    // Nothing overrides flags, so extracting the merged result also validates them.
     // The clients' variables apply together or not at all, so their password goes only to their URL.
     let names_redis = layers.iter().skip(1).any(|layer| Figment::from(layer).contains("redis.urls"));
     if !names_redis && !flag_names_other_redis(sources) {
         layers.splice(first_variable..first_variable, client_layers(&base, &sources.environment)?);
     }
+    // Nothing overrides flags, so extracting the merged result also validates them.
     layers.extend(
         sources
             .flags
