@@ -395,6 +395,8 @@ async fn stops_promptly_if_never_joined() {
 #[tokio::test]
 async fn errors_omit_url_credentials() {
     let (redis, log) = (RedisServer::start(), EventLog::default());
+    // A consumer sends no heartbeat until it has found its group in Redis.
+    redis.exec(&["XGROUP", "CREATE", "orders:0", "g", "$", "MKSTREAM"]);
     let secret = Consumer::builder()
         .coordinator(format!("http://user:hunter2@127.0.0.1:{}/?token=hunter2", rsc_testkit::free_port()))
         .redis(redis.url())

@@ -187,7 +187,7 @@ fn shard_probes(stream_prefix: &str) -> Vec<(&'static str, String, Cmd)> {
     let unused = uuid::Uuid::new_v4().as_u128().to_string();
     // The hash tags keep these keys on the shard's server.
     let unused_shard = format!("{shard}:{{{shard}}}:{unused}");
-    let unused_fence = format!("{fence}:{unused}");
+    let unused_fence = format!("{fence}-{unused}");
     vec![
         call("EVALSHA", &shard, &["0000000000000000000000000000000000000000", "1", &shard]),
         on_shard("TYPE", &[]),
@@ -208,6 +208,6 @@ fn shard_probes(stream_prefix: &str) -> Vec<(&'static str, String, Cmd)> {
         on_fence("HMGET", &[&unused]),
         on_fence("HSET", &["", "", ""]),
         on_fence("HDEL", &[""]),
-        call("UNLINK", &shard, &[&unused_fence]),
+        call("UNLINK", &shard, &[&format!("{fence}:{unused}")]),
     ]
 }
