@@ -75,7 +75,7 @@ async fn sighup_keeps_the_users_if_the_file_is_unusable() {
     let with_other_setting = user("anna", "old", "READ") + "[lag]\nstall-timeout = '1m'";
     for (file, logged) in [
         ("", "security.users is empty"),
-        ("[[security.users]]\nusername = 'anna'", "missing field"),
+        ("[[security.users]]\nusername = 'anna'", "password is missing"),
         (with_other_setting.as_str(), "changed settings need a restart"),
     ] {
         fs::write(daemon.config_file(), file).unwrap();

@@ -65,7 +65,6 @@ async fn does_not_copy_a_message_above_the_limit() {
         fixture.redis.exec(&[&["XADD", key, "1-1"], &fields[..]].concat());
     }
     fixture.exec("XCLAIM orders:0 billing gone 0 1-1 FORCE JUSTID");
-    fixture.fill(DLQ, 1);
     fixture.expect("dlq redrive orders billing --all --reason r", 2, &["1-1 is too large"]).await;
     fixture.expect("skip orders billing --shard 0 --id 1-1 --reason r", 2, &["1-1 is too large"]).await;
 }
