@@ -321,7 +321,9 @@ fn renews_mutexes_during_slow_provisioning() {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
         let creator = start(long_lease("a"), &store);
-        let other = start(long_lease("b"), &server.store());
+        let mut impatient = long_lease("b");
+        impatient.mutex_acquire_timeout = Duration::from_secs(5);
+        let other = start(impatient, &server.store());
         store.block("provision");
         let creation = spawn_create(&creator, 2);
         // Four renewals, a third of the TTL apart, outlast the TTL.

@@ -174,8 +174,9 @@ mod real_time {
             let rejected = coordinator.resizes().scale("orders", None, deleting).await.unwrap_err();
             assert!(rejected.to_string().contains("is running with retire KEEP"), "{rejected}");
             eventually("the member has released all shards", async || {
+                let reports_no_shards = member.owned.is_empty();
                 member.heartbeat_ok(&coordinator, &groups[0]).await;
-                member.owned.is_empty()
+                reports_no_shards
             })
             .await;
             wait_for_migration(&coordinator, &groups, &id, 0, MigrationState::Deprecated).await;
