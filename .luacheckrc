@@ -12,6 +12,7 @@ local preludes = {
   "crates/store/src/redis/lua/common.lua",
   "crates/store/src/redis/lua/drain.lua",
   "crates/store/src/redis/lua/envelope.lua",
+  "crates/store/src/redis/lua/groups.lua",
   "crates/store/src/redis/lua/large.lua",
   "crates/store/src/redis/lua/measure.lua",
   "crates/store/src/redis/lua/shorten.lua",
