@@ -18,7 +18,7 @@ pub(super) trait Reloadable: Send + Sync + 'static {
     /// Names the part in the log.
     const NAME: &'static str;
 
-    /// What the files contain.
+    /// The contents of the files.
     type Contents: Clone + PartialEq + Send;
 
     /// Reads the files. May block.

@@ -42,7 +42,7 @@ struct AddedRules {
     application: String,
 }
 
-/// What a change has done and what is left to do.
+/// The result of a change, with the steps that are left to the operator.
 pub(super) struct Report {
     pub(super) lines: Vec<String>,
     /// Whether the change is in effect on every running server.

@@ -1,4 +1,4 @@
-//! What the coordinator reports while a handler runs for longer than the stall timeout.
+//! Tests the problems that the coordinator reports while a handler outlasts the stall timeout.
 
 use std::sync::Arc;
 

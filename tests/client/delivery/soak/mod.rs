@@ -1,4 +1,4 @@
-//! An ordinary month with the settings of the production guide, in which nobody intervenes.
+//! An ordinary month with the settings of the production guide, without an operator.
 //!
 //! The `events` happen one after another under steady `traffic`. The `verdict` then compares the
 //! workers' logs with what was published, and the alerts of a real Prometheus with the events.

@@ -41,7 +41,7 @@ impl Order {
     }
 }
 
-/// What has been published so far.
+/// The record of all publishes so far.
 #[derive(Clone, Default)]
 pub(super) struct Ledger {
     pub(super) published: Published,
