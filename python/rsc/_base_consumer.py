@@ -63,6 +63,7 @@ class ShardHealth:
     in_flight: int
     """The number of messages read but not yet acknowledged, without the parked ones."""
     is_stalled: bool
+    """Whether the shard has a backlog and makes no progress, other than because of a long job."""
     parked: int
     """The number of messages that wait in Redis for their turn, mostly behind a blocked key."""
     is_at_parked_limit: bool

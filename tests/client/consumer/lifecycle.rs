@@ -1,10 +1,9 @@
 //! Consumer startup, callbacks, draining and health.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use rsc_client::consumer::{AckMode, BoxError, Consumer, FailureMode, Message, Shard};
+use rsc_client::consumer::{AckMode, BoxError, Consumer, FailureMode, Message, Shard, ShardHealth};
 use rsc_client::{ConnectionSettings, RedisMode};
 use rsc_protocol::FencingToken;
 use rsc_testkit::{RedisServer, wait_until};
@@ -330,25 +329,32 @@ async fn rejects_invalid_settings() {
 }
 
 #[tokio::test]
+async fn health_does_not_report_a_long_job_as_a_stall() {
+    let (redis, daemon, _stream, log) = setup(2).await;
+    for number in 0..10 {
+        add_message(&redis, 0, number).await;
+        add_message(&redis, 1, number).await;
+    }
+    let builder = consumer_builder(&daemon, &redis, &log, "a").read_ahead(2).stalled_after(ms(100));
+    let receiver = builder.subscribe().await.unwrap();
+    // One shard has the job, and the other waits for the application to become free.
+    let _job = receiver.receive(1).await.unwrap();
+    let is_idle =
+        |shard: &ShardHealth| shard.in_flight > 0 && shard.since_read.min(shard.since_handled) > ms(100);
+    wait_until("both shards have been idle for `stalled_after`", async || {
+        receiver.consumer().health().await.shards.iter().filter(|shard| is_idle(shard)).count() == 2
+    })
+    .await;
+    let health = receiver.consumer().health().await;
+    assert!(health.shards.iter().all(|shard| shard.lag > Some(0) && !shard.is_stalled), "{health}");
+}
+
+#[tokio::test]
 async fn health_reports_lag_and_stalls() {
     let (redis, daemon, _stream, log) = setup(1).await;
-    let blocked = Arc::new(AtomicBool::new(true));
-    let (seen, wait) = (log.clone(), Arc::clone(&blocked));
-    let consumer = consumer_builder(&daemon, &redis, &log, "a")
-        .read_ahead(2)
-        .stalled_after(ms(300))
-        .start(move |message: Message| {
-            let (seen, wait) = (seen.clone(), Arc::clone(&wait));
-            async move {
-                seen.record_delivery(&message);
-                while wait.load(Ordering::Relaxed) {
-                    tokio::time::sleep(ms(10)).await;
-                }
-                Ok::<(), BoxError>(())
-            }
-        })
-        .await
-        .unwrap();
+    let builder = consumer_builder(&daemon, &redis, &log, "a").read_ahead(2);
+    let receiver = builder.stalled_after(ms(300)).handler_timeout(ms(300)).subscribe().await.unwrap();
+    let consumer = receiver.consumer();
     wait_until("the consumer has the shard", async || consumer.owned_shards() == [0]).await;
     let health = consumer.health().await;
     assert!(health.is_ok() && health.to_string() == "ok", "{health}");
@@ -356,6 +362,7 @@ async fn health_reports_lag_and_stalls() {
     for number in 0..10 {
         add_message(&redis, 0, number).await;
     }
+    let overdue = receiver.receive(1).await.unwrap().remove(0);
     wait_until("the consumer is stalled", async || consumer.health().await.shards[0].is_stalled).await;
     let health = consumer.health().await;
     assert!(!health.is_ok());
@@ -369,9 +376,11 @@ async fn health_reports_lag_and_stalls() {
         )),
         "{health}"
     );
-    blocked.store(false, Ordering::Relaxed);
+    overdue.ack().unwrap();
+    for _ in 1..10 {
+        receiver.receive(1).await.unwrap().remove(0).ack().unwrap();
+    }
     wait_until("the consumer is healthy again", async || consumer.health().await.is_ok()).await;
-    consumer.stop().await;
 }
 
 #[tokio::test]

@@ -185,7 +185,7 @@ impl Consumer {
     pub async fn health(&self) -> Health {
         let member = self.member_health();
         let sessions = self.0.sessions(|session| session.lease.phase() != Phase::Lost);
-        Health { member, shards: join_all(sessions.iter().map(|session| health::shard(session))).await }
+        Health { member, shards: health::shards(&sessions).await }
     }
 
     /// Returns the part of [`health`](Self::health) that needs no query and that no message affects.

@@ -1,9 +1,11 @@
 //! Consumer health reports.
 
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use rsc_protocol::lag::ENTRIES_READ_LUA;
 use rsc_protocol::pluralize;
 use rsc_redis::{CommandError, RedisClientError};
@@ -99,6 +101,8 @@ pub struct ShardHealth {
     /// Whether the shard is not read because the consumer has reached its limit on parked messages.
     pub is_at_parked_limit: bool,
     /// Whether the shard has a backlog and has been neither read nor handled for `stalled_after`.
+    /// A shard that waits for a running handler is not stalled until that handler reaches
+    /// `handler_timeout`.
     pub is_stalled: bool,
     /// The oldest message that is being retried, once it has been failing for `stalled_after`.
     pub failing: Option<FailingMessage>,
@@ -200,7 +204,14 @@ pub(super) fn member(member: &Member) -> MemberHealth {
     }
 }
 
-pub(super) async fn shard(session: &ShardSession) -> ShardHealth {
+/// Returns the health of each session's shard.
+pub(super) async fn shards(sessions: &[Arc<ShardSession>]) -> Vec<ShardHealth> {
+    let are_all_handlers_busy =
+        sessions.iter().any(|session| session.has_running_handler() && !session.ready.has_idle_receivers());
+    join_all(sessions.iter().map(|session| shard(session, are_all_handlers_busy))).await
+}
+
+async fn shard(session: &ShardSession, are_all_handlers_busy: bool) -> ShardHealth {
     let context = &session.context;
     let (lag, last_error) = match lag(session).await {
         Ok(lag) => (lag, fence::damage(session).or_else(|| session.replication_error())),
@@ -217,6 +228,7 @@ pub(super) async fn shard(session: &ShardSession) -> ShardHealth {
         deliveries: failed.attempts,
         error: failed.failure.error.to_string(),
     });
+    let waits_for_long_job = session.has_running_handler() || are_all_handlers_busy;
     ShardHealth {
         stream_key: session.key().to_owned(),
         lag,
@@ -227,6 +239,7 @@ pub(super) async fn shard(session: &ShardSession) -> ShardHealth {
         is_at_parked_limit: session.is_at_parked_limit(),
         is_stalled: session.lease.phase() == Phase::Reading
             && since_read.min(since_handled) >= context.options.stalled_after
+            && !waits_for_long_job
             && lag.is_some_and(|count| count > 0),
         failing,
         last_error,

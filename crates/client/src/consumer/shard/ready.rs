@@ -116,7 +116,7 @@ impl ReadyQueue {
         self.is_closed.load(Ordering::SeqCst)
     }
 
-    pub(super) fn has_idle_receivers(&self) -> bool {
+    pub(crate) fn has_idle_receivers(&self) -> bool {
         self.idle_receivers.load(Ordering::Relaxed) > 0
     }
 

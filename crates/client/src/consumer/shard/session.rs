@@ -217,6 +217,13 @@ impl ShardSession {
         }
     }
 
+    /// Returns whether a message is being handled, and has not reached `handler_timeout`.
+    pub(crate) fn has_running_handler(&self) -> bool {
+        let now = self.context.clock.now();
+        let running_since = self.state.lock().buffer.newest_running_since();
+        running_since.is_some_and(|since| now.saturating_sub(since) < self.context.options.handler_timeout)
+    }
+
     /// Returns when the running drain times out (protocol: "Shard handoff").
     pub(super) fn drain_deadline(&self) -> Duration {
         let options = &self.context.options;
