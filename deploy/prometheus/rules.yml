@@ -65,6 +65,15 @@ groups:
       - record: rsc:outage
         expr: max(max_over_time(ALERTS{alertname=~"RscDown|RscRedisUnreachable|RscRedisFull|RscRedisCommandsRejected", alertstate="firing"}[5m]))
 
+      # Coordinators export no group metrics while they cannot read Redis. A failover that is too short
+      # to page must not resolve the alerts of problems that remain.
+      - record: rsc:group_problem
+        expr: |
+          max by (stream, group, kind, severity) (
+            rsc_group_problem
+            or (max_over_time(rsc_group_problem[1m]) and on () max(rsc_group_metrics_complete) == 0)
+          )
+
       # A warning, because a stuck group and a full Redis each page by themselves. Once firing, it
       # lasts down to 85%, so that a node at the threshold does not fire it again and again.
       - alert: RscRedisFillingUp
@@ -117,9 +126,9 @@ groups:
       - alert: RscMessagesLost
         expr: |
           max by (stream) (
-            rsc_group_problem{kind="TRIMMED"}
+            rsc:group_problem{kind="TRIMMED"}
             or (
-              rsc_group_problem{kind=~"SHARD_MISSING|STRANDED"}
+              rsc:group_problem{kind=~"SHARD_MISSING|STRANDED"}
               unless on () ALERTS{alertname="RscWritesLost", alertstate="firing"}
               unless on (stream, group) rsc_group_healthy == 0
             )
@@ -135,7 +144,7 @@ groups:
       # Problems of one group or stream.
       - alert: RscMessagesNotFlowing
         expr: |
-          max by (stream, group) (rsc_group_problem{kind=~"STALLED|MESSAGE_STUCK|NO_CONSUMER", severity="ERROR"})
+          max by (stream, group) (rsc:group_problem{kind=~"STALLED|MESSAGE_STUCK|NO_CONSUMER", severity="ERROR"})
           unless on (stream, group) rsc_group_healthy == 0
           unless on () rsc:outage
         for: 1m
@@ -155,7 +164,7 @@ groups:
           )
       - alert: RscResizeStuck
         expr: |
-          max by (stream) (rsc_group_problem{kind="RESIZE_BLOCKED"})
+          max by (stream) (rsc:group_problem{kind="RESIZE_BLOCKED"})
           unless on (stream) rsc:paged_group
           unless on () rsc:outage
         for: 5m
@@ -183,7 +192,7 @@ groups:
       - alert: RscGroupNeedsAttention
         expr: |
           max by (stream, group, kind) (
-            rsc_group_problem{kind=~"MEMBER_MISBEHAVING|CORRECTION|DEAD_LETTERS"}
+            rsc:group_problem{kind=~"MEMBER_MISBEHAVING|CORRECTION|DEAD_LETTERS"}
             or (rsc_group_problem{kind="NO_CONSUMER"} unless on (stream, group) rsc_group_lag_sample_age_seconds)
             or (
               rsc_group_problem{kind="RESIZING"}

@@ -310,6 +310,19 @@ tests:
         eval_time: 45m
         exp_samples:
           - { labels: '{alertname="RscGroupNeedsAttention"}', value: 1 }
+  # Redis fails over within one scrape interval, while a dead letter and a stalled group remain.
+  - interval: 15s
+    input_series:
+      - *up
+      - { series: 'rsc_group_metrics_complete{instance="a"}', values: '1x19 0 1x100' }
+      - { series: 'rsc_group_problem{instance="a",stream="orders",group="billing",kind="DEAD_LETTERS",severity="WARNING"}', values: '1x19 stale 1x100' }
+      - { series: 'rsc_group_problem{instance="a",stream="orders",group="audit",kind="STALLED",severity="ERROR"}', values: '1x19 stale 1x100' }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m30s
+        exp_samples:
+          - { labels: '{alertname="RscGroupNeedsAttention"}', value: 1 }
+          - { labels: '{alertname="RscMessagesNotFlowing"}', value: 1 }
   # Without lag samples, any group without a consumer needs attention.
   - interval: 15s
     input_series:
