@@ -2,6 +2,7 @@
 #
 #   http://127.0.0.1:8080/console   console (user ops, password change-me)
 #   http://127.0.0.1:9090/alerts    Prometheus alerts
+#   http://127.0.0.1:9000/publish   the sidecar, with --profile sidecar
 #
 # Override images with RSC_IMAGE, REDIS_IMAGE, PROXY_IMAGE, PROMETHEUS_IMAGE and NODE_IMAGE.
 name: rsc
@@ -70,27 +71,25 @@ services:
 
   stream:
     <<: *create
-    command: [create, orders, load-test, --shards, "12", --if-not-exists, --user, ops]
+    command: [create, events, load-test, --shards, "12", --if-not-exists, --user, ops]
 
   consumer:
     <<: *client
-    command: [consume, orders, load-test, --discard, --user, app, --redis-url, "redis://redis:6379", --handler-delay, 20ms]
+    command: [consume, events, load-test, --discard, --user, app, --redis-url, "redis://redis:6379", --handler-delay, 20ms]
     deploy: { replicas: 3 }
     # Longer than --drain-timeout.
     stop_grace_period: 45s
 
   producer:
     <<: *client
-    command: [produce, orders, --user, app, --redis-url, "redis://redis:6379", --count, "1000000000", --rate, 50/s]
+    command: [produce, events, --user, app, --redis-url, "redis://redis:6379", --count, "1000000000", --rate, 50/s]
 
   # With --profile sidecar, a Node application bills the orders and publishes invoices. Services stop
   # before their dependencies: first the sidecar, then app.
   billing:
     <<: *create
     profiles: [sidecar]
-    command: [create, orders, billing, --if-not-exists, --user, ops]
-    depends_on:
-      stream: { condition: service_completed_successfully }
+    command: [create, orders, --group, billing, --shards, "4", --if-not-exists, --user, ops]
 
   invoices:
     <<: *create
@@ -119,6 +118,7 @@ services:
       - --user=app
       - --redis-url=redis://redis:6379
     environment: { <<: *client-environment, RSC_SIDECAR_SECRET: *sidecar-secret }
+    ports: ["127.0.0.1:9000:9000"]
     depends_on:
       app: { condition: service_started }
       proxy: { condition: service_started }
