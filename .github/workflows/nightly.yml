@@ -26,6 +26,10 @@ jobs:
   long-tests:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
+    strategy:
+      fail-fast: false
+      matrix:
+        target: [long-tests, failover, soak]
     container:
       image: rust:1.95.0-bookworm
       # Reaps the servers that the tests kill.
@@ -38,7 +42,8 @@ jobs:
         with:
           micromamba-version: 2.9.0-0
           init-shell: none
-      - run: make long-tests
+      - run: scripts/install-tools all
+      - run: make ${{ matrix.target }}
 
   simulation:
     runs-on: ubuntu-24.04
@@ -76,11 +81,12 @@ jobs:
     env:
       RSC_IMAGE: redis-stream-coordinator:nightly
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5.0.0
         with:
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v2.0.5
         with:
+          micromamba-version: 2.9.0-0
           init-shell: none
       - name: Install kind, kubectl and Helm
         run: |

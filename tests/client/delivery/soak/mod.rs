@@ -32,8 +32,8 @@ use crate::delivery::harness::{Status, now_us};
 const REPORT: &str = "target/soak-report.md";
 /// About the time that all events take once.
 const ROUND_MINUTES: u64 = 10;
-/// The longest wait for anything.
-const TIMEOUT: Duration = Duration::from_secs(5 * 60);
+/// The longest wait for anything. After a page, another alert can take over seven minutes to fire.
+const TIMEOUT: Duration = Duration::from_secs(9 * 60);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The uneventful end of the month, in which an alert that is late can still fire.
 const QUIET_END: Duration = Duration::from_secs(60);
@@ -119,6 +119,14 @@ impl Month {
         }
     }
 
+    /// Waits until the last page silences no alert, so that a false one can fire in the next round.
+    async fn until_no_alert_is_silenced(&mut self) {
+        self.until("no alert is silenced", async |month| {
+            month.prometheus.current("rsc:paged_group or rsc:outage").await.is_empty()
+        })
+        .await;
+    }
+
     async fn pass(&mut self, duration: Duration) {
         let started = Instant::now();
         self.until("the time has passed", async |_| started.elapsed() >= duration).await;
@@ -176,6 +184,7 @@ async fn ordinary_month_needs_no_operator() {
 
     let mut month = Month::start(&root).await;
     for _ in 0..(minutes / ROUND_MINUTES).max(1) {
+        month.until_no_alert_is_silenced().await;
         for event in ROUND {
             month.live_through(event).await;
         }

@@ -11,6 +11,8 @@ use crate::delivery::harness::{Findings, HandlerCall, MAX_SHOWN, Outcome, Status
 
 /// Prometheus can show a condition this many seconds late: it scrapes, and then evaluates the rules.
 const PROMETHEUS_DELAY: u64 = 20;
+/// Publishing must work again this many seconds after the Redis master has been killed.
+const MAX_FAILOVER_SECONDS: u64 = 20;
 
 pub(super) struct Verdict {
     pub(super) findings: Findings,
@@ -50,10 +52,22 @@ impl Month {
         current.map(|(event, _)| *event)
     }
 
+    fn has_started(&self, event: Event, time: u64) -> bool {
+        self.events.iter().any(|(past, span)| *past == event && *span.start() <= time)
+    }
+
     fn check_publishing(&mut self, ledger: &Ledger) {
         let is_in_failover = |time| self.events_at(time, 0).any(|event| event == Event::Failover);
         if let Some((time, error)) = ledger.failures.iter().find(|(time, _)| !is_in_failover(*time)) {
             self.violations.push(format!("a publish failed in second {}: {error}", time - self.started));
+        }
+        for (_, span) in self.events.iter().filter(|(event, _)| *event == Event::Failover) {
+            let times = ledger.failures.iter().map(|(time, _)| *time);
+            let last_failure = times.filter(|time| span.contains(time)).max();
+            let seconds = last_failure.map_or(0, |time| time - span.start());
+            if seconds > MAX_FAILOVER_SECONDS {
+                self.violations.push(format!("a publish failed {seconds} s after the master was killed"));
+            }
         }
         if ledger.payload_bytes <= MAXMEMORY {
             self.violations.push("all traffic would have fitted into Redis".to_owned());
@@ -102,8 +116,12 @@ impl Month {
                 self.violations.push(format!("no event justifies {}", self.describe(episode)));
             }
         }
-        if !episodes.iter().any(|episode| episode.name == DEAD_LETTER_ALERT) {
-            self.violations.push("no alert has reported the dead letter".to_owned());
+        match episodes.iter().find(|episode| episode.name == DEAD_LETTER_ALERT) {
+            None => self.violations.push("no alert has reported the dead letter".to_owned()),
+            Some(episode) if !self.has_started(Event::BadMessage, episode.first) => {
+                self.violations.push(format!("no message had failed before {}", self.describe(episode)));
+            }
+            Some(_) => {}
         }
         episodes
     }
