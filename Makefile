@@ -52,11 +52,13 @@ long-tests: ## Run the long tests, and the store and client tests on every serve
 	scripts/install-tools all
 	scripts/test long
 
+# Selecting the same packages lets rustdoc reuse the dependencies that `cargo check` has built.
+PRODUCT = --workspace --exclude rsc-simulation --exclude rsc-testkit --exclude rsc-bench
 lint: ## Run clippy and rustdoc with warnings as errors
 	$(CARGO) clippy --locked --workspace --all-targets --features rsc-python/extension -- -D warnings
-	@# Unlike the test builds, this gets no features from dev-dependencies.
-	$(CARGO) check --locked --bin rsc
-	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --workspace --no-deps
+	@# Unlike the test builds, this gets no features from dev-dependencies or the test tools.
+	$(CARGO) check --locked $(PRODUCT)
+	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked $(PRODUCT) --no-deps
 
 fix: ## Apply clippy fixes and format the code
 	$(CARGO) clippy --workspace --all-targets --features rsc-python/extension --fix --allow-dirty --allow-staged

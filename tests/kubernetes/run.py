@@ -21,7 +21,7 @@ from shlex import quote
 
 from cluster import ROOT, Failure, guide, require, temporary_namespace, wait_until
 
-LONGEST_WAIT_MS = 2000
+MAX_WAIT_MS = 2000
 # A coordinator reloads its users and its certificate within 5 s.
 RELOAD_SECONDS = 7
 # Long enough for a healthy pod to start and replace another.
@@ -269,7 +269,7 @@ def run_phases(namespace):
         counts = control_traffic(namespace, "report")
         seconds = round(time.monotonic() - started)
         print(row.format(name, seconds, *(round(counts[column]) for column in columns)))
-        if counts["failed"] or counts["reordered"] or counts["longestWaitMs"] > LONGEST_WAIT_MS:
+        if counts["failed"] or counts["reordered"] or counts["longestWaitMs"] > MAX_WAIT_MS:
             broken.append(name)
         require(counts["handled"] or phase is stop_traffic, f"no traffic during: {name}")
     require(counts["outstanding"] == 0, f"{counts['outstanding']} messages were lost")

@@ -124,7 +124,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Monitored<S> {
 }
 
 #[cfg(test)]
-mod tests {
+mod real_time {
     use tokio::net::{TcpListener, TcpSocket};
 
     use super::*;

@@ -1,4 +1,4 @@
-//! What Redis sends to the coordinator does not grow with what an application wrote.
+//! The size of Redis's replies to the coordinator is bounded, whatever an application has written.
 
 use std::collections::BTreeSet;
 

@@ -197,7 +197,7 @@ fn time(data: &Value, id: &str) -> String {
 mod tests {
     use super::*;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn comments_reset_idle_timeout() {
         let idle_timeout = Duration::from_millis(90);
         // Each chunk arrives within the timeout, but together they exceed it.

@@ -316,61 +316,6 @@ fn completes_or_rolls_back_after_store_faults() {
 }
 
 #[test]
-fn renews_mutexes_during_slow_provisioning() {
-    in_system(async {
-        let server = RedisServer::start();
-        let store = FaultyStore::new(server.store());
-        let creator = start(long_lease("a"), &store);
-        let mut impatient = long_lease("b");
-        impatient.mutex_acquire_timeout = Duration::from_secs(5);
-        let other = start(impatient, &server.store());
-        store.block("provision");
-        let creation = spawn_create(&creator, 2);
-        // Four renewals, a third of the TTL apart, outlast the TTL.
-        eventually("the mutexes were renewed", || async {
-            store.calls("extend_lock") >= 4 && store.calls("extend_stream_lock") >= 5
-        })
-        .await;
-        let response = MemberState::new("m1").heartbeat(&other, &orders()).await.unwrap();
-        assert_eq!(response.status, Status::Retry, "members cannot join before the streams exist");
-        assert_eq!(code(other.routing().through_group(&orders()).await), "GROUP_NOT_READY");
-        let parallel = other.groups().create(&key("orders", "audit"), group_request(None)).await;
-        assert_eq!(code(parallel), "COORDINATOR_STATE_MUTEX_UNAVAILABLE");
-        store.unblock("provision");
-        creation.await.unwrap().unwrap();
-        MemberState::new("m1").heartbeat_ok(&other, &orders()).await;
-    });
-}
-
-#[test]
-fn peer_completes_interrupted_creation() {
-    in_system(async {
-        let server = RedisServer::start();
-        let store = FaultyStore::new(server.store());
-        let killed = start(long_lease("a"), &store);
-        let other = start(long_lease("b"), &server.store());
-        store.block("create_fenced");
-        let creation = spawn_create(&killed, 3);
-        eventually("the key is reserved", || async { store.calls("create_fenced") == 1 }).await;
-        store.set_disconnected(true);
-        assert_eq!(consumer_groups(&server, 3), vec![Vec::<String>::new(); 3]);
-        assert!(stored_group(&other, &orders()).await.provisioning_pending);
-        let mut member = MemberState::new("m1");
-        eventually("the member is admitted", async || {
-            let response = member.heartbeat(&other, &orders()).await.unwrap();
-            assert!(matches!(response.status, Status::Retry | Status::Ok), "{response:?}");
-            response.status == Status::Ok
-        })
-        .await;
-        assert_eq!(consumer_groups(&server, 3), vec![vec!["billing"]; 3]);
-        assert!(!stored_group(&other, &orders()).await.provisioning_pending);
-        store.unblock("create_fenced");
-        assert!(creation.await.unwrap().is_err());
-        stored_group(&other, &orders()).await;
-    });
-}
-
-#[test]
 fn continues_after_caller_disconnects() {
     in_system(async {
         let server = RedisServer::start();
@@ -386,4 +331,63 @@ fn continues_after_caller_disconnects() {
         })
         .await;
     });
+}
+
+mod real_time {
+    use super::*;
+
+    #[test]
+    fn renews_mutexes_during_slow_provisioning() {
+        in_system(async {
+            let server = RedisServer::start();
+            let store = FaultyStore::new(server.store());
+            let creator = start(long_lease("a"), &store);
+            let mut impatient = long_lease("b");
+            impatient.mutex_acquire_timeout = Duration::from_secs(5);
+            let other = start(impatient, &server.store());
+            store.block("provision");
+            let creation = spawn_create(&creator, 2);
+            // Four renewals, a third of the TTL apart, outlast the TTL.
+            eventually("the mutexes were renewed", || async {
+                store.calls("extend_lock") >= 4 && store.calls("extend_stream_lock") >= 5
+            })
+            .await;
+            let response = MemberState::new("m1").heartbeat(&other, &orders()).await.unwrap();
+            assert_eq!(response.status, Status::Retry, "members cannot join before the streams exist");
+            assert_eq!(code(other.routing().through_group(&orders()).await), "GROUP_NOT_READY");
+            let parallel = other.groups().create(&key("orders", "audit"), group_request(None)).await;
+            assert_eq!(code(parallel), "COORDINATOR_STATE_MUTEX_UNAVAILABLE");
+            store.unblock("provision");
+            creation.await.unwrap().unwrap();
+            MemberState::new("m1").heartbeat_ok(&other, &orders()).await;
+        });
+    }
+
+    #[test]
+    fn peer_completes_interrupted_creation() {
+        in_system(async {
+            let server = RedisServer::start();
+            let store = FaultyStore::new(server.store());
+            let killed = start(long_lease("a"), &store);
+            let other = start(long_lease("b"), &server.store());
+            store.block("create_fenced");
+            let creation = spawn_create(&killed, 3);
+            eventually("the key is reserved", || async { store.calls("create_fenced") == 1 }).await;
+            store.set_disconnected(true);
+            assert_eq!(consumer_groups(&server, 3), vec![Vec::<String>::new(); 3]);
+            assert!(stored_group(&other, &orders()).await.provisioning_pending);
+            let mut member = MemberState::new("m1");
+            eventually("the member is admitted", async || {
+                let response = member.heartbeat(&other, &orders()).await.unwrap();
+                assert!(matches!(response.status, Status::Retry | Status::Ok), "{response:?}");
+                response.status == Status::Ok
+            })
+            .await;
+            assert_eq!(consumer_groups(&server, 3), vec![vec!["billing"]; 3]);
+            assert!(!stored_group(&other, &orders()).await.provisioning_pending);
+            store.unblock("create_fenced");
+            assert!(creation.await.unwrap().is_err());
+            stored_group(&other, &orders()).await;
+        });
+    }
 }

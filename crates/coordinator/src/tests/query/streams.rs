@@ -24,54 +24,6 @@ async fn run_all_queries(coordinator: &Coordinator, group: &GroupKey) {
 const CALLS: [&str; 3] = ["shard_views", "messages", "history"];
 
 #[test]
-fn caches_identical_queries() {
-    in_system(async {
-        let server = RedisServer::start();
-        let store = FaultyStore::new(server.store_with(TIMEOUT));
-        let coordinator = start(long_lease("a"), &store);
-        create(&coordinator, &orders(), 4).await;
-        for call in CALLS {
-            store.block(call);
-        }
-        let group = orders();
-        let many = join_all((0..20).map(|_| run_all_queries(&coordinator, &group)));
-        let release = async {
-            for call in CALLS {
-                eventually("a query reaches the store", || async { store.calls(call) > 0 }).await;
-                store.unblock(call);
-            }
-        };
-        tokio::join!(many, release);
-        // Normally one call, but the cache may expire on a slow machine.
-        for call in CALLS {
-            assert!(store.calls(call) < 5, "{call}: {}", store.calls(call));
-        }
-
-        for _ in 0..20 {
-            run_all_queries(&coordinator, &group).await;
-        }
-        for call in CALLS {
-            assert!(store.calls(call) < 10, "{call}: {}", store.calls(call));
-        }
-
-        // Different parameters miss the cache.
-        let messages = store.calls("messages");
-        let histories = store.calls("history");
-        coordinator.reader().messages(&group, &MessagesQuery { shard_index: 1, ..QUERY }).await.unwrap();
-        coordinator.reader().history(&group, None, 11).await.unwrap();
-        assert_eq!((store.calls("messages"), store.calls("history")), (messages + 1, histories + 1));
-
-        // Cached results expire.
-        let before = CALLS.map(|call| store.calls(call));
-        eventually("the store is queried again", async || {
-            run_all_queries(&coordinator, &group).await;
-            CALLS.iter().zip(before).all(|(call, before)| store.calls(call) > before)
-        })
-        .await;
-    });
-}
-
-#[test]
 fn limits_concurrent_queries() {
     in_system(async {
         let server = RedisServer::start();
@@ -138,4 +90,56 @@ fn shard_scan_stops_at_first_empty_window() {
         assert_eq!(offsets.shards.len(), 4);
         assert_eq!(store.calls("existing_streams") - before, 1);
     });
+}
+
+mod real_time {
+    use super::*;
+
+    #[test]
+    fn caches_identical_queries() {
+        in_system(async {
+            let server = RedisServer::start();
+            let store = FaultyStore::new(server.store_with(TIMEOUT));
+            let coordinator = start(long_lease("a"), &store);
+            create(&coordinator, &orders(), 4).await;
+            for call in CALLS {
+                store.block(call);
+            }
+            let group = orders();
+            let many = join_all((0..20).map(|_| run_all_queries(&coordinator, &group)));
+            let release = async {
+                for call in CALLS {
+                    eventually("a query reaches the store", || async { store.calls(call) > 0 }).await;
+                    store.unblock(call);
+                }
+            };
+            tokio::join!(many, release);
+            // Normally one call, but the cache may expire on a slow machine.
+            for call in CALLS {
+                assert!(store.calls(call) < 5, "{call}: {}", store.calls(call));
+            }
+
+            for _ in 0..20 {
+                run_all_queries(&coordinator, &group).await;
+            }
+            for call in CALLS {
+                assert!(store.calls(call) < 10, "{call}: {}", store.calls(call));
+            }
+
+            // Different parameters miss the cache.
+            let messages = store.calls("messages");
+            let histories = store.calls("history");
+            coordinator.reader().messages(&group, &MessagesQuery { shard_index: 1, ..QUERY }).await.unwrap();
+            coordinator.reader().history(&group, None, 11).await.unwrap();
+            assert_eq!((store.calls("messages"), store.calls("history")), (messages + 1, histories + 1));
+
+            // Cached results expire.
+            let before = CALLS.map(|call| store.calls(call));
+            eventually("the store is queried again", async || {
+                run_all_queries(&coordinator, &group).await;
+                CALLS.iter().zip(before).all(|(call, before)| store.calls(call) > before)
+            })
+            .await;
+        });
+    }
 }
