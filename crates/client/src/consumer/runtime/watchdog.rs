@@ -74,9 +74,9 @@ async fn watch_handlers(member: &Member) {
         let mut failing_for = Duration::ZERO;
         let mut parked = 0;
         let sessions = member.all_sessions();
-        let keys_with_backlog = sessions.iter().map(|session| session.keys_with_backlog()).sum();
+        let key_counts = sessions.iter().map(|session| session.key_counts()).sum();
         for session in sessions {
-            session.park_slow_keys(keys_with_backlog);
+            session.park_slow_keys(key_counts);
             parked += session.parked();
             let slow = now.checked_sub(threshold).map(|deadline| session.take_slow(deadline));
             for id in slow.unwrap_or_default() {

@@ -15,6 +15,7 @@ use std::cmp::Reverse;
 use std::collections::hash_map::Entry;
 use std::collections::{BinaryHeap, VecDeque};
 use std::hash::BuildHasher;
+use std::iter::Sum;
 use std::time::Duration;
 
 use foldhash::HashMap;
@@ -46,6 +47,40 @@ const PARK_BUSY_AFTER: Duration = Duration::from_millis(1_500);
 ///
 /// A collision only makes two keys wait for each other.
 pub(crate) type QueueId = Option<u64>;
+
+/// Numbers of keys that are not blocked, in one shard or in all of a consumer's.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct KeyCounts {
+    /// The keys that have more than one message.
+    with_backlog: usize,
+    heavy: usize,
+}
+
+impl Sum for KeyCounts {
+    fn sum<I: Iterator<Item = Self>>(shards: I) -> Self {
+        shards.fold(KeyCounts::default(), |total, shard| KeyCounts {
+            with_backlog: total.with_backlog + shard.with_backlog,
+            heavy: total.heavy + shard.heavy,
+        })
+    }
+}
+
+/// The place of a ready queue in [`Lane::Fresh`]. The lowest one runs next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Place {
+    /// The queue waits for the other keys' messages up to this ID.
+    after: EntryId,
+    is_heavy: bool,
+    first_message: EntryId,
+}
+
+impl Place {
+    /// Keys run in the order of their messages' arrival, but a heavy key goes behind the `newest`
+    /// message. Otherwise all keys would be delayed by its backlog.
+    fn new(first_message: EntryId, is_heavy: bool, newest: EntryId) -> Self {
+        Place { after: if is_heavy { newest } else { first_message }, is_heavy, first_message }
+    }
+}
 
 /// A message that has not entered its queue yet.
 #[derive(Debug)]
@@ -83,8 +118,10 @@ pub(super) struct FetchRequest {
 #[derive(Debug)]
 pub(super) struct Buffer {
     queues: HashMap<QueueId, KeyQueue>,
-    /// The ready queues of [`Lane::Fresh`], by the ID of their first message.
-    fresh: BinaryHeap<Reverse<(EntryId, QueueId)>>,
+    /// The ready queues of [`Lane::Fresh`].
+    fresh: BinaryHeap<Reverse<(Place, QueueId)>>,
+    /// The highest ID that has been pushed.
+    newest: EntryId,
     /// The ready queues of [`Lane::Behind`], in the order they became ready.
     behind: VecDeque<QueueId>,
     /// The queues that wait for a retry, earliest first.
@@ -110,6 +147,7 @@ impl Buffer {
         Buffer {
             queues: HashMap::default(),
             fresh: BinaryHeap::new(),
+            newest: EntryId::MIN,
             behind: VecDeque::new(),
             delayed: BinaryHeap::new(),
             to_fetch: VecDeque::new(),
@@ -129,6 +167,7 @@ impl Buffer {
     pub(super) fn push(&mut self, key: Option<&[u8]>, slot: Slot, share: usize) {
         let queue_id = key.map(|key| self.hasher.hash_one(key));
         let id = slot.entry.position;
+        self.newest = self.newest.max(id);
         let fits = self.ledger.read.bytes == 0 || self.bytes() + slot.entry.size <= share;
         let is_waiting_parked = matches!(self.waiting.front(), Some((_, Arrival::Parked(_))));
         // A redelivered message passes the newer ones, which may be waiting for it.
@@ -218,7 +257,10 @@ impl Buffer {
                 }
                 (Some(Admission::Start), Some(slot)) => {
                     match queue.lane() {
-                        Lane::Fresh => self.fresh.push(Reverse((slot.entry.position, queue_id))),
+                        Lane::Fresh => {
+                            let place = Place::new(slot.entry.position, queue.usage.is_heavy(), self.newest);
+                            self.fresh.push(Reverse((place, queue_id)));
+                        }
                         // It has had its turn, but the receiver was cancelled.
                         Lane::Behind if slot.stored_count == StoredCount::Started => {
                             self.behind.push_front(queue_id)
@@ -334,8 +376,9 @@ impl Buffer {
         now: Duration,
         finished: &mut Vec<(EntryId, Disposition)>,
     ) {
-        let delay =
-            self.update_queue(queue_id, |queue, _, ledger| queue.settle(slot, disposition, ledger, finished));
+        let delay = self.update_queue(queue_id, |queue, _, ledger| {
+            queue.settle(slot, disposition, now, ledger, finished)
+        });
         if let Some(delay) = delay {
             self.delayed.push(Reverse((now.saturating_add(delay), queue_id)));
         }
@@ -368,25 +411,36 @@ impl Buffer {
         self.update_queues(is_stuck, KeyQueue::block_behind_handler);
     }
 
-    /// Returns the number of keys that have more than one message and are not blocked.
-    pub(super) fn keys_with_backlog(&self) -> usize {
-        self.queues.values().filter(|queue| !queue.is_blocked && queue.len() > 1).count()
+    pub(super) fn key_counts(&self) -> KeyCounts {
+        let unblocked = self.queues.values().filter(|queue| !queue.is_blocked);
+        KeyCounts {
+            with_backlog: unblocked.clone().filter(|queue| queue.len() > 1).count(),
+            heavy: unblocked.filter(|queue| queue.usage.is_heavy()).count(),
+        }
     }
 
     /// Parks the keys whose backlog has kept other keys waiting for a while. Call it regularly.
     ///
     /// `is_full` says that the shard cannot read on, so that the other keys may still be in Redis. A
     /// backlog that is even across keys is left alone, because reading on would only find more of it.
-    /// `keys_with_backlog` is the sum of [`Self::keys_with_backlog`] over the consumer's shards.
-    pub(super) fn park_busy_keys(&mut self, is_full: bool, keys_with_backlog: usize, now: Duration) {
-        let share = if keys_with_backlog <= FEW_KEYS { BUSY_SHARE_AMONG_FEW } else { BUSY_SHARE };
+    /// `counts` is the sum of [`Self::key_counts`] over the consumer's shards.
+    pub(super) fn park_busy_keys(&mut self, is_full: bool, counts: KeyCounts, now: Duration) {
+        let share = if counts.with_backlog <= FEW_KEYS { BUSY_SHARE_AMONG_FEW } else { BUSY_SHARE };
         let is_candidate = |queue_id: &QueueId, queue: &KeyQueue| queue_id.is_some() && !queue.is_blocked;
         let unblocked = self.queues.iter().filter(|(queue_id, queue)| is_candidate(queue_id, queue));
-        let total: usize = unblocked.map(|(_, queue)| queue.len()).sum();
-        let mut is_any_due = false;
-        let is_due = |_: QueueId, queue: &KeyQueue| {
-            queue.busy_since.is_some_and(|since| now.saturating_sub(since) >= PARK_BUSY_AFTER)
+        let total: usize = unblocked.clone().map(|(_, queue)| queue.len()).sum();
+        let heavy = unblocked.filter(|(_, queue)| queue.usage.is_heavy());
+        let heavy_total: usize = heavy.map(|(_, queue)| queue.len()).sum();
+        // Heavy keys have already had their backlog for a while, so they are parked without a further wait.
+        let parks_heavy_keys =
+            is_full && counts.heavy <= FEW_KEYS && heavy_total as f64 > total as f64 * BUSY_SHARE;
+        let is_due = |queue_id: QueueId, queue: &KeyQueue| {
+            let is_heavy_and_long = queue.usage.is_heavy() && queue.len() >= MIN_BUSY_LENGTH;
+            let has_been_busy =
+                queue.busy_since.is_some_and(|since| now.saturating_sub(since) >= PARK_BUSY_AFTER);
+            is_candidate(&queue_id, queue) && (has_been_busy || (parks_heavy_keys && is_heavy_and_long))
         };
+        let mut is_any_due = false;
         for (queue_id, queue) in &mut self.queues {
             let length = queue.len();
             let is_long = length > self.max_window || length as f64 > total as f64 * share;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::KeyState;
 
+use super::handler_usage::HandlerUsage;
 use super::slot::{FailedMessage, Ledger, Parked, Pool, Slot};
 use super::turns::{Batch, Lane};
 use crate::state::{Admission, Watermarks};
@@ -51,6 +52,7 @@ pub(super) struct KeyQueue {
     pub(super) is_blocked: bool,
     /// The time since which the key's backlog has kept other keys waiting.
     pub(super) busy_since: Option<Duration>,
+    pub(super) usage: HandlerUsage,
     pub(super) slots: VecDeque<Slot>,
     /// The later messages, in ID order.
     pub(super) parked: VecDeque<Parked>,
@@ -70,6 +72,7 @@ impl KeyQueue {
             is_listed: false,
             is_blocked: false,
             busy_since: None,
+            usage: HandlerUsage::default(),
             slots: VecDeque::new(),
             parked: VecDeque::new(),
             taken: VecDeque::new(),
@@ -183,6 +186,7 @@ impl KeyQueue {
         &mut self,
         slot: Slot,
         disposition: Disposition,
+        now: Duration,
         ledger: &mut Ledger,
         finished: &mut Vec<(EntryId, Disposition)>,
     ) -> Option<Duration> {
@@ -204,6 +208,9 @@ impl KeyQueue {
         }
         if self.taken.contains(&None) {
             return None;
+        }
+        if let Status::Running { since, .. } = self.status {
+            self.usage.record(since, now);
         }
         let first_result = self.taken.drain(..).next().flatten();
         match first_result {

@@ -30,6 +30,7 @@ mod epochs;
 mod failure_list;
 pub(crate) mod fence;
 mod fetcher;
+mod handler_usage;
 pub(crate) mod key_queue;
 mod left_pending;
 pub(crate) mod reader;

@@ -14,7 +14,7 @@ use rsc_redis::{RedisClientError, ReplicationError};
 use tokio::sync::{Notify, watch};
 
 use super::budget::Budget;
-use super::buffer::{Buffer, FetchPlan, QueueId, Removal};
+use super::buffer::{Buffer, FetchPlan, KeyCounts, QueueId, Removal};
 use super::failure_list;
 use super::fence::Owner;
 use super::key_queue::Disposition;
@@ -423,16 +423,16 @@ impl ShardSession {
         key
     }
 
-    /// See [`Buffer::keys_with_backlog`].
-    pub(crate) fn keys_with_backlog(&self) -> usize {
-        self.state.lock().buffer.keys_with_backlog()
+    /// See [`Buffer::key_counts`].
+    pub(crate) fn key_counts(&self) -> KeyCounts {
+        self.state.lock().buffer.key_counts()
     }
 
     /// Parks the keys that keep others waiting: those with a long backlog, and those whose handler does
     /// not return while their messages keep idle receivers from work.
     ///
-    /// `keys_with_backlog` is the number in all of the consumer's shards.
-    pub(crate) fn park_slow_keys(&self, keys_with_backlog: usize) {
+    /// `key_counts` is the sum over all of the consumer's shards.
+    pub(crate) fn park_slow_keys(&self, key_counts: KeyCounts) {
         let now = self.context.clock.now();
         self.update(|state| {
             let is_full = self.capacity_of(state) == 0 || state.buffer.needs_fetch();
@@ -443,7 +443,7 @@ impl ShardSession {
                 state.buffer.block_stuck_keys(deadline);
             }
             // A full buffer has room for a moment whenever a message finishes.
-            state.buffer.park_busy_keys(is_full || self.has_unread(), keys_with_backlog, now);
+            state.buffer.park_busy_keys(is_full || self.has_unread(), key_counts, now);
         });
     }
 

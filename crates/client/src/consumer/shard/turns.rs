@@ -18,7 +18,7 @@ const MIN_DEBT_TO_WAIT: f64 = 0.1;
 /// The two kinds of keys that share the handlers' time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Lane {
-    /// Keys that run in the order of their messages' arrival.
+    /// Keys that run in the order of their messages' arrival, except that heavy keys go last.
     Fresh,
     /// Keys whose next message is a retry, or whose messages are parked. They take turns.
     Behind,

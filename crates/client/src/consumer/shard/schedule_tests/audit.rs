@@ -57,9 +57,10 @@ fn check_lists(buffer: &Buffer) {
     let delayed = buffer.delayed.iter().map(|Reverse((_, queue_id))| *queue_id).collect();
     check_list("delayed", delayed, |queue| queue.status == Status::Delayed);
     check_list("to_fetch", buffer.to_fetch.iter().copied().collect(), |queue| queue.is_listed);
-    for Reverse((id, queue_id)) in &buffer.fresh {
+    for Reverse((place, queue_id)) in &buffer.fresh {
+        let id = place.first_message;
         let first = &buffer.queues[queue_id].slots[0];
-        assert!(first.entry.position == *id && !first.is_retry(), "list: {id} is not fresh");
+        assert!(first.entry.position == id && !first.is_retry(), "list: {id} is not fresh");
     }
     assert!(buffer.waiting.iter().map(|(_, arrival)| arrival.id()).is_sorted(), "list: waiting");
 }

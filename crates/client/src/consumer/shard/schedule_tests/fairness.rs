@@ -177,6 +177,33 @@ fn busy_keys_are_parked_and_keep_their_rate() {
     }
 }
 
+/// The busy keys get half as much again as the handlers can do, so their backlog grows from nothing.
+#[test]
+fn growing_backlog_of_slow_keys_does_not_delay_others() {
+    let period = seconds(5)..seconds(80);
+    // The last value is the number of healthy messages for each message of a busy key.
+    for (keys, concurrency, healthy) in [(1, 1, 1), (1, 1, 2), (1, 1, 20), (3, 1, 2), (6, 4, 2), (7, 1, 2)] {
+        let interval = millis(100) / concurrency as u32;
+        let count = period.end.div_duration_f64(interval) as usize;
+        let busy = (0..count).map(|index| Message {
+            published_at: interval * index as u32,
+            ..Message::new(index % keys, millis(150))
+        });
+        let others = (0..count * healthy).map(|index| Message {
+            published_at: interval * index as u32 / healthy as u32,
+            ..Message::new(FIRST_HEALTHY_KEY + index % 40, Duration::from_micros(100))
+        });
+        let mut world = world(Setup { shards: 1, concurrency, ..Setup::default() }, busy.chain(others));
+        world.run_until(period.end);
+        let wait = world.longest_healthy_wait(period.start);
+        let rate = world.handlers_used(&period, |message| !is_healthy(message)) / concurrency as f64;
+        println!(
+            "{keys} keys, {concurrency} handlers, {healthy} others each: {rate:.3}, others wait {wait:?}"
+        );
+        assert!(wait <= millis(2_500) && rate >= 0.9);
+    }
+}
+
 #[test]
 fn even_backlog_is_not_parked() {
     let mut rng = StdRng::seed_from_u64(0);

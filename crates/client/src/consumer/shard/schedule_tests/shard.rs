@@ -267,7 +267,7 @@ impl World {
         let shard = &self.shards[index];
         let is_full = shard.capacity(&self.setup, has_idle_receivers) == 0 || shard.buffer.needs_fetch();
         let has_unread = shard.has_unread;
-        let keys_with_backlog = self.shards.iter().map(|shard| shard.buffer.keys_with_backlog()).sum();
+        let key_counts = self.shards.iter().map(|shard| shard.buffer.key_counts()).sum();
         let park = |buffer: &mut Buffer| {
             if let Some(deadline) = now.checked_sub(STUCK_AFTER)
                 && is_full
@@ -275,7 +275,7 @@ impl World {
             {
                 buffer.block_stuck_keys(deadline);
             }
-            buffer.park_busy_keys(is_full || has_unread, keys_with_backlog, now);
+            buffer.park_busy_keys(is_full || has_unread, key_counts, now);
         };
         self.update(index, |buffer| audit::in_fixed_order(buffer, park));
     }
