@@ -240,8 +240,9 @@ fn stalled_scale_in(sample: &Sample, drain: &StalledDrain) -> Problem {
         }
         Some(id) => (
             format!("member {id:?}"),
-            "check the consumer first, because evicting it during a slow message causes redelivery; if it \
-             is stuck, stop its process and evict it with rsc evict",
+            "check the consumer first, because evicting it during a slow message causes redelivery; if \
+             rsc pending shows a failing message, fix the handler or skip the message; if the consumer \
+             hangs, stop its process and evict it with rsc evict",
         ),
         None if *is_coordinated => (
             format!("group {name:?}, which has no consumer,"),
