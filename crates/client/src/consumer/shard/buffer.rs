@@ -3,6 +3,9 @@
 //! Messages wait in one queue per key, and only the front of a queue is handed out. Messages without
 //! a key share a queue that takes turns with all others, which keeps them in shard order.
 //!
+//! Keys run in the order of their messages' arrival, except that a [*heavy*](super::handler_usage) key
+//! lets the others go first.
+//!
 //! A message whose turn is far away is *parked*: it stays pending in Redis, and the buffer keeps only
 //! its ID until the [fetcher](super::fetcher) loads it again (ADR 0032). That happens if
 //!
@@ -53,6 +56,7 @@ pub(crate) type QueueId = Option<u64>;
 pub(crate) struct KeyCounts {
     /// The keys that have more than one message.
     with_backlog: usize,
+    /// The [heavy](super::handler_usage) keys.
     heavy: usize,
 }
 
@@ -70,6 +74,7 @@ impl Sum for KeyCounts {
 struct Place {
     /// The queue waits for the other keys' messages up to this ID.
     after: EntryId,
+    /// Lets the key of the newest message go before the heavy keys.
     is_heavy: bool,
     first_message: EntryId,
 }
@@ -258,7 +263,10 @@ impl Buffer {
                 (Some(Admission::Start), Some(slot)) => {
                     match queue.lane() {
                         Lane::Fresh => {
-                            let place = Place::new(slot.entry.position, queue.usage.is_heavy(), self.newest);
+                            // A key whose receiver was cancelled has not had its turn yet.
+                            let goes_last =
+                                queue.usage.is_heavy() && slot.stored_count != StoredCount::Started;
+                            let place = Place::new(slot.entry.position, goes_last, self.newest);
                             self.fresh.push(Reverse((place, queue_id)));
                         }
                         // It has had its turn, but the receiver was cancelled.
@@ -368,15 +376,19 @@ impl Buffer {
     }
 
     /// Records the result for a message from [`Self::take`]. See [`KeyQueue::settle`].
+    ///
+    /// `shared_time` is from [`Turn::shared_time`](super::turns::Turn::shared_time).
     pub(super) fn settle(
         &mut self,
         queue_id: QueueId,
         slot: Slot,
         disposition: Disposition,
+        shared_time: Duration,
         now: Duration,
         finished: &mut Vec<(EntryId, Disposition)>,
     ) {
         let delay = self.update_queue(queue_id, |queue, _, ledger| {
+            queue.usage.add_message(shared_time);
             queue.settle(slot, disposition, now, ledger, finished)
         });
         if let Some(delay) = delay {
@@ -412,7 +424,8 @@ impl Buffer {
     }
 
     pub(super) fn key_counts(&self) -> KeyCounts {
-        let unblocked = self.queues.values().filter(|queue| !queue.is_blocked);
+        let keyed = self.queues.iter().filter(|(queue_id, _)| queue_id.is_some());
+        let unblocked = keyed.map(|(_, queue)| queue).filter(|queue| !queue.is_blocked);
         KeyCounts {
             with_backlog: unblocked.clone().filter(|queue| queue.len() > 1).count(),
             heavy: unblocked.filter(|queue| queue.usage.is_heavy()).count(),
@@ -422,7 +435,7 @@ impl Buffer {
     /// Parks the keys whose backlog has kept other keys waiting for a while. Call it regularly.
     ///
     /// `is_full` says that the shard cannot read on, so that the other keys may still be in Redis. A
-    /// backlog that is even across keys is left alone, because reading on would only find more of it.
+    /// backlog that is even across many keys is left alone, because reading on would only find more of it.
     /// `counts` is the sum of [`Self::key_counts`] over the consumer's shards.
     pub(super) fn park_busy_keys(&mut self, is_full: bool, counts: KeyCounts, now: Duration) {
         let share = if counts.with_backlog <= FEW_KEYS { BUSY_SHARE_AMONG_FEW } else { BUSY_SHARE };

@@ -66,7 +66,14 @@ impl Shard {
     /// Returns the number of messages that finished.
     fn settle(&mut self, (queue_id, slot): &(QueueId, Slot), disposition: Disposition) -> usize {
         let mut finished = Vec::new();
-        self.buffer.settle(*queue_id, slot.clone(), disposition, Duration::ZERO, &mut finished);
+        self.buffer.settle(
+            *queue_id,
+            slot.clone(),
+            disposition,
+            Duration::ZERO,
+            Duration::ZERO,
+            &mut finished,
+        );
         finished.len()
     }
 

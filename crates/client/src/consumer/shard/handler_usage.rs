@@ -1,12 +1,13 @@
-//! Finds the keys that take much of a handler's time, however few messages they have (ADR 0051).
+//! Finds the *heavy* keys, which take much of the handlers' time, however few messages they have
+//! (ADR 0051).
 
 use std::time::Duration;
 
-/// A key is heavy if it has kept a handler busy for this share of the time.
+/// A key is heavy if it has had this share of the running handlers.
 const HEAVY_SHARE: f64 = 0.1;
 /// A measurement lasts at least this long, so that a short burst changes nothing.
 const MIN_PERIOD: Duration = Duration::from_secs(1);
-/// It also covers at least this many handler calls, so that one long job changes nothing.
+/// A key becomes heavy only after this many handler calls, so that one long job changes nothing.
 const MIN_CALLS: u32 = 4;
 
 /// The handler time of one key, for as long as its queue is not empty.
@@ -14,23 +15,27 @@ const MIN_CALLS: u32 = 4;
 pub(super) struct HandlerUsage {
     /// The start of the current measurement.
     since: Option<Duration>,
-    handler_time: Duration,
+    shared_time: Duration,
     calls: u32,
     /// The result of the last measurement.
     is_heavy: bool,
 }
 
 impl HandlerUsage {
-    /// Adds a handler call that ends `now`.
-    pub(super) fn record(&mut self, started_at: Duration, now: Duration) {
+    /// Adds the [shared time](super::turns::Turn::shared_time) of one message.
+    pub(super) fn add_message(&mut self, shared_time: Duration) {
+        self.shared_time += shared_time;
+    }
+
+    /// Counts a handler call whose messages have all been added.
+    pub(super) fn end_call(&mut self, started_at: Duration, now: Duration) {
         let period = now.saturating_sub(*self.since.get_or_insert(started_at));
-        self.handler_time += now.saturating_sub(started_at);
         self.calls = self.calls.saturating_add(1);
         if period < MIN_PERIOD {
             return;
         }
-        let is_heavy = self.handler_time >= period.mul_f64(HEAVY_SHARE);
-        // A key that now gets few turns must not have to wait for several more to regain its place.
+        let is_heavy = self.shared_time >= period.mul_f64(HEAVY_SHARE);
+        // A key stops being heavy without `MIN_CALLS`, because it may get few turns while it is.
         if self.calls >= MIN_CALLS || !is_heavy {
             *self = HandlerUsage { since: Some(now), is_heavy, ..HandlerUsage::default() };
         }

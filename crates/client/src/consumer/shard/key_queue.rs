@@ -210,7 +210,7 @@ impl KeyQueue {
             return None;
         }
         if let Status::Running { since, .. } = self.status {
-            self.usage.record(since, now);
+            self.usage.end_call(since, now);
         }
         let first_result = self.taken.drain(..).next().flatten();
         match first_result {

@@ -576,7 +576,7 @@ impl ShardSession {
             state.progress.handled_at = now;
             let finished_before = state.finished.len();
             state.left_pending.record_result(&slot, disposition);
-            state.buffer.settle(queue, slot, disposition, now, &mut state.finished);
+            state.buffer.settle(queue, slot, disposition, turn.shared_time(now), now, &mut state.finished);
             for (id, cause) in state.skips.take_deferred(queue) {
                 state.remove(queue, id, cause);
             }

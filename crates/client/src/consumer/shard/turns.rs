@@ -66,10 +66,19 @@ pub(crate) struct Turn {
     started_at: Duration,
     /// The number of messages in the batch.
     batch_size: usize,
+    /// The number of messages that were with the application when it started, including its own.
+    running: usize,
     /// Whether a message of the batch was in one that was not handled.
     pub(crate) has_retries: bool,
     /// Whether nothing else starts until this turn has finished.
     pub(crate) is_alone: bool,
+}
+
+impl Turn {
+    /// Returns the time of one of its messages, if the time is divided among all running messages.
+    pub(super) fn shared_time(&self, now: Duration) -> Duration {
+        now.saturating_sub(self.started_at) / u32::try_from(self.running).unwrap_or(u32::MAX)
+    }
 }
 
 /// The progress of a message that must run alone. Each wait ends after the handler timeout, so that a
@@ -182,6 +191,7 @@ impl Turns {
             lane: batch.lane,
             started_at: now,
             batch_size: batch.len,
+            running: self.running.fresh + self.running.behind,
             has_retries: batch.has_retries,
             is_alone: batch.needs_to_run_alone,
         })

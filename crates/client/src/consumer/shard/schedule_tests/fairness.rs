@@ -218,6 +218,17 @@ fn even_backlog_is_not_parked() {
 }
 
 #[test]
+fn popular_key_that_keeps_up_is_not_parked() {
+    for (concurrency, limits) in [(16, Setup::default().limits), (1, Setup::default().limits), (1, BATCHES)] {
+        let key = |index: usize| if index.is_multiple_of(25) { 0 } else { 1 + index % 1_000 };
+        let messages = (0..30_000).map(|index| Message::new(key(index), millis(20)));
+        let mut world = world(Setup { shards: 1, concurrency, limits, ..Setup::default() }, messages);
+        world.run_until(seconds(10));
+        assert_eq!(world.first_parked_at, None, "{concurrency} handlers, {limits:?}");
+    }
+}
+
+#[test]
 fn failing_batch_ends_with_the_faulty_message_alone() {
     for (keys, concurrency) in [(1, 1), (7, 4), (1_000, 1), (1_000, 16)] {
         let faulty = [37, 38, 512];

@@ -206,7 +206,8 @@ impl World {
         let Taken { shard: index, queue, slot, .. } = attempt.taken;
         self.oracle.settle(&slot, disposition, now);
         let mut finished = Vec::new();
-        self.update(index, |buffer| buffer.settle(queue, slot, disposition, now, &mut finished));
+        let shared_time = attempt.turn.shared_time(now);
+        self.update(index, |buffer| buffer.settle(queue, slot, disposition, shared_time, now, &mut finished));
         let shard = &mut self.shards[index];
         shard.running -= 1;
         for (id, disposition) in finished {
