@@ -155,7 +155,7 @@ pub(crate) struct Parameters {
     pub(crate) is_sticky: bool,
     /// Interval between driver passes.
     pub(crate) tick: i64,
-    /// Whether claiming drops pending entries of deleted messages, as in Redis 7.
+    /// Whether claiming drops pending entries of deleted messages. The Rust client always does.
     pub(crate) drops_dangling: bool,
     /// Off in some runs with all faults, because lost writes disable several checks.
     pub(crate) loses_writes: bool,
@@ -221,6 +221,8 @@ impl Parameters {
         };
         if !params.has_only_plain_producers {
             params.blocked_from = rng.chance(0.35).then(|| rng.between(0, params.timing.fault_period / 3));
+            // Otherwise a deleted message would hold its key for as long as the blocked key fails.
+            params.drops_dangling |= params.blocked_from.is_some();
             params.scan_limits.keys = if rng.chance(0.3) { 2 } else { params.scan_limits.keys };
             params.scan_limits.page = 2 + rng.below(8);
         }

@@ -35,6 +35,13 @@ fn allows_unread_messages_for_one_ttl_after_the_fences_are_lost() {
     assert_eq!(run_stream(plan, false).violation, None);
 }
 
+/// A pending message is deleted during a resize, while another key of its shard keeps failing.
+#[test]
+fn deleted_pending_message_does_not_hold_its_key() {
+    let plan = StreamPlan { seed: 95_000_880, faults: FaultMix::None, mutant: None };
+    assert_eq!(run_stream(plan, false).violation, None);
+}
+
 mod priority {
     use super::*;
 
