@@ -2,7 +2,6 @@
 std = "lua51"
 read_globals = { "redis", "cjson", "cmsgpack", "bit", "struct", "KEYS" }
 globals = { "ARGV" }
-exclude_files = { "target", "**/node_modules" }
 
 -- A script is its own file appended to some of these preludes, so it sees their top-level locals.
 local preludes = {
