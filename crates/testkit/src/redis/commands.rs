@@ -55,7 +55,14 @@ impl RedisServer {
     ///
     /// Default retention would trim an acknowledged message with an ID such as `1-0`, which is from 1970.
     pub fn remove_retention(&self) {
-        self.exec(&["DEL", &Keys::default().streams()]);
+        let keys = Keys::default();
+        let prefixes: Vec<String> = self.query(&["HKEYS", &keys.streams()]);
+        self.exec(&["DEL", &keys.streams()]);
+        // A pass that has already read the setting goes on trimming until it releases the mutex.
+        crate::wait_for("no stream is being trimmed", || {
+            let locked = prefixes.iter().find(|prefix| self.exists(&keys.stream_mutex(prefix)));
+            locked.map_or(Ok(()), |prefix| Err(format!("{prefix} is locked")))
+        });
     }
 
     /// Runs a write command and waits until `replicas` replicas have applied it.
