@@ -73,6 +73,26 @@ async fn does_not_delay_the_deletion_of_a_removed_shard() {
 }
 
 #[tokio::test]
+async fn warns_that_deleting_a_removed_shard_leaves_gaps_in_a_replay() {
+    const WARNING: &str = "also deletes the acknowledged messages";
+    let fixture = Fixture::new().await;
+    let warns = async |arguments: &str| {
+        let output = fixture.rsc(&format!("scale new {arguments} --reason r --output json")).await;
+        assert_eq!(output.code, 0, "{}", output.stderr);
+        output.stdout.contains(WARNING)
+    };
+    fixture.expect("create new --shards 2", 0, &["is the default"]).await;
+    assert!(warns("1 --retire delete --dry-run").await);
+    assert!(!warns("1 --dry-run").await);
+    assert!(!warns("3 --retire delete --dry-run").await);
+
+    fixture.expect("retention new --window 24h --reason r", 0, &[]).await;
+    assert!(!warns("1 --retire delete --dry-run").await);
+    fixture.expect("retention new --off --reason r", 0, &[]).await;
+    assert!(warns("1 --retire delete").await);
+}
+
+#[tokio::test]
 async fn frees_the_oldest_messages_and_only_as_many_as_needed() {
     let fixture = Fixture::new().await;
     let redis = &fixture.redis;

@@ -108,6 +108,38 @@ pub(crate) async fn of_adoption(catalog: &Catalog, prefix: &str, target: u32) ->
     })
 }
 
+/// Warns if a resize to `target` that deletes the removed shards takes their messages out of a replay.
+///
+/// # Errors
+/// Fails if the stream's settings cannot be read, so call it before the resize.
+pub(crate) async fn of_shard_deletion(
+    storage: &Storage,
+    prefix: &str,
+    groups: &[Group],
+    target: u32,
+) -> Result<Option<String>> {
+    let removed = assigned_shards(groups).minus(&ShardSet::from(0..target));
+    if removed.is_empty() {
+        return Ok(None);
+    }
+    let failed = |error| CoordinatorError::store_logged(&error, "read the replay window", prefix);
+    let settings = storage.store.stream_settings(prefix).await.map_err(failed)?;
+    if settings.is_some_and(|settings| settings.has_operator_window()) {
+        return Ok(None);
+    }
+    Ok(Some(format!(
+        "deleting {} also deletes the acknowledged messages there, so a later seek or a new group gets \
+         only part of a key's history; to keep them for a time, set a window with rsc retention {} --window",
+        removed.describe(),
+        shell_quote(prefix)
+    )))
+}
+
+/// Returns the shards that any of `groups` reads, including those that are still draining.
+fn assigned_shards(groups: &[Group]) -> ShardSet {
+    groups.iter().flat_map(|group| group.migration_read_set().iter().collect::<Vec<_>>()).collect()
+}
+
 /// Warns about the consumer groups that miss messages at the `planned` or the current shard count,
 /// and about those that will not drain the removed shards.
 pub(crate) async fn of_resize(catalog: &Catalog, prefix: &str, planned: Option<u32>) -> Vec<String> {
@@ -117,8 +149,7 @@ pub(crate) async fn of_resize(catalog: &Catalog, prefix: &str, planned: Option<u
 async fn resize_warnings(catalog: &Catalog, prefix: &str, planned: Option<u32>) -> Result<Vec<String>> {
     let groups = load_stream_groups(catalog, prefix).await?;
     let target = planned.or(groups.first().map(|group| group.shard_count)).unwrap_or(0);
-    let assigned: ShardSet =
-        groups.iter().flat_map(|group| group.migration_read_set().iter().collect::<Vec<_>>()).collect();
+    let assigned = assigned_shards(&groups);
     let assigned_limit = assigned.last().map_or(0, |last| last.saturating_add(1));
     let samples = sample_from(&catalog.storage, prefix, 0..assigned_limit, &[]).await?;
     let groups_on = |shard: u32| match samples.get(&shard) {

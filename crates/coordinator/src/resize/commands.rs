@@ -9,7 +9,7 @@ use rsc_core::resize::{creation_time, next_epoch};
 use rsc_core::{Group, Layouts, Migration, MigrationSpec, MigrationStep, ShardSet};
 use rsc_protocol::names::check_stream_prefix;
 use rsc_protocol::resize::{
-    MigrationKind, MigrationResponse, MigrationState, NOOP, RollbackNote, RollbackRequest, ScalePlan,
+    MigrationKind, MigrationResponse, MigrationState, NOOP, Retire, RollbackNote, RollbackRequest, ScalePlan,
     ScaleRequest, ScaleResponse,
 };
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
@@ -127,7 +127,10 @@ async fn check_and_scale(
         blocked::ensure_free_memory(&resizes.health).await?;
     }
     // This comes first, because the backlog afterwards includes messages that nothing waits for.
-    let forecast = forecast(resizes, &groups, target).await;
+    let mut forecast = forecast(resizes, &groups, target).await;
+    if request.retire == Some(Retire::Delete) {
+        forecast.extend(warnings::of_shard_deletion(&resizes.storage, prefix, &groups, target).await?);
+    }
     if request.dry_run {
         blocked::ensure_writable(&resizes.health, &groups).await?;
         let mut plan = dry_run::plan(resizes, prefix, &groups, target, request).await?;

@@ -161,8 +161,7 @@ async fn leave_to_retention(
     let failed = |error| CoordinatorError::store_logged(&error, "apply the replay window", prefix);
     let settings = storage.store.stream_settings(prefix).await.map_err(failed)?;
     let mut retained = ShardSet::new();
-    if settings.is_none_or(|settings| settings.retention_window_ms.is_none() || settings.is_default_retention)
-    {
+    if !settings.is_some_and(|settings| settings.has_operator_window()) {
         return Ok(retained);
     }
     for shard in shards.iter() {

@@ -239,6 +239,12 @@ impl StreamSettings {
         Retention { window_ms: self.retention_window_ms, is_default: self.is_default_retention }
     }
 
+    /// Returns whether an operator has set a replay window, which nothing may shorten.
+    #[must_use]
+    pub fn has_operator_window(&self) -> bool {
+        self.retention_window_ms.is_some() && !self.is_default_retention
+    }
+
     /// Returns these settings with `retention` set.
     #[must_use]
     pub fn with_retention(self, retention: Retention) -> Self {
