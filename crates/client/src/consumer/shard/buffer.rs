@@ -423,12 +423,15 @@ impl Buffer {
         self.update_queues(is_stuck, KeyQueue::block_behind_handler);
     }
 
+    fn unblocked_keys(&self) -> impl Iterator<Item = &KeyQueue> {
+        let unblocked = self.queues.iter().filter(|(queue_id, queue)| is_unblocked_key(**queue_id, queue));
+        unblocked.map(|(_, queue)| queue)
+    }
+
     pub(super) fn key_counts(&self) -> KeyCounts {
-        let keyed = self.queues.iter().filter(|(queue_id, _)| queue_id.is_some());
-        let unblocked = keyed.map(|(_, queue)| queue).filter(|queue| !queue.is_blocked);
         KeyCounts {
-            with_backlog: unblocked.clone().filter(|queue| queue.len() > 1).count(),
-            heavy: unblocked.filter(|queue| queue.usage.is_heavy()).count(),
+            with_backlog: self.unblocked_keys().filter(|queue| queue.len() > 1).count(),
+            heavy: self.unblocked_keys().filter(|queue| queue.usage.is_heavy()).count(),
         }
     }
 
@@ -438,35 +441,42 @@ impl Buffer {
     /// backlog that is even across many keys is left alone, because reading on would only find more of it.
     /// `counts` is the sum of [`Self::key_counts`] over the consumer's shards.
     pub(super) fn park_busy_keys(&mut self, is_full: bool, counts: KeyCounts, now: Duration) {
-        let share = if counts.with_backlog <= FEW_KEYS { BUSY_SHARE_AMONG_FEW } else { BUSY_SHARE };
-        let is_candidate = |queue_id: &QueueId, queue: &KeyQueue| queue_id.is_some() && !queue.is_blocked;
-        let unblocked = self.queues.iter().filter(|(queue_id, queue)| is_candidate(queue_id, queue));
-        let total: usize = unblocked.clone().map(|(_, queue)| queue.len()).sum();
-        let heavy = unblocked.filter(|(_, queue)| queue.usage.is_heavy());
-        let heavy_total: usize = heavy.map(|(_, queue)| queue.len()).sum();
-        // Heavy keys have already had their backlog for a while, so they are parked without a further wait.
-        let parks_heavy_keys =
-            is_full && counts.heavy <= FEW_KEYS && heavy_total as f64 > total as f64 * BUSY_SHARE;
+        self.mark_busy_keys(is_full, counts, now);
+        // Several heavy keys can fill the buffer although none of them is long enough to be marked.
+        // They have had their backlog for a while, so they are parked without a further wait.
+        let parks_heavy_keys = is_full && counts.heavy <= FEW_KEYS && self.is_mostly_heavy_keys();
         let is_due = |queue_id: QueueId, queue: &KeyQueue| {
             let is_heavy_and_long = queue.usage.is_heavy() && queue.len() >= MIN_BUSY_LENGTH;
             let has_been_busy =
                 queue.busy_since.is_some_and(|since| now.saturating_sub(since) >= PARK_BUSY_AFTER);
-            is_candidate(&queue_id, queue) && (has_been_busy || (parks_heavy_keys && is_heavy_and_long))
+            is_unblocked_key(queue_id, queue) && (has_been_busy || (parks_heavy_keys && is_heavy_and_long))
         };
-        let mut is_any_due = false;
+        if self.queues.iter().any(|(queue_id, queue)| is_due(*queue_id, queue)) {
+            self.withdraw(is_due);
+            self.update_queues(is_due, |queue, ledger| queue.park_backlog(now, ledger));
+        }
+    }
+
+    /// Records since when each key has had a long queue that delays other keys.
+    fn mark_busy_keys(&mut self, is_full: bool, counts: KeyCounts, now: Duration) {
+        let share = if counts.with_backlog <= FEW_KEYS { BUSY_SHARE_AMONG_FEW } else { BUSY_SHARE };
+        let total: usize = self.unblocked_keys().map(KeyQueue::len).sum();
         for (queue_id, queue) in &mut self.queues {
             let length = queue.len();
             let is_long = length > self.max_window || length as f64 > total as f64 * share;
             let are_others_ready = self.fresh.len() > usize::from(queue.status == Status::Ready);
             let delays_others = (is_full && length > 1) || (are_others_ready && length >= MIN_BUSY_LENGTH);
-            let is_busy = is_candidate(queue_id, queue) && is_long && delays_others;
+            let is_busy = is_unblocked_key(*queue_id, queue) && is_long && delays_others;
             queue.busy_since = is_busy.then(|| queue.busy_since.unwrap_or(now));
-            is_any_due |= is_due(*queue_id, queue);
         }
-        if is_any_due {
-            self.withdraw(is_due);
-            self.update_queues(is_due, |queue, ledger| queue.park_backlog(now, ledger));
-        }
+    }
+
+    /// Returns whether the heavy keys together have more than [`BUSY_SHARE`] of the unblocked messages.
+    fn is_mostly_heavy_keys(&self) -> bool {
+        let total: usize = self.unblocked_keys().map(KeyQueue::len).sum();
+        let heavy_keys = self.unblocked_keys().filter(|queue| queue.usage.is_heavy());
+        let heavy_total: usize = heavy_keys.map(KeyQueue::len).sum();
+        heavy_total as f64 > total as f64 * BUSY_SHARE
     }
 
     /// Returns whether a queue needs parked messages.
@@ -756,6 +766,11 @@ impl Buffer {
         self.hasher = hasher;
         miscounted
     }
+}
+
+/// Returns whether the queue belongs to a key, and that key is not blocked.
+fn is_unblocked_key(queue_id: QueueId, queue: &KeyQueue) -> bool {
+    queue_id.is_some() && !queue.is_blocked
 }
 
 impl Arrival {
