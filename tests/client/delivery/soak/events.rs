@@ -1,9 +1,11 @@
 //! The events of an ordinary month, and the alerts that each justifies.
 
 use std::fs;
+use std::ops::Range;
 use std::time::Duration;
 
 use super::Month;
+use super::production::STREAM;
 use super::prometheus::FIRING;
 use super::traffic::Order;
 use super::workers::KINDS;
@@ -29,6 +31,8 @@ pub(super) enum Event {
     BusyKey,
     /// Workers are added under a backlog, and removed afterwards.
     ScaleOut,
+    /// Shards and workers are added under a backlog, and the shards are removed under another one.
+    Resize,
     /// The Redis master is killed, and returns later.
     Failover,
     /// Every handler fails, until that has paged.
@@ -36,12 +40,13 @@ pub(super) enum Event {
 }
 
 /// The events that may page come last, because a page silences other alerts for five minutes.
-pub(super) const ROUND: [Event; 7] = [
+pub(super) const ROUND: [Event; 8] = [
     Event::Deploy,
     Event::BadMessage,
     Event::LongJobs,
     Event::BusyKey,
     Event::ScaleOut,
+    Event::Resize,
     Event::Failover,
     Event::DatabaseOutage,
 ];
@@ -50,7 +55,12 @@ impl Event {
     /// Returns the alerts and the errors of groups that are true during the event.
     pub(super) fn justifies(self) -> &'static [&'static str] {
         match self {
-            Event::Deploy | Event::BadMessage | Event::LongJobs | Event::BusyKey | Event::ScaleOut => &[],
+            Event::Deploy
+            | Event::BadMessage
+            | Event::LongJobs
+            | Event::BusyKey
+            | Event::ScaleOut
+            | Event::Resize => &[],
             Event::Failover => &["RscRedisUnreachable"],
             Event::DatabaseOutage => &[NOT_FLOWING_ALERT, "STALLED", "MESSAGE_STUCK"],
         }
@@ -65,6 +75,7 @@ impl Month {
             Event::LongJobs => self.long_jobs().await,
             Event::BusyKey => self.busy_key().await,
             Event::ScaleOut => self.scale_out().await,
+            Event::Resize => self.resize().await,
             Event::Failover => self.failover().await,
             Event::DatabaseOutage => self.database_outage().await,
         }
@@ -120,15 +131,41 @@ impl Month {
     }
 
     async fn scale_out(&mut self) {
+        let backlog = self.publish_backlog().await;
+        self.add_workers_for(backlog).await;
+    }
+
+    async fn resize(&mut self) {
+        let usual = self.traffic.ledger().keys.len();
+        let wait = ["--wait", "--timeout", "5m"];
+        let backlog = self.publish_backlog().await;
+        self.scale(usual * 2, &[]);
+        self.add_workers_for(backlog).await;
+        self.scale(usual * 2, &wait);
+        self.publish_backlog().await;
+        self.scale(usual, &wait);
+    }
+
+    fn scale(&self, shard_count: usize, flags: &[&str]) {
+        let command = ["scale", STREAM, &shard_count.to_string(), "--reason", "the traffic has changed"];
+        self.production.operate(&[&command, flags].concat());
+    }
+
+    /// Publishes half a minute of work for each usual shard, whatever the concurrency of its worker.
+    async fn publish_backlog(&self) -> Range<u32> {
         let keys = self.traffic.ledger().keys;
-        // Half a minute of work in each shard, whatever the concurrency of its worker.
         let orders = keys.values().map(|key| Order { work: Duration::from_millis(300), ..Order::new(key) });
         let orders: Vec<Order> = orders.cycle().take(100 * keys.len()).collect();
-        let backlog = self.traffic.publish(&orders).await;
+        self.traffic.publish(&orders).await
+    }
+
+    /// Adds workers until `backlog` has been handled. Each of them must get a part of it.
+    async fn add_workers_for(&mut self, backlog: Range<u32>) {
         // A worker beyond the number of shards would be a spare.
         let usual = self.workers.running.len();
-        assert!(keys.len() > usual, "the guide's stream has no shard for another worker");
-        for kind in KINDS.into_iter().take(keys.len() - usual) {
+        let shard_count = self.traffic.ledger().keys.len();
+        assert!(shard_count > usual, "the guide's stream has no shard for another worker");
+        for kind in KINDS.into_iter().take(shard_count - usual) {
             self.start_worker(kind);
         }
         self.catch_up().await;

@@ -48,7 +48,7 @@ pub(super) struct Ledger {
     pub(super) payload_bytes: u64,
     /// The time and the error of each publish that failed.
     pub(super) failures: Vec<(u64, String)>,
-    /// One of the steady keys in each shard.
+    /// One of the steady keys in each shard, at the stream's usual shard count.
     pub(super) keys: BTreeMap<u32, String>,
 }
 
@@ -115,7 +115,10 @@ impl Shared {
             let status = match result {
                 Ok(published) => {
                     ledger.payload_bytes += order.payload_bytes as u64;
-                    ledger.keys.entry(published.shard).or_insert_with(|| order.key.clone());
+                    // The first message of each key is published before any resize.
+                    if first < KEYS {
+                        ledger.keys.entry(published.shard).or_insert_with(|| order.key.clone());
+                    }
                     Status::Confirmed
                 }
                 Err(error) => {
