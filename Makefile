@@ -72,8 +72,7 @@ redis:
 
 CASES ?= 20000
 properties: ## Run the property tests on new random cases (CASES, PROPTEST_RNG_SEED)
-	PROPTEST_CASES=$(CASES) $(CARGO) test --locked --workspace --lib --test rules -- \
-	  ::properties:: rebalance::assignor:: mutated_snapshot matches_btree_set
+	PROPTEST_CASES=$(CASES) $(CARGO) test --locked --workspace --lib --test rules -- ::properties::
 
 SEEDS ?= 0..10000
 WORLD ?= group

@@ -179,7 +179,7 @@ impl<'de> Deserialize<'de> for ShardSet {
 }
 
 #[cfg(test)]
-mod tests {
+mod properties {
     use std::collections::BTreeSet;
 
     use proptest::collection::vec;
@@ -209,6 +209,11 @@ mod tests {
             }
         }
     }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::ShardSet;
 
     #[test]
     fn formats_ranges_and_truncates() {

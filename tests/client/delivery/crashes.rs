@@ -219,17 +219,21 @@ mod long {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the Python package: scripts/python verify"]
-async fn mixed_python_and_rust_group_keeps_key_order_and_loses_nothing() {
-    let plan = Plan {
-        // Without a handler delay, it takes more messages to keep the consumers busy.
-        load: load(50, 2_000),
-        arguments: &["--concurrency", "8", "--fail-every", "199", "--retry-delay", "20ms"],
-        python: python(),
-        ..short_plan()
-    };
-    run(Servers::single(), &plan).await;
+mod with_python {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "needs the Python package: scripts/python verify"]
+    async fn mixed_python_and_rust_group_keeps_key_order_and_loses_nothing() {
+        let plan = Plan {
+            // Without a handler delay, it takes more messages to keep the consumers busy.
+            load: load(50, 2_000),
+            arguments: &["--concurrency", "8", "--fail-every", "199", "--retry-delay", "20ms"],
+            python: python(),
+            ..short_plan()
+        };
+        run(Servers::single(), &plan).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -135,94 +135,98 @@ fn case() -> impl Strategy<Value = Case> {
     })
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig { cases: 1_000, failure_persistence: None, .. ProptestConfig::default() })]
+mod properties {
+    use super::*;
 
-    #[test]
-    fn assigns_each_shard_once(case in case()) {
-        let result = case.assign();
-        prop_assert_eq!(result.keys().cloned().collect::<Vec<_>>(), case.members, "every member has a target");
-        let mut all: Vec<u32> = result.values().flat_map(ShardSet::iter).collect();
-        all.sort_unstable();
-        prop_assert_eq!(all, (0..case.shard_count).collect::<Vec<_>>());
-    }
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 1_000, failure_persistence: None, .. ProptestConfig::default() })]
 
-    #[test]
-    fn counts_differ_by_at_most_one(case in case()) {
-        let result = case.assign();
-        let sizes: BTreeSet<usize> = result.values().map(ShardSet::len).collect();
-        prop_assert!(sizes.last().unwrap() - sizes.first().unwrap() <= 1, "{:?}", result);
-    }
-
-    #[test]
-    fn moves_minimum_number_of_shards(case in case()) {
-        let result = case.assign();
-        let least = min_moves(&case.previous, &case.members, case.shard_count);
-        prop_assert_eq!(moves(&case.previous, &result), least, "{:?}", result);
-    }
-
-    #[test]
-    fn no_member_both_gains_and_loses(case in case()) {
-        let result = case.assign();
-        for (id, after) in &result {
-            let before: ShardSet = case.previous.get(id).into_iter().flat_map(ShardSet::iter)
-                .filter(|shard| *shard < case.shard_count).collect();
-            let (lost, gained) = (before.minus(after), after.minus(&before));
-            prop_assert!(lost.is_empty() || gained.is_empty(), "{}: lost {:?}, gained {:?}", id, lost, gained);
+        #[test]
+        fn assigns_each_shard_once(case in case()) {
+            let result = case.assign();
+            prop_assert_eq!(result.keys().cloned().collect::<Vec<_>>(), case.members, "every member has a target");
+            let mut all: Vec<u32> = result.values().flat_map(ShardSet::iter).collect();
+            all.sort_unstable();
+            prop_assert_eq!(all, (0..case.shard_count).collect::<Vec<_>>());
         }
-    }
 
-    #[test]
-    fn keeps_balanced_assignment(case in case()) {
-        let once = case.assign();
-        let again = Case { previous: once.clone(), ..case };
-        prop_assert_eq!(again.assign(), once);
-    }
-
-    #[test]
-    fn balances_every_tier_and_the_total(case in case(), tiers in tiers()) {
-        let result = case.assign_in_tiers(&tiers);
-        let mut all: Vec<u32> = result.values().flat_map(ShardSet::iter).collect();
-        all.sort_unstable();
-        prop_assert_eq!(all, (0..case.shard_count).collect::<Vec<_>>());
-        for end in tiers.iter().chain([&case.shard_count]) {
-            let size = |target: &ShardSet| target.iter().filter(|shard| shard < end).count();
-            let sizes: BTreeSet<usize> = result.values().map(size).collect();
-            prop_assert!(sizes.last().unwrap() - sizes.first().unwrap() <= 1, "below {}: {:?}", end, result);
+        #[test]
+        fn counts_differ_by_at_most_one(case in case()) {
+            let result = case.assign();
+            let sizes: BTreeSet<usize> = result.values().map(ShardSet::len).collect();
+            prop_assert!(sizes.last().unwrap() - sizes.first().unwrap() <= 1, "{:?}", result);
         }
-    }
 
-    #[test]
-    fn keeps_balanced_tiers_whatever_the_member_order(case in case(), tiers in tiers()) {
-        let once = case.assign_in_tiers(&tiers);
-        let reversed = Case { members: case.members.iter().rev().cloned().collect(), ..case };
-        prop_assert_eq!(&reversed.assign_in_tiers(&tiers), &once);
-        let again = Case { previous: once.clone(), ..reversed };
-        prop_assert_eq!(again.assign_in_tiers(&tiers), once);
-    }
+        #[test]
+        fn moves_minimum_number_of_shards(case in case()) {
+            let result = case.assign();
+            let least = min_moves(&case.previous, &case.members, case.shard_count);
+            prop_assert_eq!(moves(&case.previous, &result), least, "{:?}", result);
+        }
 
-    #[test]
-    fn moves_minimum_number_of_shards_with_a_tier(case in case(), tier in 0_u32..45) {
-        let result = case.assign_in_tiers(&[tier].into());
-        prop_assert_eq!(moves(&case.previous, &result), min_moves_with_tier(&case, tier), "{:?}", result);
-    }
+        #[test]
+        fn no_member_both_gains_and_loses(case in case()) {
+            let result = case.assign();
+            for (id, after) in &result {
+                let before: ShardSet = case.previous.get(id).into_iter().flat_map(ShardSet::iter)
+                    .filter(|shard| *shard < case.shard_count).collect();
+                let (lost, gained) = (before.minus(after), after.minus(&before));
+                prop_assert!(lost.is_empty() || gained.is_empty(), "{}: lost {:?}, gained {:?}", id, lost, gained);
+            }
+        }
 
-    #[test]
-    fn ignores_member_order(
-        (case, members) in case().prop_flat_map(|case| (Just(case.clone()), Just(case.members).prop_shuffle())),
-    ) {
-        let expected = case.assign();
-        prop_assert_eq!(Case { members, ..case }.assign(), expected);
-    }
+        #[test]
+        fn keeps_balanced_assignment(case in case()) {
+            let once = case.assign();
+            let again = Case { previous: once.clone(), ..case };
+            prop_assert_eq!(again.assign(), once);
+        }
 
-    #[test]
-    fn leave_moves_only_shards_of_leaving_member(case in case()) {
-        let before = case.assign();
-        let newcomer = Case { previous: before, members: [case.members.clone(), vec!["n".to_owned()]].concat(),
-            shard_count: case.shard_count };
-        let with = newcomer.assign();
-        let without = Case { previous: with.clone(), members: case.members, shard_count: case.shard_count };
-        prop_assert_eq!(moves(&with, &without.assign()), with["n"].len(), "only the leaver's shards move");
+        #[test]
+        fn balances_every_tier_and_the_total(case in case(), tiers in tiers()) {
+            let result = case.assign_in_tiers(&tiers);
+            let mut all: Vec<u32> = result.values().flat_map(ShardSet::iter).collect();
+            all.sort_unstable();
+            prop_assert_eq!(all, (0..case.shard_count).collect::<Vec<_>>());
+            for end in tiers.iter().chain([&case.shard_count]) {
+                let size = |target: &ShardSet| target.iter().filter(|shard| shard < end).count();
+                let sizes: BTreeSet<usize> = result.values().map(size).collect();
+                prop_assert!(sizes.last().unwrap() - sizes.first().unwrap() <= 1, "below {}: {:?}", end, result);
+            }
+        }
+
+        #[test]
+        fn keeps_balanced_tiers_whatever_the_member_order(case in case(), tiers in tiers()) {
+            let once = case.assign_in_tiers(&tiers);
+            let reversed = Case { members: case.members.iter().rev().cloned().collect(), ..case };
+            prop_assert_eq!(&reversed.assign_in_tiers(&tiers), &once);
+            let again = Case { previous: once.clone(), ..reversed };
+            prop_assert_eq!(again.assign_in_tiers(&tiers), once);
+        }
+
+        #[test]
+        fn moves_minimum_number_of_shards_with_a_tier(case in case(), tier in 0_u32..45) {
+            let result = case.assign_in_tiers(&[tier].into());
+            prop_assert_eq!(moves(&case.previous, &result), min_moves_with_tier(&case, tier), "{:?}", result);
+        }
+
+        #[test]
+        fn ignores_member_order(
+            (case, members) in case().prop_flat_map(|case| (Just(case.clone()), Just(case.members).prop_shuffle())),
+        ) {
+            let expected = case.assign();
+            prop_assert_eq!(Case { members, ..case }.assign(), expected);
+        }
+
+        #[test]
+        fn leave_moves_only_shards_of_leaving_member(case in case()) {
+            let before = case.assign();
+            let newcomer = Case { previous: before, members: [case.members.clone(), vec!["n".to_owned()]].concat(),
+                shard_count: case.shard_count };
+            let with = newcomer.assign();
+            let without = Case { previous: with.clone(), members: case.members, shard_count: case.shard_count };
+            prop_assert_eq!(moves(&with, &without.assign()), with["n"].len(), "only the leaver's shards move");
+        }
     }
 }
 

@@ -364,32 +364,36 @@ fn anything() -> impl Strategy<Value = Value> {
     prop::sample::select([&numbers[..], &others[..], &instants[..]].concat())
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, .. ProptestConfig::default() })]
+mod properties {
+    use super::*;
 
-    #[test]
-    fn mutated_snapshot_is_rejected_or_round_trips(
-        changes in prop::collection::vec((any::<prop::sample::Index>(), anything()), 1..4),
-        lease in anything(),
-    ) {
-        let (mut fixture, _) = one_settled(2);
-        let mut second = Client::new("p", "p-2");
-        second.heartbeat(&mut fixture);
-        Client::new("m", "m-1").heartbeat(&mut fixture);
-        let mut value = snapshot(&fixture);
-        for (index, replacement) in changes {
-            let mut found = Vec::new();
-            pointers(&value, "", &mut found);
-            *value.pointer_mut(&found[index.index(found.len())]).unwrap() = replacement;
-        }
-        set_field(&mut fixture.fields, "aggregate", value);
-        set_field(&mut fixture.fields, "live:p", lease);
-        if let Ok(loaded) = load(&fixture.key, &fixture.fields, &fixture.settings) {
-            let again = rsc_core::encode_snapshot(&loaded.group).unwrap();
-            set_field(&mut fixture.fields, "aggregate", again);
-            fixture.fields.remove("live:p");
-            let read_again = load(&fixture.key, &fixture.fields, &fixture.settings).unwrap();
-            prop_assert_eq!(read_again.group, loaded.group, "round trip changed the group");
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, .. ProptestConfig::default() })]
+
+        #[test]
+        fn mutated_snapshot_is_rejected_or_round_trips(
+            changes in prop::collection::vec((any::<prop::sample::Index>(), anything()), 1..4),
+            lease in anything(),
+        ) {
+            let (mut fixture, _) = one_settled(2);
+            let mut second = Client::new("p", "p-2");
+            second.heartbeat(&mut fixture);
+            Client::new("m", "m-1").heartbeat(&mut fixture);
+            let mut value = snapshot(&fixture);
+            for (index, replacement) in changes {
+                let mut found = Vec::new();
+                pointers(&value, "", &mut found);
+                *value.pointer_mut(&found[index.index(found.len())]).unwrap() = replacement;
+            }
+            set_field(&mut fixture.fields, "aggregate", value);
+            set_field(&mut fixture.fields, "live:p", lease);
+            if let Ok(loaded) = load(&fixture.key, &fixture.fields, &fixture.settings) {
+                let again = rsc_core::encode_snapshot(&loaded.group).unwrap();
+                set_field(&mut fixture.fields, "aggregate", again);
+                fixture.fields.remove("live:p");
+                let read_again = load(&fixture.key, &fixture.fields, &fixture.settings).unwrap();
+                prop_assert_eq!(read_again.group, loaded.group, "round trip changed the group");
+            }
         }
     }
 }
