@@ -224,8 +224,8 @@ impl Message {
     /// Returns the fencing token of this delivery, if the coordinator provides one.
     ///
     /// The token of a key never falls, and a former owner's is always lower, also across resizes and
-    /// seeks (protocol: "Fencing tokens"). To block a former owner's writes, store the token in the
-    /// key's row and update that row only `WHERE token <= :token`.
+    /// seeks of all shards, unless key order is given up (protocol: "Fencing tokens"). To block a former
+    /// owner's writes, store the token in the key's row and update that row only `WHERE token <= :token`.
     #[must_use]
     pub fn fencing_token(&self) -> Option<FencingToken> {
         self.fencing_token

@@ -33,7 +33,7 @@ pub(crate) struct ControlArguments {
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct TimingArguments {
-    /// Time without a heartbeat after which a member expires, such as 3s
+    /// Time without a heartbeat after which a member expires, such as 10s
     #[arg(long, value_name = "DURATION", value_parser = parse_millis)]
     pub(super) lease: Option<u64>,
     /// Time that a member has to release a revoked shard; at least the lease
