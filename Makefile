@@ -1,7 +1,7 @@
 SHELL := bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := dev
-.PHONY: help dev example test verify check static-checks long-tests lint fix docs redis properties simulate chaos \
+.PHONY: help dev example test verify static-checks long-tests lint fix docs redis properties simulate chaos \
   delivery failover parking soak fuzz bench container-test kubernetes-test release-test clean-machine-test \
   check-macos
 
@@ -27,17 +27,7 @@ test: redis ## Run unit tests, a short simulation and the priority scenarios
 verify: export CARGO_INCREMENTAL = 0
 verify: export CARGO_PROFILE_DEV_DEBUG = false
 verify: ## Run the checks and all but the long tests, as CI does
-	@scripts/unchanged-tree $(MAKE) --no-print-directory check
-
-# The downloads overlap with the build. Nothing overlaps with tests, which need the cores.
-check:
-	$(MAKE) --no-print-directory static-checks & checks=$$!; \
-	  $(CARGO) test --locked --workspace --no-run || { wait; exit 1; }; wait $$checks
-	scripts/test fast
-	$(MAKE) --no-print-directory lint
-	scripts/test slow
-	scripts/python verify
-	scripts/test servers
+	@scripts/unchanged-tree scripts/verify
 
 static-checks:
 	scripts/install-tools all
