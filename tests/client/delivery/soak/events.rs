@@ -136,14 +136,15 @@ impl Month {
     }
 
     async fn resize(&mut self) {
-        let usual = self.traffic.ledger().keys.len();
+        let shard_count = self.traffic.ledger().keys.len();
         let wait = ["--wait", "--timeout", "5m"];
         let backlog = self.publish_backlog().await;
-        self.scale(usual * 2, &[]);
+        self.scale(shard_count * 2, &[]);
         self.add_workers_for(backlog).await;
-        self.scale(usual * 2, &wait);
+        // Repeating the request only waits for the resize to end.
+        self.scale(shard_count * 2, &wait);
         self.publish_backlog().await;
-        self.scale(usual, &wait);
+        self.scale(shard_count, &wait);
     }
 
     fn scale(&self, shard_count: usize, flags: &[&str]) {
