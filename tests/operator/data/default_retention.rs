@@ -54,6 +54,30 @@ async fn applies_to_new_streams_but_not_to_existing_keys() {
 }
 
 #[tokio::test]
+async fn large_streams_take_turns_and_do_not_delay_an_operators_window() {
+    const LARGE_STREAMS: [&str; 3] = ["a", "b", "c"];
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).set("coordination", "index-refresh-interval", "1h").start();
+    let stream = Stream::create(&daemon.api(), "orders", 2, &["billing", "mail"]).await;
+    let fixture = Fixture { redis, daemon, stream };
+    for name in LARGE_STREAMS {
+        // Its shards and groups use up a whole pass.
+        Stream::create(&fixture.daemon.api(), name, 198, &["billing", "mail"]).await;
+        fixture.fill_acknowledged(&format!("{name}:0"), "1-1");
+    }
+
+    for pass in 1..=LARGE_STREAMS.len() {
+        fixture.fill_acknowledged("orders:0", &format!("1-{pass}"));
+        // The change starts a pass, which ends with this stream.
+        fixture.expect("retention orders --window 1h --reason r", 0, &[]).await;
+        wait_until("the pass ends", async || fixture.length("orders:0") == 0).await;
+
+        let trimmed = LARGE_STREAMS.iter().filter(|name| fixture.length(&format!("{name}:0")) == 0);
+        assert_eq!(trimmed.count(), pass);
+    }
+}
+
+#[tokio::test]
 async fn failed_creation_leaves_no_setting_and_its_retry_gets_the_default() {
     let fixture = Fixture::new().await;
     fixture.exec("SET new:1 text");

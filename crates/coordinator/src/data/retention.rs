@@ -207,12 +207,13 @@ fn summarize_holders(stream: &Stream, by_shard: BTreeMap<u32, TrimHolder>) -> Ve
     holders
 }
 
-/// Applies a stream's window. Returns whether it found a message outside the window.
+/// Applies a stream's window. Returns the number of shards and groups that it read.
 ///
 /// `index` holds the stream's entries in the group index at the start of the pass.
-pub(super) async fn trim(data: &DataOperations, prefix: &str, index: &[Vec<GroupKey>]) -> Result<bool> {
+pub(super) async fn trim(data: &DataOperations, prefix: &str, index: &[Vec<GroupKey>]) -> Result<usize> {
     let pass = run_pass(data, prefix, index, Goal::Window).await?;
-    Ok(!pass.holders.is_empty() || pass.trimmed.values().any(|count| *count > 0))
+    let shards = pass.trimmed.len();
+    Ok(shards + index.len())
 }
 
 /// Trims up to `counts` acknowledged messages by shard, whatever their age, if the stream has default
@@ -277,7 +278,7 @@ struct TrimPass {
     goal: Goal,
     /// The number of script calls so far, for the shards that have more to trim.
     calls: BTreeMap<u32, usize>,
-    /// The number of messages removed so far.
+    /// The number of messages removed so far, for each shard that has had a call.
     trimmed: BTreeMap<u32, u64>,
     finished: ShardSet,
     batches: usize,

@@ -4,69 +4,59 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use rand::seq::SliceRandom;
 use rsc_actors::error::Result;
+use rsc_actors::storage::index_cache::Index;
 use rsc_protocol::ErrorCode;
 use rsc_store::confirmed;
 
 use super::{DataOperations, deletion, pending, retention};
 use crate::metrics;
 
-/// A stream with default retention is visited at least once in this many passes.
-const MAX_PASSES_PER_VISIT: u32 = 32;
-
-/// When to visit a stream with default retention that had no message outside its window.
+/// A pass visits no further stream with default retention once it has read this many shards and groups.
 ///
-/// Nearly every stream has default retention, so idle ones must cost little.
-#[derive(Clone, Copy)]
-struct Backoff {
-    passes_per_visit: u32,
-    passes_to_skip: u32,
-}
+/// Nearly every stream has default retention, so its load on Redis must not grow with their number.
+/// Trimming them late is harmless, because [`super::pressure`] frees memory as soon as it is short.
+const DEFAULT_RETENTION_READS_PER_PASS: usize = 200;
 
-impl Backoff {
-    fn after(previous: Option<&Backoff>) -> Self {
-        let doubled = previous.map_or(1, |previous| previous.passes_per_visit * 2);
-        let passes_per_visit = doubled.min(MAX_PASSES_PER_VISIT);
-        Backoff { passes_per_visit, passes_to_skip: passes_per_visit - 1 }
-    }
-}
-
-/// By stream prefix.
-type Backoffs = HashMap<String, Backoff>;
+/// When this instance last visited each stream with default retention, by prefix.
+type LastVisits = HashMap<String, Instant>;
 
 /// Runs a pass every index refresh interval, and after a change on this instance, until shutdown.
 pub(crate) async fn run(data: Arc<DataOperations>) {
-    let mut backoffs = Backoffs::new();
+    let mut last_visits = LastVisits::new();
     loop {
         let started = Instant::now();
         // A task of its own, so that a panic ends only this pass.
-        backoffs = tokio::spawn(confirmed(pass(Arc::clone(&data), backoffs))).await.unwrap_or_else(|error| {
+        let task = tokio::spawn(confirmed(pass(Arc::clone(&data), last_visits)));
+        last_visits = task.await.unwrap_or_else(|error| {
             tracing::error!(%error, "retention pass panicked");
-            Backoffs::new()
+            LastVisits::new()
         });
         // With very many streams, spend at most half of the time on them.
         let delay = data.storage.settings.index_refresh_interval.max(started.elapsed());
         tokio::select! {
             () = tokio::time::sleep(delay) => {}
-            () = data.retention_changed.notified() => backoffs.clear(),
+            () = data.retention_changed.notified() => {}
             () = data.runtime.shutdown.terminating() => return,
         }
     }
 }
 
-async fn pass(data: Arc<DataOperations>, mut backoffs: Backoffs) -> Backoffs {
+async fn pass(data: Arc<DataOperations>, mut last_visits: LastVisits) -> LastVisits {
     let streams = match data.storage.store.all_stream_settings().await {
         Ok(streams) => streams,
         Err(error) => {
             tracing::warn!(%error, "failed to read stream settings");
-            return backoffs;
+            return last_visits;
         }
     };
     data.held.retain(|prefix| streams.get(prefix).is_some_and(|stream| stream.retention_window_ms.is_some()));
-    backoffs.retain(|prefix, _| streams.get(prefix).is_some_and(|stream| stream.is_default_retention));
-    let mut to_trim = Vec::new();
+    last_visits.retain(|prefix, _| streams.get(prefix).is_some_and(|stream| stream.is_default_retention));
+    let mut with_default = Vec::new();
+    let mut with_operator_window = Vec::new();
     for (prefix, settings) in streams {
-        let Some(_guard) = data.runtime.shutdown.try_guard() else { return backoffs };
+        let Some(_guard) = data.runtime.shutdown.try_guard() else { return last_visits };
         if !settings.pending.is_empty() {
             let resume = |token| pending::resume(&data, &prefix, token);
             report(&prefix, "pending", data.locks.locked(&prefix, resume).await);
@@ -74,33 +64,54 @@ async fn pass(data: Arc<DataOperations>, mut backoffs: Backoffs) -> Backoffs {
         if settings.deletion.is_some() {
             let finish = |token| deletion::finish(&data, &prefix, token);
             report(&prefix, "delete_stream", data.locks.locked(&prefix, finish).await);
-        } else if let Some(backoff) = backoffs.get_mut(&prefix).filter(|backoff| backoff.passes_to_skip > 0) {
-            backoff.passes_to_skip -= 1;
-        } else if settings.retention_window_ms.is_some() {
-            to_trim.push(prefix);
+        } else if settings.has_operator_window() {
+            with_operator_window.push(prefix);
+        } else if settings.is_default_retention {
+            with_default.push(prefix);
         }
     }
-    if !to_trim.is_empty() {
-        apply_windows(&data, to_trim, &mut backoffs).await;
+    if with_default.is_empty() && with_operator_window.is_empty() {
+        return last_visits;
     }
-    backoffs
+    match data.catalog.index.read(Duration::ZERO).await {
+        Ok(index) => {
+            trim_in_turn(&data, &index, with_default, &mut last_visits).await;
+            for prefix in with_operator_window {
+                trim(&data, &index, &prefix).await;
+            }
+        }
+        Err(error) => tracing::warn!(%error, "failed to read the group index for retention"),
+    }
+    last_visits
 }
 
-async fn apply_windows(data: &DataOperations, prefixes: Vec<String>, backoffs: &mut Backoffs) {
-    let index = match data.catalog.index.read(Duration::ZERO).await {
-        Ok(index) => index,
-        Err(error) => return tracing::warn!(%error, "failed to read the group index for retention"),
-    };
+/// Trims the streams that have waited longest, within [`DEFAULT_RETENTION_READS_PER_PASS`].
+async fn trim_in_turn(
+    data: &DataOperations,
+    index: &Index,
+    mut prefixes: Vec<String>,
+    last_visits: &mut LastVisits,
+) {
+    // In a fixed order, an instance that restarts often would never reach the last streams.
+    prefixes.shuffle(&mut rand::rng());
+    prefixes.sort_by_cached_key(|prefix| last_visits.get(prefix).copied());
+    let mut reads = 0;
     for prefix in prefixes {
-        let previous = backoffs.remove(&prefix);
-        match retention::trim(data, &prefix, &index.candidates_of(&prefix)).await {
-            Ok(true) => {}
-            Ok(false) => {
-                backoffs.insert(prefix, Backoff::after(previous.as_ref()));
-            }
-            Err(error) => report(&prefix, "trim", Err(error)),
+        if reads >= DEFAULT_RETENTION_READS_PER_PASS {
+            return;
         }
+        // A visit has a cost even if it fails, or if the stream has nothing left to read.
+        reads += trim(data, index, &prefix).await.max(1);
+        last_visits.insert(prefix, Instant::now());
     }
+}
+
+/// Applies a stream's window. Returns the number of shards and groups read, or 0 after a failure.
+async fn trim(data: &DataOperations, index: &Index, prefix: &str) -> usize {
+    retention::trim(data, prefix, &index.candidates_of(prefix)).await.unwrap_or_else(|error| {
+        report(prefix, "trim", Err(error));
+        0
+    })
 }
 
 pub(super) fn report(prefix: &str, operation: &'static str, result: Result<()>) {
