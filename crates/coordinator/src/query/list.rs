@@ -115,7 +115,7 @@ impl Queries {
 }
 
 pub(super) fn to_list(rows: Vec<Row>) -> GroupList {
-    let mut list = GroupList::default();
+    let mut list = GroupList { groups: Vec::with_capacity(rows.len()), ..GroupList::default() };
     for row in rows {
         match row {
             Row::Group(group) => list.groups.push(*group),
