@@ -10,6 +10,8 @@ impl RedisServer {
         let replica = RedisServer::start();
         replica.exec(&["REPLICAOF", "127.0.0.1", &self.port().to_string()]);
         self.write_replicated(&["INCR", "marker"], 1);
+        // The snapshot confirms that write, but Redis can take another second to send later ones.
+        self.write_replicated(&["INCR", "marker"], 1);
         replica
     }
 }
