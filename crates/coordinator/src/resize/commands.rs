@@ -127,14 +127,14 @@ async fn check_and_scale(
         blocked::ensure_free_memory(&resizes.health).await?;
     }
     // This comes first, because the backlog afterwards includes messages that nothing waits for.
-    let mut forecast = forecast(resizes, &groups, target).await;
+    let mut warnings = forecast(resizes, &groups, target).await;
     if request.retire == Some(Retire::Delete) {
-        forecast.extend(warnings::of_shard_deletion(&resizes.storage, prefix, &groups, target).await?);
+        warnings.extend(warnings::of_shard_deletion(&resizes.storage, prefix, &groups, target).await?);
     }
     if request.dry_run {
         blocked::ensure_writable(&resizes.health, &groups).await?;
         let mut plan = dry_run::plan(resizes, prefix, &groups, target, request).await?;
-        plan.warnings.extend(forecast);
+        plan.warnings.extend(warnings);
         return Ok(ScaleOutcome::Planned(plan));
     }
     let token = resizes.locks.lock(prefix).await?;
@@ -150,7 +150,7 @@ async fn check_and_scale(
         Err(error) => error.log_admin_failure("scale", prefix, requested_by),
     }
     let mut response = result?;
-    response.warnings.extend(forecast);
+    response.warnings.extend(warnings);
     Ok(ScaleOutcome::Done(response))
 }
 

@@ -471,7 +471,7 @@ impl Buffer {
         }
     }
 
-    /// Returns whether the heavy keys together have more than [`BUSY_SHARE`] of the unblocked messages.
+    /// Returns whether the heavy keys have more than [`BUSY_SHARE`] of the messages of unblocked keys.
     fn is_mostly_heavy_keys(&self) -> bool {
         let total: usize = self.unblocked_keys().map(KeyQueue::len).sum();
         let heavy_keys = self.unblocked_keys().filter(|queue| queue.usage.is_heavy());

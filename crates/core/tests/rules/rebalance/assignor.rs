@@ -139,12 +139,17 @@ mod properties {
     use super::*;
 
     proptest! {
-        #![proptest_config(ProptestConfig { cases: 1_000, failure_persistence: None, .. ProptestConfig::default() })]
+        #![proptest_config(ProptestConfig {
+            cases: 1_000,
+            failure_persistence: None,
+            ..ProptestConfig::default()
+        })]
 
         #[test]
         fn assigns_each_shard_once(case in case()) {
             let result = case.assign();
-            prop_assert_eq!(result.keys().cloned().collect::<Vec<_>>(), case.members, "every member has a target");
+            let assigned: Vec<_> = result.keys().cloned().collect();
+            prop_assert_eq!(assigned, case.members, "every member has a target");
             let mut all: Vec<u32> = result.values().flat_map(ShardSet::iter).collect();
             all.sort_unstable();
             prop_assert_eq!(all, (0..case.shard_count).collect::<Vec<_>>());
@@ -170,8 +175,9 @@ mod properties {
             for (id, after) in &result {
                 let before: ShardSet = case.previous.get(id).into_iter().flat_map(ShardSet::iter)
                     .filter(|shard| *shard < case.shard_count).collect();
-                let (lost, gained) = (before.minus(after), after.minus(&before));
-                prop_assert!(lost.is_empty() || gained.is_empty(), "{}: lost {:?}, gained {:?}", id, lost, gained);
+                let lost = before.minus(after);
+                let gained = after.minus(&before);
+                prop_assert!(lost.is_empty() || gained.is_empty(), "{id}: lost {lost:?}, gained {gained:?}");
             }
         }
 
@@ -191,7 +197,7 @@ mod properties {
             for end in tiers.iter().chain([&case.shard_count]) {
                 let size = |target: &ShardSet| target.iter().filter(|shard| shard < end).count();
                 let sizes: BTreeSet<usize> = result.values().map(size).collect();
-                prop_assert!(sizes.last().unwrap() - sizes.first().unwrap() <= 1, "below {}: {:?}", end, result);
+                prop_assert!(sizes.last().unwrap() - sizes.first().unwrap() <= 1, "below {end}: {result:?}");
             }
         }
 
@@ -212,7 +218,8 @@ mod properties {
 
         #[test]
         fn ignores_member_order(
-            (case, members) in case().prop_flat_map(|case| (Just(case.clone()), Just(case.members).prop_shuffle())),
+            (case, members) in case()
+                .prop_flat_map(|case| (Just(case.clone()), Just(case.members).prop_shuffle())),
         ) {
             let expected = case.assign();
             prop_assert_eq!(Case { members, ..case }.assign(), expected);
@@ -221,10 +228,10 @@ mod properties {
         #[test]
         fn leave_moves_only_shards_of_leaving_member(case in case()) {
             let before = case.assign();
-            let newcomer = Case { previous: before, members: [case.members.clone(), vec!["n".to_owned()]].concat(),
-                shard_count: case.shard_count };
+            let members = [case.members.clone(), vec!["n".to_owned()]].concat();
+            let newcomer = Case { previous: before, members, shard_count: case.shard_count };
             let with = newcomer.assign();
-            let without = Case { previous: with.clone(), members: case.members, shard_count: case.shard_count };
+            let without = Case { previous: with.clone(), ..case };
             prop_assert_eq!(moves(&with, &without.assign()), with["n"].len(), "only the leaver's shards move");
         }
     }
