@@ -26,6 +26,7 @@ use foldhash::quality::RandomState;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::{KeyReport, KeyState};
 
+use super::fair_queue::FairQueue;
 use super::key_queue::{Disposition, KeyQueue, Status};
 use super::report_rows::{self, Candidate, Source};
 use super::slot::{FailedMessage, Ledger, Parked, Slot, StoredCount};
@@ -127,8 +128,8 @@ pub(super) struct Buffer {
     fresh: BinaryHeap<Reverse<(Place, QueueId)>>,
     /// The highest ID that has been pushed.
     newest: EntryId,
-    /// The ready queues of [`Lane::Behind`], in the order they became ready.
-    behind: VecDeque<QueueId>,
+    /// The ready queues of [`Lane::Behind`].
+    behind: FairQueue<QueueId>,
     /// The queues that wait for a retry, earliest first.
     delayed: BinaryHeap<Reverse<(Duration, QueueId)>>,
     /// The queues that need parked messages, in the order they asked.
@@ -153,7 +154,7 @@ impl Buffer {
             queues: HashMap::default(),
             fresh: BinaryHeap::new(),
             newest: EntryId::MIN,
-            behind: VecDeque::new(),
+            behind: FairQueue::default(),
             delayed: BinaryHeap::new(),
             to_fetch: VecDeque::new(),
             waiting: VecDeque::new(),
@@ -273,7 +274,7 @@ impl Buffer {
                         Lane::Behind if slot.stored_count == StoredCount::Started => {
                             self.behind.push_front(queue_id)
                         }
-                        Lane::Behind => self.behind.push_back(queue_id),
+                        Lane::Behind => self.behind.push(queue_id, queue.usage.last_call()),
                     }
                     queue.status = Status::Ready;
                 }
@@ -362,6 +363,10 @@ impl Buffer {
             let mut is_first = true;
             let hand_out = |slot| hand_out(queue_id, slot, std::mem::take(&mut is_first));
             if !queue.take(batch, now, &self.watermarks, hand_out) {
+                if batch.waits_to_run_alone() {
+                    // A quicker key must not pass it while the running messages finish.
+                    self.behind.start_turn();
+                }
                 return;
             }
             match batch.lane {
@@ -444,7 +449,7 @@ impl Buffer {
         self.mark_busy_keys(is_full, counts, now);
         // Several heavy keys can fill the buffer although none of them is long enough to be marked.
         // They have had their backlog for a while, so they are parked without a further wait.
-        let parks_heavy_keys = is_full && counts.heavy <= FEW_KEYS && self.is_mostly_heavy_keys();
+        let parks_heavy_keys = is_full && counts.heavy <= FEW_KEYS;
         let is_due = |queue_id: QueueId, queue: &KeyQueue| {
             let is_heavy_and_long = queue.usage.is_heavy() && queue.len() >= MIN_BUSY_LENGTH;
             let has_been_busy =
@@ -469,14 +474,6 @@ impl Buffer {
             let is_busy = is_unblocked_key(*queue_id, queue) && is_long && delays_others;
             queue.busy_since = is_busy.then(|| queue.busy_since.unwrap_or(now));
         }
-    }
-
-    /// Returns whether the heavy keys have more than [`BUSY_SHARE`] of the messages of unblocked keys.
-    fn is_mostly_heavy_keys(&self) -> bool {
-        let total: usize = self.unblocked_keys().map(KeyQueue::len).sum();
-        let heavy_keys = self.unblocked_keys().filter(|queue| queue.usage.is_heavy());
-        let heavy_total: usize = heavy_keys.map(KeyQueue::len).sum();
-        heavy_total as f64 > total as f64 * BUSY_SHARE
     }
 
     /// Returns whether a queue needs parked messages.

@@ -19,6 +19,7 @@ pub(super) struct HandlerUsage {
     calls: u32,
     /// The result of the last measurement.
     is_heavy: bool,
+    last_call: Duration,
 }
 
 impl HandlerUsage {
@@ -29,6 +30,7 @@ impl HandlerUsage {
 
     /// Counts a handler call whose messages have all been added.
     pub(super) fn end_call(&mut self, started_at: Duration, now: Duration) {
+        self.last_call = now.saturating_sub(started_at);
         let period = now.saturating_sub(*self.since.get_or_insert(started_at));
         self.calls = self.calls.saturating_add(1);
         if period < MIN_PERIOD {
@@ -37,8 +39,14 @@ impl HandlerUsage {
         let is_heavy = self.shared_time >= period.mul_f64(HEAVY_SHARE);
         // A key stops being heavy without `MIN_CALLS`, because it may get few turns while it is.
         if self.calls >= MIN_CALLS || !is_heavy {
-            *self = HandlerUsage { since: Some(now), is_heavy, ..HandlerUsage::default() };
+            *self =
+                HandlerUsage { since: Some(now), shared_time: Duration::ZERO, calls: 0, is_heavy, ..*self };
         }
+    }
+
+    /// Returns the length of the last handler call, or zero before the first.
+    pub(super) fn last_call(&self) -> Duration {
+        self.last_call
     }
 
     pub(super) fn is_heavy(&self) -> bool {

@@ -1,6 +1,5 @@
 //! The queue of shards that have a message ready, from which all receivers take their work.
 
-use std::collections::VecDeque;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
@@ -9,13 +8,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use super::rotation::{Remaining, Rotation};
 use super::session::{ShardSession, Taken};
-use super::turns::{Batch, BatchLimits, Lane, PerLane, Turn, Turns};
+use super::turns::{BatchLimits, Lane, PerLane, Turn, Turns};
 use crate::consumer::lease::MemberLease;
-
-/// How long one shard is served before the next. Switching after every message would spread fast
-/// handlers over all shards and shrink each acknowledgement to a single message.
-const TIME_SLICE: Duration = Duration::from_millis(1);
 
 pub(crate) struct ReadyQueue {
     lease: Arc<MemberLease>,
@@ -26,16 +22,8 @@ pub(crate) struct ReadyQueue {
 }
 
 struct State {
-    lanes: PerLane<Rotation>,
+    lanes: PerLane<Rotation<Weak<ShardSession>>>,
     turns: Turns,
-}
-
-/// The sessions that have a message ready in one lane.
-#[derive(Default)]
-struct Rotation {
-    sessions: VecDeque<Weak<ShardSession>>,
-    /// When the first session's time slice ends, if it has started.
-    slice_end: Option<Duration>,
 }
 
 /// Counts a waiting receiver until it is dropped.
@@ -58,9 +46,11 @@ impl ReadyQueue {
         }
     }
 
-    /// Appends a session. The caller must not hold the session's lock.
-    pub(super) fn push(&self, lane: Lane, session: Weak<ShardSession>) {
-        self.state.lock().lanes[lane].sessions.push_back(session);
+    /// Adds a session whose last handler call in `lane` took `last_call`.
+    ///
+    /// The caller must not hold the session's lock.
+    pub(super) fn push(&self, lane: Lane, session: Weak<ShardSession>, last_call: Duration) {
+        self.state.lock().lanes[lane].shards.push(session, last_call);
         self.wake();
     }
 
@@ -77,10 +67,7 @@ impl ReadyQueue {
         let mut state = self.state.lock();
         state.turns.finish(turn, now);
         state.turns.await_alone(now);
-        let sessions = &mut state.lanes.behind.sessions;
-        if let Some(index) = sessions.iter().position(|other| other.ptr_eq(session)) {
-            sessions.rotate_left(index);
-        }
+        state.lanes.behind.shards.move_to_front(|other| other.ptr_eq(session));
         drop(state);
         self.wake();
     }
@@ -149,7 +136,9 @@ impl ReadyQueue {
         let turn = loop {
             let waiting = state.waiting();
             let mut batch = state.turns.next_batch(waiting, limits, now)?;
-            state.lanes[batch.lane].fill(&mut batch, now, &mut taken);
+            state.lanes[batch.lane].fill(&mut batch, now, |session, batch| {
+                session.upgrade().map_or(Remaining::Nothing, |session| session.take(batch, now, &mut taken))
+            });
             match state.turns.start(&batch, now) {
                 Some(turn) => {
                     if batch.lane == Lane::Fresh && taken.iter().any(|taken| taken.session.has_unread()) {
@@ -172,31 +161,6 @@ impl ReadyQueue {
 
 impl State {
     fn waiting(&self) -> PerLane<bool> {
-        PerLane {
-            fresh: !self.lanes.fresh.sessions.is_empty(),
-            behind: !self.lanes.behind.sessions.is_empty(),
-        }
-    }
-}
-
-impl Rotation {
-    /// Adds messages to `taken` until `batch` accepts no more, or no session has any.
-    fn fill(&mut self, batch: &mut Batch, now: Duration, taken: &mut Vec<Taken>) {
-        while let Some(session) = self.sessions.front() {
-            let has_more = session.upgrade().is_some_and(|session| session.take(batch, now, taken));
-            if !has_more {
-                self.sessions.pop_front();
-                self.slice_end = None;
-                continue;
-            }
-            // The session still has work, so the batch is complete. It stays first if it got nothing.
-            let has_had_turn =
-                taken.last().is_some_and(|last| Arc::as_ptr(&last.session) == session.as_ptr());
-            if has_had_turn && now >= *self.slice_end.get_or_insert(now + TIME_SLICE) {
-                self.sessions.rotate_left(1);
-                self.slice_end = Some(now + TIME_SLICE);
-            }
-            return;
-        }
+        PerLane { fresh: !self.lanes.fresh.shards.is_empty(), behind: !self.lanes.behind.shards.is_empty() }
     }
 }

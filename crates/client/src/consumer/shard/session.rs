@@ -20,6 +20,7 @@ use super::fence::Owner;
 use super::key_queue::Disposition;
 use super::left_pending::LeftPending;
 use super::ready::ReadyQueue;
+use super::rotation::Remaining;
 use super::skips::{Cause, Skips};
 use super::slot::{FailedMessage, FailingTime, Isolation, Slot, StoredCount};
 use super::turns::{Batch, Lane, PerLane, Turn};
@@ -57,6 +58,8 @@ struct State {
     buffer: Buffer,
     /// Whether the session is in each lane of the ready queue.
     is_queued: PerLane<bool>,
+    /// The length of the last handler call in each lane.
+    last_call: PerLane<Duration>,
     /// Finished messages that Redis has not yet confirmed, in the order they finished.
     finished: Vec<(EntryId, Disposition)>,
     /// All messages in `buffer`, including the parked ones, and in `finished`.
@@ -132,6 +135,7 @@ impl ShardSession {
         let state = State {
             buffer: Buffer::new(watermarks, context.options.read_ahead),
             is_queued: PerLane::default(),
+            last_call: PerLane::default(),
             finished: Vec::new(),
             tracked_ids: HashSet::default(),
             retry_at: HashMap::default(),
@@ -183,13 +187,13 @@ impl ShardSession {
             || state.buffer.next_retry() != next_retry;
         let new_lanes = Lane::ALL.map(|lane| {
             let is_new = state.buffer.has_ready(lane) && !std::mem::replace(&mut state.is_queued[lane], true);
-            is_new.then_some(lane)
+            is_new.then_some((lane, state.last_call[lane]))
         });
         let wake_reader = self.capacity_of(&state) > 0
             || (state.progress.running == 0 && self.lease.phase() == Phase::Draining);
         drop(state);
-        for lane in new_lanes.into_iter().flatten() {
-            self.ready.push(lane, Weak::clone(&self.this));
+        for (lane, last_call) in new_lanes.into_iter().flatten() {
+            self.ready.push(lane, Weak::clone(&self.this), last_call);
         }
         if wake_reader {
             self.wake_reader.notify_one();
@@ -531,9 +535,14 @@ impl ShardSession {
         !state.tracked_ids.contains(&id) && state.retry_at.get(&id).is_none_or(|until| now >= *until)
     }
 
-    /// Adds the ready messages that `batch` accepts to `taken`. Returns whether the session stays in
-    /// the batch's lane of the ready queue.
-    pub(super) fn take(self: &Arc<Self>, batch: &mut Batch, now: Duration, taken: &mut Vec<Taken>) -> bool {
+    /// Adds the ready messages that `batch` accepts to `taken`. If nothing remains, the caller must
+    /// remove the session from the batch's lane of the ready queue.
+    pub(super) fn take(
+        self: &Arc<Self>,
+        batch: &mut Batch,
+        now: Duration,
+        taken: &mut Vec<Taken>,
+    ) -> Remaining {
         let mut guard = self.state.lock();
         let State { buffer, progress, is_queued, .. } = &mut *guard;
         // Reading the phase under the lock ensures that a drain sees every message handed out.
@@ -553,7 +562,11 @@ impl ShardSession {
         if self.capacity_of(&guard) > 0 {
             self.wake_reader.notify_one();
         }
-        guard.is_queued[batch.lane]
+        if guard.is_queued[batch.lane] {
+            Remaining::Messages { last_call: guard.last_call[batch.lane] }
+        } else {
+            Remaining::Nothing
+        }
     }
 
     /// Returns how long a message has been failing, if this session has left it pending before.
@@ -574,6 +587,7 @@ impl ShardSession {
         let wake_acks = self.update(|state| {
             state.progress.running -= 1;
             state.progress.handled_at = now;
+            state.last_call[turn.lane] = turn.elapsed(now);
             let finished_before = state.finished.len();
             state.left_pending.record_result(&slot, disposition);
             state.buffer.settle(queue, slot, disposition, turn.shared_time(now), now, &mut state.finished);

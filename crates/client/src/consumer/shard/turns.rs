@@ -20,7 +20,7 @@ const MIN_DEBT_TO_WAIT: f64 = 0.1;
 pub(super) enum Lane {
     /// Keys that run in the order of their messages' arrival, except that heavy keys go last.
     Fresh,
-    /// Keys whose next message is a retry, or whose messages are parked. They take turns.
+    /// Keys whose next message is a retry, or whose messages are parked. They share the lane's time.
     Behind,
 }
 
@@ -62,7 +62,7 @@ pub(super) struct Batch {
 /// The turn that a batch was given. Each of its messages passes it to [`Turns::finish`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Turn {
-    lane: Lane,
+    pub(super) lane: Lane,
     started_at: Duration,
     /// The number of messages in the batch.
     batch_size: usize,
@@ -75,9 +75,13 @@ pub(crate) struct Turn {
 }
 
 impl Turn {
+    pub(super) fn elapsed(&self, now: Duration) -> Duration {
+        now.saturating_sub(self.started_at)
+    }
+
     /// Returns the time of one of its messages, if the time is divided among all running messages.
     pub(super) fn shared_time(&self, now: Duration) -> Duration {
-        now.saturating_sub(self.started_at) / u32::try_from(self.running).unwrap_or(u32::MAX)
+        self.elapsed(now) / u32::try_from(self.running).unwrap_or(u32::MAX)
     }
 }
 
@@ -199,7 +203,7 @@ impl Turns {
 
     /// Ends the turn of one message. Returns whether that may let a waiting receiver start.
     pub(super) fn finish(&mut self, turn: Turn, now: Duration) -> bool {
-        let elapsed = now.saturating_sub(turn.started_at).as_secs_f64() / turn.batch_size as f64;
+        let elapsed = turn.elapsed(now).as_secs_f64() / turn.batch_size as f64;
         self.balance = match turn.lane {
             Lane::Fresh => (self.balance + elapsed).min(MAX_CREDIT),
             Lane::Behind => {
@@ -247,6 +251,10 @@ impl Turns {
 }
 
 impl Batch {
+    pub(super) fn len(&self) -> usize {
+        self.len
+    }
+
     /// Adds a message, or returns `false` if it has to wait for another batch.
     pub(super) fn try_add(&mut self, slot: &Slot) -> bool {
         let max_size = match slot.isolation {

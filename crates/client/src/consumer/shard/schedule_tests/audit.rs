@@ -1,7 +1,6 @@
 //! Recounts a buffer's counters and lists from its queues. Only this module reads private fields.
 
 use std::cmp::Reverse;
-use std::collections::VecDeque;
 
 use foldhash::HashSet;
 
@@ -87,12 +86,18 @@ pub(super) fn in_fixed_order(buffer: &mut Buffer, change: impl FnOnce(&mut Buffe
     let were_to_fetch: HashSet<QueueId> = buffer.to_fetch.iter().copied().collect();
     change(buffer);
     let queues = &buffer.queues;
-    let sort_appended = |list: &mut VecDeque<QueueId>, earlier: &HashSet<QueueId>| {
-        let appended = list.iter().rev().take_while(|queue_id| !earlier.contains(*queue_id)).count();
-        let start = list.len() - appended;
-        list.make_contiguous()[start..]
-            .sort_by_key(|queue_id| queues.get(queue_id).and_then(KeyQueue::first));
-    };
-    sort_appended(&mut buffer.behind, &were_behind);
-    sort_appended(&mut buffer.to_fetch, &were_to_fetch);
+    let first_message = |queue_id: &QueueId| queues.get(queue_id).and_then(KeyQueue::first);
+
+    let to_fetch = buffer.to_fetch.make_contiguous();
+    let appended = to_fetch.iter().rev().take_while(|queue_id| !were_to_fetch.contains(*queue_id)).count();
+    let start = to_fetch.len() - appended;
+    to_fetch[start..].sort_by_key(first_message);
+
+    let mut added: Vec<QueueId> =
+        buffer.behind.iter().copied().filter(|queue_id| !were_behind.contains(queue_id)).collect();
+    added.sort_by_key(first_message);
+    buffer.behind.retain(|queue_id| were_behind.contains(queue_id));
+    for queue_id in added {
+        buffer.behind.push(queue_id, queues[&queue_id].usage.last_call());
+    }
 }

@@ -204,6 +204,69 @@ fn growing_backlog_of_slow_keys_does_not_delay_others() {
     }
 }
 
+/// Slow keys with a growing backlog, beside quick keys that need a fifth of one handler.
+#[derive(Clone, Copy, Debug)]
+struct MixedTraffic {
+    shards: usize,
+    concurrency: usize,
+    slow_keys: usize,
+    quick_keys: usize,
+}
+
+impl MixedTraffic {
+    const LENGTH: Duration = seconds(70);
+    /// With fewer quick keys than shards, the slow keys have shards of their own.
+    const CASES: [Self; 6] = [
+        MixedTraffic { shards: 12, concurrency: 1, slow_keys: 1, quick_keys: 1 },
+        MixedTraffic { shards: 12, concurrency: 1, slow_keys: 1, quick_keys: 50 },
+        MixedTraffic { shards: 12, concurrency: 1, slow_keys: 3, quick_keys: 5 },
+        MixedTraffic { shards: 12, concurrency: 4, slow_keys: 6, quick_keys: 3 },
+        MixedTraffic { shards: 4, concurrency: 1, slow_keys: 1, quick_keys: 1_000 },
+        MixedTraffic { shards: 1, concurrency: 1, slow_keys: 1, quick_keys: 10 },
+    ];
+
+    /// Fails every call until `recovery`, and checks the waits and the rate from `measured_from` on.
+    fn check(self, recovery: Duration, measured_from: Duration) {
+        let MixedTraffic { shards, concurrency, slow_keys, quick_keys } = self;
+        let every = |interval: Duration| {
+            (0..).map(move |index| interval * index).take_while(|time| *time < Self::LENGTH).enumerate()
+        };
+        let slow = every(millis(200) / concurrency as u32).map(|(index, published_at)| Message {
+            published_at,
+            ..Message::new(index % slow_keys, millis(300))
+        });
+        let quick = every(millis(10)).map(|(index, published_at)| Message {
+            published_at,
+            route: slow_keys + index % quick_keys,
+            ..Message::new(FIRST_HEALTHY_KEY + index % quick_keys, millis(2))
+        });
+        let messages = slow.chain(quick).map(|message| Message { fails_until: recovery, ..message });
+        let mut world = world(Setup { shards, concurrency, ..Setup::default() }, messages);
+        world.run_until(Self::LENGTH);
+
+        let wait = world.longest_healthy_wait(measured_from);
+        let slow_handlers =
+            world.handlers_used(&(measured_from..Self::LENGTH), |message| !is_healthy(message));
+        println!("{self:?}: slow keys use {slow_handlers:.2} handlers, others wait {wait:?}");
+        assert!(wait <= millis(2_500));
+        assert!(slow_handlers >= concurrency as f64 - 0.25);
+    }
+}
+
+#[test]
+pub(super) fn slow_busy_keys_do_not_delay_other_shards() {
+    for traffic in MixedTraffic::CASES {
+        traffic.check(Duration::ZERO, seconds(5));
+    }
+}
+
+#[test]
+pub(super) fn keys_catch_up_after_an_outage_beside_slow_busy_keys() {
+    for traffic in MixedTraffic::CASES {
+        traffic.check(seconds(10), seconds(50));
+    }
+}
+
 #[test]
 fn even_backlog_is_not_parked() {
     let mut rng = StdRng::seed_from_u64(0);

@@ -206,6 +206,7 @@ impl World {
         let Taken { shard: index, queue, slot, .. } = attempt.taken;
         self.oracle.settle(&slot, disposition, now);
         let mut finished = Vec::new();
+        self.shards[index].last_call[attempt.turn.lane] = attempt.turn.elapsed(now);
         let shared_time = attempt.turn.shared_time(now);
         self.update(index, |buffer| buffer.settle(queue, slot, disposition, shared_time, now, &mut finished));
         let shard = &mut self.shards[index];

@@ -27,6 +27,8 @@ pub(crate) enum Mutant {
     FreshFirst,
     /// Batches of retries never grow.
     KeepBatchesSmall,
+    /// Shards and keys get equally many calls, however long those take.
+    CountCalls,
 }
 
 thread_local! {
@@ -63,7 +65,9 @@ fn random_schedules_catch_broken_rules() {
 
 #[test]
 fn scenarios_catch_unfair_turns() {
-    let scenarios: [(Mutant, fn()); 2] = [
+    let scenarios: [(Mutant, fn()); 4] = [
+        (Mutant::CountCalls, fairness::slow_busy_keys_do_not_delay_other_shards),
+        (Mutant::CountCalls, fairness::keys_catch_up_after_an_outage_beside_slow_busy_keys),
         (Mutant::FreshFirst, fairness::retry_does_not_wait_for_a_backlog),
         (Mutant::KeepBatchesSmall, fairness::batches_recover_from_an_outage),
     ];

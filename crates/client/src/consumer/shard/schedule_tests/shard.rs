@@ -23,6 +23,7 @@ const STUCK_AFTER: Duration = seconds(2);
 pub(super) struct Shard {
     pub(super) buffer: Buffer,
     pub(super) is_queued: PerLane<bool>,
+    pub(super) last_call: PerLane<Duration>,
     pub(super) running: usize,
     /// The messages in the buffer.
     pub(super) buffered: BTreeSet<Number>,
@@ -49,6 +50,7 @@ impl Shard {
         Shard {
             buffer: Buffer::new(Watermarks::default(), setup.read_ahead),
             is_queued: PerLane::default(),
+            last_call: PerLane::default(),
             running: 0,
             buffered: BTreeSet::new(),
             finished: Vec::new(),
@@ -105,7 +107,7 @@ impl World {
             buffer.needs_fetch() || buffer.has_miscounted() || buffer.next_retry() != next_retry;
         for lane in Lane::ALL {
             if buffer.has_ready(lane) && !std::mem::replace(&mut shard.is_queued[lane], true) {
-                self.lanes[lane].shards.push_back(index);
+                self.lanes[lane].shards.push(index, shard.last_call[lane]);
                 self.is_receiver_woken = true;
             }
         }

@@ -1,6 +1,6 @@
 //! One consumer in virtual time: its events, its ready queue and the random faults.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use rand::RngExt;
@@ -13,10 +13,10 @@ use super::shard::Shard;
 use super::workload::{EpochLimits, Message, Number, Setup, id_of, millis, pick, seconds};
 use crate::consumer::retry::Attempts;
 use crate::consumer::shard::buffer::FetchPlan;
+use crate::consumer::shard::rotation::{Remaining, Rotation};
 use crate::consumer::shard::turns::{Batch, Lane, PerLane, Turn, Turns};
 
 const ROUND_TRIP: Duration = millis(1);
-const TIME_SLICE: Duration = millis(1);
 const WATCHDOG_INTERVAL: Duration = millis(250);
 /// Longer than any run, because the oracle allows nothing beside a message that runs alone.
 const HANDLER_TIMEOUT: Duration = seconds(3_600);
@@ -35,13 +35,6 @@ pub(super) enum Event {
     Fault,
 }
 
-/// The shards that have a message ready in one lane.
-#[derive(Default)]
-pub(super) struct Rotation {
-    pub(super) shards: VecDeque<usize>,
-    slice_end: Option<Duration>,
-}
-
 pub(super) struct World {
     pub(super) setup: Setup,
     pub(super) rng: StdRng,
@@ -58,7 +51,7 @@ pub(super) struct World {
 
     pub(super) shards: Vec<Shard>,
     pub(super) turns: Turns,
-    pub(super) lanes: PerLane<Rotation>,
+    pub(super) lanes: PerLane<Rotation<usize>>,
     pub(super) idle_receivers: usize,
     pub(super) is_receiver_woken: bool,
 
@@ -228,9 +221,8 @@ impl World {
     }
 
     fn fill(&mut self, batch: &mut Batch) -> Vec<Taken> {
-        let rotation = &mut self.lanes[batch.lane];
         let mut taken = Vec::new();
-        while let Some(&index) = rotation.shards.front() {
+        self.lanes[batch.lane].fill(batch, self.now, |&index, batch| {
             let shard = &mut self.shards[index];
             if !shard.is_draining {
                 shard.buffer.take(batch, self.now, |queue, slot, is_first| {
@@ -240,18 +232,12 @@ impl World {
             }
             shard.is_fetcher_woken |= shard.buffer.needs_fetch();
             shard.is_queued[batch.lane] = !shard.is_draining && shard.buffer.has_ready(batch.lane);
-            if !shard.is_queued[batch.lane] {
-                rotation.shards.pop_front();
-                rotation.slice_end = None;
-                continue;
+            if shard.is_queued[batch.lane] {
+                Remaining::Messages { last_call: shard.last_call[batch.lane] }
+            } else {
+                Remaining::Nothing
             }
-            let has_had_turn = taken.last().is_some_and(|last| last.shard == index);
-            if has_had_turn && self.now >= *rotation.slice_end.get_or_insert(self.now + TIME_SLICE) {
-                rotation.shards.rotate_left(1);
-                rotation.slice_end = Some(self.now + TIME_SLICE);
-            }
-            break;
-        }
+        });
         taken
     }
 
