@@ -46,6 +46,8 @@ const BUSY_SHARE_AMONG_FEW: f64 = 0.25;
 const FEW_KEYS: usize = 7;
 /// A busy key is parked after this time. Parking reads its messages twice, which a burst does not justify.
 const PARK_BUSY_AFTER: Duration = Duration::from_millis(1_500);
+/// The longest time for which quicker keys pass a key in [`Lane::Behind`].
+const MAX_ROUND_TIME: Duration = Duration::from_secs(5);
 
 /// The hash of a partition key, or `None` for messages that are processed in shard order.
 ///
@@ -130,6 +132,8 @@ pub(super) struct Buffer {
     newest: EntryId,
     /// The ready queues of [`Lane::Behind`].
     behind: FairQueue<QueueId>,
+    /// When [`Self::end_long_round`] next starts a round of `behind`.
+    round_deadline: Duration,
     /// The queues that wait for a retry, earliest first.
     delayed: BinaryHeap<Reverse<(Duration, QueueId)>>,
     /// The queues that need parked messages, in the order they asked.
@@ -155,6 +159,7 @@ impl Buffer {
             fresh: BinaryHeap::new(),
             newest: EntryId::MIN,
             behind: FairQueue::default(),
+            round_deadline: Duration::ZERO,
             delayed: BinaryHeap::new(),
             to_fetch: VecDeque::new(),
             waiting: VecDeque::new(),
@@ -420,6 +425,16 @@ impl Buffer {
         self.admit();
     }
 
+    /// Limits the wait of slow keys in [`Lane::Behind`]. Call it regularly.
+    ///
+    /// The queue limits only this shard's handler time, which accrues slowly beside many busy shards.
+    pub(super) fn end_long_round(&mut self, now: Duration) {
+        if now >= self.round_deadline {
+            self.behind.start_round();
+            self.round_deadline = now + MAX_ROUND_TIME;
+        }
+    }
+
     /// Blocks the keys whose handlers have been running since `deadline` or earlier.
     pub(super) fn block_stuck_keys(&mut self, deadline: Duration) {
         let is_stuck = |queue_id: QueueId, queue: &KeyQueue| {
@@ -442,12 +457,12 @@ impl Buffer {
 
     /// Parks the keys whose backlog has kept other keys waiting for a while. Call it regularly.
     ///
-    /// `is_full` says that the shard cannot read on, so that the other keys may still be in Redis. A
+    /// `is_full` says that reading has not caught up, so that the other keys may still be in Redis. A
     /// backlog that is even across many keys is left alone, because reading on would only find more of it.
     /// `counts` is the sum of [`Self::key_counts`] over the consumer's shards.
     pub(super) fn park_busy_keys(&mut self, is_full: bool, counts: KeyCounts, now: Duration) {
         self.mark_busy_keys(is_full, counts, now);
-        // Several heavy keys can fill the buffer although none of them is long enough to be marked.
+        // Heavy keys take the other keys' room in the buffer before they are long enough to be marked.
         // They have had their backlog for a while, so they are parked without a further wait.
         let parks_heavy_keys = is_full && counts.heavy <= FEW_KEYS;
         let is_due = |queue_id: QueueId, queue: &KeyQueue| {

@@ -11,7 +11,7 @@ use std::time::Duration;
 const MIN_COST: Duration = Duration::from_millis(1);
 /// Longer calls count as this long, which limits the wait that follows one long job.
 const MAX_COST: Duration = Duration::from_secs(1);
-/// The most that the calls ahead of an entry may cost, unless all of them were queued before it. The
+/// Entries can pass each other only within a *round*, which ends at this sum of their costs. The
 /// coordinator reports a shard that others pass for 30 s (protocol: "Lag and message flow").
 const MAX_ROUND_COST: Duration = Duration::from_secs(10);
 
@@ -62,7 +62,7 @@ impl<T> FairQueue<T> {
     }
 
     /// Gives every waiting entry its turn before any new one.
-    fn start_round(&mut self) {
+    pub(super) fn start_round(&mut self) {
         if let Some((last, _)) = self.entries.last_key_value() {
             self.virtual_time = self.virtual_time.max(last.virtual_time);
         }

@@ -433,7 +433,7 @@ impl ShardSession {
     }
 
     /// Parks the keys that keep others waiting: those with a long backlog, and those whose handler does
-    /// not return while their messages keep idle receivers from work.
+    /// not return while their messages keep idle receivers from work. Also limits their own wait.
     ///
     /// `key_counts` is the sum over all of the consumer's shards.
     pub(crate) fn park_slow_keys(&self, key_counts: KeyCounts) {
@@ -448,6 +448,7 @@ impl ShardSession {
             }
             // A full buffer has room for a moment whenever a message finishes.
             state.buffer.park_busy_keys(is_full || self.has_unread(), key_counts, now);
+            state.buffer.end_long_round(now);
         });
     }
 

@@ -106,6 +106,23 @@ pub(super) fn retry_does_not_wait_for_a_backlog() {
 }
 
 #[test]
+fn slow_retry_is_not_passed_for_long_beside_many_shards_that_catch_up() {
+    const SHARDS: usize = 32;
+    let catching_up = (0..10_000).map(|index| Message {
+        fails_until: seconds(1),
+        ..Message::new(FIRST_HEALTHY_KEY + index % SHARDS, millis(10))
+    });
+    let slow =
+        Message { published_at: seconds(3), fails_until: Duration::MAX, ..Message::new(0, seconds(1)) };
+    let mut world = world(Setup { shards: SHARDS, ..without_backoff(1) }, catching_up.chain([slow]));
+    world.run_until(seconds(60));
+    let calls: Vec<&Call> = world.calls_with(|message| !is_healthy(message)).collect();
+    let wait = calls.windows(2).map(|pair| pair[1].started_at - pair[0].ends_at).max().unwrap();
+    println!("a slow retry waits {wait:?}");
+    assert!(wait <= seconds(15));
+}
+
+#[test]
 fn both_lanes_get_equal_handler_time() {
     let period = seconds(10)..seconds(30);
     for concurrency in [1, 16] {

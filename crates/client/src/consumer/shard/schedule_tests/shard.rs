@@ -278,6 +278,7 @@ impl World {
                 buffer.block_stuck_keys(deadline);
             }
             buffer.park_busy_keys(is_full || has_unread, key_counts, now);
+            buffer.end_long_round(now);
         };
         self.update(index, |buffer| audit::in_fixed_order(buffer, park));
     }
