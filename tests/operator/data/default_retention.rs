@@ -66,14 +66,28 @@ async fn large_streams_take_turns_and_do_not_delay_an_operators_window() {
         fixture.fill_acknowledged(&format!("{name}:0"), "1-1");
     }
 
-    for pass in 1..=LARGE_STREAMS.len() {
+    let run_pass = async |pass: usize| {
         fixture.fill_acknowledged("orders:0", &format!("1-{pass}"));
         // The change starts a pass, which ends with this stream.
         fixture.expect("retention orders --window 1h --reason r", 0, &[]).await;
         wait_until("the pass ends", async || fixture.length("orders:0") == 0).await;
+    };
 
+    for pass in 1..=LARGE_STREAMS.len() {
+        run_pass(pass).await;
         let trimmed = LARGE_STREAMS.iter().filter(|name| fixture.length(&format!("{name}:0")) == 0);
         assert_eq!(trimmed.count(), pass);
+    }
+
+    // A stream that is held back does not wait for the others.
+    fixture.fill("a:1", 1);
+    for pass in 4..=6 {
+        run_pass(pass).await;
+    }
+    for pass in 7..=8 {
+        fixture.fill_acknowledged("a:0", &format!("1-{pass}"));
+        run_pass(pass).await;
+        assert_eq!(fixture.length("a:0"), 0);
     }
 }
 

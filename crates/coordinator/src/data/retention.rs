@@ -45,7 +45,7 @@ impl DataOperations {
     }
 
     /// Returns, by stream prefix and group, for how many milliseconds the oldest message that the group
-    /// needs has been outside the window. Reads the results of this instance's latest pass from memory.
+    /// needs has been outside the window. Reads this instance's latest results from memory.
     pub fn overdue_retention(&self) -> BTreeMap<(String, String), u64> {
         self.held.overdue()
     }
@@ -207,13 +207,23 @@ fn summarize_holders(stream: &Stream, by_shard: BTreeMap<u32, TrimHolder>) -> Ve
     holders
 }
 
-/// Applies a stream's window. Returns the number of shards and groups that it read.
+/// The result of applying a stream's window.
+pub(super) enum Visit {
+    /// `reads` counts the stream's shards and groups.
+    Finished { reads: usize },
+    /// More messages are outside the window than one visit removes.
+    Unfinished,
+}
+
+/// Applies a stream's window.
 ///
 /// `index` holds the stream's entries in the group index at the start of the pass.
-pub(super) async fn trim(data: &DataOperations, prefix: &str, index: &[Vec<GroupKey>]) -> Result<usize> {
+pub(super) async fn trim(data: &DataOperations, prefix: &str, index: &[Vec<GroupKey>]) -> Result<Visit> {
     let pass = run_pass(data, prefix, index, Goal::Window).await?;
-    let shards = pass.trimmed.len();
-    Ok(shards + index.len())
+    if pass.batches == MAX_BATCHES {
+        return Ok(Visit::Unfinished);
+    }
+    Ok(Visit::Finished { reads: pass.finished.len() + index.len() })
 }
 
 /// Trims up to `counts` acknowledged messages by shard, whatever their age, if the stream has default
@@ -278,7 +288,7 @@ struct TrimPass {
     goal: Goal,
     /// The number of script calls so far, for the shards that have more to trim.
     calls: BTreeMap<u32, usize>,
-    /// The number of messages removed so far, for each shard that has had a call.
+    /// The number of messages removed so far.
     trimmed: BTreeMap<u32, u64>,
     finished: ShardSet,
     batches: usize,

@@ -10,13 +10,14 @@ use rsc_actors::storage::index_cache::Index;
 use rsc_protocol::ErrorCode;
 use rsc_store::confirmed;
 
-use super::{DataOperations, deletion, pending, retention};
+use super::retention::{self, Visit};
+use super::{DataOperations, deletion, pending};
 use crate::metrics;
 
-/// A pass visits no further stream with default retention once it has read this many shards and groups.
+/// [`trim_in_turn`] visits no further stream once it has read this many shards and groups.
 ///
 /// Nearly every stream has default retention, so its load on Redis must not grow with their number.
-/// Trimming them late is harmless, because [`super::pressure`] frees memory as soon as it is short.
+/// They can be trimmed late, because [`super::pressure`] frees a node that nears `maxmemory`.
 const DEFAULT_RETENTION_READS_PER_PASS: usize = 200;
 
 /// When this instance last visited each stream with default retention, by prefix.
@@ -75,9 +76,14 @@ async fn pass(data: Arc<DataOperations>, mut last_visits: LastVisits) -> LastVis
     }
     match data.catalog.index.read(Duration::ZERO).await {
         Ok(index) => {
-            trim_in_turn(&data, &index, with_default, &mut last_visits).await;
+            // Streams that are held back take turns of their own, so that their alerts clear soon.
+            let (others, held_back) =
+                with_default.into_iter().partition(|prefix| data.held.of(prefix).is_empty());
+            trim_in_turn(&data, &index, held_back, &mut last_visits).await;
+            trim_in_turn(&data, &index, others, &mut last_visits).await;
             for prefix in with_operator_window {
-                trim(&data, &index, &prefix).await;
+                let visit = retention::trim(&data, &prefix, &index.candidates_of(&prefix)).await;
+                report(&prefix, "trim", visit.map(drop));
             }
         }
         Err(error) => tracing::warn!(%error, "failed to read the group index for retention"),
@@ -95,23 +101,22 @@ async fn trim_in_turn(
     // In a fixed order, an instance that restarts often would never reach the last streams.
     prefixes.shuffle(&mut rand::rng());
     prefixes.sort_by_cached_key(|prefix| last_visits.get(prefix).copied());
-    let mut reads = 0;
+    let mut total_reads = 0;
     for prefix in prefixes {
-        if reads >= DEFAULT_RETENTION_READS_PER_PASS {
+        if total_reads >= DEFAULT_RETENTION_READS_PER_PASS {
             return;
         }
-        // A visit has a cost even if it fails, or if the stream has nothing left to read.
-        reads += trim(data, index, &prefix).await.max(1);
+        match retention::trim(data, &prefix, &index.candidates_of(&prefix)).await {
+            // The stream keeps its place, and does not use up the turn of the others.
+            Ok(Visit::Unfinished) => continue,
+            Ok(Visit::Finished { reads }) => total_reads += reads.max(1),
+            Err(error) => {
+                report(&prefix, "trim", Err(error));
+                total_reads += 1;
+            }
+        }
         last_visits.insert(prefix, Instant::now());
     }
-}
-
-/// Applies a stream's window. Returns the number of shards and groups read, or 0 after a failure.
-async fn trim(data: &DataOperations, index: &Index, prefix: &str) -> usize {
-    retention::trim(data, prefix, &index.candidates_of(prefix)).await.unwrap_or_else(|error| {
-        report(prefix, "trim", Err(error));
-        0
-    })
 }
 
 pub(super) fn report(prefix: &str, operation: &'static str, result: Result<()>) {
