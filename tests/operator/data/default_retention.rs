@@ -62,7 +62,7 @@ async fn large_streams_take_turns_and_do_not_delay_an_operators_window() {
     let fixture = Fixture { redis, daemon, stream };
     for name in LARGE_STREAMS {
         // Its shards and groups use up a whole pass.
-        Stream::create(&fixture.daemon.api(), name, 198, &["billing", "mail"]).await;
+        Stream::create(&fixture.daemon.api(), name, 98, &["billing", "mail"]).await;
         fixture.fill_acknowledged(&format!("{name}:0"), "1-1");
     }
 

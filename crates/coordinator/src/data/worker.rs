@@ -18,7 +18,7 @@ use crate::metrics;
 ///
 /// Nearly every stream has default retention, so its load on Redis must not grow with their number.
 /// They can be trimmed late, because [`super::pressure`] frees a node that nears `maxmemory`.
-const DEFAULT_RETENTION_READS_PER_PASS: usize = 200;
+const DEFAULT_RETENTION_READS_PER_PASS: usize = 100;
 
 /// When this instance last visited each stream with default retention, by prefix.
 type LastVisits = HashMap<String, Instant>;

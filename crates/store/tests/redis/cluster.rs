@@ -307,3 +307,12 @@ async fn uncovered_slots_fail_without_affecting_others() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn reads_the_counters_of_shards_in_different_slots() {
+    let cluster = RedisCluster::start();
+    let store = store(&cluster);
+    let shards = ShardSet::from(0..8);
+    store.provision("orders", "billing", &shards).await.unwrap();
+    assert_eq!(store.shard_counters("orders", &shards).await.unwrap().len(), 8);
+}

@@ -182,3 +182,16 @@ async fn a_cached_large_message_does_not_make_a_deleted_one_the_oldest() {
         assert_eq!(sample.groups["billing"].oldest_pending_id, None);
     }
 }
+
+#[tokio::test]
+async fn reads_the_counters_of_many_shards_in_few_scripts_and_omits_unreadable_ones() {
+    let server = start();
+    run(&server, "SET orders:1 text");
+    run(&server, "XADD orders:2 * a b");
+    run(&server, "XADD orders:19 * a b");
+    run(&server, "XADD orders:19 * a b");
+    let counters = store(server.url()).shard_counters("orders", &ShardSet::from(0..20)).await.unwrap();
+    let lengths: Vec<_> = counters.iter().map(|(shard, counters)| (*shard, counters.length)).collect();
+    assert_eq!(lengths, [(0, 0), (2, 1), (19, 2)]);
+    assert_eq!(server.call_count("eval"), 2);
+}

@@ -1,2 +1,13 @@
--- Returns the length and the consumer groups of the shard KEYS[1]. Follows groups.lua.
-return { redis.call('XLEN', KEYS[1]), consumer_groups(KEYS[1]) }
+-- Reads the counters of idle shards. Follows groups.lua.
+-- KEYS: shard streams
+-- Returns { length, consumer groups } for each shard, or nil if it cannot be read.
+local function counters(key)
+  return { redis.call('XLEN', key), consumer_groups(key) }
+end
+
+local rows = {}
+for i, key in ipairs(KEYS) do
+  local is_read, row = pcall(counters, key)
+  rows[i] = is_read and row
+end
+return rows
