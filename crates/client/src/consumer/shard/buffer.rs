@@ -409,6 +409,10 @@ impl Buffer {
         }
     }
 
+    pub(super) fn has_been_heavy(&self, queue_id: QueueId) -> bool {
+        self.queues.get(&queue_id).is_some_and(|queue| queue.usage.has_been_heavy())
+    }
+
     /// Returns the time of the earliest retry.
     pub(super) fn next_retry(&self) -> Option<Duration> {
         self.delayed.peek().map(|Reverse((due, _))| *due)

@@ -28,6 +28,8 @@ pub(super) struct FairQueue<T> {
     entries: BTreeMap<Position, T>,
     /// New entries join after this time, so they cannot pass those up to it.
     virtual_time: Duration,
+    /// No new entry gets a lower virtual time than this.
+    barrier: Duration,
     pushes: i64,
     /// The cost of all entries.
     queued_cost: Duration,
@@ -40,6 +42,7 @@ impl<T> Default for FairQueue<T> {
         FairQueue {
             entries: BTreeMap::new(),
             virtual_time: Duration::ZERO,
+            barrier: Duration::ZERO,
             pushes: 0,
             queued_cost: Duration::ZERO,
             round_cost: Duration::ZERO,
@@ -50,6 +53,16 @@ impl<T> Default for FairQueue<T> {
 impl<T> FairQueue<T> {
     /// Adds an entry whose last handler call took `last_call`. Each other entry may use as much first.
     pub(super) fn push(&mut self, entry: T, last_call: Duration) {
+        self.insert(entry, last_call);
+    }
+
+    /// Like [`Self::push`], but no later entry passes this one.
+    pub(super) fn push_barrier(&mut self, entry: T, last_call: Duration) {
+        self.barrier = self.insert(entry, last_call);
+    }
+
+    /// Adds an entry, and returns its virtual time.
+    fn insert(&mut self, entry: T, last_call: Duration) -> Duration {
         let cost = if mutant!(CountCalls) { MIN_COST } else { last_call.clamp(MIN_COST, MAX_COST) };
         self.queued_cost += cost;
         self.round_cost += cost;
@@ -57,8 +70,9 @@ impl<T> FairQueue<T> {
             self.start_round();
         }
         self.pushes += 1;
-        let position = Position { virtual_time: self.virtual_time + cost, sequence: self.pushes, cost };
-        self.entries.insert(position, entry);
+        let virtual_time = self.barrier.max(self.virtual_time + cost);
+        self.entries.insert(Position { virtual_time, sequence: self.pushes, cost }, entry);
+        virtual_time
     }
 
     /// Gives every waiting entry its turn before any new one.

@@ -19,6 +19,7 @@ pub(super) struct HandlerUsage {
     calls: u32,
     /// The result of the last measurement.
     is_heavy: bool,
+    has_been_heavy: bool,
     last_call: Duration,
 }
 
@@ -39,6 +40,7 @@ impl HandlerUsage {
         let is_heavy = self.shared_time >= period.mul_f64(HEAVY_SHARE);
         // A key stops being heavy without `MIN_CALLS`, because it may get few turns while it is.
         if self.calls >= MIN_CALLS || !is_heavy {
+            self.has_been_heavy |= is_heavy;
             *self =
                 HandlerUsage { since: Some(now), shared_time: Duration::ZERO, calls: 0, is_heavy, ..*self };
         }
@@ -47,6 +49,11 @@ impl HandlerUsage {
     /// Returns the length of the last handler call, or zero before the first.
     pub(super) fn last_call(&self) -> Duration {
         self.last_call
+    }
+
+    /// Unlike [`Self::is_heavy`], this stays true when yielding to others lowers the key's share.
+    pub(super) fn has_been_heavy(&self) -> bool {
+        self.has_been_heavy
     }
 
     pub(super) fn is_heavy(&self) -> bool {

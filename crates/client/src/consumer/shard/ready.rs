@@ -8,7 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::rotation::{Remaining, Rotation};
+use super::rotation::{LastCall, Remaining, Rotation};
 use super::session::{ShardSession, Taken};
 use super::turns::{BatchLimits, Lane, PerLane, Turn, Turns};
 use crate::consumer::lease::MemberLease;
@@ -46,11 +46,9 @@ impl ReadyQueue {
         }
     }
 
-    /// Adds a session whose last handler call in `lane` took `last_call`.
-    ///
-    /// The caller must not hold the session's lock.
-    pub(super) fn push(&self, lane: Lane, session: Weak<ShardSession>, last_call: Duration) {
-        self.state.lock().lanes[lane].shards.push(session, last_call);
+    /// Adds a session. The caller must not hold the session's lock.
+    pub(super) fn push(&self, lane: Lane, session: Weak<ShardSession>, last_call: LastCall) {
+        self.state.lock().lanes[lane].push(session, last_call);
         self.wake();
     }
 

@@ -9,14 +9,19 @@ use super::turns::Batch;
 /// handlers over all shards and shrink each acknowledgement to a single message.
 const TIME_SLICE: Duration = Duration::from_millis(1);
 
-/// What a shard has left in a lane, after it has offered its messages to a batch.
+/// A shard's last handler call in one lane.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct LastCall {
+    pub(super) length: Duration,
+    /// Whether its key has been [heavy](super::handler_usage) during its current backlog.
+    pub(super) is_heavy: bool,
+}
+
+/// The work that a shard has left in a lane, after it has offered its messages to a batch.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Remaining {
     Nothing,
-    /// `last_call` is the length of the shard's last handler call in this lane.
-    Messages {
-        last_call: Duration,
-    },
+    Messages { last_call: LastCall },
 }
 
 /// The shards that have a message ready in one lane.
@@ -33,6 +38,16 @@ impl<S> Default for Rotation<S> {
 }
 
 impl<S> Rotation<S> {
+    /// Adds a shard. Others pass it only after the call of a heavy key: one slow message must not delay
+    /// its shard, which the coordinator would report as stalled.
+    pub(super) fn push(&mut self, shard: S, last_call: LastCall) {
+        if last_call.is_heavy {
+            self.shards.push(shard, last_call.length);
+        } else {
+            self.shards.push_barrier(shard, last_call.length);
+        }
+    }
+
     /// Calls `offer` for one shard after another, until `batch` accepts no more or no shard is left.
     pub(super) fn fill(
         &mut self,
@@ -58,13 +73,13 @@ impl<S> Rotation<S> {
     }
 
     /// Queues the first shard again if it has used up its time slice.
-    fn record_turn(&mut self, last_call: Duration, now: Duration) {
+    fn record_turn(&mut self, last_call: LastCall, now: Duration) {
         let slice_end = *self.slice_end.get_or_insert(now + TIME_SLICE);
         // A slow call ends the slice, or a quick call after it would hide its cost.
-        if now < slice_end && last_call < TIME_SLICE {
+        if now < slice_end && last_call.length < TIME_SLICE {
             self.shards.start_turn();
         } else if let Some(shard) = self.shards.pop_front() {
-            self.shards.push(shard, last_call);
+            self.push(shard, last_call);
             self.slice_end = Some(now + TIME_SLICE);
         }
     }

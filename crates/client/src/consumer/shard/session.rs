@@ -20,7 +20,7 @@ use super::fence::Owner;
 use super::key_queue::Disposition;
 use super::left_pending::LeftPending;
 use super::ready::ReadyQueue;
-use super::rotation::Remaining;
+use super::rotation::{LastCall, Remaining};
 use super::skips::{Cause, Skips};
 use super::slot::{FailedMessage, FailingTime, Isolation, Slot, StoredCount};
 use super::turns::{Batch, Lane, PerLane, Turn};
@@ -58,8 +58,7 @@ struct State {
     buffer: Buffer,
     /// Whether the session is in each lane of the ready queue.
     is_queued: PerLane<bool>,
-    /// The length of the last handler call in each lane.
-    last_call: PerLane<Duration>,
+    last_call: PerLane<LastCall>,
     /// Finished messages that Redis has not yet confirmed, in the order they finished.
     finished: Vec<(EntryId, Disposition)>,
     /// All messages in `buffer`, including the parked ones, and in `finished`.
@@ -588,7 +587,8 @@ impl ShardSession {
         let wake_acks = self.update(|state| {
             state.progress.running -= 1;
             state.progress.handled_at = now;
-            state.last_call[turn.lane] = turn.elapsed(now);
+            state.last_call[turn.lane] =
+                LastCall { length: turn.elapsed(now), is_heavy: state.buffer.has_been_heavy(queue) };
             let finished_before = state.finished.len();
             state.left_pending.record_result(&slot, disposition);
             state.buffer.settle(queue, slot, disposition, turn.shared_time(now), now, &mut state.finished);

@@ -284,6 +284,20 @@ pub(super) fn keys_catch_up_after_an_outage_beside_slow_busy_keys() {
     }
 }
 
+/// The coordinator reports a shard as stalled if it waits for long while another is served twice.
+#[test]
+fn shards_without_a_heavy_key_take_strict_turns() {
+    const SHARDS: usize = 64;
+    let mut rng = StdRng::seed_from_u64(0);
+    let message = |key| Message::new(key, if rng.random_bool(0.05) { seconds(5) } else { millis(20) });
+    let mut world =
+        world(Setup { shards: SHARDS, concurrency: 1, ..Setup::default() }, (0..1_000).map(message));
+    world.run_until(seconds(150));
+    let shard_of = |call: &Call| world.messages[call.numbers[0]].shard(&world.setup);
+    let served: Vec<usize> = world.calls.iter().skip(2 * SHARDS).map(shard_of).collect();
+    assert_eq!(served[SHARDS..], served[..served.len() - SHARDS]);
+}
+
 #[test]
 fn even_backlog_is_not_parked() {
     let mut rng = StdRng::seed_from_u64(0);

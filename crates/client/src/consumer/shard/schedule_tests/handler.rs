@@ -9,6 +9,7 @@ use super::workload::{Number, millis, number_of, pick, seconds};
 use super::world::{Event, World};
 use crate::consumer::shard::buffer::QueueId;
 use crate::consumer::shard::key_queue::Disposition;
+use crate::consumer::shard::rotation::LastCall;
 use crate::consumer::shard::slot::{FailingTime, Failure, Isolation, Slot, StoredCount};
 use crate::consumer::shard::turns::Turn;
 
@@ -206,7 +207,9 @@ impl World {
         let Taken { shard: index, queue, slot, .. } = attempt.taken;
         self.oracle.settle(&slot, disposition, now);
         let mut finished = Vec::new();
-        self.shards[index].last_call[attempt.turn.lane] = attempt.turn.elapsed(now);
+        let is_heavy = self.shards[index].buffer.has_been_heavy(queue);
+        self.shards[index].last_call[attempt.turn.lane] =
+            LastCall { length: attempt.turn.elapsed(now), is_heavy };
         let shared_time = attempt.turn.shared_time(now);
         self.update(index, |buffer| buffer.settle(queue, slot, disposition, shared_time, now, &mut finished));
         let shard = &mut self.shards[index];

@@ -14,6 +14,7 @@ use super::world::{Event, World};
 use crate::consumer::retry::Attempts;
 use crate::consumer::shard::buffer::{Buffer, FetchPlan, QueueId, Removal};
 use crate::consumer::shard::key_queue::Disposition;
+use crate::consumer::shard::rotation::LastCall;
 use crate::consumer::shard::slot::{FailingTime, Failure, Isolation, Slot};
 use crate::consumer::shard::turns::{Lane, PerLane};
 use crate::state::Watermarks;
@@ -23,7 +24,7 @@ const STUCK_AFTER: Duration = seconds(2);
 pub(super) struct Shard {
     pub(super) buffer: Buffer,
     pub(super) is_queued: PerLane<bool>,
-    pub(super) last_call: PerLane<Duration>,
+    pub(super) last_call: PerLane<LastCall>,
     pub(super) running: usize,
     /// The messages in the buffer.
     pub(super) buffered: BTreeSet<Number>,
@@ -107,7 +108,7 @@ impl World {
             buffer.needs_fetch() || buffer.has_miscounted() || buffer.next_retry() != next_retry;
         for lane in Lane::ALL {
             if buffer.has_ready(lane) && !std::mem::replace(&mut shard.is_queued[lane], true) {
-                self.lanes[lane].shards.push(index, shard.last_call[lane]);
+                self.lanes[lane].push(index, shard.last_call[lane]);
                 self.is_receiver_woken = true;
             }
         }
