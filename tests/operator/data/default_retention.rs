@@ -66,6 +66,9 @@ async fn large_streams_take_turns_and_do_not_delay_an_operators_window() {
         fixture.fill_acknowledged(&format!("{name}:0"), "1-1");
     }
 
+    // This unread message holds its stream back.
+    fixture.fill("a:1", 1);
+
     let run_pass = async |pass: usize| {
         fixture.fill_acknowledged("orders:0", &format!("1-{pass}"));
         // The change starts a pass, which ends with this stream.
@@ -80,11 +83,7 @@ async fn large_streams_take_turns_and_do_not_delay_an_operators_window() {
     }
 
     // A stream that is held back does not wait for the others.
-    fixture.fill("a:1", 1);
-    for pass in 4..=6 {
-        run_pass(pass).await;
-    }
-    for pass in 7..=8 {
+    for pass in 4..=5 {
         fixture.fill_acknowledged("a:0", &format!("1-{pass}"));
         run_pass(pass).await;
         assert_eq!(fixture.length("a:0"), 0);

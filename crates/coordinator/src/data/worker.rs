@@ -19,6 +19,8 @@ use crate::metrics;
 /// Nearly every stream has default retention, so its load on Redis must not grow with their number.
 /// They can be trimmed late, because [`super::pressure`] frees a node that nears `maxmemory`.
 const DEFAULT_RETENTION_READS_PER_PASS: usize = 100;
+/// Such a stream is visited once in this many index refresh intervals at most, unless it is held back.
+const MIN_INTERVALS_PER_VISIT: u32 = 30;
 
 /// When this instance last visited each stream with default retention, by prefix.
 type LastVisits = HashMap<String, Instant>;
@@ -54,7 +56,9 @@ async fn pass(data: Arc<DataOperations>, mut last_visits: LastVisits) -> LastVis
     };
     data.held.retain(|prefix| streams.get(prefix).is_some_and(|stream| stream.retention_window_ms.is_some()));
     last_visits.retain(|prefix, _| streams.get(prefix).is_some_and(|stream| stream.is_default_retention));
-    let mut with_default = Vec::new();
+    let min_gap = data.storage.settings.index_refresh_interval.saturating_mul(MIN_INTERVALS_PER_VISIT);
+    let mut held_back = Vec::new();
+    let mut due = Vec::new();
     let mut with_operator_window = Vec::new();
     for (prefix, settings) in streams {
         let Some(_guard) = data.runtime.shutdown.try_guard() else { return last_visits };
@@ -68,19 +72,21 @@ async fn pass(data: Arc<DataOperations>, mut last_visits: LastVisits) -> LastVis
         } else if settings.has_operator_window() {
             with_operator_window.push(prefix);
         } else if settings.is_default_retention {
-            with_default.push(prefix);
+            if !data.held.of(&prefix).is_empty() {
+                held_back.push(prefix);
+            } else if last_visits.get(&prefix).is_none_or(|visit| visit.elapsed() >= min_gap) {
+                due.push(prefix);
+            }
         }
     }
-    if with_default.is_empty() && with_operator_window.is_empty() {
+    if held_back.is_empty() && due.is_empty() && with_operator_window.is_empty() {
         return last_visits;
     }
     match data.catalog.index.read(Duration::ZERO).await {
         Ok(index) => {
             // Streams that are held back take turns of their own, so that their alerts clear soon.
-            let (others, held_back) =
-                with_default.into_iter().partition(|prefix| data.held.of(prefix).is_empty());
             trim_in_turn(&data, &index, held_back, &mut last_visits).await;
-            trim_in_turn(&data, &index, others, &mut last_visits).await;
+            trim_in_turn(&data, &index, due, &mut last_visits).await;
             for prefix in with_operator_window {
                 let visit = retention::trim(&data, &prefix, &index.candidates_of(&prefix)).await;
                 report(&prefix, "trim", visit.map(drop));
