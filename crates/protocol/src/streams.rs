@@ -68,7 +68,7 @@ pub struct StreamSummary {
     pub retention_is_default: bool,
     /// Whether a deletion has started and not finished.
     pub deleting: bool,
-    /// The groups that held back retention in this instance's latest pass, oldest message first.
+    /// The groups that held back retention at this instance's latest trim, oldest message first.
     #[serde(default)]
     pub retention_held_by: Vec<RetentionHolder>,
 }

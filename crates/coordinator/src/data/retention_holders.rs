@@ -1,4 +1,4 @@
-//! Remembers what held back each stream's retention in the latest pass (protocol: "Retention").
+//! Remembers what held back each stream's retention at its latest trim (protocol: "Retention").
 
 use std::collections::BTreeMap;
 

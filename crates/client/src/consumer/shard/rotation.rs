@@ -14,7 +14,7 @@ const TIME_SLICE: Duration = Duration::from_millis(1);
 pub(super) struct LastCall {
     pub(super) length: Duration,
     /// Whether its key has been [heavy](super::handler_usage) during its current backlog.
-    pub(super) is_heavy: bool,
+    pub(super) has_been_heavy: bool,
 }
 
 /// The work that a shard has left in a lane, after it has offered its messages to a batch.
@@ -41,7 +41,7 @@ impl<S> Rotation<S> {
     /// Adds a shard. Others pass it only after the call of a heavy key: one slow message must not delay
     /// its shard, which the coordinator would report as stalled.
     pub(super) fn push(&mut self, shard: S, last_call: LastCall) {
-        if last_call.is_heavy {
+        if last_call.has_been_heavy {
             self.shards.push(shard, last_call.length);
         } else {
             self.shards.push_barrier(shard, last_call.length);

@@ -588,7 +588,7 @@ impl ShardSession {
             state.progress.running -= 1;
             state.progress.handled_at = now;
             state.last_call[turn.lane] =
-                LastCall { length: turn.elapsed(now), is_heavy: state.buffer.has_been_heavy(queue) };
+                LastCall { length: turn.elapsed(now), has_been_heavy: state.buffer.has_been_heavy(queue) };
             let finished_before = state.finished.len();
             state.left_pending.record_result(&slot, disposition);
             state.buffer.settle(queue, slot, disposition, turn.shared_time(now), now, &mut state.finished);

@@ -207,9 +207,9 @@ impl World {
         let Taken { shard: index, queue, slot, .. } = attempt.taken;
         self.oracle.settle(&slot, disposition, now);
         let mut finished = Vec::new();
-        let is_heavy = self.shards[index].buffer.has_been_heavy(queue);
+        let has_been_heavy = self.shards[index].buffer.has_been_heavy(queue);
         self.shards[index].last_call[attempt.turn.lane] =
-            LastCall { length: attempt.turn.elapsed(now), is_heavy };
+            LastCall { length: attempt.turn.elapsed(now), has_been_heavy };
         let shared_time = attempt.turn.shared_time(now);
         self.update(index, |buffer| buffer.settle(queue, slot, disposition, shared_time, now, &mut finished));
         let shard = &mut self.shards[index];
