@@ -10,14 +10,22 @@ use crate::support::{
     short_lease, wait_until_acked,
 };
 
+async fn next_batch(receiver: &Receiver) -> Vec<Delivery> {
+    let batch = tokio::time::timeout(rsc_testkit::DEADLINE, receiver.receive(100)).await;
+    batch.unwrap().unwrap()
+}
+
+fn number_and_count(delivery: &Delivery) -> (u64, u64) {
+    (number(delivery), delivery.delivery_count())
+}
+
 /// Receives until there are `expected.len()` deliveries, and checks their numbers and counts.
 async fn receive(receiver: &Receiver, expected: &[(u64, u64)]) -> Vec<Delivery> {
     let mut deliveries = Vec::new();
     while deliveries.len() < expected.len() {
-        let batch = tokio::time::timeout(rsc_testkit::DEADLINE, receiver.receive(100)).await;
-        deliveries.extend(batch.unwrap().unwrap());
+        deliveries.extend(next_batch(receiver).await);
     }
-    let found: Vec<_> = deliveries.iter().map(|it| (number(it), it.delivery_count())).collect();
+    let found: Vec<_> = deliveries.iter().map(number_and_count).collect();
     assert_eq!(found, expected);
     deliveries
 }
@@ -101,8 +109,13 @@ async fn keys_that_are_declined_together_come_back_separately() {
     let batch = receive(&receiver, &[(0, 1), (1, 1)]).await;
     Delivery::settle_batch(batch, Err(Declined::after(ms(50)).into()));
 
-    let _first = receive(&receiver, &[(0, 1)]).await;
-    receive(&receiver, &[(1, 1)]).await.remove(0).ack().unwrap();
+    // The key whose last call was shorter may come back first, so their order is not fixed.
+    let first = next_batch(&receiver).await;
+    assert_eq!(first.len(), 1);
+    let second = next_batch(&receiver).await;
+    let mut found: Vec<_> = first.iter().chain(&second).map(number_and_count).collect();
+    found.sort_unstable();
+    assert_eq!(found, [(0, 1), (1, 1)]);
 }
 
 #[tokio::test]
