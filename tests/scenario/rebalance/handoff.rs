@@ -145,49 +145,45 @@ mod priority {
         assert_eq!((assigned(&response), response.status), (moving, Status::Ok));
         assert_eq!(api.group(&group).await.state, GroupState::Stable);
     }
+}
 
-    #[tokio::test]
-    async fn grants_shard_after_draining_owner_expires() {
-        let redis = RedisServer::start();
-        let daemon = Daemon::redis(&redis).long_lease().start();
-        let api = daemon.api();
-        let group = create_with_own_lease(&api, 2).await;
-        let (mut a, mut b) = (Member::new(&api, &group, "a"), Member::new(&api, &group, "b"));
-        a.drains_slowly = true;
+#[tokio::test]
+async fn grants_shard_after_draining_owner_expires() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).long_lease().start();
+    let api = daemon.api();
+    let group = create_with_own_lease(&api, 2).await;
+    let (mut a, mut b) = (Member::new(&api, &group, "a"), Member::new(&api, &group, "b"));
+    a.drains_slowly = true;
+    a.heartbeat().await;
+    b.heartbeat().await;
+    wait_until("a is draining and expiry is enabled", async || {
         a.heartbeat().await;
         b.heartbeat().await;
-        wait_until("a is draining and expiry is enabled", async || {
-            a.heartbeat().await;
-            b.heartbeat().await;
-            let actor = api.actor_status(&group).await;
-            a.draining.len() == 1 && actor["expiryEnabled"] == true
-        })
-        .await;
-        let moving: BTreeSet<u32> = a.draining.keys().copied().collect();
-        let last_sent = Instant::now();
-        let response = a.heartbeat().await;
-        assert_eq!(revoking(&response), moving);
-        assert_eq!(response.assignment_lease_ms, 4_500);
-        assert!(b.owned.is_empty());
+        let actor = api.actor_status(&group).await;
+        a.draining.len() == 1 && actor["expiryEnabled"] == true
+    })
+    .await;
+    let moving: BTreeSet<u32> = a.draining.keys().copied().collect();
+    let last_sent = Instant::now();
+    let response = a.heartbeat().await;
+    assert_eq!(revoking(&response), moving);
+    assert_eq!(response.assignment_lease_ms, 4_500);
+    assert!(b.owned.is_empty());
 
-        // `a` stops heartbeating.
-        wait_until("b owns both shards", async || {
-            b.heartbeat().await;
-            if !b.owned.is_empty() {
-                assert!(last_sent.elapsed() >= OWN_LEASE, "granted after {:?}", last_sent.elapsed());
-            }
-            b.owned == BTreeSet::from([0, 1])
-        })
-        .await;
-        let row = member_row(&api, &group, "a").await;
-        assert_eq!(
-            (&row["state"], &row["termination"]),
-            (&json!("EXPIRED"), &json!("LEASE_EXPIRED")),
-            "{row}"
-        );
+    // `a` stops heartbeating.
+    wait_until("b owns both shards", async || {
+        b.heartbeat().await;
+        if !b.owned.is_empty() {
+            assert!(last_sent.elapsed() >= OWN_LEASE, "granted after {:?}", last_sent.elapsed());
+        }
+        b.owned == BTreeSet::from([0, 1])
+    })
+    .await;
+    let row = member_row(&api, &group, "a").await;
+    assert_eq!((&row["state"], &row["termination"]), (&json!("EXPIRED"), &json!("LEASE_EXPIRED")), "{row}");
 
-        let response = a.heartbeat().await;
-        assert_eq!((response.status, assigned(&response).len()), (Status::FencedMemberEpoch, 0));
-        assert!(a.owned.is_empty() && a.draining.is_empty());
-    }
+    let response = a.heartbeat().await;
+    assert_eq!((response.status, assigned(&response).len()), (Status::FencedMemberEpoch, 0));
+    assert!(a.owned.is_empty() && a.draining.is_empty());
 }

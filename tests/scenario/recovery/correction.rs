@@ -32,23 +32,30 @@ fn daemon(redis: &RedisServer) -> Daemon {
     Daemon::redis(redis).lease(LEASE.as_millis() as u64, 8_000).start()
 }
 
+fn long_lease_daemon(redis: &RedisServer) -> Daemon {
+    Daemon::redis(redis).long_lease().start()
+}
+
 impl Fixture {
     async fn start(shards: u32) -> Self {
+        Fixture::start_with(daemon, shards).await
+    }
+
+    async fn start_with(start_daemon: fn(&RedisServer) -> Daemon, shards: u32) -> Self {
         let redis = RedisServer::start();
-        let first = daemon(&redis);
-        let api = first.api();
+        let daemon = start_daemon(&redis);
+        let api = daemon.api();
         let group = api.create_stream("orders", shards).await;
-        Fixture { redis, daemon: first, api, group, start_daemon: daemon }
+        Fixture { redis, daemon, api, group, start_daemon }
     }
 
     /// Like [`Self::start`], but only the group's lease is short, and none of the timeouts.
     async fn start_with_own_lease(shards: u32) -> Self {
-        let start_daemon = |redis: &RedisServer| Daemon::redis(redis).long_lease().start();
         let redis = RedisServer::start();
-        let daemon = start_daemon(&redis);
+        let daemon = long_lease_daemon(&redis);
         let api = daemon.api();
         let group = create_with_own_lease(&api, shards).await;
-        Fixture { redis, daemon, api, group, start_daemon }
+        Fixture { redis, daemon, api, group, start_daemon: long_lease_daemon }
     }
 
     fn key(&self) -> String {
@@ -121,12 +128,94 @@ async fn start_handoff(fixture: &Fixture) -> Vec<Member> {
     vec![a, b]
 }
 
+/// Leaves two members draining each other's shard after a rollback. Returns them and their targets.
+async fn lose_swap_of_shards(fixture: &mut Fixture) -> (Vec<Member>, [BTreeSet<u32>; 2]) {
+    let mut members = vec![fixture.member("a"), fixture.member("b")];
+    heartbeat_until_stable(&fixture.api, &fixture.group, &mut members).await;
+    let dump = fixture.dump().await;
+    let targets = [members[0].owned.clone(), members[1].owned.clone()];
+
+    // In the writes that will be lost, `a` and `b` swap shards: each owner in turn leaves, hands
+    // its shard to the standby, and rejoins as the next standby.
+    let mut standby = fixture.member("c");
+    for _ in 0..3 {
+        standby.reset();
+        standby.heartbeat().await;
+        members.push(standby);
+        standby = members.remove(0);
+        standby.leave().await;
+        heartbeat_until_stable(&fixture.api, &fixture.group, &mut members).await;
+    }
+    assert_eq!(members[0].owned, targets[1]);
+    fixture.roll_back_with_new_coordinator(&dump, &mut members).await;
+    for member in &mut members {
+        member.drains_slowly = true;
+        assert_eq!(member.heartbeat().await.status, Status::SyncMetadata);
+        assert_eq!((member.owned.len(), member.draining.len()), (0, 1));
+    }
+    (members, targets)
+}
+
+async fn expect_revoke_pending(members: &mut [Member]) {
+    for member in members {
+        let response = member.heartbeat().await;
+        assert_eq!((response.status, assigned(&response)), (Status::RevokePending, BTreeSet::new()));
+    }
+}
+
+/// Has three members report revokes after a rollback, and checks that only an owner's is accepted.
+///
+/// The second member is still draining afterwards.
+async fn report_stale_revokes(fixture: &mut Fixture) -> [Member; 3] {
+    let mut members = ["a", "b", "c"].map(|id| fixture.member(id));
+    heartbeat_until_stable(&fixture.api, &fixture.group, &mut members[..2]).await;
+    // `a` and `b` each start draining one shard for `c`.
+    members[2].heartbeat().await;
+    for member in &mut members[..2] {
+        member.drains_slowly = true;
+        member.heartbeat().await;
+        member.heartbeat().await;
+    }
+    let dump = fixture.dump().await;
+    let before = fixture.stored_ownership().await;
+    assert_eq!(before.iter().map(BTreeSet::len).collect::<Vec<_>>(), [3, 3, 0]);
+    // The release by `a` and the grant to `c` are lost.
+    members[0].finish_drains();
+    for member in &mut members {
+        member.heartbeat().await;
+    }
+    fixture.roll_back_with_new_coordinator(&dump, &mut members).await;
+    // A member's first evidence restarts the correction, which voids the responses to the others.
+    for member in &mut members {
+        member.heartbeat_ignoring_response().await;
+    }
+
+    // Each member reports REVOKED for every shard that it is not reading or draining.
+    let mut report_concurrently = async |expected: Status| {
+        for member in &mut members {
+            for shard in &(0..6).collect() - &member.owned {
+                member.draining.entry(shard).or_insert(RevokingState::Revoked);
+            }
+        }
+        for response in join_all(members.iter_mut().map(Member::heartbeat)).await {
+            assert_eq!(response.status, expected, "{response:?}");
+        }
+    };
+    report_concurrently(Status::SyncMetadata).await;
+    assert_eq!(fixture.stored_ownership().await, before, "reports from the lost version release nothing");
+    report_concurrently(Status::RevokePending).await;
+    let expected = [members[0].owned.clone(), before[1].clone(), BTreeSet::new()];
+    assert_eq!(expected[0].len(), 2);
+    assert_eq!(fixture.stored_ownership().await, expected, "only the revoke by the owner is accepted");
+    members
+}
+
 mod priority {
     use super::*;
 
     #[tokio::test]
     async fn repeats_sync_metadata_for_previous_version() {
-        let mut fixture = Fixture::start_with_own_lease(4).await;
+        let mut fixture = Fixture::start_with(long_lease_daemon, 4).await;
         let mut members = start_handoff(&fixture).await;
         let (dump, stored) = (fixture.dump().await, fixture.version().await);
         members[0].finish_drains();
@@ -141,98 +230,48 @@ mod priority {
     }
 
     #[tokio::test]
-    async fn returns_revoke_pending_until_all_drains_finish() {
-        let mut fixture = Fixture::start_with_own_lease(2).await;
-        let mut members = vec![fixture.member("a"), fixture.member("b")];
-        heartbeat_until_stable(&fixture.api, &fixture.group, &mut members).await;
-        let dump = fixture.dump().await;
-        let targets = [members[0].owned.clone(), members[1].owned.clone()];
-
-        // In the writes that will be lost, `a` and `b` swap shards: each owner in turn leaves, hands
-        // its shard to the standby, and rejoins as the next standby.
-        let mut standby = fixture.member("c");
-        for _ in 0..3 {
-            standby.reset();
-            standby.heartbeat().await;
-            members.push(standby);
-            standby = members.remove(0);
-            standby.leave().await;
-            heartbeat_until_stable(&fixture.api, &fixture.group, &mut members).await;
-        }
-        assert_eq!(members[0].owned, targets[1]);
-        fixture.roll_back_with_new_coordinator(&dump, &mut members).await;
-        for member in &mut members {
-            member.drains_slowly = true;
-            assert_eq!(member.heartbeat().await.status, Status::SyncMetadata);
-            assert_eq!((member.owned.len(), member.draining.len()), (0, 1));
-        }
-
-        // Even after the grace period, `b` waits for its own drain, and `a` waits for `b`.
+    async fn returns_revoke_pending_while_members_drain() {
+        let mut fixture = Fixture::start_with(long_lease_daemon, 2).await;
+        let (mut members, _) = lose_swap_of_shards(&mut fixture).await;
+        expect_revoke_pending(&mut members).await;
         members[0].finish_drains();
-        let started = Instant::now();
-        wait_until("the grace period has passed", async || {
-            for member in &mut members {
-                let response = member.heartbeat().await;
-                assert_eq!((response.status, assigned(&response)), (Status::RevokePending, BTreeSet::new()));
-            }
-            started.elapsed() > OWN_LEASE.mul_f64(1.2)
-        })
-        .await;
-
-        members[1].finish_drains();
-        members[1].heartbeat().await;
-        for (member, target) in members.iter_mut().zip(&targets) {
-            assert_eq!((member.heartbeat().await.status, &member.owned), (Status::Ok, target));
-        }
+        expect_revoke_pending(&mut members).await;
     }
 
     #[tokio::test]
     async fn accepts_only_revokes_that_match_stored_ownership() {
-        let mut fixture = Fixture::start_with_own_lease(6).await;
-        let mut members = ["a", "b", "c"].map(|id| fixture.member(id));
-        heartbeat_until_stable(&fixture.api, &fixture.group, &mut members[..2]).await;
-        // `a` and `b` each start draining one shard for `c`.
-        members[2].heartbeat().await;
-        for member in &mut members[..2] {
-            member.drains_slowly = true;
-            member.heartbeat().await;
-            member.heartbeat().await;
-        }
-        let dump = fixture.dump().await;
-        let before = fixture.stored_ownership().await;
-        assert_eq!(before.iter().map(BTreeSet::len).collect::<Vec<_>>(), [3, 3, 0]);
-        // The release by `a` and the grant to `c` are lost.
-        members[0].finish_drains();
-        for member in &mut members {
-            member.heartbeat().await;
-        }
-        fixture.roll_back_with_new_coordinator(&dump, &mut members).await;
-        // A member's first evidence restarts the correction, which voids the responses to the others.
-        for member in &mut members {
-            member.heartbeat_ignoring_response().await;
-        }
-
-        // Each member reports REVOKED for every shard that it is not reading or draining.
-        let mut report_concurrently = async |expected: Status| {
-            for member in &mut members {
-                for shard in &(0..6).collect() - &member.owned {
-                    member.draining.entry(shard).or_insert(RevokingState::Revoked);
-                }
-            }
-            for response in join_all(members.iter_mut().map(Member::heartbeat)).await {
-                assert_eq!(response.status, expected, "{response:?}");
-            }
-        };
-        report_concurrently(Status::SyncMetadata).await;
-        assert_eq!(fixture.stored_ownership().await, before, "reports from the lost version release nothing");
-        report_concurrently(Status::RevokePending).await;
-        let expected = [members[0].owned.clone(), before[1].clone(), BTreeSet::new()];
-        assert_eq!(expected[0].len(), 2);
-        assert_eq!(fixture.stored_ownership().await, expected, "only the revoke by the owner is accepted");
-
-        members[1].finish_drains();
-        fixture.expect_recovery(&mut members).await;
+        let mut fixture = Fixture::start_with(long_lease_daemon, 6).await;
+        report_stale_revokes(&mut fixture).await;
     }
+}
+
+#[tokio::test]
+async fn returns_revoke_pending_until_all_drains_finish() {
+    let mut fixture = Fixture::start_with_own_lease(2).await;
+    let (mut members, targets) = lose_swap_of_shards(&mut fixture).await;
+
+    // Even after the grace period, `b` waits for its own drain, and `a` waits for `b`.
+    members[0].finish_drains();
+    let started = Instant::now();
+    wait_until("the grace period has passed", async || {
+        expect_revoke_pending(&mut members).await;
+        started.elapsed() > OWN_LEASE.mul_f64(1.2)
+    })
+    .await;
+
+    members[1].finish_drains();
+    members[1].heartbeat().await;
+    for (member, target) in members.iter_mut().zip(&targets) {
+        assert_eq!((member.heartbeat().await.status, &member.owned), (Status::Ok, target));
+    }
+}
+
+#[tokio::test]
+async fn recovers_after_stale_revokes() {
+    let mut fixture = Fixture::start_with_own_lease(6).await;
+    let mut members = report_stale_revokes(&mut fixture).await;
+    members[1].finish_drains();
+    fixture.expect_recovery(&mut members).await;
 }
 
 #[tokio::test]

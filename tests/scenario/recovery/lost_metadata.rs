@@ -71,21 +71,14 @@ mod priority {
         let redis = RedisServer::start();
         let daemon = Daemon::redis(&redis).long_lease().start();
         let api = daemon.api();
-        let group = create_with_own_lease(&api, 4).await;
-        let mut members = join_two_members(&api, &group).await;
+        let (group, mut members) = two_members(&api, "orders").await;
         let before = api.get(&group_path(&group)).await.success();
         assert_eq!(before["state"], "STABLE");
         let key = metadata_key(&group);
         let dump = redis.dump(&key).await.unwrap();
 
-        let deleted_at = Instant::now();
         redis.command::<()>(&["DEL", &key]).await;
-        wait_until("more than a lease has passed", async || {
-            expect_fails_closed(&api, &group, &mut members, ErrorCode::GroupMetadataMissing).await;
-            assert!(redis.dump(&key).await.is_none());
-            deleted_at.elapsed() > OWN_LEASE.mul_f64(1.2)
-        })
-        .await;
+        expect_fails_closed(&api, &group, &mut members, ErrorCode::GroupMetadataMissing).await;
         assert_eq!(api.get(GROUPS).await.success()["missing"], json!([key]));
         // A new coordinator learns from the index that the metadata should exist.
         let newcomer = Daemon::redis(&redis).long_lease().start();
@@ -94,14 +87,37 @@ mod priority {
 
         redis.restore(&key, &dump).await;
         expect_untouched(&api, &group, &mut members, &before).await;
-        // No member expires after the grace period either.
-        wait_until("expiry is enabled again", async || {
-            expect_untouched(&api, &group, &mut members, &before).await;
-            api.expiry_enabled(&group).await
-        })
-        .await;
         expect_untouched(&newcomer.api(), &group, &mut members, &before).await;
     }
+}
+
+#[tokio::test]
+async fn no_member_expires_when_metadata_is_restored_after_a_lease() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).long_lease().start();
+    let api = daemon.api();
+    let group = create_with_own_lease(&api, 4).await;
+    let mut members = join_two_members(&api, &group).await;
+    let before = api.get(&group_path(&group)).await.success();
+    let key = metadata_key(&group);
+    let dump = redis.dump(&key).await.unwrap();
+
+    let deleted_at = Instant::now();
+    redis.command::<()>(&["DEL", &key]).await;
+    wait_until("more than a lease has passed", async || {
+        expect_fails_closed(&api, &group, &mut members, ErrorCode::GroupMetadataMissing).await;
+        assert!(redis.dump(&key).await.is_none());
+        deleted_at.elapsed() > OWN_LEASE.mul_f64(1.2)
+    })
+    .await;
+
+    redis.restore(&key, &dump).await;
+    wait_until("expiry is enabled again", async || {
+        expect_untouched(&api, &group, &mut members, &before).await;
+        api.expiry_enabled(&group).await
+    })
+    .await;
+    expect_untouched(&api, &group, &mut members, &before).await;
 }
 
 #[tokio::test]

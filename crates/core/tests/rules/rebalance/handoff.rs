@@ -203,6 +203,22 @@ fn unresponsive_owner_blocks_handoff_until_expiry() {
 }
 
 #[test]
+fn draining_owner_blocks_handoff_until_expiry() {
+    let (mut fixture, mut p, mut m) = one_waits();
+    p.heartbeat_draining(&mut fixture);
+    p.heartbeat_draining(&mut fixture);
+    assert_eq!(p.owned, [0]);
+    // p has reported its drain, and stops heartbeating.
+    let lease_end = lease_end(&fixture, "p");
+    while fixture.now < lease_end {
+        assert_eq!(pending(&m.heartbeat(&mut fixture)), [1]);
+        fixture.advance(500);
+    }
+    assert_eq!(assigned(&m.heartbeat(&mut fixture)), [0, 1]);
+    assert_eq!(fixture.group().members["p"].termination, Some(Termination::LeaseExpired));
+}
+
+#[test]
 fn deadline_exists_while_shards_exceed_target() {
     let (mut fixture, mut p, mut m) = one_waits();
     let started = fixture.now;
