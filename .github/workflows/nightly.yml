@@ -80,6 +80,8 @@ jobs:
     timeout-minutes: 60
     env:
       RSC_IMAGE: redis-stream-coordinator:nightly
+      REDIS_IMAGE: docker.io/library/redis:8.8.0
+      NODE_IMAGE: docker.io/library/node:22.22.3-slim
     steps:
       - uses: actions/checkout@v5.0.0
         with:
