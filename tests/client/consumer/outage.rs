@@ -1,5 +1,7 @@
 //! A coordinator outage during a shard handoff (protocol: "Shard handoff").
 
+use std::time::Duration;
+
 use rsc_client::consumer::{BoxError, Message};
 use rsc_testkit::{Daemon, Member, Proxy, RedisServer, Stream, wait_until};
 use tokio::sync::watch;
@@ -26,7 +28,8 @@ mod priority {
                 Ok::<(), BoxError>(())
             }
         };
-        let consumer = consumer_builder_at(proxy.http_url(), &redis, &log, "a").start(handler).await.unwrap();
+        let builder = consumer_builder_at(proxy.http_url(), &redis, &log, "a");
+        let consumer = builder.command_timeout(Duration::from_secs(20)).start(handler).await.unwrap();
 
         // Shard 1 is revoked while one of its messages is in flight.
         add_message(&redis, 1, 1).await;

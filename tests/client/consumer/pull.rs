@@ -109,7 +109,7 @@ async fn keys_that_are_declined_together_come_back_separately() {
     let batch = receive(&receiver, &[(0, 1), (1, 1)]).await;
     Delivery::settle_batch(batch, Err(Declined::after(ms(50)).into()));
 
-    // The key whose last call was shorter may come back first, so their order is not fixed.
+    // Either key may come back first, depending on how long the receiver held each.
     let first = next_batch(&receiver).await;
     assert_eq!(first.len(), 1);
     let second = next_batch(&receiver).await;

@@ -153,17 +153,22 @@ mod priority {
         let redis = RedisServer::start();
         let start =
             |ttl| Daemon::redis(&redis).long_lease().set("producer", "routing-cache-ttl", ttl).start();
+        let start_producer = async |coordinator: String, publish_timeout| {
+            let builder = builder(&coordinator, &redis).command_timeout(Duration::from_secs(20));
+            let producer = builder.publish_timeout(publish_timeout).start().await.unwrap();
+            wait_until("the producer has routing", async || producer.health().can_route()).await;
+            producer
+        };
         // However slow the machine is, this routing outlasts the first publish.
         let mut daemon = start("10m");
         stream(&daemon, 4).await;
-        let lasting = builder(&daemon.url(), &redis).start().await.unwrap();
+        let lasting = start_producer(daemon.url(), DEADLINE).await;
         daemon.kill();
         publish(&lasting, 0).await.unwrap();
 
         let mut daemon = start("2s");
         let proxy = Proxy::start(daemon.port());
-        let producer =
-            builder(&proxy.http_url(), &redis).publish_timeout(Duration::from_secs(5)).start().await.unwrap();
+        let producer = start_producer(proxy.http_url(), Duration::from_secs(5)).await;
         daemon.kill();
         let valid_for = producer.health().valid_for;
         let expiry = Instant::now() + valid_for;

@@ -230,7 +230,7 @@ mod priority {
     }
 
     #[tokio::test]
-    async fn returns_revoke_pending_while_members_drain() {
+    async fn returns_revoke_pending_after_sync_metadata() {
         let mut fixture = Fixture::start_with(long_lease_daemon, 2).await;
         let (mut members, _) = lose_swap_of_shards(&mut fixture).await;
         expect_revoke_pending(&mut members).await;

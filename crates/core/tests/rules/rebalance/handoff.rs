@@ -208,7 +208,7 @@ fn draining_owner_blocks_handoff_until_expiry() {
     p.heartbeat_draining(&mut fixture);
     p.heartbeat_draining(&mut fixture);
     assert_eq!(p.owned, [0]);
-    // p has reported its drain, and stops heartbeating.
+    // p has reported that it is draining shard 1, and stops heartbeating.
     let lease_end = lease_end(&fixture, "p");
     while fixture.now < lease_end {
         assert_eq!(pending(&m.heartbeat(&mut fixture)), [1]);
