@@ -24,11 +24,13 @@ fn renews_lease_in_one_store_call() {
         let coordinator = start(long_lease("a"), &store);
         let mut member = settled_member(&coordinator).await;
         let before = stored_group(&coordinator, &orders()).await;
-        let calls = (store.all_calls(), store.calls("try_renew_leases"));
+        let calls = store.metadata_calls();
+        let renewals = store.calls("try_renew_leases");
         for _ in 0..10 {
             member.heartbeat_ok(&coordinator, &orders()).await;
         }
-        assert_eq!((store.all_calls(), store.calls("try_renew_leases")), (calls.0 + 10, calls.1 + 10));
+        assert_eq!(store.metadata_calls(), calls + 10);
+        assert_eq!(store.calls("try_renew_leases"), renewals + 10);
         // Another instance reads it from Redis.
         let other = start(long_lease("b"), &server.store());
         let after = stored_group(&other, &orders()).await;

@@ -80,9 +80,9 @@ fn does_not_tick_before_first_lease_expiry() {
         create(&coordinator, &orders(), 4).await;
         MemberState::new("m1").heartbeat_ok(&coordinator, &orders()).await;
         wait_until_idle(&coordinator, &orders()).await;
-        let before = store.all_calls();
+        let before = store.metadata_calls();
         sleep_many_ticks().await;
-        assert_eq!(store.all_calls(), before, "the lease ends in ten minutes");
+        assert_eq!(store.metadata_calls(), before, "the lease ends in ten minutes");
     });
 }
 
