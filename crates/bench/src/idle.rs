@@ -1,4 +1,4 @@
-//! Measures the cost of idle groups on one and on two coordinators, and the time to report a stall.
+//! Measures the cost of idle groups, and the time to report a stall.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -16,7 +16,6 @@ use crate::throughput::prepare;
 /// The time in which every idle stream is checked once.
 const MEASUREMENT_PERIOD: Duration = Duration::from_secs(20);
 const MAX_COMMANDS_PER_SECOND: f64 = 6_000.0;
-const MAX_SECOND_COORDINATOR_SHARE: f64 = 0.25;
 const MAX_STALL_DELAY: Duration = Duration::from_secs(60);
 /// Idle streams are checked in turn, so stalls start in several of them.
 const STALLED_GROUPS: usize = 20;
@@ -38,36 +37,28 @@ pub(crate) fn run(program: &Program, groups: usize) -> Result<()> {
         .step_by(groups.div_ceil(STALLED_GROUPS).max(1))
         .map(|group| format!("s{group}"))
         .collect();
-    let settle = |port| runtime.block_on(wait_until_sampled(port, &authorization, groups));
+    let port = deployment.ports[0];
 
-    settle(deployment.ports[0])?;
+    runtime.block_on(wait_until_sampled(port, &authorization, groups))?;
     let before = cpu(pid)?;
-    let alone = commands_per_second(&deployment)?;
+    let commands = commands_per_second(&deployment)?;
     let busy = (cpu(pid)? - before).as_secs_f64() / MEASUREMENT_PERIOD.as_secs_f64() * 100.0;
     let each = memory(pid)?.saturating_sub(base_memory) as f64 / groups as f64 / 1_024.0;
-    deployment.start_coordinator(&program.rsc)?;
-    settle(deployment.ports[1])?;
-    let together = commands_per_second(&deployment)?;
-    let added = together / alone - 1.0;
 
     let stalled_at = Instant::now();
     for name in &names {
         deployment.redis.exec(&["XADD", &format!("{name}:0"), "*", "a", "b"]);
     }
-    for port in &deployment.ports {
-        runtime.block_on(wait_until_degraded(*port, &authorization, &names))?;
-    }
+    runtime.block_on(wait_until_degraded(port, &authorization, &names))?;
     let delay = stalled_at.elapsed();
 
     println!("| {groups} idle groups | |\n| --- | ---: |");
     println!("| startup time | {:.2} s |", ready.as_secs_f64());
     println!("| CPU, share of one core | {busy:.1} % |");
     println!("| memory per group | {each:.1} KB |");
-    println!("| Redis commands per second | {alone:.0} |");
-    println!("| with a second coordinator | {together:.0} ({:+.0} %) |", added * 100.0);
-    println!("| time until both report a stall | {:.0} s |", delay.as_secs_f64());
-    ensure!(alone <= MAX_COMMANDS_PER_SECOND, "more than {MAX_COMMANDS_PER_SECOND} commands per second");
-    ensure!(added <= MAX_SECOND_COORDINATOR_SHARE, "the second coordinator adds too many commands");
+    println!("| Redis commands per second | {commands:.0} |");
+    println!("| time until a stall is reported | {:.0} s |", delay.as_secs_f64());
+    ensure!(commands <= MAX_COMMANDS_PER_SECOND, "more than {MAX_COMMANDS_PER_SECOND} commands per second");
     ensure!(delay <= MAX_STALL_DELAY, "a stall was not reported within {MAX_STALL_DELAY:?}");
     Ok(())
 }

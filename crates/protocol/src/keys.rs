@@ -80,12 +80,6 @@ impl Keys {
         format!("{}:streams", self.prefix)
     }
 
-    /// The short-lived list of streams that are not idle, which instances share (ADR 0034).
-    #[must_use]
-    pub fn active_streams(&self) -> String {
-        format!("{}:active-streams", self.prefix)
-    }
-
     /// The capped audit stream, used when `audit.sink` is `redis`.
     #[must_use]
     pub fn audit(&self) -> String {

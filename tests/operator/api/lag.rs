@@ -516,26 +516,20 @@ async fn promotion_of_a_replica_is_not_trimming() {
 }
 
 #[tokio::test]
-async fn one_coordinator_watches_the_idle_streams_for_both() {
+async fn idle_streams_are_sampled_only_when_their_counters_change() {
     let redis = RedisServer::start();
-    let start =
-        || daemon(&redis).set("lag", "sample-interval", "300ms").set("lag", "stall-timeout", "3s").start();
-    let one = start();
-    one.api().create_stream("quiet", 300).await;
-    let group = one.api().create_stream("orders", 2).await;
-    wait_until("it watches", async || redis.exists("redis-stream:coord:active-streams")).await;
-    let other = start();
-    sample(&other.api(), &group, flows).await;
-    sample(&other.api(), &GroupKey::new("quiet", "quiet").unwrap(), |lag| lag.total.is_some()).await;
+    let daemon =
+        daemon(&redis).set("lag", "sample-interval", "300ms").set("lag", "stall-timeout", "3s").start();
+    let api = daemon.api();
+    let quiet = api.create_stream("quiet", 300).await;
+    let orders = api.create_stream("orders", 2).await;
+    wait_until("the counters are read", async || redis.call_count("xlen") >= 300).await;
 
     let samples = || redis.call_count("xinfo|stream");
     let before = samples();
     add(&redis, "orders:1", 1).await;
-    for api in [one.api(), other.api()] {
-        assert_eq!(problem(&api, &group, Kind::NoConsumer).await.shards.to_string(), "1");
-    }
+    assert_eq!(problem(&api, &orders, Kind::NoConsumer).await.shards.to_string(), "1");
     assert!(samples() - before < 300, "the idle stream was sampled");
-    drop(one);
     add(&redis, "quiet:7", 1).await;
-    problem(&other.api(), &GroupKey::new("quiet", "quiet").unwrap(), Kind::NoConsumer).await;
+    problem(&api, &quiet, Kind::NoConsumer).await;
 }

@@ -1,10 +1,7 @@
 //! Watches many idle streams at little cost (protocol: "Lag and message flow", ADR 0034).
 //!
-//! Their counters are read in turn, and a stream is sampled only if they changed. One instance does
-//! this for all, and lists the streams that are not idle in Redis. A peer can miss a listing, so it
-//! also checks each stream itself, but far less often.
+//! Their counters are read in turn, and a stream is sampled only if they changed.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -12,7 +9,6 @@ use rsc_actors::runtime::time::millis;
 use rsc_core::ShardSet;
 use rsc_protocol::GroupKey;
 use rsc_store::ShardCounters;
-use serde::{Deserialize, Serialize};
 
 use super::sampler::{Sample, Sampler, Streams};
 use super::shard::ShardState;
@@ -20,12 +16,6 @@ use crate::LagSettings;
 
 /// Up to this many idle shards are sampled like any other.
 const FEW_SHARDS: usize = 256;
-/// With more active streams than this, each instance watches the idle ones itself.
-const MAX_SHARED_STREAMS: usize = 2_000;
-/// The list expires after this many sample intervals, so that another instance takes over.
-const SHARED_INTERVALS: u32 = 3;
-/// A peer of the watching instance checks each idle stream within this many stall timeouts.
-const PEER_CHECK_TIMEOUTS: u32 = 10;
 
 /// The work of one round, by stream prefix.
 pub(super) struct Plan {
@@ -33,105 +23,49 @@ pub(super) struct Plan {
     pub(super) active: Vec<String>,
     /// The streams to sample only if their counters changed.
     pub(super) idle: Vec<String>,
-    /// Whether this instance watches the idle streams for all.
-    pub(super) is_watching: bool,
-}
-
-/// The value that the watching instance stores.
-#[derive(Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct ActiveStreams {
-    instance_id: String,
-    streams: BTreeSet<String>,
 }
 
 /// An idle stream. Sorts by the time of its last check.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct IdleStream<'s> {
-    verified_at: Instant,
+    checked_at: Instant,
     shard_count: usize,
     prefix: &'s String,
 }
 
-/// The pace at which an instance checks the idle streams.
-struct Schedule {
-    /// The time between rounds.
-    interval: Duration,
-    /// Each stream is checked within this time.
-    period: Duration,
-    /// No stream is checked again sooner than this.
-    min_gap: Duration,
-}
-
-impl Schedule {
-    /// Checks each stream before its sample is stale.
-    fn of_watcher(settings: &LagSettings) -> Self {
-        let interval = settings.sample_interval;
-        let period = (settings.stall_timeout * 2 / 3).max(interval);
-        Schedule { interval, period, min_gap: Duration::ZERO }
-    }
-
-    /// Adds little to the watcher's load, even if one stream is larger than a round's share.
-    fn of_peer(settings: &LagSettings) -> Self {
-        let interval = settings.sample_interval;
-        let period = settings.stall_timeout.max(interval) * PEER_CHECK_TIMEOUTS;
-        Schedule { interval, period, min_gap: period / 2 }
-    }
-
-    /// Removes and returns the streams to check in this round: an equal share, which keeps the load
-    /// even, and all that are overdue.
-    fn take_due(&self, idle: &mut Vec<IdleStream<'_>>, now: Instant) -> Vec<String> {
-        let shard_count: usize = idle.iter().map(|stream| stream.shard_count).sum();
-        let share = (shard_count as f64 * self.interval.div_duration_f64(self.period)).ceil() as usize;
-        let mut due_streams = 0;
-        let mut due_shards = 0;
-        idle.sort_unstable();
-        for stream in idle.iter() {
-            let age = now.saturating_duration_since(stream.verified_at);
-            let is_overdue = age >= self.period + self.interval / 2;
-            if age < self.min_gap || (due_shards >= share && !is_overdue) {
-                break;
-            }
-            due_streams += 1;
-            due_shards += stream.shard_count;
+/// Removes and returns the streams to check in this round: an equal share, which keeps the load even,
+/// and all that are overdue.
+fn take_due(idle: &mut Vec<IdleStream<'_>>, settings: &LagSettings, now: Instant) -> Vec<String> {
+    let interval = settings.sample_interval;
+    // Each stream is checked within this time, which is before its sample is stale.
+    let period = (settings.stall_timeout * 2 / 3).max(interval);
+    let shard_count: usize = idle.iter().map(|stream| stream.shard_count).sum();
+    let share = (shard_count as f64 * interval.div_duration_f64(period)).ceil() as usize;
+    let mut due_streams = 0;
+    let mut due_shards = 0;
+    idle.sort_unstable();
+    for stream in idle.iter() {
+        let age = now.saturating_duration_since(stream.checked_at);
+        let is_overdue = age >= period + interval / 2;
+        if due_shards >= share && !is_overdue {
+            break;
         }
-        idle.drain(..due_streams).map(|stream| stream.prefix.clone()).collect()
+        due_streams += 1;
+        due_shards += stream.shard_count;
     }
-}
-
-/// The reason to believe that an idle stream has not changed.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Evidence {
-    /// This instance has read its counters.
-    Counters,
-    /// The watching instance does not list it as active.
-    Unlisted,
+    idle.drain(..due_streams).map(|stream| stream.prefix.clone()).collect()
 }
 
 impl Sampler {
-    /// Decides which streams this round reads, and renews the samples that another instance vouches for.
-    pub(super) async fn plan(&self, streams: &Streams) -> Plan {
-        let (active, mut idle) = self.split(streams);
-        let mut plan = Plan { active, idle: Vec::new(), is_watching: false };
+    /// Decides which streams this round reads.
+    pub(super) fn plan(&self, streams: &Streams) -> Plan {
+        let (mut active, mut idle) = self.split(streams);
         let shard_count: usize = idle.iter().map(|stream| stream.shard_count).sum();
         if shard_count <= FEW_SHARDS {
-            plan.active.extend(idle.iter().map(|stream| stream.prefix.clone()));
-            return plan;
+            active.extend(idle.iter().map(|stream| stream.prefix.clone()));
+            return Plan { active, idle: Vec::new() };
         }
-        let Some(listed) = self.active_streams_of_peer().await else {
-            plan.is_watching = true;
-            plan.idle = Schedule::of_watcher(&self.settings).take_due(&mut idle, Instant::now());
-            return plan;
-        };
-        let (changed, mut unlisted): (Vec<_>, Vec<_>) =
-            idle.into_iter().partition(|stream| listed.contains(stream.prefix));
-        plan.active.extend(changed.iter().map(|stream| stream.prefix.clone()));
-        let now = Instant::now();
-        plan.idle = Schedule::of_peer(&self.settings).take_due(&mut unlisted, now);
-        for stream in unlisted {
-            self.renew(streams.get(stream.prefix).into_iter().flatten(), now, Evidence::Unlisted);
-        }
-        plan
+        Plan { active, idle: take_due(&mut idle, &self.settings, Instant::now()) }
     }
 
     /// Returns the active and the idle streams.
@@ -140,9 +74,9 @@ impl Sampler {
         let mut idle = Vec::new();
         for (prefix, keys) in streams {
             let samples = self.idle_samples(keys).unwrap_or_default();
-            match samples.iter().min_by_key(|sample| sample.verified_at) {
+            match samples.iter().min_by_key(|sample| sample.at) {
                 Some(oldest) => idle.push(IdleStream {
-                    verified_at: oldest.verified_at,
+                    checked_at: oldest.at,
                     shard_count: oldest.shards.len().max(1),
                     prefix,
                 }),
@@ -166,7 +100,7 @@ impl Sampler {
         let at = Instant::now();
         let is_unchanged = self.is_unchanged(prefix, keys).await == Some(true);
         if is_unchanged {
-            self.renew(keys, at, Evidence::Counters);
+            self.renew(keys, at);
         }
         is_unchanged
     }
@@ -198,49 +132,23 @@ impl Sampler {
     }
 
     /// Records that the samples of `keys` still hold at `at`.
-    fn renew<'k>(&self, keys: impl IntoIterator<Item = &'k GroupKey>, at: Instant, evidence: Evidence) {
+    fn renew(&self, keys: &[GroupKey], at: Instant) {
         for key in keys {
             // Skips a sample whose `Arc` is shared; the next round renews it.
             if let Some(mut entry) = self.groups.get_mut(key)
                 && let Some(sample) = entry.sample.as_mut().and_then(Arc::get_mut)
             {
-                renew_sample(sample, at, evidence);
+                renew_sample(sample, at);
                 entry.extend_history(self.stale_after());
             }
         }
     }
-
-    /// Returns the streams that are not idle, if another instance is watching the others.
-    async fn active_streams_of_peer(&self) -> Option<BTreeSet<String>> {
-        let stored = self.storage.store.message_store()?.active_streams().await.ok()??;
-        let listed: ActiveStreams = serde_json::from_str(&stored).ok()?;
-        (listed.instance_id != self.storage.settings.instance_id).then_some(listed.streams)
-    }
-
-    /// Tells the other instances which streams they have to sample.
-    pub(super) async fn share_active_streams(&self, streams: &Streams) {
-        let Some(messages) = self.storage.store.message_store() else { return };
-        let (active, _) = self.split(streams);
-        if active.len() > MAX_SHARED_STREAMS {
-            return;
-        }
-        let instance_id = self.storage.settings.instance_id.clone();
-        let listed = ActiveStreams { instance_id, streams: active.into_iter().collect() };
-        let Ok(text) = serde_json::to_string(&listed) else { return };
-        let ttl = self.settings.sample_interval * SHARED_INTERVALS;
-        if let Err(error) = messages.set_active_streams(&text, ttl).await {
-            tracing::debug!(%error, "failed to share the list of active streams");
-        }
-    }
 }
 
-fn renew_sample(sample: &mut Sample, at: Instant, evidence: Evidence) {
+fn renew_sample(sample: &mut Sample, at: Instant) {
     sample.redis_time = sample.redis_time.map(|time| time.plus(millis(at - sample.at)));
     sample.at = at;
     sample.waiting_since = at;
-    if evidence == Evidence::Counters {
-        sample.verified_at = at;
-    }
 }
 
 /// Returns whether an idle group's dead letters have to be counted again.
@@ -281,37 +189,25 @@ mod tests {
     use crate::lag::ordering::Wait;
     use crate::lag::sampler::{Readings, SampledGroup};
 
-    /// Returns the number of checks in ten minutes, and the longest time that a stream went unchecked.
-    fn simulate(schedule: &Schedule, stream_count: usize) -> (usize, Duration) {
-        let started = Instant::now();
-        let prefixes: Vec<String> = (0..stream_count).map(|number| number.to_string()).collect();
-        let mut idle: Vec<_> = prefixes
-            .iter()
-            .map(|prefix| IdleStream { verified_at: started, shard_count: 300, prefix })
-            .collect();
-        let mut checks = 0;
-        let mut longest = Duration::ZERO;
-        for round in 1..=120_u32 {
-            let now = started + schedule.interval * round;
-            longest = idle.iter().map(|stream| now - stream.verified_at).fold(longest, Duration::max);
-            let due = schedule.take_due(&mut idle, now);
-            checks += due.len();
-            for prefix in prefixes.iter().filter(|prefix| due.contains(prefix)) {
-                idle.push(IdleStream { verified_at: now, shard_count: 300, prefix });
-            }
-        }
-        (checks, longest)
-    }
-
     #[test]
-    fn a_peer_checks_every_stream_at_a_fraction_of_the_cost() {
+    fn checks_every_stream_before_its_sample_is_stale() {
         let settings = LagSettings::default();
         for stream_count in [1, 4, 200] {
-            let (watcher_checks, watcher_gap) = simulate(&Schedule::of_watcher(&settings), stream_count);
-            let (peer_checks, peer_gap) = simulate(&Schedule::of_peer(&settings), stream_count);
-            assert!(watcher_gap <= Duration::from_secs(25), "{stream_count}: {watcher_gap:?}");
-            assert!(peer_gap <= Duration::from_secs(305), "{stream_count}: {peer_gap:?}");
-            assert!(peer_checks * 7 <= watcher_checks, "{stream_count}: {peer_checks} of {watcher_checks}");
+            let started = Instant::now();
+            let prefixes: Vec<String> = (0..stream_count).map(|number| number.to_string()).collect();
+            let mut idle: Vec<_> = prefixes
+                .iter()
+                .map(|prefix| IdleStream { checked_at: started, shard_count: 300, prefix })
+                .collect();
+            for round in 1..=120_u32 {
+                let now = started + settings.sample_interval * round;
+                let longest_gap = idle.iter().map(|stream| now - stream.checked_at).max().unwrap();
+                assert!(longest_gap <= Duration::from_secs(25), "{stream_count}: {longest_gap:?}");
+                let due = take_due(&mut idle, &settings, now);
+                for prefix in prefixes.iter().filter(|prefix| due.contains(prefix)) {
+                    idle.push(IdleStream { checked_at: now, shard_count: 300, prefix });
+                }
+            }
         }
     }
 
@@ -343,11 +239,11 @@ mod tests {
     }
 
     #[test]
-    fn a_stall_counts_from_the_last_own_check() {
+    fn a_stall_counts_from_the_last_check() {
         let started = Instant::now();
-        for (evidence, is_stalled) in [(Evidence::Unlisted, true), (Evidence::Counters, false)] {
+        for (checked_after, is_stalled) in [(10, true), (55, false)] {
             let mut idle = sample(None, started, 0, None);
-            renew_sample(&mut idle, started + Duration::from_secs(55), evidence);
+            renew_sample(&mut idle, started + Duration::from_secs(checked_after));
             let next = sample(Some(&idle), started + Duration::from_secs(60), 1, None);
             assert_ne!(next.problems.is_empty(), is_stalled, "{:?}", next.problems);
         }

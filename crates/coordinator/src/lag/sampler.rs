@@ -91,10 +91,8 @@ impl Entry {
 
 pub(super) struct Sample {
     pub(super) group: Arc<SampledGroup>,
-    /// When the figures were last known to hold, which another instance may have vouched for.
+    /// When the shards or their counters were last read.
     pub(super) at: Instant,
-    /// When this instance last read the shards or their counters itself.
-    pub(super) verified_at: Instant,
     pub(super) redis_time: Option<Timestamp>,
     /// In index order.
     pub(super) shards: Vec<(u32, ShardState)>,
@@ -231,7 +229,7 @@ impl Sampler {
             self.groups.entry(key.clone()).or_insert_with(Entry::new);
             streams.entry(key.stream_prefix().to_owned()).or_default().push(key);
         }
-        let plan = self.plan(&streams).await;
+        let plan = self.plan(&streams);
         let sample = |(prefix, may_be_idle): (String, bool)| {
             let keys = streams.get(&prefix).map_or(&[][..], Vec::as_slice);
             async move {
@@ -246,9 +244,6 @@ impl Sampler {
         let active = plan.active.into_iter().map(|prefix| (prefix, false));
         let due = active.chain(plan.idle.into_iter().map(|prefix| (prefix, true)));
         stream::iter(due).for_each_concurrent(MAX_CONCURRENT_READS, sample).await;
-        if plan.is_watching {
-            self.share_active_streams(&streams).await;
-        }
     }
 
     /// Samples each shard once for all groups of the stream.
@@ -385,7 +380,7 @@ impl Sample {
             if let (Some(previous), Some(before)) = (previous, before)
                 && previous.group.revision == group.revision
             {
-                state.backdate(before, at - previous.verified_at);
+                state.backdate(before, at - previous.at);
             }
             state.trimmed.take_if(|trimmed| at - trimmed.at > report_period);
             if exempt.contains(*index)
@@ -425,7 +420,6 @@ impl Sample {
         let mut sample = Sample {
             group,
             at,
-            verified_at: at,
             redis_time,
             shards,
             total,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{Range, RangeInclusive};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use async_trait::async_trait;
 use rsc_core::{RoutingState, ScanReply, ScanRequest, ShardFence, ShardSet, StoreVersion, Tombstone, Write};
@@ -450,8 +450,6 @@ intercepted! {
         stream_prefix: &str, shards: &ShardSet
     ) -> Result<BTreeMap<u32, ShardCounters>, StoreError>;
     fn dead_letter_count(group: &GroupKey) -> Result<Option<u64>, StoreError>;
-    fn active_streams() -> Result<Option<String>, StoreError>;
-    fn set_active_streams(list: &str, ttl: Duration) -> Result<(), StoreError>;
     fn messages(stream_prefix: &str, shard: u32, range: &MessageRange) -> Result<MessagePage, StoreError>;
     fn search(
         stream_key: &str, partition_key: &[u8], range: &MessageRange, max_bytes: usize

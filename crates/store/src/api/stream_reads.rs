@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::time::Duration;
 
 use async_trait::async_trait;
 use rsc_core::ShardSet;
@@ -51,12 +50,6 @@ pub trait StreamReads: Send + Sync + 'static {
 
     /// Returns the length of a group's dead-letter stream, or `None` if the key has another type.
     async fn dead_letter_count(&self, group: &GroupKey) -> Result<Option<u64>, StoreError>;
-
-    /// Returns the last list of [`Self::set_active_streams`], unless it has expired or is unreadable.
-    async fn active_streams(&self) -> Result<Option<String>, StoreError>;
-
-    /// Shares the sampler's list of active streams with other instances for `ttl`.
-    async fn set_active_streams(&self, list: &str, ttl: Duration) -> Result<(), StoreError>;
 
     /// Returns the shards whose keys are streams.
     async fn existing_streams(&self, stream_prefix: &str, shards: Range<u32>)

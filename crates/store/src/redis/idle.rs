@@ -1,7 +1,6 @@
 //! Cheap reads with which the sampler watches idle streams and dead letters (ADR 0034).
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use redis::{Cmd, Value};
 use rsc_core::ShardSet;
@@ -52,23 +51,6 @@ impl RedisStore {
             Some(Ok(length)) => number(length).map(Some),
             Some(Err(error)) if error.code != "WRONGTYPE" => Err(error.with_key(key).into_error()),
             _ => Ok(None),
-        }
-    }
-
-    pub(super) async fn read_active_streams(&self) -> Result<Option<String>, StoreError> {
-        let key = self.keys.active_streams();
-        let command = redis::cmd("GET").arg(&key).to_owned();
-        let reply = self.monitoring_pipeline("active_streams", &[(key, command)]).await?.pop();
-        optional(reply.and_then(Result::ok).unwrap_or(Value::Nil), text)
-    }
-
-    pub(super) async fn write_active_streams(&self, list: &str, ttl: Duration) -> Result<(), StoreError> {
-        let key = self.keys.active_streams();
-        let ttl = ttl.as_millis().max(1).to_string();
-        let command = redis::cmd("SET").arg(&key).arg(list).arg("PX").arg(ttl).to_owned();
-        match self.monitoring_pipeline("active_streams", &[(key.clone(), command)]).await?.pop() {
-            Some(Err(server_error)) => Err(server_error.with_key(&key).into_error()),
-            _ => Ok(()),
         }
     }
 }

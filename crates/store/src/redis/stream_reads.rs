@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -92,14 +91,6 @@ impl StreamReads for RedisStore {
 
     async fn dead_letter_count(&self, group: &GroupKey) -> Result<Option<u64>, StoreError> {
         self.read_length(&dead_letter_key(group)).await
-    }
-
-    async fn active_streams(&self) -> Result<Option<String>, StoreError> {
-        self.read_active_streams().await
-    }
-
-    async fn set_active_streams(&self, list: &str, ttl: Duration) -> Result<(), StoreError> {
-        self.write_active_streams(list, ttl).await
     }
 
     async fn existing_streams(
