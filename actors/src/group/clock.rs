@@ -1,10 +1,11 @@
 //! Estimates Redis time and detects forward jumps (protocol: "Redis storage").
 
 use std::collections::VecDeque;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rsc_core::{Group, mutant};
 use rsc_protocol::Timestamp;
+use tokio::time::Instant;
 
 use crate::metrics;
 use crate::runtime::time::{duration_between, millis};

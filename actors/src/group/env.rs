@@ -3,13 +3,14 @@
 //! Transactions must reach the clock, sleeps and the store only through [`Env`], so that the
 //! simulation can run them deterministically.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 use rand::RngExt;
 use rsc_core::{Command, Context, Decision, Loaded};
 use rsc_protocol::GroupKey;
 use rsc_store::{GroupIndex, MetadataStore};
+use tokio::time::Instant;
 
 use crate::config::CoordinatorSettings;
 use crate::group::shared::Shared;

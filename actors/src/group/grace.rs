@@ -5,10 +5,11 @@
 //! expiry, timeout fencing and pruning. A Redis clock jump also suspends new grants. If instances
 //! have different lease settings, the period is the longest of them.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rsc_core::{Group, StoreVersion, is_successor, mutant};
 use rsc_protocol::Timestamp;
+use tokio::time::Instant;
 
 use super::clock::ClockJumpDetector;
 use crate::runtime::time::millis;

@@ -4,11 +4,12 @@
 //! channels and deadlines.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rsc_core::{Command, Group, ParkedHeartbeat};
 use rsc_protocol::HeartbeatResponse;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 use tracing::Span;
 
 use crate::config::CoordinatorSettings;

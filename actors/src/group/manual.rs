@@ -6,13 +6,14 @@
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 use rsc_core::{Command, Loaded, StoreVersion};
 use rsc_protocol::GroupKey;
 use rsc_store::{GroupIndex, MetadataStore};
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use super::env::Env;
 use super::scheduler::Scheduler;

@@ -1,8 +1,9 @@
 //! Decides when the actor runs a transaction. Reads no clock; callers pass in the time.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rsc_core::{Command, Loaded};
+use tokio::time::Instant;
 
 use super::state::{ActorState, MutexState};
 use super::txn::TxnStats;

@@ -1,10 +1,11 @@
 //! The state that a group actor carries between transactions.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rsc_core::{AnomalyTracker, Settings};
 use rsc_protocol::MetadataVersion;
 use rsc_store::{MutexToken, MutexTokens};
+use tokio::time::Instant;
 
 use super::cache::GroupCache;
 use super::clock::RedisClock;

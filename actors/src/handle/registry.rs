@@ -1,13 +1,14 @@
 //! Maps groups to their actors.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dashmap::DashMap;
 use dashmap::mapref::entry::Entry;
 use dashmap::mapref::one::RefMut;
 use parking_lot::Mutex;
 use rsc_protocol::GroupKey;
+use tokio::time::Instant;
 
 use super::inbox::Inbox;
 use super::status::{ActorStats, ActorStatus, StatusCell};

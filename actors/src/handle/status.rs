@@ -1,11 +1,12 @@
 //! The status that a group actor publishes for monitoring and supervision.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use rsc_core::{StoreVersion, is_successor};
 use rsc_protocol::{ErrorCode, GroupKey, LiveRevision, MetadataVersion, StoreRevision, Timestamp};
 use serde::Serialize;
+use tokio::time::Instant;
 
 use crate::error::CoordinatorError;
 

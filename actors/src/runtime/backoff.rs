@@ -1,8 +1,9 @@
 //! Retry delays for contended mutexes.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rsc_protocol::backoff::{Backoff, jitter};
+use tokio::time::Instant;
 
 const INITIAL_DELAY: Duration = Duration::from_millis(2);
 const MAX_DELAY: Duration = Duration::from_millis(50);

@@ -9,7 +9,8 @@ pub mod timeout;
 pub(crate) mod watchdog;
 
 use std::sync::Arc;
-use std::time::Instant;
+
+use tokio::time::Instant;
 
 pub use self::arbiters::ArbiterPool;
 pub use self::background::Background;

@@ -2,9 +2,10 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 tokio::task_local! {
     static PROGRESS: Progress;
@@ -33,8 +34,11 @@ impl Progress {
     ) -> Option<T> {
         let mut reply = pin!(reply);
         loop {
-            let remaining = idle_timeout.checked_sub(self.0.lock().elapsed())?;
-            if let Ok(value) = tokio::time::timeout(remaining, &mut reply).await {
+            let deadline = *self.0.lock() + idle_timeout;
+            if deadline <= Instant::now() {
+                return None;
+            }
+            if let Ok(value) = tokio::time::timeout_at(deadline, &mut reply).await {
                 return Some(value);
             }
         }

@@ -1,13 +1,14 @@
 //! A shared, sorted copy of the group index.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use rsc_core::MAX_INDEX_AGE;
 use rsc_protocol::GroupKey;
 use rsc_protocol::keys::candidates;
 use rsc_store::{GroupStore, StoreError};
+use tokio::time::Instant;
 
 use crate::handle::registry::Registry;
 use crate::runtime::background::Background;
@@ -113,11 +114,12 @@ impl IndexCache {
         self.read(self.registry.unchanged_for().min(MAX_INDEX_AGE)).await
     }
 
-    /// Returns a copy whose read started at most `max_age` before this call.
+    /// Returns a copy whose read started less than `max_age` before this call, or after it.
     pub async fn read(&self, max_age: Duration) -> Result<Arc<Index>, StoreError> {
         let called_at = Instant::now();
         let oldest = called_at.checked_sub(max_age).unwrap_or(called_at);
-        let cached = || self.latest.lock().clone().filter(|index| index.read_at >= oldest);
+        // A read at the same instant may have come before the caller's own write.
+        let cached = || self.latest.lock().clone().filter(|index| index.read_at > oldest);
         if let Some(index) = cached() {
             return Ok(index);
         }

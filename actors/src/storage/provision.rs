@@ -1,11 +1,12 @@
 //! Creates the Redis streams and consumer groups for a group's shards (protocol: "Resizing").
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rsc_core::ShardSet;
 use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_store::{ProvisionError, StoreError, unavailable_commands};
+use tokio::time::Instant;
 
 use super::Storage;
 use crate::error::{CoordinatorError, Result};

@@ -5,7 +5,7 @@
 //! ends only after every such deadline has passed.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use rsc_core::{CURSOR_MOVE_WINDOW_MS, ControlChange, Group, ShardSet};
@@ -14,6 +14,7 @@ use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_store::{CountRange, CursorMove, ReadResult, ShardView, StoreError, StreamView};
+use tokio::time::Instant;
 
 use super::Storage;
 use crate::error::{CoordinatorError, Result};

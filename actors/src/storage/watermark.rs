@@ -1,12 +1,13 @@
 //! Measures a group's watermark and finds its held keys (protocol: "Key order", "Held keys").
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use rsc_core::{KeyOrder, KeyScan, ShardFence, ShardSet, WatermarkRaise};
 use rsc_protocol::GroupKey;
 use rsc_protocol::backoff::Backoff;
+use tokio::time::Instant;
 
 use super::{Storage, fences};
 use crate::error::{CoordinatorError, Result};

@@ -4,12 +4,13 @@
 //! may never receive a request for those groups.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use rsc_core::LoadError;
 use rsc_protocol::GroupKey;
 use rsc_store::{ReadResult, StoreError};
+use tokio::time::Instant;
 
 use super::spawn::ensure_actor;
 use crate::group::grace::version_poll_interval;

@@ -2,12 +2,13 @@
 
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rsc_core::{Command, Group, Loaded};
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
 use rsc_store::{GroupStore, MutexToken, WriteOutcome};
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 use super::actor::Supervisor;
 use super::spawn::ensure_actor;

@@ -1,10 +1,11 @@
 //! The context of a running transaction, and the bookkeeping common to all its paths.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rsc_core::{Settings, StoreVersion, mutant};
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{StoreError, WriteOutcome};
+use tokio::time::Instant;
 
 use super::batch::{Batch, Committed, Proposal};
 use crate::config::{MAX_CONFLICT_RETRIES, MAX_UNKNOWN_OUTCOME_RETRIES};

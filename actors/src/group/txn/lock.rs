@@ -1,10 +1,9 @@
 //! Acquires and releases the group mutex. Acquiring it loads the metadata in the same round trip.
 
-use std::time::Instant;
-
 use rsc_core::{LoadError, RawFields, StoreVersion, Tombstone};
 use rsc_protocol::Timestamp;
 use rsc_store::{Conflict, LockResult, MutexToken, ReadResult, WriteOutcome};
+use tokio::time::Instant;
 
 use super::context::Txn;
 use crate::error::{Absence, Corruption, TxnError, may_have_executed};

@@ -5,11 +5,12 @@
 //! leases have expired (protocol: "Metadata correction").
 
 use std::collections::HashMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use rsc_protocol::heartbeat::HeartbeatRequest;
 use rsc_protocol::{GroupKey, HeartbeatEpoch};
+use tokio::time::Instant;
 
 /// Bounds memory, since clients choose the names. Beyond it, one deadline applies to all groups.
 const MAX_GROUPS: usize = 1_000;

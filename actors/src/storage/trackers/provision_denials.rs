@@ -3,10 +3,11 @@
 //! These groups may not exist, so the access check would not find them otherwise.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use rsc_protocol::GroupKey;
+use tokio::time::Instant;
 
 /// How long a denied provisioning attempt is reported. Shorter than the `for` duration of the
 /// `RscDegraded` alert, so that one mistyped stream name does not fire it.

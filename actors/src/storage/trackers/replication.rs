@@ -1,11 +1,12 @@
 //! Tracks groups whose last commit reached fewer than `redis.wait-replicas` replicas.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use rsc_protocol::GroupKey;
 use rsc_store::ReplicaShortfall;
+use tokio::time::Instant;
 
 use crate::metrics;
 

@@ -1,11 +1,12 @@
 //! Remembers recent write errors, since reads cannot reveal that Redis is rejecting writes.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use rsc_protocol::GroupKey;
 use rsc_store::StoreError;
+use tokio::time::Instant;
 
 /// The latest write error in each scope.
 #[derive(Debug, Default)]

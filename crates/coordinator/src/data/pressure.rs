@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use rsc_actors::error::Result;
@@ -14,6 +14,7 @@ use rsc_actors::storage::index_cache::Index;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::streams::DEFAULT_RETENTION_MEMORY_PERCENT;
 use rsc_store::{MessageStore, NodeMemory, ShardSize};
+use tokio::time::Instant;
 
 use super::pressure_plan::{Candidate, oldest_counts};
 use super::stream::{MAX_IN_FLIGHT, failed};

@@ -1,12 +1,13 @@
 //! Reads a stream page by page, within a limit on the work of one request.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::runtime::timeout::report_progress;
 use rsc_actors::storage::Storage;
 use rsc_protocol::monitoring::EntryId;
 use rsc_store::{MessageRange, StreamMessage};
+use tokio::time::Instant;
 
 use super::stream::failed;
 

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rsc_actors::error::{CoordinatorError, InDoubt, Result, may_have_executed};
 use rsc_actors::runtime::timeout::report_progress;
@@ -22,6 +22,7 @@ use rsc_protocol::search::MessageRef;
 use rsc_protocol::selection::Selection;
 use rsc_protocol::{ErrorCode, GroupKey, pluralize};
 use rsc_store::{MessageRange, NewMessage, PendingEntry, SkipOutcome, SkipStep, StoreError};
+use tokio::time::Instant;
 
 use super::DataOperations;
 use super::selection::{self, ErrorCounts};

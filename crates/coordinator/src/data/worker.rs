@@ -2,13 +2,14 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rand::seq::SliceRandom;
 use rsc_actors::error::Result;
 use rsc_actors::storage::index_cache::Index;
 use rsc_protocol::ErrorCode;
 use rsc_store::confirmed;
+use tokio::time::Instant;
 
 use super::retention::{self, Visit};
 use super::{DataOperations, deletion, pending};

@@ -1,7 +1,5 @@
 //! Reserves a new group's metadata key, then activates the group or rolls the reservation back.
 
-use std::time::Instant;
-
 use rsc_actors::MAX_UNKNOWN_OUTCOME_RETRIES;
 use rsc_actors::error::{CoordinatorError, Corruption, InDoubt, Result};
 use rsc_actors::runtime::backoff::MutexBackoff;
@@ -13,6 +11,7 @@ use rsc_core::{Group, KeyOrder, LoadError, Loaded, Migration, StoreVersion, Tomb
 use rsc_protocol::controls::Controls;
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
 use rsc_store::{MutexToken, ReadResult, StoreError, WriteOutcome};
+use tokio::time::Instant;
 
 use super::GroupAdmin;
 use crate::metrics;

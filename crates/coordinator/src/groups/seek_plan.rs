@@ -1,7 +1,5 @@
 //! Resolves the cursors of a requested seek and counts its impact (protocol: "Seek").
 
-use std::time::Instant;
-
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::Storage;
 use rsc_actors::storage::seek::{self, COUNT_BUDGET, Streams};
@@ -10,6 +8,7 @@ use rsc_protocol::controls::{Position, Seek, SeekImpact};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_store::CountRange;
+use tokio::time::Instant;
 
 use crate::stream::layouts;
 

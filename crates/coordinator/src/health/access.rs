@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rsc_actors::Registry;
 use rsc_actors::storage::Storage;
 use rsc_protocol::GroupKey;
 use rsc_store::AccessCheck;
 use tokio::sync::Mutex;
+use tokio::time::Instant;
 
 const CACHE_TTL: Duration = Duration::from_secs(1);
 /// Short, because health requests wait for the check. The previous result is kept on timeout.

@@ -6,7 +6,7 @@ mod replicas;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::runtime::Runtime;
@@ -17,6 +17,7 @@ use rsc_protocol::GroupKey;
 use rsc_protocol::instance::ReplicaShortfall;
 use rsc_store::StoreError;
 use tokio::sync::Mutex;
+use tokio::time::Instant;
 
 use self::access::{AccessChecker, AccessProblem};
 use self::replicas::ReplicaChecker;

@@ -1,10 +1,11 @@
 //! Finds the Redis masters whose writes too few replicas confirm (protocol: "Replicas").
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rsc_actors::storage::Storage;
 use tokio::sync::Mutex;
+use tokio::time::Instant;
 
 use crate::metrics;
 

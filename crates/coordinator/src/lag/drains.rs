@@ -1,11 +1,12 @@
 //! Finds the consumer groups that hold up a scale-in. Performs no I/O.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rsc_actors::runtime::time::millis;
 use rsc_core::ShardSet;
 use rsc_protocol::{GroupKey, Timestamp};
+use tokio::time::Instant;
 
 use super::problems::stuck_shards;
 use super::sampler::{Readings, Sample, SampledGroup};

@@ -4,10 +4,11 @@
 //! number of shards nor the sample interval. Figures that do not change take three points in all.
 
 use std::collections::VecDeque;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rsc_actors::runtime::time::millis;
 use rsc_protocol::lag::{LagHistory, LagPoint, Rate};
+use tokio::time::Instant;
 
 use super::sampler::Sample;
 

@@ -3,12 +3,13 @@
 //! Their counters are read in turn, and a stream is sampled only if they changed.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rsc_actors::runtime::time::millis;
 use rsc_core::ShardSet;
 use rsc_protocol::GroupKey;
 use rsc_store::ShardCounters;
+use tokio::time::Instant;
 
 use super::sampler::{Sample, Sampler, Streams};
 use super::shard::ShardState;

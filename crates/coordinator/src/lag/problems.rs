@@ -1,13 +1,14 @@
 //! Finds the errors that samples show, and describes each with a hint. Performs no I/O.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rsc_core::ShardSet;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::lag::Backlog;
 use rsc_protocol::problems::{Problem, ProblemKind as Kind, Severity};
 use rsc_protocol::{GroupKey, pluralize, shell_quote};
+use tokio::time::Instant;
 
 use super::drains::StalledDrain;
 use super::sampler::Sample;

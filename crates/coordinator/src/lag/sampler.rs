@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dashmap::DashMap;
 use futures_util::{StreamExt, stream};
@@ -18,6 +18,7 @@ use rsc_protocol::problems::Problem;
 use rsc_protocol::{GroupKey, StoreRevision, Timestamp};
 use rsc_store::{MessageStore, SampleOptions, ShardSample};
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use super::drains::{self, StalledDrain, Unmanaged};
 use super::history::{Figures, History};

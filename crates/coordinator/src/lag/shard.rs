@@ -1,8 +1,9 @@
 //! Tracks one group's progress in one shard by comparing consecutive samples. Performs no I/O.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rsc_actors::runtime::time::millis;
+use tokio::time::Instant;
 
 use rsc_protocol::Timestamp;
 use rsc_protocol::lag::Backlog;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rsc_protocol::lag::Rate;
 use rsc_protocol::monitoring::EntryId;
@@ -10,6 +10,7 @@ use rsc_protocol::pending::{KeyReport, KeyState, ShardReport};
 use rsc_protocol::problems::ProblemKind::{self, MessageStuck, Stalled, Trimmed};
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{CounterScope, GroupSample, ShardSample, StreamSample};
+use tokio::time::Instant;
 
 use super::ordering::Wait;
 use super::sampler::{Readings, Sample, SampledGroup};

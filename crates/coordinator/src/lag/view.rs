@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rsc_actors::runtime::time::millis;
 use rsc_core::ShardSet;
@@ -10,6 +10,7 @@ use rsc_protocol::lag::{GroupLag, LagHistory, LagList, Rate, ShardLag};
 use rsc_protocol::problems::{Problem, ProblemKind, Severity};
 use rsc_protocol::streams::StreamSummary;
 use rsc_protocol::{GroupKey, pluralize};
+use tokio::time::Instant;
 
 use super::history::History;
 use super::sampler::{Entry, Sample, Sampler};

@@ -1,6 +1,6 @@
 //! Queries about a single group.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::runtime::time::{duration_between, millis};
@@ -11,6 +11,7 @@ use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::monitoring::{EntryId, HistoryEntry};
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{ReadResult, StoreError};
+use tokio::time::Instant;
 
 use super::Queries;
 use super::views::{self, group_response};

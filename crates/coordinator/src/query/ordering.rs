@@ -1,6 +1,6 @@
 //! Finds the shards that a group is waiting for after a resize (protocol: "Key order").
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use rsc_core::Group;
@@ -8,6 +8,7 @@ use rsc_protocol::GroupKey;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::{BlockingShard, OrderStatus};
 use rsc_store::{CountRange, MessageStore, SampleOptions, ShardSample, StoreError};
+use tokio::time::Instant;
 
 const MAX_CONCURRENT_SHARDS: usize = 8;
 /// The time for counting the pending messages of all shards.

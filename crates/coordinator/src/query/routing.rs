@@ -4,7 +4,7 @@
 //! groups come from a cache.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use moka::future::Cache;
@@ -16,6 +16,7 @@ use rsc_core::{MAX_INDEX_AGE, RoutingState, lifecycle};
 use rsc_protocol::routing::ProducerRouting;
 use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_store::{ReadResult, StoreError, confirmed};
+use tokio::time::Instant;
 
 use crate::stream::groups::candidates_in;
 

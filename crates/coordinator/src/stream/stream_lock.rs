@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rsc_actors::error::{CoordinatorError, Result, may_have_executed};
 use rsc_actors::runtime::Runtime;
@@ -12,6 +12,7 @@ use rsc_actors::runtime::timeout::report_progress;
 use rsc_actors::storage::Storage;
 use rsc_protocol::{ErrorCode, GroupKey, ShardSet, Timestamp};
 use rsc_store::MutexToken;
+use tokio::time::Instant;
 
 use super::unlock::HeldMutex;
 

@@ -3,12 +3,11 @@
 //! An abandoned mutex would block other instances until its TTL expires. Group actors do not use
 //! this module; they recover their own mutex in their next transaction.
 
-use std::time::Instant;
-
 use rsc_actors::runtime::backoff::MutexBackoff;
 use rsc_actors::storage::Storage;
 use rsc_protocol::GroupKey;
 use rsc_store::{MutexToken, StoreError};
+use tokio::time::Instant;
 
 use super::stream_lock::StreamLocks;
 

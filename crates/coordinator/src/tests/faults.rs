@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{Range, RangeInclusive};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
 
 use async_trait::async_trait;
 use rsc_core::{RoutingState, ScanReply, ScanRequest, ShardFence, ShardSet, StoreVersion, Tombstone, Write};
@@ -21,6 +20,7 @@ use rsc_store::{
     StoreError, StreamAdmin, StreamData, StreamMetadata, StreamReads, StreamSettings, Trim, WriteOutcome,
 };
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 /// The names under which the calls of [`MetadataStore`] are counted.
 const METADATA_CALLS: [&str; 9] = [

@@ -7,7 +7,7 @@ use std::future::poll_fn;
 use std::ops::RangeInclusive;
 use std::pin::Pin;
 use std::task::Poll;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use parking_lot::{Mutex, MutexGuard};
@@ -18,6 +18,7 @@ use rsc_store::{
     ErrorDetail, GroupIndex, LockResult, MetadataStore, MutexToken, ReadResult, RenewOutcome,
     ReplicaShortfall, StoreError, WriteOutcome,
 };
+use tokio::time::Instant;
 
 use super::rng::Rng;
 

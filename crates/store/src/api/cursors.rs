@@ -1,10 +1,9 @@
 //! Counts messages and moves consumer group cursors (protocol: "Seek").
 
-use std::time::Instant;
-
 use async_trait::async_trait;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{GroupKey, Timestamp};
+use tokio::time::Instant;
 
 use crate::api::types::StoreError;
 

@@ -1,59 +1,37 @@
-//! Clocks for the memory store.
+//! The time of the memory store.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use rsc_protocol::Timestamp;
+use tokio::time::Instant;
 
-/// The time source of the memory store.
-#[derive(Clone, Debug, Default)]
-pub enum Clock {
-    /// The system's wall clock.
-    #[default]
-    System,
-    /// A clock controlled by a test.
-    Manual(ManualClock),
+/// Starts at the system's time and then follows tokio's clock, which a test can pause.
+///
+/// Clones share the same time.
+#[derive(Clone, Debug)]
+pub(super) struct Clock {
+    origin: Instant,
+    /// The Unix time at `origin`, in milliseconds.
+    origin_ms: Arc<AtomicI64>,
 }
 
 impl Clock {
-    /// Returns the current time.
-    #[must_use]
-    pub fn now(&self) -> Timestamp {
-        match self {
-            Clock::System => {
-                let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-                Timestamp::from_millis(i64::try_from(since.as_millis()).unwrap_or(i64::MAX))
-            }
-            Clock::Manual(clock) => clock.now(),
-        }
+    pub(super) fn start() -> Self {
+        let origin_ms = millis(UNIX_EPOCH.elapsed().unwrap_or_default());
+        Clock { origin: Instant::now(), origin_ms: Arc::new(AtomicI64::new(origin_ms)) }
+    }
+
+    pub(super) fn now(&self) -> Timestamp {
+        Timestamp::from_millis(self.origin_ms.load(Ordering::SeqCst)).plus(millis(self.origin.elapsed()))
+    }
+
+    pub(super) fn jump(&self, by: Duration) {
+        self.origin_ms.fetch_add(millis(by), Ordering::SeqCst);
     }
 }
 
-/// A clock that only moves when set. Clones share the same time.
-#[derive(Clone, Debug, Default)]
-pub struct ManualClock(Arc<AtomicI64>);
-
-impl ManualClock {
-    /// Creates a clock set to `now`.
-    #[must_use]
-    pub fn at(now: Timestamp) -> Self {
-        ManualClock(Arc::new(AtomicI64::new(now.as_millis())))
-    }
-
-    /// Returns the current time.
-    #[must_use]
-    pub fn now(&self) -> Timestamp {
-        Timestamp::from_millis(self.0.load(Ordering::SeqCst))
-    }
-
-    /// Sets the time, which may move backwards.
-    pub fn set(&self, now: Timestamp) {
-        self.0.store(now.as_millis(), Ordering::SeqCst);
-    }
-
-    /// Moves the clock by `millis`, which may be negative.
-    pub fn advance(&self, millis: i64) {
-        self.0.fetch_add(millis, Ordering::SeqCst);
-    }
+fn millis(duration: Duration) -> i64 {
+    i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }

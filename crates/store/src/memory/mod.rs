@@ -19,7 +19,7 @@ use rsc_core::{RawFields, RoutingState, StoreVersion, Tombstone, Write, WriteKin
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, Timestamp};
 
-pub use self::clock::{Clock, ManualClock};
+use self::clock::Clock;
 pub use self::keyspace::{Content, Keyspace};
 use crate::api::traits::{GroupIndex, GroupStore, HealthCheck, MessageStore, MetadataStore};
 use crate::api::types::{
@@ -44,17 +44,16 @@ pub struct MemoryStore {
 const MAX_HISTORY_ENTRIES: usize = 1000;
 
 impl MemoryStore {
-    /// Creates an empty store on the system clock. `mutex_ttl` is raised to at least 1 ms.
+    /// Creates an empty store whose time follows tokio's clock. `mutex_ttl` is raised to at least 1 ms.
     #[must_use]
     pub fn new(keys: Keys, mutex_ttl: Duration) -> Self {
-        Self::with_clock(keys, mutex_ttl, Clock::System)
+        let mutex_ttl_ms = i64::try_from(mutex_ttl.as_millis()).unwrap_or(i64::MAX).max(1);
+        MemoryStore { keys, mutex_ttl_ms, clock: Clock::start(), keyspace: Arc::default() }
     }
 
-    /// Creates an empty store that uses `clock`.
-    #[must_use]
-    pub fn with_clock(keys: Keys, mutex_ttl: Duration, clock: Clock) -> Self {
-        let mutex_ttl_ms = i64::try_from(mutex_ttl.as_millis()).unwrap_or(i64::MAX).max(1);
-        MemoryStore { keys, mutex_ttl_ms, clock, keyspace: Arc::default() }
+    /// Moves the store's time ahead of tokio's clock, to simulate a jump of the Redis clock.
+    pub fn jump_clock(&self, by: Duration) {
+        self.clock.jump(by);
     }
 
     /// Accesses the keyspace atomically, for example to simulate data loss or corruption.

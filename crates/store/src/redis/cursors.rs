@@ -1,11 +1,10 @@
 //! Counts messages and moves consumer group cursors (protocol: "Seek").
 
-use std::time::Instant;
-
 use async_trait::async_trait;
 use rsc_protocol::keys::{fence_key, shard_key};
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_redis::{CommandError, ConnectionRole};
+use tokio::time::Instant;
 
 use super::RedisStore;
 use super::reply::{number, parse_id, row, text};
@@ -44,7 +43,7 @@ impl Cursors for RedisStore {
         // Redis checks permissions first, and then rejects the empty ID.
         let probe =
             redis::cmd("XGROUP").arg("SETID").arg(&key).arg(group.consumer_group()).arg("").to_owned();
-        let deadline = tokio::time::Instant::now() + self.command_timeout;
+        let deadline = Instant::now() + self.command_timeout;
         match self.client.command(ConnectionRole::Default, &key, &probe, deadline).await {
             Ok(_) => Ok(true),
             Err(CommandError::Rejected(error)) => Ok(!error.is_permission_denied()),

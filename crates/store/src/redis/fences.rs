@@ -1,7 +1,7 @@
 //! Runs `fence.lua` and `scan.lua`, and parses their replies (protocol: "Key order").
 
 use std::collections::{BTreeMap, HashMap};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -15,6 +15,7 @@ use rsc_protocol::keys::{fence_key, shard_key};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::{MAX_SHARD_COUNT, ShardLayout};
 use rsc_redis::{KeyHint, WrongTypeError};
+use tokio::time::Instant;
 
 use super::RedisStore;
 use super::reply::{bytes, list, number, optional, parse_id, row, unexpected};

@@ -1,11 +1,12 @@
 //! Remembers which messages are too large to read again (protocol: "Lag and message flow").
 
 use std::collections::HashMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use redis::Value;
 use rsc_redis::{CommandError, ConnectionRole};
+use tokio::time::Instant;
 
 use super::RedisStore;
 use super::reply::{row, text};

@@ -5,7 +5,7 @@ macro_rules! contract_tests {
     ($($module:ident { $($case:ident $(with $mutex_ttl_ms:literal)?),* $(,)? })*) => {
         mod memory {
             $(mod $module {$(
-                #[tokio::test]
+                #[tokio::test(start_paused = true)]
                 async fn $case() {
                     let ttl = std::time::Duration::from_millis(0 $(+ $mutex_ttl_ms)?);
                     let world = crate::support::backend::Backend::memory(crate::contract::or_long(ttl));

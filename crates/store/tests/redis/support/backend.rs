@@ -48,7 +48,7 @@ impl Backend {
         Backend { store: Arc::new(store), keys: settings.keys, raw: RawAccess::Redis(server) }
     }
 
-    /// Creates an in-memory store that uses the system clock.
+    /// Creates an in-memory store.
     pub(crate) fn memory(mutex_ttl: Duration) -> Self {
         let keys = Keys::default();
         let store = MemoryStore::new(keys.clone(), mutex_ttl);

@@ -4,11 +4,12 @@ pub(crate) mod backend;
 pub(crate) mod stores;
 
 use std::future::Future;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rsc_core::{StoreVersion, Write, WriteKind};
 use rsc_protocol::{GroupKey, StoreRevision, Timestamp};
 use rsc_store::{GroupStore, LockResult, MetadataStore, MutexToken, RedisStore, WriteOutcome};
+use tokio::time::Instant;
 
 /// Polls `condition` until it holds. Panics after 20 seconds.
 pub(crate) async fn eventually<F: Future<Output = bool>>(
