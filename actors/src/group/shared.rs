@@ -34,9 +34,6 @@ pub trait TestHooks: Send + Sync {
     /// Runs at the start of an engine call.
     fn before_decision(&self, commands: &[Command]);
 
-    /// Runs after the supervisor has read the group index.
-    fn after_index_refresh(&self);
-
     /// Runs if applying a peer's changes gave another result than a full load.
     fn on_cache_mismatch(&self, cached: &rsc_core::Loaded, stored: &rsc_core::Loaded);
 }

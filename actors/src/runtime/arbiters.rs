@@ -3,34 +3,24 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use actix::Arbiter;
 use actix_rt::ArbiterHandle;
 
+use super::threads::{Thread, Threads};
 use super::watchdog::{Watchdog, monitor_arbiter};
 
 /// A pool of actix arbiters (single-threaded runtimes). Dropping it stops them.
 pub struct ArbiterPool {
-    arbiters: Vec<Arbiter>,
+    arbiters: Vec<Thread>,
     next: AtomicUsize,
-}
-
-impl Drop for ArbiterPool {
-    fn drop(&mut self) {
-        for arbiter in &self.arbiters {
-            let _was_running = arbiter.stop();
-        }
-    }
 }
 
 impl ArbiterPool {
     /// Starts `count` arbiters, at least one, monitored by `watchdog`. Requires a running actix
     /// system.
-    pub(crate) fn start(count: usize, watchdog: &Arc<Watchdog>) -> Self {
-        let arbiters: Vec<Arbiter> = (0..count.max(1)).map(|_| Arbiter::new()).collect();
+    pub(crate) fn start(threads: Threads, count: usize, watchdog: &Arc<Watchdog>) -> Self {
+        let arbiters: Vec<Thread> = (0..count.max(1)).map(|_| Thread::start(threads)).collect();
         for (worker, arbiter) in arbiters.iter().enumerate() {
-            // Round trips dominate a transaction's cost, so avoid a thread switch for each.
-            arbiter.spawn_fn(rsc_store::use_thread_local_connections);
-            arbiter.spawn(monitor_arbiter(Arc::clone(watchdog), worker));
+            arbiter.handle().spawn(monitor_arbiter(Arc::clone(watchdog), worker));
         }
         ArbiterPool { arbiters, next: AtomicUsize::new(0) }
     }

@@ -1,31 +1,23 @@
 //! The thread for work that grows with the number of groups.
 
-use actix::Arbiter;
 use tokio::sync::oneshot;
 use tracing::Instrument;
 
+use super::threads::{Thread, Threads};
 use crate::error::{CoordinatorError, Result};
 
 /// A thread with its own Redis connections that serves no heartbeats. Dropping it stops it.
-pub struct Background(Arbiter);
-
-impl Drop for Background {
-    fn drop(&mut self) {
-        let _was_running = self.0.stop();
-    }
-}
+pub struct Background(Thread);
 
 impl Background {
     /// Requires a running actix system.
-    pub(crate) fn start() -> Self {
-        let arbiter = Arbiter::new();
-        arbiter.spawn_fn(rsc_store::use_thread_local_connections);
-        Background(arbiter)
+    pub(crate) fn start(threads: Threads) -> Self {
+        Background(Thread::start(threads))
     }
 
     /// Runs a detached task.
     pub fn spawn<F: Future<Output = ()> + 'static>(&self, task: impl FnOnce() -> F + Send + 'static) {
-        self.0.spawn_fn(move || drop(actix_rt::spawn(task())));
+        self.0.handle().spawn_fn(move || drop(actix_rt::spawn(task())));
     }
 
     /// Runs `task` and returns its output. Dropping the returned future cancels the task.

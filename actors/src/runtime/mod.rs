@@ -1,9 +1,11 @@
-//! Threads, timeouts and shutdown.
+//! Threads, periodic jobs, timeouts and shutdown.
 
 mod arbiters;
 pub(crate) mod background;
 pub mod backoff;
+mod job;
 mod shutdown;
+mod threads;
 pub mod time;
 pub mod timeout;
 pub(crate) mod watchdog;
@@ -14,7 +16,9 @@ use tokio::time::Instant;
 
 pub use self::arbiters::ArbiterPool;
 pub use self::background::Background;
+pub use self::job::Job;
 pub use self::shutdown::Shutdown;
+pub use self::threads::Threads;
 use self::watchdog::Watchdog;
 use crate::config::CoordinatorSettings;
 
@@ -31,16 +35,28 @@ pub struct Runtime {
 }
 
 impl Runtime {
-    pub(crate) fn start(settings: &CoordinatorSettings) -> Self {
+    pub(crate) fn start(settings: &CoordinatorSettings, threads: Threads) -> Self {
         let started = Instant::now();
         let watchdog = Arc::new(Watchdog::new(settings.shortest_lease(), settings.workers, started));
-        let arbiters = ArbiterPool::start(settings.workers, &watchdog);
+        let arbiters = ArbiterPool::start(threads, settings.workers, &watchdog);
         Self {
             arbiters,
-            background: Arc::new(Background::start()),
+            background: Arc::new(Background::start(threads)),
             watchdog,
             shutdown: Shutdown::default(),
             started,
         }
+    }
+
+    /// Repeats `job` on the background thread until the shutdown starts.
+    pub fn start_job(&self, job: impl Job) {
+        let terminating = self.shutdown.terminating();
+        self.background.spawn(move || job::repeat(job, terminating));
+    }
+
+    /// Like [`Self::start_job`], for a job that must not wait for the work on the background thread.
+    pub(crate) fn start_job_on_arbiter(&self, job: impl Job) {
+        let terminating = self.shutdown.terminating();
+        self.arbiters.arbiter(0).spawn_fn(move || drop(actix_rt::spawn(job::repeat(job, terminating))));
     }
 }

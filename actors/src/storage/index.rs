@@ -106,7 +106,7 @@ fn decode(
     }
 }
 
-/// Removes a deleted group from the index. The supervisor retries if this fails.
+/// Removes a deleted group from the index. The index refresh retries if this fails.
 pub async fn remove(storage: &Storage, group: &GroupKey) {
     if let Err(error) = storage.store.index_remove(group).await {
         tracing::warn!(%group, %error, "failed to remove deleted group from index");

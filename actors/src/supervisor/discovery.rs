@@ -15,6 +15,8 @@ use tokio::time::Instant;
 use super::spawn::ensure_actor;
 use crate::group::grace::version_poll_interval;
 use crate::group::shared::Shared;
+use crate::metrics;
+use crate::runtime::Job;
 use crate::storage::index::{self, IndexEntry};
 use crate::storage::index_cache::Entry;
 
@@ -22,31 +24,79 @@ const MAX_CONCURRENT_READS: usize = 8;
 /// Groups with members are polled more often anyway, so this delays only those without.
 const MAX_POLLS_PER_REFRESH: usize = 2_000;
 
+/// Starts an actor for every group in the index, and repairs the index.
+pub(super) struct IndexRefresh {
+    shared: Arc<Shared>,
+    passes: usize,
+}
+
+impl IndexRefresh {
+    pub(super) fn new(shared: Arc<Shared>) -> Self {
+        IndexRefresh { shared, passes: 0 }
+    }
+}
+
+impl Job for IndexRefresh {
+    const NAME: &'static str = "index_refresh";
+    const RUNS_AT_START: bool = true;
+
+    async fn run_once(&mut self) {
+        let turn = self.passes;
+        self.passes = self.passes.wrapping_add(1);
+        let result = refresh_index(&self.shared, turn).await;
+        metrics::index_refreshed(result.is_ok());
+        if let Err(error) = result {
+            tracing::warn!(%error, "failed to read the group index");
+        }
+    }
+
+    async fn wait(&self, _: Duration) {
+        tokio::time::sleep(self.shared.storage.settings.index_refresh_interval).await;
+    }
+}
+
+/// Notices when a peer changes a group that has members, or when Redis loses its writes.
+pub(super) struct VersionPoll {
+    pub(super) shared: Arc<Shared>,
+}
+
+impl Job for VersionPoll {
+    const NAME: &'static str = "version_poll";
+
+    async fn run_once(&mut self) {
+        poll_active_groups(&self.shared).await;
+    }
+
+    async fn wait(&self, _: Duration) {
+        tokio::time::sleep(version_poll_interval(self.shared.storage.settings.shortest_lease())).await;
+    }
+}
+
 /// Reconciles the registry with the group index, then polls the versions of indexed groups.
 ///
 /// `turn` counts the refreshes. Beyond [`MAX_POLLS_PER_REFRESH`] groups, they are polled in turns.
-pub(super) async fn refresh_index(shared: Arc<Shared>, turn: usize) -> Result<(), StoreError> {
+async fn refresh_index(shared: &Arc<Shared>, turn: usize) -> Result<(), StoreError> {
     let registry = &shared.registry;
     let index = shared.catalog.index.read(Duration::ZERO).await?;
     let (indexed, unindexed): (Vec<&Entry>, Vec<&Entry>) =
         index.entries.iter().partition(|entry| entry.key.is_some());
     let has_actor = |entry: &Entry| entry.candidates.iter().any(|group| registry.contains(group));
     let new_entries = indexed.iter().filter(|entry| !has_actor(entry));
-    run_all(new_entries.map(|entry| discover(&shared, entry))).await;
+    run_all(new_entries.map(|entry| discover(shared, entry))).await;
 
     let unindexed_groups = unindexed.iter().flat_map(|entry| &entry.candidates);
-    run_all(unindexed_groups.map(|group| check_unindexed(&shared, group))).await;
+    run_all(unindexed_groups.map(|group| check_unindexed(shared, group))).await;
 
     let turns = indexed.len().div_ceil(MAX_POLLS_PER_REFRESH).max(1);
     let indexed_groups = indexed.iter().skip(turn % turns).step_by(turns).flat_map(|entry| &entry.candidates);
-    run_all(indexed_groups.map(|group| poll_version(&shared, group))).await;
+    run_all(indexed_groups.map(|group| poll_version(shared, group))).await;
     Ok(())
 }
 
 /// Polls the version of every group that had members after its last transaction.
 ///
 /// This runs often enough for the shortest lease, so it skips groups that can wait for the next run.
-pub(super) async fn poll_active_groups(shared: Arc<Shared>) {
+async fn poll_active_groups(shared: &Shared) {
     let mut groups = shared.registry.groups();
     let settings = &shared.storage.settings;
     let now = Instant::now();
@@ -65,7 +115,7 @@ pub(super) async fn poll_active_groups(shared: Arc<Shared>) {
         }
         is_due
     });
-    run_all(groups.iter().map(|group| poll_version(&shared, group))).await;
+    run_all(groups.iter().map(|group| poll_version(shared, group))).await;
 }
 
 async fn run_all(reads: impl Iterator<Item = impl Future<Output = ()>>) {

@@ -11,7 +11,9 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::actor::Supervisor;
+use super::discovery::{IndexRefresh, VersionPoll};
 use super::spawn::ensure_actor;
+use super::tombstones::TombstoneRemoval;
 use crate::config::CoordinatorSettings;
 use crate::error::{Absence, CoordinatorError, Result, TxnError};
 use crate::group::engine;
@@ -22,9 +24,9 @@ use crate::handle::inbox::{CloseReason, PushError, enable_wake_coalescing};
 use crate::handle::message::{Reply, Request, WatchStream, count_reply};
 use crate::handle::registry::{GroupHandle, Registry};
 use crate::metrics;
-use crate::runtime::Runtime;
 use crate::runtime::timeout::report_progress;
 use crate::runtime::watchdog::monitor_request_thread;
+use crate::runtime::{Job, Runtime, Threads};
 use crate::storage::Storage;
 use crate::storage::catalog::{Catalog, Presence};
 use crate::storage::index_cache::IndexCache;
@@ -42,18 +44,19 @@ pub struct Actors {
 }
 
 impl Actors {
-    /// Starts the supervisor and the threads that run group actors.
+    /// Starts the supervisor and the threads that run group actors, but no periodic job.
     ///
     /// Must be called inside an actix system. The store does not have to be reachable. An actor
     /// sends to `watch_requests` when its stream has a resize to drive or to check.
     pub fn start(
         settings: CoordinatorSettings,
         store: Arc<dyn GroupStore>,
+        threads: Threads,
         watch_requests: mpsc::UnboundedSender<WatchStream>,
         hooks: Option<Arc<dyn TestHooks>>,
     ) -> Self {
         let settings = settings.clamped();
-        let runtime = Arc::new(Runtime::start(&settings));
+        let runtime = Arc::new(Runtime::start(&settings, threads));
         let registry = Arc::<Registry>::default();
         let index =
             IndexCache::new(Arc::clone(&store), Arc::clone(&registry), Arc::clone(&runtime.background));
@@ -71,6 +74,24 @@ impl Actors {
         });
         Supervisor::spawn(&shared);
         Actors { shared }
+    }
+
+    /// Starts the periodic jobs that follow peers and remove tombstones. Call once.
+    pub fn start_jobs(&self) {
+        let shared = &self.shared;
+        shared.runtime.start_job_on_arbiter(self.index_refresh());
+        shared.runtime.start_job_on_arbiter(self.version_poll());
+        shared.runtime.start_job_on_arbiter(TombstoneRemoval { store: Arc::clone(&shared.storage.store) });
+    }
+
+    /// Returns the job that starts an actor for every group in the index, and repairs the index.
+    pub fn index_refresh(&self) -> impl Job + use<> {
+        IndexRefresh::new(Arc::clone(&self.shared))
+    }
+
+    /// Returns the job that wakes the actors of groups with members if their stored version has changed.
+    pub fn version_poll(&self) -> impl Job + use<> {
+        VersionPoll { shared: Arc::clone(&self.shared) }
     }
 
     /// Returns the catalog of groups, which also gives access to the store.

@@ -1,4 +1,4 @@
-//! The supervisor actor: starts group actors, restarts crashed ones and repairs the group index.
+//! Starts group actors, restarts crashed ones and repairs the group index.
 
 #[cfg(test)]
 mod actix_assumptions;
@@ -6,3 +6,4 @@ mod actor;
 mod discovery;
 pub(crate) mod dispatch;
 mod spawn;
+mod tombstones;

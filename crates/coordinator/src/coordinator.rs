@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rsc_actors::error::{CoordinatorError, Result};
-use rsc_actors::runtime::Runtime;
+use rsc_actors::runtime::Threads;
 use rsc_actors::{Actors, CoordinatorSettings, Request, Response, TestHooks};
 use rsc_core::Command;
 use rsc_protocol::{GroupKey, HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse};
@@ -13,17 +13,21 @@ use rsc_store::GroupStore;
 use tokio::sync::{Notify, mpsc};
 
 use crate::admin::task::AdminTasks;
+use crate::data::DataOperations;
 use crate::data::retention_holders::HeldRetention;
-use crate::data::{self, DataOperations};
+use crate::data::worker::RetentionWorker;
 use crate::groups::GroupAdmin;
 use crate::health::Health;
-use crate::lag::sampler::Sampler;
+use crate::lag::sampler::{Sampler, Sampling};
+use crate::memory::MemoryCheck;
+use crate::query::Queries;
+use crate::query::health::HealthScan;
 use crate::query::routing::Routing;
 use crate::query::streams::StreamReader;
-use crate::query::{self, Queries};
+use crate::resize::Resizes;
 use crate::resize::drain::DrainChecker;
+use crate::resize::fence_check::FenceCheck;
 use crate::resize::watcher::Watches;
-use crate::resize::{Resizes, fence_check};
 use crate::stream::stream_lock::StreamLocks;
 
 /// A handle to the coordinator. Cheap to clone and usable from any thread.
@@ -35,10 +39,10 @@ pub struct Coordinator {
     groups: Arc<GroupAdmin>,
     resizes: Arc<Resizes>,
     data: Arc<DataOperations>,
-    queries: Arc<Queries>,
+    pub(crate) queries: Arc<Queries>,
     reader: Arc<StreamReader>,
     routing: Arc<Routing>,
-    sampler: Arc<Sampler>,
+    pub(crate) sampler: Arc<Sampler>,
     health: Arc<Health>,
     #[cfg(test)]
     pub(crate) hooks: Arc<crate::tests::Hooks>,
@@ -52,11 +56,22 @@ impl std::fmt::Debug for Coordinator {
 }
 
 impl Coordinator {
-    /// Starts the actors and the background work.
+    /// Starts the actors on their own threads, and the periodic jobs.
     ///
     /// Must be called inside an actix system that keeps running until [`Coordinator::stopped`]
     /// resolves. The store does not have to be reachable.
     pub fn start(settings: CoordinatorSettings, store: Arc<dyn GroupStore>) -> Coordinator {
+        let coordinator = Self::start_without_jobs(settings, store, Threads::Dedicated);
+        coordinator.start_jobs();
+        coordinator
+    }
+
+    /// Like [`Self::start`], but does only the work that requests cause. Tests use this.
+    pub fn start_without_jobs(
+        settings: CoordinatorSettings,
+        store: Arc<dyn GroupStore>,
+        threads: Threads,
+    ) -> Coordinator {
         #[cfg(test)]
         let hooks = Arc::<crate::tests::Hooks>::default();
         #[cfg(test)]
@@ -65,7 +80,7 @@ impl Coordinator {
         let actor_hooks: Option<Arc<dyn TestHooks>> = None;
 
         let (watch_sender, watch_requests) = mpsc::unbounded_channel();
-        let actors = Actors::start(settings, store, watch_sender, actor_hooks);
+        let actors = Actors::start(settings, store, threads, watch_sender, actor_hooks);
         let runtime = actors.runtime();
         let catalog = actors.catalog();
         let storage = &catalog.storage;
@@ -114,7 +129,7 @@ impl Coordinator {
         });
 
         runtime.arbiters.spawn(Arc::clone(&resizes).serve(watch_requests));
-        let coordinator = Coordinator {
+        Coordinator {
             actors,
             groups,
             resizes,
@@ -126,29 +141,23 @@ impl Coordinator {
             health,
             #[cfg(test)]
             hooks,
-        };
-        coordinator.start_background_work();
-        coordinator
+        }
     }
 
-    /// Starts the health scan, the lag sampler, the memory and fence checks, and the retention worker.
-    fn start_background_work(&self) {
+    /// Starts every periodic job that the store and the settings allow.
+    pub(crate) fn start_jobs(&self) {
         let runtime = self.actors.runtime();
-        let queries = Arc::clone(&self.queries);
-        let sampler = Arc::clone(&self.sampler);
-        spawn_until_shutdown(runtime, move || async move { query::health::scan(&queries).await });
-        spawn_until_shutdown(runtime, move || sampler.run());
-        let sampler = Arc::clone(&self.sampler);
-        let data = Arc::clone(&self.data);
-        spawn_until_shutdown(runtime, move || async move {
-            sampler.watch_memory(&data).await;
-        });
-        let resizes = Arc::clone(&self.resizes);
-        spawn_until_shutdown(runtime, move || fence_check::run(resizes));
-        let data = Arc::clone(&self.data);
-        runtime.background.spawn(move || data::worker::run(data));
-        let data = Arc::clone(&self.data);
-        runtime.background.spawn(move || data::pressure::run(data));
+        self.actors.start_jobs();
+        runtime.start_job(HealthScan::new(Arc::clone(&self.queries)));
+        runtime.start_job(RetentionWorker::new(Arc::clone(&self.data)));
+        if self.actors.catalog().storage.store.message_store().is_none() {
+            return;
+        }
+        runtime.start_job(FenceCheck::new(Arc::clone(&self.resizes)));
+        runtime.start_job(MemoryCheck::new(Arc::clone(&self.data), Arc::clone(&self.sampler)));
+        if !self.settings().lag.sample_interval.is_zero() {
+            runtime.start_job(Sampling::new(Arc::clone(&self.sampler)));
+        }
     }
 
     /// Processes a member's heartbeat (protocol: "Heartbeats").
@@ -268,20 +277,6 @@ impl Coordinator {
     pub async fn stopped(&self, timeout: Duration) -> Result<(), usize> {
         self.actors.runtime().shutdown.stopped(timeout).await
     }
-}
-
-/// Runs `task` on the background thread. The shutdown interrupts it anywhere, so it must only read.
-fn spawn_until_shutdown<F: Future<Output = ()> + 'static>(
-    runtime: &Runtime,
-    task: impl FnOnce() -> F + Send + 'static,
-) {
-    let terminating = runtime.shutdown.terminating();
-    runtime.background.spawn(move || async move {
-        tokio::select! {
-            () = task() => {}
-            () = terminating => {}
-        }
-    });
 }
 
 /// Keeps one entry for a shard that is both owned and revoking (protocol: "Heartbeat request").

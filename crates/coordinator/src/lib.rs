@@ -17,9 +17,10 @@
 //!
 //! | Module | Handle | Responsibility |
 //! | --- | --- | --- |
-//! | `coordinator` | [Coordinator] | Startup, heartbeats and shutdown |
+//! | `coordinator` | [Coordinator] | Startup, periodic jobs, heartbeats and shutdown |
 //! | `groups` | [GroupAdmin] | Creating, controlling and deleting groups |
-//! | `lag` | [Sampler] | Sampling lag and memory, and detecting stalls |
+//! | `memory` | | Polling the memory of the Redis nodes |
+//! | `lag` | [Sampler] | Sampling lag, and detecting stalls |
 //! | `data` | [DataOperations] | Retention, stream deletion, dead letters and shard repair |
 //! | `resize` | [Resizes] | Changing a stream's shard count |
 //! | `admin` | | Validating and running admin requests |
@@ -34,6 +35,7 @@ mod data;
 mod groups;
 mod health;
 mod lag;
+mod memory;
 mod metrics;
 mod query;
 mod resize;
@@ -61,5 +63,6 @@ pub use query::streams::{MessagesQuery, StreamReader};
 pub use resize::Resizes;
 pub use resize::commands::{RollbackOutcome, ScaleOutcome};
 pub use rsc_actors::error::{CoordinatorError, InDoubt};
+pub use rsc_actors::runtime::Threads;
 pub use rsc_actors::{ActorStatus, CoordinatorSettings, LagSettings};
 pub use rsc_store::{DeadLetterAction, NodeMemory, TRACE_TARGET};

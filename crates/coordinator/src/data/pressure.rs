@@ -5,7 +5,6 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
@@ -14,19 +13,12 @@ use rsc_actors::storage::index_cache::Index;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::streams::DEFAULT_RETENTION_MEMORY_PERCENT;
 use rsc_store::{MessageStore, NodeMemory, ShardSize};
-use tokio::time::Instant;
 
 use super::pressure_plan::{Candidate, oldest_counts};
 use super::stream::{MAX_IN_FLIGHT, failed};
 use super::worker::report;
 use super::{DataOperations, retention};
 
-/// At 1% of `maxmemory` a second, a node is full 20 s after it passes the threshold.
-const MIN_DELAY: Duration = Duration::from_secs(1);
-const MAX_DELAY: Duration = Duration::from_secs(3);
-/// After a check that found nothing to trim, the next one waits this many times as long as it took.
-const IDLE_DELAY_FACTOR: u32 = 10;
-const MAX_IDLE_DELAY: Duration = Duration::from_secs(10);
 /// Trimming goes this far, so that a busy node is not measured again every second.
 const TARGET_PERCENT: u64 = 76;
 /// A full node that hides its figures loses one in this many bytes of its candidates.
@@ -37,57 +29,37 @@ const MAX_CANDIDATES: usize = 512;
 /// of this name.
 const MUTEX_NAME: &str = ".";
 
-/// The result of a check.
+/// The result of an attempt to free memory.
 #[derive(Clone, Copy)]
-enum Checked {
+pub(crate) enum Relief {
     NothingToTrim,
     Trimmed,
+    Failed,
 }
 
-/// Checks the memory of every node until shutdown.
-pub(crate) async fn run(data: Arc<DataOperations>) {
-    if data.storage.store.message_store().is_none() {
-        return;
-    }
-    let mut delay = MIN_DELAY;
-    loop {
-        tokio::select! {
-            () = tokio::time::sleep(delay) => {}
-            () = data.runtime.shutdown.terminating() => return,
-        }
-        let started = Instant::now();
-        // A task of its own, so that a panic ends only this check.
-        let result = tokio::spawn(check(Arc::clone(&data))).await;
-        let elapsed = started.elapsed();
-        delay = match result {
-            // A real backlog keeps a node short of memory, and each check then inspects all its shards.
-            Ok(Ok(Checked::NothingToTrim)) => (elapsed * IDLE_DELAY_FACTOR).clamp(MIN_DELAY, MAX_IDLE_DELAY),
-            _ => elapsed.clamp(MIN_DELAY, MAX_DELAY),
-        };
-        match result {
-            Ok(result) => report("*", "trim", result.map(drop)),
-            Err(error) => tracing::error!(%error, "memory check panicked"),
-        }
-    }
+/// Trims acknowledged messages on those of `nodes` that are short of memory.
+pub(crate) async fn relieve(data: &DataOperations, nodes: &BTreeMap<String, NodeMemory>) -> Relief {
+    try_relieve(data, nodes).await.unwrap_or_else(|error| {
+        report("*", "trim", Err(error));
+        Relief::Failed
+    })
 }
 
-async fn check(data: Arc<DataOperations>) -> Result<Checked> {
+async fn try_relieve(data: &DataOperations, nodes: &BTreeMap<String, NodeMemory>) -> Result<Relief> {
     let messages = data.storage.messages()?;
-    // The health check reports that Redis is unavailable.
-    let Ok(nodes) = messages.memory_by_node().await else { return Ok(Checked::NothingToTrim) };
     if !nodes.values().any(is_short) {
-        return Ok(Checked::NothingToTrim);
+        return Ok(Relief::NothingToTrim);
     }
     let mut candidates = BTreeMap::new();
-    for (node, sizes) in shards_on_short_nodes(&data, &nodes).await? {
+    for (node, sizes) in shards_on_short_nodes(data, nodes).await? {
         candidates.insert(node, find_candidates(messages, sizes).await);
     }
     if candidates.values().all(Vec::is_empty) {
-        return Ok(Checked::NothingToTrim);
+        return Ok(Relief::NothingToTrim);
     }
-    let Some(_guard) = data.runtime.shutdown.try_guard() else { return Ok(Checked::NothingToTrim) };
-    data.locks.locked(MUTEX_NAME, |_| free_nodes(&data, candidates)).await?;
-    Ok(Checked::Trimmed)
+    let Some(_guard) = data.runtime.shutdown.try_guard() else { return Ok(Relief::NothingToTrim) };
+    data.locks.locked(MUTEX_NAME, |_| free_nodes(data, candidates)).await?;
+    Ok(Relief::Trimmed)
 }
 
 fn is_short(memory: &NodeMemory) -> bool {

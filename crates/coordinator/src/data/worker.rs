@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use rand::seq::SliceRandom;
 use rsc_actors::error::Result;
+use rsc_actors::runtime::Job;
 use rsc_actors::storage::index_cache::Index;
 use rsc_protocol::ErrorCode;
 use rsc_store::confirmed;
@@ -26,33 +27,42 @@ const MIN_INTERVALS_PER_VISIT: u32 = 30;
 /// When this instance last visited each stream with default retention, by prefix.
 type LastVisits = HashMap<String, Instant>;
 
-/// Runs a pass every index refresh interval, and after a change on this instance, until shutdown.
-pub(crate) async fn run(data: Arc<DataOperations>) {
-    let mut last_visits = LastVisits::new();
-    loop {
-        let started = Instant::now();
-        // A task of its own, so that a panic ends only this pass.
-        let task = tokio::spawn(confirmed(pass(Arc::clone(&data), last_visits)));
-        last_visits = task.await.unwrap_or_else(|error| {
-            tracing::error!(%error, "retention pass panicked");
-            LastVisits::new()
-        });
+/// Runs a pass every index refresh interval, and after a change on this instance.
+pub(crate) struct RetentionWorker {
+    data: Arc<DataOperations>,
+    last_visits: LastVisits,
+}
+
+impl RetentionWorker {
+    pub(crate) fn new(data: Arc<DataOperations>) -> Self {
+        RetentionWorker { data, last_visits: LastVisits::new() }
+    }
+}
+
+impl Job for RetentionWorker {
+    const NAME: &'static str = "retention";
+    const RUNS_AT_START: bool = true;
+
+    async fn run_once(&mut self) {
+        confirmed(pass(&self.data, &mut self.last_visits)).await;
+    }
+
+    async fn wait(&self, last_pass: Duration) {
         // With very many streams, spend at most half of the time on them.
-        let delay = data.storage.settings.index_refresh_interval.max(started.elapsed());
+        let delay = self.data.storage.settings.index_refresh_interval.max(last_pass);
         tokio::select! {
             () = tokio::time::sleep(delay) => {}
-            () = data.retention_changed.notified() => {}
-            () = data.runtime.shutdown.terminating() => return,
+            () = self.data.retention_changed.notified() => {}
         }
     }
 }
 
-async fn pass(data: Arc<DataOperations>, mut last_visits: LastVisits) -> LastVisits {
+async fn pass(data: &Arc<DataOperations>, last_visits: &mut LastVisits) {
     let streams = match data.storage.store.all_stream_settings().await {
         Ok(streams) => streams,
         Err(error) => {
             tracing::warn!(%error, "failed to read stream settings");
-            return last_visits;
+            return;
         }
     };
     data.held.retain(|prefix| streams.get(prefix).is_some_and(|stream| stream.retention_window_ms.is_some()));
@@ -62,13 +72,13 @@ async fn pass(data: Arc<DataOperations>, mut last_visits: LastVisits) -> LastVis
     let mut due = Vec::new();
     let mut with_operator_window = Vec::new();
     for (prefix, settings) in streams {
-        let Some(_guard) = data.runtime.shutdown.try_guard() else { return last_visits };
+        let Some(_guard) = data.runtime.shutdown.try_guard() else { return };
         if !settings.pending.is_empty() {
-            let resume = |token| pending::resume(&data, &prefix, token);
+            let resume = |token| pending::resume(data, &prefix, token);
             report(&prefix, "pending", data.locks.locked(&prefix, resume).await);
         }
         if settings.deletion.is_some() {
-            let finish = |token| deletion::finish(&data, &prefix, token);
+            let finish = |token| deletion::finish(data, &prefix, token);
             report(&prefix, "delete_stream", data.locks.locked(&prefix, finish).await);
         } else if settings.has_operator_window() {
             with_operator_window.push(prefix);
@@ -81,21 +91,20 @@ async fn pass(data: Arc<DataOperations>, mut last_visits: LastVisits) -> LastVis
         }
     }
     if held_back.is_empty() && due.is_empty() && with_operator_window.is_empty() {
-        return last_visits;
+        return;
     }
     match data.catalog.index.read(Duration::ZERO).await {
         Ok(index) => {
             // Streams that are held back take turns of their own, so that their alerts clear soon.
-            trim_in_turn(&data, &index, held_back, &mut last_visits).await;
-            trim_in_turn(&data, &index, due, &mut last_visits).await;
+            trim_in_turn(data, &index, held_back, last_visits).await;
+            trim_in_turn(data, &index, due, last_visits).await;
             for prefix in with_operator_window {
-                let visit = retention::trim(&data, &prefix, &index.candidates_of(&prefix)).await;
+                let visit = retention::trim(data, &prefix, &index.candidates_of(&prefix)).await;
                 report(&prefix, "trim", visit.map(drop));
             }
         }
         Err(error) => tracing::warn!(%error, "failed to read the group index for retention"),
     }
-    last_visits
 }
 
 /// Trims the streams that have waited longest, within [`DEFAULT_RETENTION_READS_PER_PASS`].

@@ -9,6 +9,7 @@ use futures_util::{StreamExt, stream};
 use parking_lot::{Mutex, RwLock};
 use rsc_actors::LagSettings;
 use rsc_actors::error::{CoordinatorError, Result};
+use rsc_actors::runtime::Job;
 use rsc_actors::storage::Storage;
 use rsc_actors::storage::catalog::Catalog;
 use rsc_core::{Group, KeyOrder, Settings, ShardSet};
@@ -17,13 +18,12 @@ use rsc_protocol::pending::ShardReport;
 use rsc_protocol::problems::Problem;
 use rsc_protocol::{GroupKey, StoreRevision, Timestamp};
 use rsc_store::{MessageStore, SampleOptions, ShardSample};
-use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::drains::{self, StalledDrain, Unmanaged};
+use super::filling::MemoryReport;
 use super::history::{Figures, History};
 use super::long_jobs;
-use super::memory::MemoryReport;
 use super::ordering::Wait;
 use super::problems;
 use super::rates::{Interval, Rates};
@@ -43,10 +43,31 @@ pub struct Sampler {
     pub(super) settings: LagSettings,
     pub(super) groups: DashMap<GroupKey, Entry>,
     pub(super) memory: RwLock<MemoryReport>,
-    /// Wakes the memory check, which uses the samples.
-    pub(super) round_finished: Notify,
     /// The time until which past reads have used up the budget.
     spent_until: Mutex<Instant>,
+}
+
+/// Starts a round of samples every sample interval.
+pub(crate) struct Sampling {
+    sampler: Arc<Sampler>,
+}
+
+impl Sampling {
+    pub(crate) fn new(sampler: Arc<Sampler>) -> Self {
+        Sampling { sampler }
+    }
+}
+
+impl Job for Sampling {
+    const NAME: &'static str = "lag_sampling";
+
+    async fn run_once(&mut self) {
+        self.sampler.round().await;
+    }
+
+    async fn wait(&self, last_pass: Duration) {
+        tokio::time::sleep(self.sampler.settings.sample_interval.saturating_sub(last_pass)).await;
+    }
 }
 
 /// The groups of each stream, by its prefix.
@@ -193,22 +214,7 @@ impl Sampler {
             catalog,
             groups: DashMap::new(),
             memory: RwLock::default(),
-            round_finished: Notify::new(),
             spent_until: Mutex::new(Instant::now()),
-        }
-    }
-
-    /// Samples forever, unless sampling is disabled or the store has no messages.
-    pub(crate) async fn run(self: Arc<Self>) {
-        if self.settings.sample_interval.is_zero() || self.storage.store.message_store().is_none() {
-            return;
-        }
-        let mut started = Instant::now();
-        loop {
-            tokio::time::sleep(self.settings.sample_interval.saturating_sub(started.elapsed())).await;
-            started = Instant::now();
-            self.round().await;
-            self.round_finished.notify_one();
         }
     }
 

@@ -4,12 +4,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use futures_util::future::join_all;
 use rsc_actors::ActorStatus;
 use rsc_actors::error::{CoordinatorError, Result};
+use rsc_actors::runtime::Job;
 use rsc_actors::storage::index_cache::Entry;
 use rsc_core::Group;
 use rsc_protocol::GroupKey;
@@ -53,7 +55,7 @@ pub struct GroupHealth {
 
 /// Ranks an entry by its last read and the state of its actor.
 fn urgency(queries: &Queries, entry: &Entry) -> Urgency {
-    // The supervisor starts no actor for missing or corrupt metadata.
+    // The index refresh starts no actor for missing or corrupt metadata.
     let mut actors = entry.candidates.iter().filter_map(|group| queries.catalog.registry.stats(group));
     let Some(actor) = actors.find(|actor| actor.error.is_none()) else {
         return Urgency::Unhealthy;
@@ -171,19 +173,35 @@ impl Queries {
     }
 }
 
-/// Reads all groups again and again, slowly, unless every health check reads them anyway.
-pub(crate) async fn scan(queries: &Queries) {
-    loop {
-        tokio::time::sleep(queries.storage.settings.index_refresh_interval).await;
-        let Ok(index) = queries.catalog.index.recent().await else { continue };
+/// Reads all groups slowly, unless every health check reads them anyway.
+pub(crate) struct HealthScan {
+    queries: Arc<Queries>,
+}
+
+impl HealthScan {
+    pub(crate) fn new(queries: Arc<Queries>) -> Self {
+        HealthScan { queries }
+    }
+}
+
+impl Job for HealthScan {
+    const NAME: &'static str = "health_scan";
+
+    async fn run_once(&mut self) {
+        let queries = &self.queries;
+        let Ok(index) = queries.catalog.index.recent().await else { return };
         queries.last_reads.lock().retain(|position, _| index.contains(position));
         if index.entries.len() <= MAX_HEALTH_READS {
-            continue;
+            return;
         }
         for batch in index.entries.chunks(MAX_CONCURRENT_READS) {
             // A failure is stored as the last read, so the next health check repeats the read.
             let _results = join_all(batch.iter().map(|entry| lookup(queries, entry))).await;
             tokio::time::sleep(SCAN_DELAY).await;
         }
+    }
+
+    async fn wait(&self, _: Duration) {
+        tokio::time::sleep(self.queries.storage.settings.index_refresh_interval).await;
     }
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rsc_actors::WatchStream;
+use rsc_actors::runtime::Job;
 use rsc_core::{Group, ShardFence, ShardSet};
 use rsc_protocol::GroupKey;
 use rsc_store::MessageStore;
@@ -22,18 +23,38 @@ const READS_WITH_MEMBERS: usize = 4_000;
 /// The same for the other groups. There can be very many, and no consumer waits for their repair.
 const READS_WITHOUT_MEMBERS: usize = 400;
 
-/// Checks some streams in each round, forever.
-pub(crate) async fn run(resizes: Arc<Resizes>) {
-    let Ok(messages) = resizes.storage.messages() else { return };
-    let registry = &resizes.catalog.registry;
-    let mut with_members = Rotation::new(READS_WITH_MEMBERS);
-    let mut without_members = Rotation::new(READS_WITHOUT_MEMBERS);
-    loop {
-        tokio::time::sleep(resizes.storage.settings.index_refresh_interval.max(MIN_INTERVAL)).await;
+/// Checks some streams in each round.
+pub(crate) struct FenceCheck {
+    resizes: Arc<Resizes>,
+    with_members: Rotation,
+    without_members: Rotation,
+}
+
+impl FenceCheck {
+    pub(crate) fn new(resizes: Arc<Resizes>) -> Self {
+        FenceCheck {
+            resizes,
+            with_members: Rotation::new(READS_WITH_MEMBERS),
+            without_members: Rotation::new(READS_WITHOUT_MEMBERS),
+        }
+    }
+}
+
+impl Job for FenceCheck {
+    const NAME: &'static str = "fence_check";
+
+    async fn run_once(&mut self) {
+        let resizes = &self.resizes;
+        let Ok(messages) = resizes.storage.messages() else { return };
+        let registry = &resizes.catalog.registry;
         let has_members = |group: &GroupKey| registry.stats(group).is_some_and(|actor| actor.has_members);
         let (consumed, others): (Vec<_>, Vec<_>) = registry.groups().into_iter().partition(has_members);
-        with_members.advance(&resizes, messages, &consumed).await;
-        without_members.advance(&resizes, messages, &others).await;
+        self.with_members.advance(resizes, messages, &consumed).await;
+        self.without_members.advance(resizes, messages, &others).await;
+    }
+
+    async fn wait(&self, _: Duration) {
+        tokio::time::sleep(self.resizes.storage.settings.index_refresh_interval.max(MIN_INTERVAL)).await;
     }
 }
 

@@ -1,8 +1,8 @@
-//! Finds the Redis nodes that are close to `maxmemory`, and their largest streams (protocol: "Redis
+//! Reports the Redis nodes that are close to `maxmemory`, and their largest streams (protocol: "Redis
 //! memory").
 //!
-//! The sizes of the shards come from the lag samples. A check therefore costs one `INFO` per node,
-//! and a bounded number of further reads only while a node is filling up.
+//! The sizes of the shards come from the lag samples. A report therefore costs a bounded number of
+//! reads, and none unless a node is filling up.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
@@ -14,7 +14,7 @@ use rsc_protocol::lag::Backlog;
 use rsc_protocol::memory::FillingNode;
 use rsc_protocol::problems::{Problem, ProblemKind, Severity};
 use rsc_protocol::{GroupKey, format_bytes};
-use rsc_store::{MessageStore, NodeMemory, StoreError};
+use rsc_store::{MessageStore, NodeMemory};
 
 use super::memory_holders::{self, Contents, RetentionKind, Usage};
 use super::sampler::{Sample, Sampler};
@@ -72,32 +72,15 @@ impl Sampler {
         Some(problem.with_hint(hint))
     }
 
-    /// Checks the nodes after every round of samples, and also during a round that takes long.
-    pub(crate) async fn watch_memory(&self, data: &DataOperations) {
-        let Some(messages) = self.storage.store.message_store() else { return };
-        let mut max_wait = self.settings.sample_interval.saturating_mul(2);
-        if max_wait.is_zero() {
-            max_wait = self.storage.settings.index_refresh_interval;
-        }
-        loop {
-            let _ = tokio::time::timeout(max_wait, self.round_finished.notified()).await;
-            let report = self.check_memory(messages, data).await.unwrap_or_else(|error| {
-                tracing::debug!(%error, "failed to check the memory of Redis");
-                MemoryReport::default()
-            });
-            log_changes(&self.memory.read(), &report);
-            *self.memory.write() = report;
-        }
-    }
-
-    async fn check_memory(
+    /// Replaces the report with one about `nodes`.
+    pub(crate) async fn report_memory(
         &self,
         messages: &dyn MessageStore,
         data: &DataOperations,
-    ) -> Result<MemoryReport, StoreError> {
-        let nodes = messages.memory_by_node().await?;
+        nodes: &BTreeMap<String, NodeMemory>,
+    ) {
         let mut filling = Vec::new();
-        for (node, memory) in &nodes {
+        for (node, memory) in nodes {
             let NodeMemory::Limited { used_bytes, max_bytes } = *memory else { continue };
             let percent = percent_used(used_bytes, max_bytes);
             if percent < FILLING_PERCENT {
@@ -128,7 +111,9 @@ impl Sampler {
             filling.push(Filling { report, streams });
         }
         filling.sort_by_key(|node| Reverse(percent_used(node.report.used_bytes, node.report.max_bytes)));
-        Ok(MemoryReport { nodes, filling })
+        let report = MemoryReport { nodes: nodes.clone(), filling };
+        log_changes(&self.memory.read(), &report);
+        *self.memory.write() = report;
     }
 
     /// Measures the sampled streams and the longest dead-letter streams on `node`.

@@ -1,0 +1,62 @@
+//! Polls the memory of the Redis nodes (protocol: "Redis memory").
+//!
+//! Each reading has two uses. [`pressure`] frees a node that is short of memory, and the sampler
+//! reports what fills a node that could not be freed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rsc_actors::runtime::Job;
+
+use crate::data::DataOperations;
+use crate::data::pressure::{self, Relief};
+use crate::lag::sampler::Sampler;
+
+/// At 1% of `maxmemory` a second, a node is full 20 s after default retention starts to shrink.
+const MIN_DELAY: Duration = Duration::from_secs(1);
+const MAX_DELAY: Duration = Duration::from_secs(3);
+/// After a check that found nothing to trim, the next one waits this many times as long as it took.
+const IDLE_DELAY_FACTOR: u32 = 10;
+const MAX_IDLE_DELAY: Duration = Duration::from_secs(10);
+
+/// Costs one `INFO` per node, and further reads only while a node is short of memory.
+pub(crate) struct MemoryCheck {
+    data: Arc<DataOperations>,
+    sampler: Arc<Sampler>,
+    last_relief: Relief,
+}
+
+impl MemoryCheck {
+    pub(crate) fn new(data: Arc<DataOperations>, sampler: Arc<Sampler>) -> Self {
+        MemoryCheck { data, sampler, last_relief: Relief::NothingToTrim }
+    }
+}
+
+impl Job for MemoryCheck {
+    const NAME: &'static str = "memory_check";
+    const RUNS_AT_START: bool = true;
+
+    async fn run_once(&mut self) {
+        let Ok(messages) = self.data.storage.messages() else { return };
+        // The health check reports that Redis is unavailable. Without nodes, the report is cleared.
+        let nodes = messages.memory_by_node().await;
+        let nodes = nodes
+            .inspect_err(|error| tracing::debug!(%error, "failed to check the memory of Redis"))
+            .unwrap_or_default();
+        // Trimming must not wait for the report, nor the report for a long trim.
+        let (relief, ()) = tokio::join!(
+            pressure::relieve(&self.data, &nodes),
+            self.sampler.report_memory(messages, &self.data, &nodes)
+        );
+        self.last_relief = relief;
+    }
+
+    async fn wait(&self, last_pass: Duration) {
+        let delay = match self.last_relief {
+            // A real backlog keeps a node short of memory, and each check then inspects all its shards.
+            Relief::NothingToTrim => (last_pass * IDLE_DELAY_FACTOR).clamp(MIN_DELAY, MAX_IDLE_DELAY),
+            Relief::Trimmed | Relief::Failed => last_pass.clamp(MIN_DELAY, MAX_DELAY),
+        };
+        tokio::time::sleep(delay).await;
+    }
+}
