@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use actix::{
-    Actor, ActorContext, ActorFutureExt, Arbiter, AsyncContext, Context, Handler, Message, WrapFuture,
+    Actor, ActorContext, ActorFutureExt, Arbiter, ArbiterHandle, AsyncContext, Context, Handler, Message,
+    WrapFuture,
 };
 use tokio::sync::{mpsc, oneshot};
 
@@ -71,18 +72,20 @@ impl Handler<StartWork> for Recorder {
     }
 }
 
-fn recorder(arbiter: &Arbiter) -> (actix::Addr<Recorder>, mpsc::UnboundedReceiver<String>, Arc<AtomicUsize>) {
+fn recorder(
+    arbiter: &ArbiterHandle,
+) -> (actix::Addr<Recorder>, mpsc::UnboundedReceiver<String>, Arc<AtomicUsize>) {
     let (seen, events) = mpsc::unbounded_channel();
     let ended = Arc::new(AtomicUsize::new(0));
     let counter = ended.clone();
-    let actor = Recorder::start_in_arbiter(&arbiter.handle(), move |_| Recorder { seen, ended: counter });
+    let actor = Recorder::start_in_arbiter(arbiter, move |_| Recorder { seen, ended: counter });
     (actor, events, ended)
 }
 
 #[test]
 fn spawned_future_does_not_block_messages() {
     in_system(async {
-        let (actor, mut events, _) = recorder(&Arbiter::new());
+        let (actor, mut events, _) = recorder(&Arbiter::new().handle());
         let (done, work) = oneshot::channel();
         actor.do_send(StartWork(work));
         actor.do_send(Note(1));
@@ -96,7 +99,7 @@ fn spawned_future_does_not_block_messages() {
 #[test]
 fn mailbox_is_drained_before_futures() {
     in_system(async {
-        let arbiter = Arbiter::new();
+        let arbiter = Arbiter::new().handle();
         let (actor, mut events, _) = recorder(&arbiter);
         let (done, work) = oneshot::channel();
         actor.do_send(StartWork(work));
@@ -125,7 +128,7 @@ fn mailbox_is_drained_before_futures() {
 #[test]
 fn do_send_ignores_mailbox_capacity() {
     in_system(async {
-        let arbiter = Arbiter::new();
+        let arbiter = Arbiter::new().handle();
         let (actor, mut events, _) = recorder(&arbiter);
         let (release, held) = std::sync::mpsc::channel::<()>();
         let (blocked, is_blocked) = oneshot::channel();
@@ -150,14 +153,13 @@ fn do_send_ignores_mailbox_capacity() {
 #[test]
 fn panic_drops_actor_but_not_arbiter() {
     in_system(async {
-        let arbiter = Arbiter::new();
+        let arbiter = Arbiter::current();
         let (actor, mut events, ended) = recorder(&arbiter);
         actor.do_send(Note(1));
         assert_eq!(events.recv().await.unwrap(), "note 1");
         actor.do_send(Panic);
-        while ended.load(Ordering::SeqCst) == 0 {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        while events.recv().await.is_some() {}
+        assert_eq!(ended.load(Ordering::SeqCst), 1);
         assert!(!actor.connected());
         actor.do_send(Note(2));
         let (other, mut other_events, _) = recorder(&arbiter);
@@ -175,7 +177,7 @@ fn system_stop_does_not_wait_for_arbiters() {
         let (started, is_started) = oneshot::channel();
         arbiter.spawn(async move {
             let _sent = started.send(());
-            tokio::time::sleep(Duration::from_secs(3_600)).await;
+            std::future::pending::<()>().await;
             seen.store(true, Ordering::SeqCst);
         });
         is_started.await.unwrap();

@@ -22,19 +22,6 @@ use rsc_store::{
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// The names under which the calls of [`MetadataStore`] are counted.
-const METADATA_CALLS: [&str; 9] = [
-    "lock_and_load",
-    "commit",
-    "try_renew_leases",
-    "commit_replicated",
-    "unlock",
-    "extend_lock",
-    "create",
-    "delete",
-    "read",
-];
-
 /// The fault to inject into one call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
@@ -89,12 +76,6 @@ impl FaultyStore {
 
     pub(crate) fn all_calls(&self) -> usize {
         self.calls.lock().unwrap().values().sum()
-    }
-
-    /// Counts the calls that concern a group's metadata. Unlike [`Self::all_calls`], this leaves out
-    /// background work, such as the memory check that runs every second.
-    pub(crate) fn metadata_calls(&self) -> usize {
-        METADATA_CALLS.iter().map(|call| self.calls(call)).sum()
     }
 
     /// Queues a fault. Each call named `call` consumes one.
@@ -306,7 +287,7 @@ impl GroupIndex for FaultyStore {
     }
 
     async fn remove_expired_tombstones(&self) -> Result<(), StoreError> {
-        self.inner.remove_expired_tombstones().await
+        self.intercept("remove_expired_tombstones", self.inner.remove_expired_tombstones()).await
     }
 }
 

@@ -1,33 +1,39 @@
 //! In-process coordinator tests. They also cover the actors, which need a created group.
 //!
-//! Tests use a real `redis-server` where storage matters, and the memory store otherwise.
+//! A test runs [`with_paused_clock`] on the memory store. If it needs Redis or races between threads,
+//! it runs [`with_real_clock`]. Its coordinator starts no periodic job: a test that needs a pass calls
+//! `run_once`.
 
 mod admin;
 mod ext;
 mod faults;
 mod group;
+mod jobs;
 mod metrics;
 mod query;
 mod supervisor;
 
+use std::cell::Cell;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use rsc_actors::runtime::Job;
 use rsc_actors::{Registry, TestHooks};
 use rsc_core::{Command, Group, Loaded};
 use rsc_protocol::admin::{CreateGroupRequest, CreateStreamRequest, DeleteGroupRequest, GroupResponse};
 use rsc_protocol::keys::Keys;
 use rsc_protocol::resize::ScaleRequest;
 use rsc_protocol::{GroupKey, HeartbeatResponse};
-use rsc_store::{GroupStore, MemoryStore};
+use rsc_store::memory::Content;
+use rsc_store::{GroupStore, MemoryStore, MetadataStore, ReadResult};
 use rsc_testkit::{MemberState, RedisServer};
 use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep};
 
 use self::ext::{MemberExt, RedisServerExt};
 use self::faults::{Fault, FaultyStore};
-use crate::{Coordinator, CoordinatorError, CoordinatorSettings};
+use crate::{Coordinator, CoordinatorError, CoordinatorSettings, Threads};
 
 /// Generous, so that tests pass on a loaded machine.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(100);
@@ -40,7 +46,6 @@ type TxnHook = Box<dyn Fn(&[&Command]) + Send + Sync>;
 pub(crate) struct Hooks {
     before_decision: Mutex<Option<DecisionHook>>,
     before_txn: Mutex<Option<TxnHook>>,
-    index_read: AtomicBool,
 }
 
 impl TestHooks for Hooks {
@@ -58,10 +63,6 @@ impl TestHooks for Hooks {
         }
     }
 
-    fn after_index_refresh(&self) {
-        self.index_read.store(true, Ordering::SeqCst);
-    }
-
     fn on_cache_mismatch(&self, cached: &Loaded, stored: &Loaded) {
         assert_eq!(cached, stored, "cache differs from stored metadata");
     }
@@ -77,9 +78,31 @@ impl Hooks {
     }
 }
 
-/// Runs a test inside an actix system and ends its arbiters afterwards.
-pub(crate) fn in_system<T>(test: impl Future<Output = T>) -> T {
-    let system = actix::System::new();
+thread_local! {
+    /// Where [`start`] runs the coordinators of the current test.
+    static THREADS: Cell<Threads> = const { Cell::new(Threads::Dedicated) };
+}
+
+/// Runs a test and its coordinators on one thread. The clock moves only when all tasks wait, and then
+/// jumps to the next timer.
+pub(crate) fn with_paused_clock<T>(test: impl Future<Output = T>) -> T {
+    // Without an I/O driver, so that a socket fails instead of letting timeouts pass while it waits.
+    let runtime =
+        || tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    THREADS.set(Threads::Current);
+    run(actix::System::with_tokio_rt(runtime), test)
+}
+
+/// Runs a test whose coordinators have their own threads.
+pub(crate) fn with_real_clock<T>(test: impl Future<Output = T>) -> T {
+    THREADS.set(Threads::Dedicated);
+    run(actix::System::new(), test)
+}
+
+/// Runs a test and ends its arbiters afterwards.
+///
+/// The time limit also applies to a paused clock, so that no test passes because a long lease ran out.
+fn run<T>(system: actix::SystemRunner, test: impl Future<Output = T>) -> T {
     let result = system.block_on(async { tokio::time::timeout(Duration::from_secs(120), test).await });
     actix::System::current().stop();
     system.run().unwrap();
@@ -89,7 +112,8 @@ pub(crate) fn in_system<T>(test: impl Future<Output = T>) -> T {
 /// The TTL of the stores' mutexes, which a slow transaction must not outlast.
 const MUTEX_TTL: Duration = Duration::from_secs(20);
 
-/// Settings with a lease of two seconds. Only tests in a `real_time` module may rely on them.
+/// Settings with a lease of two seconds. On the real clock, only tests in a `real_time`
+/// module may rely on them.
 pub(crate) fn settings(instance_id: &str) -> CoordinatorSettings {
     CoordinatorSettings {
         timing: rsc_core::Settings {
@@ -102,8 +126,6 @@ pub(crate) fn settings(instance_id: &str) -> CoordinatorSettings {
         tick_interval: Duration::from_millis(50),
         mutex_ttl: Duration::from_secs(1),
         mutex_acquire_timeout: Duration::from_secs(2),
-        index_refresh_interval: Duration::from_secs(3_600),
-        lag: crate::LagSettings { sample_interval: Duration::ZERO, ..Default::default() },
         ..CoordinatorSettings::new(instance_id)
     }
 }
@@ -128,7 +150,24 @@ pub(crate) fn long_mutex_store() -> Arc<MemoryStore> {
 }
 
 pub(crate) fn start(settings: CoordinatorSettings, store: &Arc<impl GroupStore>) -> Coordinator {
-    Coordinator::start(settings, store.clone())
+    Coordinator::start_without_jobs(settings, store.clone(), THREADS.get())
+}
+
+/// Makes another instance hold the mutex `key` of the memory store.
+pub(crate) fn hold_mutex(store: &MemoryStore, key: &str) {
+    store.edit(|keyspace| keyspace.set(key, Content::Text(b"another:token".to_vec())));
+}
+
+pub(crate) fn release_mutex(store: &MemoryStore, key: &str) {
+    store.edit(|keyspace| keyspace.remove(key));
+}
+
+/// Counts the live members of `orders` in the store. Unlike a query, this wakes no actor.
+pub(crate) async fn live_members_in(store: &MemoryStore) -> usize {
+    let ReadResult::Metadata { fields, .. } = store.read(&orders()).await.unwrap() else {
+        panic!("the group has no metadata");
+    };
+    rsc_core::load(&orders(), &fields, &rsc_core::Settings::default()).unwrap().group.live_members().count()
 }
 
 pub(crate) fn key(prefix: &str, group: &str) -> GroupKey {
@@ -165,9 +204,6 @@ pub(crate) fn delete_request(force: bool) -> DeleteGroupRequest {
 
 /// Creates a group whose actor runs no transaction until it receives a request.
 pub(crate) async fn create(coordinator: &Coordinator, group: &GroupKey, shards: u32) {
-    // The first index refresh requests a tick for every group it finds, so let it finish.
-    let hooks = &coordinator.hooks;
-    eventually("the index was read", || async { hooks.index_read.load(Ordering::SeqCst) }).await;
     coordinator.groups().create(group, group_request(Some(i64::from(shards)))).await.unwrap();
 }
 
@@ -184,7 +220,7 @@ pub(crate) async fn eventually(description: &str, mut condition: impl AsyncFnMut
     let deadline = Instant::now() + TIMEOUT;
     while !condition().await {
         assert!(Instant::now() < deadline, "timed out waiting until: {description}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
+        sleep(Duration::from_millis(5)).await;
     }
 }
 
@@ -243,6 +279,11 @@ pub(crate) fn spawn_create(
 impl crate::Coordinator {
     fn registry(&self) -> &Registry {
         &self.actors.catalog().registry
+    }
+
+    /// Runs one pass of the index refresh.
+    async fn refresh_index(&self) {
+        self.actors.index_refresh().run_once().await;
     }
 
     /// Summarizes all groups.

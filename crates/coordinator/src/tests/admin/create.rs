@@ -40,7 +40,7 @@ fn assert_no_trace(server: &RedisServer, group: &rsc_protocol::GroupKey) {
 
 #[test]
 fn provisions_every_group_on_every_shard() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let coordinator = start(long_lease("a"), &server.store());
         let created = coordinator
@@ -65,7 +65,7 @@ fn provisions_every_group_on_every_shard() {
 
 #[test]
 fn applies_default_count_and_group_name() {
-    in_system(async {
+    with_paused_clock(async {
         let coordinator = start(long_lease("a"), &memory_store());
         let mut request = stream_request(None, &[]);
         request.consumer_groups = None;
@@ -76,7 +76,7 @@ fn applies_default_count_and_group_name() {
 
 #[test]
 fn new_group_inherits_shard_count() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let coordinator = start(long_lease("a"), &server.store());
         create(&coordinator, &orders(), 3).await;
@@ -98,7 +98,7 @@ fn new_group_inherits_shard_count() {
 
 #[test]
 fn rejects_invalid_requests_before_writing() {
-    in_system(async {
+    with_paused_clock(async {
         let store = FaultyStore::new(memory_store());
         let coordinator = start(long_lease("a"), &store);
         let stream = |change: fn(&mut rsc_protocol::admin::CreateStreamRequest)| {
@@ -129,7 +129,7 @@ fn rejects_invalid_requests_before_writing() {
             let rejected = coordinator.groups().create_stream(prefix, stream_request(None, &["g"])).await;
             assert_eq!(code(rejected), "INVALID_REQUEST", "{prefix:?}");
         }
-        assert_eq!(store.calls("create") + store.calls("lock_stream"), 0);
+        assert_eq!(store.all_calls(), 0);
         let mut longest = stream_request(Some(10_000), &["billing"]);
         longest.requested_by = "x".repeat(512);
         longest.reason = Some("x".repeat(1_024));
@@ -139,7 +139,7 @@ fn rejects_invalid_requests_before_writing() {
 
 #[test]
 fn rejects_creation_while_sibling_is_busy_or_unhealthy() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let coordinator = start(long_lease("a"), &server.store());
         create(&coordinator, &orders(), 3).await;
@@ -171,7 +171,7 @@ fn rejects_creation_while_sibling_is_busy_or_unhealthy() {
 
 #[test]
 fn only_one_concurrent_creation_succeeds() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let instances = [start(long_lease("a"), &server.store()), start(long_lease("b"), &server.store())];
         let creations = (0..8).map(|n: usize| {
@@ -193,7 +193,7 @@ fn only_one_concurrent_creation_succeeds() {
 
 #[test]
 fn concurrent_creations_agree_on_shard_count() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let instances = [start(long_lease("a"), &server.store()), start(long_lease("b"), &server.store())];
         let creations = (0..6).map(|n: usize| {
@@ -210,7 +210,7 @@ fn concurrent_creations_agree_on_shard_count() {
 
 #[test]
 fn rolls_back_when_provisioning_fails() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let coordinator = start(long_lease("a"), &server.store());
         let _: () = server.run(redis::cmd("SET").arg("orders:1").arg("no stream"));
@@ -238,7 +238,7 @@ fn rolls_back_when_provisioning_fails() {
 
 #[test]
 fn rollback_preserves_tombstone() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let coordinator = start(long_lease("a"), &server.store());
         create(&coordinator, &orders(), 3).await;
@@ -260,7 +260,7 @@ fn rollback_preserves_tombstone() {
 
 #[test]
 fn completes_or_rolls_back_after_store_faults() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store_with(Duration::from_secs(3_600)));
         let coordinator = start(long_lease("a"), &store);
@@ -317,7 +317,7 @@ fn completes_or_rolls_back_after_store_faults() {
 
 #[test]
 fn continues_after_caller_disconnects() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
         let coordinator = start(long_lease("a"), &store);
@@ -338,7 +338,7 @@ mod real_time {
 
     #[test]
     fn renews_mutexes_during_slow_provisioning() {
-        in_system(async {
+        with_real_clock(async {
             let server = RedisServer::start();
             let store = FaultyStore::new(server.store());
             let creator = start(long_lease("a"), &store);
@@ -365,7 +365,7 @@ mod real_time {
 
     #[test]
     fn peer_completes_interrupted_creation() {
-        in_system(async {
+        with_real_clock(async {
             let server = RedisServer::start();
             let store = FaultyStore::new(server.store());
             let killed = start(long_lease("a"), &store);

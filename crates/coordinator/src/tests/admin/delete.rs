@@ -1,6 +1,6 @@
 //! Deleting and recreating groups.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{MetadataVersion, Status};
@@ -9,7 +9,7 @@ use crate::tests::*;
 
 #[test]
 fn active_group_needs_force_and_is_recreated_with_higher_versions() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let coordinator = start(long_lease("a"), &server.store());
         create(&coordinator, &orders(), 4).await;
@@ -38,100 +38,82 @@ fn active_group_needs_force_and_is_recreated_with_higher_versions() {
     });
 }
 
-mod real_time {
-    use super::*;
+/// After total data loss, a heartbeat is a new instance's only evidence that the group existed.
+#[test]
+fn recreated_group_waits_for_orphaned_leases() {
+    with_paused_clock(async {
+        let lost = start(long_lease("a"), &memory_store());
+        create(&lost, &orders(), 4).await;
+        let mut reader = MemberState::new("reader");
+        reader.heartbeat_ok(&lost, &orders()).await;
+        let mut settings = long_lease("b");
+        settings.timing.member_lease_ttl_ms = 3_000;
+        let coordinator = start(settings, &memory_store());
+        let last_heartbeat = Instant::now();
+        let response = reader.heartbeat(&coordinator, &orders()).await.unwrap();
+        assert_eq!(response.status, Status::UnknownMemberId);
+        create(&coordinator, &orders(), 4).await;
+        let mut next = MemberState::new("next");
+        let response = next.heartbeat_ok(&coordinator, &orders()).await;
+        assert_eq!(response.assignment.assigned_shards, [], "others may be reading");
+        assert_eq!(response.assignment.pending_shards.len(), 4);
+        eventually("the orphaned leases expire", async || {
+            next.heartbeat_ok(&coordinator, &orders()).await.assignment.assigned_shards.len() == 4
+        })
+        .await;
+        let waited = last_heartbeat.elapsed();
+        assert!((3_000..3_050).contains(&waited.as_millis()), "{waited:?}");
+    });
+}
 
-    /// After total data loss, a heartbeat is a new instance's only evidence that the group existed.
-    #[test]
-    fn recreated_group_waits_for_orphaned_leases() {
-        in_system(async {
-            let lost = start(long_lease("a"), &memory_store());
-            create(&lost, &orders(), 4).await;
-            let mut reader = MemberState::new("reader");
-            reader.heartbeat_ok(&lost, &orders()).await;
-            let mut settings = long_lease("b");
-            settings.timing.member_lease_ttl_ms = 3_000;
-            let coordinator = start(settings, &memory_store());
-            let last_heartbeat = Instant::now();
-            let response = reader.heartbeat(&coordinator, &orders()).await.unwrap();
-            assert_eq!(response.status, Status::UnknownMemberId);
-            create(&coordinator, &orders(), 4).await;
-            let mut next = MemberState::new("next");
-            let response = next.heartbeat_ok(&coordinator, &orders()).await;
-            if last_heartbeat.elapsed() < Duration::from_secs(2) {
-                assert_eq!(response.assignment.assigned_shards, [], "others may be reading");
-                assert_eq!(response.assignment.pending_shards.len(), 4);
-            }
-            eventually("the orphaned leases expire", async || {
-                next.heartbeat_ok(&coordinator, &orders()).await.assignment.assigned_shards.len() == 4
-            })
-            .await;
-            assert!(
-                last_heartbeat.elapsed() > Duration::from_millis(2_900),
-                "{:?}",
-                last_heartbeat.elapsed()
-            );
-        });
-    }
+#[test]
+fn expired_members_do_not_block_deletion() {
+    with_paused_clock(async {
+        let store = memory_store();
+        let mut settings = settings("a");
+        settings.timing.member_lease_ttl_ms = 1_000;
+        // Allow only one tick, so that the deletion must run maintenance itself.
+        settings.tick_interval = Duration::from_secs(3_600);
+        let coordinator = start(settings, &store);
+        create(&coordinator, &orders(), 4).await;
+        coordinator.registry().request_tick(&orders());
+        eventually("the first tick runs", || async {
+            coordinator.queries().actor(&orders()).await.unwrap().last_tick_at.is_some()
+        })
+        .await;
+        MemberState::new("m1").heartbeat_ok(&coordinator, &orders()).await;
+        let rejected = coordinator.groups().delete(&orders(), delete_request(false)).await;
+        assert_eq!(code(rejected), "GROUP_HAS_ACTIVE_MEMBERS");
+        sleep(Duration::from_millis(1_020)).await;
+        let group = stored_group(&coordinator, &orders()).await;
+        assert!(group.members["m1"].is_live(), "maintenance has not run");
+        coordinator.groups().delete(&orders(), delete_request(false)).await.unwrap();
+    });
+}
 
-    #[test]
-    fn expired_members_do_not_block_deletion() {
-        in_system(async {
-            let store = memory_store();
-            let mut settings = settings("a");
-            settings.timing.member_lease_ttl_ms = 1_000;
-            // Allow only one tick, so that the deletion must run maintenance itself.
-            settings.tick_interval = Duration::from_secs(3_600);
-            let coordinator = start(settings, &store);
-            create(&coordinator, &orders(), 4).await;
-            coordinator.registry().request_tick(&orders());
-            eventually("the first tick runs", || async {
-                coordinator.queries().actor(&orders()).await.unwrap().last_tick_at.is_some()
-            })
-            .await;
-            MemberState::new("m1").heartbeat_ok(&coordinator, &orders()).await;
-            let last_heartbeat = Instant::now();
-            let rejected = coordinator.groups().delete(&orders(), delete_request(false)).await;
-            assert_eq!(code(rejected), "GROUP_HAS_ACTIVE_MEMBERS");
-            eventually("the lease expires", || async {
-                last_heartbeat.elapsed() > Duration::from_millis(1_020)
-            })
-            .await;
-            let group = stored_group(&coordinator, &orders()).await;
-            assert!(group.members["m1"].is_live(), "maintenance has not run");
-            // Retry in case a pause of the test machine started a grace period.
-            eventually("the group can be deleted", || async {
-                coordinator.groups().delete(&orders(), delete_request(false)).await.is_ok()
-            })
-            .await;
-        });
-    }
-
-    #[test]
-    fn a_long_wait_for_a_mutex_is_not_a_timeout_of_redis() {
-        in_system(async {
-            let server = RedisServer::start();
-            let store = server.store_with(TIMEOUT);
-            let mut settings = settings("a");
-            settings.mutex_acquire_timeout = settings.admin_idle_timeout() * 2;
-            let coordinator = start(settings, &store);
-            create(&coordinator, &orders(), 1).await;
-            server.exec(&["SET", &Keys::default().mutex(&orders()), "other"]);
-            server.exec(&["SET", &Keys::default().stream_mutex("orders"), "other"]);
-            let groups = coordinator.groups();
-            let (existing, new) = (orders(), key("orders", "audit"));
-            let (deleted, created) = tokio::join!(
-                groups.delete(&existing, delete_request(true)),
-                groups.create(&new, group_request(None))
-            );
-            assert_eq!([code(deleted), code(created)], ["COORDINATOR_STATE_MUTEX_UNAVAILABLE"; 2]);
-        });
-    }
+#[test]
+fn a_long_wait_for_a_mutex_is_not_a_timeout_of_redis() {
+    with_paused_clock(async {
+        let store = long_mutex_store();
+        let mut settings = settings("a");
+        settings.mutex_acquire_timeout = settings.admin_idle_timeout() * 2;
+        let coordinator = start(settings, &store);
+        create(&coordinator, &orders(), 1).await;
+        hold_mutex(&store, &Keys::default().mutex(&orders()));
+        hold_mutex(&store, &Keys::default().stream_mutex("orders"));
+        let groups = coordinator.groups();
+        let (existing, new) = (orders(), key("orders", "audit"));
+        let (deleted, created) = tokio::join!(
+            groups.delete(&existing, delete_request(true)),
+            groups.create(&new, group_request(None))
+        );
+        assert_eq!([code(deleted), code(created)], ["COORDINATOR_STATE_MUTEX_UNAVAILABLE"; 2]);
+    });
 }
 
 #[test]
 fn join_before_creation_does_not_delay_grants() {
-    in_system(async {
+    with_paused_clock(async {
         let coordinator = start(long_lease("a"), &memory_store());
         let mut member = MemberState::new("early");
         let response = member.heartbeat(&coordinator, &orders()).await.unwrap();
@@ -144,7 +126,7 @@ fn join_before_creation_does_not_delay_grants() {
 
 #[test]
 fn requires_requester_and_reason() {
-    in_system(async {
+    with_paused_clock(async {
         let coordinator = start(long_lease("a"), &memory_store());
         create(&coordinator, &orders(), 4).await;
         for (requester, reason) in [("", "x"), (" \t", "x"), ("x", ""), ("x", " ")] {
@@ -160,7 +142,7 @@ fn requires_requester_and_reason() {
 
 #[test]
 fn requests_queued_behind_deletion_find_no_group() {
-    in_system(async {
+    with_paused_clock(async {
         let store = FaultyStore::new(long_mutex_store());
         let coordinator = start(long_lease("a"), &store);
         create(&coordinator, &orders(), 4).await;
@@ -193,7 +175,7 @@ fn requests_queued_behind_deletion_find_no_group() {
 
 #[test]
 fn deletes_once_after_unknown_outcome() {
-    in_system(async {
+    with_real_clock(async {
         for fault in [Fault::ReplyLost, Fault::RequestLost] {
             let server = RedisServer::start();
             let store = FaultyStore::new(server.store());
@@ -217,7 +199,7 @@ fn deletes_once_after_unknown_outcome() {
 
 #[test]
 fn actor_stops_after_peer_deletes_group() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let one = start(long_lease("a"), &server.store());
         let other = start(long_lease("b"), &server.store());
@@ -244,9 +226,10 @@ fn actor_stops_after_peer_deletes_group() {
     });
 }
 
+/// Races the creation against the old actor, which stops on another thread.
 #[test]
 fn group_can_be_recreated_immediately() {
-    in_system(async {
+    with_real_clock(async {
         let coordinator = start(long_lease("a"), &memory_store());
         for _ in 0..200 {
             create(&coordinator, &orders(), 2).await;
@@ -258,7 +241,7 @@ fn group_can_be_recreated_immediately() {
 
 #[test]
 fn deletes_missing_group_known_only_from_index() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let one = start(long_lease("a"), &server.store());
         create(&one, &orders(), 4).await;
@@ -277,7 +260,7 @@ fn deletes_missing_group_known_only_from_index() {
 /// group.
 #[test]
 fn versions_increase_after_peer_deletes_missing_group() {
-    in_system(async {
+    with_real_clock(async {
         for is_history_lost in [false, true] {
             let server = RedisServer::start();
             let one = start(long_lease("a"), &server.store());

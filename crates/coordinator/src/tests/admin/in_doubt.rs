@@ -1,6 +1,6 @@
 //! Admin operations that may have been applied must be reported as in doubt.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::future::{join_all, join3};
 use rsc_protocol::ErrorCode;
@@ -27,7 +27,7 @@ fn assert_definite<T: std::fmt::Debug>(result: Result<T, CoordinatorError>) -> C
 
 #[test]
 fn unverifiable_deletion_is_in_doubt() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
         let coordinator = start(long_lease("a"), &store);
@@ -58,7 +58,7 @@ fn unverifiable_deletion_is_in_doubt() {
 
 #[test]
 fn unverifiable_eviction_is_in_doubt() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
         let coordinator = start(long_lease("a"), &store);
@@ -77,7 +77,7 @@ fn unverifiable_eviction_is_in_doubt() {
 
 #[test]
 fn creation_that_may_complete_is_in_doubt() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
         let coordinator = start(long_lease("a"), &store);
@@ -116,7 +116,7 @@ fn creation_that_may_complete_is_in_doubt() {
 
 #[test]
 fn prepared_migration_survives_failed_request() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
         let coordinator = start(long_lease("a"), &store);
@@ -142,7 +142,7 @@ fn prepared_migration_survives_failed_request() {
 
 #[test]
 fn undone_migration_is_not_in_doubt() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
         let coordinator = start(long_lease("a"), &store);
@@ -168,7 +168,7 @@ mod real_time {
         let creation_servers = calls.map(|call| (call, RedisServer::start()));
         let resize_server = RedisServer::start();
         let deletion_server = RedisServer::start();
-        in_system(async {
+        with_real_clock(async {
             let creations = creation_servers.iter().map(|(call, server)| creation_times_out(server, call));
             join3(
                 join_all(creations),
@@ -181,7 +181,7 @@ mod real_time {
 
     #[test]
     fn progress_resets_timeout() {
-        in_system(async {
+        with_real_clock(async {
             let server = RedisServer::start();
             let store = FaultyStore::new(server.store());
             let mut settings = settings("a");
@@ -197,7 +197,7 @@ mod real_time {
             };
             for count in 1..=groups.len() {
                 eventually("the next group is provisioned", async || store.calls("provision") == count).await;
-                tokio::time::sleep(Duration::from_millis(800)).await;
+                sleep(Duration::from_millis(800)).await;
                 store.block("provision");
             }
             creation.await.unwrap().expect("no single step exceeds the timeout");

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use rsc_protocol::keys::Keys;
-use rsc_store::MemoryStore;
+use rsc_store::{GroupIndex, MemoryStore};
 
 use crate::Coordinator;
 use crate::tests::*;
@@ -22,7 +23,7 @@ async fn is_listed(coordinator: &Coordinator) -> bool {
 
 #[test]
 fn deletion_after_lost_writes_fails_and_starts_correction() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let coordinator = start(long_lease("a"), &server.store());
         create(&coordinator, &orders(), 4).await;
@@ -43,7 +44,7 @@ fn deletion_after_lost_writes_fails_and_starts_correction() {
 
 #[test]
 fn slow_write_renews_mutex_first() {
-    in_system(async {
+    with_paused_clock(async {
         let (memory, store) = faulty_memory_store();
         let mut settings = long_lease("a");
         settings.mutex_ttl = Duration::from_millis(30);
@@ -54,7 +55,8 @@ fn slow_write_renews_mutex_first() {
         let should_steal = Arc::clone(&steal);
         let mutex = Keys::default().mutex(&orders());
         coordinator.hooks.set_before_decision(move |_| {
-            std::thread::sleep(Duration::from_millis(15));
+            // The first poll moves the clock.
+            tokio::time::advance(Duration::from_millis(15)).now_or_never();
             if should_steal.swap(false, std::sync::atomic::Ordering::SeqCst) {
                 memory.edit(|keyspace| keyspace.remove(&mutex));
             }
@@ -86,7 +88,7 @@ fn slow_write_renews_mutex_first() {
 
 #[test]
 fn deletion_retry_keeps_recreated_group() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
         let one = start(long_lease("a"), &store);
@@ -117,16 +119,14 @@ fn deletion_retry_keeps_recreated_group() {
 
 #[test]
 fn actor_completes_unverifiable_reservation() {
-    in_system(async {
+    with_paused_clock(async {
         let busy = "COORDINATOR_STATE_MUTEX_UNAVAILABLE";
         for (faults, expected) in [
             (vec![("read", Fault::Pass), ("read", Fault::NotSent)], "REDIS_UNAVAILABLE"),
             (vec![("extend_lock", Fault::NotSent)], busy),
         ] {
             let (_, store) = faulty_memory_store();
-            let mut settings = long_lease("a");
-            settings.index_refresh_interval = Duration::from_millis(50);
-            let coordinator = start(settings, &store);
+            let coordinator = start(long_lease("a"), &store);
             store.fail_next("create", Fault::ReplyLost);
             for (call, fault) in faults {
                 store.fail_next(call, fault);
@@ -138,7 +138,9 @@ fn actor_completes_unverifiable_reservation() {
                 !stored_group(&coordinator, &orders()).await.provisioning_pending
             })
             .await;
-            eventually("the group is in the index", async || is_listed(&coordinator).await).await;
+            coordinator.refresh_index().await;
+            assert_eq!(store.index().await.unwrap(), [Keys::default().metadata(&orders())]);
+            assert!(is_listed(&coordinator).await);
             MemberState::new("m1").heartbeat_ok(&coordinator, &orders()).await;
         }
     });
@@ -146,7 +148,7 @@ fn actor_completes_unverifiable_reservation() {
 
 #[test]
 fn failed_reservation_leaves_no_missing_group() {
-    in_system(async {
+    with_paused_clock(async {
         let (_, store) = faulty_memory_store();
         let coordinator = start(long_lease("a"), &store);
         for _ in 0..4 {
@@ -162,7 +164,7 @@ fn failed_reservation_leaves_no_missing_group() {
 
 #[test]
 fn actor_completes_reservation_after_failed_rollback() {
-    in_system(async {
+    with_paused_clock(async {
         let (_, store) = faulty_memory_store();
         let coordinator = start(long_lease("a"), &store);
         store.fail_next("index_add", Fault::NotSent);
@@ -178,7 +180,7 @@ fn actor_completes_reservation_after_failed_rollback() {
 
 #[test]
 fn ignores_tombstone_of_colliding_name() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let coordinator = start(long_lease("a"), &server.store());
         let lost = key("a:b", "c");
@@ -192,32 +194,24 @@ fn ignores_tombstone_of_colliding_name() {
     });
 }
 
-mod real_time {
-    use super::*;
-
-    #[test]
-    fn repeated_lock_timeouts_mark_group_unhealthy() {
-        in_system(async {
-            let server = RedisServer::start();
-            let mut settings = long_lease("a");
-            settings.mutex_acquire_timeout = Duration::from_millis(50);
-            let coordinator = start(settings, &server.store());
-            create(&coordinator, &orders(), 4).await;
-            let mut member = MemberState::new("m1");
-            member.heartbeat_ok(&coordinator, &orders()).await;
-            let mutex = Keys::default().mutex(&orders());
-            let _: () = server.run(redis::cmd("SET").arg(&mutex).arg("another:token"));
-            for expected in ["IDLE", "IDLE", "UNHEALTHY"] {
-                member.heartbeat(&coordinator, &orders()).await.unwrap();
-                assert_eq!(coordinator.queries().actor(&orders()).await.unwrap().state, expected);
-            }
-            let _: i64 = server.run(redis::cmd("DEL").arg(&mutex));
-            // Retry, because the short acquire timeout can expire on a slow machine.
-            eventually("the group recovers", async || {
-                member.heartbeat(&coordinator, &orders()).await.unwrap();
-                coordinator.queries().actor(&orders()).await.unwrap().state == "IDLE"
-            })
-            .await;
-        });
-    }
+#[test]
+fn repeated_lock_timeouts_mark_group_unhealthy() {
+    with_paused_clock(async {
+        let store = memory_store();
+        let mut settings = long_lease("a");
+        settings.mutex_acquire_timeout = Duration::from_millis(50);
+        let coordinator = start(settings, &store);
+        create(&coordinator, &orders(), 4).await;
+        let mut member = MemberState::new("m1");
+        member.heartbeat_ok(&coordinator, &orders()).await;
+        let mutex = Keys::default().mutex(&orders());
+        hold_mutex(&store, &mutex);
+        for expected in ["IDLE", "IDLE", "UNHEALTHY"] {
+            member.heartbeat(&coordinator, &orders()).await.unwrap();
+            assert_eq!(coordinator.queries().actor(&orders()).await.unwrap().state, expected);
+        }
+        release_mutex(&store, &mutex);
+        member.heartbeat_ok(&coordinator, &orders()).await;
+        assert_eq!(coordinator.queries().actor(&orders()).await.unwrap().state, "IDLE");
+    });
 }

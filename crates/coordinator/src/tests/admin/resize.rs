@@ -5,12 +5,11 @@ use std::time::Duration;
 use rsc_core::Group;
 use rsc_protocol::GroupKey;
 use rsc_protocol::resize::{MigrationState, Retire, RollbackRequest, ScaleRequest};
-use rsc_store::{MetadataStore, ReadResult};
 
 use crate::tests::*;
 use crate::{Coordinator, CoordinatorError, CoordinatorSettings, ScaleOutcome};
 
-/// Settings with short routing cache TTLs and frequent index refreshes.
+/// Settings with short routing cache TTLs. A waiting resize is checked every index refresh interval.
 fn fast_settings(instance_id: &str) -> CoordinatorSettings {
     let mut settings = long_lease(instance_id);
     settings.timing.routing_cache_ttl_ms = 100;
@@ -64,7 +63,7 @@ fn scale_fails_if_last_group_is_deleted_meanwhile() {
 }
 
 fn scale_and_delete_before_read(last_read: usize) {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let peer = start(long_lease("peer"), &server.store());
         let store = FaultyStore::new(server.store());
@@ -92,13 +91,11 @@ mod real_time {
 
     #[test]
     fn idle_peer_finishes_migration() {
-        in_system(async {
+        with_real_clock(async {
             let server = RedisServer::start();
             let store = server.store();
             let with_long_wait = |instance_id| {
                 let mut settings = fast_settings(instance_id);
-                // An idle instance looks for changes three times per lease.
-                settings.timing.member_lease_ttl_ms = 2_000;
                 // The first instance has to stop before the migration can finish.
                 settings.timing.publish_margin_ms = 3_000;
                 settings
@@ -106,8 +103,9 @@ mod real_time {
             let one = start(with_long_wait("one"), &store);
             let groups = two_groups(&one, 8).await;
             let two = start(with_long_wait("two"), &store);
+            two.refresh_index().await;
             for group in &groups {
-                eventually("the second instance has found the group", || async {
+                eventually("the second instance has loaded the group", || async {
                     two.queries().actor(group).await.is_ok_and(|actor| actor.transactions > 0)
                 })
                 .await;
@@ -121,43 +119,14 @@ mod real_time {
                     "the migration waits for routing caches to expire"
                 );
             }
+            two.refresh_index().await;
             wait_for_migration(&two, &groups, &id, 3, MigrationState::Deprecated).await;
         });
     }
 
     #[test]
-    fn idle_peer_expires_members_that_joined_elsewhere() {
-        in_system(async {
-            let server = RedisServer::start();
-            let store = server.store();
-            let mut timing = fast_settings("one");
-            timing.timing.member_lease_ttl_ms = 400;
-            let one = start(timing.clone(), &store);
-            create(&one, &orders(), 2).await;
-            timing.instance_id = "two".to_owned();
-            let two = start(timing.clone(), &store);
-            eventually("the second instance has loaded the group", || async {
-                two.queries().actor(&orders()).await.is_ok_and(|actor| actor.transactions > 0)
-            })
-            .await;
-            MemberState::new("m1").heartbeat_ok(&one, &orders()).await;
-            one.begin_termination();
-            one.stopped(Duration::from_secs(10)).await.unwrap();
-            // Read the store directly: a read through the coordinator would request a tick.
-            eventually("the silent member has expired", || async {
-                let ReadResult::Metadata { fields, .. } = store.read(&orders()).await.unwrap() else {
-                    return false;
-                };
-                let found = rsc_core::load(&orders(), &fields, &timing.timing).unwrap();
-                found.group.live_members().next().is_none()
-            })
-            .await;
-        });
-    }
-
-    #[test]
     fn scales_to_zero_rolls_back_and_scales_out() {
-        in_system(async {
+        with_real_clock(async {
             let server = RedisServer::start();
             let mut settings = fast_settings("one");
             // Each migration has to outlast the requests that follow its start.
@@ -205,7 +174,7 @@ mod real_time {
 
 #[test]
 fn correction_in_one_group_blocks_migration_in_all() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
         let coordinator = start(fast_settings("one"), &store);
@@ -228,7 +197,7 @@ fn correction_in_one_group_blocks_migration_in_all() {
 
 #[test]
 fn undoes_partially_prepared_migration() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
         let coordinator = start(fast_settings("one"), &store);

@@ -12,7 +12,7 @@ mod real_time {
 
     #[test]
     fn batches_concurrent_heartbeats() {
-        in_system(async {
+        with_real_clock(async {
             let server = RedisServer::start();
             let store = FaultyStore::new(server.store());
             let coordinator = start(long_lease("a"), &store);
@@ -43,7 +43,7 @@ mod real_time {
 
 #[test]
 fn older_heartbeat_in_same_batch_gets_retry() {
-    in_system(async {
+    with_paused_clock(async {
         let store = FaultyStore::new(long_mutex_store());
         let coordinator = start(long_lease("a"), &store);
         create(&coordinator, &orders(), 4).await;
@@ -79,7 +79,7 @@ fn older_heartbeat_in_same_batch_gets_retry() {
 
 #[test]
 fn full_inbox_rejects_then_recovers() {
-    in_system(async {
+    with_paused_clock(async {
         let store = FaultyStore::new(long_mutex_store());
         let mut settings = long_lease("a");
         settings.mailbox_capacity = 3;
@@ -102,7 +102,7 @@ fn full_inbox_rejects_then_recovers() {
 
 #[test]
 fn commits_after_caller_disconnects() {
-    in_system(async {
+    with_paused_clock(async {
         let store = FaultyStore::new(long_mutex_store());
         let coordinator = start(long_lease("a"), &store);
         create(&coordinator, &orders(), 4).await;
@@ -127,7 +127,7 @@ fn commits_after_caller_disconnects() {
 
 #[test]
 fn limits_batch_size() {
-    in_system(async {
+    with_paused_clock(async {
         let store = FaultyStore::new(long_mutex_store());
         let mut settings = long_lease("a");
         settings.timing.max_members_per_group = 10_000;
@@ -164,7 +164,7 @@ async fn run_with_late_arrival(lease: Duration, longer: Duration) -> (u64, Optio
     eventually("a transaction is running", || async { store.calls("lock_and_load") == 1 }).await;
     let late = heartbeat("late");
     wait_until_queued(&coordinator, 1).await;
-    tokio::time::sleep(longer).await;
+    sleep(longer).await;
     store.unblock("lock_and_load");
     for response in [first, late] {
         assert_eq!(response.await.unwrap().unwrap().status, Status::Ok);
@@ -176,7 +176,7 @@ async fn run_with_late_arrival(lease: Duration, longer: Duration) -> (u64, Optio
 
 #[test]
 fn request_arriving_during_lock_joins_batch() {
-    in_system(async {
+    with_paused_clock(async {
         let txns = run_with_late_arrival(Duration::from_secs(86_400), Duration::ZERO).await;
         assert_eq!(txns, (1, Some(2)));
     });
@@ -185,7 +185,7 @@ fn request_arriving_during_lock_joins_batch() {
 /// Otherwise its lease would start well before the request was sent.
 #[test]
 fn request_does_not_join_batch_after_slow_lock() {
-    in_system(async {
+    with_paused_clock(async {
         let txns = run_with_late_arrival(Duration::from_secs(20), Duration::from_millis(21)).await;
         assert_eq!(txns, (2, Some(1)));
     });

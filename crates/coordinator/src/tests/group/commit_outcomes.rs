@@ -5,8 +5,8 @@ use std::time::Duration;
 use rsc_core::Group;
 use rsc_protocol::{Epoch, HeartbeatEpoch, MetadataVersion, Status, StoreRevision};
 
+use crate::Coordinator;
 use crate::tests::*;
-use crate::{Coordinator, CoordinatorSettings};
 
 /// Metadata version, group epoch and revision, plus each member's ID, epoch and shards.
 type Fingerprint = ((MetadataVersion, Epoch, StoreRevision), Vec<(String, Epoch, Vec<u32>)>);
@@ -24,13 +24,13 @@ fn fingerprint(group: &Group) -> Fingerprint {
 type Fixture = (std::sync::Arc<FaultyStore>, Coordinator, MemberState);
 
 async fn with_one_member(server: &RedisServer) -> Fixture {
-    with_acquire_timeout(server, long_lease("a").mutex_acquire_timeout).await
+    // A long TTL makes a leaked mutex fail the test instead of expiring.
+    with_one_member_in(server.store_with(Duration::from_secs(3_600))).await
 }
 
-async fn with_acquire_timeout(server: &RedisServer, mutex_acquire_timeout: Duration) -> Fixture {
-    // A long TTL makes a leaked mutex fail the test instead of expiring.
-    let store = FaultyStore::new(server.store_with(Duration::from_secs(3_600)));
-    let coordinator = start(CoordinatorSettings { mutex_acquire_timeout, ..long_lease("a") }, &store);
+async fn with_one_member_in(store: Arc<dyn GroupStore>) -> Fixture {
+    let store = FaultyStore::new(store);
+    let coordinator = start(long_lease("a"), &store);
     create(&coordinator, &orders(), 4).await;
     let mut member = MemberState::new("m1");
     member.heartbeat_ok(&coordinator, &orders()).await;
@@ -40,7 +40,7 @@ async fn with_acquire_timeout(server: &RedisServer, mutex_acquire_timeout: Durat
 
 #[test]
 fn applies_join_once_after_unknown_outcome() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let mut expected = None;
         for fault in [None, Some(Fault::ReplyLost), Some(Fault::RequestLost)] {
@@ -79,7 +79,7 @@ fn applies_join_once_after_unknown_outcome() {
 
 #[test]
 fn applies_release_once_after_unknown_outcome() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let (store, coordinator, mut m1) = with_one_member(&server).await;
         let mut m2 = MemberState::new("m2");
@@ -98,7 +98,7 @@ fn applies_release_once_after_unknown_outcome() {
 
 #[test]
 fn retry_does_not_replay_older_heartbeat() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let (store, coordinator, mut m1) = with_one_member(&server).await;
         let peer = start(long_lease("b"), &server.store());
@@ -148,7 +148,7 @@ fn retry_does_not_replay_older_heartbeat() {
 
 #[test]
 fn unsent_commit_is_retryable() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let (store, coordinator, mut m1) = with_one_member(&server).await;
         let before = stored_group(&coordinator, &orders()).await;
@@ -163,7 +163,7 @@ fn unsent_commit_is_retryable() {
 
 #[test]
 fn rejected_write_is_retryable() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let (_, coordinator, mut m1) = with_one_member(&server).await;
         server.exec(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
@@ -175,7 +175,7 @@ fn rejected_write_is_retryable() {
 
 #[test]
 fn unverifiable_commit_fails() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let (store, coordinator, _) = with_one_member(&server).await;
         store.fail_next("commit", Fault::ReplyLost);
@@ -202,55 +202,51 @@ fn unverifiable_commit_fails() {
     });
 }
 
-mod real_time {
-    use super::*;
+#[test]
+fn lock_timeout_after_unknown_outcome_is_an_error() {
+    with_paused_clock(async {
+        let memory = long_mutex_store();
+        let (store, coordinator, _) = with_one_member_in(memory.clone()).await;
+        store.block("lost");
+        store.fail_next("commit", Fault::ReplyLost);
+        let heartbeat = spawn_join(&coordinator, "m2");
+        eventually("the commit is applied", || async { store.calls("lost") == 1 }).await;
+        let mutex = Keys::default().mutex(&orders());
+        hold_mutex(&memory, &mutex);
+        store.unblock("lost");
+        assert_eq!(
+            code(heartbeat.await.unwrap()),
+            "REDIS_UNAVAILABLE",
+            "RETRY would imply that nothing was applied"
+        );
+    });
+}
 
-    #[test]
-    fn lock_timeout_after_unknown_outcome_is_an_error() {
-        in_system(async {
-            let server = RedisServer::start();
-            let (store, coordinator, _) = with_acquire_timeout(&server, Duration::from_secs(2)).await;
-            store.block("lost");
-            store.fail_next("commit", Fault::ReplyLost);
-            let heartbeat = spawn_join(&coordinator, "m2");
-            eventually("the commit is applied", || async { store.calls("lost") == 1 }).await;
-            let mutex = rsc_protocol::keys::Keys::default().mutex(&orders());
-            let _: () = server.run(redis::cmd("SET").arg(&mutex).arg("another:token"));
-            store.unblock("lost");
-            assert_eq!(
-                code(heartbeat.await.unwrap()),
-                "REDIS_UNAVAILABLE",
-                "RETRY would imply that nothing was applied"
-            );
-        });
-    }
-
-    #[test]
-    fn lock_timeout_is_retry_for_heartbeats_and_error_for_admin() {
-        in_system(async {
-            let server = RedisServer::start();
-            let (_, coordinator, mut m1) = with_acquire_timeout(&server, Duration::from_secs(2)).await;
-            let mutex = rsc_protocol::keys::Keys::default().mutex(&orders());
-            let _: () = server.run(redis::cmd("SET").arg(&mutex).arg("another:token"));
-            let request = m1.request();
-            let coordinator_1 = coordinator.clone();
-            let group = orders();
-            let heartbeat =
-                tokio::task::spawn_local(async move { coordinator_1.heartbeat(&group, "m1", request).await });
-            let deleted = coordinator.groups().delete(&orders(), delete_request(true)).await;
-            assert_eq!(code(deleted), "COORDINATOR_STATE_MUTEX_UNAVAILABLE");
-            let response = heartbeat.await.unwrap().unwrap();
-            assert_eq!(response.status, Status::Retry);
-            assert_eq!(response.member_epoch, m1.epoch, "RETRY echoes the request's epoch");
-            let _: i64 = server.run(redis::cmd("DEL").arg(&mutex));
-            m1.heartbeat_ok(&coordinator, &orders()).await;
-        });
-    }
+#[test]
+fn lock_timeout_is_retry_for_heartbeats_and_error_for_admin() {
+    with_paused_clock(async {
+        let memory = long_mutex_store();
+        let (_, coordinator, mut m1) = with_one_member_in(memory.clone()).await;
+        let mutex = Keys::default().mutex(&orders());
+        hold_mutex(&memory, &mutex);
+        let request = m1.request();
+        let coordinator_1 = coordinator.clone();
+        let group = orders();
+        let heartbeat =
+            tokio::task::spawn_local(async move { coordinator_1.heartbeat(&group, "m1", request).await });
+        let deleted = coordinator.groups().delete(&orders(), delete_request(true)).await;
+        assert_eq!(code(deleted), "COORDINATOR_STATE_MUTEX_UNAVAILABLE");
+        let response = heartbeat.await.unwrap().unwrap();
+        assert_eq!(response.status, Status::Retry);
+        assert_eq!(response.member_epoch, m1.epoch, "RETRY echoes the request's epoch");
+        release_mutex(&memory, &mutex);
+        m1.heartbeat_ok(&coordinator, &orders()).await;
+    });
 }
 
 #[test]
 fn lost_lock_reply_does_not_block_group() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let (store, coordinator, mut m1) = with_one_member(&server).await;
         store.fail_next("lock_and_load", Fault::ReplyLost);
@@ -261,7 +257,7 @@ fn lost_lock_reply_does_not_block_group() {
 
 #[test]
 fn limits_conflict_retries() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let (_, coordinator, mut m1) = with_one_member(&server).await;
         let metadata_key = Keys::default().metadata(&orders());

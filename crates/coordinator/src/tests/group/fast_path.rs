@@ -18,18 +18,18 @@ async fn settled_member(coordinator: &Coordinator) -> MemberState {
 
 #[test]
 fn renews_lease_in_one_store_call() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let store = FaultyStore::with_fast_path(server.store());
         let coordinator = start(long_lease("a"), &store);
         let mut member = settled_member(&coordinator).await;
         let before = stored_group(&coordinator, &orders()).await;
-        let calls = store.metadata_calls();
+        let calls = store.all_calls();
         let renewals = store.calls("try_renew_leases");
         for _ in 0..10 {
             member.heartbeat_ok(&coordinator, &orders()).await;
         }
-        assert_eq!(store.metadata_calls(), calls + 10);
+        assert_eq!(store.all_calls(), calls + 10);
         assert_eq!(store.calls("try_renew_leases"), renewals + 10);
         // Another instance reads it from Redis.
         let other = start(long_lease("b"), &server.store());
@@ -47,7 +47,7 @@ fn renews_lease_in_one_store_call() {
 
 #[test]
 fn response_reflects_peer_commit() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let store = FaultyStore::with_fast_path(server.store());
         let coordinator = start(long_lease("a"), &store);
@@ -61,7 +61,7 @@ fn response_reflects_peer_commit() {
 
 #[test]
 fn persists_renewal_after_unknown_outcome() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let store = FaultyStore::with_fast_path(server.store());
         let coordinator = start(long_lease("a"), &store);
@@ -85,7 +85,7 @@ mod real_time {
 
     #[test]
     fn backs_off_after_being_declined() {
-        in_system(async {
+        with_real_clock(async {
             let server = RedisServer::start();
             let store = FaultyStore::with_fast_path(server.store());
             let coordinator = start(long_lease("a"), &store);
@@ -107,7 +107,7 @@ mod real_time {
     /// The pauses give the actor's thread time to start early if wake-ups were not coalesced.
     #[test]
     fn coalesces_requests_even_if_first_caller_disconnects() {
-        in_system(async {
+        with_real_clock(async {
             let server = RedisServer::start();
             let store = FaultyStore::with_fast_path(server.store());
             let coordinator = start(long_lease("a"), &store);
@@ -132,7 +132,7 @@ mod real_time {
 
 #[test]
 fn applies_peer_renewals_without_full_reload() {
-    in_system(async {
+    with_real_clock(async {
         metrics::install_recorder();
         let server = RedisServer::start();
         let both = ["a", "b"].map(|name| start(long_lease(name), &server.store()));

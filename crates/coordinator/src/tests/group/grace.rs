@@ -1,13 +1,9 @@
 //! The expiry grace period in a running actor. `group::grace` has unit tests for the rules.
 
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rsc_protocol::admin::GroupState;
-use rsc_protocol::keys::Keys;
-use rsc_protocol::{HeartbeatEpoch, Status, Timestamp};
-use rsc_store::MemoryStore;
-use rsc_store::memory::{Clock, ManualClock};
+use rsc_protocol::{HeartbeatEpoch, Status};
 
 use crate::tests::*;
 use crate::{Coordinator, CoordinatorSettings};
@@ -24,7 +20,7 @@ async fn two_members(coordinator: &Coordinator) -> (MemberState, MemberState) {
     let mut m1 = MemberState::new("m1");
     let mut m2 = MemberState::new("m2");
     eventually("the startup grace period ends", async || {
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        sleep(Duration::from_millis(20)).await;
         m1.heartbeat_ok(coordinator, &orders()).await;
         m2.heartbeat_ok(coordinator, &orders()).await;
         coordinator.queries().actor(&orders()).await.unwrap().expiry_enabled
@@ -33,74 +29,141 @@ async fn two_members(coordinator: &Coordinator) -> (MemberState, MemberState) {
     (m1, m2)
 }
 
-async fn until(instant: Instant) {
-    eventually("time passes", || async { Instant::now() > instant }).await;
-}
-
 async fn assert_in_grace_period(coordinator: &Coordinator) {
     let group = stored_group(coordinator, &orders()).await;
     assert!(group.members["m1"].is_live() && group.members["m2"].is_live(), "{group:?}");
     assert!(!coordinator.queries().actor(&orders()).await.unwrap().expiry_enabled);
 }
 
+#[test]
+fn expires_members_outside_grace_period() {
+    with_paused_clock(async {
+        let coordinator = start(with_lease(1_000), &memory_store());
+        let (mut m1, _) = two_members(&coordinator).await;
+        eventually("m2 is expired and m1 has everything", async || {
+            sleep(Duration::from_millis(20)).await;
+            m1.heartbeat_ok(&coordinator, &orders()).await;
+            m1.owned.len() == 4
+        })
+        .await;
+    });
+}
+
+#[test]
+fn process_pause_suspends_expiry() {
+    with_paused_clock(async {
+        metrics::install_recorder();
+        let lease = Duration::from_millis(2_000);
+        let coordinator = start(with_lease(2_000), &memory_store());
+        let (mut m1, _) = two_members(&coordinator).await;
+        let pauses = metrics::counter("rsc_expiry_grace_period_total cause=process_paused");
+        // Unlike a sleep, this lets no timer run on the way.
+        tokio::time::advance(lease + Duration::from_millis(50)).await;
+        // This runs after the pause, when both leases have run out.
+        m1.heartbeat_ok(&coordinator, &orders()).await;
+        assert_in_grace_period(&coordinator).await;
+        assert!(metrics::counter("rsc_expiry_grace_period_total cause=process_paused") > pauses);
+    });
+}
+
+#[test]
+fn redis_outage_suspends_expiry() {
+    with_paused_clock(async {
+        let lease = Duration::from_millis(2_000);
+        let store = FaultyStore::new(memory_store());
+        let coordinator = start(with_lease(2_000), &store);
+        let (mut m1, _) = two_members(&coordinator).await;
+        store.set_disconnected(true);
+        assert_eq!(code(m1.heartbeat(&coordinator, &orders()).await), "REDIS_UNAVAILABLE");
+        sleep(lease).await;
+        assert_eq!(code(m1.heartbeat(&coordinator, &orders()).await), "REDIS_UNAVAILABLE");
+        store.set_disconnected(false);
+        m1.heartbeat_ok(&coordinator, &orders()).await;
+        assert_in_grace_period(&coordinator).await;
+    });
+}
+
+#[test]
+fn peer_commits_do_not_suspend_expiry() {
+    with_paused_clock(async {
+        let store = memory_store();
+        let peer = CoordinatorSettings { instance_id: "b".to_owned(), ..with_lease(4_000) };
+        let one = start(with_lease(4_000), &store);
+        let other = start(peer, &store);
+        let (mut m1, mut m2) = two_members(&one).await;
+        for _ in 0..10 {
+            m1.heartbeat_ok(&other, &orders()).await;
+            m2.heartbeat_ok(&one, &orders()).await;
+            MemberState::new("m3").heartbeat_ok(&other, &orders()).await;
+            one.actors.version_poll().run_once().await;
+            sleep(Duration::from_millis(200)).await;
+        }
+        let status = one.queries().actor(&orders()).await.unwrap();
+        assert!(status.expiry_enabled, "{status:?}");
+    });
+}
+
+#[test]
+fn clock_jump_suspends_expiry_and_grants() {
+    with_paused_clock(async {
+        let store = memory_store();
+        let coordinator = start(with_lease(1_000), &store);
+        let (mut m1, mut m2) = two_members(&coordinator).await;
+        for _ in 0..3 {
+            m1.heartbeat_ok(&coordinator, &orders()).await;
+            m2.heartbeat_ok(&coordinator, &orders()).await;
+        }
+        assert_eq!((m1.owned.len(), m2.owned.len()), (2, 2));
+        // A step below a tenth of a lease is tolerated.
+        store.jump_clock(Duration::from_millis(90));
+        m1.heartbeat_ok(&coordinator, &orders()).await;
+        assert!(coordinator.queries().actor(&orders()).await.unwrap().expiry_enabled);
+        // Jump past the end of both leases.
+        let jumped = Instant::now();
+        store.jump_clock(Duration::from_secs(5));
+        m1.heartbeat_ok(&coordinator, &orders()).await;
+        assert_in_grace_period(&coordinator).await;
+        m2.heartbeat_ok(&coordinator, &orders()).await;
+        assert_eq!(m2.owned.len(), 2, "existing assignments are kept");
+        // The shards of a leaving member are not granted for one lease.
+        m2.epoch = HeartbeatEpoch::LEAVE;
+        m2.owned.clear();
+        m2.heartbeat_ok(&coordinator, &orders()).await;
+        let waiting = m1.heartbeat_ok(&coordinator, &orders()).await;
+        assert_eq!((m1.owned.len(), waiting.assignment.pending_shards.len()), (2, 2));
+        eventually("the shards are granted", async || {
+            sleep(Duration::from_millis(20)).await;
+            m1.heartbeat_ok(&coordinator, &orders()).await;
+            m1.owned.len() == 4
+        })
+        .await;
+        let waited = jumped.elapsed();
+        assert!((1_000..1_050).contains(&waited.as_millis()), "{waited:?}");
+    });
+}
+
+#[test]
+fn restart_suspends_expiry() {
+    with_paused_clock(async {
+        let store = memory_store();
+        let first = start(with_lease(2_000), &store);
+        let (mut m1, _) = two_members(&first).await;
+        first.begin_termination();
+        first.stopped(TIMEOUT).await.unwrap();
+        sleep(Duration::from_millis(2_050)).await;
+        let second = start(with_lease(2_000), &store);
+        let response = m1.heartbeat(&second, &orders()).await.unwrap();
+        assert_eq!(response.status, Status::Ok);
+        assert_in_grace_period(&second).await;
+    });
+}
+
 mod real_time {
     use super::*;
 
     #[test]
-    fn expires_members_outside_grace_period() {
-        in_system(async {
-            let coordinator = start(with_lease(1_000), &memory_store());
-            let (mut m1, _) = two_members(&coordinator).await;
-            eventually("m2 is expired and m1 has everything", async || {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-                m1.heartbeat_ok(&coordinator, &orders()).await;
-                m1.owned.len() == 4
-            })
-            .await;
-        });
-    }
-
-    #[test]
-    fn process_pause_suspends_expiry() {
-        in_system(async {
-            metrics::install_recorder();
-            let lease = Duration::from_millis(2_000);
-            let coordinator = start(with_lease(2_000), &memory_store());
-            let (mut m1, _) = two_members(&coordinator).await;
-            let pauses = metrics::counter("rsc_expiry_grace_period_total cause=process_paused");
-            for worker in 0..2 {
-                let arbiter = coordinator.actors.runtime().arbiters.arbiter(worker);
-                arbiter.spawn_fn(move || std::thread::sleep(lease + Duration::from_millis(50)));
-            }
-            until(Instant::now() + lease).await;
-            // This runs after the pause, when both leases have run out.
-            m1.heartbeat_ok(&coordinator, &orders()).await;
-            assert_in_grace_period(&coordinator).await;
-            assert!(metrics::counter("rsc_expiry_grace_period_total cause=process_paused") > pauses);
-        });
-    }
-
-    #[test]
-    fn redis_outage_suspends_expiry() {
-        in_system(async {
-            let lease = Duration::from_millis(2_000);
-            let server = RedisServer::start();
-            let store = FaultyStore::new(server.store());
-            let coordinator = start(with_lease(2_000), &store);
-            let (mut m1, _) = two_members(&coordinator).await;
-            store.set_disconnected(true);
-            assert_eq!(code(m1.heartbeat(&coordinator, &orders()).await), "REDIS_UNAVAILABLE");
-            until(Instant::now() + lease).await;
-            assert_eq!(code(m1.heartbeat(&coordinator, &orders()).await), "REDIS_UNAVAILABLE");
-            store.set_disconnected(false);
-            m1.heartbeat_ok(&coordinator, &orders()).await;
-            assert_in_grace_period(&coordinator).await;
-        });
-    }
-
-    #[test]
     fn redis_rollback_suspends_expiry() {
-        in_system(async {
+        with_real_clock(async {
             metrics::install_recorder();
             let lease = Duration::from_millis(1_000);
             let server = RedisServer::start();
@@ -111,7 +174,7 @@ mod real_time {
             let old = server.dump_metadata(&orders());
             let taken = Instant::now();
             eventually("the old leases expire", async || {
-                tokio::time::sleep(Duration::from_millis(20)).await;
+                sleep(Duration::from_millis(20)).await;
                 m1.heartbeat_ok(&coordinator, &orders()).await;
                 m2.heartbeat_ok(&coordinator, &orders()).await;
                 taken.elapsed() > lease + Duration::from_millis(50)
@@ -143,7 +206,7 @@ mod real_time {
 
     #[test]
     fn new_instance_corrects_members_ahead_of_redis() {
-        in_system(async {
+        with_real_clock(async {
             let server = RedisServer::start();
             let one = start(with_lease(500), &server.store());
             let (mut m1, mut m2) = two_members(&one).await;
@@ -170,83 +233,6 @@ mod real_time {
                 group.state == GroupState::Stable && group.live_members().count() == 3
             })
             .await;
-        });
-    }
-
-    #[test]
-    fn peer_commits_do_not_suspend_expiry() {
-        in_system(async {
-            let server = RedisServer::start();
-            let peer = crate::CoordinatorSettings { instance_id: "b".to_owned(), ..with_lease(4_000) };
-            let one = start(with_lease(4_000), &server.store());
-            let other = start(peer, &server.store());
-            let (mut m1, mut m2) = two_members(&one).await;
-            for _ in 0..10 {
-                m1.heartbeat_ok(&other, &orders()).await;
-                m2.heartbeat_ok(&one, &orders()).await;
-                MemberState::new("m3").heartbeat_ok(&other, &orders()).await;
-            }
-            let status = one.queries().actor(&orders()).await.unwrap();
-            assert!(status.expiry_enabled, "{status:?}");
-        });
-    }
-
-    #[test]
-    fn clock_jump_suspends_expiry_and_grants() {
-        in_system(async {
-            let clock = ManualClock::at(Timestamp::from_millis(1_700_000_000_000));
-            let store = Arc::new(MemoryStore::with_clock(
-                Keys::default(),
-                Duration::from_secs(1),
-                Clock::Manual(clock.clone()),
-            ));
-            let coordinator = start(with_lease(1_000), &store);
-            let (mut m1, mut m2) = two_members(&coordinator).await;
-            for _ in 0..3 {
-                m1.heartbeat_ok(&coordinator, &orders()).await;
-                m2.heartbeat_ok(&coordinator, &orders()).await;
-            }
-            assert_eq!((m1.owned.len(), m2.owned.len()), (2, 2));
-            // A step below a tenth of a lease is tolerated.
-            clock.advance(90);
-            m1.heartbeat_ok(&coordinator, &orders()).await;
-            assert!(coordinator.queries().actor(&orders()).await.unwrap().expiry_enabled);
-            // Jump past the end of both leases.
-            let jumped = Instant::now();
-            clock.advance(5_000);
-            m1.heartbeat_ok(&coordinator, &orders()).await;
-            assert_in_grace_period(&coordinator).await;
-            m2.heartbeat_ok(&coordinator, &orders()).await;
-            assert_eq!(m2.owned.len(), 2, "existing assignments are kept");
-            // The shards of a leaving member are not granted for one lease.
-            m2.epoch = HeartbeatEpoch::LEAVE;
-            m2.owned.clear();
-            m2.heartbeat_ok(&coordinator, &orders()).await;
-            let waiting = m1.heartbeat_ok(&coordinator, &orders()).await;
-            assert_eq!((m1.owned.len(), waiting.assignment.pending_shards.len()), (2, 2));
-            eventually("the shards are granted", async || {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-                m1.heartbeat_ok(&coordinator, &orders()).await;
-                m1.owned.len() == 4
-            })
-            .await;
-            assert!(jumped.elapsed() > Duration::from_millis(990));
-        });
-    }
-
-    #[test]
-    fn restart_suspends_expiry() {
-        in_system(async {
-            let server = RedisServer::start();
-            let first = start(with_lease(2_000), &server.store());
-            let (mut m1, _) = two_members(&first).await;
-            first.begin_termination();
-            first.stopped(TIMEOUT).await.unwrap();
-            until(Instant::now() + Duration::from_millis(2_050)).await;
-            let second = start(with_lease(2_000), &server.store());
-            let response = m1.heartbeat(&second, &orders()).await.unwrap();
-            assert_eq!(response.status, Status::Ok);
-            assert_in_grace_period(&second).await;
         });
     }
 }

@@ -1,7 +1,7 @@
 //! Events that end a long poll, and the response to each (protocol: "Long polling").
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rsc_protocol::admin::EvictRequest;
 use rsc_protocol::{HeartbeatResponse, Status};
@@ -68,7 +68,7 @@ async fn park_two_readers(coordinator: &Coordinator) -> [LongPoll; 2] {
 
 #[test]
 fn responds_at_timeout_if_nothing_changes() {
-    in_system(async {
+    with_paused_clock(async {
         let coordinator = start(long_lease("one"), &memory_store());
         create(&coordinator, &orders(), 4).await;
         let member = reader(&coordinator, "a").await;
@@ -81,7 +81,8 @@ fn responds_at_timeout_if_nothing_changes() {
         // The requested wait is capped at `max_wait_ms`.
         let (member, response) = long_poll(&coordinator, member, 3_600_000).await.unwrap();
         let response = response.unwrap();
-        assert!(started.elapsed() >= Duration::from_millis(75), "{:?}", started.elapsed());
+        let waited = started.elapsed();
+        assert!((Duration::from_millis(75)..=Duration::from_millis(100)).contains(&waited), "{waited:?}");
         assert_eq!((response.status, member.owned.len()), (Status::Ok, 4));
         assert_eq!(response.metadata_version, stored_group(&coordinator, &orders()).await.metadata_version);
     });
@@ -89,7 +90,7 @@ fn responds_at_timeout_if_nothing_changes() {
 
 #[test]
 fn handoff_does_not_wait_for_heartbeat_interval() {
-    in_system(async {
+    with_paused_clock(async {
         let coordinator = start(long_interval(), &memory_store());
         create(&coordinator, &orders(), 2).await;
         let owner = reader(&coordinator, "a").await;
@@ -119,7 +120,7 @@ fn handoff_does_not_wait_for_heartbeat_interval() {
 
 #[test]
 fn newer_heartbeat_ends_long_poll() {
-    in_system(async {
+    with_paused_clock(async {
         let coordinator = start(long_interval(), &memory_store());
         create(&coordinator, &orders(), 2).await;
         let member = reader(&coordinator, "a").await;
@@ -135,7 +136,7 @@ fn newer_heartbeat_ends_long_poll() {
 /// Otherwise another process using the same member ID could keep cancelling the member's polls.
 #[test]
 fn rejected_heartbeat_does_not_end_long_poll() {
-    in_system(async {
+    with_paused_clock(async {
         let coordinator = start(long_interval(), &memory_store());
         create(&coordinator, &orders(), 2).await;
         let member = reader(&coordinator, "a").await;
@@ -157,7 +158,7 @@ fn rejected_heartbeat_does_not_end_long_poll() {
 
 #[test]
 fn eviction_ends_long_poll() {
-    in_system(async {
+    with_paused_clock(async {
         let coordinator = start(long_interval(), &memory_store());
         create(&coordinator, &orders(), 2).await;
         let [a, b] = park_two_readers(&coordinator).await;
@@ -174,7 +175,7 @@ fn eviction_ends_long_poll() {
 
 #[test]
 fn shutdown_ends_all_long_polls() {
-    in_system(async {
+    with_paused_clock(async {
         let coordinator = start(long_interval(), &memory_store());
         create(&coordinator, &orders(), 2).await;
         let polls = park_two_readers(&coordinator).await;
@@ -188,7 +189,7 @@ fn shutdown_ends_all_long_polls() {
 
 #[test]
 fn deletion_ends_long_poll() {
-    in_system(async {
+    with_paused_clock(async {
         let coordinator = start(long_interval(), &memory_store());
         create(&coordinator, &orders(), 2).await;
         let poll = park(&coordinator, reader(&coordinator, "a").await, 190_000).await;
@@ -197,29 +198,24 @@ fn deletion_ends_long_poll() {
     });
 }
 
-mod real_time {
-    use super::*;
-
-    /// The response must not be served from the cache.
-    #[test]
-    fn store_failure_at_timeout_is_an_error() {
-        in_system(async {
-            let redis = RedisServer::start();
-            let store = FaultyStore::new(redis.store());
-            let mut settings = long_lease("one");
-            settings.timing.heartbeat_interval_ms = 1_000;
-            let coordinator = start(settings, &store);
-            create(&coordinator, &orders(), 2).await;
-            let poll = park(&coordinator, reader(&coordinator, "a").await, 1_000).await;
-            store.fail_next("lock_and_load", Fault::NotSent);
-            assert_eq!(code(poll.await.unwrap().1), "REDIS_UNAVAILABLE");
-        });
-    }
+/// The response must not be served from the cache.
+#[test]
+fn store_failure_at_timeout_is_an_error() {
+    with_paused_clock(async {
+        let store = FaultyStore::new(memory_store());
+        let mut settings = long_lease("one");
+        settings.timing.heartbeat_interval_ms = 1_000;
+        let coordinator = start(settings, &store);
+        create(&coordinator, &orders(), 2).await;
+        let poll = park(&coordinator, reader(&coordinator, "a").await, 1_000).await;
+        store.fail_next("lock_and_load", Fault::NotSent);
+        assert_eq!(code(poll.await.unwrap().1), "REDIS_UNAVAILABLE");
+    });
 }
 
 #[test]
 fn peer_commit_ends_long_poll() {
-    in_system(async {
+    with_real_clock(async {
         let redis = RedisServer::start();
         let one = start(long_interval(), &redis.store());
         let two =
@@ -242,7 +238,7 @@ fn peer_commit_ends_long_poll() {
 
 #[test]
 fn parks_no_more_polls_than_the_mailbox_holds() {
-    in_system(async {
+    with_paused_clock(async {
         let settings = CoordinatorSettings { mailbox_capacity: 1, ..long_interval() };
         let coordinator = start(settings, &long_mutex_store());
         create(&coordinator, &orders(), 1).await;

@@ -6,7 +6,7 @@ use crate::tests::*;
 
 #[test]
 fn recovers_group_mutex_after_long_outage() {
-    in_system(async {
+    with_paused_clock(async {
         let store = FaultyStore::new(long_mutex_store());
         let coordinator = start(long_lease("a"), &store);
         create(&coordinator, &orders(), 4).await;
@@ -26,7 +26,7 @@ fn recovers_group_mutex_after_long_outage() {
 
 #[test]
 fn releases_group_mutex_without_further_requests() {
-    in_system(async {
+    with_paused_clock(async {
         for (call, fault) in [("lock_and_load", Fault::ReplyLost), ("unlock", Fault::RequestLost)] {
             let memory = long_mutex_store();
             let store = FaultyStore::new(memory.clone());
@@ -46,7 +46,7 @@ fn releases_group_mutex_without_further_requests() {
 
 #[test]
 fn releases_stream_mutex() {
-    in_system(async {
+    with_paused_clock(async {
         for (call, fault) in [("lock_stream", Fault::ReplyLost), ("unlock_stream", Fault::RequestLost)] {
             let store = FaultyStore::new(long_mutex_store());
             let coordinator = start(long_lease("a"), &store);

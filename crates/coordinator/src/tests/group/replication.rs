@@ -42,7 +42,7 @@ mod real_time {
 
     #[test]
     fn withholds_grants_after_unknown_outcome() {
-        in_system(async {
+        with_real_clock(async {
             for fault in [Fault::ReplyLost, Fault::RequestLost] {
                 let server = RedisServer::start();
                 let store = FaultyStore::new(server.replicated_store());
@@ -95,7 +95,7 @@ mod real_time {
 
     #[test]
     fn peer_also_withholds_unreplicated_grants() {
-        in_system(async {
+        with_real_clock(async {
             let server = RedisServer::start();
             let store = FaultyStore::new(server.replicated_store());
             let one = start(replicated_settings("a"), &store);

@@ -119,7 +119,7 @@ async fn converge(coordinators: &[Coordinator], readers: &Readers, mut members: 
 
 #[test]
 fn random_routing_keeps_ownership_exclusive() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let coordinators = [start(long_lease("a"), &server.store()), start(long_lease("b"), &server.store())];
         create(&coordinators[0], &orders(), SHARDS).await;
@@ -137,7 +137,7 @@ fn random_routing_keeps_ownership_exclusive() {
 
 #[test]
 fn random_routing_survives_lost_replies() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let stores = [FaultyStore::new(server.store()), FaultyStore::new(server.store())];
         let coordinators = [start(long_lease("a"), &stores[0]), start(long_lease("b"), &stores[1])];

@@ -10,7 +10,7 @@ mod real_time {
 
     #[test]
     fn missing_key_fails_closed_and_restore_expires_no_members() {
-        in_system(async {
+        with_real_clock(async {
             metrics::install_recorder();
             let restored = metrics::counter("rsc_expiry_grace_period_total cause=key_restored");
             let server = RedisServer::start();
@@ -51,8 +51,7 @@ mod real_time {
             assert!(!server.exists(&Keys::default().metadata(&orders())), "nothing is rebuilt");
 
             // The lease expires while the key is missing.
-            let lease_end = std::time::Instant::now() + lease;
-            eventually("the lease expires", || async { std::time::Instant::now() > lease_end }).await;
+            sleep(lease).await;
             server.restore_metadata(&orders(), &dump);
             let other = MemberState::new("m3").heartbeat(&coordinator, &orders()).await.unwrap();
             assert_eq!(other.status, Status::Ok);
@@ -68,7 +67,7 @@ mod real_time {
 
 #[test]
 fn flushed_group_is_missing_for_instance_that_served_it() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let serving = start(long_lease("a"), &server.store());
         let fresh = start(long_lease("b"), &server.store());
@@ -96,7 +95,7 @@ fn flushed_group_is_missing_for_instance_that_served_it() {
 
 #[test]
 fn flushed_group_is_listed_as_unhealthy() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let coordinator = start(long_lease("a"), &server.store());
         create(&coordinator, &orders(), 4).await;
@@ -111,7 +110,7 @@ fn flushed_group_is_listed_as_unhealthy() {
 
 #[test]
 fn corrupt_metadata_is_reported_and_never_overwritten() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let coordinator = start(long_lease("a"), &server.store());
         create(&coordinator, &orders(), 4).await;
@@ -155,7 +154,7 @@ fn corrupt_metadata_is_reported_and_never_overwritten() {
 
 #[test]
 fn wrong_key_type_requires_forced_deletion() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let coordinator = start(long_lease("a"), &server.store());
         create(&coordinator, &orders(), 4).await;
@@ -175,7 +174,7 @@ fn wrong_key_type_requires_forced_deletion() {
 
 #[test]
 fn colliding_name_is_not_found() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let coordinator = start(long_lease("a"), &server.store());
         let owner = key("a:b", "c");
@@ -202,7 +201,7 @@ fn colliding_name_is_not_found() {
 
 #[test]
 fn removes_ttl_from_metadata_key() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let coordinator = start(long_lease("a"), &server.store());
         create(&coordinator, &orders(), 4).await;
@@ -225,7 +224,7 @@ fn removes_ttl_from_metadata_key() {
 
 #[test]
 fn reads_never_take_the_mutex_and_never_write() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
         let coordinator = start(long_lease("a"), &store);
@@ -250,7 +249,7 @@ fn reads_never_take_the_mutex_and_never_write() {
 
 #[test]
 fn invariant_violation_is_counted_but_not_fatal() {
-    in_system(async {
+    with_real_clock(async {
         metrics::install_recorder();
         let violations = || metrics::counter("rsc_invariant_violation_total invariant=one-holder");
         let before = violations();

@@ -25,7 +25,7 @@ const CALLS: [&str; 3] = ["shard_views", "messages", "history"];
 
 #[test]
 fn limits_concurrent_queries() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store_with(TIMEOUT));
         let coordinator = start(long_lease("a"), &store);
@@ -51,7 +51,7 @@ fn limits_concurrent_queries() {
 
 #[test]
 fn times_out_when_overloaded_and_does_not_cache_errors() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store_with(TIMEOUT));
         let coordinator = start(long_lease("a"), &store);
@@ -78,7 +78,7 @@ fn times_out_when_overloaded_and_does_not_cache_errors() {
 
 #[test]
 fn shard_scan_stops_at_first_empty_window() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store_with(TIMEOUT));
         let mut settings = long_lease("a");
@@ -97,7 +97,7 @@ mod real_time {
 
     #[test]
     fn caches_identical_queries() {
-        in_system(async {
+        with_real_clock(async {
             let server = RedisServer::start();
             let store = FaultyStore::new(server.store_with(TIMEOUT));
             let coordinator = start(long_lease("a"), &store);

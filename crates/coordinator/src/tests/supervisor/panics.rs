@@ -1,6 +1,5 @@
 //! Panic isolation and actor restarts.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::future::join_all;
@@ -33,7 +32,7 @@ async fn four_in_one_batch(
 
 #[test]
 fn engine_panic_fails_only_the_offending_command() {
-    in_system(async {
+    with_paused_clock(async {
         let store = FaultyStore::new(memory_store());
         let coordinator = start(long_lease("a"), &store);
         create(&coordinator, &orders(), 8).await;
@@ -58,7 +57,7 @@ fn engine_panic_fails_only_the_offending_command() {
 
 #[test]
 fn crashed_actor_fails_its_batch_and_restarts() {
-    in_system(async {
+    with_paused_clock(async {
         let store = FaultyStore::new(memory_store());
         let coordinator = start(long_lease("a"), &store);
         create(&coordinator, &orders(), 8).await;
@@ -82,53 +81,47 @@ fn crashed_actor_fails_its_batch_and_restarts() {
     });
 }
 
-mod real_time {
-    use super::*;
-
-    #[test]
-    fn restarted_actor_expires_members_without_further_requests() {
-        in_system(async {
-            let coordinator = start(settings("a"), &memory_store());
-            create(&coordinator, &orders(), 8).await;
-            spawn_join(&coordinator, "silent").await.unwrap().unwrap();
-            let crashed = AtomicBool::new(false);
-            coordinator.hooks.set_before_txn(move |_| {
-                assert!(crashed.swap(true, Ordering::SeqCst), "injected panic");
-            });
-            assert_eq!(code(spawn_join(&coordinator, "lost").await.unwrap()), "INTERNAL_ERROR");
-            eventually("the member expires", || async {
-                stored_group(&coordinator, &orders()).await.live_members().count() == 0
-            })
-            .await;
+#[test]
+fn restarted_actor_expires_members_without_further_requests() {
+    with_paused_clock(async {
+        let store = memory_store();
+        let coordinator = start(settings("a"), &store);
+        create(&coordinator, &orders(), 8).await;
+        spawn_join(&coordinator, "silent").await.unwrap().unwrap();
+        let crashed = AtomicBool::new(false);
+        coordinator.hooks.set_before_txn(move |_| {
+            assert!(crashed.swap(true, Ordering::SeqCst), "injected panic");
         });
-    }
+        assert_eq!(code(spawn_join(&coordinator, "lost").await.unwrap()), "INTERNAL_ERROR");
+        eventually("the member expires", async || live_members_in(&store).await == 0).await;
+    });
 }
 
 #[test]
 fn restarted_actor_serves_queued_requests() {
-    in_system(async {
+    with_paused_clock(async {
         let store = FaultyStore::new(memory_store());
         let coordinator = start(long_lease("a"), &store);
         create(&coordinator, &orders(), 8).await;
-        let (release, held) = std::sync::mpsc::channel::<()>();
-        let held = std::sync::Mutex::new(held);
-        let started = Arc::new(AtomicBool::new(false));
-        let has_started = started.clone();
-        coordinator.hooks.set_before_txn(move |_| {
-            if !started.swap(true, Ordering::SeqCst) {
-                // Block the actor's thread until the other requests are queued.
-                let _released = held.lock().unwrap().recv();
-                panic!("injected panic");
-            }
+        coordinator.hooks.set_before_txn(|commands| {
+            assert!(!commands.iter().any(|command| is_from(command, "poison")), "injected panic");
         });
-        let lost = spawn_join(&coordinator, "lost");
-        eventually("the transaction starts", || async { has_started.load(Ordering::SeqCst) }).await;
-        let waiting: Vec<_> = ["one", "two"].map(|id| spawn_join(&coordinator, id)).into_iter().collect();
-        wait_until_queued(&coordinator, 2).await;
-        release.send(()).unwrap();
-        assert_eq!(code(lost.await.unwrap()), "INTERNAL_ERROR");
-        for response in join_all(waiting).await {
+        store.block("lock_and_load");
+        let first = spawn_join(&coordinator, "first");
+        // After this long, the running transaction takes no further requests.
+        sleep(Duration::from_secs(1)).await;
+        // These fill the next batch, so the others are still queued when it crashes.
+        let lost: Vec<_> = (0..1_000).map(|_| spawn_join(&coordinator, "poison")).collect();
+        wait_until_queued(&coordinator, 1_000).await;
+        let waiting = ["one", "two"].map(|id| spawn_join(&coordinator, id));
+        wait_until_queued(&coordinator, 1_002).await;
+        store.unblock("lock_and_load");
+        for response in join_all(lost).await {
+            assert_eq!(code(response.unwrap()), "INTERNAL_ERROR");
+        }
+        for response in join_all(waiting.into_iter().chain([first])).await {
             assert_eq!(response.unwrap().unwrap().status, Status::Ok);
         }
+        assert_eq!(coordinator.queries().actor(&orders()).await.unwrap().restarts, 1);
     });
 }

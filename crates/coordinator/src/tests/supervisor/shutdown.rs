@@ -8,7 +8,7 @@ use crate::tests::*;
 
 #[test]
 fn finishes_running_transaction_and_rejects_the_rest() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
         let coordinator = start(long_lease("a"), &store);
@@ -48,7 +48,7 @@ fn finishes_running_transaction_and_rejects_the_rest() {
 
 #[test]
 fn waits_for_running_creation() {
-    in_system(async {
+    with_real_clock(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
         let coordinator = start(long_lease("a"), &store);
@@ -67,30 +67,24 @@ fn waits_for_running_creation() {
     });
 }
 
-mod real_time {
-    use super::*;
-
-    #[test]
-    fn stops_idle_actors_and_ticks() {
-        in_system(async {
-            let server = RedisServer::start();
-            let store = FaultyStore::new(server.store());
-            let mut settings = settings("a");
-            settings.timing.member_lease_ttl_ms = 300;
-            let coordinator = start(settings, &store);
-            for n in 0..20 {
-                let group = key("orders", &format!("g{n}"));
-                coordinator.groups().create(&group, group_request(Some(2))).await.unwrap();
-                MemberState::new("m1").heartbeat_ok(&coordinator, &group).await;
-            }
-            coordinator.begin_termination();
-            coordinator.begin_termination();
-            coordinator.stopped(TIMEOUT).await.unwrap();
-            let calls = store.all_calls();
-            for _ in 0..20 {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-            assert_eq!(store.all_calls(), calls, "no ticks after shutdown");
-        });
-    }
+#[test]
+fn stops_idle_actors_ticks_and_jobs() {
+    with_paused_clock(async {
+        let store = FaultyStore::new(memory_store());
+        let mut settings = settings("a");
+        settings.timing.member_lease_ttl_ms = 300;
+        let coordinator = start(settings, &store);
+        coordinator.start_jobs();
+        for n in 0..20 {
+            let group = key("orders", &format!("g{n}"));
+            coordinator.groups().create(&group, group_request(Some(2))).await.unwrap();
+            MemberState::new("m1").heartbeat_ok(&coordinator, &group).await;
+        }
+        coordinator.begin_termination();
+        coordinator.begin_termination();
+        coordinator.stopped(TIMEOUT).await.unwrap();
+        let calls = store.all_calls();
+        sleep(Duration::from_secs(100)).await;
+        assert_eq!(store.all_calls(), calls, "no ticks or passes after shutdown");
+    });
 }

@@ -1,0 +1,129 @@
+//! Single passes of the periodic jobs.
+
+use std::time::Duration;
+
+use rsc_protocol::keys::fence_key;
+
+use crate::data::worker::RetentionWorker;
+use crate::lag::sampler::Sampling;
+use crate::memory::MemoryCheck;
+use crate::query::health::HealthScan;
+use crate::resize::fence_check::FenceCheck;
+use crate::tests::*;
+
+#[test]
+fn no_job_runs_until_started() {
+    with_paused_clock(async {
+        let store = FaultyStore::new(memory_store());
+        let coordinator = start(settings("a"), &store);
+        sleep(Duration::from_secs(60)).await;
+        assert_eq!(store.all_calls(), 0);
+
+        coordinator.start_jobs();
+        sleep(coordinator.settings().index_refresh_interval * 5 / 2).await;
+        assert_eq!(store.calls("all_stream_settings"), 3, "a retention pass at once, and in each interval");
+    });
+}
+
+#[test]
+fn health_scan_finds_damage_that_a_health_check_does_not_read() {
+    with_paused_clock(async {
+        let store = memory_store();
+        let coordinator = start(long_lease("a"), &store);
+        for number in 0..40 {
+            create(&coordinator, &key(&format!("s{number}"), "billing"), 1).await;
+        }
+        let lost = Keys::default().metadata(&key("s7", "billing"));
+        store.edit(|keyspace| keyspace.remove(&lost));
+        let missing = async || coordinator.queries().health(&|_| true).await.unwrap().problems.missing;
+        assert!(missing().await.is_empty());
+        HealthScan::new(Arc::clone(&coordinator.queries)).run_once().await;
+        assert_eq!(missing().await, [lost]);
+    });
+}
+
+#[test]
+fn sampling_measures_the_backlog() {
+    with_real_clock(async {
+        let server = RedisServer::start();
+        let coordinator = start(long_lease("a"), &server.store());
+        create(&coordinator, &orders(), 2).await;
+        MemberState::new("m1").heartbeat_ok(&coordinator, &orders()).await;
+        server.exec(&["XADD", "orders:1", "*", "a", "b"]);
+        let lag = || coordinator.lag().group(&orders()).total.map(|total| total.lag);
+        assert_eq!(lag(), None);
+        Sampling::new(Arc::clone(&coordinator.sampler)).run_once().await;
+        assert_eq!(lag(), Some(1));
+    });
+}
+
+#[test]
+fn retention_trims_acknowledged_messages_outside_the_window() {
+    with_real_clock(async {
+        let server = RedisServer::start();
+        let coordinator = start(long_lease("a"), &server.store());
+        create(&coordinator, &orders(), 1).await;
+        for id in ["1-0", "2-0", "3-0"] {
+            server.exec(&["XADD", "orders:0", id, "a", "b"]);
+        }
+        server.exec(&["XGROUP", "SETID", "orders:0", "billing", "2-0"]);
+        RetentionWorker::new(Arc::clone(coordinator.data())).run_once().await;
+        assert_eq!(server.query::<u64>(&["XLEN", "orders:0"]), 1);
+    });
+}
+
+#[test]
+fn one_memory_poll_serves_the_report_and_default_retention() {
+    with_real_clock(async {
+        let server = RedisServer::start();
+        let store = FaultyStore::new(server.store());
+        let coordinator = start(long_lease("a"), &store);
+        create(&coordinator, &orders(), 1).await;
+        let mut check = MemoryCheck::new(Arc::clone(coordinator.data()), Arc::clone(&coordinator.sampler));
+        let calls = store.all_calls();
+        check.run_once().await;
+        assert_eq!(store.all_calls(), calls + 1, "a node with enough memory costs one read");
+        assert_eq!(coordinator.lag().node_memory().len(), 1);
+
+        let publish = "for i = 1, 10000 do redis.call('XADD', KEYS[1], '*', 'a', string.rep('x', 1000)) end";
+        server.exec(&["EVAL", publish, "1", "orders:0"]);
+        server.exec(&["XGROUP", "SETID", "orders:0", "billing", "$"]);
+        let used_bytes: u64 = server.info("memory").unwrap()["used_memory"].parse().unwrap();
+        server.exec(&["CONFIG", "SET", "maxmemory", &(used_bytes * 100 / 95).to_string()]);
+        check.run_once().await;
+        assert_eq!(coordinator.lag().filling_nodes(|_| true).len(), 1);
+        assert!(server.query::<u64>(&["XLEN", "orders:0"]) < 10_000);
+        check.run_once().await;
+        assert_eq!(coordinator.lag().filling_nodes(|_| true), []);
+
+        store.fail_next("memory_by_node", Fault::NotSent);
+        check.run_once().await;
+        assert!(coordinator.lag().node_memory().is_empty(), "old figures are not reported");
+    });
+}
+
+#[test]
+fn fence_check_has_a_lost_shard_recreated() {
+    with_real_clock(async {
+        let server = RedisServer::start();
+        let mut settings = long_lease("a");
+        settings.timing.routing_cache_ttl_ms = 100;
+        settings.timing.publish_margin_ms = 100;
+        let first = start(settings, &server.store());
+        create(&first, &orders(), 1).await;
+        first.resizes().scale("orders", None, scale_request(2)).await.unwrap();
+        let is_resized = async || stored_group(&first, &orders()).await.active_resharding_id.is_none();
+        eventually("the resize ends", is_resized).await;
+        first.begin_termination();
+        first.stopped(TIMEOUT).await.unwrap();
+
+        server.exec(&["DEL", "orders:1", &fence_key("orders", 1)]);
+        let coordinator = start(long_lease("b"), &server.store());
+        coordinator.refresh_index().await;
+        let is_loaded = async || coordinator.queries().actor(&orders()).await.unwrap().transactions > 0;
+        eventually("the actor has loaded the group", is_loaded).await;
+        assert!(!server.exists("orders:1"));
+        FenceCheck::new(Arc::clone(coordinator.resizes())).run_once().await;
+        eventually("the shard is recreated", async || server.exists("orders:1")).await;
+    });
+}
