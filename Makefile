@@ -84,7 +84,7 @@ failover: redis ## Account for every message through failovers on Redis 8.8 and 
 	scripts/test failover
 
 parking: redis ## Run the scheduler on many random schedules, and park a million messages
-	$(CARGO) test --locked --release --workspace --lib -- --ignored schedule_tests
+	$(CARGO) test --locked --release --workspace --lib -- --ignored schedule::simulation
 	$(CARGO) test --locked --release --workspace --test client -- --ignored consumer::parking
 
 SOAK_MINUTES ?= 30
@@ -96,13 +96,13 @@ fuzz: ## Fuzz metadata and HTTP requests with libFuzzer (FUZZ inputs per test)
 	scripts/fuzz $(FUZZ)
 
 BENCH_SECONDS ?= 5
-bench: redis ## Measure message throughput and heartbeat cost (BENCH_SECONDS)
+bench: redis ## Measure message throughput and heartbeat cost (BENCH_SECONDS, BASELINE)
 	$(CARGO) build --locked --release -p redis-stream-coordinator -p rsc-bench
 	target/release/rsc-bench run --seconds $(BENCH_SECONDS)
 	ulimit -n 16384 && target/release/rsc-bench sizing
 	target/release/rsc-bench messages
 	target/release/rsc-bench publish
-	target/release/rsc-bench drain
+	target/release/rsc-bench drain $(if $(BASELINE),--baseline $(BASELINE))
 	target/release/rsc-bench replicas
 	target/release/rsc-bench growth
 	target/release/rsc-bench idle

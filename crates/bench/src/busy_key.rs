@@ -1,6 +1,6 @@
-//! Checks that a key with a long backlog delays no other key, and keeps its own rate.
+//! Checks that keys with a long backlog delay no other key, and keep their own rate.
 //!
-//! Three streams get, one after the other, the other keys' traffic, the busy key's backlog, and both.
+//! Separate streams get, one after the other, the other keys' traffic, the busy keys' backlog, and both.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -23,8 +23,9 @@ const GROUP: &str = "bench";
 const SHARDS: u32 = 4;
 const CONCURRENCY: u32 = 16;
 const HANDLER_TIME: Duration = Duration::from_millis(5);
-const BUSY_KEY: &str = "busy";
-const BACKLOG: usize = 50_000;
+const BUSY_PREFIX: &str = "busy-";
+const BACKLOGS: [Backlog; 2] =
+    [Backlog { keys: 1, messages: 50_000 }, Backlog { keys: 20, messages: 100_000 }];
 const PUBLISH_BATCH: usize = 1_000;
 const OTHER_KEYS: u64 = 1_000;
 /// The other keys get one message per interval.
@@ -36,11 +37,17 @@ const MAX_ADDED_LATENCY: Duration = Duration::from_millis(20);
 const MIN_RATIO: f64 = 0.9;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Traffic {
-    Others,
-    Busy,
-    Both,
+/// Messages in which some busy keys alternate.
+#[derive(Clone, Copy)]
+struct Backlog {
+    keys: usize,
+    messages: usize,
+}
+
+#[derive(Clone, Copy)]
+struct Traffic {
+    backlog: Option<Backlog>,
+    has_other_keys: bool,
 }
 
 struct Measurement {
@@ -48,7 +55,7 @@ struct Measurement {
     tail_latency: Duration,
     /// Their longest wait, including the warm-up.
     longest_wait: Duration,
-    /// The busy key's messages per second.
+    /// The busy keys' messages per second.
     busy_rate: f64,
 }
 
@@ -62,22 +69,32 @@ struct Recorder {
 pub(crate) fn run(program: &Program) -> Result<()> {
     let deployment = Deployment::start(Server::Coordinators(&program.rsc, 1))?;
     let runtime = tokio::runtime::Runtime::new()?;
-    let others = runtime.block_on(measure(&deployment, Traffic::Others))?;
-    let busy = runtime.block_on(measure(&deployment, Traffic::Busy))?;
-    let both = runtime.block_on(measure(&deployment, Traffic::Both))?;
-    println!("| | Alone | Together |\n| --- | ---: | ---: |");
-    println!("| Other keys, p99 | {:.1?} | {:.1?} |", others.tail_latency, both.tail_latency);
-    println!("| Other keys, longest wait | {:.1?} | {:.1?} |", others.longest_wait, both.longest_wait);
-    println!("| Busy key | {:.0}/s | {:.0}/s |", busy.busy_rate, both.busy_rate);
-    ensure!(both.longest_wait <= WARM_UP, "another key waited for more than {WARM_UP:?}");
-    ensure!(
-        both.tail_latency <= others.tail_latency + MAX_ADDED_LATENCY,
-        "the busy key added more than {MAX_ADDED_LATENCY:?} to the others' latency"
-    );
-    ensure!(
-        both.busy_rate >= busy.busy_rate * MIN_RATIO,
-        "the busy key kept less than {MIN_RATIO} of its rate"
-    );
+    let run =
+        |backlog, has_other_keys| runtime.block_on(measure(&deployment, Traffic { backlog, has_other_keys }));
+    let others = run(None, true)?;
+    println!("| Busy keys | Other keys, p99 | Longest wait | Busy keys, alone | Beside the others |");
+    println!("| ---: | ---: | ---: | ---: | ---: |");
+    println!("| 0 | {:.1?} | {:.1?} | | |", others.tail_latency, others.longest_wait);
+    for backlog in BACKLOGS {
+        let busy = run(Some(backlog), false)?;
+        let both = run(Some(backlog), true)?;
+        println!(
+            "| {} | {:.1?} | {:.1?} | {:.0}/s | {:.0}/s |",
+            backlog.keys, both.tail_latency, both.longest_wait, busy.busy_rate, both.busy_rate
+        );
+        ensure!(both.longest_wait <= WARM_UP, "another key waited for more than {WARM_UP:?}");
+        ensure!(
+            both.tail_latency <= others.tail_latency + MAX_ADDED_LATENCY,
+            "the busy keys added more than {MAX_ADDED_LATENCY:?} to the others' latency"
+        );
+        // If the busy keys can use every handler, they have to leave the others their messages' worth.
+        let others_rate =
+            if backlog.keys < CONCURRENCY as usize { 0.0 } else { 1.0 / INTERVAL.as_secs_f64() };
+        ensure!(
+            both.busy_rate >= (busy.busy_rate - others_rate) * MIN_RATIO,
+            "the busy keys kept less than {MIN_RATIO} of their rate"
+        );
+    }
     Ok(())
 }
 
@@ -85,7 +102,8 @@ async fn measure(deployment: &Deployment, traffic: Traffic) -> Result<Measuremen
     let port = *deployment.ports.first().context("no coordinator is running")?;
     let coordinator = format!("http://127.0.0.1:{port}");
     let redis = deployment.redis.url();
-    let stream = format!("{traffic:?}");
+    let busy_keys = traffic.backlog.map_or(0, |backlog| backlog.keys);
+    let stream = format!("busy-{busy_keys}-{}", if traffic.has_other_keys { "mixed" } else { "alone" });
     let mut admin = Connection::open(port, Some(&prepare(port, 0, 0).await?)).await?;
     let creation = json!({"initialShardCount": SHARDS, "consumerGroups": [GROUP], "requestedBy": "bench"});
     admin.post::<Value>(&format!("/coord/v1/streams/{stream}"), serde_json::to_vec(&creation)?).await?;
@@ -93,8 +111,8 @@ async fn measure(deployment: &Deployment, traffic: Traffic) -> Result<Measuremen
     let credentials = || Credentials::basic("bench", "bench");
     let producer = Producer::builder().coordinator(&coordinator).credentials(credentials());
     let producer = producer.redis(&redis).stream(&stream).start().await?;
-    if traffic != Traffic::Others {
-        publish_backlog(&producer).await?;
+    if let Some(backlog) = traffic.backlog {
+        publish_backlog(&producer, backlog).await?;
     }
     let recorder =
         Arc::new(Recorder { origin: Instant::now(), busy_handled: 0.into(), waits: Mutex::default() });
@@ -115,7 +133,7 @@ async fn measure(deployment: &Deployment, traffic: Traffic) -> Result<Measuremen
         let mut ticks = interval(INTERVAL);
         while recorder.origin.elapsed() < until {
             ticks.tick().await;
-            if traffic != Traffic::Busy {
+            if traffic.has_other_keys {
                 let key = (published % OTHER_KEYS).to_string();
                 producer.publish_fields(key, [("sent", recorder.now_us().to_string())]).await?;
                 published += 1;
@@ -134,9 +152,12 @@ async fn measure(deployment: &Deployment, traffic: Traffic) -> Result<Measuremen
     })
 }
 
-async fn publish_backlog(producer: &Producer) -> Result<()> {
-    for _ in 0..BACKLOG / PUBLISH_BATCH {
-        let messages = (0..PUBLISH_BATCH).map(|_| producer::Message::new(BUSY_KEY).field("amount", "12"));
+async fn publish_backlog(producer: &Producer, backlog: Backlog) -> Result<()> {
+    let message = |index: usize| {
+        producer::Message::new(format!("{BUSY_PREFIX}{}", index % backlog.keys)).field("amount", "12")
+    };
+    for _ in 0..backlog.messages / PUBLISH_BATCH {
+        let messages = (0..PUBLISH_BATCH).map(message);
         for result in producer.publish_batch(messages.collect()).await {
             result?;
         }
@@ -150,7 +171,7 @@ impl Recorder {
     }
 
     async fn handle(self: Arc<Self>, message: consumer::Message) -> Result<(), BoxError> {
-        if message.key() == Some(BUSY_KEY.as_bytes()) {
+        if message.key().is_some_and(|key| key.starts_with(BUSY_PREFIX.as_bytes())) {
             self.busy_handled.fetch_add(1, Ordering::Relaxed);
         } else if let Ok(mut waits) = self.waits.lock() {
             let sent_us = message.json("sent")?;

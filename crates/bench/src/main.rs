@@ -73,7 +73,7 @@ enum Command {
     AddedConsumers(Program),
     /// Check that blocked keys leave the other keys their rate, before and after a resize.
     BlockedKeys(Program),
-    /// Check that a key with a long backlog delays no other key, and keeps its own rate.
+    /// Check that keys with a long backlog delay no other key, and keep their own rate.
     BusyKey(Program),
     /// Check that finding an old key takes at most twice the time of a plain XRANGE over its shards.
     KeySearch {
@@ -99,10 +99,13 @@ enum Command {
         #[arg(long, default_value_t = 200_000, value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
         messages: u64,
     },
-    /// Compare `rsc consume --discard` with a plain Redis loop, on a backlog.
+    /// Compare `rsc consume --discard` with a plain Redis loop and another version, on a backlog.
     Drain {
         #[command(flatten)]
         program: Program,
+        /// Another build of rsc, whose consumer takes turns with the measured one.
+        #[arg(long)]
+        baseline: Option<PathBuf>,
         /// Number of messages per run.
         #[arg(long, default_value_t = 300_000, value_parser = clap::value_parser!(u64).range(10_000..=10_000_000))]
         messages: u64,
@@ -167,7 +170,9 @@ fn main() -> anyhow::Result<()> {
         Command::KeySearch { program, messages } => key_search::run(&program, messages),
         Command::Sidecar { program, messages } => sidecar::run(&program, messages),
         Command::Messages { program, messages } => messages::run(&program, messages),
-        Command::Drain { program, messages } => messages::drain::run(&program, messages),
+        Command::Drain { program, baseline, messages } => {
+            messages::drain::run(&program, baseline.as_deref(), messages)
+        }
         Command::Replicas { program, messages } => messages::replicas::run(&program, messages),
         Command::Publish { program, messages } => messages::bulk::run(&program, messages),
     }

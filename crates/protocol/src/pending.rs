@@ -49,6 +49,20 @@ pub struct ShardReport {
     /// The most important keys, in that order.
     #[serde(default)]
     pub keys: Vec<KeyReport>,
+    /// The shard's oldest message, if it has been waiting for nothing but its turn.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub queued: Option<QueuedMessage>,
+}
+
+/// A message that waits while its consumer handles other keys (protocol: "Reports").
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct QueuedMessage {
+    /// The message.
+    pub id: EntryId,
+    /// The number of handler calls that the consumer has started in all of its shards. It stops changing
+    /// if the handlers hang or the report is out of date.
+    pub started_calls: u64,
 }
 
 /// A key and its first unfinished message.

@@ -200,10 +200,10 @@ async fn message_left_pending_behind_many_parked_ones_is_redelivered() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn even_backlog_of_a_slow_handler_is_read_once_and_not_ahead_of_the_budget() {
+async fn backlog_of_many_keys_is_read_once_and_not_ahead_of_the_budget() {
     let (redis, daemon, _stream, log) = setup(1).await;
     for number in 0..200 {
-        add(&redis, &format!("slow-{}", number % 20), number..number + 1, 10_000);
+        add(&redis, &format!("slow-{}", number % 100), number..number + 1, 10_000);
     }
     let seen = log.clone();
     let handler = move |message: Message| {

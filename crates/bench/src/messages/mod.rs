@@ -194,7 +194,7 @@ impl Target {
     }
 
     async fn publish(&self, messages: u64) -> Result<()> {
-        publishing::publish_batches(&self.producer, messages).await
+        publishing::publish_batches(&self.producer, messages, KEYS).await
     }
 
     async fn start(&self, is_plain: bool, recorder: &Arc<Recorder>) -> Result<Reader> {

@@ -61,7 +61,7 @@ pub(super) async fn measure(target: &Target, messages: u64) -> Result<Vec<String
                 let started = Instant::now();
                 match (use_script, calls) {
                     (Some(use_script), _) => plain.publish(use_script, batch, messages).await?,
-                    (None, Calls::Batch) => publish_batches(&target.producer, messages).await?,
+                    (None, Calls::Batch) => publish_batches(&target.producer, messages, KEYS).await?,
                     (None, _) => publish_singly(&target.producer, batch, messages).await?,
                 }
                 rates.push((messages as f64 / started.elapsed().as_secs_f64()) as u64);
@@ -79,10 +79,12 @@ fn key(number: u64) -> String {
     (number % KEYS).to_string()
 }
 
-pub(super) async fn publish_batches(producer: &Producer, messages: u64) -> Result<()> {
+/// Publishes `messages`, in which `keys` keys alternate.
+pub(super) async fn publish_batches(producer: &Producer, messages: u64, keys: u64) -> Result<()> {
     for first in (0..messages).step_by(PUBLISH_BATCH as usize) {
         let numbers = first..messages.min(first + PUBLISH_BATCH);
-        let batch = numbers.map(|number| Message::new(key(number)).field("value", VALUE)).collect();
+        let message = |number: u64| Message::new((number % keys).to_string()).field("value", VALUE);
+        let batch = numbers.map(message).collect();
         producer.publish_batch(batch).await.into_iter().try_for_each(|result| result.map(|_| ()))?;
     }
     Ok(())

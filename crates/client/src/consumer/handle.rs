@@ -23,9 +23,9 @@ use super::runtime::callbacks::{self, RebalanceEvent, RebalanceListener};
 use super::runtime::delivery::{self, Delivery};
 use super::runtime::member::{Member, Suspension};
 use super::runtime::{heartbeat, watchdog};
+use super::schedule::BatchLimits;
 use super::shard::reader::Outcome;
 use super::shard::session::ShardSession;
-use super::shard::turns::BatchLimits;
 use crate::error::RequestError;
 use crate::state::Termination;
 use crate::transport::coordinator::CoordinatorClient;
@@ -82,7 +82,7 @@ impl Receiver {
     ///
     /// This method is cancel-safe: if its future is dropped, no message is lost or counted.
     pub async fn receive(&self, max: usize) -> Option<Vec<Delivery>> {
-        delivery::receive(&self.0.member().ready, BatchLimits { messages: max.max(1), per_key: 1 }).await
+        delivery::receive(&self.0.member().dispatcher, BatchLimits { messages: max.max(1), per_key: 1 }).await
     }
 
     /// Like [`receive`](Self::receive), but a batch may contain several messages with the same key.
@@ -91,7 +91,7 @@ impl Receiver {
     /// again after it, even if they were acknowledged.
     pub async fn receive_in_order(&self, max: usize) -> Option<Vec<Delivery>> {
         let max = max.max(1);
-        delivery::receive(&self.0.member().ready, BatchLimits { messages: max, per_key: max }).await
+        delivery::receive(&self.0.member().dispatcher, BatchLimits { messages: max, per_key: max }).await
     }
 
     /// Returns the consumer, for stopping it or checking its health.

@@ -13,9 +13,9 @@ use rsc_redis::{CommandError, RedisClientError};
 use super::entries;
 use super::lease::Phase;
 use super::runtime::member::Member;
+use super::schedule::FailedMessage;
 use super::shard::fence;
 use super::shard::session::ShardSession;
-use super::shard::slot::FailedMessage;
 
 /// The most undelivered messages that are counted if the server's own figure is not reliable.
 const MAX_COUNTED: u64 = 100;
@@ -206,8 +206,9 @@ pub(super) fn member(member: &Member) -> MemberHealth {
 
 /// Returns the health of each session's shard.
 pub(super) async fn shards(sessions: &[Arc<ShardSession>]) -> Vec<ShardHealth> {
-    let are_all_handlers_busy =
-        sessions.iter().any(|session| session.has_running_handler() && !session.ready.has_idle_receivers());
+    let are_all_handlers_busy = sessions
+        .iter()
+        .any(|session| session.has_running_handler() && !session.messages.dispatcher.has_idle_receivers());
     join_all(sessions.iter().map(|session| shard(session, are_all_handlers_busy))).await
 }
 
@@ -219,11 +220,12 @@ async fn shard(session: &ShardSession, are_all_handlers_busy: bool) -> ShardHeal
     };
     let now = context.clock.now();
     let progress = session.progress();
-    let since_read = now.saturating_sub(progress.read_at);
+    let since_read = now.saturating_sub(session.activity.lock().read_at);
     let since_handled = now.saturating_sub(progress.handled_at);
     let is_lasting =
         |failed: &FailedMessage| failed.failure.failing_time.at(now) >= context.options.stalled_after;
-    let failing = session.oldest_failure().filter(is_lasting).map(|failed| FailingMessage {
+    let oldest_failure = session.messages.inspect(|shard| shard.buffer.oldest_failure());
+    let failing = oldest_failure.filter(is_lasting).map(|failed| FailingMessage {
         id: failed.id.to_string(),
         deliveries: failed.attempts,
         error: failed.failure.error.to_string(),
@@ -236,7 +238,7 @@ async fn shard(session: &ShardSession, are_all_handlers_busy: bool) -> ShardHeal
         since_handled,
         in_flight: session.in_flight(),
         parked: session.parked(),
-        is_at_parked_limit: session.is_at_parked_limit(),
+        is_at_parked_limit: session.messages.is_at_parked_limit(),
         is_stalled: session.lease.phase() == Phase::Reading
             && since_read.min(since_handled) >= context.options.stalled_after
             && !waits_for_long_job

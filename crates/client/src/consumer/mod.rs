@@ -50,8 +50,9 @@ macro_rules! log {
 }
 
 // From the bottom up: `options`, `retry`, `entries`, `lease`, `message`, `metrics` and `context` are
-// data; `identity_file` and `incarnation` keep the IDs; `permissions` and `shard` do the Redis I/O;
-// `runtime` runs the tasks; `health`, `handle`, `builder` and `message_builder` are the API.
+// data; `schedule` decides what runs next; `identity_file` and `incarnation` keep the IDs; `permissions`
+// and `shard` do the Redis I/O; `runtime` runs the tasks; `health`, `handle`, `builder` and
+// `message_builder` are the API.
 mod builder;
 mod context;
 mod entries;
@@ -67,6 +68,7 @@ mod options;
 mod permissions;
 mod retry;
 mod runtime;
+mod schedule;
 mod shard;
 
 pub use self::builder::ConsumerBuilder;

@@ -2,7 +2,7 @@
 //!
 //! The `sampler` reads every shard in the background, `shard` compares consecutive samples, and
 //! `problems` describes the result. `ordering` adds the wait for key order, `drains` that of a
-//! scale-in, `long_jobs` that for a handler, and `rates` the throughput. `idle` watches quiet streams at
+//! scale-in, `reports` that for a handler, and `rates` the throughput. `idle` watches quiet streams at
 //! less cost. `filling` finds what fills a Redis node, and `history` keeps the last 15 minutes. Views
 //! read nothing from Redis.
 
@@ -10,11 +10,11 @@ mod drains;
 mod filling;
 mod history;
 mod idle;
-mod long_jobs;
 mod memory_holders;
 mod ordering;
 mod problems;
 mod rates;
+mod reports;
 pub(crate) mod sampler;
 mod shard;
 #[cfg(test)]

@@ -104,6 +104,9 @@ fn stall_kind(
         return Some(Kind::Stalled);
     }
     let Some(owner) = group.owner(shard) else { return Some(Kind::NoConsumer) };
+    if head.queued.is_some_and(|queued| sample.at - queued.seen_at < timeout) {
+        return None;
+    }
     let member = advances.get(owner).copied().unwrap_or_default();
     let was_passed_over = member.second_last.is_some_and(|second_last| second_last > head.since);
     // A long job does not explain why a member that finishes other jobs has not even read this shard.
@@ -117,8 +120,8 @@ fn stall_kind(
     if head.is_overtaken {
         return Some(Kind::MessageStuck);
     }
-    // A slow member serves its shards one after another. This shard is only waiting in line until
-    // the member stops, or has served another shard twice.
+    // A slow member that reports nothing may serve its shards one after another. This shard is only
+    // waiting in line until the member stops, or has served another shard twice.
     let is_working = member.last.is_some_and(|last| sample.at - last < timeout);
     if is_working && !was_passed_over { None } else { Some(Kind::Stalled) }
 }

@@ -23,10 +23,10 @@ use tokio::time::Instant;
 use super::drains::{self, StalledDrain, Unmanaged};
 use super::filling::MemoryReport;
 use super::history::{Figures, History};
-use super::long_jobs;
 use super::ordering::Wait;
 use super::problems;
 use super::rates::{Interval, Rates};
+use super::reports;
 use super::shard::{ShardState, Throughput};
 use crate::stream::groups::load_group;
 use crate::stream::samples::{MAX_CONCURRENT_READS, sample_shards};
@@ -315,7 +315,7 @@ impl Sampler {
         key: &GroupKey,
         sample: &Sample,
     ) -> BTreeMap<u32, ShardReport> {
-        let shards = long_jobs::shards_to_examine(sample, self.settings.stall_timeout);
+        let shards = reports::shards_to_examine(sample, self.settings.stall_timeout);
         let read = |shard| async move {
             self.spend(1).await;
             let pending = messages.pending(key, shard, &[]).await.ok()?;
@@ -458,7 +458,7 @@ impl Sample {
         reports: &BTreeMap<u32, ShardReport>,
         settings: &LagSettings,
     ) {
-        long_jobs::mark(self, reports);
+        reports::apply(self, reports);
         self.drains = drains::find(key, self, previous, settings.stall_timeout);
         self.problems = problems::find(key, self, settings.stall_timeout);
     }

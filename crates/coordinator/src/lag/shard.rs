@@ -67,7 +67,18 @@ pub(super) struct Head {
     pub(super) is_overtaken: bool,
     /// Whether its owner has reported a long job since then, and no fault of this message.
     pub(super) waits_for_long_job: bool,
+    /// Set once its owner has reported that it waits only for its turn.
+    pub(super) queued: Option<Queued>,
     pub(super) advances: Advances,
+}
+
+/// The latest sign that a member is handling other keys while a message waits for its turn.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Queued {
+    /// See [`QueuedMessage::started_calls`](rsc_protocol::pending::QueuedMessage::started_calls).
+    pub(super) started_calls: u64,
+    /// When a sample first showed that number.
+    pub(super) seen_at: Instant,
 }
 
 /// The last two times at which a group finished its oldest message.
@@ -223,6 +234,7 @@ impl Head {
             since: at,
             is_overtaken: false,
             waits_for_long_job: false,
+            queued: None,
             advances: Advances::default(),
         };
         let Some(ShardState { head: Some(head), backlog: Some(backlog), cursor, .. }) = previous else {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rsc_protocol::lag::Rate;
 use rsc_protocol::monitoring::EntryId;
-use rsc_protocol::pending::{KeyReport, KeyState, ShardReport};
+use rsc_protocol::pending::{KeyReport, KeyState, QueuedMessage, ShardReport};
 use rsc_protocol::problems::ProblemKind::{self, MessageStuck, Stalled, Trimmed};
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{CounterScope, GroupSample, ShardSample, StreamSample};
@@ -170,6 +170,26 @@ fn long_jobs_do_not_excuse_a_shard_that_a_busy_member_never_reads() {
     let script = |round| [at(1 + round, &[1 + round]), at(5, &[])];
     let sample = sample_reporting(SampledGroup::owned_by("m", 2), 7, |_| Wait::default(), reports, script);
     assert_eq!(kinds(&sample), on(Stalled, "1"));
+}
+
+#[test]
+fn accepts_a_message_that_waits_for_its_turn_while_its_owner_starts_other_calls() {
+    let run = |rounds, queued_id, last_working_round: u64| {
+        let reports = |round: u64| {
+            let queued =
+                Some(QueuedMessage { id: id(queued_id), started_calls: round.min(last_working_round) });
+            let report = ShardReport { member_id: "m".to_owned(), queued, ..ShardReport::default() };
+            [(1, report.clone()), (2, report)].into()
+        };
+        // The member passes over shard 1, and acknowledges later messages of shard 2.
+        let script = |round| [at(1 + round, &[1 + round]), at(5, &[5]), at(10 + round, &[5])];
+        kinds(&sample_reporting(SampledGroup::owned_by("m", 3), rounds, |_| Wait::default(), reports, script))
+    };
+    let both = [on(Stalled, "1"), on(MessageStuck, "2")].concat();
+    assert_eq!(run(40, 5, 40), []);
+    assert_eq!(run(16, 5, 10), []);
+    assert_eq!(run(17, 5, 10), both, "the report has not changed for 30 s");
+    assert_eq!(run(7, 6, 40), both, "the owner does not know of the oldest message");
 }
 
 #[test]

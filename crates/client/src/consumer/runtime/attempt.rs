@@ -9,38 +9,38 @@ use crate::consumer::context::Context;
 use crate::consumer::message::{BoxError, Declined, DecodeError, Message, Permanent};
 use crate::consumer::metrics::HandlerOutcome;
 use crate::consumer::options::FailureMode;
+use crate::consumer::schedule::{Call, Disposition, FailingTime, Failure, Isolation, StoredCount, Taken};
 use crate::consumer::shard::claims;
-use crate::consumer::shard::key_queue::Disposition;
-use crate::consumer::shard::session::Taken;
-use crate::consumer::shard::slot::{FailingTime, Failure, Isolation, StoredCount};
-use crate::consumer::shard::turns::Turn;
+use crate::consumer::shard::session::ShardSession;
 
 /// The delay before a message is delivered again after an attempt that did not fail.
 pub(super) const REQUEUE_DELAY: Duration = Duration::from_millis(100);
 
 /// A message taken from its shard's buffer. Dropping it puts the message back.
 pub(super) struct Attempt {
+    pub(super) session: Arc<ShardSession>,
     pub(super) taken: Taken,
     /// Whether the message is the first of its batch, whose success stands for that of the batch.
     pub(super) leads_batch: bool,
-    turn: Turn,
+    call: Call,
     disposition: Disposition,
     started_at: Duration,
 }
 
 impl Attempt {
-    pub(super) fn new(taken: Taken, turn: Turn) -> Self {
+    pub(super) fn new(session: Arc<ShardSession>, taken: Taken, call: Call) -> Self {
         Attempt {
+            session,
             taken,
             leads_batch: false,
-            turn,
+            call,
             disposition: Disposition::Retry(Duration::ZERO),
             started_at: Duration::ZERO,
         }
     }
 
     fn context(&self) -> &Context {
-        &self.taken.session.context
+        &self.session.context
     }
 
     /// Returns whether Redis does not count the attempt yet.
@@ -61,14 +61,15 @@ impl Attempt {
 
     /// Returns the message as the application sees it after `delivery_count` deliveries.
     pub(super) fn message(&self, delivery_count: u64) -> Message {
-        let Taken { session, slot, .. } = &self.taken;
+        let session = &self.session;
+        let slot = &self.taken.slot;
         Message {
             lease: Arc::clone(&session.lease),
             entry: Arc::clone(&slot.entry),
             fencing_token: session.lease.fencing_token(),
             delivery_count,
             last_error: slot.failure.as_ref().map(|failure| Arc::clone(&failure.error)),
-            runs_alone: self.turn.is_alone,
+            runs_alone: self.call.is_alone,
         }
     }
 
@@ -82,12 +83,12 @@ impl Attempt {
         // `XNACK` records it too, and a claim would undo that.
         let is_left_pending = disposition == Disposition::LeavePending
             && self.context().options.failure_mode == FailureMode::LeavePending;
-        if is_left_pending || self.turn.is_alone {
+        if is_left_pending || self.call.is_alone {
             self.context().background.clone().spawn(async move {
                 // The task owns the attempt, and so drops it only afterwards.
                 let attempt = self;
-                let Taken { session, slot, .. } = &attempt.taken;
-                claims::record_waiting(session, &[(slot.entry.position, slot.attempts)]).await;
+                let slot = &attempt.taken.slot;
+                claims::record_waiting(&attempt.session, &[(slot.entry.position, slot.attempts)]).await;
             });
         }
     }
@@ -103,8 +104,8 @@ impl Attempt {
 
     /// Has the message acknowledged.
     pub(super) fn succeed(mut self) {
-        if self.leads_batch && self.turn.has_retries {
-            self.taken.session.ready.grow_retry_batches();
+        if self.leads_batch && self.call.has_retries {
+            self.session.messages.dispatcher.grow_retry_batches();
         }
         // If a crash prevents the acknowledgement, this attempt was neither a failure nor the cause.
         self.taken.slot.attempts.add_interruption();
@@ -113,7 +114,7 @@ impl Attempt {
 
     /// Limits the size of the message's next batch, after this one was not handled.
     pub(super) fn limit_next_batch(&mut self, size: usize) {
-        self.taken.session.ready.reset_retry_batches();
+        self.session.messages.dispatcher.reset_retry_batches();
         let slot = &mut self.taken.slot;
         let earlier_size = match slot.isolation {
             Isolation::BatchOf(earlier_size) => earlier_size,
@@ -161,16 +162,17 @@ impl Attempt {
 
     fn decline(mut self, delay: Duration) {
         self.record_outcome(HandlerOutcome::Cancelled);
-        if self.turn.has_retries {
-            self.taken.session.ready.reset_retry_batches();
+        if self.call.has_retries {
+            self.session.messages.dispatcher.reset_retry_batches();
         }
         if let Some(failure) = &mut self.taken.slot.failure {
             let failing_for = failure.failing_time.at(self.started_at);
             Arc::make_mut(failure).failing_time = FailingTime::stopped_at(failing_for);
         } else {
-            self.taken.session.stop_failing_time_of(self.taken.slot.entry.position, self.started_at);
+            let id = self.taken.slot.entry.position;
+            self.session.messages.update(|shard| shard.left_pending.stop_failing_time(id, self.started_at));
         }
-        let shard = self.taken.session.key();
+        let shard = self.session.key();
         log!(
             debug,
             self.context().group,
@@ -185,7 +187,7 @@ impl Attempt {
     fn cancel(mut self, reason: &BoxError) {
         self.record_outcome(HandlerOutcome::Cancelled);
         self.taken.slot.attempts.add_interruption();
-        let shard = self.taken.session.key();
+        let shard = self.session.key();
         let id = &self.taken.slot.entry.id;
         log!(debug, self.context().group, shard, id, %reason, "message not handled; it stays pending");
         self.settle(Disposition::Retry(REQUEUE_DELAY));
@@ -233,10 +235,11 @@ impl Attempt {
 
     /// Returns how long the message has been failing before the attempt that has just ended is counted.
     fn failing_for(&self, now: Duration) -> Duration {
-        let Taken { session, slot, .. } = &self.taken;
+        let session = &self.session;
+        let slot = &self.taken.slot;
         let id = slot.entry.position;
         let measured = slot.failure.as_ref().map(|failure| failure.failing_time);
-        match measured.or_else(|| session.failing_time_of(id)) {
+        match measured.or_else(|| session.messages.inspect(|shard| shard.left_pending.failing_time(id))) {
             Some(failing_time) => failing_time.at(now),
             None => session.context.min_failing_time(id, &slot.attempts),
         }
@@ -244,8 +247,8 @@ impl Attempt {
 
     /// Sets the time of the next attempt after a failure at `now`, and returns the delay.
     fn schedule_retry(&mut self, now: Duration) -> Duration {
-        let Taken { session, slot, .. } = &mut self.taken;
-        let context = &session.context;
+        let context = &self.session.context;
+        let slot = &mut self.taken.slot;
         slot.attempts.retry_at = match context.options.failure_mode {
             FailureMode::RetryInPlace => context.retries.retry_at(slot.attempts.failures(), now),
             FailureMode::LeavePending | FailureMode::Xnack => now + context.retries.max_delay,
@@ -260,7 +263,8 @@ impl Attempt {
     }
 
     fn log_retry(&self, delay: Duration) {
-        let Taken { session, slot, .. } = &self.taken;
+        let session = &self.session;
+        let slot = &self.taken.slot;
         log!(
             warn,
             session.context.group,
@@ -281,7 +285,6 @@ impl Attempt {
 
 impl Drop for Attempt {
     fn drop(&mut self) {
-        let Taken { session, queue, slot, .. } = &self.taken;
-        session.settle(*queue, slot.clone(), self.disposition, self.turn);
+        self.session.messages.settle(&self.call, self.taken.clone(), self.disposition);
     }
 }

@@ -11,7 +11,7 @@ use rsc_redis::{CommandError, ConnectionRole, KeyHint, RedisClientError, WrongTy
 
 use super::attempt::Attempt;
 use crate::consumer::message::Message;
-use crate::consumer::shard::key_queue::Disposition;
+use crate::consumer::schedule::Disposition;
 use crate::consumer::shard::session::ShardSession;
 use crate::transport::permissions::immediate_wait;
 
@@ -22,18 +22,18 @@ const RESEND_DELAY: Duration = Duration::from_secs(1);
 
 /// Dead-letters the message in a new task. Its key waits for the result.
 pub(super) fn spawn(attempt: Attempt) {
-    attempt.taken.session.context.background.clone().spawn(run(attempt));
+    attempt.session.context.background.clone().spawn(run(attempt));
 }
 
 async fn run(attempt: Attempt) {
-    let context = &attempt.taken.session.context;
+    let context = &attempt.session.context;
     let message = attempt.message(attempt.taken.slot.attempts.count);
     let key = dead_letter_key(&context.group);
     let result = tokio::select! {
         biased;
         // The shard's next owner decides again.
         () = message.lease.cancelled() => return,
-        result = append(&attempt.taken.session, &key, &message) => result,
+        result = append(&attempt.session, &key, &message) => result,
     };
     let shard = message.stream_key();
     let id = message.id();

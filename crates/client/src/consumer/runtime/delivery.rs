@@ -11,11 +11,10 @@ use super::attempt::{Attempt, REQUEUE_DELAY};
 use super::callbacks::error_chain;
 use super::dead_letter;
 use crate::consumer::message::{BoxError, Declined, Message, Permanent};
-use crate::consumer::shard::key_queue::Disposition;
-use crate::consumer::shard::ready::ReadyQueue;
+use crate::consumer::schedule::{BatchLimits, Disposition, StoredCount};
+use crate::consumer::shard::dispatcher::Dispatcher;
 use crate::consumer::shard::records::Record;
-use crate::consumer::shard::slot::StoredCount;
-use crate::consumer::shard::turns::BatchLimits;
+use crate::consumer::shard::session::ShardSession;
 use crate::consumer::shard::{acks, claims};
 
 /// A received message, which dereferences to [`Message`].
@@ -44,17 +43,21 @@ pub struct ShardLost {
 /// Waits for messages whose attempt is recorded in Redis. Returns `None` once the consumer stops.
 ///
 /// Cancel-safe, because an [`Attempt`] that is dropped returns its message uncounted.
-pub(crate) async fn receive(ready: &ReadyQueue, limits: BatchLimits) -> Option<Vec<Delivery>> {
+pub(crate) async fn receive(
+    dispatcher: &Dispatcher<ShardSession>,
+    limits: BatchLimits,
+) -> Option<Vec<Delivery>> {
     loop {
         // A receiver that always finds work must not monopolize its thread.
         tokio::task::coop::consume_budget().await;
-        let (turn, taken) = ready.next(limits).await?;
-        let mut attempts: Vec<Attempt> = taken.into_iter().map(|taken| Attempt::new(taken, turn)).collect();
+        let (call, messages) = dispatcher.next(limits).await?;
+        let mut attempts: Vec<Attempt> =
+            messages.into_iter().map(|(session, taken)| Attempt::new(session, taken, call)).collect();
         attempts.extract_if(.., |attempt| attempt.taken.slot.is_final()).for_each(dead_letter::spawn);
         if let Some(unrecorded) = attempts.iter().find(|attempt| attempt.is_unrecorded()) {
             // The task outlives a receiver that is cancelled, so the next one need not wait for Redis.
             // Otherwise a receiver that never waits would never get these messages.
-            let background = unrecorded.taken.session.context.background.clone();
+            let background = unrecorded.session.context.background.clone();
             attempts = background.spawn(record(attempts)).await.unwrap_or_default();
         }
         if let Some(first) = attempts.first_mut() {
@@ -73,14 +76,12 @@ async fn record(attempts: Vec<Attempt>) -> Vec<Attempt> {
     let mut by_shard: Vec<Vec<Attempt>> = Vec::new();
     for attempt in attempts {
         match by_shard.last_mut() {
-            Some(shard) if Arc::ptr_eq(&shard[0].taken.session, &attempt.taken.session) => {
-                shard.push(attempt)
-            }
+            Some(shard) if Arc::ptr_eq(&shard[0].session, &attempt.session) => shard.push(attempt),
             _ => by_shard.push(vec![attempt]),
         }
     }
     let recorded = by_shard.into_iter().map(async |mut attempts| {
-        let session = Arc::clone(&attempts[0].taken.session);
+        let session = Arc::clone(&attempts[0].session);
         let mut records = Vec::new();
         for attempt in attempts.iter_mut().filter(|attempt| attempt.is_unrecorded()) {
             let slot = &mut attempt.taken.slot;
@@ -105,7 +106,7 @@ async fn record(attempts: Vec<Attempt>) -> Vec<Attempt> {
         attempts
     });
     let attempts = join_all(recorded).await.into_iter().flatten();
-    attempts.filter(|attempt| attempt.taken.session.lease.is_current()).collect()
+    attempts.filter(|attempt| attempt.session.lease.is_current()).collect()
 }
 
 impl Delivery {
@@ -123,7 +124,7 @@ impl Delivery {
         let Some(attempt) = self.attempt.take() else { return Ok(()) };
         attempt.record_success();
         if !self.message.lease.is_valid() {
-            acks::report_unacknowledged(&attempt.taken.session, 1, "lease expired");
+            acks::report_unacknowledged(&attempt.session, 1, "lease expired");
             return Err(ShardLost { stream_key: self.stream_key().to_owned(), id: self.id().to_owned() });
         }
         attempt.succeed();
@@ -160,7 +161,7 @@ impl Delivery {
                 let messages = deliveries.len();
                 let error = error_chain(&error);
                 if let Some(first) = &deliveries[0].attempt {
-                    let group = &first.taken.session.context.group;
+                    let group = &first.session.context.group;
                     log!(warn, group, messages, error, "batch not handled; retrying it in halves");
                 }
                 for mut attempt in deliveries.iter_mut().filter_map(|delivery| delivery.attempt.take()) {

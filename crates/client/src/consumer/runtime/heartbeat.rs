@@ -319,7 +319,7 @@ impl<'a> HeartbeatLoop<'a> {
             self.adopt_tokens_and_watermarks();
         }
         // A receiver may have gone idle if it saw the old lease expire just before this renewal.
-        self.member.ready.wake();
+        self.member.dispatcher.wake();
         self.log_assignment(&actions);
         for action in actions {
             match action {
@@ -364,7 +364,7 @@ impl<'a> HeartbeatLoop<'a> {
         for shard in self.state.assigned_shards() {
             if let Some(session) = self.member.session(shard.shard_index) {
                 session.lease.raise_fencing_token(shard.fencing_token);
-                session.set_watermarks(self.state.watermarks());
+                session.messages.update(|shard| shard.buffer.set_watermarks(self.state.watermarks()));
             }
         }
     }
@@ -420,8 +420,7 @@ impl<'a> HeartbeatLoop<'a> {
         let session = ShardSession::new(
             Arc::clone(self.context),
             ShardLease::new(Arc::clone(&member.lease), key, shard),
-            Arc::clone(&member.budget),
-            Arc::clone(&member.ready),
+            &member.dispatcher,
             self.state.watermarks().clone(),
         );
         member.add_session(&session);
@@ -461,7 +460,8 @@ fn initial_state(member: &Member, incarnation: &Incarnation) -> ConsumerState {
 async fn wait_for_lost_shards(member: &Member) {
     let active_work = |session: &Arc<ShardSession>| {
         let progress = session.progress();
-        if session.lease.phase() != Phase::Lost || (progress.running == 0 && !progress.is_reading) {
+        let is_reading = session.activity.lock().is_reading;
+        if session.lease.phase() != Phase::Lost || (progress.running == 0 && !is_reading) {
             return None;
         }
         let work = if progress.running > 0 { "handler" } else { "read" };

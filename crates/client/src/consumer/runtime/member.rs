@@ -10,10 +10,10 @@ use tokio::sync::{mpsc, watch};
 use super::callbacks::RebalanceListener;
 use crate::consumer::context::Context;
 use crate::consumer::lease::MemberLease;
+use crate::consumer::schedule::Settings;
 use crate::consumer::shard::arrivals::Arrivals;
-use crate::consumer::shard::budget::Budget;
+use crate::consumer::shard::dispatcher::Dispatcher;
 use crate::consumer::shard::reader::Outcome;
-use crate::consumer::shard::ready::ReadyQueue;
 use crate::consumer::shard::session::ShardSession;
 use crate::error::RequestError;
 use crate::state::Termination;
@@ -32,13 +32,12 @@ pub(crate) enum Command {
 pub(crate) struct Member {
     pub(crate) context: Arc<Context>,
     pub(crate) lease: Arc<MemberLease>,
-    pub(crate) ready: Arc<ReadyQueue>,
+    pub(crate) dispatcher: Arc<Dispatcher<ShardSession>>,
     pub(crate) status: Mutex<MemberStatus>,
     /// The last outcome of each shard since the consumer began to stop.
     pub(crate) stop_outcomes: Mutex<BTreeMap<u32, Outcome>>,
     pub(super) coordinator: CoordinatorClient,
     pub(super) listener: RebalanceListener,
-    pub(super) budget: Arc<Budget>,
     pub(crate) arrivals: Arrivals,
     /// The sessions in order of shard and age. A lost session stays until its handlers have ended,
     /// so a shard can have several.
@@ -76,9 +75,9 @@ impl Member {
         let lease = Arc::new(MemberLease::new(context.options.member_id.clone(), context.clock));
         let suspension = context.options.suspended_because.clone();
         let suspension = suspension.map(|reason| Suspension { reason, cancels_handlers: false });
+        let settings = Settings::new(&context.options, context.group.consumer_group());
         Member {
-            ready: Arc::new(ReadyQueue::new(Arc::clone(&lease), context.options.handler_timeout)),
-            budget: Arc::new(Budget::new(context.options.max_buffer_bytes)),
+            dispatcher: Arc::new(Dispatcher::new(Arc::clone(&lease), settings)),
             context: Arc::new(context),
             lease,
             status: Mutex::default(),
@@ -105,12 +104,12 @@ impl Member {
     /// Stops handing out messages and starts to leave the group for good.
     pub(crate) fn begin_stop(&self) {
         self.lease.stopping_since.get_or_init(|| self.context.clock.now());
-        self.ready.close();
+        self.dispatcher.close();
         self.send(Command::Leave);
     }
 
     pub(super) fn is_stopping(&self) -> bool {
-        self.ready.is_closed()
+        self.dispatcher.is_closed()
     }
 
     /// Leaves the group until [`resume`](Self::resume) is called.
@@ -195,7 +194,7 @@ impl Member {
 
     /// Stops all work for good, without notifying the coordinator. The first reason is kept.
     pub(crate) fn terminate(&self, reason: Termination) {
-        self.ready.close();
+        self.dispatcher.close();
         self.lease.set_expiry(None);
         self.all_sessions().iter().for_each(|session| session.abandon());
         self.termination.send_modify(|termination| {

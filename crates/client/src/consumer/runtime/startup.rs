@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use super::member::{Command, Member};
 use crate::consumer::context::Context;
 use crate::consumer::permissions;
-use crate::consumer::shard::key_queue::Disposition;
+use crate::consumer::schedule::Disposition;
 use crate::consumer::shard::{acks, claims};
 use crate::transport::permissions::RECHECK_INTERVAL;
 use crate::transport::redis::probe_any_shard;

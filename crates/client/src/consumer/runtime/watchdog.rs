@@ -19,7 +19,7 @@ use super::member::{Command, Member};
 use super::startup;
 use crate::consumer::context::Context;
 use crate::consumer::permissions;
-use crate::consumer::shard::key_queue::Disposition;
+use crate::consumer::schedule::Disposition;
 use crate::consumer::shard::records::Record;
 use crate::consumer::shard::{acks, claims, reader};
 use crate::transport::coordinator::RoutingResponse;
@@ -34,8 +34,8 @@ const OUTAGE: f64 = 0.75;
 const PROBE_TIMEOUT: f64 = 0.25;
 const INTERVAL: f64 = 0.1;
 const MAX_INTERVAL: Duration = Duration::from_secs(1);
-/// The longest interval between two checks for keys that keep others waiting.
-const MAX_KEY_INTERVAL: Duration = Duration::from_millis(250);
+/// The longest interval between two checks of the handlers.
+const MAX_HANDLER_INTERVAL: Duration = Duration::from_millis(250);
 /// After this many leases, missing shards may have been removed by a resize and never come back.
 const MISSING_FOR_LEASES: u32 = 10;
 /// The maximum number of shards probed.
@@ -67,28 +67,26 @@ async fn watch_handlers(member: &Member) {
     let context = &member.context;
     let threshold = context.options.stalled_after;
     loop {
-        sleep((threshold / 4).clamp(Duration::from_millis(10), MAX_KEY_INTERVAL)).await;
-        // The ready queue has no timers for the waits that end with time.
-        member.ready.wake();
+        sleep((threshold / 4).clamp(Duration::from_millis(10), MAX_HANDLER_INTERVAL)).await;
+        // The scheduler has no timers for the waits that end with time.
+        member.dispatcher.wake();
         let now = context.clock.now();
         let mut failing_for = Duration::ZERO;
         let mut parked = 0;
-        let sessions = member.all_sessions();
-        let key_counts = sessions.iter().map(|session| session.key_counts()).sum();
-        for session in sessions {
-            session.park_slow_keys(key_counts);
+        for session in member.all_sessions() {
             parked += session.parked();
-            let slow = now.checked_sub(threshold).map(|deadline| session.take_slow(deadline));
+            let take_slow = |deadline| session.messages.update(|shard| shard.buffer.take_slow(deadline));
+            let slow = now.checked_sub(threshold).map(take_slow);
             for id in slow.unwrap_or_default() {
                 let shard = session.key();
                 let threshold_ms = threshold.as_millis();
                 log!(warn, context.group, shard, %id, threshold_ms, "handler is still running; its key is blocked");
             }
-            if let Some(failed) = session.oldest_failure() {
+            if let Some(failed) = session.messages.inspect(|shard| shard.buffer.oldest_failure()) {
                 failing_for = failing_for.max(failed.failure.failing_time.at(now));
             }
         }
-        context.metrics.buffer(member.budget.used(), parked, failing_for);
+        context.metrics.buffer(member.dispatcher.budget.used(), parked, failing_for);
     }
 }
 

@@ -8,13 +8,13 @@ use super::callbacks::run_while_owned;
 use super::delivery::{Delivery, receive};
 use super::member::Member;
 use crate::consumer::message::{Handler, Message};
-use crate::consumer::shard::turns::BatchLimits;
+use crate::consumer::schedule::BatchLimits;
 use crate::trace_context;
 
 /// Handles one message at a time until the consumer stops.
 pub(crate) async fn run(member: Arc<Member>, handler: Handler<Message>) {
     let timeout = member.context.options.handler_timeout;
-    while let Some(deliveries) = receive(&member.ready, BatchLimits { messages: 1, per_key: 1 }).await {
+    while let Some(deliveries) = receive(&member.dispatcher, BatchLimits { messages: 1, per_key: 1 }).await {
         let Some(delivery) = deliveries.first() else { continue };
         let span = tracing::info_span!("process", stream = delivery.stream_key(), id = delivery.id());
         link(&span, delivery);
@@ -29,7 +29,9 @@ pub(crate) async fn run(member: Arc<Member>, handler: Handler<Message>) {
 /// Handles one batch of up to `max` messages at a time until the consumer stops.
 pub(crate) async fn run_batches(member: Arc<Member>, max: usize, handler: Handler<Vec<Message>>) {
     let timeout = member.context.options.handler_timeout;
-    while let Some(deliveries) = receive(&member.ready, BatchLimits { messages: max, per_key: max }).await {
+    while let Some(deliveries) =
+        receive(&member.dispatcher, BatchLimits { messages: max, per_key: max }).await
+    {
         let span = tracing::info_span!("process", messages = deliveries.len());
         deliveries.iter().for_each(|delivery| link(&span, delivery));
         let mut leases: Vec<_> = deliveries.iter().map(|delivery| &delivery.lease).collect();

@@ -14,10 +14,10 @@ use tokio::time::{sleep, timeout};
 
 use super::claims::{self, describe_failure, is_shard_missing};
 use super::fence::{self, Fenced};
-use super::key_queue::Disposition;
 use super::session::ShardSession;
 use crate::consumer::context::Context;
 use crate::consumer::options::FailureMode;
+use crate::consumer::schedule::Disposition;
 
 const MAX_ACK_BATCH: usize = 512;
 /// How long an acknowledgement may wait for others to join it.
@@ -31,25 +31,25 @@ pub(crate) async fn run(session: Arc<ShardSession>) {
         () = acknowledge(&session) => {}
         () = session.finished() => {}
     }
-    let left = session.unacknowledged(usize::MAX);
+    let left = session.messages.inspect(|shard| shard.unacknowledged(usize::MAX));
     let reason = if session.lease.is_valid() { "drain timed out" } else { "lease expired" };
     report_unacknowledged(&session, ids_with(&left, Disposition::Ack).len(), reason);
 }
 
 async fn acknowledge(session: &ShardSession) {
     loop {
-        if session.unacknowledged(1).is_empty() {
-            session.wake_acks.notified().await;
+        if session.messages.inspect(|shard| shard.unacknowledged(1)).is_empty() {
+            session.messages.signals.acks.notified().await;
             continue;
         }
         let due = async {
-            while !session.is_ack_due() {
-                session.wake_acks.notified().await;
+            while !session.messages.inspect(|shard| shard.is_ack_due()) {
+                session.messages.signals.acks.notified().await;
             }
         };
         let _ = timeout(LINGER, due).await;
         let owner_id = session.owner().id;
-        let batch = session.unacknowledged(MAX_ACK_BATCH);
+        let batch = session.messages.inspect(|shard| shard.unacknowledged(MAX_ACK_BATCH));
         let succeeded = ids_with(&batch, Disposition::Ack);
         let failed = ids_with(&batch, Disposition::LeavePending);
         let is_acknowledged = send_with_retry(session, owner_id, Disposition::Ack, &succeeded).await;

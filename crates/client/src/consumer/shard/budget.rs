@@ -1,4 +1,4 @@
-//! Limits the memory that buffered and parked messages use across all shards.
+//! Limits the memory that buffered messages use across all shards.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -11,18 +11,12 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// A read is sized so that messages of this many bytes would just fit into the budget.
 const LARGE_MESSAGE: usize = 512 << 10;
 const MIN_READ_SIZE: usize = 8;
-/// The limit on the parked messages of a consumer. Each shard can exceed it by one read.
-const MAX_PARKED: usize = 1_000_000;
-/// The part of that limit that is divided equally among the shards. Any shard may use the rest.
-const RESERVED_PARKED: usize = MAX_PARKED / 10;
 
-/// A byte budget. Each shard may use an equal share, so a stuck shard cannot starve the others.
+/// The bytes of all buffers, and of the reads and fetches that are in progress.
 #[derive(Debug)]
 pub(crate) struct Budget {
     limit: usize,
     used: AtomicUsize,
-    shards: AtomicUsize,
-    parked: AtomicUsize,
     /// Serves waiting readers in order of arrival.
     queue: Mutex<()>,
     freed: Notify,
@@ -36,27 +30,7 @@ pub(crate) struct Reservation<'a> {
 
 impl Budget {
     pub(crate) fn new(limit: usize) -> Self {
-        Budget {
-            limit,
-            used: 0.into(),
-            shards: 0.into(),
-            parked: 0.into(),
-            queue: Mutex::default(),
-            freed: Notify::new(),
-        }
-    }
-
-    pub(crate) fn add_shard(&self) {
-        self.shards.fetch_add(1, Ordering::Relaxed);
-    }
-
-    pub(crate) fn remove_shard(&self) {
-        self.shards.fetch_sub(1, Ordering::Relaxed);
-    }
-
-    /// Returns the bytes that one shard may buffer.
-    pub(crate) fn share(&self) -> usize {
-        self.limit / self.shards.load(Ordering::Relaxed).max(1)
+        Budget { limit, used: 0.into(), queue: Mutex::default(), freed: Notify::new() }
     }
 
     /// Returns the maximum number of messages per read.
@@ -64,22 +38,6 @@ impl Budget {
     /// The size of the next messages is unknown, so a small budget needs small reads.
     pub(crate) fn max_read_size(&self) -> usize {
         (self.limit / LARGE_MESSAGE).max(MIN_READ_SIZE)
-    }
-
-    /// Returns whether a shard that has parked `own` messages may park more.
-    pub(crate) fn may_park(&self, own: usize) -> bool {
-        let shards = self.shards.load(Ordering::Relaxed).max(1);
-        let reserved = (RESERVED_PARKED / shards).max(1);
-        own < reserved || self.parked.load(Ordering::Relaxed) + reserved * (shards - 1) < MAX_PARKED
-    }
-
-    /// Records that the number of a shard's parked messages changed from `before` to `after`.
-    pub(crate) fn resize_parked(&self, before: usize, after: usize) {
-        if after > before {
-            self.parked.fetch_add(after - before, Ordering::Relaxed);
-        } else if after < before {
-            self.parked.fetch_sub(before - after, Ordering::Relaxed);
-        }
     }
 
     pub(crate) fn used(&self) -> usize {
@@ -116,26 +74,5 @@ impl Budget {
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
         self.budget.resize(self.bytes, 0);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn one_shard_cannot_use_up_the_limit_on_parked_messages() {
-        let budget = Budget::new(1);
-        (0..10).for_each(|_| budget.add_shard());
-        let fill = || {
-            let mut own = 0;
-            while budget.may_park(own) {
-                budget.resize_parked(own, own + 100);
-                own += 100;
-            }
-            own
-        };
-        assert_eq!(fill(), 910_000);
-        assert_eq!([(); 9].map(|()| fill()), [10_000; 9]);
     }
 }

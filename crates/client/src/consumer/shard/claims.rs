@@ -13,14 +13,13 @@ use rsc_protocol::backoff::Backoff;
 use rsc_protocol::monitoring::EntryId;
 use rsc_redis::{CommandError, ConnectionRole};
 
-use super::buffer::FetchRequest;
 use super::records::{self, Record};
 use super::session::ShardSession;
-use super::slot::{FailingTime, Failure, Isolation, Slot, StoredCount};
 use crate::consumer::context::Context;
 use crate::consumer::entries::{self, Entry, PendingEntry};
 use crate::consumer::options::FailureMode;
 use crate::consumer::retry::Attempts;
+use crate::consumer::schedule::{FailingTime, Failure, FetchRequest, Isolation, Slot, StoredCount};
 
 /// The number of rows per `XPENDING` call.
 const PAGE_SIZE: usize = 128;
@@ -91,7 +90,7 @@ impl PendingScan {
             } else {
                 row.idle >= min_idle_ms || row.consumer.is_empty()
             };
-            let is_candidate = is_due && session.may_claim(row.id);
+            let is_candidate = is_due && may_claim(session, row.id);
             if is_candidate && candidates.len() == max {
                 return Ok((candidates, false));
             }
@@ -104,6 +103,11 @@ impl PendingScan {
         }
         Ok((candidates, is_last_page))
     }
+}
+
+fn may_claim(session: &ShardSession, id: EntryId) -> bool {
+    let now = session.context.clock.now();
+    session.messages.inspect(|shard| shard.may_claim(id, now))
 }
 
 /// Returns whether a message has failed in a mode that lets its key continue, and is not due again.
@@ -161,7 +165,7 @@ pub(super) async fn look_up(
     ids: &[EntryId],
 ) -> Result<Vec<PendingEntry>, CommandError> {
     let mut rows = pending_rows(session, ids).await?;
-    rows.retain(|row| session.may_claim(row.id));
+    rows.retain(|row| may_claim(session, row.id));
     Ok(rows)
 }
 

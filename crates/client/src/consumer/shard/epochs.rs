@@ -4,14 +4,14 @@ use rsc_protocol::keys::fence_key;
 
 use super::claims;
 use super::session::ShardSession;
-use super::slot::Slot;
+use crate::consumer::schedule::Slot;
 use crate::state::Admission;
 
 /// Sets the epoch of messages that were just read or claimed.
 ///
 /// Calls Redis only if the shard has to wait.
 pub(super) async fn assign(session: &ShardSession, slots: &mut [Slot]) {
-    let watermarks = session.watermarks();
+    let watermarks = session.messages.inspect(|shard| shard.buffer.watermarks().clone());
     for slot in &mut *slots {
         slot.epoch = slot.entry.epoch();
     }
@@ -33,15 +33,15 @@ pub(super) async fn assign(session: &ShardSession, slots: &mut [Slot]) {
 /// If the message was deleted or is no longer pending, the watermark follows another message of the
 /// shard, which may have a lower epoch.
 pub(super) async fn check_awaited(session: &ShardSession) -> bool {
-    let Some((id, epoch)) = session.awaited() else { return false };
+    let Some((id, epoch)) = session.messages.inspect(|shard| shard.buffer.awaited()) else { return false };
     // A fence that has disappeared since will be restored, so it does not end the wait.
     if fence_epoch(session).await.is_some_and(|fence| fence < epoch) {
-        session.stop_awaiting(id);
+        session.messages.update(|shard| shard.buffer.stop_awaiting(id));
         return true;
     }
     let is_removed = claims::is_no_longer_pending(session, id).await;
     if is_removed && claims::ack_deleted(session, &[id]).await.is_ok() {
-        session.remove_awaited(id);
+        session.messages.update(|shard| shard.remove_awaited(id));
         return true;
     }
     false
@@ -56,7 +56,7 @@ async fn fence_epoch(session: &ShardSession) -> Option<u64> {
     match claims::send(session, ::redis::cmd("HGET").arg(fence).arg("epoch")).await {
         Ok(reply) => {
             redis_activity.record_success();
-            session.record_empty_read();
+            session.record_read();
             rsc_redis::text(reply).ok().and_then(|epoch| epoch.parse().ok())
         }
         Err(_) => {

@@ -5,8 +5,7 @@
 
 use rsc_protocol::pending::{KeyReport, KeyState, MAX_LISTED_FAILURES, ShardReport, shorten_error};
 
-use super::session::ShardSession;
-use super::slot::FailedMessage;
+use crate::consumer::schedule::{FailedMessage, Shard};
 
 /// Storing a list delays the next one by a round for each multiple of this size.
 const BYTES_PER_ROUND: usize = 32 * 1_024;
@@ -24,7 +23,12 @@ impl FailureList {
     }
 
     /// Returns the list to store beside the encoded `report`, if any. `repeat` includes an unchanged one.
-    pub(super) fn due(&mut self, session: &ShardSession, report: &str, repeat: bool) -> Option<String> {
+    pub(super) fn due(
+        &mut self,
+        report: &str,
+        repeat: bool,
+        list_failures: impl FnOnce() -> ShardReport,
+    ) -> Option<String> {
         if self.rounds_to_wait > 0 {
             self.rounds_to_wait -= 1;
             return None;
@@ -34,7 +38,7 @@ impl FailureList {
         if report.blocked_keys <= reported as u64 {
             return (!self.is_empty()).then(String::new);
         }
-        let list = ShardReport { keys: session.failures(), ..session.empty_report() }.encode_failures();
+        let list = list_failures().encode_failures();
         (repeat || list != self.stored).then_some(list)
     }
 
@@ -45,11 +49,8 @@ impl FailureList {
 }
 
 /// Returns a row for each of the oldest messages that are being retried or were left pending.
-pub(super) fn rows<'a>(
-    retried: impl Iterator<Item = (FailedMessage, usize)>,
-    left_pending: impl Iterator<Item = &'a KeyReport>,
-) -> Vec<KeyReport> {
-    let mut retried: Vec<_> = retried.collect();
+pub(super) fn rows(shard: &Shard) -> Vec<KeyReport> {
+    let mut retried: Vec<_> = shard.buffer.failures().collect();
     retried.sort_unstable_by_key(|(message, _)| message.id);
     let to_row = |(message, queue_length): (FailedMessage, usize)| KeyReport {
         id: message.id,
@@ -60,7 +61,7 @@ pub(super) fn rows<'a>(
         queue_length: queue_length as u64,
     };
     let mut rows: Vec<KeyReport> = retried.into_iter().take(MAX_LISTED_FAILURES).map(to_row).collect();
-    rows.extend(left_pending.cloned());
+    rows.extend(shard.left_pending.all_rows().cloned());
     rows.sort_by_key(|row| row.id);
     // A message that was left pending may be in the buffer again, for its next attempt.
     rows.dedup_by_key(|row| row.id);

@@ -23,6 +23,7 @@ use rsc_protocol::ordering::OWNER_FIELD_PREFIX;
 use rsc_redis::{CommandError, ConnectionRole, KeyHint, RedisClientError, WrongTypeError};
 
 use super::claims;
+use super::owner::{Entry, Owner};
 use super::session::ShardSession;
 use crate::consumer::permissions;
 
@@ -50,53 +51,12 @@ if ARGV[7] then redis.call(unpack(ARGV, 7)) end
 redis.call('HSET', KEYS[2], ARGV[2], count > tonumber(ARGV[6]) and value or ARGV[4] .. ':' .. ARGV[6])
 return 1";
 
-/// A session's entry in the fence of its shard, as far as Redis has confirmed it.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Owner {
-    /// Changes when the session starts over.
-    pub(super) id: u64,
-    /// Zero until the session has taken over the shard.
-    pub(super) count: u64,
-}
-
-/// How the value in a fence compares to an [`Owner`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Entry {
-    Current,
-    /// Another client has deleted the fence, or Redis has lost everything since the first takeover.
-    Missing,
-    /// It has another owner or a lower count.
-    Outdated,
-}
-
 /// The result of a command for which the session must own the shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fenced {
     Executed,
     /// The session has started over, so the command no longer applies.
     Obsolete,
-}
-
-impl Owner {
-    pub(super) fn new() -> Self {
-        Owner { id: rand::random(), count: 0 }
-    }
-
-    fn name(self) -> String {
-        format!("{:016x}", self.id)
-    }
-
-    /// Compares the value of the owner's field, which is empty if there is none.
-    fn compare(self, value: &[u8]) -> Entry {
-        if value.is_empty() {
-            return Entry::Missing;
-        }
-        let parts = std::str::from_utf8(value).ok().and_then(|value| value.split_once(':'));
-        let is_current = parts.is_some_and(|(name, count)| {
-            name == self.name() && count.parse().is_ok_and(|count: u64| count >= self.count)
-        });
-        if is_current { Entry::Current } else { Entry::Outdated }
-    }
 }
 
 /// Records the session as the shard's owner. This must succeed before it reads or claims.

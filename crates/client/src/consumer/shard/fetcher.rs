@@ -10,10 +10,10 @@ use rsc_protocol::backoff::{Backoff, jitter};
 use rsc_redis::CommandError;
 use tokio::time::{sleep, timeout};
 
-use super::buffer::FetchPlan;
 use super::claims;
 use super::session::ShardSession;
 use crate::consumer::lease::Phase;
+use crate::consumer::schedule::FetchPlan;
 
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
@@ -26,7 +26,8 @@ pub(super) async fn run(session: &ShardSession) {
     let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
     let mut max_messages = context.options.read_ahead;
     while session.lease.phase() == Phase::Reading {
-        let plan = session.start_retries_and_plan_fetch(max_messages);
+        session.messages.advance();
+        let plan = session.messages.update_quietly(|shard| shard.plan_fetch(max_messages));
         let result = match correct_counts(session).await {
             Ok(()) if plan.messages.is_empty() => {
                 wait_for_work(session).await;
@@ -64,26 +65,28 @@ pub(super) async fn run(session: &ShardSession) {
 
 /// Stores the true delivery counts of newly parked messages, or keeps them for the next attempt.
 async fn correct_counts(session: &ShardSession) -> Result<(), CommandError> {
-    let miscounted = session.take_miscounted();
+    let miscounted = session.messages.update_quietly(|shard| shard.buffer.take_miscounted());
     let result = claims::try_record_waiting(session, &miscounted).await;
     if result.is_err() {
-        session.restore_miscounted(miscounted);
+        session.messages.update_quietly(|shard| shard.buffer.restore_miscounted(miscounted));
     }
     result
 }
 
 async fn fetch(session: &ShardSession, plan: &FetchPlan) -> Result<(), CommandError> {
-    let reserving = session.budget.reserve(plan.bytes, || session.ready.has_idle_receivers());
+    let dispatcher = &session.messages.dispatcher;
+    let reserving = dispatcher.budget.reserve(plan.bytes, || dispatcher.has_idle_receivers());
     let Some(_reservation) = session.lease.while_reading(reserving).await else { return Ok(()) };
     let fetched = claims::fetch(session, &plan.messages).await?;
     session.context.redis_activity.record_success();
-    session.finish_fetch(plan, fetched);
+    session.messages.update(|shard| shard.finish_fetch(plan, fetched));
     Ok(())
 }
 
 async fn wait_for_work(session: &ShardSession) {
     let now = session.context.clock.now();
-    let until_retry = session.next_retry().map_or(Duration::MAX, |due| due.saturating_sub(now));
-    let woken = timeout(until_retry.min(RECHECK_INTERVAL), session.wake_fetcher.notified());
+    let next_retry = session.messages.inspect(|shard| shard.buffer.next_retry());
+    let until_retry = next_retry.map_or(Duration::MAX, |due| due.saturating_sub(now));
+    let woken = timeout(until_retry.min(RECHECK_INTERVAL), session.messages.signals.fetcher.notified());
     session.lease.while_reading(woken).await;
 }

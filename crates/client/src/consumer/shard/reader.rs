@@ -11,13 +11,15 @@ use rsc_redis::{CommandError, ConnectionRole};
 
 use super::arrivals::{Arrivals, MAX_BLOCK, Subscription};
 use super::claims::{self, PendingScan};
+use super::owner::Entry;
 use super::redelivery::Redelivery;
 use super::session::ShardSession;
-use super::slot::Slot;
 use super::{epochs, fence, fetcher, reports};
 use crate::consumer::context::Context;
 use crate::consumer::entries;
 use crate::consumer::lease::Phase;
+use crate::consumer::options::Order;
+use crate::consumer::schedule::{Isolation, Slot};
 
 /// A read must be sent this long before the lease ends. A later delivery could be missed by the
 /// next owner's initial scan of pending messages.
@@ -40,6 +42,15 @@ pub(crate) enum Outcome {
     Drained,
     /// The shard was lost or its drain timed out.
     Abandoned,
+}
+
+/// Where the reader has found messages.
+#[derive(Clone, Copy)]
+enum Source {
+    /// Next in the shard. `has_unread` says that the read or scan stopped before the shard's end.
+    InOrder { has_unread: bool },
+    /// Among those that were left pending.
+    Redelivery,
 }
 
 pub(crate) struct Reader<'a> {
@@ -114,8 +125,8 @@ impl<'a> Reader<'a> {
 
     async fn read(&mut self) {
         let session = self.session;
-        session.set_reading(true);
-        if let Some(miscounted) = session.take_restart() {
+        session.activity.lock().is_reading = true;
+        if let Some(miscounted) = session.messages.update(|shard| shard.take_restart()) {
             self.has_taken_over = false;
             self.cursor = None;
             self.forget_position();
@@ -139,7 +150,7 @@ impl<'a> Reader<'a> {
             // The next owner treats an unanswered read like any other late read.
             () = session.lease.drain_timed_out() => {}
         }
-        session.set_reading(false);
+        session.activity.lock().is_reading = false;
         // If the shard is granted back, the drain may have released messages.
         self.scan = Some(PendingScan::full());
     }
@@ -155,11 +166,12 @@ impl<'a> Reader<'a> {
     async fn step(&mut self) -> Result<(), CommandError> {
         let session = self.session;
         let context = &session.context;
-        let (capacity, message_size) = session.capacity();
-        let has_lease = session.lease.remaining() > LEASE_MARGIN;
-        if capacity == 0 || !has_lease {
-            let max = if !has_lease || session.needs_other_keys() { RECHECK_INTERVAL } else { MAX_IDLE };
-            self.session.lease.while_reading(tokio::time::timeout(max, session.wake_reader.notified())).await;
+        let dispatcher = &session.messages.dispatcher;
+        let plan = session.messages.plan_read();
+        if plan.messages == 0 || session.lease.remaining() <= LEASE_MARGIN {
+            // A running call makes room if it turns out to be long.
+            session.messages.advance();
+            self.wait_for_change(RECHECK_INTERVAL).await;
             return Ok(());
         }
         if !self.has_taken_over {
@@ -168,19 +180,20 @@ impl<'a> Reader<'a> {
             self.has_taken_over = true;
             return Ok(());
         }
-        let may_read = self.may_read();
+        let may_read = !plan.only_redelivers;
+        if !may_read {
+            self.warn_if_at_parked_limit();
+        }
         let is_redelivery_due = self.redelivery.until_due(context).is_zero();
         if !may_read && !is_redelivery_due {
             self.wait_until_unblocked().await;
             return Ok(());
         }
-        let count = capacity.min(self.batch_size).min(session.budget.max_read_size());
+        let count = plan.messages.min(self.batch_size).min(dispatcher.budget.max_read_size());
         // Shards that are idle or unreachable must not tie up the budget of the others.
-        let max_bytes =
-            if std::mem::take(&mut self.expects_messages) { usize::MAX } else { session.budget.share() };
-        let reserving = session
-            .budget
-            .reserve(max_bytes.min(count * message_size), || session.ready.has_idle_receivers());
+        let max_bytes = if std::mem::take(&mut self.expects_messages) { usize::MAX } else { plan.share };
+        let bytes = max_bytes.min(count * plan.message_size);
+        let reserving = dispatcher.budget.reserve(bytes, || dispatcher.has_idle_receivers());
         let Some(reservation) = self.session.lease.while_reading(reserving).await else { return Ok(()) };
         if may_read && let Some(scan) = self.scan {
             return self.claim(scan, count).await;
@@ -188,7 +201,7 @@ impl<'a> Reader<'a> {
         // Redelivery goes on while the shard is blocked, because it may be what the shard waits for.
         if is_redelivery_due {
             let slots = self.redelivery.claim(session, count, self.known_up_to).await?;
-            self.push(slots).await;
+            self.push(slots, Source::Redelivery).await;
         }
         // New messages are read between the pages of a redelivery scan, so that neither starves.
         let is_caught_up = may_read && self.read_new(count).await?;
@@ -199,24 +212,25 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// Returns whether later messages could be of use, and there is room to park them.
-    fn may_read(&mut self) -> bool {
+    fn warn_if_at_parked_limit(&mut self) {
         let session = self.session;
-        if session.is_at_parked_limit() {
-            let now = session.context.clock.now();
-            if now >= self.warn_at {
-                self.warn_at = now + LIMIT_WARNING_INTERVAL;
-                log!(
-                    warn,
-                    session.context.group,
-                    shard = session.key(),
-                    parked = session.parked(),
-                    "too many messages behind blocked keys; the shard waits"
-                );
-            }
-            return false;
+        let now = session.context.clock.now();
+        if now >= self.warn_at && session.messages.is_at_parked_limit() {
+            self.warn_at = now + LIMIT_WARNING_INTERVAL;
+            log!(
+                warn,
+                session.context.group,
+                shard = session.key(),
+                parked = session.parked(),
+                "too many messages behind blocked keys; the shard waits"
+            );
         }
-        !session.is_shard_blocked()
+    }
+
+    /// Waits for at most `max` until the scheduler wakes the reader, or the shard is revoked or lost.
+    async fn wait_for_change(&self, max: Duration) {
+        let woken = tokio::time::timeout(max, self.session.messages.signals.reader.notified());
+        self.session.lease.while_reading(woken).await;
     }
 
     /// Waits for a change of the buffer, or until a check or a redelivery is due.
@@ -229,8 +243,7 @@ impl<'a> Reader<'a> {
             }
             self.check_awaited_at = context.clock.now() + MAX_IDLE;
         }
-        let max = self.redelivery.until_due(context).min(MAX_IDLE);
-        self.session.lease.while_reading(tokio::time::timeout(max, session.wake_reader.notified())).await;
+        self.wait_for_change(self.redelivery.until_due(context).min(MAX_IDLE)).await;
     }
 
     /// Claims up to `count` messages from the next page of `scan`.
@@ -238,12 +251,11 @@ impl<'a> Reader<'a> {
         let (rows, is_complete) = scan.advance(self.session, count, EntryId::MAX).await?;
         let slots = claims::claim(self.session, &rows).await?;
         self.scan = (!is_complete).then_some(scan);
-        self.session.set_has_unread(true);
         self.expects_messages = true;
         self.known_up_to = self.known_up_to.max(scan.after);
         // Deleted messages count too, so that a trimmed backlog is passed quickly.
         self.grow_batch(rows.len());
-        self.push(slots).await;
+        self.push(slots, Source::InOrder { has_unread: true }).await;
         Ok(())
     }
 
@@ -276,10 +288,10 @@ impl<'a> Reader<'a> {
         context.redis_activity.record_success();
         let first = slots.first().map(|slot| slot.entry.position);
         let is_repeated = first.is_some_and(|first| first <= self.last_read);
-        if is_repeated || (entry == fence::Entry::Outdated && session.lease.is_valid()) {
+        if is_repeated || (entry == Entry::Outdated && session.lease.is_valid()) {
             session.start_over(owner.id);
             // The session now only notes that these were read.
-            session.push(slots);
+            session.messages.update(|shard| shard.push(slots));
             return Ok(false);
         }
         self.last_read = slots.last().map_or(self.last_read, |slot| slot.entry.position);
@@ -288,35 +300,56 @@ impl<'a> Reader<'a> {
             log!(debug, session.context.group, shard, "late read detected; claiming its messages first");
             context.metrics.late_read();
         }
-        self.has_taken_over = entry == fence::Entry::Current;
+        self.has_taken_over = entry == Entry::Current;
         if session.needs_scan.swap(false, Ordering::Relaxed) || !self.has_taken_over || is_late {
             self.scan = Some(PendingScan::full());
             let miscounted: Vec<_> = slots.iter().filter_map(Slot::miscount).collect();
             claims::record_waiting(session, &miscounted).await;
             return Ok(false);
         }
-        session.set_has_unread(slots.len() == count);
-        let Some(last) = slots.last().map(|slot| slot.entry.position) else {
-            session.record_empty_read();
-            return Ok(true);
-        };
-        self.known_up_to = last;
-        self.cursor = Some(last);
-        self.poll_interval.reset();
         let messages = slots.len();
-        context.metrics.read(messages);
-        self.push(slots).await;
+        if let Some(last) = slots.last().map(|slot| slot.entry.position) {
+            self.known_up_to = last;
+            self.cursor = Some(last);
+            self.poll_interval.reset();
+            context.metrics.read(messages);
+        }
+        session.record_read();
+        self.push(slots, Source::InOrder { has_unread: messages == count }).await;
         Ok(messages < count)
     }
 
-    async fn push(&mut self, mut slots: Vec<Slot>) {
-        if slots.is_empty() {
-            return;
+    /// Passes the result of a read or claim to the scheduler.
+    async fn push(&mut self, mut slots: Vec<Slot>, source: Source) {
+        let session = self.session;
+        if !slots.is_empty() {
+            self.expects_messages = true;
+            self.grow_batch(slots.len());
+            self.notice_keyless(&slots);
+            epochs::assign(session, &mut slots).await;
+            session.record_read();
         }
-        self.expects_messages = true;
-        self.grow_batch(slots.len());
-        epochs::assign(self.session, &mut slots).await;
-        self.session.push(slots);
+        let may_crash = slots.iter().any(|slot| slot.isolation == Isolation::Alone);
+        session.messages.update(|shard| match source {
+            Source::InOrder { has_unread } => shard.finish_read(slots, has_unread),
+            Source::Redelivery => shard.push(slots),
+        });
+        // The process may not live until the next regular report.
+        if may_crash {
+            session.wake_reports.notify_one();
+        }
+    }
+
+    /// Logs once that `concurrency` has no effect within a shard whose messages lack a key.
+    fn notice_keyless(&self, slots: &[Slot]) {
+        let context = &self.session.context;
+        let expects_keys = context.options.order == Order::Key && context.options.concurrency > 1;
+        if expects_keys && slots.iter().any(|slot| slot.entry.key().is_none()) {
+            context.keyless_notice.call_once(|| {
+                let shard = self.session.key();
+                log!(info, context.group, shard, "messages without a key run one at a time per shard");
+            });
+        }
     }
 
     /// Raises the read size, up to the configured limit, after a reply with this many messages.
@@ -400,7 +433,7 @@ impl<'a> Reader<'a> {
             let progress = session.progress();
             if progress.running == 0 && !is_released {
                 is_released = true;
-                let miscounted = session.clear_buffer();
+                let miscounted = session.messages.update(|shard| shard.clear());
                 // The shard may be granted back.
                 self.forget_position();
                 if context.redis_activity.error().is_none() {
@@ -423,7 +456,7 @@ impl<'a> Reader<'a> {
                 );
             }
             tokio::select! {
-                () = session.wake_reader.notified() => {}
+                () = session.messages.signals.reader.notified() => {}
                 () = lease.left_phase(Phase::Draining) => {}
                 () = tokio::time::sleep(RECHECK_INTERVAL) => {}
             }

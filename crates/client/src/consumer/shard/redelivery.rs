@@ -11,8 +11,8 @@ use rsc_redis::CommandError;
 
 use super::claims::{self, PendingScan};
 use super::session::ShardSession;
-use super::slot::Slot;
 use crate::consumer::context::Context;
+use crate::consumer::schedule::Slot;
 
 /// The delay between two rounds, unless `max_retry_delay` is shorter.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
@@ -81,7 +81,8 @@ impl Redelivery {
             self.end_round(context);
         } else if is_complete || scan.skipped >= MAX_SKIPPED {
             self.resume_after = if is_complete { EntryId::MIN } else { scan.after };
-            self.step = Step::LookingUp(session.take_due_redeliveries());
+            let now = context.clock.now();
+            self.step = Step::LookingUp(session.messages.update(|shard| shard.take_due_redeliveries(now)));
         } else {
             self.step = Step::Scanning(scan);
         }

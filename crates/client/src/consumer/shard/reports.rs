@@ -12,12 +12,13 @@ use futures_util::future::join;
 use rsc_protocol::keys::fence_key;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::{
-    FAILURES_FIELD_PREFIX, REPORT_FIELD_PREFIX, SKIP_FIELD_PREFIX, SKIPS_LUA, parse_skips,
+    FAILURES_FIELD_PREFIX, QueuedMessage, REPORT_FIELD_PREFIX, SKIP_FIELD_PREFIX, SKIPS_LUA, ShardReport,
+    parse_skips,
 };
 use rsc_redis::CommandError;
 use tokio::time::timeout;
 
-use super::failure_list::FailureList;
+use super::failure_list::{self, FailureList};
 use super::session::ShardSession;
 use super::{claims, fence};
 use crate::consumer::lease::Phase;
@@ -46,20 +47,23 @@ return skips";
 /// This precedes the first claim, so that a skipped message cannot crash another owner. It also
 /// precedes the first read, after which a skip from before a seek would match a replayed message.
 pub(super) async fn start(session: &ShardSession) -> Result<(), CommandError> {
-    let report = session.empty_report().encode();
+    let report = empty_report(session).encode();
     let (applied, _) = join(apply_skips(session), store(session, &report, Some(""))).await;
     applied
 }
 
 /// Runs beside the shard's reader, which reports any trouble with Redis.
 pub(crate) async fn run(session: &ShardSession) -> Infallible {
-    let empty = session.empty_report().encode();
+    let empty = empty_report(session).encode();
     let mut stored = empty.clone();
     let mut failures = FailureList::default();
     let mut rounds = 0_usize;
+    let mut last_queued = None;
     loop {
         let _ = timeout(INTERVAL, session.wake_reports.notified()).await;
-        let is_idle = !session.has_unfinished() && stored == empty && failures.is_empty();
+        let now = session.context.clock.now();
+        let has_unfinished = session.messages.inspect(|shard| shard.has_unfinished(now));
+        let is_idle = !has_unfinished && stored == empty && failures.is_empty();
         if is_idle || is_drained(session) {
             continue;
         }
@@ -71,8 +75,8 @@ pub(crate) async fn run(session: &ShardSession) -> Infallible {
         let round = async {
             forget_acknowledged(session, rounds).await?;
             apply_skips(session).await?;
-            let report = session.report().encode();
-            let list = failures.due(session, &report, repeat);
+            let report = report(session, &mut last_queued).encode();
+            let list = failures.due(&report, repeat, || list_failures(session));
             // The buffer may have been cleared during this round.
             if is_drained(session) {
                 return Ok(());
@@ -93,6 +97,34 @@ pub(crate) async fn run(session: &ShardSession) -> Infallible {
     }
 }
 
+/// Returns a report that only identifies its author.
+fn empty_report(session: &ShardSession) -> ShardReport {
+    let member = &session.lease.member;
+    ShardReport {
+        member_id: member.member_id.clone(),
+        instance_id: member.instance_id.lock().clone(),
+        ..ShardReport::default()
+    }
+}
+
+/// Returns the blocked and the busiest keys.
+///
+/// `last_queued` is the oldest message of the previous round, if it was waiting for its turn. Reporting
+/// only one that has waited for a whole round keeps the report of a shard that moves unchanged.
+fn report(session: &ShardSession, last_queued: &mut Option<EntryId>) -> ShardReport {
+    let now = session.context.clock.now();
+    let (blocked_keys, keys) = session.messages.inspect(|shard| shard.report(now));
+    let oldest = session.messages.inspect(|shard| shard.buffer.oldest_queued());
+    let has_waited = std::mem::replace(last_queued, oldest) == oldest;
+    let started_calls = session.messages.dispatcher.started_calls();
+    let queued = oldest.filter(|_| has_waited).map(|id| QueuedMessage { id, started_calls });
+    ShardReport { blocked_keys: blocked_keys as u64, keys, queued, ..empty_report(session) }
+}
+
+fn list_failures(session: &ShardSession) -> ShardReport {
+    ShardReport { keys: session.messages.inspect(failure_list::rows), ..empty_report(session) }
+}
+
 /// A drained shard keeps its last report, whose errors are still of use.
 fn is_drained(session: &ShardSession) -> bool {
     session.lease.phase() != Phase::Reading && session.progress().running == 0
@@ -100,12 +132,12 @@ fn is_drained(session: &ShardSession) -> bool {
 
 /// Lets go of the messages that wait for a retry although another client has acknowledged them.
 async fn forget_acknowledged(session: &ShardSession, round: usize) -> Result<(), CommandError> {
-    let mut messages = session.retried_messages(round);
+    let mut messages = session.messages.inspect(|shard| shard.retried_messages(round));
     let ids: Vec<EntryId> = messages.keys().copied().collect();
     for row in claims::pending_rows(session, &ids).await? {
         messages.remove(&row.id);
     }
-    session.forget(messages);
+    session.messages.update(|shard| shard.forget(messages));
     Ok(())
 }
 
@@ -130,7 +162,11 @@ async fn apply_skips(session: &ShardSession) -> Result<(), CommandError> {
         prune.arg(session.context.group.consumer_group()).arg(field);
         skips = rsc_redis::text(claims::send(session, &prune).await?).map_err(CommandError::Unknown)?;
     }
-    session.skip(parse_skips(&skips).into_keys());
+    let now = session.context.clock.now();
+    let skipped = parse_skips(&skips).into_keys();
+    for id in session.messages.update(|shard| shard.skip(skipped, now)) {
+        log!(warn, session.context.group, shard = session.key(), %id, "message skipped by an operator");
+    }
     Ok(())
 }
 

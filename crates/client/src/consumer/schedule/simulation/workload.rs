@@ -11,9 +11,9 @@ use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::{HeldKey, KeyWatermark};
 
 use crate::consumer::entries::Entry;
+use crate::consumer::options::Order;
 use crate::consumer::retry::{Attempts, RetryPolicy};
-use crate::consumer::shard::slot::{Slot, StoredCount};
-use crate::consumer::shard::turns::BatchLimits;
+use crate::consumer::schedule::{BatchLimits, Settings, Slot, StoredCount};
 use crate::state::Watermarks;
 
 /// The position of a message among those of all shards. It also serves as its entry ID.
@@ -42,13 +42,17 @@ pub(super) fn pick<T: Copy>(rng: &mut StdRng, choices: &[T]) -> T {
 
 /// The options of the consumer. The defaults are those of a real one.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Setup {
+pub(in crate::consumer::schedule) struct Setup {
     pub(super) shards: usize,
     pub(super) concurrency: usize,
     pub(super) limits: BatchLimits,
-    /// Whether the messages of a batch are settled one by one, in any order.
+    /// Whether the application sets no `concurrency`, and settles a batch's messages one by one.
     pub(super) is_pull: bool,
+    /// Whether a batch takes the sum of its messages' times, rather than the longest of them.
+    pub(super) is_serial: bool,
     pub(super) leaves_pending: bool,
+    pub(super) order: Order,
+    pub(super) round_trip: Duration,
     pub(super) read_ahead: usize,
     pub(super) max_buffered: usize,
     /// The bytes that each shard may buffer.
@@ -68,7 +72,10 @@ impl Default for Setup {
             concurrency: 16,
             limits: BatchLimits { messages: 1, per_key: 1 },
             is_pull: false,
+            is_serial: false,
             leaves_pending: false,
+            order: Order::Key,
+            round_trip: millis(1),
             read_ahead: 128,
             max_buffered: 10_000,
             share: 16 << 20,
@@ -85,6 +92,22 @@ impl Default for Setup {
     }
 }
 
+impl Setup {
+    pub(in crate::consumer::schedule) fn to_settings(self) -> Settings {
+        Settings {
+            consumer_group: "g".to_owned(),
+            concurrency: if self.is_pull { 1 } else { self.concurrency },
+            order: self.order,
+            read_ahead: self.read_ahead,
+            max_buffered: self.max_buffered,
+            max_buffer_bytes: self.share * self.shards,
+            // Longer than any run, because the oracle allows nothing beside a message that runs alone.
+            handler_timeout: seconds(3_600),
+            max_retry_delay: self.retries.max_delay,
+        }
+    }
+}
+
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Message {
     pub(super) key: Option<Key>,
@@ -96,6 +119,8 @@ pub(super) struct Message {
     pub(super) handling_time: Duration,
     /// Every call with this message fails if it ends before this time.
     pub(super) fails_until: Duration,
+    /// Whether its first attempt fails in any case.
+    pub(super) fails_once: bool,
     /// The attempts of the shard's previous owner.
     pub(super) inherited: Attempts,
 }
@@ -111,6 +136,7 @@ impl Message {
             published_at: Duration::ZERO,
             handling_time,
             fails_until: Duration::ZERO,
+            fails_once: false,
             inherited: Attempts::default(),
         }
     }
@@ -176,6 +202,7 @@ pub(super) fn random_setup(rng: &mut StdRng) -> Setup {
         faults_until: seconds(10),
         failure_rate: pick(rng, &[0.02, 0.2, 0.6]),
         has_crashes: rng.random_bool(0.4),
+        ..Setup::default()
     }
 }
 

@@ -7,26 +7,14 @@ use rand::RngExt;
 
 use super::workload::{Number, millis, number_of, pick, seconds};
 use super::world::{Event, World};
-use crate::consumer::shard::buffer::QueueId;
-use crate::consumer::shard::key_queue::Disposition;
-use crate::consumer::shard::rotation::LastCall;
-use crate::consumer::shard::slot::{FailingTime, Failure, Isolation, Slot, StoredCount};
-use crate::consumer::shard::turns::Turn;
+use crate::consumer::schedule::{self, Disposition, FailingTime, Failure, Isolation, StoredCount, Taken};
 
 const REQUEUE_DELAY: Duration = millis(100);
 const IMMEDIATELY: Disposition = Disposition::Retry(Duration::ZERO);
 
-/// A message that was handed out.
-pub(super) struct Taken {
-    pub(super) shard: usize,
-    pub(super) queue: QueueId,
-    pub(super) slot: Slot,
-    pub(super) is_first: bool,
-}
-
 pub(super) struct Attempt {
     taken: Taken,
-    turn: Turn,
+    call: schedule::Call,
     leads_batch: bool,
 }
 
@@ -58,9 +46,9 @@ impl Attempt {
 
 impl World {
     /// Passes a batch to an idle receiver.
-    pub(super) fn deliver(&mut self, turn: Turn, taken: Vec<Taken>) {
+    pub(super) fn deliver(&mut self, call: schedule::Call, taken: Vec<Taken>) {
         self.oracle.start(&Vec::from_iter(taken.iter().map(|taken| &taken.slot)), self.now);
-        let attempt = |(index, taken)| Attempt { taken, turn, leads_batch: index == 0 };
+        let attempt = |(index, taken)| Attempt { taken, call, leads_batch: index == 0 };
         let mut attempts: Vec<Attempt> = taken.into_iter().enumerate().map(attempt).collect();
         if attempts[0].taken.slot.is_final() {
             return self.after_round_trip(Event::DeadLetterAnswered(attempts.remove(0)));
@@ -68,7 +56,8 @@ impl World {
         let numbers: Vec<Number> = attempts.iter().map(Attempt::number).collect();
         let times: Vec<Duration> =
             numbers.iter().map(|number| self.messages[*number].handling_time).collect();
-        let ends_at = self.now + times.iter().copied().max().unwrap();
+        let length = if self.setup.is_serial { times.iter().sum() } else { *times.iter().max().unwrap() };
+        let ends_at = self.now + length;
         if self.setup.is_pull {
             for (attempt, time) in attempts.into_iter().zip(times) {
                 self.schedule(self.now + time, Event::Returned(vec![attempt]));
@@ -83,7 +72,11 @@ impl World {
 
     fn draw_outcome(&mut self, attempts: &[Attempt]) -> Outcome {
         use Outcome::{Crashed, Declined, Failed, FailedPermanently, Handled, NotReceived, Released};
-        if attempts.iter().any(|attempt| self.now < self.messages[attempt.number()].fails_until) {
+        let fails = |attempt: &Attempt| {
+            let message = &self.messages[attempt.number()];
+            self.now < message.fails_until || (message.fails_once && !attempt.taken.slot.is_retry())
+        };
+        if attempts.iter().any(fails) {
             Failed
         } else if !self.has_fault(self.setup.failure_rate) {
             Handled
@@ -103,8 +96,8 @@ impl World {
             attempt.taken.slot.stored_count = StoredCount::Unknown;
             match outcome {
                 Outcome::Handled => {
-                    if attempt.leads_batch && attempt.turn.has_retries {
-                        self.turns.grow_retry_batches();
+                    if attempt.leads_batch && attempt.call.has_retries {
+                        self.scheduler.grow_retry_batches();
                     }
                     self.settle(attempt, Disposition::Ack);
                 }
@@ -126,7 +119,7 @@ impl World {
     }
 
     fn limit_next_batch(&mut self, attempt: &mut Attempt, size: usize) {
-        self.turns.reset_retry_batches();
+        self.scheduler.reset_retry_batches();
         let slot = &mut attempt.taken.slot;
         slot.isolation = match slot.isolation {
             Isolation::BatchOf(earlier_size) => Isolation::BatchOf(size.min(earlier_size)),
@@ -137,8 +130,8 @@ impl World {
     fn decline(&mut self, mut attempt: Attempt, keys_in_batch: usize) {
         if keys_in_batch > 1 && attempt.taken.is_first {
             self.limit_next_batch(&mut attempt, 1);
-        } else if attempt.turn.has_retries {
-            self.turns.reset_retry_batches();
+        } else if attempt.call.has_retries {
+            self.scheduler.reset_retry_batches();
         }
         let delay = pick(&mut self.rng, &[millis(1), millis(100), seconds(1)]);
         self.settle(attempt, Disposition::Retry(delay));
@@ -203,26 +196,10 @@ impl World {
 
     fn settle(&mut self, attempt: Attempt, disposition: Disposition) {
         let now = self.now;
-        self.attempts[attempt.number()] = attempt.taken.slot.attempts;
-        let Taken { shard: index, queue, slot, .. } = attempt.taken;
-        self.oracle.settle(&slot, disposition, now);
-        let mut finished = Vec::new();
-        let has_been_heavy = self.shards[index].buffer.has_been_heavy(queue);
-        self.shards[index].last_call[attempt.turn.lane] =
-            LastCall { length: attempt.turn.elapsed(now), has_been_heavy };
-        let shared_time = attempt.turn.shared_time(now);
-        self.update(index, |buffer| buffer.settle(queue, slot, disposition, shared_time, now, &mut finished));
-        let shard = &mut self.shards[index];
-        shard.running -= 1;
-        for (id, disposition) in finished {
-            self.oracle.finish(number_of(id), disposition);
-            shard.buffered.remove(&number_of(id));
-            shard.finished.push((id, disposition));
-        }
-        let skips: Vec<_> = shard.deferred_skips.extract_if(.., |(other, _)| *other == queue).collect();
-        for (_, number) in skips {
-            self.skip(index, queue, number);
-        }
-        self.is_receiver_woken |= self.turns.finish(attempt.turn, now);
+        let number = attempt.number();
+        self.attempts[number] = attempt.taken.slot.attempts;
+        self.oracle.settle(&attempt.taken.slot, disposition, now);
+        self.scheduler.settle(&attempt.call, attempt.taken, disposition, now);
+        self.notice_change(self.messages[number].shard(&self.setup));
     }
 }

@@ -1,8 +1,8 @@
-//! Tells a long job from a stall (protocol: "Lag and message flow").
+//! Tells a long job or a wait for other keys from a stall (protocol: "Lag and message flow").
 //!
 //! Samples show only that a shard's oldest message is not being finished. The owner's reports show
 //! whether a handler is at work. That handler may occupy the member's only worker, so it explains a
-//! wait in any of the member's shards.
+//! wait in any of the member's shards. They also show whether the message merely waits for its turn.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,6 +11,7 @@ use rsc_core::ShardSet;
 use rsc_protocol::pending::{KeyReport, KeyState, ShardReport};
 
 use super::sampler::Sample;
+use super::shard::Queued;
 
 /// Returns all shards of the members that have a shard without progress for `timeout`.
 pub(super) fn shards_to_examine(sample: &Sample, timeout: Duration) -> ShardSet {
@@ -24,10 +25,30 @@ pub(super) fn shards_to_examine(sample: &Sample, timeout: Duration) -> ShardSet 
     group.read_set.iter().filter(is_examined).collect()
 }
 
+/// Records what the owners' reports say about each shard's oldest message.
+pub(super) fn apply(sample: &mut Sample, reports: &BTreeMap<u32, ShardReport>) {
+    mark_long_jobs(sample, reports);
+    mark_queued(sample, reports);
+}
+
+/// Notes when the owner was last seen starting other calls while the oldest message waited for its turn.
+fn mark_queued(sample: &mut Sample, reports: &BTreeMap<u32, ShardReport>) {
+    for (shard, state) in &mut sample.shards {
+        let Some(head) = &mut state.head else { continue };
+        let owner = sample.group.owner(*shard);
+        let report = reports.get(shard).filter(|report| owner == Some(&report.member_id));
+        let Some(reported) = report.and_then(|report| report.queued) else { continue };
+        let has_started_calls = head.queued.is_none_or(|known| known.started_calls != reported.started_calls);
+        if head.pending_id == Some(reported.id) && has_started_calls {
+            head.queued = Some(Queued { started_calls: reported.started_calls, seen_at: sample.at });
+        }
+    }
+}
+
 /// Marks the oldest messages that wait for a long job, and unmarks those that have a fault.
 ///
 /// A mark outlasts its job, because the member's next job is reported only after two seconds.
-pub(super) fn mark(sample: &mut Sample, reports: &BTreeMap<u32, ShardReport>) {
+fn mark_long_jobs(sample: &mut Sample, reports: &BTreeMap<u32, ShardReport>) {
     let group = &sample.group;
     let mut working = BTreeSet::new();
     let mut faulty = BTreeSet::new();

@@ -17,7 +17,7 @@ const MAX_FAILING_TIMES: usize = 10_000;
 
 /// A report row for each of the oldest messages that failed and were left pending.
 #[derive(Debug, Default)]
-pub(super) struct LeftPending {
+pub(crate) struct LeftPending {
     rows: BTreeMap<EntryId, KeyReport>,
     failing_times: HashMap<EntryId, FailingTime>,
 }
@@ -59,13 +59,13 @@ impl LeftPending {
     }
 
     /// Stops the failing time of a message that was declined in the attempt that started `at`.
-    pub(super) fn stop_failing_time(&mut self, id: EntryId, at: Duration) {
+    pub(crate) fn stop_failing_time(&mut self, id: EntryId, at: Duration) {
         if let Some(failing_time) = self.failing_times.get_mut(&id) {
             *failing_time = FailingTime::stopped_at(failing_time.at(at));
         }
     }
 
-    pub(super) fn failing_time(&self, id: EntryId) -> Option<FailingTime> {
+    pub(crate) fn failing_time(&self, id: EntryId) -> Option<FailingTime> {
         self.failing_times.get(&id).copied()
     }
 
@@ -74,7 +74,7 @@ impl LeftPending {
         self.all_rows().take(MAX_REPORTED_KEYS)
     }
 
-    pub(super) fn all_rows(&self) -> impl Iterator<Item = &KeyReport> {
+    pub(crate) fn all_rows(&self) -> impl Iterator<Item = &KeyReport> {
         self.rows.values()
     }
 }

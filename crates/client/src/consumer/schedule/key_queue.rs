@@ -4,17 +4,18 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use rsc_protocol::monitoring::EntryId;
-use rsc_protocol::pending::KeyState;
 
-use super::handler_usage::HandlerUsage;
-use super::slot::{FailedMessage, Ledger, Parked, Pool, Slot};
-use super::turns::{Batch, Lane};
+use super::batch::Batch;
+use super::fair_queue::Start;
+use super::lane::Lane;
+use super::ledger::Ledger;
+use super::slot::{FailedMessage, Parked, Pool, Slot, StoredCount};
 use crate::state::{Admission, Watermarks};
 
-/// The window of a key that has finished no message since it was blocked.
-const RETRY_WINDOW: usize = 1;
-/// A handler that has run this long gains nothing from having its next messages in memory.
-const SLOW_HANDLER: Duration = Duration::from_secs(1);
+/// A key is *busy* once its unbroken backlog has used this much handler time.
+pub(super) const BUSY_AFTER: Duration = Duration::from_millis(500);
+/// A backlog that needs less handler time than this gets a larger share of its lane, in proportion.
+const LONG_BACKLOG: Duration = Duration::from_secs(5);
 
 /// The next step for a message that was handed out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,13 +28,23 @@ pub(crate) enum Disposition {
     Retry(Duration),
 }
 
+/// The end of one message's attempt.
+#[derive(Debug)]
+pub(super) struct Settlement {
+    /// The message, with the history that includes this attempt.
+    pub(super) slot: Slot,
+    pub(super) disposition: Disposition,
+    /// The message's part of its call.
+    pub(super) handler_time: Duration,
+}
+
 /// The state of a queue's first message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Status {
     /// It is parked, and waits to be fetched. A queue also has this status until it is scheduled.
     Fetching,
-    /// It waits for a receiver.
-    Ready,
+    /// It waits in this lane for a handler.
+    Ready(Lane),
     /// It was handed out at this time, and waits for its result.
     Running { since: Duration, is_reported: bool },
     /// It waits for the time of its retry.
@@ -47,36 +58,45 @@ pub(super) struct KeyQueue {
     pub(super) status: Status,
     /// Whether the queue is in the buffer's list of queues to fetch for.
     pub(super) is_listed: bool,
-    /// Whether the key is blocked, or is still catching up after that. Otherwise, only a lack of
-    /// memory has parked its messages.
+    /// Whether the key is still in [`Lane::Fresh`]. One that has left stays out until its queue is empty.
+    pub(super) is_fresh: bool,
+    /// Whether no message has finished since the key had to wait for a retry or the watermark.
     pub(super) is_blocked: bool,
-    /// The time since which the key's backlog has kept other keys waiting.
-    pub(super) busy_since: Option<Duration>,
-    pub(super) usage: HandlerUsage,
+    /// The handler time of the key's unbroken backlog, without that of retries.
+    pub(super) backlog_time: Duration,
+    /// The key's part of its last call.
+    pub(super) last_call: Duration,
+    /// The last message's part of its call.
+    last_message_time: Duration,
     pub(super) slots: VecDeque<Slot>,
     /// The later messages, in ID order.
     pub(super) parked: VecDeque<Parked>,
     /// One element for each message handed out from the front of `slots`; `None` until settled.
     taken: VecDeque<Option<Disposition>>,
-    /// How many messages fetching may bring into memory. It restarts when the key is blocked and
-    /// grows with each finished message, so that a key that is soon blocked again wastes few fetches.
+    /// How many messages the key may have in memory unless it is fresh. It restarts when the key has to
+    /// wait and grows with each finished message, so that a key that soon waits again wastes few fetches.
     window: usize,
+    /// False for the messages that run in shard order. Parking those would let the reader find no others.
+    has_key: bool,
     /// Whether the messages that are handed out leave the queue whatever their results are.
     discards_results: bool,
 }
 
 impl KeyQueue {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(has_key: bool, backlog_time: Duration) -> Self {
         KeyQueue {
             status: Status::Fetching,
             is_listed: false,
+            is_fresh: true,
             is_blocked: false,
-            busy_since: None,
-            usage: HandlerUsage::default(),
+            backlog_time,
+            last_call: Duration::ZERO,
+            last_message_time: Duration::ZERO,
             slots: VecDeque::new(),
             parked: VecDeque::new(),
             taken: VecDeque::new(),
             window: usize::MAX,
+            has_key,
             discards_results: false,
         }
     }
@@ -90,22 +110,33 @@ impl KeyQueue {
         }
         let taken = std::mem::take(&mut self.taken);
         let slots = self.slots.drain(..taken.len()).collect();
-        Some(KeyQueue { status: self.status, slots, taken, discards_results: true, ..KeyQueue::new() })
+        let empty = KeyQueue::new(self.has_key, Duration::ZERO);
+        Some(KeyQueue { status: self.status, slots, taken, discards_results: true, ..empty })
     }
 
     /// Appends a message, and parks it unless its turn can come soon.
-    pub(super) fn push(&mut self, slot: Slot, watermarks: &Watermarks, ledger: &mut Ledger) {
-        self.is_blocked |= slot.admission(watermarks) != Admission::Start;
-        if self.is_blocked || (!self.parked.is_empty() && !mutant!(PassParked)) {
-            self.insert_parked(ledger.park(&slot));
+    pub(super) fn push(&mut self, mut slot: Slot, watermarks: &Watermarks, ledger: &mut Ledger) {
+        let is_held = slot.admission(watermarks) != Admission::Start;
+        self.is_fresh &= !is_held;
+        let follows_parked = !self.parked.is_empty() && !mutant!(PassParked);
+        let stays_in_memory = if is_held || follows_parked {
+            false
+        } else if self.is_fresh || !self.has_key {
+            true
         } else {
+            self.slots.len() < self.window_len(slot.entry.size, ledger)
+                && ledger.try_move_to_window(&mut slot)
+        };
+        if stays_in_memory {
             self.slots.push_back(slot);
+        } else {
+            self.insert_parked(ledger.park(&slot));
         }
     }
 
     /// Appends a message that is already parked.
     pub(super) fn push_parked(&mut self, parked: Parked, watermarks: &Watermarks) {
-        self.is_blocked |= parked.admission(watermarks) != Admission::Start;
+        self.is_fresh &= parked.admission(watermarks) == Admission::Start;
         self.insert_parked(parked);
     }
 
@@ -116,12 +147,9 @@ impl KeyQueue {
         self.parked.insert(index, parked);
     }
 
-    /// Marks the key as blocked, and parks every message that is not handed out.
-    pub(super) fn block(&mut self, ledger: &mut Ledger) {
-        self.is_blocked = true;
-        self.busy_since = None;
-        self.window = RETRY_WINDOW;
-        while self.slots.len() > self.taken.len()
+    /// Parks all but the first `kept` messages.
+    fn park_after(&mut self, kept: usize, ledger: &mut Ledger) {
+        while self.slots.len() > kept
             && let Some(slot) = self.slots.pop_back()
         {
             self.insert_parked(ledger.park(&slot));
@@ -129,28 +157,87 @@ impl KeyQueue {
         self.slots.shrink_to_fit();
     }
 
-    /// Parks the backlog of a busy key. It is fetched at full speed, unless the handler is slow.
-    pub(super) fn park_backlog(&mut self, now: Duration, ledger: &mut Ledger) {
-        self.block(ledger);
-        if !matches!(self.status, Status::Running { since, .. } if now.saturating_sub(since) >= SLOW_HANDLER)
-        {
-            self.window = usize::MAX;
+    /// Returns how many messages of `size` bytes the key may have in memory, including the running ones.
+    fn window_len(&self, size: usize, ledger: &Ledger) -> usize {
+        self.window.min(ledger.window_limit(size) + self.taken.len())
+    }
+
+    /// Returns the lane in which the first message has to wait for its turn.
+    pub(super) fn lane(&self) -> Lane {
+        let is_busy = self.backlog_time >= BUSY_AFTER && !mutant!(NeverBusy);
+        if self.slots.front().is_some_and(Slot::is_retry) {
+            Lane::Retry
+        } else if is_busy || !self.is_fresh {
+            Lane::Backlog
+        } else {
+            Lane::Fresh
         }
     }
 
-    /// Returns the lane in which the first message waits for its turn.
-    pub(super) fn lane(&self) -> Lane {
-        let is_behind = self.is_blocked || self.slots.front().is_some_and(Slot::is_retry);
-        if is_behind { Lane::Behind } else { Lane::Fresh }
+    /// Takes the key's messages out of the read-ahead, so that the reader goes on to other keys. Those
+    /// beyond the window are parked. None of them may be handed out.
+    pub(super) fn leave_fresh_lane(&mut self, ledger: &mut Ledger) {
+        self.is_fresh = false;
+        let Some(first) = self.slots.front() else { return };
+        if first.pool == Pool::Window || !self.has_key {
+            return;
+        }
+        if let Some(batch_limit) = first.batch_limit() {
+            self.window = batch_limit;
+        }
+        let window_len = self.window_len(first.entry.size, ledger);
+        let mut kept = 0;
+        for slot in self.slots.iter_mut().take(window_len) {
+            if !ledger.try_move_to_window(slot) {
+                break;
+            }
+            kept += 1;
+        }
+        self.park_after(kept, ledger);
     }
 
-    /// Blocks a key whose handler does not return.
-    pub(super) fn block_behind_handler(&mut self, ledger: &mut Ledger) {
-        self.block(ledger);
+    /// Returns where the key joins the fair queue of its lane.
+    pub(super) fn start_in(&self, lane: Lane) -> Start {
+        // It has had its turn, but the receiver was cancelled.
+        if self.slots.front().is_some_and(|slot| slot.stored_count == StoredCount::Started) {
+            return Start::First;
+        }
+        if mutant!(CountCalls) {
+            return Start::After(Duration::from_millis(1));
+        }
+        if lane == Lane::Retry || mutant!(NoCatchingUp) {
+            return Start::After(self.last_call);
+        }
+        // An equal share among many busy keys can be less than a healthy key's own rate. Once it had
+        // fallen behind, it would then never catch up.
+        let messages = u32::try_from(self.len()).unwrap_or(u32::MAX);
+        let remaining = self.last_message_time.saturating_mul(messages).min(LONG_BACKLOG);
+        Start::After(self.last_call.mul_f64(remaining.div_duration_f64(LONG_BACKLOG)))
+    }
+
+    /// Parks all messages of a key that has to wait for a retry or the watermark.
+    pub(super) fn block(&mut self, status: Status, ledger: &mut Ledger) {
+        self.status = status;
+        self.is_fresh = false;
+        self.is_blocked = true;
+        self.window = 1;
+        self.park_after(0, ledger);
+    }
+
+    /// Returns whether the running call has just made the key busy by itself.
+    pub(super) fn has_new_long_call(&self, now: Duration) -> bool {
+        let Status::Running { since, .. } = self.status else { return false };
+        let is_known = self.slots.front().is_some_and(|slot| slot.pool == Pool::LongCall);
+        self.has_key && !is_known && now.saturating_sub(since) >= BUSY_AFTER
+    }
+
+    /// Parks the messages behind a long call. It may never return, so they must not keep their memory.
+    pub(super) fn park_behind_call(&mut self, ledger: &mut Ledger) {
+        self.is_fresh = false;
+        self.window = self.taken.len();
+        self.park_after(self.taken.len(), ledger);
         for slot in &mut self.slots {
-            ledger.remove(slot);
-            slot.pool = Pool::Stuck;
-            ledger.add(slot);
+            ledger.move_to(Pool::LongCall, slot);
         }
     }
 
@@ -171,12 +258,16 @@ impl KeyQueue {
             }
             hand_out(slot.clone());
             self.taken.push_back(None);
-            self.status = Status::Running { since: now, is_reported: false };
         }
-        !self.taken.is_empty()
+        if self.taken.is_empty() {
+            return false;
+        }
+        self.status = Status::Running { since: now, is_reported: false };
+        batch.expected_time += std::mem::take(&mut self.last_call);
+        true
     }
 
-    /// Records the result for a message from [`Self::take`]. `slot` replaces its history.
+    /// Records the result for a message from [`Self::take`].
     ///
     /// A message moves to `finished` only after all earlier ones. If one of those is retried, the
     /// message is handed out again after it, whatever its own result was.
@@ -184,14 +275,18 @@ impl KeyQueue {
     /// Returns the delay before the first message is retried, if this result starts one.
     pub(super) fn settle(
         &mut self,
-        slot: Slot,
-        disposition: Disposition,
-        now: Duration,
+        settlement: Settlement,
         ledger: &mut Ledger,
         finished: &mut Vec<(EntryId, Disposition)>,
     ) -> Option<Duration> {
+        let Settlement { slot, disposition, handler_time } = settlement;
         let mut taken = self.slots.iter_mut().zip(&mut self.taken);
         let (stored, result) = taken.find(|(stored, _)| stored.entry.position == slot.entry.position)?;
+        self.last_message_time = handler_time;
+        self.last_call += handler_time;
+        if !slot.is_retry() {
+            self.backlog_time += handler_time;
+        }
         *stored = Slot { pool: stored.pool, ..slot };
         *result = Some(disposition);
         if self.discards_results {
@@ -209,14 +304,10 @@ impl KeyQueue {
         if self.taken.contains(&None) {
             return None;
         }
-        if let Status::Running { since, .. } = self.status {
-            self.usage.end_call(since, now);
-        }
         let first_result = self.taken.drain(..).next().flatten();
         match first_result {
             Some(Disposition::Retry(delay)) if !delay.is_zero() => {
-                self.status = Status::Delayed;
-                self.block(ledger);
+                self.block(Status::Delayed, ledger);
                 Some(delay)
             }
             _ => {
@@ -239,27 +330,34 @@ impl KeyQueue {
         self.record_progress();
     }
 
-    /// Returns the parked messages that should be fetched now, to have at most `max` of them in memory
-    /// besides those that are handed out.
+    fn record_progress(&mut self) {
+        self.window = self.window.saturating_add(1);
+        self.is_blocked = false;
+    }
+
+    /// Returns the parked messages that should be fetched now.
     pub(super) fn next_to_fetch<'a>(
         &'a self,
-        max: usize,
         watermarks: &'a Watermarks,
-    ) -> impl Iterator<Item = &'a Parked> {
-        let free = self.window.min(max + self.taken.len()).saturating_sub(self.slots.len());
+        ledger: &Ledger,
+    ) -> impl Iterator<Item = &'a Parked> + use<'a> {
+        let size = self.parked.front().map_or(0, Parked::size);
+        let free = self.window_len(size, ledger).saturating_sub(self.slots.len());
         // Wait until half of the window is free, to keep fetches large.
-        let is_due = self.status != Status::Delayed && free * 2 >= self.window.min(max);
+        let is_due = self.status != Status::Delayed && free * 2 >= self.window.min(ledger.window_limit(size));
         let count = if is_due { free } else { 0 };
         self.parked.iter().take(count).take_while(|parked| parked.admission(watermarks) == Admission::Start)
     }
 
-    /// Takes a fetched message into memory, unless the key has been blocked since it was requested.
+    /// Takes a fetched message into memory, unless the key has had to wait since it was requested.
     pub(super) fn load(&mut self, slot: Slot, ledger: &mut Ledger) {
         let is_next = self.parked.front().is_some_and(|parked| parked.id == slot.entry.position);
         let is_wanted = is_next && self.status != Status::Delayed && self.slots.len() < self.window;
         if is_wanted && let Some(parked) = self.parked.pop_front() {
             self.slots.push_back(ledger.unpark(parked, slot));
-            self.check_caught_up();
+            if self.parked.is_empty() {
+                self.parked.shrink_to_fit();
+            }
         } else {
             ledger.miscounted.extend(slot.miscount());
         }
@@ -305,49 +403,27 @@ impl KeyQueue {
         self.slots.len() + self.parked.len()
     }
 
-    /// Returns the ID of the first message, and its attempts including a running one.
-    pub(super) fn first(&self) -> Option<(EntryId, u64)> {
+    pub(super) fn first_id(&self) -> Option<EntryId> {
+        match self.slots.front() {
+            Some(slot) => Some(slot.entry.position),
+            None => self.parked.front().map(|parked| parked.id),
+        }
+    }
+
+    /// Returns the attempts of the first message, including a running one.
+    pub(super) fn attempts(&self) -> u64 {
         match self.slots.front() {
             Some(slot) => {
                 let is_running = matches!(self.taken.front(), Some(None)) && !slot.is_final();
-                Some((slot.entry.position, slot.attempts.count.saturating_add(u64::from(is_running))))
+                slot.attempts.count.saturating_add(u64::from(is_running))
             }
-            None => self.parked.front().map(|parked| (parked.id, parked.attempts().count)),
+            None => self.parked.front().map_or(0, |parked| parked.attempts().count),
         }
     }
 
-    /// Returns why the first message is not finished. A handler counts if it started by `slow_since`.
-    pub(super) fn state(&self, slow_since: Duration) -> KeyState {
-        match self.status {
-            Status::Running { since, .. } if since <= slow_since => KeyState::Running,
-            _ if self.failed().is_some() => KeyState::Failing,
-            Status::Held => KeyState::Held,
-            Status::Delayed => KeyState::Delayed,
-            _ if self.is_retrying() => KeyState::Delayed,
-            Status::Fetching | Status::Ready | Status::Running { .. } => KeyState::Busy,
-        }
-    }
-
-    fn record_progress(&mut self) {
-        self.window = self.window.saturating_add(1);
-        self.check_caught_up();
-    }
-
-    fn check_caught_up(&mut self) {
-        if self.is_blocked && self.parked.is_empty() && !self.is_retrying() {
-            self.is_blocked = false;
-            self.parked.shrink_to_fit();
-        }
-    }
-
-    /// Returns whether no message has finished since the key was blocked.
-    pub(super) fn is_retrying(&self) -> bool {
-        self.is_blocked && self.window == RETRY_WINDOW
-    }
-
-    /// Returns whether messages are parked although the key is not blocked.
-    pub(super) fn is_overflowing(&self) -> bool {
-        !self.is_blocked && !self.parked.is_empty()
+    /// Returns whether messages are parked only because they did not fit into the shard's share.
+    pub(super) fn lacks_memory(&self) -> bool {
+        self.is_fresh && !self.parked.is_empty()
     }
 
     /// Returns whether the watermarks let the first message start, or `None` if the queue is empty.

@@ -1,4 +1,4 @@
-//! The two forms of an unfinished message, in memory and parked, and a ledger that counts both.
+//! The two forms of an unfinished message: in memory and parked.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,10 +19,10 @@ const MAX_PARKED_ERROR: usize = 1_024;
 pub(crate) struct Slot {
     pub(crate) entry: Arc<Entry>,
     /// The epoch that the watermark must reach before the message starts.
-    pub(super) epoch: u64,
+    pub(crate) epoch: u64,
     pub(crate) attempts: Attempts,
     /// Whether the message was claimed before its [retry](Attempts::retry_at) was due.
-    pub(super) is_early: bool,
+    pub(crate) is_early: bool,
     pub(crate) stored_count: StoredCount,
     pub(crate) failure: Option<Arc<Failure>>,
     pub(crate) isolation: Isolation,
@@ -87,12 +87,12 @@ pub(crate) struct FailedMessage {
 /// Reading and fetching may each always hold one message, so neither can starve the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Pool {
-    /// The message has been in memory since it was read.
-    Read,
-    /// The message was parked, and has been fetched again.
-    Fetched,
-    /// The message's handler does not return, so nothing waits for its bytes to become free.
-    Stuck,
+    /// The messages that the reader waits for before it reads more.
+    ReadAhead,
+    /// The messages that were fetched again, or whose key is not fresh. The reader goes on past these.
+    Window,
+    /// The messages of long calls. Nothing waits for their bytes to become free.
+    LongCall,
 }
 
 /// A message that is pending in Redis but not in memory.
@@ -115,24 +115,6 @@ struct History {
     key_field_value: Option<FieldText>,
 }
 
-/// The messages of one [`Pool`].
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Usage {
-    pub(super) messages: usize,
-    pub(super) bytes: usize,
-}
-
-/// The totals of one shard. Every message that enters or leaves memory passes through here.
-#[derive(Debug, Default)]
-pub(super) struct Ledger {
-    pub(super) read: Usage,
-    pub(super) fetched: Usage,
-    stuck: Usage,
-    pub(super) parked: usize,
-    /// The attempts of parked messages whose record in Redis is still out of date.
-    pub(super) miscounted: Vec<(EntryId, Attempts)>,
-}
-
 impl FailingTime {
     pub(crate) fn stopped_at(total: Duration) -> Self {
         FailingTime { before: total, running_since: None }
@@ -150,7 +132,7 @@ impl FailingTime {
 
 impl Slot {
     /// Wraps a message that was just read or claimed.
-    pub(super) fn new(entry: Entry, attempts: Attempts, stored_count: StoredCount) -> Self {
+    pub(crate) fn new(entry: Entry, attempts: Attempts, stored_count: StoredCount) -> Self {
         Slot {
             entry: Arc::new(entry),
             epoch: 0,
@@ -159,11 +141,11 @@ impl Slot {
             stored_count,
             failure: None,
             isolation: Isolation::None,
-            pool: Pool::Read,
+            pool: Pool::ReadAhead,
         }
     }
 
-    pub(super) fn admission(&self, watermarks: &Watermarks) -> Admission {
+    pub(crate) fn admission(&self, watermarks: &Watermarks) -> Admission {
         if watermarks.passes_all_keys(self.epoch) {
             return Admission::Start;
         }
@@ -173,6 +155,15 @@ impl Slot {
     /// Returns whether the message has failed, or was in a batch that was not handled.
     pub(super) fn is_retry(&self) -> bool {
         self.failure.is_some() || self.isolation != Isolation::None
+    }
+
+    /// Returns the largest batch in which the message may have its next attempt, if that is limited.
+    pub(super) fn batch_limit(&self) -> Option<usize> {
+        match self.isolation {
+            Isolation::None => None,
+            Isolation::BatchOf(size) => Some(size),
+            Isolation::Alone => Some(1),
+        }
     }
 
     /// Returns whether the message is to be dead-lettered instead of handled.
@@ -190,7 +181,7 @@ impl Slot {
     }
 
     /// Returns the ID and the attempts, if the record in Redis may be out of date.
-    pub(super) fn miscount(&self) -> Option<(EntryId, Attempts)> {
+    pub(crate) fn miscount(&self) -> Option<(EntryId, Attempts)> {
         (self.stored_count != StoredCount::Exact).then_some((self.entry.position, self.attempts))
     }
 
@@ -207,6 +198,35 @@ impl Slot {
 }
 
 impl Parked {
+    /// Keeps what the consumer must know of a message without its payload.
+    pub(super) fn new(slot: &Slot) -> Self {
+        let has_history = slot.attempts.count > 0 || slot.is_retry();
+        let history = has_history.then(|| History {
+            attempts: slot.attempts,
+            failure: slot.failure.as_ref().map(shorten),
+            isolation: slot.isolation,
+            key_field_value: slot.entry.key_field_value().map(shorten_key),
+        });
+        Parked {
+            id: slot.entry.position,
+            epoch: slot.epoch,
+            key_hash: slot.entry.key().map(key_hash),
+            size: u32::try_from(slot.entry.size).unwrap_or(u32::MAX),
+            history: history.map(Box::new),
+        }
+    }
+
+    /// Combines the message with the result of fetching it.
+    pub(super) fn restore(self, mut fetched: Slot) -> Slot {
+        fetched.epoch = self.epoch;
+        fetched.pool = Pool::Window;
+        if let Some(history) = self.history {
+            fetched.failure = history.failure;
+            fetched.isolation = history.isolation;
+        }
+        fetched
+    }
+
     pub(super) fn admission(&self, watermarks: &Watermarks) -> Admission {
         watermarks.admit_hash(self.key_hash, self.epoch)
     }
@@ -228,67 +248,6 @@ impl Parked {
             failure: history.failure.clone()?,
             key_field_value: history.key_field_value.clone(),
         })
-    }
-}
-
-impl Ledger {
-    /// Returns the memory that the messages use, in bytes.
-    pub(super) fn bytes(&self) -> usize {
-        self.read.bytes + self.fetched.bytes + self.stuck.bytes
-    }
-
-    pub(super) fn add(&mut self, slot: &Slot) {
-        let usage = self.usage(slot.pool);
-        usage.messages += 1;
-        usage.bytes += slot.entry.size;
-    }
-
-    pub(super) fn remove(&mut self, slot: &Slot) {
-        let usage = self.usage(slot.pool);
-        usage.messages -= 1;
-        usage.bytes -= slot.entry.size;
-    }
-
-    /// Drops the payload of a message that was [added](Self::add).
-    pub(super) fn park(&mut self, slot: &Slot) -> Parked {
-        self.remove(slot);
-        self.parked += 1;
-        self.miscounted.extend(slot.miscount());
-        let has_history = slot.attempts.count > 0 || slot.is_retry();
-        let history = has_history.then(|| History {
-            attempts: slot.attempts,
-            failure: slot.failure.as_ref().map(shorten),
-            isolation: slot.isolation,
-            key_field_value: slot.entry.key_field_value().map(shorten_key),
-        });
-        Parked {
-            id: slot.entry.position,
-            epoch: slot.epoch,
-            key_hash: slot.entry.key().map(key_hash),
-            size: u32::try_from(slot.entry.size).unwrap_or(u32::MAX),
-            history: history.map(Box::new),
-        }
-    }
-
-    /// Combines a parked message with the result of fetching it.
-    pub(super) fn unpark(&mut self, parked: Parked, mut fetched: Slot) -> Slot {
-        fetched.epoch = parked.epoch;
-        fetched.pool = Pool::Fetched;
-        if let Some(history) = parked.history {
-            fetched.failure = history.failure;
-            fetched.isolation = history.isolation;
-        }
-        self.parked -= 1;
-        self.add(&fetched);
-        fetched
-    }
-
-    fn usage(&mut self, pool: Pool) -> &mut Usage {
-        match pool {
-            Pool::Read => &mut self.read,
-            Pool::Fetched => &mut self.fetched,
-            Pool::Stuck => &mut self.stuck,
-        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! One consumer in virtual time: its events, its ready queue and the random faults.
+//! One consumer in virtual time: its events, its receivers and the random faults.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -6,32 +6,31 @@ use std::time::Duration;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-use super::audit;
-use super::handler::{Attempt, Call, Taken};
+use super::handler::{Attempt, Call};
 use super::oracle::Oracle;
-use super::shard::Shard;
+use super::tasks::Tasks;
 use super::workload::{EpochLimits, Message, Number, Setup, id_of, millis, pick, seconds};
 use crate::consumer::retry::Attempts;
-use crate::consumer::shard::buffer::FetchPlan;
-use crate::consumer::shard::rotation::{Remaining, Rotation};
-use crate::consumer::shard::turns::{Batch, Lane, PerLane, Turn, Turns};
+use crate::consumer::schedule::buffer::audit;
+use crate::consumer::schedule::lane::Lane;
+use crate::consumer::schedule::{FetchPlan, Scheduler};
+use crate::state::Watermarks;
 
-const ROUND_TRIP: Duration = millis(1);
-const WATCHDOG_INTERVAL: Duration = millis(250);
-/// Longer than any run, because the oracle allows nothing beside a message that runs alone.
-const HANDLER_TIMEOUT: Duration = seconds(3_600);
+/// The interval at which receivers and readers ask again without having been woken.
+const TICK_INTERVAL: Duration = millis(100);
 /// Every run with a finite workload ends well before this time.
 const DEADLINE: Duration = seconds(600);
 
 pub(super) enum Event {
     Published,
     Read { shard: usize, numbers: Vec<Number>, has_unread: bool },
+    Redelivered { shard: usize, numbers: Vec<Number> },
     Fetched { shard: usize, plan: FetchPlan },
     Acknowledged { shard: usize, count: usize },
     Returned(Vec<Attempt>),
     ReceiverIdle,
     DeadLetterAnswered(Attempt),
-    Watchdog,
+    Tick,
     Fault,
 }
 
@@ -48,10 +47,10 @@ pub(super) struct World {
     /// The attempts of each message, as Redis records them.
     pub(super) attempts: Vec<Attempts>,
     pub(super) deleted: BTreeSet<Number>,
+    pub(super) skipped: BTreeSet<Number>,
 
-    pub(super) shards: Vec<Shard>,
-    pub(super) turns: Turns,
-    pub(super) lanes: PerLane<Rotation<usize>>,
+    pub(super) scheduler: Scheduler,
+    pub(super) shards: Vec<Tasks>,
     pub(super) idle_receivers: usize,
     pub(super) is_receiver_woken: bool,
 
@@ -64,6 +63,9 @@ pub(super) struct World {
 impl World {
     pub(super) fn new(setup: Setup, mut messages: Vec<Message>, rng: StdRng) -> Self {
         messages.sort_by_key(|message| message.published_at);
+        let mut scheduler = Scheduler::new(setup.to_settings());
+        let add_shard = |_| Tasks::new(scheduler.add_shard(Watermarks::default(), Duration::ZERO));
+        let shards = (0..setup.shards).map(add_shard).collect();
         let mut world = World {
             setup,
             rng,
@@ -73,9 +75,9 @@ impl World {
             published: 0,
             attempts: messages.iter().map(|message| message.inherited).collect(),
             deleted: BTreeSet::new(),
-            shards: (0..setup.shards).map(|_| Shard::new(&setup)).collect(),
-            turns: Turns::new(HANDLER_TIMEOUT),
-            lanes: PerLane::default(),
+            skipped: BTreeSet::new(),
+            scheduler,
+            shards,
             idle_receivers: setup.concurrency,
             is_receiver_woken: false,
             oracle: Oracle::new(setup, &messages),
@@ -85,7 +87,7 @@ impl World {
             messages,
         };
         world.schedule(Duration::ZERO, Event::Published);
-        world.schedule(WATCHDOG_INTERVAL, Event::Watchdog);
+        world.schedule(TICK_INTERVAL, Event::Tick);
         if world.has_faults() {
             world.schedule(Duration::ZERO, Event::Fault);
         }
@@ -102,8 +104,8 @@ impl World {
     /// Runs until every message has ended.
     pub(super) fn run_to_end(&mut self) {
         while let Some(number) = self.oracle.unfinished.first() {
-            let buffer = &self.shards[self.messages[*number].shard(&self.setup)].buffer;
-            assert!(self.now < DEADLINE, "progress: {number} never ends\n{buffer:?}");
+            let shard = self.shard(self.messages[*number].shard(&self.setup));
+            assert!(self.now < DEADLINE, "progress: {number} never ends\n{shard:?}");
             self.step();
         }
         self.audit();
@@ -111,7 +113,7 @@ impl World {
 
     /// Advances to the next event or retry, and lets every task react.
     fn step(&mut self) {
-        let retries = self.shards.iter().filter_map(|shard| shard.buffer.next_retry());
+        let retries = (0..self.shards.len()).filter_map(|index| self.shard(index).buffer.next_retry());
         let next_retry = retries.filter(|due| *due > self.now).min().unwrap_or(Duration::MAX);
         let next_event = self.events.first_entry().unwrap();
         self.now = next_retry.min(next_event.key().0);
@@ -120,10 +122,8 @@ impl World {
             self.apply(event);
         }
         self.receive();
-        (0..self.shards.len()).for_each(|index| self.run_shard_tasks(index));
-        if self.shards.iter().any(|shard| shard.buffer.parked() > 0) {
-            self.first_parked_at.get_or_insert(self.now);
-        }
+        (0..self.shards.len()).for_each(|index| self.run_tasks(index));
+        self.receive();
         // The other workloads are too large to recount so often.
         if self.has_faults() {
             self.audit();
@@ -131,10 +131,22 @@ impl World {
     }
 
     fn audit(&self) {
-        self.shards.iter().for_each(|shard| shard.audit(&self.setup));
+        let mut is_fresh_ready = false;
+        for (index, tasks) in self.shards.iter().enumerate() {
+            let shard = self.shard(index);
+            let waiting_in = |lane: Lane| {
+                let keys = self.scheduler.fair_queues[lane].keys();
+                keys.filter(|key| key.shard == tasks.id).map(|key| key.queue).collect()
+            };
+            let mut ids = audit::check(&shard.buffer, waiting_in);
+            ids.extend(shard.unacknowledged(usize::MAX).into_iter().map(|(id, _)| id));
+            let is_tracked =
+                ids.len() == shard.tracked_ids.len() && ids.iter().all(|id| shard.tracked_ids.contains(id));
+            assert!(is_tracked, "contents: {ids:?} instead of {:?}", shard.tracked_ids);
+            is_fresh_ready |= shard.buffer.next_fresh().is_some();
+        }
         // Only a message that must run alone may keep a fresh one from an idle receiver.
-        let is_fresh_ready = |shard: &Shard| !shard.is_draining && shard.buffer.has_ready(Lane::Fresh);
-        let is_work_left = self.idle_receivers > 0 && self.shards.iter().any(is_fresh_ready);
+        let is_work_left = self.idle_receivers > 0 && is_fresh_ready;
         assert!(self.setup.has_crashes || !is_work_left, "wake-up: a receiver is idle beside work");
     }
 
@@ -145,7 +157,8 @@ impl World {
 
     /// Schedules a reply from Redis.
     pub(super) fn after_round_trip(&mut self, event: Event) {
-        let latency = if self.has_fault(0.1) { millis(self.rng.random_range(1..500)) } else { ROUND_TRIP };
+        let latency =
+            if self.has_fault(0.1) { millis(self.rng.random_range(1..500)) } else { self.setup.round_trip };
         self.schedule(self.now + latency, event);
     }
 
@@ -153,6 +166,7 @@ impl World {
         match event {
             Event::Published => self.publish(),
             Event::Read { shard, numbers, has_unread } => self.finish_read(shard, &numbers, has_unread),
+            Event::Redelivered { shard, numbers } => self.finish_redelivery(shard, &numbers),
             Event::Fetched { shard, plan } => self.finish_fetch(shard, &plan),
             Event::Acknowledged { shard, count } => self.acknowledged(shard, count),
             Event::Returned(attempts) => self.settle_batch(attempts),
@@ -161,7 +175,7 @@ impl World {
                 self.is_receiver_woken = true;
             }
             Event::DeadLetterAnswered(attempt) => self.finish_dead_letter(attempt),
-            Event::Watchdog => self.watch(),
+            Event::Tick => self.tick(),
             Event::Fault => self.inject_fault(),
         }
     }
@@ -171,74 +185,38 @@ impl World {
             if message.published_at > self.now {
                 return self.schedule(message.published_at, Event::Published);
             }
-            self.shards[message.shard(&self.setup)].unread.push_back(self.published);
+            self.shards[message.shard(&self.setup)].append(self.published);
             self.published += 1;
         }
     }
 
-    fn watch(&mut self) {
+    fn tick(&mut self) {
         self.is_receiver_woken = true;
         for index in 0..self.shards.len() {
-            self.park_slow_keys(index);
-            self.check_awaited(index);
+            self.recheck(index);
         }
         if self.has_faults() && self.now >= self.setup.faults_until {
             self.follow_oldest_epoch();
         }
-        self.schedule(self.now + WATCHDOG_INTERVAL, Event::Watchdog);
+        self.schedule(self.now + TICK_INTERVAL, Event::Tick);
     }
 
-    /// Hands out batches if a receiver was woken, like `ReadyQueue::next`.
+    /// Hands out batches if a receiver was woken.
     fn receive(&mut self) {
-        if !std::mem::take(&mut self.is_receiver_woken) {
-            return;
+        while self.idle_receivers > 0 && std::mem::take(&mut self.is_receiver_woken) {
+            let mut messages = Vec::new();
+            let hand_out = |taken| messages.push(taken);
+            let Some(call) = self.scheduler.take(self.setup.limits, self.idle_receivers, self.now, hand_out)
+            else {
+                return;
+            };
+            let mut shards: Vec<_> = messages.iter().map(|taken| taken.shard()).collect();
+            shards.dedup();
+            self.deliver(call, messages);
+            for id in shards {
+                self.notice_change(self.shards.iter().position(|tasks| tasks.id == id).unwrap());
+            }
         }
-        while self.idle_receivers > 0
-            && let Some((turn, taken)) = self.take()
-        {
-            self.deliver(turn, taken);
-        }
-    }
-
-    fn take(&mut self) -> Option<(Turn, Vec<Taken>)> {
-        loop {
-            let is_waiting = |lane: Lane| !self.lanes[lane].shards.is_empty();
-            let waiting = PerLane { fresh: is_waiting(Lane::Fresh), behind: is_waiting(Lane::Behind) };
-            let mut batch = self.turns.next_batch(waiting, self.setup.limits, self.now)?;
-            let taken = self.fill(&mut batch);
-            if let Some(turn) = self.turns.start(&batch, self.now) {
-                if batch.lane == Lane::Fresh && taken.iter().any(|taken| self.shards[taken.shard].has_unread)
-                {
-                    self.turns.expect_read(self.now);
-                }
-                return Some((turn, taken));
-            }
-            if batch.waits_to_run_alone() {
-                return None;
-            }
-            assert!(self.lanes[batch.lane].shards.is_empty(), "progress: an empty batch takes nothing");
-        }
-    }
-
-    fn fill(&mut self, batch: &mut Batch) -> Vec<Taken> {
-        let mut taken = Vec::new();
-        self.lanes[batch.lane].fill(batch, self.now, |&index, batch| {
-            let shard = &mut self.shards[index];
-            if !shard.is_draining {
-                shard.buffer.take(batch, self.now, |queue, slot, is_first| {
-                    shard.running += 1;
-                    taken.push(Taken { shard: index, queue, slot, is_first });
-                });
-            }
-            shard.is_fetcher_woken |= shard.buffer.needs_fetch();
-            shard.is_queued[batch.lane] = !shard.is_draining && shard.buffer.has_ready(batch.lane);
-            if shard.is_queued[batch.lane] {
-                Remaining::Messages { last_call: shard.last_call[batch.lane] }
-            } else {
-                Remaining::Nothing
-            }
-        });
-        taken
     }
 
     fn has_faults(&self) -> bool {
@@ -252,18 +230,18 @@ impl World {
 
     fn inject_fault(&mut self) {
         let index = self.rng.random_range(0..self.shards.len());
-        let buffered = Vec::from_iter(self.shards[index].buffered.iter().copied());
+        let is_buffered = |number: &&Number| self.shard(index).buffer.queue_of(id_of(**number)).is_some();
+        let buffered = Vec::from_iter(self.shards[index].pending.iter().filter(is_buffered).copied());
         match self.rng.random_range(0..20) {
-            0 => self.shards[index].is_draining = true,
+            0 => self.update(index, |shard| shard.buffer.set_paused(true)),
             1..6 => self.draw_epoch_limits(),
             _ if buffered.is_empty() => {}
             6..10 => {
                 self.deleted.insert(pick(&mut self.rng, &buffered));
             }
             _ => {
-                let number = pick(&mut self.rng, &buffered);
-                let queue = self.shards[index].buffer.queue_of(id_of(number)).unwrap();
-                self.skip(index, queue, number);
+                self.skipped.insert(pick(&mut self.rng, &buffered));
+                self.apply_skips(index);
             }
         }
         let next = self.now + millis(self.rng.random_range(1..400));
@@ -297,11 +275,7 @@ impl World {
         let watermarks = limits.to_watermarks();
         self.oracle.epoch_limits = limits;
         for index in 0..self.shards.len() {
-            if *self.shards[index].buffer.watermarks() != watermarks {
-                self.update(index, |buffer| {
-                    audit::in_fixed_order(buffer, |buffer| buffer.set_watermarks(&watermarks));
-                });
-            }
+            self.update(index, |shard| shard.buffer.set_watermarks(&watermarks));
         }
     }
 }

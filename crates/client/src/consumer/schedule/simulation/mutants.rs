@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::panic::catch_unwind;
 
-use super::{fairness, random};
+use super::{fairness, isolation, random};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mutant {
@@ -27,8 +27,20 @@ pub(crate) enum Mutant {
     FreshFirst,
     /// Batches of retries never grow.
     KeepBatchesSmall,
-    /// Shards and keys get equally many calls, however long those take.
+    /// The keys of a fair queue get equally many calls, however long those take.
     CountCalls,
+    /// Fresh keys get no more time than the keys of another lane.
+    EqualLanes,
+    /// A key stays fresh, however much handler time its backlog uses.
+    NeverBusy,
+    /// A key's backlog ends when its queue runs empty, although it has unread messages.
+    ForgetBacklogTime,
+    /// A short backlog gets no more time than a long one.
+    NoCatchingUp,
+    /// Any number of retries may run at once.
+    RetriesTakeAllHandlers,
+    /// A free handler never waits for a read or fetch.
+    NeverWait,
 }
 
 thread_local! {
@@ -65,9 +77,15 @@ fn random_schedules_catch_broken_rules() {
 
 #[test]
 fn scenarios_catch_unfair_turns() {
-    let scenarios: [(Mutant, fn()); 4] = [
-        (Mutant::CountCalls, fairness::slow_busy_keys_do_not_delay_other_shards),
-        (Mutant::CountCalls, fairness::keys_catch_up_after_an_outage_beside_slow_busy_keys),
+    let scenarios: [(Mutant, fn()); 10] = [
+        (Mutant::CountCalls, isolation::key_that_fails_once_catches_up_beside_keys_that_time_out),
+        (Mutant::RetriesTakeAllHandlers, isolation::keys_that_time_out_leave_handlers_for_the_others),
+        (Mutant::NeverBusy, isolation::other_keys_pass_many_busy_ones),
+        (Mutant::ForgetBacklogTime, isolation::other_keys_pass_more_busy_ones_than_a_read_has_messages),
+        (Mutant::EqualLanes, isolation::other_keys_keep_up_beside_a_busy_one_on_one_handler),
+        (Mutant::NoCatchingUp, isolation::key_that_fails_once_catches_up_beside_busy_keys),
+        (Mutant::NeverWait, fairness::handlers_that_outrun_redis_keep_their_turn),
+        (Mutant::CountCalls, fairness::busy_keys_share_time_rather_than_calls),
         (Mutant::FreshFirst, fairness::retry_does_not_wait_for_a_backlog),
         (Mutant::KeepBatchesSmall, fairness::batches_recover_from_an_outage),
     ];

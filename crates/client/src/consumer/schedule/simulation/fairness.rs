@@ -1,78 +1,17 @@
-//! Waiting times and rates, with default options and a round trip to Redis of 1 ms (ADR 0051).
+//! Shares and rates, with default options and a round trip to Redis of 1 ms.
 
-use std::ops::Range;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::handler::Call;
-use super::workload::{Key, Message, Setup, millis, seconds};
-use super::world::World;
+use super::measure::{
+    BATCHES, FIRST_HEALTHY_KEY, backlog, failing_keys, is_healthy, light_traffic, without_backoff, world,
+};
+use super::workload::{Message, Setup, millis, seconds};
+use crate::consumer::options::Order;
 use crate::consumer::retry::RetryPolicy;
-use crate::consumer::shard::turns::BatchLimits;
-
-/// The keys from this one on are healthy and not busy.
-const FIRST_HEALTHY_KEY: Key = 10_000;
-const BATCHES: BatchLimits = BatchLimits { messages: 100, per_key: 100 };
-
-fn world(setup: Setup, messages: impl IntoIterator<Item = Message>) -> World {
-    World::new(setup, messages.into_iter().collect(), StdRng::seed_from_u64(0))
-}
-
-/// Returns options with which a failing key is always waiting for its turn.
-fn without_backoff(concurrency: usize) -> Setup {
-    let setup = Setup::default();
-    let retries = RetryPolicy { first_delay: millis(1), max_delay: millis(1), ..setup.retries };
-    Setup { concurrency, retries, ..setup }
-}
-
-fn failing_keys(count: usize, handling_time: Duration) -> impl Iterator<Item = Message> {
-    (0..count).map(move |key| Message { fails_until: Duration::MAX, ..Message::new(key, handling_time) })
-}
-
-/// Returns healthy messages that keep `concurrency` handlers busy for `length`.
-fn backlog(length: Duration, concurrency: usize, handling_time: Duration) -> impl Iterator<Item = Message> {
-    let count = length.div_duration_f64(handling_time) as usize * concurrency;
-    (0..count).map(move |index| Message::new(FIRST_HEALTHY_KEY + index % 1_000, handling_time))
-}
-
-/// Returns ten healthy messages per second.
-fn light_traffic(length: Duration) -> impl Iterator<Item = Message> {
-    (0..length.as_secs() * 10).map(|index| Message {
-        published_at: millis(index * 100),
-        ..Message::new(FIRST_HEALTHY_KEY + index as Key, millis(5))
-    })
-}
-
-fn is_healthy(message: &Message) -> bool {
-    message.key >= Some(FIRST_HEALTHY_KEY)
-}
-
-impl World {
-    fn calls_with(&self, filter: impl Fn(&Message) -> bool) -> impl Iterator<Item = &Call> {
-        self.calls.iter().filter(move |call| filter(&self.messages[call.numbers[0]]))
-    }
-
-    /// Returns the longest wait of a healthy message that was published at `since` or later.
-    fn longest_healthy_wait(&self, since: Duration) -> Duration {
-        let mut started_at = vec![self.now; self.messages.len()];
-        for call in self.calls_with(is_healthy) {
-            started_at[call.numbers[0]] = call.started_at;
-        }
-        let starts = self.messages.iter().zip(started_at);
-        let measured = starts.filter(|(message, _)| is_healthy(message) && message.published_at >= since);
-        measured.map(|(message, started_at)| started_at.saturating_sub(message.published_at)).max().unwrap()
-    }
-
-    /// Returns the average number of handlers that ran the selected messages during `period`.
-    fn handlers_used(&self, period: &Range<Duration>, filter: impl Fn(&Message) -> bool) -> f64 {
-        let overlap =
-            |call: &Call| call.ends_at.min(period.end).saturating_sub(call.started_at.max(period.start));
-        let total: Duration = self.calls_with(filter).map(overlap).sum();
-        total.div_duration_f64(period.end - period.start)
-    }
-}
 
 #[test]
 fn healthy_messages_wait_for_one_timeout_at_most() {
@@ -123,40 +62,62 @@ fn slow_retry_is_not_passed_for_long_beside_many_shards_that_catch_up() {
 }
 
 #[test]
-fn both_lanes_get_equal_handler_time() {
-    let period = seconds(10)..seconds(30);
+fn lanes_share_the_handlers_four_to_one_to_one() {
+    const FIRST_BUSY_KEY: usize = 1_000;
+    let period = seconds(20)..seconds(40);
     for concurrency in [1, 16] {
-        // Sixteen slow fresh handlers earn the other keys more credit than the second they may save.
-        for (fresh_time, behind_time, min_share) in [(20, 20, 0.48), (20, 200, 0.48), (200, 20, 0.4)] {
+        for (fresh_time, other_time) in [(50, 50), (50, 200), (200, 50)] {
             // Real handlers do not all return at the same instant.
             let mut rng = StdRng::seed_from_u64(0);
             let vary = |message: Message| Message {
                 handling_time: message.handling_time.mul_f64(rng.random_range(0.5..1.5)),
                 ..message
             };
+            let busy_keys = concurrency * 2;
+            let busy = (0..busy_keys * 200)
+                .map(|index| Message::new(FIRST_BUSY_KEY + index % busy_keys, millis(other_time)));
             let fresh = backlog(period.end, concurrency, millis(fresh_time)).map(vary);
-            let messages = failing_keys(concurrency * 4, millis(behind_time)).chain(fresh);
+            let messages = failing_keys(concurrency * 4, millis(other_time)).chain(busy).chain(fresh);
             let mut world = world(without_backoff(concurrency), messages);
             world.run_until(period.end);
-            let share = |healthy: bool| {
-                world.handlers_used(&period, |message| is_healthy(message) == healthy) / concurrency as f64
-            };
-            let shares = [share(true), share(false)];
-            println!("{concurrency} handlers, {fresh_time} ms and {behind_time} ms: {shares:.3?}");
-            assert!(shares.iter().all(|share| *share >= min_share));
+            let keys = [FIRST_HEALTHY_KEY..usize::MAX, FIRST_BUSY_KEY..FIRST_HEALTHY_KEY, 0..FIRST_BUSY_KEY];
+            let sixths = keys.map(|keys| {
+                let used = world.handlers_used(&period, |message| keys.contains(&message.key.unwrap()));
+                used / concurrency as f64 * 6.0
+            });
+            println!("{concurrency} handlers, {fresh_time} ms and {other_time} ms: {sixths:.2?}");
+            assert!(sixths[0] >= 3.8 && sixths[1] >= 0.9 && sixths[2] >= 0.9);
         }
     }
 }
 
 #[test]
-fn one_lane_alone_gets_all_handler_time() {
+pub(super) fn handlers_that_outrun_redis_keep_their_turn() {
+    // Few keys become busy, and wait for the fetcher. Many stay fresh, and wait for the reader.
+    for keys in [1, 10_000] {
+        let quick = (0..10_000)
+            .map(|index| Message::new(FIRST_HEALTHY_KEY + index % keys, Duration::from_micros(200)));
+        let setup = Setup { shards: 1, round_trip: millis(20), ..without_backoff(1) };
+        let mut world = world(setup, failing_keys(3, seconds(2)).chain(quick));
+        world.run_until(seconds(20));
+        assert_eq!(world.calls_with(is_healthy).count(), 10_000, "{keys} keys");
+    }
+}
+
+#[test]
+fn one_lane_alone_gets_all_handlers_that_it_may_use() {
     let period = seconds(2)..seconds(5);
     for concurrency in [1, 16] {
         let fresh: Vec<Message> = backlog(seconds(6), concurrency, millis(20)).collect();
-        for messages in [fresh, failing_keys(64, millis(20)).collect()] {
+        let busy = (0..6_000).map(|index| Message::new(index % 36, millis(20))).collect();
+        let failing = failing_keys(64, millis(20)).collect();
+        for (messages, handlers) in
+            [(fresh, concurrency), (busy, concurrency), (failing, concurrency.min(12))]
+        {
             let mut world = world(without_backoff(concurrency), messages);
             world.run_until(period.end);
-            assert!(world.handlers_used(&period, |_| true) >= 0.99 * concurrency as f64);
+            let used = world.handlers_used(&period, |_| true);
+            assert!((used / handlers as f64 - 1.0).abs() <= 0.01, "{used} of {handlers} handlers");
         }
     }
 }
@@ -170,7 +131,7 @@ fn hung_fresh_handler_does_not_starve_fresh_keys() {
     let while_hung = world.handlers_used(&(seconds(5)..seconds(20)), is_healthy);
     let afterwards = world.handlers_used(&(seconds(20)..seconds(25)), is_healthy);
     println!("fresh keys use {while_hung:.2} of 3 handlers, and then {afterwards:.2} of 4");
-    assert!(while_hung >= 1.4 && afterwards >= 1.8);
+    assert!(while_hung >= 2.3 && afterwards >= 2.9);
 }
 
 #[test]
@@ -189,7 +150,7 @@ fn busy_keys_are_parked_and_keep_their_rate() {
             println!(
                 "{keys} keys, {concurrency} handlers: parked at {parked_at:?}, {rate:.3}, others wait {wait:?}"
             );
-            assert!(parked_at <= millis(2_100) && wait <= millis(20) && rate >= 0.9);
+            assert!(parked_at <= millis(1_600) && wait <= millis(20) && rate >= 0.9);
         }
     }
 }
@@ -271,53 +232,68 @@ impl MixedTraffic {
 }
 
 #[test]
-pub(super) fn slow_busy_keys_do_not_delay_other_shards() {
+fn slow_busy_keys_do_not_delay_other_shards() {
     for traffic in MixedTraffic::CASES {
         traffic.check(Duration::ZERO, seconds(5));
     }
 }
 
 #[test]
-pub(super) fn keys_catch_up_after_an_outage_beside_slow_busy_keys() {
+fn keys_catch_up_after_an_outage_beside_slow_busy_keys() {
     for traffic in MixedTraffic::CASES {
         traffic.check(seconds(10), seconds(50));
     }
 }
 
-/// The coordinator reports a shard as stalled if it waits for long while another is served twice.
 #[test]
-fn shards_without_a_heavy_key_take_strict_turns() {
-    const SHARDS: usize = 64;
-    let mut rng = StdRng::seed_from_u64(0);
-    let message = |key| Message::new(key, if rng.random_bool(0.05) { seconds(5) } else { millis(20) });
-    let mut world =
-        world(Setup { shards: SHARDS, concurrency: 1, ..Setup::default() }, (0..1_000).map(message));
-    world.run_until(seconds(150));
-    let shard_of = |call: &Call| world.messages[call.numbers[0]].shard(&world.setup);
-    let served: Vec<usize> = world.calls.iter().skip(2 * SHARDS).map(shard_of).collect();
-    assert_eq!(served[SHARDS..], served[..served.len() - SHARDS]);
+pub(super) fn busy_keys_share_time_rather_than_calls() {
+    let slow = (0..2_000).map(|_| Message::new(0, millis(300)));
+    let quick = (0..2_000).map(|_| Message::new(FIRST_HEALTHY_KEY, millis(10)));
+    let mut world = world(Setup { concurrency: 1, ..Setup::default() }, slow.chain(quick));
+    let period = seconds(2)..seconds(20);
+    world.run_until(period.end);
+    let share = world.handlers_used(&period, is_healthy);
+    // With equally many calls, it would be a thirtieth.
+    assert!((0.45..=0.67).contains(&share), "{share}");
 }
 
 #[test]
-fn even_backlog_is_not_parked() {
+fn busy_shard_does_not_delay_other_shards_in_shard_order() {
+    let busy = (0..1_000).map(|key| Message { route: 0, ..Message::new(key, millis(300)) });
+    let others = (0..2_000).map(|index| Message {
+        published_at: millis(10) * index,
+        route: 1,
+        ..Message::new(FIRST_HEALTHY_KEY, millis(5))
+    });
+    let mut world =
+        world(Setup { concurrency: 1, order: Order::Shard, ..Setup::default() }, busy.chain(others));
+    world.run_until(seconds(20));
+    let wait = world.longest_healthy_wait(seconds(5));
+    assert!(wait <= millis(650), "{wait:?}");
+    assert_eq!(world.first_parked_at, None, "parking would let the reader find no other key");
+}
+
+#[test]
+fn backlog_of_quick_calls_is_read_once() {
     let mut rng = StdRng::seed_from_u64(0);
-    for concurrency in [1, 16] {
-        for (keys, shards) in [(50, 1), (1_000, 1), (36, 12)] {
-            let messages = (0..10_000).map(|_| Message::new(rng.random_range(0..keys), millis(20)));
-            let mut world = world(Setup { shards, concurrency, ..Setup::default() }, messages);
-            world.run_until(seconds(10));
-            assert_eq!(world.first_parked_at, None, "{keys} keys, {concurrency} handlers");
-        }
+    for (keys, shards) in [(36, 12), (5_000, 1)] {
+        let messages = (0..10_000).map(|_| Message::new(rng.random_range(0..keys), millis(1)));
+        let mut world = world(Setup { shards, ..Setup::default() }, messages);
+        world.run_to_end();
+        assert_eq!(world.first_parked_at, None, "{keys} keys");
     }
 }
 
 #[test]
 fn popular_key_that_keeps_up_is_not_parked() {
-    for (concurrency, limits) in [(16, Setup::default().limits), (1, Setup::default().limits), (1, BATCHES)] {
+    for (concurrency, limits) in [(16, Setup::default().limits), (1, BATCHES)] {
         let key = |index: usize| if index.is_multiple_of(25) { 0 } else { 1 + index % 1_000 };
-        let messages = (0..30_000).map(|index| Message::new(key(index), millis(20)));
+        let messages = (0..5_000).map(|index| Message {
+            published_at: millis(2) * index as u32,
+            ..Message::new(key(index), millis(20))
+        });
         let mut world = world(Setup { shards: 1, concurrency, limits, ..Setup::default() }, messages);
-        world.run_until(seconds(10));
+        world.run_to_end();
         assert_eq!(world.first_parked_at, None, "{concurrency} handlers, {limits:?}");
     }
 }

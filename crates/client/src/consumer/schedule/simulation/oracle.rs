@@ -1,12 +1,11 @@
-//! Checks what the application sees (protocol: "Message order"), without looking into a buffer.
+//! Checks what the application sees (protocol: "Message order"), without looking into the scheduler.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::workload::{EpochLimits, Key, Message, Number, Setup, number_of};
 use crate::consumer::retry::Attempts;
-use crate::consumer::shard::key_queue::Disposition;
-use crate::consumer::shard::slot::{Isolation, Slot};
+use crate::consumer::schedule::{Disposition, Isolation, Slot};
 
 /// A shard and a key.
 type Sequence = (usize, Option<Key>);

@@ -1,11 +1,11 @@
 use rsc_protocol::envelope;
 use rsc_protocol::hash::key_hash;
 use rsc_protocol::ordering::{HeldKey, KeyWatermark};
-use rsc_protocol::pending::MAX_REPORTED_KEYS;
+use rsc_protocol::pending::{KeyReport, KeyState, MAX_REPORTED_KEYS};
 
 use super::*;
 use crate::consumer::entries;
-use crate::consumer::shard::turns::{BatchLimits, PerLane, Turns};
+use crate::consumer::schedule::{BatchLimits, StoredCount};
 
 const DELAY: Duration = Duration::from_secs(1);
 const SHARE: usize = 1 << 20;
@@ -21,7 +21,8 @@ impl Shard {
     /// Buffers one message per character, numbered from 0. `-` has no key. A digit sets the epoch of
     /// the messages after it.
     fn new(keys: &str, watermarks: Watermarks) -> Self {
-        let mut shard = Shard { buffer: Buffer::new(watermarks, 128), messages: Vec::new(), fetches: 0 };
+        let mut shard =
+            Shard { buffer: Buffer::new(watermarks, SHARE, 128), messages: Vec::new(), fetches: 0 };
         let mut epoch = 0;
         for key in keys.bytes() {
             if key.is_ascii_digit() {
@@ -41,22 +42,20 @@ impl Shard {
 
     fn push(&mut self, number: usize) {
         let slot = &self.messages[number];
-        self.buffer.push(slot.entry.reserved(envelope::KEY), slot.clone(), SHARE);
+        self.buffer.push(slot.entry.reserved(envelope::KEY), slot.clone());
     }
 
     /// Fetches what is due, and takes everything that is ready, at most `per_key` of each key.
     #[track_caller]
     fn take(&mut self, per_key: usize, expected: &[u64]) -> Vec<(QueueId, Slot)> {
-        let plan = self.buffer.plan_fetch(128, SHARE);
+        let plan = self.buffer.plan_fetch(128);
         let message = |request: &FetchRequest| self.messages[request.id.milliseconds as usize].clone();
         self.buffer.finish_fetch(&plan, plan.messages.iter().map(message).collect());
         self.fetches += plan.messages.len();
         let mut taken = Vec::new();
-        for lane in Lane::ALL {
-            let waiting = PerLane { fresh: lane == Lane::Fresh, behind: lane == Lane::Behind };
-            let limits = BatchLimits { messages: usize::MAX, per_key };
-            let mut batch = Turns::new(DELAY).next_batch(waiting, limits, Duration::ZERO).unwrap();
-            self.buffer.take(&mut batch, Duration::ZERO, |queue_id, slot, _| taken.push((queue_id, slot)));
+        for queue_id in self.buffer.select(|queue| matches!(queue.status, Status::Ready(_))) {
+            let mut batch = Batch::new(BatchLimits { messages: usize::MAX, per_key }, 1, true);
+            self.buffer.take(queue_id, &mut batch, Duration::ZERO, |slot| taken.push((queue_id, slot)));
         }
         let numbers: Vec<u64> = taken.iter().map(|(_, slot)| slot.entry.position.milliseconds).collect();
         assert_eq!(numbers, expected);
@@ -66,14 +65,8 @@ impl Shard {
     /// Returns the number of messages that finished.
     fn settle(&mut self, (queue_id, slot): &(QueueId, Slot), disposition: Disposition) -> usize {
         let mut finished = Vec::new();
-        self.buffer.settle(
-            *queue_id,
-            slot.clone(),
-            disposition,
-            Duration::ZERO,
-            Duration::ZERO,
-            &mut finished,
-        );
+        let settlement = Settlement { slot: slot.clone(), disposition, handler_time: Duration::ZERO };
+        self.buffer.settle(*queue_id, settlement, Duration::ZERO, &mut finished);
         finished.len()
     }
 
@@ -113,7 +106,7 @@ fn removes_a_message_wherever_it_waits_but_not_from_a_batch() {
     assert_eq!(remove(&mut shard, 1), Removal::Removed);
     assert_eq!(shard.buffer.next_retry(), None);
     shard.handle(&[3], Disposition::Ack);
-    assert_eq!((shard.buffer.parked_weight(), shard.buffer.bytes()), (0, 0));
+    assert_eq!((shard.buffer.ledger.parked_weight(), shard.buffer.bytes()), (0, 0));
 }
 
 #[test]
@@ -124,7 +117,7 @@ fn reports_the_longest_queue_among_many_blocked_keys() {
     let busy = Shard::new(&format!("{blocked}{}", "a".repeat(12)), Watermarks::default());
     shard.messages = busy.messages;
     (26..38).for_each(|number| shard.push(number));
-    let (count, keys) = shard.buffer.report(Duration::ZERO, []);
+    let (count, keys) = shard.buffer.report([], Duration::ZERO);
     assert_eq!((count, keys.len(), keys[0].state), (26, MAX_REPORTED_KEYS, KeyState::Delayed));
     assert!(keys.iter().any(|key| key.state == KeyState::Busy && key.queue_length == 12));
 }
@@ -144,7 +137,7 @@ fn failures_do_not_hide_a_running_handler_or_a_long_queue() {
         queue_length: 1,
     };
     let left_pending: Vec<KeyReport> = (100..120).map(failure).collect();
-    let (blocked, rows) = shard.buffer.report(Duration::ZERO, &left_pending);
+    let (blocked, rows) = shard.buffer.report(&left_pending, Duration::from_secs(2));
     assert_eq!((blocked, rows.len(), rows[0].state), (21, MAX_REPORTED_KEYS, KeyState::Running));
     assert!(rows.iter().any(|row| row.state == KeyState::Busy));
 }
@@ -157,13 +150,13 @@ fn retry_parks_only_its_key() {
     shard.settle(&first[1], Disposition::Ack);
     shard.handle(&[3], Disposition::Ack);
     assert_eq!((shard.buffer.parked(), shard.buffer.bytes()), (2, 0));
-    assert!(shard.buffer.is_blocked_by_keys() && !shard.buffer.is_shard_blocked());
+    assert!(shard.buffer.needs_other_keys() && !shard.buffer.is_shard_blocked());
     shard.buffer.start_retries(DELAY / 2);
     shard.take(1, &[]);
     shard.buffer.start_retries(DELAY);
     shard.handle(&[0], Disposition::Ack);
     shard.handle(&[2], Disposition::Ack);
-    assert_eq!(shard.buffer.parked_weight(), 0);
+    assert_eq!(shard.buffer.ledger.parked_weight(), 0);
 }
 
 #[test]
@@ -223,7 +216,7 @@ fn held_key_waits_alone_and_a_higher_epoch_stops_the_shard() {
     assert_eq!(shard.buffer.awaited().map(|(_, epoch)| epoch), Some(3));
     shard.buffer.set_watermarks(&holding_a(3));
     shard.handle(&[3, 4], Disposition::Ack);
-    assert!(!shard.buffer.is_shard_blocked() && shard.buffer.room_for(1, SHARE) > 0);
+    assert!(!shard.buffer.is_shard_blocked() && shard.buffer.room_for(1) > 0);
     shard.buffer.set_watermarks(&Watermarks::new(Some(3), None));
     shard.handle(&[1], Disposition::Ack);
 }
@@ -236,7 +229,7 @@ fn withdrawn_key_watermark_stops_buffered_messages() {
     shard.settle(&batch[0], Disposition::Ack);
     shard.take(10, &[]);
     shard.buffer.set_watermarks(&holding_a(2));
-    let released = shard.buffer.plan_fetch(128, SHARE);
+    let released = shard.buffer.plan_fetch(128);
     assert_eq!(released.messages.len(), 2);
 }
 

@@ -1,0 +1,172 @@
+//! Describes a buffer's keys for its shard's report (protocol: "Reports"), health and log.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::pending::{KeyReport, KeyState, MAX_REPORTED_KEYS, shorten_error, shorten_key};
+
+use super::{Buffer, QueueId};
+use crate::consumer::schedule::key_queue::{KeyQueue, Status};
+use crate::consumer::schedule::slot::FailedMessage;
+
+/// A key that is not blocked is reported if it has at least this many messages.
+const MIN_REPORTED_LENGTH: usize = 10;
+/// A handler is reported once it has run this long.
+const REPORT_RUNNING_AFTER: Duration = Duration::from_secs(2);
+/// The rows that go to the longest queues. The others go to the most urgent blocked keys.
+const ROWS_BY_QUEUE_LENGTH: usize = 5;
+/// The rows that go to running handlers before any failing key, so that those cannot hide a hung one.
+const ROWS_FOR_RUNNING: usize = 10;
+
+impl Buffer {
+    /// Returns the messages that were handed out by `deadline` and are still unsettled, each once.
+    pub(crate) fn take_slow(&mut self, deadline: Duration) -> Vec<EntryId> {
+        let mut slow = Vec::new();
+        for queue in self.queues.values_mut() {
+            if let Status::Running { since, is_reported } = &mut queue.status
+                && *since <= deadline
+                && !*is_reported
+            {
+                *is_reported = true;
+                slow.extend(queue.first_id());
+            }
+        }
+        slow
+    }
+
+    /// Returns when the last of the messages that are still running was handed out.
+    pub(crate) fn newest_running_since(&self) -> Option<Duration> {
+        let running_since = self.queues.values().filter_map(|queue| match queue.status {
+            Status::Running { since, .. } => Some(since),
+            _ => None,
+        });
+        running_since.max()
+    }
+
+    /// Returns the oldest message that has failed and blocks its queue.
+    pub(crate) fn oldest_failure(&self) -> Option<FailedMessage> {
+        self.queues.values().filter_map(KeyQueue::failed).min_by_key(|failed| failed.id)
+    }
+
+    /// Returns the oldest message, if all that it waits for is its turn.
+    pub(crate) fn oldest_queued(&self) -> Option<EntryId> {
+        let oldest = self.queues.values().min_by_key(|queue| queue.first_id())?;
+        let is_queued = matches!(oldest.status, Status::Ready(_) | Status::Fetching)
+            && !oldest.is_blocked
+            && oldest.failed().is_none();
+        oldest.first_id().filter(|_| is_queued)
+    }
+
+    /// Returns each key's first message if it has failed, with the length of its queue.
+    pub(crate) fn failures(&self) -> impl Iterator<Item = (FailedMessage, usize)> {
+        self.queues.values().filter_map(|queue| Some((queue.failed()?, queue.len())))
+    }
+
+    /// Returns the first message of each key that has failed or waits for another attempt.
+    pub(crate) fn retried(&self) -> impl Iterator<Item = (EntryId, QueueId)> {
+        let is_retried = |queue: &KeyQueue| queue.status == Status::Delayed || queue.failed().is_some();
+        let queues = self.queues.iter().filter(move |(_, queue)| is_retried(queue));
+        queues.filter_map(|(queue_id, queue)| Some((queue.first_id()?, *queue_id)))
+    }
+
+    /// Returns the number of blocked keys, and rows for the most urgent of them plus the longest
+    /// remaining queues. `left_pending` competes for the same rows.
+    pub(in crate::consumer::schedule) fn report<'a>(
+        &'a self,
+        left_pending: impl IntoIterator<Item = &'a KeyReport>,
+        now: Duration,
+    ) -> (usize, Vec<KeyReport>) {
+        let mut candidates = Vec::new();
+        for (queue_id, queue) in &self.queues {
+            let Some(id) = queue.first_id() else { continue };
+            let state = state_of(queue, now);
+            // A message without a key delays all later ones.
+            let length = queue.len() + if queue_id.is_none() { self.waiting.len() } else { 0 };
+            if state != KeyState::Busy || length >= MIN_REPORTED_LENGTH {
+                let attempts = queue.attempts();
+                let source = Source::Queue(queue);
+                candidates.push(Candidate { id, state, attempts, queue_length: length as u64, source });
+            }
+        }
+        for row in left_pending {
+            // The message may be in the buffer again, for its next attempt.
+            if candidates.iter().all(|candidate| candidate.id != row.id) {
+                candidates.push(Candidate::left_pending(row));
+            }
+        }
+        select(candidates)
+    }
+}
+
+/// Returns why a queue's first message is not finished.
+fn state_of(queue: &KeyQueue, now: Duration) -> KeyState {
+    match queue.status {
+        Status::Running { since, .. } if now.saturating_sub(since) >= REPORT_RUNNING_AFTER => {
+            KeyState::Running
+        }
+        _ if queue.failed().is_some() => KeyState::Failing,
+        Status::Held => KeyState::Held,
+        _ if queue.is_blocked => KeyState::Delayed,
+        Status::Delayed => KeyState::Delayed,
+        Status::Fetching | Status::Ready(_) | Status::Running { .. } => KeyState::Busy,
+    }
+}
+
+/// A key that could be reported. Its texts are copied only if it is selected.
+struct Candidate<'a> {
+    id: EntryId,
+    state: KeyState,
+    attempts: u64,
+    queue_length: u64,
+    source: Source<'a>,
+}
+
+/// Where a candidate's key and error are.
+enum Source<'a> {
+    Queue(&'a KeyQueue),
+    LeftPending(&'a KeyReport),
+}
+
+impl<'a> Candidate<'a> {
+    fn left_pending(row: &'a KeyReport) -> Self {
+        Candidate {
+            id: row.id,
+            state: row.state,
+            attempts: row.attempts,
+            queue_length: row.queue_length,
+            source: Source::LeftPending(row),
+        }
+    }
+
+    fn to_row(&self) -> KeyReport {
+        let queue = match self.source {
+            Source::Queue(queue) => queue,
+            Source::LeftPending(row) => return row.clone(),
+        };
+        let key = queue.slots.front().and_then(|slot| slot.entry.key());
+        let failed = queue.failed();
+        KeyReport {
+            id: self.id,
+            state: self.state,
+            key: key.map(shorten_key).or_else(|| failed.as_ref()?.key_field_value.clone()),
+            attempts: self.attempts,
+            last_error: failed.map(|failed| shorten_error(&failed.failure.error).to_owned()),
+            queue_length: self.queue_length,
+        }
+    }
+}
+
+/// Returns the number of blocked candidates, and the rows to report, the most urgent first.
+fn select(mut candidates: Vec<Candidate<'_>>) -> (usize, Vec<KeyReport>) {
+    candidates.sort_unstable_by_key(|candidate| (candidate.state, candidate.id));
+    let failing = candidates.partition_point(|candidate| candidate.state == KeyState::Failing);
+    let running = candidates[failing..].partition_point(|candidate| candidate.state == KeyState::Running);
+    let blocked = candidates.partition_point(|candidate| candidate.state < KeyState::Busy);
+
+    let reserved = running.min(ROWS_FOR_RUNNING);
+    candidates[..failing + reserved].rotate_right(reserved);
+    let urgent = blocked.min(MAX_REPORTED_KEYS - ROWS_BY_QUEUE_LENGTH);
+    candidates[urgent..].sort_by_key(|candidate| Reverse(candidate.queue_length));
+    (blocked, candidates.iter().take(MAX_REPORTED_KEYS).map(Candidate::to_row).collect())
+}

@@ -1,0 +1,92 @@
+//! The three lanes, and how they share the handlers' time.
+
+use std::ops::{Index, IndexMut};
+use std::time::Duration;
+
+/// The most handler time that the other lanes are owed because of calls in [`Lane::Fresh`]. Without this
+/// limit, healthy keys would pay for another key's long job.
+const MAX_FRESH_DEBT: Duration = Duration::from_secs(1);
+
+/// The kinds of keys that wait for a handler, in the order in which they go if none is owed time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Lane {
+    /// All keys that are in neither of the other lanes.
+    Fresh,
+    /// Keys that are busy, or are catching up after a wait.
+    Backlog,
+    /// Keys whose next message has failed.
+    Retry,
+}
+
+impl Lane {
+    pub(super) const ALL: [Lane; 3] = [Lane::Fresh, Lane::Backlog, Lane::Retry];
+
+    /// Returns the lane's part of the handlers' time, relative to the other lanes that have work.
+    fn weight(self) -> u32 {
+        match self {
+            Lane::Fresh if !mutant!(EqualLanes) => 4,
+            Lane::Fresh | Lane::Backlog | Lane::Retry => 1,
+        }
+    }
+}
+
+/// One value for each lane.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct PerLane<T>([T; 3]);
+
+impl<T> Index<Lane> for PerLane<T> {
+    type Output = T;
+
+    fn index(&self, lane: Lane) -> &T {
+        &self.0[lane as usize]
+    }
+}
+
+impl<T> IndexMut<Lane> for PerLane<T> {
+    fn index_mut(&mut self, lane: Lane) -> &mut T {
+        &mut self.0[lane as usize]
+    }
+}
+
+/// The handler time that each lane has used ahead of the others, divided by its weight.
+#[derive(Debug, Default)]
+pub(super) struct Debts(PerLane<Duration>);
+
+impl Debts {
+    /// Returns the lane whose turn it is, among those that `has_work` selects.
+    pub(super) fn next_lane(&self, has_work: impl Fn(Lane) -> bool) -> Option<Lane> {
+        let mut lanes = Lane::ALL.into_iter().filter(|lane| has_work(*lane));
+        if mutant!(FreshFirst) {
+            return lanes.next();
+        }
+        lanes.min_by_key(|lane| self.0[*lane])
+    }
+
+    /// Returns whether `debtor` has used more of its share than `creditor`.
+    pub(super) fn owes(&self, debtor: Lane, creditor: Lane) -> bool {
+        self.0[debtor] > self.0[creditor]
+    }
+
+    /// Charges a call that starts with the time that it is `expected` to take.
+    ///
+    /// If calls counted only at their end, a lane of slow calls would take every handler in one turn.
+    pub(super) fn start_call(&mut self, lane: Lane, expected: Duration) {
+        // A lane with less debt had nothing to do, so it is owed nothing.
+        let settled = self.0[lane];
+        for other in Lane::ALL {
+            self.0[other] = self.0[other].saturating_sub(settled);
+        }
+        self.0[lane] = expected / lane.weight();
+    }
+
+    /// Replaces the `expected` time of a call with the `actual` one.
+    pub(super) fn end_call(&mut self, lane: Lane, expected: Duration, actual: Duration) {
+        let charged = self.0[lane] + actual / lane.weight();
+        self.0[lane] = charged.saturating_sub(expected / lane.weight());
+
+        let forgiven = self.0[Lane::Fresh].saturating_sub(MAX_FRESH_DEBT);
+        for other in [Lane::Backlog, Lane::Retry] {
+            self.0[other] = self.0[other].max(forgiven);
+        }
+    }
+}
