@@ -20,7 +20,7 @@ example: ## Run the FastAPI and PostgreSQL example; pass uvicorn flags with ARGS
 	@scripts/install-tools example
 	@exec scripts/python example $(ARGS)
 
-test: redis ## Run unit tests, a short simulation and the priority scenarios
+test: redis ## Run the quick unit tests and the priority scenarios
 	scripts/test fast
 
 # Incremental compilation and debug information only slow down a one-off build.

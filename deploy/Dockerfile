@@ -7,7 +7,7 @@ ARG BASE_IMAGE=scratch
 
 FROM ${BUILD_IMAGE} AS build
 # Use "dev" for a faster test build.
-ARG PROFILE=release
+ARG PROFILE=dist
 # Shown by `rsc --version`. The build context has no Git history.
 ARG COMMIT=
 SHELL ["/bin/bash", "-euo", "pipefail", "-c"]

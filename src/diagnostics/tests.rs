@@ -434,48 +434,6 @@ fn reports_missing_members_and_delayed_grants() {
 }
 
 #[test]
-fn every_reconciling_group_has_a_problem() {
-    // Sample every seventh ownership combination of two members and two shards.
-    let mut checked = 0;
-    let mut unstable = 0;
-    for bits in (0..1_u32 << 16).step_by(7) {
-        let mut group = group();
-        let has = |bit: u32| bits & 1 << bit != 0;
-        for (number, id) in ["a", "b"].into_iter().enumerate() {
-            let of_member = 8 * u32::try_from(number).unwrap();
-            let target: Vec<u32> = (0..2).filter(|shard| has(of_member + shard)).collect();
-            join(&mut group, id, &target);
-            let member = member(&mut group, id);
-            for shard in 0..2 {
-                if has(of_member + 2 + shard) {
-                    member.current.insert(shard);
-                }
-                if has(of_member + 4 + shard) {
-                    let left_out = shard == 1 && has(of_member);
-                    member
-                        .granted
-                        .insert(shard, Grant { metadata_version: MetadataVersion(1), revoked: left_out });
-                }
-                if has(of_member + 6 + shard) {
-                    member.revoking.insert(shard, Revoking { state: RevokingState::Draining, in_flight: 0 });
-                }
-            }
-        }
-        // Skip overlapping targets, which are invalid.
-        let of = |id: &str| group.target(id);
-        if of("a").iter().any(|shard| of("b").contains(shard)) {
-            continue;
-        }
-        checked += 1;
-        if group.derived_state() == GroupState::Reconciling {
-            unstable += 1;
-            assert_ne!(problems(&group), [], "{:?} {:?}", group.targets, group.members);
-        }
-    }
-    assert!(checked > 5_000 && unstable > 4_000, "{checked} {unstable}");
-}
-
-#[test]
 fn distinguishes_leaving_members_from_no_members() {
     let mut group = group();
     join(&mut group, "a", &[]);
@@ -497,4 +455,52 @@ fn counts_in_flight_messages_per_goal() {
     let reported = problems(&group);
     let drains: Vec<_> = reported.iter().filter(|row| row.0 == "REBALANCING").collect();
     assert!(drains[0].3.contains("3 messages in") && drains[1].3.contains("4 messages in"), "{reported:?}");
+}
+
+mod exhaustive {
+    use super::*;
+
+    #[test]
+    fn every_reconciling_group_has_a_problem() {
+        // Sample every seventh ownership combination of two members and two shards.
+        let mut checked = 0;
+        let mut unstable = 0;
+        for bits in (0..1_u32 << 16).step_by(7) {
+            let mut group = group();
+            let has = |bit: u32| bits & 1 << bit != 0;
+            for (number, id) in ["a", "b"].into_iter().enumerate() {
+                let of_member = 8 * u32::try_from(number).unwrap();
+                let target: Vec<u32> = (0..2).filter(|shard| has(of_member + shard)).collect();
+                join(&mut group, id, &target);
+                let member = member(&mut group, id);
+                for shard in 0..2 {
+                    if has(of_member + 2 + shard) {
+                        member.current.insert(shard);
+                    }
+                    if has(of_member + 4 + shard) {
+                        let left_out = shard == 1 && has(of_member);
+                        member
+                            .granted
+                            .insert(shard, Grant { metadata_version: MetadataVersion(1), revoked: left_out });
+                    }
+                    if has(of_member + 6 + shard) {
+                        member
+                            .revoking
+                            .insert(shard, Revoking { state: RevokingState::Draining, in_flight: 0 });
+                    }
+                }
+            }
+            // Skip overlapping targets, which are invalid.
+            let of = |id: &str| group.target(id);
+            if of("a").iter().any(|shard| of("b").contains(shard)) {
+                continue;
+            }
+            checked += 1;
+            if group.derived_state() == GroupState::Reconciling {
+                unstable += 1;
+                assert_ne!(problems(&group), [], "{:?} {:?}", group.targets, group.members);
+            }
+        }
+        assert!(checked > 5_000 && unstable > 4_000, "{checked} {unstable}");
+    }
 }

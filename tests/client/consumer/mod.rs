@@ -10,7 +10,6 @@ mod long_jobs;
 mod long_poll;
 mod network;
 mod ordering;
-mod outage;
 mod parking;
 mod pull;
 mod races;

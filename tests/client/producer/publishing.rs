@@ -145,60 +145,6 @@ async fn resharding_loses_and_misroutes_nothing() {
     assert!(expected.is_empty());
 }
 
-mod priority {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn publishes_until_routing_expires_without_coordinator() {
-        let redis = RedisServer::start();
-        let start =
-            |ttl| Daemon::redis(&redis).long_lease().set("producer", "routing-cache-ttl", ttl).start();
-        let start_producer = async |coordinator: String, publish_timeout| {
-            let builder = builder(&coordinator, &redis).command_timeout(Duration::from_secs(20));
-            let producer = builder.publish_timeout(publish_timeout).start().await.unwrap();
-            wait_until("the producer has routing", async || producer.health().can_route()).await;
-            producer
-        };
-        // However slow the machine is, this routing outlasts the first publish.
-        let mut daemon = start("10m");
-        stream(&daemon, 4).await;
-        let lasting = start_producer(daemon.url(), DEADLINE).await;
-        daemon.kill();
-        publish(&lasting, 0).await.unwrap();
-
-        let mut daemon = start("2s");
-        let proxy = Proxy::start(daemon.port());
-        let producer = start_producer(proxy.http_url(), Duration::from_secs(5)).await;
-        daemon.kill();
-        let valid_for = producer.health().valid_for;
-        let expiry = Instant::now() + valid_for;
-        let mut number = 1;
-        let error = loop {
-            let started = Instant::now();
-            if let Err(error) = publish(&producer, number).await {
-                break error;
-            }
-            assert!(started < expiry, "published {:?} after the expiry", started - expiry);
-            number += 1;
-        };
-        assert!(matches!(error, PublishError::RoutingExpired { .. }), "{error}");
-        assert!(error.is_retryable() && !error.may_be_published());
-        assert!(error.to_string().contains("request to coordinator"), "{error}");
-        let there = count(&redis, 4).await;
-        assert_eq!(there, usize::try_from(number).unwrap());
-        let outcomes = join_all([(); 3].map(|()| publish(&producer, number))).await;
-        assert!(outcomes.iter().all(Result::is_err), "{outcomes:?}");
-        assert_eq!(count(&redis, 4).await, there);
-        let health = producer.health();
-        assert!(!health.can_route() && health.valid_for.is_zero() && health.last_refresh_error.is_some());
-        // The producer recovers when a coordinator returns.
-        let daemon = start("10m");
-        proxy.set_upstream(Some(daemon.port()));
-        wait_until("the producer publishes again", async || publish(&producer, number).await.is_ok()).await;
-        assert!(producer.health().last_refresh_error.is_none());
-    }
-}
-
 #[tokio::test]
 async fn fails_over_to_next_coordinator() {
     let redis = RedisServer::start();

@@ -1,5 +1,6 @@
 //! Coordinator and Redis failures.
 
+mod clients;
 mod clocks;
 mod cluster;
 mod crashes;

@@ -45,13 +45,9 @@ fn no_violation_with_rollbacks() {
     assert_no_violations(FaultMix::Rollback);
 }
 
-mod priority {
-    use super::*;
-
-    #[test]
-    fn no_violation_with_all_faults() {
-        assert_no_violations(FaultMix::All);
-    }
+#[test]
+fn no_violation_with_all_faults() {
+    assert_no_violations(FaultMix::All);
 }
 
 #[test]

@@ -42,13 +42,9 @@ fn deleted_pending_message_does_not_hold_its_key() {
     assert_eq!(run_stream(plan, false).violation, None);
 }
 
-mod priority {
-    use super::*;
-
-    #[test]
-    fn no_violation_with_all_faults() {
-        assert_no_violations(FaultMix::All);
-    }
+#[test]
+fn no_violation_with_all_faults() {
+    assert_no_violations(FaultMix::All);
 }
 
 #[test]

@@ -339,45 +339,50 @@ fn evidence_affects_earlier_requests_in_batch() {
     }
 }
 
-#[test]
-fn limits_corrections_and_holds_from_changing_ids() {
-    let mut fixture = Fixture::new(4);
-    let mut p = Client::new("p", "p-1");
-    settle(&mut fixture, &mut [&mut p]);
-    let ahead = fixture.group().metadata_version + 10;
-    let reports: Vec<u32> = (0..600).collect();
-    let mut started = 0;
-    for non_member in 0..16 {
-        let request = fixture
-            .request(&format!("unknown-{non_member}"))
-            .epoch(HeartbeatEpoch(5))
-            .version(ahead)
-            .owned(&reports);
-        fixture.send(request);
-        started += fixture.stats.last().unwrap().corrections_started;
-    }
-    assert_eq!(started, 8);
-    let rows = fixture.group().holds.len();
-    assert!(rows <= 4 * 4 + 4_096, "{rows}");
-    // One member id with changing instance ids.
-    for incarnation in 0..24 {
-        let request = fixture
-            .request("p")
-            .epoch(HeartbeatEpoch(1))
-            .version(ahead)
-            .instance(&format!("p-x{incarnation}"), 1);
-        fixture.send(request);
-        started += fixture.stats.last().unwrap().corrections_started;
-    }
-    assert!(started <= 8 + 17, "{started}");
-    assert!(fixture.group().correction_initiators.len() <= 8 + 17);
-    // The correction ends even though such requests continue.
-    let bound = fixture.now.plus(2 * LEASE + REBALANCE);
-    while fixture.group().metadata_correction.is_some() {
-        assert!(fixture.now < bound, "the correction never ends");
-        let request = fixture.request("unknown-new").epoch(HeartbeatEpoch(5)).version(ahead).owned(&reports);
-        fixture.send(request);
-        p.heartbeat(&mut fixture);
-        fixture.advance(1_000);
+mod exhaustive {
+    use super::*;
+
+    #[test]
+    fn limits_corrections_and_holds_from_changing_ids() {
+        let mut fixture = Fixture::new(4);
+        let mut p = Client::new("p", "p-1");
+        settle(&mut fixture, &mut [&mut p]);
+        let ahead = fixture.group().metadata_version + 10;
+        let reports: Vec<u32> = (0..600).collect();
+        let mut started = 0;
+        for non_member in 0..16 {
+            let request = fixture
+                .request(&format!("unknown-{non_member}"))
+                .epoch(HeartbeatEpoch(5))
+                .version(ahead)
+                .owned(&reports);
+            fixture.send(request);
+            started += fixture.stats.last().unwrap().corrections_started;
+        }
+        assert_eq!(started, 8);
+        let rows = fixture.group().holds.len();
+        assert!(rows <= 4 * 4 + 4_096, "{rows}");
+        // One member id with changing instance ids.
+        for incarnation in 0..24 {
+            let request = fixture
+                .request("p")
+                .epoch(HeartbeatEpoch(1))
+                .version(ahead)
+                .instance(&format!("p-x{incarnation}"), 1);
+            fixture.send(request);
+            started += fixture.stats.last().unwrap().corrections_started;
+        }
+        assert!(started <= 8 + 17, "{started}");
+        assert!(fixture.group().correction_initiators.len() <= 8 + 17);
+        // The correction ends even though such requests continue.
+        let bound = fixture.now.plus(2 * LEASE + REBALANCE);
+        while fixture.group().metadata_correction.is_some() {
+            assert!(fixture.now < bound, "the correction never ends");
+            let request =
+                fixture.request("unknown-new").epoch(HeartbeatEpoch(5)).version(ahead).owned(&reports);
+            fixture.send(request);
+            p.heartbeat(&mut fixture);
+            fixture.advance(1_000);
+        }
     }
 }

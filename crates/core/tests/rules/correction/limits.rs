@@ -39,18 +39,6 @@ fn divergent_report(fixture: &mut Fixture, id: &str, instance: &str, sequence: u
 }
 
 #[test]
-fn non_member_with_changing_instance_id() {
-    for (id, interval_secs) in [("unknown", 10), ("unknown", 14), ("unknown", 1), ("p", 10)] {
-        let periods = observe(interval_secs, |fixture, count| {
-            let request = divergent_report(fixture, id, &count.to_string(), 1);
-            fixture.send(request);
-        });
-        assert!(periods.correcting <= 3.0, "{id} every {interval_secs} s: {}", periods.correcting);
-        assert!(periods.normal >= 1.0, "{id} every {interval_secs} s: {}", periods.normal);
-    }
-}
-
-#[test]
 fn repeated_corrections_do_not_prevent_a_forced_deletion() {
     let (mut fixture, _, _) = two_members();
     let delete = |fixture: &Fixture, force| {
@@ -79,19 +67,6 @@ fn member_that_alternates_between_divergent_and_synchronised() {
 }
 
 #[test]
-fn new_members_that_join_and_then_report_shards() {
-    let periods = observe(5, |fixture, count| {
-        let id = format!("faulty-{count}");
-        let join = fixture.request(&id).instance("f-1", 1);
-        fixture.send(join);
-        let request = divergent_report(fixture, &id, "f-1", 2);
-        fixture.send(request);
-    });
-    assert!(periods.correcting <= 8.0, "{}", periods.correcting);
-    assert!(periods.normal >= 1.0, "{}", periods.normal);
-}
-
-#[test]
 fn non_members_cannot_use_up_the_budget_of_members() {
     let (mut fixture, mut p, mut m) = two_members();
     for count in 0..7 {
@@ -115,5 +90,34 @@ fn restart_after_clock_jump_leaves_budget() {
         client.version += 1;
         client.heartbeat(&mut fixture);
         assert_eq!(corrections_started(&fixture), before + 1);
+    }
+}
+
+mod exhaustive {
+    use super::*;
+
+    #[test]
+    fn non_member_with_changing_instance_id() {
+        for (id, interval_secs) in [("unknown", 10), ("unknown", 14), ("unknown", 1), ("p", 10)] {
+            let periods = observe(interval_secs, |fixture, count| {
+                let request = divergent_report(fixture, id, &count.to_string(), 1);
+                fixture.send(request);
+            });
+            assert!(periods.correcting <= 3.0, "{id} every {interval_secs} s: {}", periods.correcting);
+            assert!(periods.normal >= 1.0, "{id} every {interval_secs} s: {}", periods.normal);
+        }
+    }
+
+    #[test]
+    fn new_members_that_join_and_then_report_shards() {
+        let periods = observe(5, |fixture, count| {
+            let id = format!("faulty-{count}");
+            let join = fixture.request(&id).instance("f-1", 1);
+            fixture.send(join);
+            let request = divergent_report(fixture, &id, "f-1", 2);
+            fixture.send(request);
+        });
+        assert!(periods.correcting <= 8.0, "{}", periods.correcting);
+        assert!(periods.normal >= 1.0, "{}", periods.normal);
     }
 }

@@ -199,17 +199,21 @@ fn recovers_from_every_loss(kind: Kind) {
     }
 }
 
-#[test]
-fn recovers_with_all_optional_fields() {
-    recovers_from_every_loss(Kind::Full);
-}
+mod exhaustive {
+    use super::*;
 
-#[test]
-fn recovers_without_optional_fields() {
-    recovers_from_every_loss(Kind::Old);
-}
+    #[test]
+    fn recovers_with_all_optional_fields() {
+        recovers_from_every_loss(Kind::Full);
+    }
 
-#[test]
-fn recovers_without_drain_reports() {
-    recovers_from_every_loss(Kind::Legacy);
+    #[test]
+    fn recovers_without_optional_fields() {
+        recovers_from_every_loss(Kind::Old);
+    }
+
+    #[test]
+    fn recovers_without_drain_reports() {
+        recovers_from_every_loss(Kind::Legacy);
+    }
 }

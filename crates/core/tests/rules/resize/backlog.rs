@@ -191,31 +191,35 @@ fn rollback_of_a_scale_in_spreads_the_shards_only_for_a_backlog() {
     assert_eq!(scenario.shares_below(4), [2, 2]);
 }
 
-#[test]
-fn resize_without_a_backlog_moves_shards_only_to_balance_the_total() {
-    for members in 2..=4 {
-        let mut scenario = Scenario::new(4, members);
-        for shard_count in [8, 3, 13, 12, 5, 1, 6] {
-            let before = scenario.targets();
-            scenario.stream.scale(shard_count);
-            scenario.assert_only_total_was_balanced(&before);
-            let activated = scenario.targets();
-            scenario.pass(scenario.ordering().layout.epoch);
-            assert_eq!(scenario.targets(), activated);
-            scenario.run_for(ROUTING_WAIT + 6_000);
-            scenario.assert_only_total_was_balanced(&activated);
+mod exhaustive {
+    use super::*;
+
+    #[test]
+    fn resize_without_a_backlog_moves_shards_only_to_balance_the_total() {
+        for members in 2..=4 {
+            let mut scenario = Scenario::new(4, members);
+            for shard_count in [8, 3, 13, 12, 5, 1, 6] {
+                let before = scenario.targets();
+                scenario.stream.scale(shard_count);
+                scenario.assert_only_total_was_balanced(&before);
+                let activated = scenario.targets();
+                scenario.pass(scenario.ordering().layout.epoch);
+                assert_eq!(scenario.targets(), activated);
+                scenario.run_for(ROUTING_WAIT + 6_000);
+                scenario.assert_only_total_was_balanced(&activated);
+            }
         }
     }
-}
 
-#[test]
-fn group_remembers_its_fifty_latest_layouts() {
-    let mut scenario = Scenario::new(1, 0);
-    for shard_count in 2..=53 {
-        scenario.stream.scale(shard_count);
-        scenario.stream.settle();
+    #[test]
+    fn group_remembers_its_fifty_latest_layouts() {
+        let mut scenario = Scenario::new(1, 0);
+        for shard_count in 2..=53 {
+            scenario.stream.scale(shard_count);
+            scenario.stream.settle();
+        }
+        let counts: Vec<u32> =
+            scenario.ordering().earlier_layouts.iter().map(|layout| layout.shard_count).collect();
+        assert_eq!(counts, (3..=52).collect::<Vec<_>>());
     }
-    let counts: Vec<u32> =
-        scenario.ordering().earlier_layouts.iter().map(|layout| layout.shard_count).collect();
-    assert_eq!(counts, (3..=52).collect::<Vec<_>>());
 }

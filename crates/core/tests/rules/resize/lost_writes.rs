@@ -29,48 +29,6 @@ fn lose_at(from: u32, to: u32, retire: Retire, actions: usize, victim: usize, wr
 }
 
 #[test]
-fn survives_loss_at_any_step() {
-    for (from, to, retire) in
-        [(2, 4, Retire::Keep), (4, 1, Retire::Keep), (3, 0, Retire::Delete), (3, 2, Retire::Delete)]
-    {
-        for victim in [0, 2] {
-            for writes in [1, 3, 100] {
-                let mut actions = 0;
-                while lose_at(from, to, retire, actions, victim, writes) {
-                    actions += 1;
-                }
-                assert!(actions > 10);
-            }
-        }
-    }
-}
-
-#[test]
-fn survives_loss_at_any_rollback_step() {
-    for (from, to) in [(2, 4), (4, 1), (0, 2)] {
-        for victim in [0, 2] {
-            for writes in [1, 3, 100] {
-                for actions in 0..24 {
-                    let (mut stream, id) = prepared_with_groups(&THREE_GROUPS, from, to, Retire::Keep);
-                    stream.drive();
-                    stream.traffic();
-                    stream.roll_back(&id).unwrap();
-                    run_with_traffic(&mut stream, &mut Driver::default(), actions);
-                    stream.lose_writes(victim, writes);
-                    // If the only copy of the rollback request was lost, the migration continues.
-                    let is_back =
-                        |state: &Option<MigrationState>| state.is_some_and(MigrationState::is_rollback);
-                    let goes_back = stream.states(&id).iter().any(is_back);
-                    assert!(goes_back || victim == 0);
-                    run_with_traffic(&mut stream, &mut Driver::twice(), 500);
-                    stream.assert_settled(if goes_back { from } else { to });
-                }
-            }
-        }
-    }
-}
-
-#[test]
 fn reads_union_until_counts_agree() {
     let (mut stream, _) = prepared_with_groups(&THREE_GROUPS, 4, 2, Retire::Delete);
     run_with_traffic(&mut stream, &mut Driver::default(), 500);
@@ -271,4 +229,50 @@ fn continues_after_group_deletion() {
     (2..4).for_each(|shard| stream.destroy_redis_group(shard, "mail"));
     run_with_traffic(&mut stream, &mut Driver::default(), 500);
     stream.assert_settled(2);
+}
+
+mod exhaustive {
+    use super::*;
+
+    #[test]
+    fn survives_loss_at_any_step() {
+        for (from, to, retire) in
+            [(2, 4, Retire::Keep), (4, 1, Retire::Keep), (3, 0, Retire::Delete), (3, 2, Retire::Delete)]
+        {
+            for victim in [0, 2] {
+                for writes in [1, 3, 100] {
+                    let mut actions = 0;
+                    while lose_at(from, to, retire, actions, victim, writes) {
+                        actions += 1;
+                    }
+                    assert!(actions > 10);
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn survives_loss_at_any_rollback_step() {
+        for (from, to) in [(2, 4), (4, 1), (0, 2)] {
+            for victim in [0, 2] {
+                for writes in [1, 3, 100] {
+                    for actions in 0..24 {
+                        let (mut stream, id) = prepared_with_groups(&THREE_GROUPS, from, to, Retire::Keep);
+                        stream.drive();
+                        stream.traffic();
+                        stream.roll_back(&id).unwrap();
+                        run_with_traffic(&mut stream, &mut Driver::default(), actions);
+                        stream.lose_writes(victim, writes);
+                        // If the only copy of the rollback request was lost, the migration continues.
+                        let is_back =
+                            |state: &Option<MigrationState>| state.is_some_and(MigrationState::is_rollback);
+                        let goes_back = stream.states(&id).iter().any(is_back);
+                        assert!(goes_back || victim == 0);
+                        run_with_traffic(&mut stream, &mut Driver::twice(), 500);
+                        stream.assert_settled(if goes_back { from } else { to });
+                    }
+                }
+            }
+        }
+    }
 }

@@ -108,52 +108,6 @@ fn scales_to_zero_and_back() {
 }
 
 #[test]
-fn resumes_after_crash_at_any_step() {
-    for (from, to) in [(2, 4), (4, 1), (3, 0), (0, 3)] {
-        for retire in [Retire::Keep, Retire::Delete] {
-            let mut actions = 0;
-            loop {
-                let (mut stream, id) = prepared_stream(from, to, retire);
-                let in_progress = run_with_traffic(&mut stream, &mut Driver::default(), actions);
-                // A new driver takes over.
-                run_with_traffic(&mut stream, &mut Driver::twice(), 500);
-                assert_eq!(stream.states(&id), [Some(MigrationState::Deprecated); 2], "after {actions}");
-                stream.assert_settled(to);
-                if !in_progress {
-                    break;
-                }
-                actions += 1;
-            }
-            assert!(actions >= 7, "{from} to {to}: only {actions} crash points");
-        }
-    }
-}
-
-#[test]
-fn tolerates_concurrent_drivers() {
-    for (from, to) in [(2, 4), (4, 1), (3, 0)] {
-        for lead in 1..14 {
-            let (mut stream, id) = prepared_stream(from, to, Retire::Keep);
-            let (mut one, mut other) = (Driver::default(), Driver::default());
-            run_with_traffic(&mut stream, &mut one, lead);
-            // Alternate between the drivers, so that each acts on a stale plan.
-            for _ in 0..60 {
-                stream.traffic();
-                for driver in [&mut other, &mut one] {
-                    if let Ok(Some(_)) = driver.step(&mut stream) {
-                        stream.consume();
-                        stream.advance(3_000);
-                    }
-                }
-            }
-            run_with_traffic(&mut stream, &mut Driver::default(), 500);
-            assert_eq!(stream.states(&id), [Some(MigrationState::Deprecated); 2]);
-            stream.assert_settled(to);
-        }
-    }
-}
-
-#[test]
 fn settled_stream_needs_no_actions() {
     let mut stream = Stream::new(3, &GROUPS);
     let versions = stream.versions();
@@ -183,4 +137,54 @@ fn reports_wait_reason() {
     assert!(!next.is_settled());
     stream.consume();
     assert!(stream.drive().is_settled());
+}
+
+mod exhaustive {
+    use super::*;
+
+    #[test]
+    fn resumes_after_crash_at_any_step() {
+        for (from, to) in [(2, 4), (4, 1), (3, 0), (0, 3)] {
+            for retire in [Retire::Keep, Retire::Delete] {
+                let mut actions = 0;
+                loop {
+                    let (mut stream, id) = prepared_stream(from, to, retire);
+                    let in_progress = run_with_traffic(&mut stream, &mut Driver::default(), actions);
+                    // A new driver takes over.
+                    run_with_traffic(&mut stream, &mut Driver::twice(), 500);
+                    assert_eq!(stream.states(&id), [Some(MigrationState::Deprecated); 2], "after {actions}");
+                    stream.assert_settled(to);
+                    if !in_progress {
+                        break;
+                    }
+                    actions += 1;
+                }
+                assert!(actions >= 7, "{from} to {to}: only {actions} crash points");
+            }
+        }
+    }
+
+    #[test]
+    fn tolerates_concurrent_drivers() {
+        for (from, to) in [(2, 4), (4, 1), (3, 0)] {
+            for lead in 1..14 {
+                let (mut stream, id) = prepared_stream(from, to, Retire::Keep);
+                let (mut one, mut other) = (Driver::default(), Driver::default());
+                run_with_traffic(&mut stream, &mut one, lead);
+                // Alternate between the drivers, so that each acts on a stale plan.
+                for _ in 0..60 {
+                    stream.traffic();
+                    for driver in [&mut other, &mut one] {
+                        if let Ok(Some(_)) = driver.step(&mut stream) {
+                            stream.consume();
+                            stream.advance(3_000);
+                        }
+                    }
+                }
+                run_with_traffic(&mut stream, &mut Driver::default(), 500);
+                assert_eq!(stream.states(&id), [Some(MigrationState::Deprecated); 2]);
+                stream.assert_settled(to);
+            }
+        }
+    }
 }

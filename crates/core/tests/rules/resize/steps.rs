@@ -230,25 +230,6 @@ fn rejects_reused_id() {
 }
 
 #[test]
-fn retains_fifty_finished_migrations() {
-    let mut stream = Stream::new(1, &["billing"]);
-    let mut ids = Vec::new();
-    for round in 0..60 {
-        ids.push(stream.scale(1 + (round + 1) % 2));
-        stream.advance(ROUTING_WAIT);
-        assert!(stream.drive().is_settled());
-    }
-    let group = stream.loaded().remove(0);
-    let retained: Vec<&String> =
-        group.migrations_by_age().into_iter().map(|migration| &migration.resharding_id).collect();
-    // Pruning happens on prepare, so the newest migration is in addition to the fifty.
-    assert_eq!(retained, ids[9..].iter().collect::<Vec<_>>());
-    stream.advance(1_000);
-    stream.scale(5);
-    assert!(stream.loaded()[0].migration(&ids[9]).is_none());
-}
-
-#[test]
 fn builds_api_response() {
     let mut stream = Stream::new(3, &["billing"]);
     let id = stream.scale(1);
@@ -263,4 +244,27 @@ fn builds_api_response() {
     assert_eq!((indexes(&row.draining_shards), indexes(&row.retired_shards)), (vec![2], vec![1]));
     assert_eq!((row.resharding_id, row.state), (id, MigrationState::Draining));
     assert!(row.updated_at >= row.created_at && row.activated_at.is_some());
+}
+
+mod exhaustive {
+    use super::*;
+
+    #[test]
+    fn retains_fifty_finished_migrations() {
+        let mut stream = Stream::new(1, &["billing"]);
+        let mut ids = Vec::new();
+        for round in 0..60 {
+            ids.push(stream.scale(1 + (round + 1) % 2));
+            stream.advance(ROUTING_WAIT);
+            assert!(stream.drive().is_settled());
+        }
+        let group = stream.loaded().remove(0);
+        let retained: Vec<&String> =
+            group.migrations_by_age().into_iter().map(|migration| &migration.resharding_id).collect();
+        // Pruning happens on prepare, so the newest migration is in addition to the fifty.
+        assert_eq!(retained, ids[9..].iter().collect::<Vec<_>>());
+        stream.advance(1_000);
+        stream.scale(5);
+        assert!(stream.loaded()[0].migration(&ids[9]).is_none());
+    }
 }
