@@ -295,7 +295,7 @@ impl DeadLetterRequest {
 
 /// The result of a redrive or purge.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DeadLetterResponse {
     /// The Redis key of the dead-letter stream.
@@ -304,18 +304,11 @@ pub struct DeadLetterResponse {
     pub dry_run: bool,
     /// Number of dead letters redriven or purged.
     pub count: u64,
-    /// Those that a redrive publishes behind a newer message of their key.
-    pub out_of_order: u64,
-    /// Those for which that could not be ruled out.
-    pub maybe_out_of_order: u64,
-    /// Both counts as text.
+    /// For a redrive of any messages, the warning that they follow newer ones.
     pub warnings: Vec<String>,
     /// In a dry run, the 20 most frequent errors. Needs the `MESSAGES` role.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub errors: Vec<ErrorCount>,
-    /// The first 256 bytes of up to 20 keys that are out of order. Needs the `MESSAGES` role.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub out_of_order_keys: Vec<FieldText>,
     /// In a dry run, the request fields that limit the real request to the counted dead letters.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub confirm_with: Option<DeadLetterLimit>,
@@ -331,9 +324,9 @@ pub struct DeadLetterLimit {
 }
 
 impl DeadLetterResponse {
-    /// Removes the keys and the errors.
+    /// Removes the errors.
     #[must_use]
     pub fn without_message_data(self) -> Self {
-        DeadLetterResponse { errors: Vec::new(), out_of_order_keys: Vec::new(), ..self }
+        DeadLetterResponse { errors: Vec::new(), ..self }
     }
 }

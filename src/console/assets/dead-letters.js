@@ -6,7 +6,7 @@ import { count, isKnown, plural, time } from "./format.js";
 import { confirmPlan, warnings } from "./actions.js";
 import { canWrite } from "./login.js";
 import { idMillis } from "./model.js";
-import { errorCounts, errorText, fieldsOnRequest, keyList, keyText } from "./payloads.js";
+import { errorCounts, errorText, fieldsOnRequest, keyText } from "./payloads.js";
 import { groupUrl, queryOf, visit } from "./urls.js";
 
 const LIMIT = 50;
@@ -45,9 +45,6 @@ function describePlan(plan, done) {
       ".",
     ),
     warnings(plan),
-    plan.outOfOrderKeys?.length
-      ? [h("h3", {}, "Keys with newer messages"), keyList(plan.outOfOrderKeys)]
-      : null,
     errorCounts(plan.errors, plan.count),
   ];
 }

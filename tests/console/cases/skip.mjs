@@ -36,7 +36,7 @@ export default async function ({ page, url, ask, until }) {
   await page.locator(".outcome").getByRole("link", { name: "Show the dead letters" }).click();
   await page.locator(".dead-letter-list").getByText("skipped by tester: <i>no-stock</i>").waitFor();
   await click("Redrive");
-  await confirm("out of order", "Redrive");
+  await confirm("follow any newer messages", "Redrive");
   await page.getByText("1 dead letter redriven.").waitFor();
 
   await openTab(page, "Messages");

@@ -79,9 +79,9 @@ async fn keys_and_errors_of_changes_need_the_messages_role() {
 
     let all = json!({"all": true, "dryRun": true});
     let shown = post("root", "/dead-letters/redrive", all.clone()).await.success();
-    assert_eq!([&shown["errors"][0]["error"], &shown["outOfOrderKeys"][0]], ["secret"; 2]);
+    assert_eq!(shown["errors"][0]["error"], "secret");
     let hidden = post("ops", "/dead-letters/redrive", all).await.success();
-    assert_eq!(hidden["outOfOrder"], 1);
+    assert_eq!(hidden["count"], 1);
     let audit = as_user(&api, Method::GET, "/coord/v1/monitoring/audit", "reader", None).await.success();
     for text in [hidden.to_string(), audit.to_string()] {
         assert!(!text.contains("secret") && !text.contains("1491114911"), "{text}");

@@ -98,34 +98,17 @@ async fn confirmed_purge_keeps_what_has_arrived_since_its_dry_run() {
 }
 
 #[tokio::test]
-async fn says_which_messages_a_redrive_publishes_out_of_order() {
+async fn warns_that_redriven_messages_follow_newer_ones() {
     let fixture = Fixture::new().await;
-    let keys = (0..).map(|number| format!("k{number}")).filter(|key| shard_of(key.as_bytes(), 2) == Some(0));
-    let [trimmed, overtaken, last, swapped] = &keys.take(4).collect::<Vec<_>>()[..] else { unreachable!() };
-    for (id, key) in [(2, overtaken), (3, last), (4, last), (5, overtaken), (6, swapped), (7, swapped)] {
-        fixture.exec(&format!("XADD orders:0 1-{id} rsc-key {key}"));
-    }
-    fixture.exec(&format!("XADD orders:0 1-8 rsc-key {last} rsc-only-group mail"));
-    for (id, key) in [(1, trimmed), (2, overtaken), (3, last), (4, last), (7, swapped), (6, swapped)] {
-        fixture.exec(&format!("XADD {DLQ} * rsc-stream orders:0 rsc-id 1-{id} rsc-key {key}"));
-    }
-    let redrive = "dlq redrive orders billing --reason r";
-    let plan = fixture.rsc(&format!("{redrive} --all --dry-run --output json")).await.json();
-    assert_eq!([&plan["count"], &plan["outOfOrder"], &plan["maybeOutOfOrder"]], [6, 2, 1]);
-    assert_eq!(plan["outOfOrderKeys"], json!([overtaken, swapped]));
+    fixture.exec(&format!("XADD {DLQ} * rsc-stream orders:0 rsc-id 1-1 rsc-key k"));
+    let purge = fixture.rsc("dlq purge orders billing --all --reason r --dry-run").await;
+    assert_eq!(purge.stderr, "");
 
-    assert_eq!(fixture.rsc(&format!("{redrive} --key {last}")).await.stderr, "");
-    fixture.expect(&format!("{redrive} --key {trimmed}"), 0, &["1 message may arrive out of order"]).await;
-    fixture.expect(&format!("{redrive} --key {overtaken}"), 0, &["1 message will arrive out of order"]).await;
-
-    // The newer message of a key that a resize has moved is in another shard.
-    let moved = (0..).map(|number| format!("m{number}")).find(|key| shard_of(key.as_bytes(), 2) == Some(0));
-    let moved = moved.unwrap();
-    fixture.exec(&format!("XADD orders:1 2-1 rsc-key {moved}"));
-    fixture.exec(&format!("XADD {DLQ} * rsc-stream orders:1 rsc-id 2-1 rsc-key {moved}"));
-    fixture.expect(&format!("{redrive} --key {moved} --dry-run"), 0, &["may arrive out of order"]).await;
-    fixture.exec(&format!("XADD orders:0 * rsc-key {moved}"));
-    fixture.expect(&format!("{redrive} --key {moved} --dry-run"), 0, &["will arrive out of order"]).await;
+    let redrive = "dlq redrive orders billing --all --reason r";
+    let warning = "redriven messages follow any newer messages of their keys";
+    fixture.expect(&format!("{redrive} --dry-run"), 0, &[warning]).await;
+    fixture.expect(redrive, 0, &["1 dead letter redriven", warning]).await;
+    assert_eq!(fixture.rsc(redrive).await.stderr, "", "nothing is left to redrive");
 }
 
 #[tokio::test]

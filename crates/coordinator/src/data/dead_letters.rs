@@ -22,7 +22,7 @@ use rsc_store::{
 
 use super::selection::{self, ErrorCounts, matches_error, matches_key};
 use super::stream::{failed, too_large_to_copy};
-use super::{DataOperations, pending, redrive_order};
+use super::{DataOperations, pending};
 use crate::admin::validate::check_reason;
 use crate::metrics;
 use crate::stream::dead_letter::{Parsed, field, shard_index, split};
@@ -35,6 +35,9 @@ const BATCH_SIZE: usize = 500;
 const MAX_CONCURRENT_APPENDS: usize = 32;
 /// The most messages that a redrive remembers, to recognize their further dead letters. They take 35 MB.
 const MAX_REMEMBERED: usize = 900_000;
+/// A redriven message goes to the end of its shard.
+const ORDER_WARNING: &str =
+    "redriven messages follow any newer messages of their keys, so old values can overwrite new ones";
 
 /// The dead letters of one group.
 struct Queue {
@@ -130,31 +133,24 @@ impl DataOperations {
         let operation = async move {
             let change = queue.plan(action, ids.into_iter().collect(), selection, last_id).await?;
             let confirm_with = dry_run.then_some(DeadLetterLimit { last_id: change.last_id });
-            let prediction = match action {
-                // The redrive itself reports what is wrong with a shard, and only if it needs that shard.
-                DeadLetterAction::Redrive => {
-                    Some(redrive_order::predict(&queue.data, &queue.group, &change).await.unwrap_or_default())
-                }
-                DeadLetterAction::Purge => None,
-            };
             let mut errors = ErrorCounts::default();
             let count = if dry_run {
                 queue.count(&change, &mut errors).await?
             } else {
                 queue.store_and_apply(change, requested_by, reason).await?
             };
-            let mut response = DeadLetterResponse {
+            let mut warnings = Vec::new();
+            if action == DeadLetterAction::Redrive && count > 0 {
+                warnings.push(ORDER_WARNING.to_owned());
+            }
+            Ok(DeadLetterResponse {
                 dead_letter_key: queue.key,
                 dry_run,
                 count,
+                warnings,
                 errors: errors.most_frequent(),
                 confirm_with,
-                ..DeadLetterResponse::default()
-            };
-            if let Some(prediction) = prediction {
-                prediction.add_to(&mut response);
-            }
-            Ok(response)
+            })
         };
         self.tasks.run_detached(in_doubt, operation).await
     }
@@ -173,7 +169,7 @@ pub(super) async fn resume(
 }
 
 /// Returns whether `change` covers the dead letter `id`.
-pub(super) fn selects(change: &DeadLetterChange, id: EntryId, parsed: &Parsed<'_>) -> bool {
+fn selects(change: &DeadLetterChange, id: EntryId, parsed: &Parsed<'_>) -> bool {
     id <= change.last_id
         && (change.ids.is_empty() || change.ids.contains(&id))
         && parsed.matches(&change.selection)

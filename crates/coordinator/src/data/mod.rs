@@ -9,7 +9,6 @@ mod list;
 mod pending;
 pub(crate) mod pressure;
 mod pressure_plan;
-mod redrive_order;
 mod removal;
 mod repair;
 mod retention;

@@ -64,11 +64,6 @@ impl<'a> Scan<'a> {
         }
     }
 
-    pub(super) fn newest_first(storage: &'a Storage, key: &'a str, lowest: EntryId) -> Self {
-        let range = MessageRange { lowest, highest: EntryId::MAX, newest_first: true, limit: PAGE_SIZE };
-        Scan { storage, key, rest: Some(range) }
-    }
-
     pub(super) fn is_complete(&self) -> bool {
         self.rest.is_none()
     }
@@ -87,9 +82,6 @@ impl<'a> Scan<'a> {
         }
         page.messages.iter().for_each(|message| budget.charge(message));
         self.rest = match page.messages.last().filter(|_| page.more) {
-            Some(last) if range.newest_first => {
-                last.id.previous().map(|highest| MessageRange { highest, ..range })
-            }
             Some(last) => last.id.next().map(|lowest| MessageRange { lowest, ..range }),
             None => None,
         };

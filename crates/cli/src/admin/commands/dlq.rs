@@ -108,10 +108,6 @@ pub(crate) async fn dlq(client: &Client, screen: &Screen, command: &DlqCommand) 
         let would_be = if response.dry_run { "would be " } else { "" };
         let mut lines = vec![format!("{count} {would_be}{done} from {}", response.dead_letter_key)];
         lines.extend(error_lines(&response.errors, response.count));
-        if !response.out_of_order_keys.is_empty() {
-            let keys: Vec<String> = response.out_of_order_keys.iter().map(key_text).collect();
-            lines.push(format!("- the keys that are out of order include {}", keys.join(", ")));
-        }
         Outcome { is_empty: response.count == 0, ..Outcome::lines(lines) }
     };
     Mutation { method: Method::POST, path: &path, body }.run(client, screen, change, describe).await
