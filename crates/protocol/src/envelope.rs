@@ -30,6 +30,19 @@ pub fn is_reserved(name: &[u8]) -> bool {
         .any(|reserved| reserved.as_bytes() == name)
 }
 
+/// Returns whether a dead letter keeps this envelope field of its message.
+#[must_use]
+pub fn is_kept_in_dead_letter(name: &[u8]) -> bool {
+    name != ONLY_GROUP.as_bytes() && name != EPOCH.as_bytes()
+}
+
+/// Returns the value of the field `name`. If the name is repeated, the last value counts.
+#[must_use]
+pub fn field<'a, T: AsRef<[u8]>>(fields: &'a [(T, T)], name: &str) -> Option<&'a [u8]> {
+    let (_name, value) = fields.iter().rfind(|(found, _)| found.as_ref() == name.as_bytes())?;
+    Some(value.as_ref())
+}
+
 /// Parses the value of [`ORIGINAL`]. Returns `None` unless it names a message of the stream.
 #[must_use]
 pub fn parse_original(stream_prefix: &str, value: &[u8]) -> Option<MessageRef> {

@@ -20,6 +20,12 @@ use crate::resize::DrainWait;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct FieldText(pub Vec<u8>);
 
+impl AsRef<[u8]> for FieldText {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
 impl Serialize for FieldText {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         if let Ok(text) = std::str::from_utf8(&self.0) {

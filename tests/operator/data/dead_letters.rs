@@ -46,6 +46,16 @@ async fn redrives_original_fields_to_the_current_shard() {
 }
 
 #[tokio::test]
+async fn redrives_by_the_last_of_several_keys() {
+    let fixture = Fixture::new().await;
+    let key_of =
+        |shard| ["a", "b", "c", "d"].into_iter().find(|key| shard_of(key.as_bytes(), 2) == Some(shard));
+    fixture.exec(&format!("XADD {DLQ} * rsc-key {} rsc-key {}", key_of(0).unwrap(), key_of(1).unwrap()));
+    fixture.expect("dlq redrive orders billing --all --reason r", 0, &["1 dead letter redriven"]).await;
+    assert_eq!([fixture.length("orders:0"), fixture.length("orders:1")], [0, 1]);
+}
+
+#[tokio::test]
 async fn counts_lists_and_changes_a_selection() {
     let fixture = Fixture::new().await;
     // The last ones are in another page of the scan.

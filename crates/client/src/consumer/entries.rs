@@ -67,13 +67,8 @@ impl Entry {
 
     /// Returns the value of an envelope field.
     pub(crate) fn reserved(&self, name: &str) -> Option<&[u8]> {
-        find_field(&self.envelope, name)
+        envelope::field(&self.envelope, name)
     }
-}
-
-/// Returns the value of the last field with this name.
-pub(crate) fn find_field<'a>(fields: &'a [Field], name: &str) -> Option<&'a [u8]> {
-    fields.iter().rev().find(|(field, _)| field == name.as_bytes()).map(|(_, value)| value.as_slice())
 }
 
 /// Returns the start of the range after `id`. Redis rejects such a range after the highest possible

@@ -10,7 +10,7 @@ use rsc_protocol::{FencingToken, envelope};
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
-use super::entries::{Entry, find_field};
+use super::entries::Entry;
 use super::lease::ShardLease;
 use crate::clock::MAX_DURATION;
 
@@ -240,7 +240,7 @@ impl Message {
     /// Returns a field's value. If the name is repeated, the last value wins.
     #[must_use]
     pub fn field(&self, name: &str) -> Option<&[u8]> {
-        find_field(&self.entry.fields, name)
+        envelope::field(&self.entry.fields, name)
     }
 
     /// Returns a field's value as text.

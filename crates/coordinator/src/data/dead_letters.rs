@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use rsc_actors::error::{CoordinatorError, InDoubt, Result};
 use rsc_actors::runtime::timeout::report_progress;
-use rsc_protocol::envelope::{self, dead_letter};
+use rsc_protocol::envelope::{self, dead_letter, field};
 use rsc_protocol::hash::shard_of;
 use rsc_protocol::keys::{dead_letter_key, shard_key};
 use rsc_protocol::monitoring::EntryId;
@@ -25,7 +25,7 @@ use super::stream::{failed, too_large_to_copy};
 use super::{DataOperations, pending};
 use crate::admin::validate::check_reason;
 use crate::metrics;
-use crate::stream::dead_letter::{Parsed, field, shard_index, split};
+use crate::stream::dead_letter::{Parsed, shard_index, split};
 use crate::stream::groups::load_group;
 use crate::stream::stream_lock;
 

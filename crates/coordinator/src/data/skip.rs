@@ -330,9 +330,7 @@ impl Skip {
         let mut fields: NewMessage = header.map(|(name, value)| (name.into(), value.into())).into();
         let (mut reserved, own): (NewMessage, NewMessage) =
             message.fields.into_iter().partition(|(name, _)| envelope::is_reserved(name));
-        reserved.retain(|(name, _)| {
-            name != envelope::ONLY_GROUP.as_bytes() && name != envelope::EPOCH.as_bytes()
-        });
+        reserved.retain(|(name, _)| envelope::is_kept_in_dead_letter(name));
         fields.extend(reserved.into_iter().chain(own));
         let added = store.add_dead_letter(&self.dead_letter_key, fields).await;
         report_progress();

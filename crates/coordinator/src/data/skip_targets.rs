@@ -185,9 +185,7 @@ impl Search<'_> {
         if needs_key || !(is_full || self.budget.is_spent()) {
             let SkippedMessage { shard_index, id, .. } = target.message;
             let message = read_message(self.data, &self.group.key, shard_index, id, &mut self.budget).await?;
-            let mut fields = message.iter().flat_map(|message| &message.fields);
-            let key =
-                fields.rfind(|(name, _)| name == envelope::KEY.as_bytes()).map(|(_, key)| key.as_slice());
+            let key = message.as_ref().and_then(|message| envelope::field(&message.fields, envelope::KEY));
             // Only the consumer knows its `key_field`. A key that it may have shortened cannot be compared.
             let reported_key = reported_key.map(|FieldText(key)| key.as_slice());
             let key = key.or(reported_key.filter(|key| key.len() + size_of::<char>() <= MAX_KEY_BYTES));

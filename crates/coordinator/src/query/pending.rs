@@ -52,8 +52,7 @@ impl MessageKeys {
                 let Some(message) = page.messages.first() else { continue };
                 let sizes = message.fields.iter().map(|(name, value)| (name.len() + value.len()) as u64);
                 read_bytes += sizes.sum::<u64>() + message.omitted_bytes.unwrap_or(0);
-                let field = message.fields.iter().rfind(|(name, _)| name == envelope::KEY.as_bytes());
-                row.key = field.map(|(_, key)| shorten_key(key));
+                row.key = envelope::field(&message.fields, envelope::KEY).map(shorten_key);
                 self.0.insert(place, row.key.clone()).await;
             }
         }

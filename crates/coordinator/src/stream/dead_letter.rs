@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use rsc_protocol::GroupKey;
-use rsc_protocol::envelope::{self, dead_letter};
+use rsc_protocol::envelope::{self, dead_letter, field};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::search::MessageRef;
 use rsc_store::StreamMessage;
@@ -29,7 +29,7 @@ impl<'a> Parsed<'a> {
         let (header, original) = split(message);
         let text = |name| str::from_utf8(field(header, name)?).ok();
         is_dead_letter_of(group, message).then(|| Parsed {
-            key: last_field(original, envelope::KEY),
+            key: field(original, envelope::KEY),
             error: field(header, dead_letter::ERROR).map(String::from_utf8_lossy),
             shard: field(header, dead_letter::STREAM).and_then(|key| shard_index(group, key)),
             source_id: text(dead_letter::ID).and_then(|id| id.parse().ok()),
@@ -50,15 +50,6 @@ pub(crate) fn is_dead_letter_of(group: &GroupKey, message: &StreamMessage) -> bo
 }
 
 type Fields = [(Vec<u8>, Vec<u8>)];
-
-pub(crate) fn field<'a>(fields: &'a Fields, name: &str) -> Option<&'a [u8]> {
-    fields.iter().find(|(found, _)| found == name.as_bytes()).map(|(_, value)| value.as_slice())
-}
-
-/// Like [`field`], but the last of several values counts, as it does for consumers.
-fn last_field<'a>(fields: &'a Fields, name: &str) -> Option<&'a [u8]> {
-    fields.iter().rfind(|(found, _)| found == name.as_bytes()).map(|(_, value)| value.as_slice())
-}
 
 /// Splits a dead letter into its header and the original fields, which may reuse the header's names.
 pub(crate) fn split(message: &StreamMessage) -> (&Fields, &Fields) {

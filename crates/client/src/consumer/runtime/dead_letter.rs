@@ -76,8 +76,7 @@ async fn append(session: &ShardSession, key: &str, message: &Message) -> Result<
     command.arg(dead_letter::STREAM).arg(message.stream_key()).arg(dead_letter::ID).arg(message.id());
     command.arg(dead_letter::DELIVERIES).arg(message.delivery_count());
     command.arg(dead_letter::GROUP).arg(context.group.consumer_group()).arg(dead_letter::ERROR).arg(error);
-    let is_kept = |name: &[u8]| name != envelope::ONLY_GROUP.as_bytes() && name != envelope::EPOCH.as_bytes();
-    let envelope = message.entry.envelope.iter().filter(|(name, _)| is_kept(name));
+    let envelope = message.entry.envelope.iter().filter(|(name, _)| envelope::is_kept_in_dead_letter(name));
     for (name, value) in envelope.chain(message.fields()) {
         command.arg(name).arg(value);
     }

@@ -16,12 +16,6 @@ use super::cursor::{Note, Notes, Position};
 use crate::query::streams::to_api_message;
 use crate::stream::dead_letter::{Parsed, split};
 
-/// Returns the value of an envelope field. If it is repeated, the last one counts, as for consumers.
-pub(super) fn envelope_field<'a>(message: &'a Message, name: &str) -> Option<&'a [u8]> {
-    let found = message.fields.iter().rfind(|(found, _)| found.0 == name.as_bytes());
-    found.map(|(_, value)| value.0.as_slice())
-}
-
 /// A dead letter that names its message.
 pub(super) struct DeadLetter {
     pub(super) origin: Position,
@@ -54,7 +48,7 @@ impl DeadLetter {
         let dead_letter = page.messages.first().and_then(|entry| DeadLetter::parse(group, entry));
         Ok(dead_letter.filter(|dead_letter| {
             // A shortened entry can lack the field.
-            envelope_field(&dead_letter.message, envelope::KEY)
+            envelope::field(&dead_letter.message.fields, envelope::KEY)
                 .is_none_or(|key| key == search.query.key.as_bytes())
         }))
     }

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::Search;
 use super::cursor::{Note, Position, Progress};
-use super::status::{self, DeadLetter, envelope_field};
+use super::status::{self, DeadLetter};
 use crate::query::streams::to_api_message;
 
 /// A step starts no further read after this time.
@@ -257,8 +257,8 @@ impl<'a> Step<'a> {
 
     fn row(&self, Position(_, shard): Position, message: Message) -> KeyMessage {
         let group = &self.search.group.key;
-        let original = envelope_field(&message, envelope::ORIGINAL);
-        let other_group = envelope_field(&message, envelope::ONLY_GROUP)
+        let original = envelope::field(&message.fields, envelope::ORIGINAL);
+        let other_group = envelope::field(&message.fields, envelope::ONLY_GROUP)
             .filter(|name| self.search.query.with_states && *name != group.consumer_group().as_bytes());
         KeyMessage {
             shard_index: shard,
