@@ -255,8 +255,8 @@ pub struct DrainWait {
     pub consumer_group: String,
     /// Whether the coordinator manages the group.
     pub coordinated: bool,
-    /// `UNDELIVERED`, `PENDING`, `GROUP_MISSING`, `WRONG_TYPE`, `PENDING_UNDECIDED`.
-    pub reason: String,
+    /// Why the group keeps the shard from being drained.
+    pub reason: BlockReason,
     /// Messages after the group's cursor.
     pub undelivered: u64,
     /// Whether `undelivered` is a lower bound.
@@ -267,6 +267,37 @@ pub struct DrainWait {
     pub pending_is_at_most: bool,
     /// Pending entries whose message was deleted. They do not block the drain.
     pub pending_deleted: u64,
+}
+
+/// The reason why a shard is not drained.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub enum BlockReason {
+    /// A coordinated group is missing from the stream and must be provisioned again.
+    GroupMissing,
+    /// Some messages have not been delivered to the group.
+    Undelivered,
+    /// All messages are delivered, but some are not acknowledged.
+    Pending,
+    /// The key is not a stream.
+    WrongType,
+    /// Only pending entries of deleted messages were found, but there are too many to inspect them all.
+    PendingUndecided,
+}
+
+impl BlockReason {
+    /// Returns the wire name.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            BlockReason::GroupMissing => "GROUP_MISSING",
+            BlockReason::Undelivered => "UNDELIVERED",
+            BlockReason::Pending => "PENDING",
+            BlockReason::WrongType => "WRONG_TYPE",
+            BlockReason::PendingUndecided => "PENDING_UNDECIDED",
+        }
+    }
 }
 
 /// Response of `GET …/migrations`.

@@ -129,8 +129,8 @@ impl RetentionResponse {
 pub struct RetentionHolder {
     /// The group, which may be unknown to the coordinator.
     pub consumer_group: String,
-    /// `UNDELIVERED`, `PENDING`, `GROUP_MISSING` or `SEEKING`.
-    pub reason: String,
+    /// Why it holds back the shards.
+    pub reason: RetentionHoldReason,
     /// The oldest message that it needs, or the cursor that its seek will set.
     pub oldest_id: EntryId,
     /// Milliseconds since that message left the window. 0 if the reason is `SEEKING`.
@@ -145,6 +145,21 @@ pub struct RetentionHolder {
     pub seek_to: Option<Position>,
     /// The shards that it holds back.
     pub shards: Vec<ShardRef>,
+}
+
+/// The reason why a Redis consumer group holds back retention.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub enum RetentionHoldReason {
+    /// A coordinated group is missing from the shard, and would start at the message.
+    GroupMissing,
+    /// The group has not acknowledged the message.
+    Pending,
+    /// A seek may move the group's cursor back to the message.
+    Seeking,
+    /// The group has not read the message.
+    Undelivered,
 }
 
 /// Body of `DELETE /streams/{p}`.

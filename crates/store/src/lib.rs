@@ -15,7 +15,7 @@ pub mod redis;
 
 pub use api::audit::AuditTrail;
 pub use api::cursors::{CountRange, CursorMove, Cursors};
-pub use api::drain::{BlockReason, DrainBlocker, DrainStatus, ShardDeletion};
+pub use api::drain::{DrainBlocker, DrainStatus, ShardDeletion};
 pub use api::fences::Fences;
 pub use api::manifest::{Manifest, ManifestShard};
 pub use api::node_memory::{NodeMemory, RedisNodes};

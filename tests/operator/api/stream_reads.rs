@@ -3,6 +3,7 @@
 use rsc_protocol::hash::redis_slot;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::monitoring::{HistoryResponse, MessagesResponse, OffsetsResponse, ShardOffsets};
+use rsc_protocol::resize::BlockReason;
 use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_testkit::{
     Api, Daemon, Member, RedisServer, encode, heartbeat_until_stable, monitoring_path, wait_until,
@@ -141,7 +142,7 @@ async fn offsets_include_shards_missing_from_metadata() {
     assert!(left.exists && !left.routed && !left.consumed && left.owner.is_none(), "{left:?}");
     let wait = &left.unread[0];
     assert_eq!((wait.consumer_group.as_str(), wait.coordinated), ("orders", true));
-    assert_eq!((wait.reason.as_str(), wait.undelivered, wait.pending), ("UNDELIVERED", 2, 1));
+    assert_eq!((wait.reason, wait.undelivered, wait.pending), (BlockReason::Undelivered, 2, 1));
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use rsc_protocol::GroupKey;
-use rsc_protocol::resize::{DrainRow, DrainWait, MigrationState};
+use rsc_protocol::resize::{BlockReason, DrainRow, DrainWait, MigrationState};
 use rsc_testkit::{
     Api, Consumer, ConsumerFactory, Daemon, LoadBalancer, Member, MessageLedger, RedisServer, ShardReader,
     Stream, heartbeat_until_stable, wait_until,
@@ -276,7 +276,7 @@ async fn wrong_key_type_blocks_until_key_is_deleted() {
     fixture.redis.command::<()>(&["SET", "orders:1", "not a stream"]).await;
     wait_until("WRONG_TYPE is reported", async || {
         let rows = fixture.rows(&id).await;
-        rows.first().is_some_and(|row| row.waits_for.iter().all(|wait| wait.reason == "WRONG_TYPE"))
+        rows.first().is_some_and(|row| row.waits_for.iter().all(|wait| wait.reason == BlockReason::WrongType))
     })
     .await;
     fixture.wait_for_passes(3).await;

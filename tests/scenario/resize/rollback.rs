@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::support::{Fleet, StepFaults, StreamFixture};
 use rsc_protocol::ErrorCode;
-use rsc_protocol::resize::{MigrationResponse, MigrationState};
+use rsc_protocol::resize::{BlockReason, MigrationResponse, MigrationState};
 use rsc_testkit::{
     Consumer, ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, MessageLedger, RedisServer, Refresh,
     ShardReader, Stream, scale_body, wait_until,
@@ -144,7 +144,10 @@ async fn drains_added_shards_before_removing_them() {
                 && row.drain.len() == 2
                 && row.drain.iter().all(|drain| {
                     drain.waits_for.len() == 2
-                        && drain.waits_for.iter().all(|wait| wait.reason == "PENDING" && wait.pending > 0)
+                        && drain
+                            .waits_for
+                            .iter()
+                            .all(|wait| wait.reason == BlockReason::Pending && wait.pending > 0)
                 })
         })
         .await;

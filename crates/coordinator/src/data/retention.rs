@@ -12,7 +12,9 @@ use rsc_actors::storage::catalog::Catalog;
 use rsc_core::{Group, ShardSet};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::resize::Retire;
-use rsc_protocol::streams::{Retention, RetentionHolder, RetentionRequest, RetentionResponse};
+use rsc_protocol::streams::{
+    Retention, RetentionHoldReason, RetentionHolder, RetentionRequest, RetentionResponse,
+};
 use rsc_protocol::{GroupKey, ShardRef, Timestamp};
 use rsc_store::{MutexToken, ShardView, StreamSettings, Trim, TrimHolder};
 
@@ -30,9 +32,6 @@ const SHARDS_PER_BATCH: usize = 256;
 const MAX_BATCHES: usize = 200;
 /// Lets a waiting admin operation take the stream mutex.
 const BATCH_PAUSE: Duration = Duration::from_millis(50);
-
-/// The reason that is reported for a group whose seek holds back retention.
-const SEEKING: &str = "SEEKING";
 
 impl DataOperations {
     /// Returns a stream's retention setting and the groups that hold it back.
@@ -62,7 +61,8 @@ impl DataOperations {
         let response = preview(&self.storage, prefix, &stream, without_window).await;
         let mut holders = response.map(|response| response.held_by).unwrap_or_default();
         holders.retain(|holder| {
-            holder.unmanaged || [SEEKING, "GROUP_MISSING"].contains(&holder.reason.as_str())
+            holder.unmanaged
+                || matches!(holder.reason, RetentionHoldReason::Seeking | RetentionHoldReason::GroupMissing)
         });
         holders
     }
@@ -185,10 +185,12 @@ fn summarize_holders(stream: &Stream, by_shard: BTreeMap<u32, TrimHolder>) -> Ve
     for (shard_index, TrimHolder { consumer_group, reason, oldest_id, overdue_ms }) in by_shard {
         let metadata = stream.groups.get(&consumer_group);
         let seek_to = match metadata {
-            Some(Ok(group)) if reason == SEEKING => group.unmoved_seek().map(|seek| seek.to),
+            Some(Ok(group)) if reason == RetentionHoldReason::Seeking => {
+                group.unmoved_seek().map(|seek| seek.to)
+            }
             _ => None,
         };
-        let holder = holders.entry((consumer_group.clone(), reason.clone()));
+        let holder = holders.entry((consumer_group.clone(), reason));
         let holder = holder.or_insert(RetentionHolder {
             consumer_group,
             reason,
@@ -396,7 +398,12 @@ async fn trim_shard(storage: &Storage, prefix: &str, stream: &Stream, call: Shar
     let seeking = |group: &Group| {
         let cursor = *group.unmoved_seek()?.cursors.get(&shard)?;
         let consumer_group = group.key.consumer_group().to_owned();
-        Some(TrimHolder { consumer_group, reason: SEEKING.to_owned(), oldest_id: cursor, overdue_ms: 0 })
+        Some(TrimHolder {
+            consumer_group,
+            reason: RetentionHoldReason::Seeking,
+            oldest_id: cursor,
+            overdue_ms: 0,
+        })
     };
     if let Some(holder) = stream.readable_groups().find_map(seeking) {
         return Ok(Trim { holder: Some(holder), ..Trim::default() });

@@ -161,6 +161,8 @@ fn setting_cause(stream: &str, retention: RetentionKind) -> Option<Cause> {
 mod tests {
     use rsc_protocol::monitoring::EntryId;
 
+    use rsc_protocol::streams::RetentionHoldReason;
+
     use super::*;
 
     /// Explains 1,000 messages, of which `slow` has not acknowledged `lag`, and `fast` one.
@@ -194,7 +196,7 @@ mod tests {
     fn names_an_unmanaged_group_that_holds_memory() {
         let holder = RetentionHolder {
             consumer_group: "legacy".to_owned(),
-            reason: "UNDELIVERED".to_owned(),
+            reason: RetentionHoldReason::Undelivered,
             oldest_id: EntryId::MIN,
             overdue_ms: 1,
             unmanaged: true,

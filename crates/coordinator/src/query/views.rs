@@ -112,7 +112,7 @@ pub(crate) fn drain_wait(groups: &[Group], blocker: &DrainBlocker) -> DrainWait 
     DrainWait {
         consumer_group: blocker.consumer_group.clone(),
         coordinated: groups.iter().any(|group| group.key.consumer_group() == blocker.consumer_group),
-        reason: blocker.reason.as_str().to_owned(),
+        reason: blocker.reason,
         undelivered: blocker.undelivered,
         undelivered_is_at_least: blocker.undelivered_is_lower_bound,
         pending: blocker.pending,

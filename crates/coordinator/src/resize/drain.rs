@@ -9,7 +9,8 @@ use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::Storage;
 use rsc_core::resize::DrainCheck;
 use rsc_core::{Group, ShardSet};
-use rsc_store::{BlockReason, DrainBlocker, DrainStatus};
+use rsc_protocol::resize::BlockReason;
+use rsc_store::{DrainBlocker, DrainStatus};
 
 const CACHE_TTL: Duration = Duration::from_secs(1);
 const MAX_CACHED_STREAMS: u64 = 1_000;

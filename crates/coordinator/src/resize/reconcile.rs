@@ -12,9 +12,10 @@ use rsc_actors::{Actors, Request};
 use rsc_core::resize::{Action, DrainCheck, Plan, StreamView, plan_next};
 use rsc_core::{Command, Group, Migration, MigrationStep, ShardSet};
 use rsc_protocol::keys::shard_key;
+use rsc_protocol::resize::BlockReason;
 use rsc_protocol::resize::Retire;
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
-use rsc_store::{BlockReason, MutexToken, ShardDeletion};
+use rsc_store::{MutexToken, ShardDeletion};
 
 use super::Resizes;
 use super::drain::{group_names, missing_groups, planner_checks};

@@ -2,6 +2,8 @@
 //!
 //! A *dangling* entry is a pending entry whose message was deleted or trimmed.
 
+use rsc_protocol::resize::BlockReason;
+
 /// The result of a drain check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DrainStatus {
@@ -55,47 +57,6 @@ pub struct DrainBlocker {
     pub dangling: u64,
     /// The oldest undelivered message, or the oldest pending one for [`BlockReason::Pending`].
     pub oldest_id: Option<String>,
-}
-
-/// The reason why a shard is not drained.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum BlockReason {
-    /// A coordinated group is missing from the stream and must be provisioned again.
-    GroupMissing,
-    /// Some messages have not been delivered to the group.
-    Undelivered,
-    /// All messages are delivered, but some are not acknowledged.
-    Pending,
-    /// The key is not a stream.
-    WrongType,
-    /// Only dangling entries were found, but there are too many to inspect them all.
-    PendingUndecided,
-}
-
-impl BlockReason {
-    /// Returns the name used in responses and logs, such as `GROUP_MISSING`.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            BlockReason::GroupMissing => "GROUP_MISSING",
-            BlockReason::Undelivered => "UNDELIVERED",
-            BlockReason::Pending => "PENDING",
-            BlockReason::WrongType => "WRONG_TYPE",
-            BlockReason::PendingUndecided => "PENDING_UNDECIDED",
-        }
-    }
-
-    pub(crate) fn parse(name: &str) -> Option<Self> {
-        [
-            BlockReason::GroupMissing,
-            BlockReason::Undelivered,
-            BlockReason::Pending,
-            BlockReason::WrongType,
-            BlockReason::PendingUndecided,
-        ]
-        .into_iter()
-        .find(|reason| reason.as_str() == name)
-    }
 }
 
 impl DrainBlocker {

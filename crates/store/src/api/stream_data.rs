@@ -7,7 +7,7 @@ use rsc_protocol::Timestamp;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::selection::Selection;
-use rsc_protocol::streams::Retention;
+use rsc_protocol::streams::{Retention, RetentionHoldReason};
 use serde::{Deserialize, Serialize};
 
 use crate::api::shard_usage::{AcknowledgedRange, ShardSize};
@@ -285,8 +285,8 @@ pub struct Trim {
 pub struct TrimHolder {
     /// The group's name.
     pub consumer_group: String,
-    /// `UNDELIVERED`, `PENDING` or `GROUP_MISSING`.
-    pub reason: String,
+    /// Why it needs the message.
+    pub reason: RetentionHoldReason,
     /// The oldest message that it needs.
     pub oldest_id: EntryId,
     /// Milliseconds since that message left the window.

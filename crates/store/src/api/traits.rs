@@ -278,7 +278,7 @@ pub trait StreamAdmin: Send + Sync + 'static {
     /// Atomically checks that a shard is drained and deletes its stream. Idempotent.
     ///
     /// If messages and dangling entries alternate more than about 5,000 times, the result is
-    /// [`PendingUndecided`](crate::BlockReason::PendingUndecided) until those entries are
+    /// [`PendingUndecided`](rsc_protocol::resize::BlockReason::PendingUndecided) until those entries are
     /// acknowledged.
     ///
     /// `not_after` is a deadline on the shard server's clock. It prevents a delayed command from

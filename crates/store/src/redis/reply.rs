@@ -5,6 +5,7 @@ use rsc_core::{Changes, RawFields};
 use rsc_protocol::Timestamp;
 use rsc_protocol::monitoring::EntryId;
 pub(super) use rsc_redis::{text, unexpected};
+use serde::de::DeserializeOwned;
 
 use crate::api::types::{Conflict, LockResult, ReadResult, StoreError};
 use crate::fields::{blocked_deletion, parse_tombstone, wrong_mutex_type};
@@ -208,6 +209,11 @@ pub(super) fn parse_hmget(names: &[&str], reply: Value) -> Result<RawFields, Sto
     let values = reply.into_sequence().map_err(|_| unexpected("expected an array from HMGET"))?;
     let present = names.iter().zip(values).filter(|(_, value)| *value != Value::Nil);
     present.map(|(name, value)| Ok(((*name).to_owned(), text(value)?.into_bytes()))).collect()
+}
+
+/// Parses the wire name of an enum variant, such as `GROUP_MISSING`.
+pub(super) fn variant<T: DeserializeOwned>(value: Value) -> Result<T, StoreError> {
+    serde_json::from_value(text(value)?.into()).map_err(|_| unexpected("unknown name in a script reply"))
 }
 
 #[cfg(test)]

@@ -10,10 +10,10 @@ use rsc_protocol::Timestamp;
 use rsc_protocol::keys::{fence_key, shard_key};
 use rsc_redis::{CommandError, ConnectionRole};
 
-use super::reply::{bytes, list, number, parse_time, row, text, unexpected};
+use super::reply::{bytes, list, number, parse_time, row, text, unexpected, variant};
 use super::scripts::{SCRIPTS, Script};
 use super::{RedisStore, provision};
-use crate::api::drain::{BlockReason, DrainBlocker, DrainStatus, ShardDeletion};
+use crate::api::drain::{DrainBlocker, DrainStatus, ShardDeletion};
 use crate::api::traits::StreamAdmin;
 use crate::api::types::{ProvisionError, StoreError};
 
@@ -178,12 +178,11 @@ fn parse_blockers(value: Value) -> Result<Vec<DrainBlocker>, StoreError> {
 
 pub(super) fn parse_blocker(value: Value) -> Result<DrainBlocker, StoreError> {
     let [group, reason, undelivered, at_least, pending, at_most, dangling, oldest] = row(value)?;
-    let reason = BlockReason::parse(&text(reason)?).ok_or_else(|| unexpected("unknown block reason"))?;
     let oldest = text(oldest)?;
     Ok(DrainBlocker {
         // Group names may be arbitrary bytes. This one is only displayed.
         consumer_group: String::from_utf8_lossy(&bytes(group)?).into_owned(),
-        reason,
+        reason: variant(reason)?,
         undelivered: number(undelivered)?,
         undelivered_is_lower_bound: number(at_least)? != 0,
         pending: number(pending)?,

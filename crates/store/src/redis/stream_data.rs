@@ -11,7 +11,7 @@ use rsc_redis::{ConnectionRole, ServerError, SettingNameStyle};
 
 use super::RedisStore;
 use super::fences::{damaged_fence, layout_arguments};
-use super::reply::{list, number, optional, parse_id, row, text, timestamp};
+use super::reply::{list, number, optional, parse_id, row, text, timestamp, variant};
 use super::scripts::SCRIPTS;
 use super::stream_reads::Oversized;
 use crate::api::shard_usage::{AcknowledgedRange, ShardSize};
@@ -159,7 +159,7 @@ impl RedisStore {
             let [group, reason, id, overdue_ms] = row(holder)?;
             Ok(TrimHolder {
                 consumer_group: text(group)?,
-                reason: text(reason)?,
+                reason: variant(reason)?,
                 oldest_id: parse_id(id)?,
                 overdue_ms: number(overdue_ms)?,
             })

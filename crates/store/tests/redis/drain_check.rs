@@ -3,8 +3,8 @@
 
 use crate::support::stores::store;
 use rsc_core::ShardSet;
-use rsc_store::BlockReason::{GroupMissing, Pending, Undelivered, WrongType};
-use rsc_store::{BlockReason, DrainBlocker, DrainStatus, RedisStore, StoreError, StreamAdmin};
+use rsc_protocol::resize::BlockReason::{self, GroupMissing, Pending, Undelivered, WrongType};
+use rsc_store::{DrainBlocker, DrainStatus, RedisStore, StoreError, StreamAdmin};
 use rsc_testkit::{RedisServer, free_port};
 
 const KEY: &str = "orders:0";

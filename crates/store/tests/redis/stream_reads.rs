@@ -3,9 +3,10 @@
 use crate::support::stores::store;
 use rsc_core::ShardSet;
 use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::resize::BlockReason;
 use rsc_store::{
-    BlockReason, HealthCheck, MessagePage, MessageRange, RedisStore, ShardView, StoreError, StreamAdmin,
-    StreamReads, StreamView, Undelivered,
+    HealthCheck, MessagePage, MessageRange, RedisStore, ShardView, StoreError, StreamAdmin, StreamReads,
+    StreamView, Undelivered,
 };
 use rsc_testkit::RedisServer;
 

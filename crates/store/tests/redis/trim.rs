@@ -1,6 +1,7 @@
 //! The retention script removes exactly the old, acknowledged messages.
 
 use rsc_protocol::Timestamp;
+use rsc_protocol::streams::RetentionHoldReason;
 use rsc_store::{RedisStore, StreamData, Trim};
 use rsc_testkit::RedisServer;
 
@@ -24,7 +25,7 @@ async fn trim(store: &RedisStore, window_ms: u64, required: &[&str]) -> (u64, St
     let trimmed = store.trim(KEY, window_ms, &required, None, Some(Timestamp::MAX)).await.unwrap();
     assert_eq!(counted.count, trimmed.count);
     let holder =
-        trimmed.holder.map(|held| format!("{} {} {}", held.consumer_group, held.reason, held.oldest_id));
+        trimmed.holder.map(|held| format!("{} {:?} {}", held.consumer_group, held.reason, held.oldest_id));
     (trimmed.count, holder.unwrap_or_default())
 }
 
@@ -33,16 +34,16 @@ async fn keeps_what_any_group_needs() {
     let (server, store) = shard(300);
     assert_eq!(trim(&store, 0, &[]).await, (0, String::new()), "no group has read anything");
     server.exec(&["XGROUP", "CREATE", KEY, "billing", "$"]);
-    assert_eq!(trim(&store, 0, &["billing", "new"]).await, (0, "new GROUP_MISSING 1-1".into()));
+    assert_eq!(trim(&store, 0, &["billing", "new"]).await, (0, "new GroupMissing 1-1".into()));
     server.exec(&["XGROUP", "CREATE", KEY, "foreign", "1-9"]);
-    assert_eq!(trim(&store, 0, &["billing"]).await, (9, "foreign UNDELIVERED 1-10".into()));
+    assert_eq!(trim(&store, 0, &["billing"]).await, (9, "foreign Undelivered 1-10".into()));
     server.exec(&["XGROUP", "SETID", KEY, "foreign", "1-149"]);
     server.exec(&["XREADGROUP", "GROUP", "foreign", "c", "COUNT", "3", "STREAMS", KEY, ">"]);
     server.exec(&["XACK", KEY, "foreign", "1-150", "1-152"]);
     server.exec(&["CONFIG", "SET", "maxmemory", "1"]);
-    assert_eq!(trim(&store, 0, &["billing"]).await, (141, "foreign PENDING 1-151".into()));
+    assert_eq!(trim(&store, 0, &["billing"]).await, (141, "foreign Pending 1-151".into()));
     server.exec(&["XDEL", KEY, "1-151"]);
-    assert_eq!(trim(&store, 0, &["billing"]).await, (1, "foreign UNDELIVERED 1-153".into()));
+    assert_eq!(trim(&store, 0, &["billing"]).await, (1, "foreign Undelivered 1-153".into()));
     server.exec(&["XREADGROUP", "GROUP", "foreign", "c", "NOACK", "STREAMS", KEY, ">"]);
     assert_eq!(trim(&store, 0, &["billing"]).await, (148, String::new()));
     assert_eq!((server.query::<u64>(&["XLEN", KEY]), server.exists(KEY)), (0, true));
@@ -120,9 +121,9 @@ async fn does_not_copy_a_large_message_at_rest() {
         (trim.count, trim.holder.map(|holder| holder.reason))
     };
 
-    assert_eq!(pass_without_payloads().await, (0, Some("UNDELIVERED".into())));
+    assert_eq!(pass_without_payloads().await, (0, Some(RetentionHoldReason::Undelivered)));
     server.exec(&["XREADGROUP", "GROUP", "billing", "c", "STREAMS", KEY, ">"]);
-    assert_eq!(pass_without_payloads().await, (0, Some("PENDING".into())));
+    assert_eq!(pass_without_payloads().await, (0, Some(RetentionHoldReason::Pending)));
     server.exec(&["XACK", KEY, "billing", "1-1"]);
     assert_eq!(pass_without_payloads().await, (1, None));
     assert_eq!(pass_without_payloads().await, (0, None));

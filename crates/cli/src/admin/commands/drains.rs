@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use rsc_protocol::resize::{DrainRow, DrainWait};
+use rsc_protocol::resize::{BlockReason, DrainRow, DrainWait};
 use rsc_protocol::{ShardSet, Timestamp};
 
 use crate::admin::output::format::at_least;
@@ -60,7 +60,7 @@ struct LineKey<'r> {
     reader: String,
     draining_since: Option<Timestamp>,
     consumer_group: &'r str,
-    reason: &'r str,
+    reason: BlockReason,
 }
 
 impl<'r> DrainSummary<'r> {
@@ -70,7 +70,7 @@ impl<'r> DrainSummary<'r> {
             reader: reader.clone(),
             draining_since: shard.since,
             consumer_group: &wait.consumer_group,
-            reason: &wait.reason,
+            reason: wait.reason,
         };
         let position = *self.positions.entry(key).or_insert(self.lines.len());
         match self.lines.get_mut(position) {
@@ -126,12 +126,14 @@ fn describe_drain_backlog(wait: &DrainWait, keys: &ShardKeys<'_>) -> String {
     let group = format!("consumer group {:?}{unmanaged}", wait.consumer_group);
     let at_least = at_least(wait.undelivered_is_at_least);
     let at_most = if wait.pending_is_at_most { "at most " } else { "" };
-    match wait.reason.as_str() {
-        "GROUP_MISSING" => format!("{group} is missing and will be recreated"),
-        "WRONG_TYPE" => format!("the {} the wrong type", keys.verb("key has", "keys have")),
-        reason => format!(
-            "{group} has {at_least}{} undelivered and {at_most}{} pending messages ({reason})",
-            wait.undelivered, wait.pending
+    match wait.reason {
+        BlockReason::GroupMissing => format!("{group} is missing and will be recreated"),
+        BlockReason::WrongType => format!("the {} the wrong type", keys.verb("key has", "keys have")),
+        BlockReason::Undelivered | BlockReason::Pending | BlockReason::PendingUndecided => format!(
+            "{group} has {at_least}{} undelivered and {at_most}{} pending messages ({})",
+            wait.undelivered,
+            wait.pending,
+            wait.reason.as_str()
         ),
     }
 }

@@ -3,8 +3,8 @@
 use clap::Args;
 use reqwest::Method;
 use rsc_protocol::streams::{
-    DEFAULT_RETENTION_MEMORY_PERCENT, DeleteStreamResponse, Retention, RetentionHolder, RetentionResponse,
-    StreamList,
+    DEFAULT_RETENTION_MEMORY_PERCENT, DeleteStreamResponse, Retention, RetentionHoldReason, RetentionHolder,
+    RetentionResponse, StreamList,
 };
 use rsc_protocol::{ErrorCode, ShardSet, pluralize};
 use serde_json::json;
@@ -184,13 +184,16 @@ fn describe_holder(stream: &str, holder: &RetentionHolder) -> String {
     let shards: ShardSet = holder.shards.iter().map(|shard| shard.shard_index).collect();
     let overdue = duration(i64::try_from(holder.overdue_ms).unwrap_or(i64::MAX));
     let message = format!("message {}, which left the window {overdue} ago", holder.oldest_id);
-    let cause = match (holder.seek_to, holder.reason.as_str()) {
-        (Some(position), _) => format!("it is seeking to {position}"),
-        (None, "PENDING") => format!("it has not acknowledged {message}"),
-        (None, "GROUP_MISSING") => {
+    let cause = match holder.reason {
+        RetentionHoldReason::GroupMissing => {
             format!("its Redis consumer group is missing and would start at {message}")
         }
-        (None, _) => format!("it has not read {message}"),
+        RetentionHoldReason::Pending => format!("it has not acknowledged {message}"),
+        RetentionHoldReason::Seeking => match holder.seek_to {
+            Some(position) => format!("it is seeking to {position}"),
+            None => "it is seeking".to_owned(),
+        },
+        RetentionHoldReason::Undelivered => format!("it has not read {message}"),
     };
     let mut text = format!("group {group:?} holds back {}: {cause}", shards.describe());
     if holder.unmanaged {
