@@ -28,6 +28,45 @@ pub const PUBLISH_ONCE_LUA: &str = concat!(
     include_str!("receipt.lua")
 );
 
+/// The status in a reply of [`PUBLISH_LUA`] or [`PUBLISH_ONCE_LUA`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PublishStatus {
+    /// All messages were written.
+    Ok,
+    /// The shard fence has a newer layout.
+    Fenced,
+    /// The shard fence is not a hash.
+    BadFence,
+    /// The shard does not exist.
+    NoStream,
+    /// Redis rejected a message.
+    Error,
+    /// The receipt was created, or the batch was cancelled.
+    Empty,
+    /// The receipt does not exist.
+    NoReceipt,
+    /// The receipt has no reply for this batch.
+    NoReply,
+}
+
+impl PublishStatus {
+    /// Returns the status that a script has named.
+    #[must_use]
+    pub fn from_name(name: &str) -> Option<Self> {
+        match name {
+            "OK" => Some(Self::Ok),
+            "FENCED" => Some(Self::Fenced),
+            "BAD_FENCE" => Some(Self::BadFence),
+            "NO_STREAM" => Some(Self::NoStream),
+            "ERROR" => Some(Self::Error),
+            "EMPTY" => Some(Self::Empty),
+            "NO_RECEIPT" => Some(Self::NoReceipt),
+            "NO_REPLY" => Some(Self::NoReply),
+            _ => None,
+        }
+    }
+}
+
 /// The most fields that a message may have in [`PUBLISH_LUA`], because Lua cannot unpack more than
 /// about 8,000 values. The envelope may add a few more.
 pub const MAX_PUBLISH_FIELDS: usize = 3_900;

@@ -6,12 +6,12 @@ use async_trait::async_trait;
 use rsc_protocol::Timestamp;
 use rsc_protocol::keys::{fence_key, shard_key};
 use rsc_protocol::monitoring::EntryId;
-use rsc_protocol::ordering::ShardLayout;
+use rsc_protocol::ordering::{PublishStatus, ShardLayout};
 use rsc_redis::{ConnectionRole, ServerError, SettingNameStyle};
 
 use super::RedisStore;
 use super::fences::{damaged_fence, layout_arguments};
-use super::reply::{list, number, optional, parse_id, row, text, timestamp, variant};
+use super::reply::{list, number, optional, parse_id, row, text, timestamp, unexpected, variant};
 use super::scripts::SCRIPTS;
 use super::stream_reads::Oversized;
 use crate::api::shard_usage::{AcknowledgedRange, ShardSize};
@@ -119,16 +119,19 @@ impl StreamData for RedisStore {
             reply => reply?,
         };
         let [status, ids, details] = row(reply)?;
-        let failure = match text(status)?.as_str() {
-            "OK" => None,
-            "NO_STREAM" => Some(AppendError::NoStream),
-            "FENCED" => Some(AppendError::Fenced),
-            "BAD_FENCE" => Some(AppendError::Rejected(damaged_fence(&fence_key(prefix, shard)))),
-            _ => {
+        let failure = match PublishStatus::from_name(&text(status)?) {
+            Some(PublishStatus::Ok) => None,
+            Some(PublishStatus::NoStream) => Some(AppendError::NoStream),
+            Some(PublishStatus::Fenced) => Some(AppendError::Fenced),
+            Some(PublishStatus::BadFence) => {
+                Some(AppendError::Rejected(damaged_fence(&fence_key(prefix, shard))))
+            }
+            Some(PublishStatus::Error) => {
                 let [message] = row(details)?;
                 let error = ServerError::parse(text(message)?, SettingNameStyle::ConfigKeys);
                 Some(AppendError::Rejected(error.with_key(&key).into_error()))
             }
+            _ => return Err(unexpected("unknown status from the publish script")),
         };
         Ok(Appended { count: list(ids)?.len(), failure })
     }

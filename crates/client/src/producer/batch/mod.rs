@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use ::redis::{Cmd, from_redis_value};
+use ::redis::{Cmd, Value, from_redis_value};
 use rsc_protocol::keys::{fence_key, shard_key};
-use rsc_protocol::ordering::ShardLayout;
+use rsc_protocol::ordering::{PublishStatus, ShardLayout};
 use rsc_protocol::shell_quote;
 use rsc_redis::{
     CommandError, ConnectionRole, ErrorDetail, RedisClientError, Replicated, ReplicationError, ServerError,
@@ -65,8 +65,19 @@ impl Ending {
     }
 }
 
-/// The status, IDs and details that `publish.lua` describes.
-type ScriptReply = (String, Vec<String>, Vec<Option<Vec<u8>>>);
+/// The reply that `publish.lua` describes.
+struct ScriptReply {
+    status: PublishStatus,
+    ids: Vec<String>,
+    details: Vec<Option<Vec<u8>>>,
+}
+
+impl ScriptReply {
+    fn parse(reply: Value) -> Option<Self> {
+        let (status, ids, details): (String, _, _) = from_redis_value(reply).ok()?;
+        Some(ScriptReply { status: PublishStatus::from_name(&status)?, ids, details })
+    }
+}
 
 /// Limits one command.
 #[derive(Clone, Copy)]
@@ -249,9 +260,9 @@ impl<'a> Request<'a> {
             result = self.command(&script.with_source(call), limit).await;
         }
         let reply = result.replies.pop().ok_or_else(CommandError::missing_reply)??;
-        let reply: ScriptReply = from_redis_value(reply).map_err(|_| malformed())?;
+        let reply = ScriptReply::parse(reply).ok_or_else(malformed)?;
         // These calls write nothing that could be confirmed.
-        if self.replicas == 0 || matches!(reply.0.as_str(), "NO_RECEIPT" | "NO_REPLY") {
+        if self.replicas == 0 || matches!(reply.status, PublishStatus::NoReceipt | PublishStatus::NoReply) {
             return Ok(reply);
         }
         match result.unconfirmed {
@@ -313,16 +324,16 @@ impl Target {
     /// Interprets the script's reply to a batch of `count` messages.
     fn parse_script(
         &self,
-        (status, ids, details): ScriptReply,
+        ScriptReply { status, ids, details }: ScriptReply,
         count: usize,
     ) -> Result<Ending, CommandError> {
         let detail = |index: usize| std::str::from_utf8(details.get(index)?.as_ref()?).ok();
-        let stop = match status.as_str() {
+        let stop = match status {
             _ if ids.len() > count => return Err(malformed()),
-            "OK" if ids.len() == count => Stop::Done,
-            "NO_STREAM" if detail(0) == Some("none") => Stop::NotCreated(self.not_created()),
-            "NO_STREAM" => Stop::NoStream,
-            "FENCED" | "BAD_FENCE" => {
+            PublishStatus::Ok if ids.len() == count => Stop::Done,
+            PublishStatus::NoStream if detail(0) == Some("none") => Stop::NotCreated(self.not_created()),
+            PublishStatus::NoStream => Stop::NoStream,
+            PublishStatus::Fenced | PublishStatus::BadFence => {
                 let key = &self.fence_key;
                 match parse_layout(detail)
                     .filter(|layout| layout.is_valid() && layout.epoch > self.layout.epoch)
@@ -335,7 +346,9 @@ impl Target {
                     }
                 }
             }
-            "ERROR" => self.classify(CommandError::Rejected(server_error(detail(0).unwrap_or("ERR")))),
+            PublishStatus::Error => {
+                self.classify(CommandError::Rejected(server_error(detail(0).unwrap_or("ERR"))))
+            }
             _ => return Err(malformed()),
         };
         let outcomes = ids.into_iter().map(|id| Ok(self.published(id))).collect();

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use ::redis::Cmd;
 use rsc_protocol::backoff::{Backoff, jitter};
+use rsc_protocol::ordering::PublishStatus;
 use rsc_redis::{CommandError, ErrorDetail, RedisClientError, ServerError};
 use thiserror::Error;
 
@@ -66,7 +67,7 @@ impl Request<'_> {
             let call = self.script_call(&RECEIPT_SCRIPT, Some(receipt.key()));
             let call = receipt.append(call);
             match self.run(&RECEIPT_SCRIPT, &call, Limit::SendDeadline).await {
-                Ok((status, ..)) if status == "NO_RECEIPT" => receipt.lost(),
+                Ok(reply) if reply.status == PublishStatus::NoReceipt => receipt.lost(),
                 Ok(reply) => {
                     receipt.written(started);
                     return Ok(self.ending(reply));
@@ -117,9 +118,9 @@ impl Request<'_> {
                 }
                 Err(_) => continue,
             };
-            return match reply.0.as_str() {
-                "EMPTY" => Ending::without_outcomes(self.cancelled(cause, sends)),
-                "NO_RECEIPT" | "NO_REPLY" => {
+            return match reply.status {
+                PublishStatus::Empty => Ending::without_outcomes(self.cancelled(cause, sends)),
+                PublishStatus::NoReceipt | PublishStatus::NoReply => {
                     receipt.lost();
                     let detail = ErrorDetail::other("the reply was lost, and redis has no receipt for it");
                     self.fail(CommandError::Unknown(detail.unavailable()))
