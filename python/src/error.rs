@@ -3,7 +3,7 @@
 use pyo3::prelude::*;
 use rsc_client::consumer::MemberRejected;
 use rsc_client::producer::PublishError;
-use rsc_client::{RequestError, StartError};
+use rsc_client::{ErrorCode, RequestError, StartError};
 
 /// The description of an exception. Unlike a [`PyErr`], it holds no Python object.
 #[derive(Clone, Debug)]
@@ -64,7 +64,7 @@ impl From<StartError> for Failure {
 }
 
 fn is_access_denied(error: &RequestError) -> bool {
-    matches!(error.code(), Some("UNAUTHORIZED" | "FORBIDDEN"))
+    matches!(error.code(), Some(ErrorCode::Unauthorized | ErrorCode::Forbidden))
 }
 
 impl From<MemberRejected> for Failure {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use reqwest::StatusCode;
-use rsc_protocol::NameError;
+use rsc_protocol::{ErrorCode, NameError};
 use rsc_redis::{RedisClientError, SettingsError, TlsError};
 use thiserror::Error;
 
@@ -142,12 +142,17 @@ impl RequestError {
         matches!(self, Self::Unauthorized { .. })
     }
 
-    /// Returns the coordinator's error code, such as `GROUP_NOT_FOUND`.
+    /// Returns the coordinator's error code, if there is one that this version knows.
     #[must_use]
-    pub fn code(&self) -> Option<&str> {
+    pub fn code(&self) -> Option<ErrorCode> {
+        ErrorCode::from_name(self.code_name()?)
+    }
+
+    /// Returns the code as it was received, which also tells unknown codes apart.
+    pub(crate) fn code_name(&self) -> Option<&str> {
         match self {
             Self::Status { code, .. } => Some(code),
-            Self::Unauthorized { .. } => Some("UNAUTHORIZED"),
+            Self::Unauthorized { .. } => Some(ErrorCode::Unauthorized.as_str()),
             _ => None,
         }
     }
@@ -178,10 +183,12 @@ pub enum TokenError {
 }
 
 fn hint(code: &str) -> &'static str {
-    match code {
-        "UNAUTHORIZED" => "; check the source of the client's token",
-        "FORBIDDEN" => "; check the roles and streams of the client's user",
-        "GROUP_METADATA_MISSING" | "GROUP_METADATA_CORRUPT" => "; ask an operator to run `rsc doctor`",
+    match ErrorCode::from_name(code) {
+        Some(ErrorCode::Unauthorized) => "; check the source of the client's token",
+        Some(ErrorCode::Forbidden) => "; check the roles and streams of the client's user",
+        Some(ErrorCode::GroupMetadataMissing | ErrorCode::GroupMetadataCorrupt) => {
+            "; ask an operator to run `rsc doctor`"
+        }
         _ => "",
     }
 }

@@ -29,7 +29,7 @@ pub use error::{RequestError, StartError, TokenError};
 pub use http::install_crypto_provider;
 #[doc(inline)]
 pub use http::{TransportError, UrlError};
-pub use rsc_protocol::FencingToken;
+pub use rsc_protocol::{ErrorCode, FencingToken};
 pub use rsc_redis::{
     ConnectionSettings, RedisClientError, RedisMode, RedisUrl, ServerError, SettingNameStyle, SettingsError,
     TlsError, TlsSettings,

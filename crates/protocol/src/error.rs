@@ -259,6 +259,12 @@ error_codes! {
 }
 
 impl ErrorCode {
+    /// Returns the code with this wire name, or `None` if this version does not know it.
+    #[must_use]
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|code| code.as_str() == name)
+    }
+
     /// Seconds for the `Retry-After` header; `None` for codes that retrying does not help.
     #[must_use]
     pub fn retry_after_seconds(self) -> Option<u32> {

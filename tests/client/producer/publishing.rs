@@ -7,6 +7,7 @@ use futures_util::future::join_all;
 use redis::streams::StreamRangeReply;
 use rsc_client::StartError;
 use rsc_client::producer::{Message, Producer, ProducerBuilder, PublishError, Published};
+use rsc_protocol::ErrorCode;
 use rsc_protocol::hash::shard_of;
 use rsc_testkit::{DEADLINE, Daemon, Proxy, RedisServer, Stream, group_path, start_web_server, wait_until};
 use serde_json::json;
@@ -321,7 +322,7 @@ async fn reports_missing_group_at_start_and_on_publish() {
     let daemon = Daemon::redis(&redis).short_routing_ttl().start();
     let error = builder(&daemon.url(), &redis).start().await.unwrap_err();
     let StartError::Rejected(cause) = &error else { panic!("{error}") };
-    assert_eq!(cause.code(), Some("GROUP_NOT_FOUND"));
+    assert_eq!(cause.code(), Some(ErrorCode::GroupNotFound));
     let stream = stream(&daemon, 2).await;
     let producer = builder(&daemon.url(), &redis).start().await.unwrap();
     let forced = json!({"requestedBy": "test", "reason": "over", "force": true});
@@ -333,7 +334,7 @@ async fn reports_missing_group_at_start_and_on_publish() {
     })
     .await;
     assert!(
-        matches!(&last, Some(PublishError::RoutingRejected { cause, .. }) if cause.code() == Some("GROUP_NOT_FOUND")),
+        matches!(&last, Some(PublishError::RoutingRejected { cause, .. }) if cause.code() == Some(ErrorCode::GroupNotFound)),
         "{last:?}"
     );
     daemon.api().create_group(stream.group(), 2).await;

@@ -61,7 +61,7 @@ impl CommandError {
         let error = CommandError {
             exit: exit_for_status(status),
             message: format!("{}: {}{doubt}", response.error_code, response.message),
-            code: ErrorCode::ALL.iter().copied().find(|code| code.as_str() == response.error_code),
+            code: ErrorCode::from_name(&response.error_code),
         };
         if error.code == Some(ErrorCode::RedisUnavailable) { error.with_hint(REDIS_HINT) } else { error }
     }

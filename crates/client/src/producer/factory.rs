@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use rsc_protocol::ErrorCode;
 use rsc_redis::{ConnectionSettings, RedisClientError};
 
 use super::builder::ProducerBuilder;
@@ -63,7 +64,7 @@ impl ProducerFactory {
         }
         match self.look_up(ANY_STREAM).await {
             Ok(()) => {}
-            Err(error) if matches!(error.code(), Some("STREAM_NOT_FOUND" | "FORBIDDEN")) => {}
+            Err(error) if matches!(error.code(), Some(ErrorCode::StreamNotFound | ErrorCode::Forbidden)) => {}
             Err(error) if error.is_fatal() => return Err(StartError::Rejected(error)),
             Err(error) => return Ok(Some(error.to_string())),
         }

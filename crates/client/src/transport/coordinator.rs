@@ -10,7 +10,7 @@ use reqwest::header::{ETAG, IF_NONE_MATCH, RETRY_AFTER};
 use reqwest::{ClientBuilder, RequestBuilder, Response, StatusCode};
 use rsc_protocol::auth::LoginRequest;
 use rsc_protocol::routing::ProducerRouting;
-use rsc_protocol::{HeartbeatRequest, HeartbeatResponse};
+use rsc_protocol::{ErrorCode, HeartbeatRequest, HeartbeatResponse};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use url::Url;
@@ -304,7 +304,7 @@ impl CoordinatorClient {
                 Ok(Token { value: Some(access_token), lifetime: Some(lifetime) })
             }
             // The coordinator runs with `--insecure`.
-            Err(error) if error.code() == Some("INVALID_REQUEST") => {
+            Err(error) if error.code() == Some(ErrorCode::InvalidRequest) => {
                 Ok(Token { value: None, lifetime: None })
             }
             Err(error) => Err(fatal_if_unauthorized(error, WRONG_PASSWORD)),

@@ -228,11 +228,11 @@ impl<'a> HeartbeatLoop<'a> {
         let retry_after =
             if error.is_permanent() { Some(PERMANENT_ERROR_BACKOFF) } else { error.retry_after() };
         // Log the first failure, and after that only errors with a new code.
-        let is_new = self.logged_error.as_ref().and_then(RequestError::code) != error.code();
+        let is_new = self.logged_error.as_ref().and_then(RequestError::code_name) != error.code_name();
         if error.is_permanent() && is_new {
             log!(error, self.context.group, member, %error, "heartbeat rejected; retrying");
             self.logged_error = Some(error);
-        } else if self.logged_error.is_none() || (is_new && error.code().is_some()) {
+        } else if self.logged_error.is_none() || (is_new && error.code_name().is_some()) {
             log!(warn, self.context.group, member, %error, "heartbeat failed; retrying");
             self.logged_error = Some(error);
         }

@@ -11,6 +11,7 @@ use actix_web::{HttpMessage, HttpRequest, HttpResponse};
 use futures_util::StreamExt;
 use percent_encoding::percent_decode_str;
 use rsc_client::producer::{Message, PublishError, Published};
+use rsc_protocol::ErrorCode;
 use rsc_protocol::names::check_stream_prefix;
 use serde::Serialize;
 use serde_json::json;
@@ -133,8 +134,8 @@ fn failure_without_producer(stream: &str, error: &NoProducer) -> Result<Outcome,
     let message = format!("message not published to {stream}: {reason}");
     let retryable = match error {
         NoProducer::Lookup(error) => match error.code() {
-            Some("STREAM_NOT_FOUND") => return Err(Rejection::new(StatusCode::NOT_FOUND, message)),
-            Some("FORBIDDEN") => return Err(Rejection::new(StatusCode::FORBIDDEN, message)),
+            Some(ErrorCode::StreamNotFound) => return Err(Rejection::new(StatusCode::NOT_FOUND, message)),
+            Some(ErrorCode::Forbidden) => return Err(Rejection::new(StatusCode::FORBIDDEN, message)),
             _ => !error.is_permanent(),
         },
         NoProducer::TooMany => return Err(Rejection::new(StatusCode::TOO_MANY_REQUESTS, message)),
