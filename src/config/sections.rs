@@ -9,6 +9,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use rsc_coordinator::LagSettings;
+use rsc_protocol::audit::AuditSink;
+use rsc_protocol::instance::StoreType;
 use rsc_protocol::keys::DEFAULT_KEY_PREFIX;
 use serde::{Deserialize, Serialize};
 
@@ -74,16 +76,6 @@ impl Default for StoreConfig {
     fn default() -> Self {
         StoreConfig { store_type: StoreType::Redis, key_prefix: DEFAULT_KEY_PREFIX.to_owned() }
     }
-}
-
-/// Where group metadata is kept.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub(crate) enum StoreType {
-    /// In Redis, shared by all instances.
-    Redis,
-    /// In this process, for demos and tests. It has no messages, and nothing is persisted.
-    Memory,
 }
 
 /// `[redis]`: connection settings.
@@ -367,16 +359,6 @@ impl Default for AuditConfig {
     fn default() -> Self {
         AuditConfig { sink: AuditSink::Log }
     }
-}
-
-/// Where audit entries go.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub(crate) enum AuditSink {
-    /// To the daemon's log; the newest ones of this process can be read over HTTP.
-    Log,
-    /// To the log, and to a capped stream in Redis that all instances share.
-    Redis,
 }
 
 /// `info`, except for actix's lifecycle messages and its errors about malformed HTTP.

@@ -139,7 +139,7 @@ async fn check(state: &AppState, streams: &Streams) -> (Health, InstanceState) {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         uptime_ms: u64::try_from(state.started.elapsed().as_millis()).unwrap_or(u64::MAX),
         store: StoreHealth {
-            kind: coordinator.health().store_kind().to_owned(),
+            kind: coordinator.health().store_kind(),
             reachable,
             write_error: coordinator.health().global_write_error(),
             out_of_memory,

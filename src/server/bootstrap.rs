@@ -7,12 +7,14 @@ use std::time::Duration;
 
 use anyhow::Context;
 use rsc_coordinator::CoordinatorSettings;
+use rsc_protocol::audit::AuditSink;
+use rsc_protocol::instance::StoreType;
 use rsc_protocol::keys::Keys;
 use rsc_store::{
     AuditTrail, ConnectionSettings, GroupStore, MemoryStore, RedisSettings, RedisStore, TlsSettings,
 };
 
-use crate::config::{AuditSink, Config, RedisMode, StoreType};
+use crate::config::{Config, RedisMode};
 use crate::server::tls;
 
 /// The shard count of a stream that is created without one.
@@ -211,8 +213,8 @@ mod tests {
     #[test]
     fn selects_configured_store() {
         let stores = |toml: &str| stores(&config(toml), "i").unwrap();
-        assert_eq!((stores("").groups.kind(), stores("").audit.is_some()), ("redis", false));
-        assert_eq!(stores("[store]\ntype = 'memory'").groups.kind(), "memory");
+        assert_eq!((stores("").groups.kind(), stores("").audit.is_some()), (StoreType::Redis, false));
+        assert_eq!(stores("[store]\ntype = 'memory'").groups.kind(), StoreType::Memory);
         assert!(stores("[audit]\nsink = 'redis'").audit.is_some());
     }
 }

@@ -159,7 +159,7 @@ impl RunningServer {
         tracing::info!(
             addr = %address,
             %console,
-            store = running.coordinator.health().store_kind(),
+            store = running.coordinator.health().store_kind().as_str(),
             instance_id,
             version = env!("CARGO_PKG_VERSION"),
             "listening"

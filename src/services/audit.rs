@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use rsc_protocol::audit::{AuditEntry, AuditResponse, AuditRow};
+use rsc_protocol::audit::{AuditEntry, AuditResponse, AuditRow, AuditSink};
 use rsc_protocol::monitoring::EntryId;
 use rsc_store::{AuditTrail, StoreError};
 
@@ -98,7 +98,7 @@ impl AuditLog {
             let mut older = recent.iter().rev().filter(|row| before.is_none_or(|before| row.id < before));
             let entries: Vec<_> = older.by_ref().take(limit).cloned().collect();
             let next = older.next().and(entries.last()).map(|row| row.id);
-            return Ok(AuditResponse { sink: "log".to_owned(), entries, next });
+            return Ok(AuditResponse { sink: AuditSink::Log, entries, next });
         };
         let page = trail.audit(before, limit).await?;
         let next = page.entries.last().filter(|_| page.more).map(|(id, _)| *id);
@@ -107,7 +107,7 @@ impl AuditLog {
             Err(_) => AuditRow { id, entry: None, unreadable: Some(text) },
         };
         Ok(AuditResponse {
-            sink: "redis".to_owned(),
+            sink: AuditSink::Redis,
             entries: page.entries.into_iter().map(row).collect(),
             next,
         })

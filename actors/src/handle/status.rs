@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 use rsc_core::{StoreVersion, is_successor};
+use rsc_protocol::instance::ActorState;
 use rsc_protocol::{ErrorCode, GroupKey, LiveRevision, MetadataVersion, StoreRevision, Timestamp};
 use serde::Serialize;
 
@@ -21,8 +22,8 @@ pub struct ActorStatus {
     pub instance_id: String,
     /// Whether this instance has started an actor for the group.
     pub running: bool,
-    /// `IDLE`, `IN_TRANSACTION`, `UNHEALTHY` or `NOT_RUNNING`.
-    pub state: String,
+    /// The actor's state.
+    pub state: ActorState,
     /// The number of queued requests.
     pub mailbox_depth: usize,
     /// The cached `storeRevision`.
@@ -135,13 +136,13 @@ impl StatusCell {
     pub(crate) fn status(&self, group: &GroupKey, instance_id: &str, mailbox_depth: usize) -> ActorStatus {
         let stats = self.stats().clone();
         let state = match (&stats.error, stats.in_txn) {
-            (Some(_), _) => "UNHEALTHY",
-            (None, true) => "IN_TRANSACTION",
-            (None, false) => "IDLE",
+            (Some(_), _) => ActorState::Unhealthy,
+            (None, true) => ActorState::InTransaction,
+            (None, false) => ActorState::Idle,
         };
         ActorStatus {
             running: true,
-            state: state.to_owned(),
+            state,
             mailbox_depth,
             revision: stats.version.as_ref().map(|version| version.revision),
             live_revision: stats.version.as_ref().map(|version| version.live_revision),
@@ -173,7 +174,7 @@ impl ActorStatus {
             stream_prefix: group.stream_prefix().to_owned(),
             consumer_group: group.consumer_group().to_owned(),
             instance_id: instance_id.to_owned(),
-            state: "NOT_RUNNING".to_owned(),
+            state: ActorState::NotRunning,
             ..ActorStatus::default()
         }
     }

@@ -83,12 +83,23 @@ pub enum AuditOutcome {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct AuditResponse {
-    /// `redis`: entries from all instances. `log`: recent entries from this process only.
-    pub sink: String,
+    /// Where the entries were read from.
+    pub sink: AuditSink,
     /// Newest first.
     pub entries: Vec<AuditRow>,
     /// The `before` value for the next page, if any.
     pub next: Option<EntryId>,
+}
+
+/// Where audit entries go.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum AuditSink {
+    /// To the coordinator's log. The API returns the recent entries of one instance.
+    Log,
+    /// To the log, and to a capped stream in Redis that all instances share.
+    Redis,
 }
 
 /// One row of the audit log.

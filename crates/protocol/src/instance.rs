@@ -59,8 +59,8 @@ pub enum HealthStatus {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct StoreHealth {
-    /// `redis` or `memory`.
-    pub kind: String,
+    /// Where group metadata is kept.
+    pub kind: StoreType,
     /// Whether the store responds.
     pub reachable: bool,
     /// Why the store rejects all writes, if it does.
@@ -72,6 +72,28 @@ pub struct StoreHealth {
     /// The masters whose streams wait for replicas. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub replica_shortfalls: Vec<ReplicaShortfall>,
+}
+
+/// Where group metadata is kept.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum StoreType {
+    /// In Redis, shared by all instances.
+    Redis,
+    /// In one process, for demos and tests. It has no messages, and nothing is persisted.
+    Memory,
+}
+
+impl StoreType {
+    /// Returns the wire name.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            StoreType::Redis => "redis",
+            StoreType::Memory => "memory",
+        }
+    }
 }
 
 /// A Redis master whose writes fewer than `redis.wait-replicas` replicas confirm.
@@ -100,6 +122,22 @@ pub struct UnhealthyGroup {
     pub error_code: Option<ErrorCode>,
     /// Human-readable cause.
     pub message: Option<String>,
+}
+
+/// The state of a group's actor on one instance.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub enum ActorState {
+    /// The instance has not started an actor for the group.
+    #[default]
+    NotRunning,
+    /// The actor waits for requests.
+    Idle,
+    /// The actor runs a transaction.
+    InTransaction,
+    /// The actor cannot serve the group.
+    Unhealthy,
 }
 
 /// Versions and limits supported by this coordinator.

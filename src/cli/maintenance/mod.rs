@@ -17,10 +17,11 @@ use rsc_cli::args::UsageError;
 use rsc_cli::process::log_writer::print_line;
 use rsc_core::Settings;
 use rsc_protocol::GroupKey;
+use rsc_protocol::instance::StoreType;
 use rsc_protocol::keys::Keys;
 use rsc_store::{RedisAdmin, RedisStore};
 
-use crate::config::{Config, LoadedConfig, StoreType};
+use crate::config::{Config, LoadedConfig};
 use crate::server::bootstrap;
 
 /// The instance name in mutex tokens and `CLIENT LIST`.

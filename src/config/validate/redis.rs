@@ -1,9 +1,11 @@
 //! Validates the `[redis]` section.
 
+use rsc_protocol::instance::StoreType;
+
 use super::validator::{ValidationResult, Validator};
 use crate::config::error::Origin;
 use crate::config::values::RedisUrl;
-use crate::config::{RedisConfig, RedisMode, StoreType};
+use crate::config::{RedisConfig, RedisMode};
 
 const MAX_WAIT_REPLICAS: u64 = 10;
 

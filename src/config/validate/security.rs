@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use rsc_protocol::audit::AuditSink;
+use rsc_protocol::instance::StoreType;
 use rsc_protocol::names::check_stream_prefix;
 
 use super::validator::{ValidationResult, Validator};
 use crate::config::users::{check_hash, is_hash};
-use crate::config::{AuditSink, StoreType};
 
 const MAX_USERNAME_BYTES: usize = 128;
 /// The output size of HMAC-SHA-256.

@@ -59,7 +59,7 @@ async fn assert_audits_every_mutation(daemon: &Daemon, sink: &str) {
     ] {
         assert_eq!(send(&api, method, &path, user, body).await, status, "{path}");
     }
-    assert_eq!(trail(&api).await.sink, sink);
+    assert_eq!(json!(trail(&api).await.sink), sink);
     let recorded = entries(&api).await;
     let rows: Vec<_> = recorded
         .iter()

@@ -14,7 +14,7 @@ use rsc_actors::storage::Storage;
 use rsc_actors::storage::catalog::Catalog;
 use rsc_actors::storage::trackers::write_errors::Scope;
 use rsc_protocol::GroupKey;
-use rsc_protocol::instance::ReplicaShortfall;
+use rsc_protocol::instance::{ReplicaShortfall, StoreType};
 use rsc_store::StoreError;
 use tokio::sync::Mutex;
 
@@ -65,9 +65,9 @@ impl Health {
         self.cached_ping().await.map_err(|error| CoordinatorError::store(&error))
     }
 
-    /// `redis` or `memory`.
+    /// Returns where the metadata is kept.
     #[must_use]
-    pub fn store_kind(&self) -> &'static str {
+    pub fn store_kind(&self) -> StoreType {
         self.storage.store.kind()
     }
 

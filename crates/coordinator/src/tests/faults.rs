@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use rsc_core::{RoutingState, ScanReply, ScanRequest, ShardFence, ShardSet, StoreVersion, Tombstone, Write};
+use rsc_protocol::instance::StoreType;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::pending::ShardReport;
@@ -325,7 +326,7 @@ impl HealthCheck for FaultyStore {
         Ok(AccessCheck::default())
     }
 
-    fn kind(&self) -> &'static str {
+    fn kind(&self) -> StoreType {
         self.inner.kind()
     }
 }

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use rsc_actors::{Registry, TestHooks};
 use rsc_core::{Command, Group, Loaded};
 use rsc_protocol::admin::{CreateGroupRequest, CreateStreamRequest, DeleteGroupRequest, GroupResponse};
+use rsc_protocol::instance::ActorState;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::resize::ScaleRequest;
 use rsc_protocol::{GroupKey, HeartbeatResponse};
@@ -199,7 +200,7 @@ pub(crate) async fn stored_group(coordinator: &Coordinator, group: &GroupKey) ->
 pub(crate) async fn wait_until_idle(coordinator: &Coordinator, group: &GroupKey) {
     eventually("the actor is idle", || async {
         let status = coordinator.queries().actor(group).await.unwrap();
-        status.state != "IN_TRANSACTION" && status.mailbox_depth == 0
+        status.state != ActorState::InTransaction && status.mailbox_depth == 0
     })
     .await;
 }

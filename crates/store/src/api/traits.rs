@@ -9,6 +9,7 @@ use std::ops::RangeInclusive;
 
 use async_trait::async_trait;
 use rsc_core::{RoutingState, ShardSet, StoreVersion, Tombstone, Write};
+use rsc_protocol::instance::StoreType;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{GroupKey, Timestamp};
 
@@ -312,6 +313,6 @@ pub trait HealthCheck: Send + Sync + 'static {
     /// Covers the keys, shards and shard fences of `groups`. Writes only to a temporary probe key.
     async fn check_access(&self, groups: &[GroupKey]) -> Result<AccessCheck, StoreError>;
 
-    /// `redis` or `memory`.
-    fn kind(&self) -> &'static str;
+    /// Returns where the metadata is kept.
+    fn kind(&self) -> StoreType;
 }

@@ -16,6 +16,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use parking_lot::{Mutex, MutexGuard};
 use rsc_core::{RawFields, RoutingState, StoreVersion, Tombstone, Write, WriteKind, changes_since};
+use rsc_protocol::instance::StoreType;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, Timestamp};
 
@@ -483,7 +484,7 @@ impl HealthCheck for MemoryStore {
         Ok(AccessCheck::default())
     }
 
-    fn kind(&self) -> &'static str {
-        "memory"
+    fn kind(&self) -> StoreType {
+        StoreType::Memory
     }
 }

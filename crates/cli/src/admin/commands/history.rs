@@ -1,7 +1,7 @@
 //! `rsc history` and `rsc audit`.
 
 use clap::Args;
-use rsc_protocol::audit::{AuditEntry, AuditResponse};
+use rsc_protocol::audit::{AuditEntry, AuditResponse, AuditSink};
 use rsc_protocol::monitoring::{EntryId, HistoryResponse};
 use rsc_protocol::pluralize;
 
@@ -64,7 +64,7 @@ pub(crate) async fn audit(client: &Client, screen: &Screen, arguments: &AuditArg
         return screen.json(&response.text);
     }
     let page: AuditResponse = response.value;
-    if page.sink == "log" {
+    if page.sink == AuditSink::Log {
         screen.print(
             "showing recent entries of this instance only (audit.sink is log); see the logs for the rest",
         )?;

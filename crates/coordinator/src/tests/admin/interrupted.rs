@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use rsc_protocol::instance::ActorState;
 use rsc_protocol::keys::Keys;
 use rsc_store::MemoryStore;
 
@@ -207,7 +208,7 @@ mod real_time {
             member.heartbeat_ok(&coordinator, &orders()).await;
             let mutex = Keys::default().mutex(&orders());
             let _: () = server.run(redis::cmd("SET").arg(&mutex).arg("another:token"));
-            for expected in ["IDLE", "IDLE", "UNHEALTHY"] {
+            for expected in [ActorState::Idle, ActorState::Idle, ActorState::Unhealthy] {
                 member.heartbeat(&coordinator, &orders()).await.unwrap();
                 assert_eq!(coordinator.queries().actor(&orders()).await.unwrap().state, expected);
             }
@@ -215,7 +216,7 @@ mod real_time {
             // Retry, because the short acquire timeout can expire on a slow machine.
             eventually("the group recovers", async || {
                 member.heartbeat(&coordinator, &orders()).await.unwrap();
-                coordinator.queries().actor(&orders()).await.unwrap().state == "IDLE"
+                coordinator.queries().actor(&orders()).await.unwrap().state == ActorState::Idle
             })
             .await;
         });

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use rsc_core::Group;
+use rsc_protocol::instance::ActorState;
 use rsc_protocol::{Epoch, HeartbeatEpoch, MetadataVersion, Status, StoreRevision};
 
 use crate::tests::*;
@@ -157,7 +158,7 @@ fn unsent_commit_is_retryable() {
         assert_eq!(stored_group(&coordinator, &orders()).await, before);
         m1.heartbeat_ok(&coordinator, &orders()).await;
         let status = coordinator.queries().actor(&orders()).await.unwrap();
-        assert_eq!((status.state.as_str(), status.error_code), ("IDLE", None));
+        assert_eq!((status.state, status.error_code), (ActorState::Idle, None));
     });
 }
 

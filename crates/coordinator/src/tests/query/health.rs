@@ -1,5 +1,6 @@
 //! Missing, corrupt and colliding metadata.
 
+use rsc_protocol::instance::ActorState;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{HeartbeatEpoch, Status};
 
@@ -39,7 +40,7 @@ mod real_time {
             let summary = coordinator.queries().summary(&orders()).await.unwrap();
             assert!(!summary.healthy);
             let status = coordinator.queries().actor(&orders()).await.unwrap();
-            assert_eq!(status.state, "UNHEALTHY");
+            assert_eq!(status.state, ActorState::Unhealthy);
             assert_eq!(
                 status.error_code.map(rsc_protocol::ErrorCode::as_str),
                 Some("GROUP_METADATA_MISSING")

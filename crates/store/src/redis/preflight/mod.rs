@@ -7,6 +7,7 @@ pub(crate) mod key_acl;
 use std::sync::atomic::Ordering;
 
 use async_trait::async_trait;
+use rsc_protocol::instance::StoreType;
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_redis::{CommandError, ConnectionRole, ErrorDetail, RedisClient, ServerError, text};
 use tokio::time::Instant;
@@ -45,8 +46,8 @@ impl HealthCheck for RedisStore {
         unconfirmed(self.probe_access(groups)).await
     }
 
-    fn kind(&self) -> &'static str {
-        "redis"
+    fn kind(&self) -> StoreType {
+        StoreType::Redis
     }
 }
 

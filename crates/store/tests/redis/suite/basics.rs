@@ -2,6 +2,7 @@
 
 use rsc_core::ShardSet;
 use rsc_protocol::GroupKey;
+use rsc_protocol::instance::StoreType;
 use rsc_store::{LockResult, ReadResult};
 
 use crate::support::backend::Backend;
@@ -111,6 +112,6 @@ pub(crate) async fn ping_returns_store_time(fixture: &Backend) {
     // 2024-01-01
     assert!(first.as_millis() > 1_704_067_200_000);
     assert!(fixture.store.ping().await.unwrap() >= first);
-    let expected = if fixture.server().is_some() { "redis" } else { "memory" };
+    let expected = if fixture.server().is_some() { StoreType::Redis } else { StoreType::Memory };
     assert_eq!(fixture.store.kind(), expected);
 }
