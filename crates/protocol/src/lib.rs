@@ -16,6 +16,7 @@ pub mod envelope;
 pub mod error;
 pub mod hash;
 pub mod heartbeat;
+pub mod history;
 pub mod instance;
 pub mod keys;
 pub mod lag;

@@ -4,7 +4,7 @@ use rsc_protocol::HeartbeatResponse;
 use rsc_protocol::admin::GroupState;
 
 use super::command::{Decision, Reply};
-use super::event::{Transition, history_entry};
+use super::event::{Transition, history_entry, is_milestone};
 use super::txn::GroupTxn;
 use super::{correction, reconcile};
 use crate::codec::delta::Modified;
@@ -68,8 +68,7 @@ fn build_write(txn: &GroupTxn<'_>, before: &Loaded, has_new_events: bool) -> Wri
     let invalid: &[String] = if txn.metadata_changed { &before.invalid_leases } else { &[] };
     let removed = txn.removed.iter().chain(invalid);
     let removed = removed.filter(|id| !txn.touched.contains(*id));
-    let add_history =
-        (txn.version_bumped && has_new_events) || txn.transitions.iter().any(Transition::is_milestone);
+    let add_history = (txn.version_bumped && has_new_events) || txn.transitions.iter().any(is_milestone);
     let is_large = |group: &Group| delta::is_large(group.members.len(), txn.context.settings.partial_writes);
     let needs_routing = txn.metadata_changed || before.unrouted_snapshot_len.is_some();
     let mut write = Write {

@@ -1,147 +1,21 @@
 //! Events and counters for logs, the group history and metrics.
 
-use rsc_protocol::MetadataVersion;
-use rsc_protocol::resize::MigrationState;
-use serde::Serialize;
+pub use rsc_protocol::history::Transition;
 
 use crate::model::group::Group;
-use crate::model::member::Termination;
-use crate::model::warning::WarningKind;
 
 /// The most JSON that the transitions of one history entry may take.
 const MAX_TRANSITION_BYTES: usize = 32 << 10;
 
-/// An event for the log and the group history.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[serde(tag = "type", rename_all = "SCREAMING_SNAKE_CASE", rename_all_fields = "camelCase")]
-pub enum Transition {
-    /// The group was created.
-    GroupCreated {
-        /// Its shard count.
-        shard_count: u32,
-    },
-    /// A new member joined.
-    MemberJoined {
-        /// The member.
-        member_id: String,
-    },
-    /// A terminated member joined again.
-    MemberRejoined {
-        /// The member.
-        member_id: String,
-    },
-    /// A live incarnation stopped all reading and joined again.
-    MemberRestarted {
-        /// The member.
-        member_id: String,
-    },
-    /// A new incarnation replaced a live one.
-    MemberSuperseded {
-        /// The member.
-        member_id: String,
-        /// The shards on hold.
-        held: String,
-    },
-    /// A member began to leave.
-    MemberLeaving {
-        /// The member.
-        member_id: String,
-    },
-    /// A member expired, left or was fenced.
-    MemberGone {
-        /// The member.
-        member_id: String,
-        /// The cause.
-        cause: Termination,
-        /// The shards it owned.
-        held: String,
-    },
-    /// The target assignment changed.
-    TargetChanged {
-        /// The number of reassigned shards.
-        moved: usize,
-        /// The number of assignable members.
-        members: usize,
-    },
-    /// Shards were granted to a member.
-    Granted {
-        /// The member.
-        member_id: String,
-        /// The shards.
-        shards: String,
-    },
-    /// A metadata correction started.
-    CorrectionBegun {
-        /// The highest version seen from a client or coordinator.
-        observed_metadata_version: MetadataVersion,
-        /// Whether this restarted an active correction.
-        again: bool,
-    },
-    /// The metadata correction ended.
-    CorrectionEnded {},
-    /// Shards reported by a divergent client were put on hold.
-    Held {
-        /// The reporting member.
-        member_id: String,
-        /// The shards.
-        shards: String,
-    },
-    /// A migration step was applied.
-    MigrationStep {
-        /// The migration.
-        resharding_id: String,
-        /// The step.
-        step: &'static str,
-        /// The resulting state.
-        state: MigrationState,
-        /// The resulting shard count.
-        shard_count: u32,
-    },
-    /// The group may process the messages of later layouts.
-    WatermarkRaised {
-        /// The new watermark.
-        watermark: u64,
-        /// Whether an operator gave up the order of older messages.
-        overridden: bool,
-    },
-    /// A consumer is repeatedly misbehaving.
-    Warning {
-        /// The member.
-        member_id: String,
-        /// The kind of misbehaviour.
-        kind: WarningKind,
-        /// A description with advice.
-        message: String,
-    },
-    /// The group's timing, pauses or seek changed.
-    ControlsChanged {
-        /// A description of the change.
-        message: String,
-    },
-    /// An operator restored a backup.
-    Restored {},
-    /// A rebalance completed.
-    GroupStable {},
-    /// A member released shards.
-    Released {
-        /// The member.
-        member_id: String,
-        /// The shards.
-        shards: String,
-    },
-}
-
-impl Transition {
-    /// Returns whether the event gets a history entry even without a new metadata version.
-    pub(crate) fn is_milestone(&self) -> bool {
-        matches!(
-            self,
-            Transition::GroupStable {}
-                | Transition::CorrectionBegun { again: false, .. }
-                | Transition::CorrectionEnded {}
-                | Transition::Warning { .. }
-        )
-    }
+/// Returns whether the event gets a history entry even without a new metadata version.
+pub(crate) fn is_milestone(transition: &Transition) -> bool {
+    matches!(
+        transition,
+        Transition::GroupStable {}
+            | Transition::CorrectionBegun { again: false, .. }
+            | Transition::CorrectionEnded {}
+            | Transition::Warning { .. }
+    )
 }
 
 /// Counters from one decision.

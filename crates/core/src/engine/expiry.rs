@@ -137,7 +137,12 @@ fn restart_routing_lease_waits(txn: &mut GroupTxn<'_>) {
     migration.activated_at = Some(now);
     let resharding_id = migration.resharding_id.clone();
     let state = migration.state;
-    txn.emit(Transition::MigrationStep { resharding_id, step: RESTART_WAIT_STEP, state, shard_count });
+    txn.emit(Transition::MigrationStep {
+        resharding_id,
+        step: RESTART_WAIT_STEP.to_owned(),
+        state,
+        shard_count,
+    });
     txn.bump_version();
 }
 

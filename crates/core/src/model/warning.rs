@@ -1,5 +1,6 @@
 //! Warnings about misbehaving consumers. No protocol rule depends on them.
 
+pub use rsc_protocol::history::WarningKind;
 use rsc_protocol::{HeartbeatEpoch, ShardSet, Timestamp};
 use serde::{Deserialize, Serialize};
 
@@ -11,22 +12,6 @@ pub const MAX_WARNINGS_PER_KIND: usize = 6;
 
 /// The maximum number of conflicting readers named in a message.
 const MAX_LISTED_READERS: usize = 4;
-
-/// A kind of consumer misbehaviour.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum WarningKind {
-    /// Keeps reporting shards with its old epoch after being fenced or removed.
-    Zombie,
-    /// Is repeatedly fenced for reporting shards it does not own.
-    FencedAgain,
-    /// Several processes share a member id and supersede each other.
-    DuplicateId,
-    /// Keeps reporting shards with epoch 0, where reports are ignored.
-    KeepsJoining,
-    /// Repeatedly exceeds the rebalance timeout.
-    NeverDrains,
-}
 
 /// Repeated misbehaviour by one consumer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,6 +3,7 @@
 use clap::Args;
 use rsc_protocol::admin::{GroupState, MemberState};
 use rsc_protocol::diagnostics::{Assignments, MemberRow, Members, ShardRow, ShardState};
+use rsc_protocol::history::Transition;
 use rsc_protocol::lag::GroupLag;
 use rsc_protocol::monitoring::{HistoryEntry, HistoryResponse};
 use rsc_protocol::ordering::{BlockingShard, OrderStatus};
@@ -21,7 +22,9 @@ use crate::admin::args::{CommonArguments, GroupArguments};
 use crate::admin::error::{CommandError, CommandResult, Exit};
 use crate::admin::output::format::{escaped, wire_name};
 use crate::admin::output::screen::Screen;
-use crate::admin::output::transitions::{describe_entry, describe_termination, is_about_shard, transitions};
+use crate::admin::output::transitions::{
+    changed_member, describe_termination, describe_transition, is_about_member, is_about_shard, transitions,
+};
 use crate::process::time::{ago, due};
 
 /// Number of history entries searched for events about the shard or member.
@@ -331,31 +334,31 @@ async fn recent_events(
     let history: HistoryResponse =
         client.get(&path, &[("limit", HISTORY_SEARCH_LIMIT.to_string())]).await?.value;
     let is_relevant = |HistoryEntry { entry, .. }: &HistoryEntry| {
-        transitions(entry).iter().any(|transition| is_selected(transition, arguments))
+        transitions(entry).any(|transition| is_selected(&transition, arguments))
             || (changes_target(entry) && entry["assignmentEpoch"] == json!(assignments.assignment_epoch))
     };
     Ok(history.entries.into_iter().filter(is_relevant).take(MAX_EVENTS_SHOWN).collect())
 }
 
-fn is_selected(transition: &Value, arguments: &ExplainArguments) -> bool {
+fn is_selected(transition: &Transition, arguments: &ExplainArguments) -> bool {
     arguments.shard.is_none_or(|shard| is_about_shard(transition, shard))
-        && arguments.member.as_deref().is_none_or(|id| transition["memberId"] == id)
+        && arguments.member.as_deref().is_none_or(|id| is_about_member(transition, id))
 }
 
 fn changes_target(entry: &Value) -> bool {
-    transitions(entry).iter().any(|transition| transition["type"] == "TARGET_CHANGED")
+    transitions(entry).any(|transition| matches!(transition, Transition::TargetChanged { .. }))
 }
 
 /// Formats an entry's selected transitions, plus any target change and its membership cause.
 fn describe_event(entry: &Value, arguments: &ExplainArguments) -> String {
     let has_new_target = changes_target(entry);
-    let is_shown = |transition: &&Value| {
-        let kind = transition["type"].as_str().unwrap_or_default();
+    let is_shown = |transition: &Transition| {
         is_selected(transition, arguments)
-            || kind == "TARGET_CHANGED"
-            || (has_new_target && kind.starts_with("MEMBER_"))
+            || matches!(transition, Transition::TargetChanged { .. })
+            || (has_new_target && changed_member(transition).is_some())
     };
-    let shown: Vec<&Value> = transitions(entry).iter().filter(is_shown).collect();
+    let shown = transitions(entry).filter(is_shown);
+    let descriptions: Vec<String> = shown.map(|transition| describe_transition(&transition)).collect();
     let at = entry["at"].as_str().unwrap_or("unknown");
-    format!("  {at} {}", describe_entry(&json!({"transitions": shown})).join("; "))
+    format!("  {at} {}", descriptions.join("; "))
 }

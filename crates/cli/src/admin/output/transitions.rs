@@ -1,8 +1,8 @@
 //! Formats history entries. Unrecognised entries from newer coordinators are printed as JSON.
 
 use rsc_protocol::diagnostics::Termination;
+use rsc_protocol::history::Transition;
 use rsc_protocol::pluralize;
-use rsc_protocol::resize::MigrationState;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -16,73 +16,72 @@ pub(crate) fn describe_entry(entry: &Value) -> Vec<String> {
     match entry["transitions"].as_array() {
         Some(transitions) => {
             let omitted = entry["omittedTransitions"].as_u64().map(|count| format!("and {count} more"));
-            let lines = transitions.iter().map(|transition| escaped(&describe_transition(transition)));
-            lines.chain(omitted).collect()
+            let lines = transitions.iter().map(|json| match Transition::deserialize(json) {
+                Ok(transition) => describe_transition(&transition),
+                Err(_) => json.to_string(),
+            });
+            lines.map(|line| escaped(&line)).chain(omitted).collect()
         }
         None => vec![escaped(&entry.to_string())],
     }
 }
 
-fn describe_transition(transition: &Value) -> String {
-    let text = |name: &str| transition[name].as_str().unwrap_or_default();
-    let number =
-        |name: &str| transition[name].as_u64().map_or_else(|| "?".to_owned(), |number| number.to_string());
-    let count_of = |name: &str, noun: &str| match transition[name].as_u64() {
-        Some(number) => pluralize(number, noun),
-        None => format!("? {noun}s"),
-    };
-    let member = text("memberId");
-    let held = match text("held") {
-        "" => String::new(),
-        shards => format!("; it owned {}", shards_named(shards)),
-    };
-    match text("type") {
-        "GROUP_CREATED" => format!("the group was created with {}", count_of("shardCount", "shard")),
-        "MEMBER_JOINED" => format!("{member} joined"),
-        "MEMBER_REJOINED" => format!("{member} rejoined"),
-        "MEMBER_RESTARTED" => format!("{member} restarted"),
-        "MEMBER_SUPERSEDED" => format!("{member} was superseded by another process with the same id{held}"),
-        "MEMBER_LEAVING" => format!("{member} started leaving"),
-        "MEMBER_GONE" => format!(
-            "{member} {}{held}",
-            describe_termination(Termination::deserialize(&transition["cause"]).ok())
-        ),
-        "TARGET_CHANGED" if transition["members"] == 0 => "no members are left to own shards".to_owned(),
-        "TARGET_CHANGED" => format!(
+/// Describes a transition. The caller must escape the text.
+pub(crate) fn describe_transition(transition: &Transition) -> String {
+    match transition {
+        Transition::GroupCreated { shard_count } => {
+            format!("the group was created with {}", pluralize(*shard_count, "shard"))
+        }
+        Transition::MemberJoined { member_id } => format!("{member_id} joined"),
+        Transition::MemberRejoined { member_id } => format!("{member_id} rejoined"),
+        Transition::MemberRestarted { member_id } => format!("{member_id} restarted"),
+        Transition::MemberSuperseded { member_id, held } => {
+            format!("{member_id} was superseded by another process with the same id{}", describe_owned(held))
+        }
+        Transition::MemberLeaving { member_id } => format!("{member_id} started leaving"),
+        Transition::MemberGone { member_id, cause, held } => {
+            format!("{member_id} {}{}", describe_termination(Some(*cause)), describe_owned(held))
+        }
+        Transition::TargetChanged { members: 0, .. } => "no members are left to own shards".to_owned(),
+        Transition::TargetChanged { moved, members } => format!(
             "new target assignment: {} moved across {}",
-            count_of("moved", "shard"),
-            count_of("members", "member")
+            pluralize(*moved as u64, "shard"),
+            pluralize(*members as u64, "member")
         ),
-        "GRANTED" => format!("{member} was granted {}", shards_named(text("shards"))),
-        "RELEASED" => format!("{member} released {}", shards_named(text("shards"))),
-        "HELD" => format!(
-            "{} put under a shard hold for {member} after metadata loss",
-            shards_named(text("shards"))
-        ),
-        "CORRECTION_BEGUN" => {
-            format!(
-                "metadata correction started (a client reported version {})",
-                number("observedMetadataVersion")
-            )
+        Transition::Granted { member_id, shards } => {
+            format!("{member_id} was granted {}", shards_named(shards))
         }
-        "CORRECTION_ENDED" => "metadata correction completed".to_owned(),
-        "MIGRATION_STEP" => format!(
-            "migration {} is {} after step {} ({})",
-            text("reshardingId"),
-            MigrationState::deserialize(&transition["state"]).map(state_name).unwrap_or(text("state")),
-            text("step"),
-            count_of("shardCount", "shard")
-        ),
-        "WATERMARK_RAISED" if transition["overridden"] == true => {
-            format!("an operator gave up key order for the resize with epoch {}", number("watermark"))
+        Transition::Released { member_id, shards } => {
+            format!("{member_id} released {}", shards_named(shards))
         }
-        "WATERMARK_RAISED" => format!("messages before epoch {} are finished", number("watermark")),
-        "CONTROLS_CHANGED" => text("message").to_owned(),
-        "GROUP_STABLE" => "rebalance completed".to_owned(),
-        "WARNING" => format!("warning: {}", text("message")),
-        "RESTORED" => "metadata was restored from a backup".to_owned(),
-        _ => transition.to_string(),
+        Transition::Held { member_id, shards } => {
+            format!("{} put under a shard hold for {member_id} after metadata loss", shards_named(shards))
+        }
+        Transition::CorrectionBegun { observed_metadata_version: version, .. } => {
+            format!("metadata correction started (a client reported version {version})")
+        }
+        Transition::CorrectionEnded {} => "metadata correction completed".to_owned(),
+        Transition::MigrationStep { resharding_id, step, state, shard_count } => format!(
+            "migration {resharding_id} is {} after step {step} ({})",
+            state_name(*state),
+            pluralize(*shard_count, "shard")
+        ),
+        Transition::WatermarkRaised { watermark, overridden: true } => {
+            format!("an operator gave up key order for the resize with epoch {watermark}")
+        }
+        Transition::WatermarkRaised { watermark, overridden: false } => {
+            format!("messages before epoch {watermark} are finished")
+        }
+        Transition::ControlsChanged { message } => message.clone(),
+        Transition::GroupStable {} => "rebalance completed".to_owned(),
+        Transition::Warning { message, .. } => format!("warning: {message}"),
+        Transition::Restored {} => "metadata was restored from a backup".to_owned(),
     }
+}
+
+/// Describes the shards of a former member as a clause to append, which is empty if it had none.
+fn describe_owned(ranges: &str) -> String {
+    if ranges.is_empty() { String::new() } else { format!("; it owned {}", shards_named(ranges)) }
 }
 
 /// Describes a termination cause as a phrase that follows the member's name.
@@ -104,9 +103,39 @@ fn shards_named(ranges: &str) -> String {
 }
 
 /// Returns whether the transition explicitly lists `shard`.
-pub(crate) fn is_about_shard(transition: &Value, shard: u32) -> bool {
-    let lists_shard = |name: &str| transition[name].as_str().is_some_and(|ranges| contains(ranges, shard));
-    lists_shard("shards") || lists_shard("held")
+pub(crate) fn is_about_shard(transition: &Transition, shard: u32) -> bool {
+    match transition {
+        Transition::Granted { shards, .. }
+        | Transition::Released { shards, .. }
+        | Transition::Held { shards, .. }
+        | Transition::MemberSuperseded { held: shards, .. }
+        | Transition::MemberGone { held: shards, .. } => contains(shards, shard),
+        _ => false,
+    }
+}
+
+/// Returns whether the transition names the member `id`.
+pub(crate) fn is_about_member(transition: &Transition, id: &str) -> bool {
+    match transition {
+        Transition::Granted { member_id, .. }
+        | Transition::Released { member_id, .. }
+        | Transition::Held { member_id, .. }
+        | Transition::Warning { member_id, .. } => member_id == id,
+        _ => changed_member(transition) == Some(id),
+    }
+}
+
+/// Returns the member, if the transition changes the group's membership.
+pub(crate) fn changed_member(transition: &Transition) -> Option<&str> {
+    match transition {
+        Transition::MemberJoined { member_id }
+        | Transition::MemberRejoined { member_id }
+        | Transition::MemberRestarted { member_id }
+        | Transition::MemberSuperseded { member_id, .. }
+        | Transition::MemberLeaving { member_id }
+        | Transition::MemberGone { member_id, .. } => Some(member_id),
+        _ => None,
+    }
 }
 
 fn contains(ranges: &str, shard: u32) -> bool {
@@ -119,9 +148,10 @@ fn contains(ranges: &str, shard: u32) -> bool {
     })
 }
 
-/// Returns the transitions of a history entry.
-pub(crate) fn transitions(entry: &Value) -> &[Value] {
-    entry["transitions"].as_array().map_or(&[], Vec::as_slice)
+/// Returns the transitions of a history entry that this version knows.
+pub(crate) fn transitions(entry: &Value) -> impl Iterator<Item = Transition> {
+    let list = entry["transitions"].as_array().into_iter().flatten();
+    list.filter_map(|json| Transition::deserialize(json).ok())
 }
 
 #[cfg(test)]

@@ -140,7 +140,7 @@ fn each_step_bumps_version_once_and_is_logged() {
     let last = stream.groups[0].last.clone().unwrap();
     let expected = Transition::MigrationStep {
         resharding_id: again.resharding_id,
-        step: "prepare",
+        step: "prepare".to_owned(),
         state: MigrationState::Preparing,
         shard_count: 2,
     };
