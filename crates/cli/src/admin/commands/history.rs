@@ -1,14 +1,18 @@
 //! `rsc history` and `rsc audit`.
 
 use clap::Args;
-use rsc_protocol::audit::{AuditEntry, AuditResponse, AuditSink};
+use rsc_protocol::admin::GroupState;
+use rsc_protocol::audit::{AuditEntry, AuditOutcome, AuditResponse, AuditSink};
 use rsc_protocol::monitoring::{EntryId, HistoryResponse};
 use rsc_protocol::pluralize;
+use serde::Deserialize;
 
 use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::args::{CommonArguments, GroupArguments, PageArguments};
 use crate::admin::error::CommandResult;
-use crate::admin::output::format::{escaped, field, or_none, or_unknown, plain, state, unknown, wire_name};
+use crate::admin::output::format::{
+    Field, Tone, escaped, field, or_none, or_unknown, plain, toned, unknown, wire_name,
+};
 use crate::admin::output::screen::Screen;
 use crate::admin::output::table::TableBuilder;
 use crate::admin::output::transitions::describe_entry;
@@ -49,7 +53,7 @@ pub(crate) async fn history(client: &Client, screen: &Screen, arguments: &Histor
         table.row([
             or_unknown(entry.entry["at"].as_str().map(escaped)),
             or_unknown(entry.entry["metadataVersion"].as_u64()),
-            entry.entry["state"].as_str().map_or_else(unknown, state),
+            GroupState::deserialize(&entry.entry["state"]).ok().map_or_else(unknown, state_field),
             plain(entry.id),
             plain(events),
         ]);
@@ -84,12 +88,11 @@ pub(crate) async fn audit(client: &Client, screen: &Screen, arguments: &AuditArg
             table.row(fields);
             continue;
         };
-        let outcome = wire_name(entry.outcome);
         table.row([
             plain(entry.at),
             or_none(entry.user.as_ref()),
             field(&entry.action),
-            state(&outcome),
+            outcome_field(entry.outcome),
             or_none(entry.error_code.map(rsc_protocol::ErrorCode::as_str)),
             or_none(entry.requested_by.as_ref()),
             or_none(entry.reason.as_ref()),
@@ -99,6 +102,27 @@ pub(crate) async fn audit(client: &Client, screen: &Screen, arguments: &AuditArg
     }
     table.print()?;
     print_next_page(screen, page.next)
+}
+
+fn state_field(state: GroupState) -> Field {
+    let tone = match state {
+        GroupState::Stable => Tone::Good,
+        GroupState::Empty => Tone::Dim,
+        GroupState::Assigning | GroupState::Reconciling => Tone::Waiting,
+    };
+    toned(wire_name(state), tone)
+}
+
+fn outcome_field(outcome: AuditOutcome) -> Field {
+    let tone = match outcome {
+        AuditOutcome::Done => Tone::Good,
+        AuditOutcome::Planned => Tone::Dim,
+        AuditOutcome::Refused | AuditOutcome::Failed | AuditOutcome::Unknown | AuditOutcome::Unanswered => {
+            Tone::Bad
+        }
+        AuditOutcome::Other => Tone::Waiting,
+    };
+    toned(wire_name(outcome), tone)
 }
 
 /// Extracts the resource names from an API path: `streams/a/groups/b` becomes `a b`.

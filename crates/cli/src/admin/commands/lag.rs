@@ -15,7 +15,7 @@ use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::args::{ChangeArguments, CommonArguments};
 use crate::admin::error::CommandResult;
 use crate::admin::output::format::{
-    Field, NONE, duration, escaped, field, or_none, or_unknown, plain, state, unknown, wire_name,
+    Field, NONE, Tone, duration, escaped, field, or_none, or_unknown, plain, toned, unknown, wire_name,
 };
 use crate::admin::output::screen::Screen;
 use crate::admin::output::table::TableBuilder;
@@ -164,10 +164,10 @@ fn print_shards(screen: &Screen, mut group: GroupLag, sort: Option<Column>) -> C
 /// Returns the most important remark about a shard.
 fn note(shard: &ShardLag) -> Field {
     match shard.problem {
-        Some(problem) => state(&wire_name(problem)),
-        None if shard.paused => state("paused"),
-        None if shard.waiting => state("waiting"),
-        None if shard.hot => state("hot"),
+        Some(problem) => toned(wire_name(problem), Tone::Waiting),
+        None if shard.paused => toned("paused", Tone::Waiting),
+        None if shard.waiting => toned("waiting", Tone::Waiting),
+        None if shard.hot => toned("hot", Tone::Waiting),
         None => plain(NONE),
     }
 }

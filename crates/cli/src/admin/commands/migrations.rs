@@ -14,7 +14,7 @@ use super::problems;
 use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::args::CommonArguments;
 use crate::admin::error::CommandResult;
-use crate::admin::output::format::{escaped, field, migration_state, plain, ranges, state};
+use crate::admin::output::format::{Field, Tone, escaped, field, migration_state, plain, ranges, toned};
 use crate::admin::output::screen::Screen;
 use crate::admin::output::table::TableBuilder;
 use crate::process::time::{due, local_time};
@@ -76,7 +76,7 @@ pub(crate) async fn migrations(
                 field(group),
                 field(&row.resharding_id),
                 plain(describe_change(row)),
-                state(migration_state(row)),
+                state_field(row),
                 plain(ranges(&row.draining_shards.iter().map(|shard| shard.shard_index).collect())),
                 plain(ranges(&row.retired_shards.iter().map(|shard| shard.shard_index).collect())),
                 plain(row.created_at),
@@ -95,6 +95,15 @@ pub(crate) async fn migrations(
         lines.extend(problems::describe_groups(&problems::fetch_for_resize(client, stream).await));
     }
     problems::print(screen, &lines)
+}
+
+fn state_field(migration: &MigrationResponse) -> Field {
+    let tone = match migration.state {
+        MigrationState::Active => Tone::Good,
+        MigrationState::Deprecated | MigrationState::RolledBack => Tone::Dim,
+        MigrationState::Preparing | MigrationState::Draining | MigrationState::RollingBack => Tone::Waiting,
+    };
+    toned(migration_state(migration), tone)
 }
 
 /// Returns `4 -> 6` for a resize, and otherwise the purpose of the migration.

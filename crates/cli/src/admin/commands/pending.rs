@@ -10,7 +10,9 @@ use super::tail::format_fields;
 use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::args::{CommonArguments, GroupArguments};
 use crate::admin::error::{CommandError, CommandResult, Exit};
-use crate::admin::output::format::{Field, duration, field, or_none, or_unknown, plain, state, wire_name};
+use crate::admin::output::format::{
+    Field, Tone, duration, field, or_none, or_unknown, plain, toned, wire_name,
+};
 use crate::admin::output::screen::Screen;
 use crate::admin::output::shell::shell_command;
 use crate::admin::output::table::TableBuilder;
@@ -90,13 +92,24 @@ fn fields_of(row: &PendingKey) -> [Field; 9] {
         or_none(key_text(row)),
         plain(row.shard_index),
         plain(row.id),
-        if row.is_skipped { state("SKIPPED") } else { state(&wire_name(row.state)) },
+        state_field(row),
         field(duration(i64::try_from(row.age_ms).unwrap_or(i64::MAX))),
         plain(row.attempts),
         or_unknown(row.queue_length),
         or_none(row.owner.as_ref()),
         or_none(row.last_error.as_ref()),
     ]
+}
+
+fn state_field(row: &PendingKey) -> Field {
+    if row.is_skipped {
+        return toned("SKIPPED", Tone::Waiting);
+    }
+    let tone = match row.state {
+        KeyState::Failing | KeyState::Unknown => Tone::Bad,
+        KeyState::Running | KeyState::Delayed | KeyState::Held | KeyState::Busy => Tone::Waiting,
+    };
+    toned(wire_name(row.state), tone)
 }
 
 async fn print_message(

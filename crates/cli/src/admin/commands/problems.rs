@@ -5,18 +5,18 @@ use rsc_protocol::problems::{GroupProblems, Problem, ProblemKind, Severity};
 
 use crate::admin::api::client::Client;
 use crate::admin::error::CommandResult;
-use crate::admin::output::format::{Field, Tone, escaped, state, wire_name};
+use crate::admin::output::format::{Field, Tone, escaped, toned, wire_name};
 use crate::admin::output::screen::Screen;
 
 /// Returns a group's status: the kind of its most serious problem, or `OK`.
 pub(super) fn status(problems: &[Problem]) -> Field {
-    let Some(problem) = problems.first() else { return state("OK") };
+    let Some(problem) = problems.first() else { return toned("OK", Tone::Good) };
     let tone = match problem.severity {
         Severity::Error => Tone::Bad,
         Severity::Warning => Tone::Waiting,
         Severity::Info => Tone::Dim,
     };
-    Field { text: wire_name(problem.kind), tone }
+    toned(wire_name(problem.kind), tone)
 }
 
 /// Returns an escaped line for each problem, which starts with `prefix`, and one for its hint.

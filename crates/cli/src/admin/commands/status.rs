@@ -1,7 +1,7 @@
 //! `rsc groups`, `group`, `members`, `assignments`.
 
 use clap::Args;
-use rsc_protocol::admin::{GroupResponse, GroupState};
+use rsc_protocol::admin::{GroupResponse, GroupState, MemberState};
 use rsc_protocol::diagnostics::{Assignments, MemberRow, Members, ShardRow, ShardState, Termination};
 use rsc_protocol::problems::{Problem, ProblemKind};
 use rsc_protocol::resize::{MigrationResponse, MigrationsResponse};
@@ -15,8 +15,8 @@ use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::args::{CommonArguments, GroupArguments};
 use crate::admin::error::{CommandError, CommandResult, api_error};
 use crate::admin::output::format::{
-    NONE, UNKNOWN, duration, escaped, field, migration_state, or_none, or_unknown, plain, ranges, state,
-    wire_name,
+    Field, NONE, Tone, UNKNOWN, duration, escaped, field, migration_state, or_none, or_unknown, plain,
+    ranges, toned, wire_name,
 };
 use crate::admin::output::screen::Screen;
 use crate::admin::output::shell::shell_command;
@@ -80,7 +80,7 @@ pub(crate) async fn groups(client: &Client, screen: &Screen, _: &GroupsArguments
             or_unknown(has_metadata.then_some(group.live_members)),
             lag,
             rate(group.flow.as_ref().and_then(|flow| flow.ack_rate)),
-            if group.active_migration.is_some() { state("running") } else { plain(NONE) },
+            if group.active_migration.is_some() { toned("running", Tone::Waiting) } else { plain(NONE) },
         ]);
     }
     if table.is_empty() {
@@ -231,11 +231,9 @@ fn member_table(screen: &Screen, members: &Members) -> CommandResult {
         let mut assigned = member.assigned_shards.minus(&member.unconfirmed_shards);
         assigned.extend(member.current_shards.iter());
         let is_live = member.state.is_live();
-        // The API reports a clean shutdown as EXPIRED, which reads as a crash.
-        let has_left = !is_live && member.termination == Some(Termination::Left);
         table.row([
             field(&member.member_id),
-            if has_left { state("LEFT") } else { state(&wire_name(member.state)) },
+            member_state_field(member),
             plain(member.member_epoch),
             plain(ranges(&assigned)),
             plain(ranges(&member.pending_shards)),
@@ -248,6 +246,29 @@ fn member_table(screen: &Screen, members: &Members) -> CommandResult {
     table.print()?;
     let delays_expiry = |end: &Timestamp| members.live().any(|member| member.member_lease_expires_at < *end);
     print_grace_period(screen, members.expiry_suspended_until.filter(delays_expiry), members.read_at)
+}
+
+fn member_state_field(member: &MemberRow) -> Field {
+    // The API reports a clean shutdown as EXPIRED, which reads as a crash.
+    if !member.state.is_live() && member.termination == Some(Termination::Left) {
+        return toned("LEFT", Tone::Dim);
+    }
+    let tone = match member.state {
+        MemberState::Active => Tone::Good,
+        MemberState::Starting | MemberState::Leaving => Tone::Waiting,
+        MemberState::Expired => Tone::Dim,
+        MemberState::Fenced => Tone::Bad,
+    };
+    toned(wire_name(member.state), tone)
+}
+
+fn shard_state_field(state: ShardState) -> Field {
+    let tone = match state {
+        ShardState::Owned => Tone::Good,
+        ShardState::Draining | ShardState::Held | ShardState::Pending | ShardState::Paused => Tone::Waiting,
+        ShardState::Unowned => Tone::Bad,
+    };
+    toned(wire_name(state), tone)
 }
 
 fn print_grace_period(screen: &Screen, end: Option<Timestamp>, now: Timestamp) -> CommandResult {
@@ -282,7 +303,7 @@ pub(crate) async fn assignments(client: &Client, screen: &Screen, key: &GroupArg
             plain(shard.shard_index),
             or_none(shard.target_member_id.as_ref()),
             or_none(shard.holder_member_id.as_ref()),
-            state(&wire_name(shard.state)),
+            shard_state_field(shard.state),
             or_none(waits_for(shard, &assignments.problems)),
             if shard.state == ShardState::Draining { or_unknown(shard.in_flight) } else { plain(NONE) },
             or_none(shard.until.map(|until| duration(until.since(now).max(0)))),

@@ -52,16 +52,9 @@ pub(crate) fn or_none(value: Option<impl AsRef<str>>) -> Field {
     value.map_or(Field { text: NONE.to_owned(), tone: Tone::Dim }, field)
 }
 
-/// Creates a field for a state name, coloured by severity.
-pub(crate) fn state(text: &str) -> Field {
-    let tone = match text {
-        "STABLE" | "ACTIVE" | "OWNED" | "yes" | "DONE" | "OK" => Tone::Good,
-        "EMPTY" | "COMPLETED" | "ROLLED_BACK" | "EXPIRED" | "LEFT" | "PLANNED" => Tone::Dim,
-        "FENCED" | "no" | "FAILED" | "UNKNOWN" | "UNANSWERED" | "UNOWNED" | "REFUSED" => Tone::Bad,
-        "FAILING" => Tone::Bad,
-        _ => Tone::Waiting,
-    };
-    Field { text: escaped(text), tone }
+/// Creates a coloured field from trusted text.
+pub(crate) fn toned(text: impl Into<String>, tone: Tone) -> Field {
+    Field { text: text.into(), tone }
 }
 
 /// Returns the name of an enum variant as it appears in JSON.
