@@ -11,8 +11,6 @@ use std::time::Instant;
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{Winsize, tcsetwinsize};
 
-use rsc_protocol::resize::MigrationState;
-
 use rsc_testkit::{ChildGuard, Cli, DEADLINE, Daemon, Member, RedisServer, Stream, heartbeat_until_stable};
 
 /// A command running on a pseudo-terminal.
@@ -94,33 +92,17 @@ async fn colours_tables_unless_no_color_is_set() {
     heartbeat_until_stable(&api, &group, &mut members).await;
     for (color, wanted) in [("", true), ("1", false)] {
         let cli = Cli::for_daemon(&daemon).env("NO_COLOR", color);
-        let (shown, status) = PtyCommand::run(&cli, &["assignments", "orders", "g"], 160).end();
+        let (shown, status) = PtyCommand::run(&cli, &["assignments", "orders", "g"], 200).end();
         assert!(status.success(), "{shown}");
         assert_eq!(shown.contains("\u{1b}["), wanted, "{shown:?}");
         let row = plain(&shown).lines().find(|line| line.starts_with("3 ")).unwrap().to_owned();
         let columns: Vec<_> = row.split_whitespace().collect();
-        assert_eq!(columns, ["3", long, long, "OWNED", "-", "-", "-"][..columns.len()], "{shown}");
+        assert_eq!(columns, ["3", long, long, "OWNED", "-", "-", "-"], "{shown}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn abbreviates_long_member_id() {
-    let daemon = Daemon::memory().long_lease().start();
-    let api = daemon.api();
-    let group = Stream::create(&api, "orders", 4, &["g"]).await.group().clone();
-    let long = "consumer-with-a-name-that-is-longer-than-half-a-line-0123456789";
-    heartbeat_until_stable(&api, &group, &mut [Member::new(&api, &group, long)]).await;
-    for arguments in [&["members", "orders", "g"][..], &["group", "orders", "g"]] {
-        let (shown, status) = PtyCommand::run(&Cli::for_daemon(&daemon), arguments, 80).end();
-        let shown = plain(&shown);
-        assert!(status.success() && shown.contains("ACTIVE"), "{shown}");
-        let is_part = |line: &str| !line.is_empty() && long.contains(line);
-        assert!(!shown.lines().any(|line| is_part(line.trim())), "{shown}");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn fits_narrow_terminal_without_splitting_words() {
+async fn fits_narrow_terminal_without_splitting_or_omitting_words() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
@@ -135,8 +117,9 @@ async fn fits_narrow_terminal_without_splitting_words() {
     let cli = Cli::for_daemon(&daemon);
     let words = |text: &str| -> BTreeSet<String> {
         let words = text.split([' ', '\n', '\r']).flat_map(|word| word.split_inclusive(','));
-        // Numbers change between runs.
-        words.filter(|word| !word.starts_with(|it: char| it.is_ascii_digit())).map(str::to_owned).collect()
+        // Numbers change between runs, and a header ends with a colon if the rows are printed as lists.
+        let words = words.filter(|word| word.starts_with(|it: char| !it.is_ascii_digit()));
+        words.map(|word| word.trim_end_matches(':').to_owned()).collect()
     };
     for arguments in [
         &["groups"][..],
@@ -154,100 +137,17 @@ async fn fits_narrow_terminal_without_splitting_words() {
             let (shown, status) = PtyCommand::run(&cli, arguments, columns).end();
             assert!(status.success(), "{shown}");
             let shown = plain(&shown);
-            // A note that starts with the migration id may exceed the width.
-            let lines = shown.lines().filter(|line| !line.trim_start().starts_with(&id));
             // Trailing spaces count, because they would wrap too.
-            let widest = lines.map(|line| line.chars().count()).max().unwrap();
+            let widest = shown.lines().map(|line| line.chars().count()).max().unwrap();
             assert!(widest <= usize::from(columns), "{widest} of {columns}:\n{shown}");
-            let (table, left_out) = shown.split_once("(too narrow for").unwrap_or((&shown, ""));
-            // The migration id does not fit in the EVENTS column and may be split.
-            let is_whole = |word: &String| whole.contains(word) || id.contains(word.trim_end_matches(':'));
-            let broken: Vec<_> = words(table).into_iter().filter(|word| !is_whole(word)).collect();
-            assert!(broken.is_empty(), "{broken:?} in {columns}:\n{shown}\nof\n{piped}");
+            assert_eq!(words(&shown), whole, "{columns}:\n{shown}\nof\n{piped}");
             let is_time = |word: &&str| word.starts_with("20") && word.contains('T') || word.ends_with('Z');
             let mut times = shown.split_whitespace().filter(is_time);
             assert!(times.all(|time| time.len() >= "2026-12-01T02:42:50.859Z".len()), "{shown}");
             // The full id is needed for `rsc rollback`.
             if arguments[0] == "migrations" {
                 assert!(shown.contains(&id), "{shown}");
-                assert!(left_out.contains("STARTED"), "{shown}");
             }
-        }
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn keeps_drain_columns_by_abbreviating_names() {
-    let daemon = Daemon::memory().long_lease().start();
-    let api = daemon.api();
-    let group = Stream::create(&api, "orders", 2, &["g"]).await.group().clone();
-    let names = ["application-server-7f9c6d5b8f-xk2lq", "application-server-7f9c6d5b8f-p4tzw"];
-    let mut members = [Member::new(&api, &group, names[0])];
-    heartbeat_until_stable(&api, &group, &mut members).await;
-    members[0].drains_slowly = true;
-    Member::new(&api, &group, names[1]).heartbeat().await;
-    members[0].heartbeat().await;
-    let (shown, _) = PtyCommand::run(&Cli::for_daemon(&daemon), &["assignments", "orders", "g"], 120).end();
-    let shown = plain(&shown);
-    assert!(shown.contains("DRAINING") && shown.contains("(too narrow for full names)"), "{shown}");
-    let head = shown.lines().find(|line| line.starts_with("SHARD")).unwrap();
-    assert!(["WAITS FOR", "IN FLIGHT", "TIME LEFT"].iter().all(|name| head.contains(name)), "{shown}");
-    assert!(shown.lines().all(|line| line.chars().count() <= 120), "{shown}");
-    // Both name columns use the same abbreviation.
-    let (shown, _) = PtyCommand::run(&Cli::for_daemon(&daemon), &["assignments", "orders", "g"], 80).end();
-    let shown = plain(&shown);
-    assert!(shown.lines().all(|line| line.chars().count() <= 80), "{shown}");
-    assert!(shown.contains("(too narrow for full names)"), "{shown}");
-    let head = shown.lines().find(|line| line.starts_with("SHARD")).unwrap();
-    assert!(["WAITS FOR", "IN FLIGHT", "TIME LEFT"].iter().all(|name| head.contains(name)), "{shown}");
-    let row = shown.lines().find(|line| line.contains("DRAINING")).unwrap();
-    let columns: Vec<&str> = row.split_whitespace().collect();
-    assert!(columns[1].contains('…') && columns[1].ends_with("-p4tzw"), "the target: {shown}");
-    assert!(columns[2].contains('…') && columns[2].ends_with("-xk2lq"), "the owner: {shown}");
-    // The members table has enough space for the full names.
-    let (shown, _) = PtyCommand::run(&Cli::for_daemon(&daemon), &["members", "orders", "g"], 80).end();
-    let shown = plain(&shown);
-    assert!(names.iter().all(|name| shown.contains(name)), "{shown}");
-    assert!(shown.lines().all(|line| line.chars().count() <= 80), "{shown}");
-}
-
-/// The names are nearly a line long, and the member ids differ only in the middle.
-#[tokio::test(flavor = "multi_thread")]
-async fn fits_tables_with_very_long_names() {
-    let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
-    let api = daemon.api();
-    let long = |what: &str| format!("settlement-{what}-eu-west-production-cluster-frankfurt-main-01-m0");
-    let (stream, group) = (long("records-of-all-branches"), long("group"));
-    let created = Stream::create(&api, &stream, 3, &[&group]).await;
-    let mut members = [Member::new(&api, created.group(), &long("alpha"))];
-    heartbeat_until_stable(&api, created.group(), &mut members).await;
-    members[0].drains_slowly = true;
-    Member::new(&api, created.group(), &long("bravo")).heartbeat().await;
-    members[0].heartbeat().await;
-    redis.command::<String>(&["XADD", &created.key(2), "*", "a", "b"]).await;
-    let id = created.scale(2).await;
-    created.wait_until("it drains", &id, |row| row.state == MigrationState::Draining).await;
-    let cli = Cli::for_daemon(&daemon);
-    let (stream, group) = (stream.as_str(), group.as_str());
-    for (arguments, needed) in [
-        (&["groups"][..], &["STATUS", "RESIZE"][..]),
-        (&["members", stream, group], &["STATE", "LEASE LEFT"]),
-        (&["assignments", stream, group], &["OWNER", "WAITS FOR", "IN FLIGHT", "TIME LEFT"]),
-        (&["migrations", stream], &["STATE", "DRAINING"]),
-        (&["history", stream, group], &["EVENTS"]),
-    ] {
-        let (shown, _) = PtyCommand::run(&cli, arguments, 80).end();
-        let shown = plain(&shown);
-        let table: Vec<&str> = shown.lines().take_while(|line| !line.contains("too narrow")).collect();
-        let is_row = |line: &&&str| !line.contains(&id);
-        let widest = table.iter().filter(is_row).map(|line| line.chars().count()).max().unwrap();
-        assert!(widest <= 80, "{widest}:\n{shown}");
-        for name in needed {
-            assert!(table.iter().any(|line| line.contains(name)), "{name}:\n{shown}");
-        }
-        if arguments[0] == "assignments" {
-            assert!(shown.contains("alpha") && shown.contains("bravo"), "{shown}");
         }
     }
 }

@@ -19,9 +19,6 @@ use crate::admin::output::screen::Screen;
 use crate::admin::output::shell::shell_command;
 use crate::admin::output::table::TableBuilder;
 
-/// A longer key or error is cut in the list.
-const MAX_CELL_WIDTH: usize = 80;
-
 #[derive(Debug, Subcommand)]
 pub enum DlqCommand {
     /// Count a group's dead letters by error, and list them oldest first
@@ -166,7 +163,7 @@ async fn fetch_page(client: &Client, arguments: &ListArguments) -> CommandResult
 fn print_summary(screen: &Screen, dead_letter_key: &str, summary: &DeadLetterSummary) -> CommandResult {
     let count = pluralize(summary.count, "dead letter");
     screen.print(&escaped(&format!("{}{count} in {dead_letter_key}", at_least(summary.is_at_least))))?;
-    let mut table = TableBuilder::new(screen, &["COUNT", "ERROR"]).wrappable(&[("ERROR", 60)]);
+    let mut table = TableBuilder::new(screen, &["COUNT", "ERROR"]).wrappable(&["ERROR"]);
     for (count, error) in error_rows(&summary.errors, summary.count) {
         table.row([plain(count), field(error)]);
     }
@@ -174,7 +171,6 @@ fn print_summary(screen: &Screen, dead_letter_key: &str, summary: &DeadLetterSum
     Screen::write("")
 }
 
-/// Prints one line for each dead letter. The error gets the space that is left.
 fn print_rows(screen: &Screen, dead_letters: &[DeadLetter]) -> CommandResult {
     let names = ["ID", "KEY", "SHARD", "ATTEMPTS", "ERROR"];
     let to_row = |dead_letter: &DeadLetter| {
@@ -186,10 +182,7 @@ fn print_rows(screen: &Screen, dead_letters: &[DeadLetter]) -> CommandResult {
             or_none(dead_letter.error.as_ref()),
         ]
     };
-    let mut table = TableBuilder::new(screen, &names)
-        .wrappable(&[("ERROR", 30)])
-        .single_line(MAX_CELL_WIDTH)
-        .optional(&["ATTEMPTS", "SHARD"]);
+    let mut table = TableBuilder::new(screen, &names).wrappable(&["ERROR"]);
     dead_letters.iter().for_each(|dead_letter| table.row(to_row(dead_letter)));
     table.print()
 }

@@ -45,9 +45,8 @@ pub(crate) async fn history(client: &Client, screen: &Screen, arguments: &Histor
     if page.entries.is_empty() {
         return screen.print("no entries");
     }
-    let mut table = TableBuilder::new(screen, &["TIME", "VERSION", "STATE", "ID", "EVENTS"])
-        .wrappable(&[("EVENTS", 60)])
-        .optional(&["VERSION", "ID"]);
+    let mut table =
+        TableBuilder::new(screen, &["TIME", "VERSION", "STATE", "ID", "EVENTS"]).wrappable(&["EVENTS"]);
     for entry in &page.entries {
         let events = describe_entry(&entry.entry).join("; ");
         table.row([
@@ -77,9 +76,7 @@ pub(crate) async fn audit(client: &Client, screen: &Screen, arguments: &AuditArg
         return screen.print("no entries");
     }
     let names = ["TIME", "USER", "ACTION", "OUTCOME", "ERROR", "REQUESTER", "REASON", "ID", "TARGET"];
-    let mut table = TableBuilder::new(screen, &names)
-        .wrappable(&[("REASON", 20), ("TARGET", 40)])
-        .optional(&["REASON", "ERROR", "REQUESTER", "ID"]);
+    let mut table = TableBuilder::new(screen, &names).wrappable(&["REASON", "TARGET"]);
     for row in &page.entries {
         let Some(entry) = &row.entry else {
             let text = row.unreadable.as_deref().unwrap_or_default();

@@ -98,8 +98,7 @@ pub(crate) async fn lag(client: &Client, screen: &Screen, arguments: &LagArgumen
         "STREAM", "GROUP", "STATUS", "LAG", "UNREAD", "PENDING", "LENGTH", "OLDEST", "IN/S", "ACK/S", "DEAD",
         "SAMPLED",
     ];
-    let mut table =
-        TableBuilder::new(screen, &names).optional(&["LENGTH", "UNREAD", "IN/S", "PENDING", "ACK/S", "DEAD"]);
+    let mut table = TableBuilder::new(screen, &names);
     for group in &list.groups {
         let names = [field(&group.stream_prefix), field(&group.consumer_group), status(group)];
         let rest = [
@@ -148,9 +147,7 @@ fn print_shards(screen: &Screen, mut group: GroupLag, sort: Option<Column>) -> C
     let mut table = TableBuilder::new(
         screen,
         &["SHARD", "OWNER", "LAG", "UNREAD", "PENDING", "LENGTH", "OLDEST", "NOTE"],
-    )
-    .abbreviated(&["OWNER"])
-    .optional(&["LENGTH", "UNREAD", "PENDING"]);
+    );
     for shard in &group.shards {
         let names = [plain(shard.shard_index), or_none(shard.owner.as_ref())];
         table.row(names.into_iter().chain(backlog_fields(shard.backlog)).chain([note(shard)]));

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
 use rsc_protocol::Timestamp;
-use rsc_protocol::resize::{DrainRow, DrainWait, MigrationResponse, MigrationsResponse};
+use rsc_protocol::resize::{DrainRow, DrainWait, MigrationResponse, MigrationState, MigrationsResponse};
 use serde_json::{Value, json};
 
 use super::drains::{DrainSummary, ShardKeys, describe_reader};
@@ -63,11 +63,7 @@ pub(crate) async fn migrations(
     }
     let names =
         ["GROUP", "MIGRATION", "SHARDS", "STATE", "DRAINING", "RETIRED", "STARTED", "REQUESTER", "REASON"];
-    let mut table = TableBuilder::new(screen, &names)
-        .wrappable(&[("DRAINING", 12), ("RETIRED", 12), ("REASON", 20)])
-        .abbreviated(&["MIGRATION"])
-        .optional(&["DRAINING", "REASON", "REQUESTER", "RETIRED", "STARTED"])
-        .required_if_filled(&["DRAINING"]);
+    let mut table = TableBuilder::new(screen, &names).wrappable(&["REASON"]);
     let mut all = Vec::new();
     for (group, response) in responses {
         let list = response.value;

@@ -50,10 +50,7 @@ pub(crate) async fn pending(client: &Client, screen: &Screen, arguments: &Pendin
         return screen.print(&format!("{pending}; no key is blocked or busy"));
     };
     let names = ["KEY", "SHARD", "MESSAGE", "STATE", "AGE", "ATTEMPTS", "QUEUE", "OWNER", "LAST ERROR"];
-    let mut table = TableBuilder::new(screen, &names)
-        .wrappable(&[("KEY", 16), ("LAST ERROR", 24)])
-        .abbreviated(&["OWNER"])
-        .optional(&["OWNER"]);
+    let mut table = TableBuilder::new(screen, &names).wrappable(&["LAST ERROR"]);
     keys.iter().for_each(|row| table.row(fields_of(row)));
     table.print()?;
 

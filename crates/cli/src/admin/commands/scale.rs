@@ -227,7 +227,7 @@ fn print_plan(screen: &Screen, plan: &ScalePlan) -> CommandResult {
 
 fn print_overview(screen: &Screen, plan: &ScalePlan) -> CommandResult {
     let title = escaped(&plan.stream_prefix);
-    let mut table = TableBuilder::new(screen, &["STREAM", &title]).wrappable(&[(&title, 0)]);
+    let mut table = TableBuilder::new(screen, &["STREAM", &title]).wrappable(&[&title]);
     let from = plan.from_shard_count;
     let to = plan.target_shard_count;
     let count = if from == to { format!("{to}, unchanged") } else { format!("{from} -> {to}") };
@@ -244,7 +244,7 @@ fn print_overview(screen: &Screen, plan: &ScalePlan) -> CommandResult {
 }
 
 fn print_moves(screen: &Screen, plan: &ScalePlan) -> CommandResult {
-    let mut table = TableBuilder::new(screen, &["GROUP", "SHARD", "FROM", "TO"]).abbreviated(&["FROM", "TO"]);
+    let mut table = TableBuilder::new(screen, &["GROUP", "SHARD", "FROM", "TO"]);
     for group in &plan.groups {
         for shard in &group.moves {
             table.row([

@@ -66,9 +66,7 @@ pub(crate) async fn groups(client: &Client, screen: &Screen, _: &GroupsArguments
     let mut table = TableBuilder::new(
         screen,
         &["STREAM", "GROUP", "STATUS", "SHARDS", "MEMBERS", "LAG", "ACK/S", "RESIZE"],
-    )
-    .optional(&["ACK/S", "LAG", "RESIZE"])
-    .required_if_filled(&["RESIZE"]);
+    );
     for group in &list.groups {
         let has_metadata = has_metadata(group);
         let [lag, ..] = backlog_fields(group.flow.as_ref().and_then(|flow| flow.total));
@@ -128,7 +126,7 @@ fn print_group_table(
     running: Option<&MigrationResponse>,
 ) -> CommandResult {
     let title = escaped(&format!("{}/{}", group.stream_prefix, group.consumer_group));
-    let mut table = TableBuilder::new(screen, &["GROUP", &title]).wrappable(&[(&title, 0)]);
+    let mut table = TableBuilder::new(screen, &["GROUP", &title]).wrappable(&[&title]);
     table.row([plain("status"), problems::status(&group.problems)]);
     table.row([plain("state"), plain(describe_state(group, assignments.state))]);
     table.row([plain("shards"), plain(describe_shard_counts(assignments))]);
@@ -218,10 +216,7 @@ fn member_table(screen: &Screen, members: &Members) -> CommandResult {
         "LAST HEARTBEAT",
         "NAME",
     ];
-    let mut table = TableBuilder::new(screen, &names)
-        .abbreviated(&["MEMBER"])
-        .wrappable(&[("ASSIGNED", 16), ("PENDING", 16), ("REVOKING", 16)])
-        .optional(&["PENDING", "NAME", "LAST HEARTBEAT", "EPOCH"]);
+    let mut table = TableBuilder::new(screen, &names);
     let mut rows: Vec<_> = members.members.iter().collect();
     rows.sort_by_key(|member| !member.state.is_live());
     for member in rows {
@@ -293,11 +288,7 @@ pub(crate) async fn assignments(client: &Client, screen: &Screen, key: &GroupArg
         assignments.assignment_epoch
     ))?;
     let names = ["SHARD", "TARGET", "OWNER", "STATE", "WAITS FOR", "IN FLIGHT", "TIME LEFT"];
-    let mut table = TableBuilder::new(screen, &names)
-        .abbreviated(&["TARGET", "OWNER"])
-        .wrappable(&[("WAITS FOR", 14)])
-        .optional(&["TIME LEFT", "IN FLIGHT", "WAITS FOR"])
-        .required_if_filled(&["TIME LEFT", "IN FLIGHT", "WAITS FOR"]);
+    let mut table = TableBuilder::new(screen, &names).wrappable(&["WAITS FOR"]);
     for shard in &assignments.shards {
         table.row([
             plain(shard.shard_index),

@@ -90,8 +90,7 @@ pub(crate) async fn streams(client: &Client, screen: &Screen, _: &StreamsArgumen
     }
     let mut table =
         TableBuilder::new(screen, &["STREAM", "SHARDS", "LENGTH", "MEMORY", "IN/S", "RETENTION", "GROUPS"])
-            .optional(&["MEMORY", "IN/S", "LENGTH"])
-            .wrappable(&[("GROUPS", 40)]);
+            .wrappable(&["GROUPS"]);
     let mut warnings = Vec::new();
     for stream in list.streams {
         warnings.extend(stream.retention_held_by.iter().map(|holder| {

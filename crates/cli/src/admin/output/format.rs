@@ -92,7 +92,7 @@ pub(crate) fn duration(millis: i64) -> String {
 }
 
 /// Splits `text` at possible line breaks: after spaces and commas.
-pub(super) fn pieces(text: &str) -> impl Iterator<Item = &str> {
+fn pieces(text: &str) -> impl Iterator<Item = &str> {
     text.split_inclusive([' ', ','])
 }
 

@@ -1,7 +1,6 @@
 //! Terminal output of the admin commands.
 
 pub(crate) mod format;
-pub(crate) mod names;
 pub(crate) mod screen;
 pub(crate) mod shell;
 pub(crate) mod table;
