@@ -14,8 +14,9 @@ use actix_service::{Service, ServiceFactory, fn_factory, fn_service, map_config}
 use actix_web::dev::AppConfig;
 use actix_web::web::Data;
 use anyhow::Context;
+use rsc_cli::process::listener::{self, CLOSE_TIMEOUT};
 use rustix::process::{Resource, getrlimit};
-use socket2::{Domain, Protocol, Socket, Type};
+use socket2::Socket;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 
@@ -26,16 +27,6 @@ use crate::config::Config;
 use crate::http::{self, AppState};
 use crate::services::connections::ConnectionTable;
 
-/// How long to drain a closing connection, so that a client still sending a rejected body can read
-/// the response.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The kernel closes a connection whose peer accepts no data for this long.
-#[cfg(target_os = "linux")]
-const SEND_TIMEOUT: Duration = Duration::from_secs(15);
-/// Limits the unsent data per socket. The kernel would take megabytes, charged to our container.
-#[cfg(target_os = "linux")]
-const MAX_UNSENT_BYTES: u32 = 64 << 10;
-const BACKLOG: i32 = 2_048;
 /// File descriptors that are kept for Redis connections and files, up to a quarter of the limit.
 const RESERVED_DESCRIPTORS: u64 = 512;
 /// Connections accepted beyond the limit, each of which makes the table close older ones.
@@ -57,16 +48,13 @@ pub(super) fn listen(
 ) -> anyhow::Result<Listener> {
     let requested = config.server.listen;
     let failed = || format!("server.listen: cannot listen on {requested}");
-    let socket = bind(requested).with_context(failed)?;
+    let socket = listener::bind(requested, limit_unsent_data).with_context(failed)?;
     let address = socket.local_addr().with_context(failed)?;
     let workers = bootstrap::http_workers(config);
     let max_connections = max_connections(config);
     let connections = ConnectionTable::new(max_connections);
-    let builder = Server::build()
-        .workers(workers)
-        .max_concurrent_connections((max_connections + ACCEPT_HEADROOM).div_ceil(workers) + 1)
-        .shutdown_timeout(config.server.shutdown_timeout.as_secs().saturating_add(1))
-        .disable_signals();
+    let connections_per_worker = (max_connections + ACCEPT_HEADROOM).div_ceil(workers) + 1;
+    let builder = listener::server(workers, connections_per_worker, config.server.shutdown_timeout);
     let tls_config = certificate.map(tls::Certificate::server_config).transpose()?;
     let worker = Worker {
         state,
@@ -93,18 +81,17 @@ fn max_connections(config: &Config) -> usize {
     usize::try_from(configured.min(available)).unwrap_or(usize::MAX)
 }
 
-/// Binds a listener. Its connections inherit the socket options.
-fn bind(address: SocketAddr) -> std::io::Result<std::net::TcpListener> {
-    let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
-    socket.set_reuse_address(true)?;
-    socket.set_tcp_nodelay(true)?;
-    #[cfg(target_os = "linux")]
-    socket.set_tcp_user_timeout(Some(SEND_TIMEOUT))?;
-    #[cfg(target_os = "linux")]
-    socket.set_tcp_notsent_lowat(MAX_UNSENT_BYTES)?;
-    socket.bind(&address.into())?;
-    socket.listen(BACKLOG)?;
-    Ok(socket.into())
+/// Limits the unsent data per socket. The kernel would take megabytes, charged to our container.
+#[cfg(target_os = "linux")]
+fn limit_unsent_data(socket: &Socket) -> std::io::Result<()> {
+    const MAX_UNSENT_BYTES: u32 = 64 << 10;
+
+    socket.set_tcp_notsent_lowat(MAX_UNSENT_BYTES)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn limit_unsent_data(_socket: &Socket) -> std::io::Result<()> {
+    Ok(())
 }
 
 /// The state that each HTTP worker thread needs to serve connections.

@@ -1,6 +1,7 @@
-//! Standard output, logs and signals for every command, including `rsc serve`.
+//! Standard output, logs, signals and listeners for every command, including `rsc serve`.
 
 pub mod escape;
+pub mod listener;
 pub mod log_writer;
 pub mod logging;
 pub mod open_files;

@@ -1,7 +1,8 @@
 //! The HTTP server behind `--listen` and `--status-listen`.
 //!
-//! actix's `HttpServer` stops accepting at its connection limit, so silent connections would keep
-//! every other client waiting. This server closes them whenever it is full.
+//! Whenever the server is full, it closes the connections that have sent no acceptable request. Unlike
+//! the coordinator, it closes no other: the caller of an interrupted publish cannot tell whether its
+//! messages were written. New connections wait instead.
 
 use std::collections::HashSet;
 use std::net::{SocketAddr, TcpListener};
@@ -18,31 +19,19 @@ use actix_web::web::ServiceConfig;
 use actix_web::{App, HttpRequest};
 use anyhow::Context;
 use parking_lot::Mutex;
-use socket2::{SockRef, TcpKeepalive};
+use socket2::{Socket, TcpKeepalive};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
 
 use super::counter::Counter;
+use crate::process::listener::{self, CLOSE_TIMEOUT, PEER_TIMEOUT};
 
-/// The kernel closes a connection whose peer has vanished, or accepts no data, for this long.
-const PEER_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long the rest of a rejected body is discarded, so that its sender can read the response.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-const BACKLOG: i32 = 2_048;
-
-/// Binds the `address` that was given with `flag`. Connections inherit the socket's options.
+/// Binds the `address` that was given with `flag`.
 pub(super) fn bind(flag: &str, address: SocketAddr) -> anyhow::Result<TcpListener> {
-    let listen = || {
-        let listener = TcpListener::bind(address)?;
-        let socket = SockRef::from(&listener);
-        socket.set_tcp_nodelay(true)?;
-        socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(PEER_TIMEOUT))?;
-        #[cfg(target_os = "linux")]
-        socket.set_tcp_user_timeout(Some(PEER_TIMEOUT))?;
-        socket.listen(BACKLOG)?;
-        std::io::Result::Ok(listener)
-    };
-    listen().with_context(|| format!("{flag}: cannot listen on {address}"))
+    // A protected connection is never closed to make room, so the kernel must notice a vanished peer.
+    let probe_peers =
+        |socket: &Socket| socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(PEER_TIMEOUT));
+    listener::bind(address, probe_peers).with_context(|| format!("{flag}: cannot listen on {address}"))
 }
 
 /// The open connections of one server.
@@ -119,11 +108,7 @@ pub(super) fn serve(
     shutdown_timeout: Duration,
     routes: impl Fn(&mut ServiceConfig) + Clone + Send + 'static,
 ) -> std::io::Result<Server> {
-    let builder = Server::build()
-        .workers(1)
-        .max_concurrent_connections(connections.limit)
-        .shutdown_timeout(shutdown_timeout.as_secs().saturating_add(1))
-        .disable_signals();
+    let builder = listener::server(1, connections.limit, shutdown_timeout);
     let shutdown = builder.graceful_shutdown_signal();
     let start_worker = move || {
         let shutdown = shutdown.clone();
