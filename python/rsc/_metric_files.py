@@ -17,11 +17,12 @@ from . import _native
 from ._metrics import HELP, Sample
 
 try:
+    # This module is internal, so any release of `prometheus_client` may change it.
     from prometheus_client.mmap_dict import MmapedDict, mmap_key
-except ImportError:
-    _is_installed = False
+except ImportError as error:
+    _import_error: ImportError | None = error
 else:
-    _is_installed = True
+    _import_error = None
 
 _INTERVAL = 1.0
 # The mode `liveall` keeps each process's gauges apart, and lets their file disappear in a scrape.
@@ -46,9 +47,17 @@ class MetricFiles:
 
     @classmethod
     def from_environment(cls) -> Self | None:
-        """Returns `None` unless `prometheus_client` is in multiprocess mode."""
+        """Returns `None` unless `prometheus_client` is in multiprocess mode and can be used."""
         directory = os.environ.get("PROMETHEUS_MULTIPROC_DIR")
-        return cls(Path(directory).absolute()) if directory and _is_installed else None
+        if not directory:
+            return None
+        if _import_error:
+            logging.getLogger("rsc").warning(
+                "metrics are not exported: failed to import prometheus_client's multiprocess mode",
+                exc_info=_import_error,
+            )
+            return None
+        return cls(Path(directory).absolute())
 
     def update_regularly(self) -> None:
         while True:
