@@ -129,8 +129,8 @@ impl RetentionResponse {
 pub struct RetentionHolder {
     /// The group, which may be unknown to the coordinator.
     pub consumer_group: String,
-    /// `UNDELIVERED`, `PENDING`, `GROUP_MISSING` or `SEEKING`.
-    pub reason: String,
+    /// Why it holds back the shards.
+    pub reason: RetentionHoldReason,
     /// The oldest message that it needs, or the cursor that its seek will set.
     pub oldest_id: EntryId,
     /// Milliseconds since that message left the window. 0 if the reason is `SEEKING`.
@@ -145,6 +145,21 @@ pub struct RetentionHolder {
     pub seek_to: Option<Position>,
     /// The shards that it holds back.
     pub shards: Vec<ShardRef>,
+}
+
+/// The reason why a Redis consumer group holds back retention.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub enum RetentionHoldReason {
+    /// A coordinated group is missing from the shard, and would start at the message.
+    GroupMissing,
+    /// The group has not acknowledged the message.
+    Pending,
+    /// A seek may move the group's cursor back to the message.
+    Seeking,
+    /// The group has not read the message.
+    Undelivered,
 }
 
 /// Body of `DELETE /streams/{p}`.
@@ -295,7 +310,7 @@ impl DeadLetterRequest {
 
 /// The result of a redrive or purge.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DeadLetterResponse {
     /// The Redis key of the dead-letter stream.
@@ -304,18 +319,11 @@ pub struct DeadLetterResponse {
     pub dry_run: bool,
     /// Number of dead letters redriven or purged.
     pub count: u64,
-    /// Those that a redrive publishes behind a newer message of their key.
-    pub out_of_order: u64,
-    /// Those for which that could not be ruled out.
-    pub maybe_out_of_order: u64,
-    /// Both counts as text.
+    /// For a redrive of any messages, the warning that they follow newer ones.
     pub warnings: Vec<String>,
     /// In a dry run, the 20 most frequent errors. Needs the `MESSAGES` role.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub errors: Vec<ErrorCount>,
-    /// The first 256 bytes of up to 20 keys that are out of order. Needs the `MESSAGES` role.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub out_of_order_keys: Vec<FieldText>,
     /// In a dry run, the request fields that limit the real request to the counted dead letters.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub confirm_with: Option<DeadLetterLimit>,
@@ -331,9 +339,9 @@ pub struct DeadLetterLimit {
 }
 
 impl DeadLetterResponse {
-    /// Removes the keys and the errors.
+    /// Removes the errors.
     #[must_use]
     pub fn without_message_data(self) -> Self {
-        DeadLetterResponse { errors: Vec::new(), out_of_order_keys: Vec::new(), ..self }
+        DeadLetterResponse { errors: Vec::new(), ..self }
     }
 }

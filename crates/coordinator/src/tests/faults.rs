@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
 use rsc_core::{RoutingState, ScanReply, ScanRequest, ShardFence, ShardSet, StoreVersion, Tombstone, Write};
+use rsc_protocol::instance::StoreType;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::pending::ShardReport;
@@ -306,7 +307,7 @@ impl HealthCheck for FaultyStore {
         Ok(AccessCheck::default())
     }
 
-    fn kind(&self) -> &'static str {
+    fn kind(&self) -> StoreType {
         self.inner.kind()
     }
 }

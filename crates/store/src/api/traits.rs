@@ -9,6 +9,7 @@ use std::ops::RangeInclusive;
 
 use async_trait::async_trait;
 use rsc_core::{RoutingState, ShardSet, StoreVersion, Tombstone, Write};
+use rsc_protocol::instance::StoreType;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{GroupKey, Timestamp};
 
@@ -278,7 +279,7 @@ pub trait StreamAdmin: Send + Sync + 'static {
     /// Atomically checks that a shard is drained and deletes its stream. Idempotent.
     ///
     /// If messages and dangling entries alternate more than about 5,000 times, the result is
-    /// [`PendingUndecided`](crate::BlockReason::PendingUndecided) until those entries are
+    /// [`PendingUndecided`](rsc_protocol::resize::BlockReason::PendingUndecided) until those entries are
     /// acknowledged.
     ///
     /// `not_after` is a deadline on the shard server's clock. It prevents a delayed command from
@@ -312,6 +313,6 @@ pub trait HealthCheck: Send + Sync + 'static {
     /// Covers the keys, shards and shard fences of `groups`. Writes only to a temporary probe key.
     async fn check_access(&self, groups: &[GroupKey]) -> Result<AccessCheck, StoreError>;
 
-    /// `redis` or `memory`.
-    fn kind(&self) -> &'static str;
+    /// Returns where the metadata is kept.
+    fn kind(&self) -> StoreType;
 }

@@ -15,7 +15,7 @@ use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::args::{ChangeArguments, CommonArguments};
 use crate::admin::error::CommandResult;
 use crate::admin::output::format::{
-    Field, NONE, duration, escaped, field, or_none, or_unknown, plain, state, unknown, wire_name,
+    Field, NONE, Tone, duration, escaped, field, or_none, or_unknown, plain, toned, unknown, wire_name,
 };
 use crate::admin::output::screen::Screen;
 use crate::admin::output::table::TableBuilder;
@@ -98,8 +98,7 @@ pub(crate) async fn lag(client: &Client, screen: &Screen, arguments: &LagArgumen
         "STREAM", "GROUP", "STATUS", "LAG", "UNREAD", "PENDING", "LENGTH", "OLDEST", "IN/S", "ACK/S", "DEAD",
         "SAMPLED",
     ];
-    let mut table =
-        TableBuilder::new(screen, &names).optional(&["LENGTH", "UNREAD", "IN/S", "PENDING", "ACK/S", "DEAD"]);
+    let mut table = TableBuilder::new(screen, &names);
     for group in &list.groups {
         let names = [field(&group.stream_prefix), field(&group.consumer_group), status(group)];
         let rest = [
@@ -148,9 +147,7 @@ fn print_shards(screen: &Screen, mut group: GroupLag, sort: Option<Column>) -> C
     let mut table = TableBuilder::new(
         screen,
         &["SHARD", "OWNER", "LAG", "UNREAD", "PENDING", "LENGTH", "OLDEST", "NOTE"],
-    )
-    .abbreviated(&["OWNER"])
-    .optional(&["LENGTH", "UNREAD", "PENDING"]);
+    );
     for shard in &group.shards {
         let names = [plain(shard.shard_index), or_none(shard.owner.as_ref())];
         table.row(names.into_iter().chain(backlog_fields(shard.backlog)).chain([note(shard)]));
@@ -164,10 +161,10 @@ fn print_shards(screen: &Screen, mut group: GroupLag, sort: Option<Column>) -> C
 /// Returns the most important remark about a shard.
 fn note(shard: &ShardLag) -> Field {
     match shard.problem {
-        Some(problem) => state(&wire_name(problem)),
-        None if shard.paused => state("paused"),
-        None if shard.waiting => state("waiting"),
-        None if shard.hot => state("hot"),
+        Some(problem) => toned(wire_name(problem), Tone::Waiting),
+        None if shard.paused => toned("paused", Tone::Waiting),
+        None if shard.waiting => toned("waiting", Tone::Waiting),
+        None if shard.hot => toned("hot", Tone::Waiting),
         None => plain(NONE),
     }
 }

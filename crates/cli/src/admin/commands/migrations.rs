@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
 use rsc_protocol::Timestamp;
-use rsc_protocol::resize::{DrainRow, DrainWait, MigrationResponse, MigrationsResponse};
+use rsc_protocol::resize::{DrainRow, DrainWait, MigrationResponse, MigrationState, MigrationsResponse};
 use serde_json::{Value, json};
 
 use super::drains::{DrainSummary, ShardKeys, describe_reader};
@@ -14,7 +14,7 @@ use super::problems;
 use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::args::CommonArguments;
 use crate::admin::error::CommandResult;
-use crate::admin::output::format::{escaped, field, migration_state, plain, ranges, state};
+use crate::admin::output::format::{Field, Tone, escaped, field, migration_state, plain, ranges, toned};
 use crate::admin::output::screen::Screen;
 use crate::admin::output::table::TableBuilder;
 use crate::process::time::{due, local_time};
@@ -63,11 +63,7 @@ pub(crate) async fn migrations(
     }
     let names =
         ["GROUP", "MIGRATION", "SHARDS", "STATE", "DRAINING", "RETIRED", "STARTED", "REQUESTER", "REASON"];
-    let mut table = TableBuilder::new(screen, &names)
-        .wrappable(&[("DRAINING", 12), ("RETIRED", 12), ("REASON", 20)])
-        .abbreviated(&["MIGRATION"])
-        .optional(&["DRAINING", "REASON", "REQUESTER", "RETIRED", "STARTED"])
-        .required_if_filled(&["DRAINING"]);
+    let mut table = TableBuilder::new(screen, &names).wrappable(&["REASON"]);
     let mut all = Vec::new();
     for (group, response) in responses {
         let list = response.value;
@@ -76,7 +72,7 @@ pub(crate) async fn migrations(
                 field(group),
                 field(&row.resharding_id),
                 plain(describe_change(row)),
-                state(migration_state(row)),
+                state_field(row),
                 plain(ranges(&row.draining_shards.iter().map(|shard| shard.shard_index).collect())),
                 plain(ranges(&row.retired_shards.iter().map(|shard| shard.shard_index).collect())),
                 plain(row.created_at),
@@ -95,6 +91,15 @@ pub(crate) async fn migrations(
         lines.extend(problems::describe_groups(&problems::fetch_for_resize(client, stream).await));
     }
     problems::print(screen, &lines)
+}
+
+fn state_field(migration: &MigrationResponse) -> Field {
+    let tone = match migration.state {
+        MigrationState::Active => Tone::Good,
+        MigrationState::Deprecated | MigrationState::RolledBack => Tone::Dim,
+        MigrationState::Preparing | MigrationState::Draining | MigrationState::RollingBack => Tone::Waiting,
+    };
+    toned(migration_state(migration), tone)
 }
 
 /// Returns `4 -> 6` for a resize, and otherwise the purpose of the migration.

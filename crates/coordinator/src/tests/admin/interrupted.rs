@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use rsc_protocol::instance::ActorState;
 use rsc_protocol::keys::Keys;
 use rsc_store::{GroupIndex, MemoryStore};
 
@@ -206,12 +207,12 @@ fn repeated_lock_timeouts_mark_group_unhealthy() {
         member.heartbeat_ok(&coordinator, &orders()).await;
         let mutex = Keys::default().mutex(&orders());
         hold_mutex(&store, &mutex);
-        for expected in ["IDLE", "IDLE", "UNHEALTHY"] {
+        for expected in [ActorState::Idle, ActorState::Idle, ActorState::Unhealthy] {
             member.heartbeat(&coordinator, &orders()).await.unwrap();
             assert_eq!(coordinator.queries().actor(&orders()).await.unwrap().state, expected);
         }
         release_mutex(&store, &mutex);
         member.heartbeat_ok(&coordinator, &orders()).await;
-        assert_eq!(coordinator.queries().actor(&orders()).await.unwrap().state, "IDLE");
+        assert_eq!(coordinator.queries().actor(&orders()).await.unwrap().state, ActorState::Idle);
     });
 }
