@@ -83,7 +83,7 @@ delivery: redis ## Account for every message through crashes and random operatio
 failover: redis ## Account for every message through failovers on Redis 8.8 and Valkey; needs micromamba
 	scripts/test failover
 
-parking: redis ## Run the scheduler on many random schedules, and park a million messages
+parking: redis ## Simulate the scheduler on many more schedules, and park a million messages
 	$(CARGO) test --locked --release --workspace --lib -- --ignored schedule::simulation
 	$(CARGO) test --locked --release --workspace --test client -- --ignored consumer::parking
 

@@ -62,3 +62,22 @@ def test_documented_consumer_handles_each_documented_producer(
 
     consumer.process.send_signal(signal.SIGTERM)
     consumer.finish()
+
+
+def test_documented_rate_limit_lets_other_tenants_pass_a_flood(
+    servers: Servers, new_stream: Callable[..., Stream]
+) -> None:
+    flood = 2_000
+    stream = new_stream(group="billing")
+    with stream.producer() as producer:
+        producer.publish_batch((f"flood-{n}", {"tenant": "flood"}) for n in range(flood))
+        producer.publish("other", {"tenant": "other"})
+    consumer = start(servers, snippet(GUIDE, 4), stream)
+
+    consumer.wait_for("other {'tenant': 'other'}")
+    before_other = consumer.log.read_text().split("other {")[0]
+    assert before_other.count("flood-") < flood / 2
+    consumer.wait_for("flood-300 ")
+
+    consumer.process.send_signal(signal.SIGTERM)
+    consumer.finish()

@@ -49,7 +49,7 @@ pub(super) struct ConsumerArguments {
     #[arg(long, value_enum, default_value_t = FailureModeArg::RetryInPlace, help_heading = FAILURES)]
     failure_mode: FailureModeArg,
     /// Maximum number of messages read ahead per shard [default: 128, and up to 10000 while all
-    /// buffered keys are busy]
+    /// buffered keys are running]
     #[arg(long, value_name = "N", help_heading = TUNING)]
     read_ahead: Option<usize>,
     /// Memory for messages that are read ahead or being handled

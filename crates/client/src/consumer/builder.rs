@@ -170,7 +170,8 @@ impl ConsumerBuilder {
 
     /// Sets how many handler calls run at the same time, from 1 to 1000. Default: 1.
     ///
-    /// It does not affect how many shards the consumer is assigned.
+    /// Retries occupy at most three quarters of them, so that messages which keep timing out leave room
+    /// for other keys. It does not affect how many shards the consumer is assigned.
     pub fn concurrency(mut self, handlers: u32) -> Self {
         self.options.concurrency = handlers;
         self
@@ -196,7 +197,7 @@ impl ConsumerBuilder {
     /// Sets the maximum number of messages read ahead per shard, from 1 to 10000.
     ///
     /// By default a shard reads 128 messages ahead, and up to 10000 while handlers are idle because
-    /// all buffered keys are busy. Messages behind a blocked key stay in Redis and do not count.
+    /// all buffered keys are running. The messages of a blocked or busy key do not count.
     pub fn read_ahead(mut self, messages: usize) -> Self {
         self.options.read_ahead = messages;
         self.options.max_buffered = messages;
@@ -208,8 +209,8 @@ impl ConsumerBuilder {
     /// The shards share it equally. A message that exceeds its shard's share is read on its own.
     /// Redis cannot limit a reply by size, so a sudden increase in message size briefly exceeds it.
     ///
-    /// Messages behind a blocked key stay in Redis. The consumer keeps about 100 bytes for each of up to
-    /// a million of them, in addition to this limit.
+    /// The backlog of a blocked or busy key stays in Redis. The consumer keeps about 100 bytes for each
+    /// of up to a million such messages, in addition to this limit.
     pub fn max_buffer_bytes(mut self, bytes: usize) -> Self {
         self.options.max_buffer_bytes = bytes;
         self
@@ -448,6 +449,9 @@ impl ConsumerBuilder {
     /// [`concurrency`](Self::concurrency) and [`handler_timeout`](Self::handler_timeout) do not
     /// limit how many deliveries the application holds, or for how long. However, a delivery that is
     /// older than `handler_timeout` stops being current when its shard is revoked.
+    ///
+    /// Batches of retries are limited to three quarters of the batches that the application can work on
+    /// at once. That is `concurrency` if it is above 1, and otherwise the most that it has asked for.
     ///
     /// # Errors
     /// See [`start`](Self::start).
