@@ -61,7 +61,8 @@ async fn reports_stalled_drain() {
     wait_until("the stall is detected", async || {
         members[0].heartbeat().await;
         explained = cli.run(&["explain", "orders", "g"]).await.expect_success().stdout;
-        explained.contains("RESIZE_BLOCKED")
+        // The two shards can be found stalled in different samples.
+        explained.contains("is not draining shards 2-3")
     })
     .await;
     members[0].heartbeat().await;
