@@ -18,6 +18,7 @@ use crate::data::retention_holders::HeldRetention;
 use crate::data::worker::RetentionWorker;
 use crate::groups::GroupAdmin;
 use crate::health::Health;
+use crate::lag::filling::MemoryReporting;
 use crate::lag::sampler::{Sampler, Sampling};
 use crate::memory::MemoryCheck;
 use crate::query::Queries;
@@ -154,7 +155,10 @@ impl Coordinator {
             return;
         }
         runtime.start_job(FenceCheck::new(Arc::clone(&self.resizes)));
-        runtime.start_job(MemoryCheck::new(Arc::clone(&self.data), Arc::clone(&self.sampler)));
+        let memory_check = MemoryCheck::new(Arc::clone(&self.data));
+        let reading = memory_check.subscribe();
+        runtime.start_job(memory_check);
+        runtime.start_job(MemoryReporting::new(Arc::clone(&self.sampler), Arc::clone(&self.data), reading));
         if !self.settings().lag.sample_interval.is_zero() {
             runtime.start_job(Sampling::new(Arc::clone(&self.sampler)));
         }

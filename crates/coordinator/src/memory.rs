@@ -1,16 +1,18 @@
 //! Polls the memory of the Redis nodes (protocol: "Redis memory").
 //!
-//! Each reading has two uses. [`pressure`] frees a node that is short of memory, and the sampler
-//! reports what fills a node that could not be freed.
+//! Each reading has two uses. [`pressure`] trims a node that is short of memory at once. A separate
+//! job reports what fills a node, because its many reads must not delay trimming.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use rsc_actors::runtime::Job;
+use rsc_store::NodeMemory;
+use tokio::sync::watch;
 
 use crate::data::DataOperations;
-use crate::data::pressure::{self, Relief};
-use crate::lag::sampler::Sampler;
+use crate::data::pressure::{self, TrimOutcome};
 
 /// At 1% of `maxmemory` a second, a node is full 20 s after default retention starts to shrink.
 const MIN_DELAY: Duration = Duration::from_secs(1);
@@ -19,16 +21,25 @@ const MAX_DELAY: Duration = Duration::from_secs(3);
 const IDLE_DELAY_FACTOR: u32 = 10;
 const MAX_IDLE_DELAY: Duration = Duration::from_secs(10);
 
+/// The memory use of each Redis master. Empty before the first poll, and after one that failed.
+pub(crate) type MemoryReading = BTreeMap<String, NodeMemory>;
+
 /// Costs one `INFO` per node, and further reads only while a node is short of memory.
 pub(crate) struct MemoryCheck {
     data: Arc<DataOperations>,
-    sampler: Arc<Sampler>,
-    last_relief: Relief,
+    reading: watch::Sender<MemoryReading>,
+    last_trim: TrimOutcome,
 }
 
 impl MemoryCheck {
-    pub(crate) fn new(data: Arc<DataOperations>, sampler: Arc<Sampler>) -> Self {
-        MemoryCheck { data, sampler, last_relief: Relief::NothingToTrim }
+    pub(crate) fn new(data: Arc<DataOperations>) -> Self {
+        let reading = watch::Sender::new(MemoryReading::new());
+        MemoryCheck { data, reading, last_trim: TrimOutcome::NothingToTrim }
+    }
+
+    /// Returns a receiver of the latest reading.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<MemoryReading> {
+        self.reading.subscribe()
     }
 }
 
@@ -43,19 +54,15 @@ impl Job for MemoryCheck {
         let nodes = nodes
             .inspect_err(|error| tracing::debug!(%error, "failed to check the memory of Redis"))
             .unwrap_or_default();
-        // Trimming must not wait for the report, nor the report for a long trim.
-        let (relief, ()) = tokio::join!(
-            pressure::relieve(&self.data, &nodes),
-            self.sampler.report_memory(messages, &self.data, &nodes)
-        );
-        self.last_relief = relief;
+        self.reading.send_replace(nodes.clone());
+        self.last_trim = pressure::trim(&self.data, &nodes).await;
     }
 
     async fn wait(&self, last_pass: Duration) {
-        let delay = match self.last_relief {
+        let delay = match self.last_trim {
             // A real backlog keeps a node short of memory, and each check then inspects all its shards.
-            Relief::NothingToTrim => (last_pass * IDLE_DELAY_FACTOR).clamp(MIN_DELAY, MAX_IDLE_DELAY),
-            Relief::Trimmed | Relief::Failed => last_pass.clamp(MIN_DELAY, MAX_DELAY),
+            TrimOutcome::NothingToTrim => (last_pass * IDLE_DELAY_FACTOR).clamp(MIN_DELAY, MAX_IDLE_DELAY),
+            TrimOutcome::Trimmed | TrimOutcome::Failed => last_pass.clamp(MIN_DELAY, MAX_DELAY),
         };
         tokio::time::sleep(delay).await;
     }

@@ -31,35 +31,35 @@ const MUTEX_NAME: &str = ".";
 
 /// The result of an attempt to free memory.
 #[derive(Clone, Copy)]
-pub(crate) enum Relief {
+pub(crate) enum TrimOutcome {
     NothingToTrim,
     Trimmed,
     Failed,
 }
 
 /// Trims acknowledged messages on those of `nodes` that are short of memory.
-pub(crate) async fn relieve(data: &DataOperations, nodes: &BTreeMap<String, NodeMemory>) -> Relief {
-    try_relieve(data, nodes).await.unwrap_or_else(|error| {
+pub(crate) async fn trim(data: &DataOperations, nodes: &BTreeMap<String, NodeMemory>) -> TrimOutcome {
+    try_trim(data, nodes).await.unwrap_or_else(|error| {
         report("*", "trim", Err(error));
-        Relief::Failed
+        TrimOutcome::Failed
     })
 }
 
-async fn try_relieve(data: &DataOperations, nodes: &BTreeMap<String, NodeMemory>) -> Result<Relief> {
+async fn try_trim(data: &DataOperations, nodes: &BTreeMap<String, NodeMemory>) -> Result<TrimOutcome> {
     let messages = data.storage.messages()?;
     if !nodes.values().any(is_short) {
-        return Ok(Relief::NothingToTrim);
+        return Ok(TrimOutcome::NothingToTrim);
     }
     let mut candidates = BTreeMap::new();
     for (node, sizes) in shards_on_short_nodes(data, nodes).await? {
         candidates.insert(node, find_candidates(messages, sizes).await);
     }
     if candidates.values().all(Vec::is_empty) {
-        return Ok(Relief::NothingToTrim);
+        return Ok(TrimOutcome::NothingToTrim);
     }
-    let Some(_guard) = data.runtime.shutdown.try_guard() else { return Ok(Relief::NothingToTrim) };
+    let Some(_guard) = data.runtime.shutdown.try_guard() else { return Ok(TrimOutcome::NothingToTrim) };
     data.locks.locked(MUTEX_NAME, |_| free_nodes(data, candidates)).await?;
-    Ok(Relief::Trimmed)
+    Ok(TrimOutcome::Trimmed)
 }
 
 fn is_short(memory: &NodeMemory) -> bool {

@@ -7,7 +7,9 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
+use std::time::Duration;
 
+use rsc_actors::runtime::Job;
 use rsc_core::ShardSet;
 use rsc_protocol::keys::{dead_letter_key, shard_key};
 use rsc_protocol::lag::Backlog;
@@ -15,10 +17,12 @@ use rsc_protocol::memory::FillingNode;
 use rsc_protocol::problems::{Problem, ProblemKind, Severity};
 use rsc_protocol::{GroupKey, format_bytes};
 use rsc_store::{MessageStore, NodeMemory};
+use tokio::sync::watch;
 
 use super::memory_holders::{self, Contents, RetentionKind, Usage};
 use super::sampler::{Sample, Sampler};
 use crate::data::DataOperations;
+use crate::memory::MemoryReading;
 
 /// Default retention works from 80%, so a node that reaches this has messages that it cannot remove.
 const FILLING_PERCENT: u128 = 90;
@@ -27,10 +31,48 @@ const MAX_STREAMS: usize = 5;
 /// The dead-letter streams that are measured on one node.
 const MAX_DEAD_LETTER_STREAMS: usize = 20;
 
+/// Builds the report from the latest reading after every round of samples, and during a long round.
+pub(crate) struct MemoryReporting {
+    sampler: Arc<Sampler>,
+    data: Arc<DataOperations>,
+    reading: watch::Receiver<MemoryReading>,
+}
+
+impl MemoryReporting {
+    pub(crate) fn new(
+        sampler: Arc<Sampler>,
+        data: Arc<DataOperations>,
+        reading: watch::Receiver<MemoryReading>,
+    ) -> Self {
+        MemoryReporting { sampler, data, reading }
+    }
+}
+
+impl Job for MemoryReporting {
+    const NAME: &'static str = "memory_reporting";
+
+    async fn run_once(&mut self) {
+        let Ok(messages) = self.sampler.storage.messages() else { return };
+        // Holding the borrow during the report would block the next poll.
+        let nodes = self.reading.borrow().clone();
+        self.sampler.report_memory(messages, &self.data, nodes).await;
+    }
+
+    async fn wait(&self, _last_pass: Duration) {
+        let sample_interval = self.sampler.settings.sample_interval;
+        let max_wait = if sample_interval.is_zero() {
+            self.sampler.storage.settings.index_refresh_interval
+        } else {
+            sample_interval.saturating_mul(2)
+        };
+        let _ = tokio::time::timeout(max_wait, self.sampler.round_finished.notified()).await;
+    }
+}
+
 /// The result of the latest check. Empty if it failed.
 #[derive(Default)]
 pub(super) struct MemoryReport {
-    nodes: BTreeMap<String, NodeMemory>,
+    nodes: MemoryReading,
     /// The fullest node first.
     filling: Vec<Filling>,
 }
@@ -42,7 +84,7 @@ struct Filling {
 }
 
 impl Sampler {
-    /// Returns the memory use of each Redis master, as of the latest check.
+    /// Returns the memory use of each Redis master, as of the latest report.
     #[must_use]
     pub fn node_memory(&self) -> BTreeMap<String, NodeMemory> {
         self.memory.read().nodes.clone()
@@ -73,14 +115,9 @@ impl Sampler {
     }
 
     /// Replaces the report with one about `nodes`.
-    pub(crate) async fn report_memory(
-        &self,
-        messages: &dyn MessageStore,
-        data: &DataOperations,
-        nodes: &BTreeMap<String, NodeMemory>,
-    ) {
+    async fn report_memory(&self, messages: &dyn MessageStore, data: &DataOperations, nodes: MemoryReading) {
         let mut filling = Vec::new();
-        for (node, memory) in nodes {
+        for (node, memory) in &nodes {
             let NodeMemory::Limited { used_bytes, max_bytes } = *memory else { continue };
             let percent = percent_used(used_bytes, max_bytes);
             if percent < FILLING_PERCENT {
@@ -111,7 +148,7 @@ impl Sampler {
             filling.push(Filling { report, streams });
         }
         filling.sort_by_key(|node| Reverse(percent_used(node.report.used_bytes, node.report.max_bytes)));
-        let report = MemoryReport { nodes: nodes.clone(), filling };
+        let report = MemoryReport { nodes, filling };
         log_changes(&self.memory.read(), &report);
         *self.memory.write() = report;
     }

@@ -7,7 +7,7 @@
 //! read nothing from Redis.
 
 mod drains;
-mod filling;
+pub(crate) mod filling;
 mod history;
 mod idle;
 mod memory_holders;

@@ -18,6 +18,7 @@ use rsc_protocol::pending::ShardReport;
 use rsc_protocol::problems::Problem;
 use rsc_protocol::{GroupKey, StoreRevision, Timestamp};
 use rsc_store::{MessageStore, SampleOptions, ShardSample};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::drains::{self, StalledDrain, Unmanaged};
@@ -43,6 +44,8 @@ pub struct Sampler {
     pub(super) settings: LagSettings,
     pub(super) groups: DashMap<GroupKey, Entry>,
     pub(super) memory: RwLock<MemoryReport>,
+    /// Wakes the memory report, which uses the samples.
+    pub(super) round_finished: Notify,
     /// The time until which past reads have used up the budget.
     spent_until: Mutex<Instant>,
 }
@@ -63,6 +66,7 @@ impl Job for Sampling {
 
     async fn run_once(&mut self) {
         self.sampler.round().await;
+        self.sampler.round_finished.notify_one();
     }
 
     async fn wait(&self, last_pass: Duration) {
@@ -214,6 +218,7 @@ impl Sampler {
             catalog,
             groups: DashMap::new(),
             memory: RwLock::default(),
+            round_finished: Notify::new(),
             spent_until: Mutex::new(Instant::now()),
         }
     }

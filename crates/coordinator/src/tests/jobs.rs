@@ -5,6 +5,7 @@ use std::time::Duration;
 use rsc_protocol::keys::fence_key;
 
 use crate::data::worker::RetentionWorker;
+use crate::lag::filling::MemoryReporting;
 use crate::lag::sampler::Sampling;
 use crate::memory::MemoryCheck;
 use crate::query::health::HealthScan;
@@ -79,9 +80,10 @@ fn one_memory_poll_serves_the_report_and_default_retention() {
         let store = FaultyStore::new(server.store());
         let coordinator = start(long_lease("a"), &store);
         create(&coordinator, &orders(), 1).await;
-        let mut check = MemoryCheck::new(Arc::clone(coordinator.data()), Arc::clone(&coordinator.sampler));
+        let (mut check, mut reporting) = memory_jobs(&coordinator);
         let calls = store.all_calls();
         check.run_once().await;
+        reporting.run_once().await;
         assert_eq!(store.all_calls(), calls + 1, "a node with enough memory costs one read");
         assert_eq!(coordinator.lag().node_memory().len(), 1);
 
@@ -91,15 +93,45 @@ fn one_memory_poll_serves_the_report_and_default_retention() {
         let used_bytes: u64 = server.info("memory").unwrap()["used_memory"].parse().unwrap();
         server.exec(&["CONFIG", "SET", "maxmemory", &(used_bytes * 100 / 95).to_string()]);
         check.run_once().await;
-        assert_eq!(coordinator.lag().filling_nodes(|_| true).len(), 1);
         assert!(server.query::<u64>(&["XLEN", "orders:0"]) < 10_000);
+        assert_eq!(coordinator.lag().filling_nodes(|_| true), [], "the check builds no report");
+        reporting.run_once().await;
+        assert_eq!(coordinator.lag().filling_nodes(|_| true).len(), 1);
         check.run_once().await;
+        reporting.run_once().await;
         assert_eq!(coordinator.lag().filling_nodes(|_| true), []);
 
         store.fail_next("memory_by_node", Fault::NotSent);
         check.run_once().await;
+        reporting.run_once().await;
         assert!(coordinator.lag().node_memory().is_empty(), "old figures are not reported");
     });
+}
+
+#[test]
+fn memory_report_waits_for_a_round_of_samples_or_two_intervals() {
+    with_paused_clock(async {
+        let mut settings = settings("a");
+        settings.lag.sample_interval = Duration::from_secs(5);
+        let coordinator = start(settings, &memory_store());
+        let (_check, reporting) = memory_jobs(&coordinator);
+        let seconds_until_due = async || {
+            let started = Instant::now();
+            reporting.wait(Duration::ZERO).await;
+            started.elapsed().as_secs()
+        };
+        assert_eq!(seconds_until_due().await, 10);
+        Sampling::new(Arc::clone(&coordinator.sampler)).run_once().await;
+        assert_eq!(seconds_until_due().await, 0);
+        assert_eq!(seconds_until_due().await, 10);
+    });
+}
+
+fn memory_jobs(coordinator: &Coordinator) -> (MemoryCheck, MemoryReporting) {
+    let check = MemoryCheck::new(Arc::clone(coordinator.data()));
+    let sampler = Arc::clone(&coordinator.sampler);
+    let reporting = MemoryReporting::new(sampler, Arc::clone(coordinator.data()), check.subscribe());
+    (check, reporting)
 }
 
 #[test]
