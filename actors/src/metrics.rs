@@ -150,7 +150,7 @@ pub(crate) fn decide_panicked() {
     counter!("rsc_decide_panic_total").increment(1);
 }
 
-/// Counts a group actor restarted after a panic.
+/// Counts a group actor or a job restarted after a panic.
 pub(crate) fn restarted() {
     counter!("rsc_actor_restart_total").increment(1);
 }

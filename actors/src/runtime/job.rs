@@ -44,6 +44,7 @@ pub(super) async fn repeat<J: Job>(mut job: J, terminating: impl Future<Output =
 async fn timed_pass<J: Job>(job: &mut J) -> Duration {
     let started = Instant::now();
     if AssertUnwindSafe(job.run_once()).catch_unwind().await.is_err() {
+        crate::metrics::restarted();
         tracing::error!(job = J::NAME, "background job panicked");
     }
     started.elapsed()

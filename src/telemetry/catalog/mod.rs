@@ -228,7 +228,7 @@ const ACTORS: &[Metric] = define! {
     Gauge rsc_actor_groups() "Group actors in this process.";
     Gauge rsc_actor_queue_depth() "Requests queued for all groups.";
     Gauge rsc_long_polls() "Heartbeats parked until their assignment changes.";
-    Counter rsc_actor_restart_total() "Group actors restarted after a crash.";
+    Counter rsc_actor_restart_total() "Group actors and background jobs restarted after a panic.";
     Counter rsc_txn_total(outcome)
         "Batch transactions: `done`, `deleted`, `not_found`, `busy`, `conflict`, `unavailable`, \
          `missing`, `corrupt`, `panicked`.";
