@@ -63,7 +63,8 @@ pub(crate) async fn migrations(
     }
     let names =
         ["GROUP", "MIGRATION", "SHARDS", "STATE", "DRAINING", "RETIRED", "STARTED", "REQUESTER", "REASON"];
-    let mut table = TableBuilder::new(screen, &names).wrappable(&["REASON"]);
+    let mut table =
+        TableBuilder::new(screen, &names).wrappable(&["REASON"]).shard_ranges(&["DRAINING", "RETIRED"]);
     let mut all = Vec::new();
     for (group, response) in responses {
         let list = response.value;

@@ -216,7 +216,7 @@ fn member_table(screen: &Screen, members: &Members) -> CommandResult {
         "LAST HEARTBEAT",
         "NAME",
     ];
-    let mut table = TableBuilder::new(screen, &names);
+    let mut table = TableBuilder::new(screen, &names).shard_ranges(&["ASSIGNED", "PENDING", "REVOKING"]);
     let mut rows: Vec<_> = members.members.iter().collect();
     rows.sort_by_key(|member| !member.state.is_live());
     for member in rows {

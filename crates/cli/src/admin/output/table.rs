@@ -1,8 +1,8 @@
 //! Tables for terminals and pipes.
 //!
-//! Every value is printed in full. On a terminal, only text columns wrap, and only between words, so
-//! that IDs and keys can be copied. If that is not enough, each row is printed as a list of labelled
-//! values. Piped output has one line per row.
+//! Every value is printed in full. On a terminal, only text and shard ranges wrap, and no word that
+//! could be an ID is split, so that IDs and keys can be copied. If that is not enough, each row is
+//! printed as a list of labelled values. Piped output has one line per row.
 
 use comfy_table::{Cell, Color, ColumnConstraint, ContentArrangement, Table, Width, presets};
 use unicode_width::UnicodeWidthStr;
@@ -15,6 +15,8 @@ use crate::admin::error::CommandResult;
 const GAP: u16 = 2;
 /// Text is hard to read in a narrower column.
 const MIN_TEXT_WIDTH: usize = 16;
+/// A longer word in a text column, such as a URL, may be split. A migration ID takes 44 columns.
+const MAX_ID_WIDTH: usize = 48;
 /// Starts all but the first line of a row that is printed as a list.
 const INDENT: &str = "  ";
 
@@ -26,19 +28,31 @@ pub(crate) struct TableBuilder {
 
 struct Column {
     header: String,
-    is_wrappable: bool,
+    /// The character at which values may wrap, or `None` if they must stay on one line.
+    delimiter: Option<char>,
 }
 
 impl TableBuilder {
     pub(crate) fn new(screen: &Screen, headers: &[&str]) -> Self {
-        let columns = headers.iter().map(|&header| Column { header: header.to_owned(), is_wrappable: false });
+        let columns = headers.iter().map(|&header| Column { header: header.to_owned(), delimiter: None });
         TableBuilder { screen: *screen, columns: columns.collect(), rows: Vec::new() }
     }
 
     /// Sets the text columns, which may wrap between words.
-    pub(crate) fn wrappable(mut self, headers: &[&str]) -> Self {
+    pub(crate) fn wrappable(self, headers: &[&str]) -> Self {
+        self.wrap_at(' ', headers)
+    }
+
+    /// Sets the columns of shard ranges, which may wrap at commas.
+    pub(crate) fn shard_ranges(self, headers: &[&str]) -> Self {
+        self.wrap_at(',', headers)
+    }
+
+    fn wrap_at(mut self, delimiter: char, headers: &[&str]) -> Self {
         for column in &mut self.columns {
-            column.is_wrappable = headers.contains(&column.header.as_str());
+            if headers.contains(&column.header.as_str()) {
+                column.delimiter = Some(delimiter);
+            }
         }
         self
     }
@@ -66,7 +80,7 @@ impl TableBuilder {
             let min_width = Width::Fixed(u16::try_from(min_width).unwrap_or(u16::MAX));
             column.set_constraint(ColumnConstraint::LowerBoundary(min_width));
         }
-        // A list is no narrower than two columns.
+        // With one or two columns, a list would save too little width to be worth its labels.
         if needed > usize::from(width) && self.columns.len() > 2 {
             let lists: Vec<String> = self.rows.iter().map(|row| self.list(row, width.into())).collect();
             return lists.join("\n");
@@ -88,44 +102,64 @@ impl TableBuilder {
         for (index, column) in table.column_iter_mut().enumerate() {
             let is_last = index + 1 == self.columns.len();
             column.set_padding((0, if is_last { 0 } else { GAP }));
+            if let Some(delimiter) = self.columns[index].delimiter {
+                column.set_delimiter(delimiter);
+            }
         }
         table
     }
 
-    /// Returns the width below which a column would split a value or, if it is wrappable, a word.
+    /// Returns the width below which a column would split a value or, if it is wrappable, an ID.
     fn min_width(&self, index: usize) -> usize {
         let column = &self.columns[index];
         let values = self.rows.iter().filter_map(|row| row.get(index)).map(|field| field.text.as_str());
         let texts = values.chain([column.header.as_str()]);
         let full_width = texts.clone().map(UnicodeWidthStr::width).max().unwrap_or(0);
-        if !column.is_wrappable {
-            return full_width;
-        }
-        let longest_word = texts.flat_map(|text| text.split(' ')).map(UnicodeWidthStr::width).max();
+        let Some(delimiter) = column.delimiter else { return full_width };
+        let word_widths = texts.flat_map(|text| text.split(delimiter)).map(UnicodeWidthStr::width);
+        let longest_word = word_widths.filter(|width| *width <= MAX_ID_WIDTH).max();
         longest_word.unwrap_or(0).max(MIN_TEXT_WIDTH).min(full_width)
     }
 
     /// Formats a row as `HEADER: value` items, with as many on each line as fit into `width`.
     fn list(&self, row: &[Field], width: usize) -> String {
         let gap = " ".repeat(GAP.into());
-        let mut lines: Vec<String> = Vec::new();
+        let mut list = String::new();
+        let mut line_width = 0;
         for (column, field) in self.columns.iter().zip(row) {
             let item = format!("{}: {}", column.header, field.text);
-            match lines.last_mut() {
-                None => lines.push(item),
-                Some(line) if line.width() + gap.len() + item.width() <= width => {
-                    line.push_str(&gap);
-                    line.push_str(&item);
-                }
-                Some(_) if column.is_wrappable => {
-                    let text = wrapped(&format!("{INDENT}{item}"), width, &INDENT.repeat(2));
-                    lines.extend(text.lines().map(str::to_owned));
-                }
-                Some(_) => lines.push(format!("{INDENT}{item}")),
-            }
+            let placed = if list.is_empty() {
+                item
+            } else if line_width + gap.len() + item.width() <= width {
+                format!("{gap}{item}")
+            } else if column.delimiter.is_some() {
+                format!("\n{}", wrapped(&format!("{INDENT}{item}"), width, &INDENT.repeat(2)))
+            } else {
+                format!("\n{INDENT}{item}")
+            };
+            line_width = match placed.rsplit_once('\n') {
+                Some((_, last_line)) => last_line.width(),
+                None => line_width + placed.width(),
+            };
+            // Colour codes take no space on the screen, so they are added after measuring.
+            let tone = if self.screen.has_color { field.tone } else { Tone::Plain };
+            list.push_str(&with_colored_value(placed, tone));
         }
-        lines.join("\n")
+        list
     }
+}
+
+/// Colours the value of a `HEADER: value` item, with the ANSI colours that [`cell`] selects.
+fn with_colored_value(item: String, tone: Tone) -> String {
+    let color: u8 = match tone {
+        Tone::Plain => return item,
+        Tone::Good => 10,
+        Tone::Waiting => 11,
+        Tone::Bad => 9,
+        Tone::Dim => 8,
+    };
+    let Some((header, value)) = item.split_once(':') else { return item };
+    format!("{header}:\x1b[38;5;{color}m{value}\x1b[39m")
 }
 
 /// Converts a field. The table ignores the colour unless its styling is enforced.
@@ -151,9 +185,13 @@ mod tests {
     const ERROR: &str = "the payment service at payments.example.com is down";
 
     fn render(width: Option<u16>) -> String {
+        render_error(ERROR, width)
+    }
+
+    fn render_error(error: &str, width: Option<u16>) -> String {
         let screen = Screen { output: Output::Text, has_color: false, width };
         let mut table = TableBuilder::new(&screen, &["ID", "KEY", "ERROR"]).wrappable(&["ERROR"]);
-        table.row([ID, KEY, ERROR].map(plain));
+        table.row([ID, KEY, error].map(plain));
         table.render()
     }
 
@@ -171,6 +209,41 @@ mod tests {
                 assert!(shown.contains(part), "{part} in {width}:\n{shown}");
             }
         }
+    }
+
+    #[test]
+    fn splits_a_word_only_if_it_is_too_long_for_an_id() {
+        let shown = render_error(&"x".repeat(200), Some(60));
+        assert!(shown.starts_with("ID  "), "{shown}");
+        assert!(shown.lines().all(|line| line.width() <= 60), "{shown}");
+        assert_eq!(shown.matches('x').count(), 200);
+
+        let migration_id = "reshard-78c49f3e-eee5-4b42-853a-c9b7e19cbccf";
+        assert!(render_error(migration_id, Some(60)).contains(migration_id));
+    }
+
+    #[test]
+    fn wraps_shard_ranges_at_commas() {
+        let shards: Vec<String> = (100..140).step_by(2).map(|shard| shard.to_string()).collect();
+        let screen = Screen { output: Output::Text, has_color: false, width: Some(60) };
+        let mut table = TableBuilder::new(&screen, &["ID", "KEY", "SHARDS"]).shard_ranges(&["SHARDS"]);
+        table.row([plain(ID), plain(KEY), plain(shards.join(","))]);
+        let shown = table.render();
+        assert!(shown.starts_with("ID  "), "{shown}");
+        assert!(shown.lines().all(|line| line.width() <= 60), "{shown}");
+        assert!(shards.iter().all(|shard| shown.contains(shard.as_str())), "{shown}");
+    }
+
+    #[test]
+    fn list_has_colors_that_take_no_width() {
+        let render_list = |has_color| {
+            let screen = Screen { output: Output::Text, has_color, width: Some(24) };
+            let mut table = TableBuilder::new(&screen, &["STATE", "EPOCH", "ID"]);
+            table.row([toned("FENCED", Tone::Bad), plain(7), plain(ID)]);
+            table.render()
+        };
+        assert_eq!(render_list(false), format!("STATE: FENCED  EPOCH: 7\n  ID: {ID}"));
+        assert_eq!(render_list(true), format!("STATE:\x1b[38;5;9m FENCED\x1b[39m  EPOCH: 7\n  ID: {ID}"));
     }
 
     #[test]
