@@ -1,7 +1,4 @@
 //! Accepts connections and runs HTTP/1.1 on them (protocol: "Connection limits").
-//!
-//! actix's `HttpServer` is not used: it limits only the first request head of a connection, and it
-//! stops accepting while too many connections or TLS handshakes are stalled.
 
 use std::net::SocketAddr;
 use std::rc::Rc;

@@ -60,7 +60,7 @@ pub(crate) struct ExpiryGrace {
     last_pause: Option<Instant>,
     /// The version and time of this actor's last commit.
     own_commit: Option<(StoreVersion, Instant)>,
-    /// The latest stored version seen by this actor or polled by the supervisor.
+    /// The latest stored version seen by this actor or by the version poll.
     last_seen: Option<StoreVersion>,
     key_was_missing: bool,
     clock: ClockJumpDetector,
@@ -183,7 +183,7 @@ impl ExpiryGrace {
         was_restored.then(|| self.suspend_expiry(now, GraceCause::KeyRestored))
     }
 
-    /// Handles a version polled by the supervisor. Ignores it if a newer one has been seen since.
+    /// Handles a result of the version poll. Ignores it if a newer one has been seen since.
     pub(crate) fn on_polled(&mut self, at: Instant, version: &StoreVersion) {
         if self.last_seen.as_ref().is_some_and(|last_seen| is_successor(version, last_seen)) {
             self.observe_version(at, version);
@@ -252,7 +252,7 @@ impl ExpiryGrace {
     }
 }
 
-/// Returns how often the supervisor polls group versions. This bounds the span of writes that Redis
+/// Returns how often the version poll reads a group. This bounds the span of writes that Redis
 /// can lose unnoticed.
 pub fn version_poll_interval(lease: Duration) -> Duration {
     lease / 3

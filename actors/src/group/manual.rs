@@ -86,7 +86,7 @@ impl<H: Host + MetadataStore + GroupIndex> ManualActor<H> {
         self.simulated.handle.inbox.push(Request::Command(command)).ok()
     }
 
-    /// Handles the result of the supervisor's version poll.
+    /// Handles the result of the version poll.
     pub fn on_polled(&self, stored: StoreVersion) {
         let Simulated { host, handle, .. } = &*self.simulated;
         if self.txn.is_none() && handle.status.stats().on_polled(host.now(), stored) {

@@ -59,7 +59,7 @@ impl Scheduler {
         state.long_polls.mark_due(now);
     }
 
-    /// Publishes the transaction's statistics, and the version that the supervisor polls against.
+    /// Publishes the transaction's statistics, and the version that the version poll compares with.
     pub(super) fn on_txn_finished(
         &mut self,
         state: &ActorState,

@@ -73,14 +73,14 @@ pub struct ActorStats {
     /// A transaction is running.
     pub in_txn: bool,
     pub(crate) version: Option<StoreVersion>,
-    /// The latest version polled by the supervisor since the last transaction, and when.
+    /// The latest result of the version poll since the last transaction, and when.
     pub last_polled: Option<(Instant, StoreVersion)>,
     pub(crate) redis_behind_ms: Option<i64>,
     /// The group had active members after the last transaction.
     pub has_members: bool,
     /// The group's own lease, if it has one.
     pub(crate) own_lease: Option<Duration>,
-    /// When the supervisor last selected the group for its periodic version poll.
+    /// When the version poll last selected the group.
     pub(crate) poll_started: Option<Instant>,
     pub(crate) metadata_version: Option<MetadataVersion>,
     pub(crate) last_transaction_at: Option<Timestamp>,
@@ -106,7 +106,7 @@ pub struct ActorStats {
 }
 
 impl ActorStats {
-    /// Handles a version polled by the supervisor. Returns whether the actor must reload the group.
+    /// Handles a result of the version poll. Returns whether the actor must reload the group.
     ///
     /// Lease renewals need no reload. Their version is saved so that the actor can later detect
     /// their loss.

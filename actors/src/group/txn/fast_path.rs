@@ -65,7 +65,7 @@ fn is_eligible(txn: &Txn<'_>, cached: &Loaded, batch: &Batch<'_>) -> bool {
         && batch.unconfirmed.is_none()
         && !state.needs_recovery()
         && cached.group.metadata_correction.is_none()
-        // If the supervisor saw a newer version, a match with the cache means Redis lost writes.
+        // If the version poll saw a newer version, a match with the cache means Redis lost writes.
         && state.grace.is_last_seen(&cached.store_version)
         // The remaining conditions only avoid attempts that are likely to fail.
         && !state.has_active_peer(settings, now)

@@ -1,6 +1,7 @@
 //! The socket and the server settings that all HTTP servers of `rsc` share.
 //!
-//! None of them uses actix's `HttpServer`, which stops accepting at its connection limit. Each makes
+//! None of them uses actix's `HttpServer`, which limits only the first request head of a connection,
+//! and stops accepting while too many connections or TLS handshakes are stalled. Each server makes
 //! room in its own way, because the coordinator may interrupt a request and the sidecar may not.
 
 use std::io;
