@@ -93,7 +93,7 @@ impl DataOperations {
         };
 
         let has_summary = query.after.is_none();
-        let mut scan = Scan::oldest_first(&self.storage, &key, lowest, query.id.unwrap_or(EntryId::MAX));
+        let mut scan = Scan::new(&self.storage, &key, lowest, query.id.unwrap_or(EntryId::MAX));
         let mut budget = Budget::lasting(MAX_SEARCH_TIME);
         let mut page = Page::default();
         let mut count = 0;

@@ -44,7 +44,7 @@ pub(super) fn size_of(message: &StreamMessage) -> u64 {
     kept as u64 + message.omitted_bytes.unwrap_or(0)
 }
 
-/// The unread part of a range of the stream at `key`.
+/// The unread part of a range of the stream at `key`, which is read oldest first.
 pub(super) struct Scan<'a> {
     storage: &'a Storage,
     key: &'a str,
@@ -52,12 +52,7 @@ pub(super) struct Scan<'a> {
 }
 
 impl<'a> Scan<'a> {
-    pub(super) fn oldest_first(
-        storage: &'a Storage,
-        key: &'a str,
-        lowest: EntryId,
-        highest: EntryId,
-    ) -> Self {
+    pub(super) fn new(storage: &'a Storage, key: &'a str, lowest: EntryId, highest: EntryId) -> Self {
         Scan {
             storage,
             key,

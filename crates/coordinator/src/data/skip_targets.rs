@@ -248,7 +248,7 @@ async fn read_message(
     budget: &mut Budget,
 ) -> Result<Option<StreamMessage>> {
     let key = shard_key(group.stream_prefix(), shard);
-    Ok(Scan::oldest_first(&data.storage, &key, id, id).next_page(budget).await?.pop())
+    Ok(Scan::new(&data.storage, &key, id, id).next_page(budget).await?.pop())
 }
 
 /// Fails with `SKIP_NOT_SUPPORTED` if the shard has an owner that has not promised to follow skips.
