@@ -188,6 +188,6 @@ pub(crate) fn index_refreshed(succeeded: bool) {
     counter!("rsc_index_refresh_total", "outcome" => outcome).increment(1);
 }
 
-pub(crate) fn migration_step(step: &str) {
-    counter!("rsc_migration_step_total", "step" => step.to_owned()).increment(1);
+pub(crate) fn migration_step(step: &'static str) {
+    counter!("rsc_migration_step_total", "step" => step).increment(1);
 }

@@ -144,6 +144,7 @@ pub(crate) fn log_transitions(decision: &Decision) {
             // Only `rsc restore` writes this transition.
             T::Restored {} => tracing::info!(%group, version, "metadata restored"),
             T::MigrationStep { resharding_id, step, state, shard_count } => {
+                let step = step.as_str();
                 metrics::migration_step(step);
                 tracing::info!(%group, version, resharding_id, step, ?state, shard_count, "migration step");
             }

@@ -86,7 +86,7 @@ pub enum Transition {
         /// The migration.
         resharding_id: String,
         /// The step.
-        step: String,
+        step: StepKind,
         /// The resulting state.
         state: MigrationState,
         /// The resulting shard count.
@@ -124,6 +124,58 @@ pub enum Transition {
         /// The shards.
         shards: String,
     },
+}
+
+/// The kind of step that a migration applied to a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum StepKind {
+    /// Added the migration to the group.
+    Prepare,
+    /// Noted that the Redis consumer group exists on every shard.
+    Provisioned,
+    /// Published the new shard count.
+    Activate,
+    /// Noted that every shard fence has reached the new epoch.
+    Fenced,
+    /// Started draining.
+    BeginDrain,
+    /// Removed drained shards from the read set.
+    Retire,
+    /// Returned shards to the read set after a late write.
+    Reopen,
+    /// Disallowed rollback, before the keys of removed shards are deleted.
+    BeginDelete,
+    /// Completed the migration or its rollback.
+    Finish,
+    /// Started a rollback.
+    Rollback,
+    /// Published the old shard count during a rollback.
+    RestoreCount,
+    /// Restarted the migration's wait after a clock jump.
+    #[serde(rename = "wait-anew")]
+    RestartWait,
+}
+
+impl StepKind {
+    /// Returns the wire name.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            StepKind::Prepare => "prepare",
+            StepKind::Provisioned => "provisioned",
+            StepKind::Activate => "activate",
+            StepKind::Fenced => "fenced",
+            StepKind::BeginDrain => "begin-drain",
+            StepKind::Retire => "retire",
+            StepKind::Reopen => "reopen",
+            StepKind::BeginDelete => "begin-delete",
+            StepKind::Finish => "finish",
+            StepKind::Rollback => "rollback",
+            StepKind::RestoreCount => "restore-count",
+            StepKind::RestartWait => "wait-anew",
+        }
+    }
 }
 
 /// A kind of consumer misbehaviour.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use rsc_protocol::Timestamp;
 use rsc_protocol::admin::MemberState;
+use rsc_protocol::history::StepKind;
 use rsc_protocol::resize::MigrationState;
 
 use super::event::Transition;
@@ -12,9 +13,6 @@ use super::{anomalies, correction, holds, membership};
 use crate::config::millis;
 use crate::model::group::{HoldCause, RoutingCap};
 use crate::model::member::{Member, Termination};
-
-/// The step name stored in the history when a clock jump restarts a migration's wait.
-const RESTART_WAIT_STEP: &str = "wait-anew";
 
 /// Expires, fences and prunes members unless expiry is suspended, then runs the other timers.
 ///
@@ -137,12 +135,7 @@ fn restart_routing_lease_waits(txn: &mut GroupTxn<'_>) {
     migration.activated_at = Some(now);
     let resharding_id = migration.resharding_id.clone();
     let state = migration.state;
-    txn.emit(Transition::MigrationStep {
-        resharding_id,
-        step: RESTART_WAIT_STEP.to_owned(),
-        state,
-        shard_count,
-    });
+    txn.emit(Transition::MigrationStep { resharding_id, step: StepKind::RestartWait, state, shard_count });
     txn.bump_version();
 }
 

@@ -55,7 +55,7 @@ pub(crate) fn apply(txn: &mut GroupTxn<'_>, id: &str, step: &MigrationStep) -> R
             let state = migration.state;
             txn.emit(Transition::MigrationStep {
                 resharding_id: id.to_owned(),
-                step: step.name().to_owned(),
+                step: step.kind(),
                 state,
                 shard_count,
             });

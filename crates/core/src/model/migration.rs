@@ -4,6 +4,7 @@
 
 use std::borrow::Cow;
 
+use rsc_protocol::history::StepKind;
 use rsc_protocol::resize::{MigrationKind, MigrationResponse, MigrationState, Retire, RollbackNote};
 use rsc_protocol::{GroupKey, ShardRef, ShardSet, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -151,21 +152,25 @@ pub enum MigrationStep {
 }
 
 impl MigrationStep {
-    /// Returns the step's name for logs and the group history.
+    /// Returns the step's name for logs and errors.
     #[must_use]
     pub fn name(&self) -> &'static str {
+        self.kind().as_str()
+    }
+
+    pub(crate) fn kind(&self) -> StepKind {
         match self {
-            MigrationStep::Prepare { .. } => "prepare",
-            MigrationStep::Provisioned => "provisioned",
-            MigrationStep::Activate => "activate",
-            MigrationStep::Fenced(_) => "fenced",
-            MigrationStep::BeginDrain => "begin-drain",
-            MigrationStep::Retire(_) => "retire",
-            MigrationStep::Reopen(_) => "reopen",
-            MigrationStep::BeginDelete => "begin-delete",
-            MigrationStep::Finish => "finish",
-            MigrationStep::Rollback { .. } => "rollback",
-            MigrationStep::RestoreCount => "restore-count",
+            MigrationStep::Prepare { .. } => StepKind::Prepare,
+            MigrationStep::Provisioned => StepKind::Provisioned,
+            MigrationStep::Activate => StepKind::Activate,
+            MigrationStep::Fenced(_) => StepKind::Fenced,
+            MigrationStep::BeginDrain => StepKind::BeginDrain,
+            MigrationStep::Retire(_) => StepKind::Retire,
+            MigrationStep::Reopen(_) => StepKind::Reopen,
+            MigrationStep::BeginDelete => StepKind::BeginDelete,
+            MigrationStep::Finish => StepKind::Finish,
+            MigrationStep::Rollback { .. } => StepKind::Rollback,
+            MigrationStep::RestoreCount => StepKind::RestoreCount,
         }
     }
 }

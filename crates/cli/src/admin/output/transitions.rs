@@ -62,8 +62,9 @@ pub(crate) fn describe_transition(transition: &Transition) -> String {
         }
         Transition::CorrectionEnded {} => "metadata correction completed".to_owned(),
         Transition::MigrationStep { resharding_id, step, state, shard_count } => format!(
-            "migration {resharding_id} is {} after step {step} ({})",
+            "migration {resharding_id} is {} after step {} ({})",
             state_name(*state),
+            step.as_str(),
             pluralize(*shard_count, "shard")
         ),
         Transition::WatermarkRaised { watermark, overridden: true } => {

@@ -4,6 +4,7 @@ use crate::support::drivers::Driver;
 use crate::support::streams::*;
 use rsc_core::resize::creation_time;
 use rsc_core::{Command, MigrationSpec, MigrationStep, Transition, lifecycle};
+use rsc_protocol::history::StepKind;
 use rsc_protocol::resize::MigrationState;
 use rsc_protocol::{Epoch, ErrorCode, MetadataVersion};
 
@@ -140,7 +141,7 @@ fn each_step_bumps_version_once_and_is_logged() {
     let last = stream.groups[0].last.clone().unwrap();
     let expected = Transition::MigrationStep {
         resharding_id: again.resharding_id,
-        step: "prepare".to_owned(),
+        step: StepKind::Prepare,
         state: MigrationState::Preparing,
         shard_count: 2,
     };
