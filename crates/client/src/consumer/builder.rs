@@ -447,7 +447,7 @@ impl ConsumerBuilder {
     /// Starts the consumer without a handler. The application pulls messages from the [`Receiver`].
     ///
     /// [`concurrency`](Self::concurrency) and [`handler_timeout`](Self::handler_timeout) do not
-    /// limit how many deliveries the application holds, or for how long. However, a delivery that is
+    /// limit how many new messages the application holds, or for how long. However, a delivery that is
     /// older than `handler_timeout` stops being current when its shard is revoked.
     ///
     /// Batches of retries are limited to three quarters of the batches that the application can work on

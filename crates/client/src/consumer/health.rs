@@ -98,7 +98,8 @@ pub struct ShardHealth {
     pub in_flight: u64,
     /// The number of messages that wait in Redis for their turn, mostly behind a blocked key.
     pub parked: u64,
-    /// Whether the shard is not read because the consumer has reached its limit on parked messages.
+    /// Whether the shard is not read because blocked or held keys have used up the consumer's limit on
+    /// parked messages.
     pub is_at_parked_limit: bool,
     /// Whether the shard has a backlog and has been neither read nor handled for `stalled_after`.
     /// A shard that waits for a running handler is not stalled until that handler reaches

@@ -51,7 +51,7 @@ pub(crate) struct Options {
     pub(crate) key_field: Option<String>,
     /// The number of messages that a shard normally reads ahead.
     pub(crate) read_ahead: usize,
-    /// The number of messages that a shard may read ahead while all of its keys are running.
+    /// The number of messages that a shard may read ahead while handlers are idle for lack of other keys.
     pub(crate) max_buffered: usize,
     pub(crate) max_buffer_bytes: usize,
     pub(crate) max_connections: usize,

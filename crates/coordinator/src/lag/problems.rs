@@ -120,8 +120,8 @@ fn stall_kind(
     if head.is_overtaken {
         return Some(Kind::MessageStuck);
     }
-    // A slow member that reports nothing may serve its shards one after another. This shard is only
-    // waiting in line until the member stops, or has served another shard twice.
+    // Reports are optional. A slow member may serve its shards one after another without saying so, and
+    // this shard is then waiting in line until the member stops, or has served another shard twice.
     let is_working = member.last.is_some_and(|last| sample.at - last < timeout);
     if is_working && !was_passed_over { None } else { Some(Kind::Stalled) }
 }

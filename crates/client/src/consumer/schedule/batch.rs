@@ -4,6 +4,9 @@ use std::time::Duration;
 
 use super::slot::{Isolation, Slot, StoredCount};
 
+/// A call that takes this long is worth keeping quick keys away from.
+pub(super) const SLOW_CALL: Duration = Duration::from_millis(100);
+
 /// The limits that a receiver sets for one batch.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BatchLimits {
@@ -19,6 +22,8 @@ pub(super) struct Batch {
     pub(super) len: usize,
     /// The sum of its keys' last calls.
     pub(super) expected_time: Duration,
+    /// The longest of those.
+    longest_key_time: Duration,
     /// Whether one of its messages was in a batch that was not handled.
     pub(super) has_retries: bool,
     /// Whether the first message on offer must run alone. The batch is empty unless it may.
@@ -36,6 +41,7 @@ impl Batch {
             limits,
             len: 0,
             expected_time: Duration::ZERO,
+            longest_key_time: Duration::ZERO,
             has_retries: false,
             needs_to_run_alone: false,
             may_run_alone,
@@ -46,6 +52,21 @@ impl Batch {
 
     pub(super) fn is_full(&self) -> bool {
         self.len >= self.limits.messages
+    }
+
+    /// Returns whether a key whose last call took `last_call` may join.
+    ///
+    /// A quick retry must not share its call with one that times out, or it would time out too.
+    pub(super) fn admits_key(&self, last_call: Duration) -> bool {
+        let shorter = last_call.min(self.longest_key_time);
+        let longer = last_call.max(self.longest_key_time);
+        !self.has_retries || longer < SLOW_CALL || longer <= shorter * 2 || mutant!(MixRetries)
+    }
+
+    /// Counts a key whose messages have been added.
+    pub(super) fn count_key(&mut self, last_call: Duration) {
+        self.expected_time += last_call;
+        self.longest_key_time = self.longest_key_time.max(last_call);
     }
 
     /// Adds a message, or returns `false` if it has to wait for another batch.

@@ -41,14 +41,16 @@ pub(super) struct Settlement {
 /// The state of a queue's first message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Status {
-    /// It is parked, and waits to be fetched. A queue also has this status until it is scheduled.
+    /// The queue has just changed, and the buffer is about to choose its next status.
+    Unscheduled,
+    /// It is parked, and waits to be fetched.
     Fetching,
     /// It waits in this lane for a handler.
     Ready(Lane),
     /// It was handed out at this time, and waits for its result.
     Running { since: Duration, is_reported: bool },
     /// It waits for the time of its retry.
-    Delayed,
+    Blocked,
     /// It waits for the watermark.
     Held,
 }
@@ -57,14 +59,14 @@ pub(super) enum Status {
 pub(super) struct KeyQueue {
     pub(super) status: Status,
     /// Whether the queue is in the buffer's list of queues to fetch for.
-    pub(super) is_listed: bool,
-    /// Whether the key is still in [`Lane::Fresh`]. One that has left stays out until its queue is empty.
+    pub(super) is_in_fetch_list: bool,
+    /// False once the key has been blocked, held or in another lane. It lasts until the queue is empty.
     pub(super) is_fresh: bool,
-    /// Whether no message has finished since the key had to wait for a retry or the watermark.
-    pub(super) is_blocked: bool,
+    /// Whether no message has finished since the key was last blocked or held.
+    pub(super) has_just_waited: bool,
     /// The handler time of the key's unbroken backlog, without that of retries.
     pub(super) backlog_time: Duration,
-    /// The key's part of its last call.
+    /// The key's part of its last call, or of the running one as far as that has been settled.
     pub(super) last_call: Duration,
     /// The last message's part of its call.
     last_message_time: Duration,
@@ -85,10 +87,10 @@ pub(super) struct KeyQueue {
 impl KeyQueue {
     pub(super) fn new(has_key: bool, backlog_time: Duration) -> Self {
         KeyQueue {
-            status: Status::Fetching,
-            is_listed: false,
+            status: Status::Unscheduled,
+            is_in_fetch_list: false,
             is_fresh: true,
-            is_blocked: false,
+            has_just_waited: false,
             backlog_time,
             last_call: Duration::ZERO,
             last_message_time: Duration::ZERO,
@@ -215,11 +217,11 @@ impl KeyQueue {
         Start::After(self.last_call.mul_f64(remaining.div_duration_f64(LONG_BACKLOG)))
     }
 
-    /// Parks all messages of a key that has to wait for a retry or the watermark.
-    pub(super) fn block(&mut self, status: Status, ledger: &mut Ledger) {
+    /// Parks all messages of a key that becomes blocked or held.
+    pub(super) fn start_waiting(&mut self, status: Status, ledger: &mut Ledger) {
         self.status = status;
         self.is_fresh = false;
-        self.is_blocked = true;
+        self.has_just_waited = true;
         self.window = 1;
         self.park_after(0, ledger);
     }
@@ -250,6 +252,9 @@ impl KeyQueue {
         watermarks: &Watermarks,
         mut hand_out: impl FnMut(Slot),
     ) -> bool {
+        if !batch.admits_key(self.last_call) {
+            return false;
+        }
         for slot in self.slots.iter().take(batch.limits.per_key) {
             let is_first = self.taken.is_empty();
             let may_start = is_first || (!slot.is_early && slot.admission(watermarks) == Admission::Start);
@@ -263,7 +268,7 @@ impl KeyQueue {
             return false;
         }
         self.status = Status::Running { since: now, is_reported: false };
-        batch.expected_time += std::mem::take(&mut self.last_call);
+        batch.count_key(std::mem::take(&mut self.last_call));
         true
     }
 
@@ -307,11 +312,11 @@ impl KeyQueue {
         let first_result = self.taken.drain(..).next().flatten();
         match first_result {
             Some(Disposition::Retry(delay)) if !delay.is_zero() => {
-                self.block(Status::Delayed, ledger);
+                self.start_waiting(Status::Blocked, ledger);
                 Some(delay)
             }
             _ => {
-                self.status = Status::Fetching;
+                self.status = Status::Unscheduled;
                 None
             }
         }
@@ -326,13 +331,13 @@ impl KeyQueue {
         }
         self.taken.clear();
         self.discards_results = false;
-        self.status = Status::Fetching;
+        self.status = Status::Unscheduled;
         self.record_progress();
     }
 
     fn record_progress(&mut self) {
         self.window = self.window.saturating_add(1);
-        self.is_blocked = false;
+        self.has_just_waited = false;
     }
 
     /// Returns the parked messages that should be fetched now.
@@ -344,7 +349,7 @@ impl KeyQueue {
         let size = self.parked.front().map_or(0, Parked::size);
         let free = self.window_len(size, ledger).saturating_sub(self.slots.len());
         // Wait until half of the window is free, to keep fetches large.
-        let is_due = self.status != Status::Delayed && free * 2 >= self.window.min(ledger.window_limit(size));
+        let is_due = self.status != Status::Blocked && free * 2 >= self.window.min(ledger.window_limit(size));
         let count = if is_due { free } else { 0 };
         self.parked.iter().take(count).take_while(|parked| parked.admission(watermarks) == Admission::Start)
     }
@@ -352,7 +357,7 @@ impl KeyQueue {
     /// Takes a fetched message into memory, unless the key has had to wait since it was requested.
     pub(super) fn load(&mut self, slot: Slot, ledger: &mut Ledger) {
         let is_next = self.parked.front().is_some_and(|parked| parked.id == slot.entry.position);
-        let is_wanted = is_next && self.status != Status::Delayed && self.slots.len() < self.window;
+        let is_wanted = is_next && self.status != Status::Blocked && self.slots.len() < self.window;
         if is_wanted && let Some(parked) = self.parked.pop_front() {
             self.slots.push_back(ledger.unpark(parked, slot));
             if self.parked.is_empty() {
@@ -394,7 +399,7 @@ impl KeyQueue {
             ledger.parked -= 1;
         }
         if position == 0 {
-            self.status = Status::Fetching;
+            self.status = Status::Unscheduled;
             self.record_progress();
         }
     }

@@ -14,7 +14,7 @@ pub(super) enum Lane {
     Fresh,
     /// Keys that are busy, or are catching up after a wait.
     Backlog,
-    /// Keys whose next message has failed.
+    /// Keys whose next message has failed, or was in a batch that was not handled.
     Retry,
 }
 
@@ -72,9 +72,9 @@ impl Debts {
     /// If calls counted only at their end, a lane of slow calls would take every handler in one turn.
     pub(super) fn start_call(&mut self, lane: Lane, expected: Duration) {
         // A lane with less debt had nothing to do, so it is owed nothing.
-        let settled = self.0[lane];
+        let lowest_debt = self.0[lane];
         for other in Lane::ALL {
-            self.0[other] = self.0[other].saturating_sub(settled);
+            self.0[other] = self.0[other].saturating_sub(lowest_debt);
         }
         self.0[lane] = expected / lane.weight();
     }
@@ -84,9 +84,11 @@ impl Debts {
         let charged = self.0[lane] + actual / lane.weight();
         self.0[lane] = charged.saturating_sub(expected / lane.weight());
 
-        let forgiven = self.0[Lane::Fresh].saturating_sub(MAX_FRESH_DEBT);
+        // Only the differences count. Raising the lowest debts limits what `Fresh` owes those lanes, and
+        // still lets its calls pay off what a lane with a higher debt owes it.
+        let floor = self.0[Lane::Fresh].saturating_sub(MAX_FRESH_DEBT);
         for other in [Lane::Backlog, Lane::Retry] {
-            self.0[other] = self.0[other].max(forgiven);
+            self.0[other] = self.0[other].max(floor);
         }
     }
 }

@@ -27,6 +27,8 @@ pub(super) struct Ledger {
     pub(super) parked: usize,
     /// The number of queues that have parked messages.
     pub(super) parked_queues: usize,
+    /// Whether a key's first message is waiting for window memory to become free.
+    pub(super) is_fetch_waiting: bool,
     /// The attempts of parked messages whose record in Redis is still out of date.
     pub(super) miscounted: Vec<(EntryId, Attempts)>,
 }
@@ -77,7 +79,7 @@ impl Ledger {
 
     /// Moves a message to [`Pool::Window`] if it fits, and returns whether it is there now.
     pub(super) fn try_move_to_window(&mut self, slot: &mut Slot) -> bool {
-        if self.windows.bytes + slot.entry.size <= self.window_share() {
+        if !self.is_fetch_waiting && self.windows.bytes + slot.entry.size <= self.window_share() {
             self.move_to(Pool::Window, slot);
         }
         slot.pool == Pool::Window

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::batch::{Batch, BatchLimits};
+use super::batch::{Batch, BatchLimits, SLOW_CALL};
 use super::buffer::{LaneChange, QueueId};
 use super::calls::{Call, Calls};
 use super::fair_queue::{FairQueue, Start};
@@ -16,8 +16,6 @@ use super::shard::{Settings, Shard, Wakeups};
 use super::slot::{Slot, StoredCount};
 use crate::state::Watermarks;
 
-/// A free handler waits for an expected read or fetch rather than start a call of this length.
-const SLOW_CALL: Duration = Duration::from_millis(100);
 /// The limit on the parked messages of a consumer. Each shard can exceed it by one read.
 const MAX_PARKED: usize = 1_000_000;
 /// The part of that limit that is divided equally among the shards. Any shard may use the rest.
@@ -94,7 +92,7 @@ pub(crate) struct Scheduler {
     /// The ready keys of the other two lanes.
     pub(super) fair_queues: PerLane<FairQueue<KeyId>>,
     debts: Debts,
-    last_call: PerLane<Duration>,
+    last_call_of: PerLane<Duration>,
     calls: Calls,
     /// Whether nothing may start before the first key of [`Lane::Retry`], which has to run alone.
     awaits_lone_call: bool,
@@ -114,7 +112,7 @@ impl Scheduler {
             rotation: Rotation::default(),
             fair_queues: PerLane::default(),
             debts: Debts::default(),
-            last_call: PerLane::default(),
+            last_call_of: PerLane::default(),
             awaits_lone_call: false,
             retry_batch_size: 1,
         }
@@ -209,12 +207,14 @@ impl Scheduler {
     }
 
     fn may_read(&self, shard: &Shard) -> bool {
-        self.may_park(shard.buffer.ledger.parked_weight()) && !shard.buffer.is_shard_blocked()
+        self.may_park(shard.buffer.ledger.parked_weight()) && !shard.buffer.is_whole_shard_waiting()
     }
 
-    /// Returns whether a shard is not read because the consumer may park no more of its messages.
+    /// Returns whether a shard is not read because blocked or held keys have used up the limit on parked
+    /// messages. Busy keys reach it too, but then the shard is read as fast as they are handled.
     pub(crate) fn is_at_parked_limit(&self, id: ShardId) -> bool {
-        !self.may_park(self.shard(id).buffer.ledger.parked_weight())
+        let buffer = &self.shard(id).buffer;
+        !self.may_park(buffer.ledger.parked_weight()) && !buffer.is_mostly_moving()
     }
 
     /// Returns whether a shard that has parked `own_weight` may park more.
@@ -272,7 +272,13 @@ impl Scheduler {
         if self.awaits_lone_call {
             return Some(Lane::Retry);
         }
-        let lane = self.debts.next_lane(|lane| self.has_work_in(lane))?;
+        let Some(lane) = self.debts.next_lane(|lane| self.has_work_in(lane)) else {
+            // A handler is left over, so no lane has had less than it wanted.
+            if !Lane::ALL.into_iter().any(|lane| self.is_expected(lane, now)) {
+                self.debts = Debts::default();
+            }
+            return None;
+        };
         (!self.waits_for_redis(lane, now)).then_some(lane)
     }
 
@@ -282,15 +288,15 @@ impl Scheduler {
     /// Fast handlers outrun the reader and the fetcher. If slow calls then took every handler, the fast
     /// keys would get one reply's worth of messages per slow call. No handler waits beside a fresh key.
     fn waits_for_redis(&self, lane: Lane, now: Duration) -> bool {
-        let is_expected = |other: Lane| {
-            let mut shards = self.shards.iter().map(|entry| &entry.shard);
-            shards.any(|shard| {
-                now < shard.expected_until[other] && (other != Lane::Fresh || self.may_read(shard))
-            })
-        };
-        let is_owed_a_turn = |other: Lane| self.debts.owes(lane, other) && is_expected(other);
-        let may_wait = self.last_call[lane] >= SLOW_CALL && !self.has_work_in(Lane::Fresh);
+        let is_owed_a_turn = |other: Lane| self.debts.owes(lane, other) && self.is_expected(other, now);
+        let may_wait = self.last_call_of[lane] >= SLOW_CALL && !self.has_work_in(Lane::Fresh);
         may_wait && Lane::ALL.into_iter().any(is_owed_a_turn) && !mutant!(NeverWait)
+    }
+
+    /// Returns whether a read or fetch is about to bring messages for `lane`.
+    fn is_expected(&self, lane: Lane, now: Duration) -> bool {
+        let mut shards = self.shards.iter().map(|entry| &entry.shard);
+        shards.any(|shard| shard.expects(lane, now) && (lane != Lane::Fresh || self.may_read(shard)))
     }
 
     /// Adds one key of `lane` after another to `batch`, until it accepts no more or the lane is empty.
@@ -327,7 +333,8 @@ impl Scheduler {
         // Its receiver was cancelled. Redis records it as running alone, so it would be blamed for the
         // crash of any other message.
         self.awaits_lone_call |= call.is_alone && slot.stored_count == StoredCount::Started;
-        let settlement = Settlement { slot, disposition, handler_time: call.time_per_message(now) };
+        let handler_time = call.time_per_message(now).min(self.settings.handler_timeout);
+        let settlement = Settlement { slot, disposition, handler_time };
         self.update(key.shard, |shard| {
             shard.settle(key.queue, settlement, now);
             shard.expect_more(call.lane, now);
@@ -339,7 +346,7 @@ impl Scheduler {
 
     fn end_call(&mut self, call: &Call, now: Duration) {
         let elapsed = call.elapsed(now);
-        self.last_call[call.lane] = elapsed;
+        self.last_call_of[call.lane] = elapsed;
         self.debts.end_call(call.lane, call.expected_time, elapsed);
     }
 

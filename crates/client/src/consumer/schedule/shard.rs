@@ -93,7 +93,7 @@ pub(crate) struct Shard {
     /// All messages in `buffer`, including the parked ones, and in `finished`.
     pub(super) tracked_ids: HashSet<EntryId>,
     /// The earliest redelivery time of each message that was left pending.
-    retry_at: HashMap<EntryId, Duration>,
+    redeliver_at: HashMap<EntryId, Duration>,
     skips: Skips,
     /// The size of recent messages, in bytes. It rises immediately and falls gradually.
     pub(super) message_size: usize,
@@ -101,7 +101,7 @@ pub(crate) struct Shard {
     /// messages whose record in Redis is out of date.
     restart: Option<Vec<(EntryId, Attempts)>>,
     /// Until these times, the next read or fetch is expected to bring a lane more messages.
-    pub(super) expected_until: PerLane<Duration>,
+    expected_until: PerLane<Duration>,
     /// The time of the next search for long calls.
     search_at: Duration,
     /// The next retry that the fetcher has been woken for.
@@ -119,7 +119,7 @@ impl Shard {
             progress: Progress { handled_at: now, ..Progress::default() },
             finished: Vec::new(),
             tracked_ids: HashSet::default(),
-            retry_at: HashMap::default(),
+            redeliver_at: HashMap::default(),
             skips: Skips::default(),
             message_size: INITIAL_MESSAGE_SIZE,
             restart: None,
@@ -200,7 +200,7 @@ impl Shard {
             if self.skips.was_skipped(entry.position) || !self.tracked_ids.insert(entry.position) {
                 continue;
             }
-            self.retry_at.remove(&entry.position);
+            self.redeliver_at.remove(&entry.position);
             let only_group = entry.reserved(envelope::ONLY_GROUP);
             if only_group.is_some_and(|group| group != self.settings.consumer_group.as_bytes()) {
                 self.finished.push((entry.position, Disposition::Ack));
@@ -216,13 +216,13 @@ impl Shard {
 
     /// Returns whether a pending message is neither in flight, parked nor waiting for `max_retry_delay`.
     pub(crate) fn may_claim(&self, id: EntryId, now: Duration) -> bool {
-        !self.tracked_ids.contains(&id) && self.retry_at.get(&id).is_none_or(|until| now >= *until)
+        !self.tracked_ids.contains(&id) && self.redeliver_at.get(&id).is_none_or(|until| now >= *until)
     }
 
     /// Returns the messages that were left pending and are due again, in ID order and each once.
     pub(crate) fn take_due_redeliveries(&mut self, now: Duration) -> Vec<EntryId> {
         let mut due: Vec<EntryId> =
-            self.retry_at.extract_if(|_, until| now >= *until).map(|(id, _)| id).collect();
+            self.redeliver_at.extract_if(|_, until| now >= *until).map(|(id, _)| id).collect();
         due.sort_unstable();
         due
     }
@@ -232,6 +232,7 @@ impl Shard {
         // Handlers must not get far ahead of the acknowledgements.
         let max = if self.finished.len() > self.settings.read_ahead { 0 } else { max };
         let plan = self.buffer.plan_fetch(max);
+        self.buffer.ledger.is_fetch_waiting = plan.lacks_memory;
         if plan.messages.is_empty() {
             self.buffer.finish_fetch(&plan, Vec::new());
         }
@@ -297,13 +298,23 @@ impl Shard {
         }
     }
 
+    /// Returns whether the next messages of `lane` are about to arrive from Redis.
+    pub(super) fn expects(&self, lane: Lane, now: Duration) -> bool {
+        let can_ask = || match lane {
+            // Acknowledgements that are in flight make room.
+            Lane::Fresh => self.room_to_read(true) > 0 || !self.finished.is_empty(),
+            Lane::Backlog | Lane::Retry => !self.buffer.ledger.is_fetch_waiting,
+        };
+        now < self.expected_until[lane] && can_ask()
+    }
+
     /// Delays the redelivery of a message that is left pending.
     fn delay_redelivery(&mut self, id: EntryId, now: Duration) {
-        if self.retry_at.len() >= MAX_TRACKED_FAILURES {
-            self.retry_at.retain(|_, until| now < *until);
+        if self.redeliver_at.len() >= MAX_TRACKED_FAILURES {
+            self.redeliver_at.retain(|_, until| now < *until);
         }
-        if self.retry_at.len() < MAX_TRACKED_FAILURES {
-            self.retry_at.insert(id, now.saturating_add(self.settings.max_retry_delay));
+        if self.redeliver_at.len() < MAX_TRACKED_FAILURES {
+            self.redeliver_at.insert(id, now.saturating_add(self.settings.max_retry_delay));
         }
     }
 
@@ -408,7 +419,7 @@ impl Shard {
     /// Stops reporting and redelivering a message that was left pending.
     fn forget_failure(&mut self, id: EntryId) {
         self.left_pending.forget(id);
-        self.retry_at.remove(&id);
+        self.redeliver_at.remove(&id);
     }
 
     /// Takes a message out of the buffer, now or when its attempt has ended.
@@ -428,14 +439,14 @@ impl Shard {
         !self.tracked_ids.is_empty()
             || !self.skips.is_empty()
             || !self.left_pending.is_empty()
-            || self.retry_at.values().any(|until| now < *until)
+            || self.redeliver_at.values().any(|until| now < *until)
     }
 
     /// Returns the number of blocked keys, and rows for the most urgent and the busiest keys.
     pub(crate) fn report(&self, now: Duration) -> (usize, Vec<KeyReport>) {
         let (blocked, rows) = self.buffer.report(self.left_pending.rows(), now);
         // Only the oldest of the messages that were left pending have a row.
-        let with_row = self.left_pending.rows().filter(|row| self.retry_at.contains_key(&row.id)).count();
-        (blocked + self.retry_at.len() - with_row, rows)
+        let with_row = self.left_pending.rows().filter(|row| self.redeliver_at.contains_key(&row.id)).count();
+        (blocked + self.redeliver_at.len() - with_row, rows)
     }
 }

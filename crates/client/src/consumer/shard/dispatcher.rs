@@ -151,6 +151,7 @@ impl<S> Dispatcher<S> {
         let State { scheduler, sessions } = &mut *state;
         let other_receivers = self.idle_receivers.load(Ordering::Relaxed);
         let call = scheduler.take(limits, other_receivers + 1, now, |taken| {
+            // A session is paused before it is dropped, unless the whole consumer is being dropped.
             let session = sessions.get(&taken.shard()).and_then(|(session, _)| session.upgrade());
             messages.extend(session.map(|session| (session, taken)));
         })?;
@@ -179,8 +180,8 @@ impl<S> ShardHandle<S> {
         self.apply(|scheduler| scheduler.update(self.id, change))
     }
 
-    /// Like [`Self::update`], for a change that lets nothing proceed and frees no memory. It wakes no
-    /// task, so that one which finds that it has to wait does not wake itself.
+    /// Like [`Self::update`], for a change that neither adds nor frees any message. It wakes none
+    /// of the shard's tasks, so that one which finds that it has to wait does not wake itself.
     pub(super) fn update_quietly<T>(&self, change: impl FnOnce(&mut Shard) -> T) -> T {
         self.dispatcher.state.lock().scheduler.update(self.id, change)
     }

@@ -215,7 +215,12 @@ impl<'a> Reader<'a> {
     fn warn_if_at_parked_limit(&mut self) {
         let session = self.session;
         let now = session.context.clock.now();
-        if now >= self.warn_at && session.messages.is_at_parked_limit() {
+        if now < self.warn_at {
+            return;
+        }
+        // Finding the cause visits every key, so it is not done for each read.
+        self.warn_at = now + MAX_IDLE;
+        if session.messages.is_at_parked_limit() {
             self.warn_at = now + LIMIT_WARNING_INTERVAL;
             log!(
                 warn,

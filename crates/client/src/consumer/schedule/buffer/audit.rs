@@ -19,7 +19,7 @@ pub(in crate::consumer::schedule) fn check(
     buffer.queues.values().for_each(|queue| check_queue(buffer, queue));
     let mut loaded: Vec<&Slot> = buffer.queues.values().flat_map(|queue| &queue.slots).collect();
     let mut parked: Vec<_> = buffer.queues.values().flat_map(|queue| &queue.parked).collect();
-    for (_, arrival) in &buffer.waiting {
+    for (_, arrival) in &buffer.arrivals {
         match arrival {
             Arrival::Loaded(slot) => loaded.push(slot),
             Arrival::Parked(message) => parked.push(message),
@@ -62,25 +62,28 @@ fn check_lists(buffer: &Buffer, waiting_in: impl Fn(Lane) -> Vec<QueueId>) {
         check_list("lane", listed, &|queue| queue.status == Status::Ready(lane) && !buffer.is_paused);
     }
     let delayed = buffer.timers.iter().map(|Reverse(timer)| timer.queue_id).collect();
-    check_list("timers", delayed, &|queue| queue.status == Status::Delayed);
-    check_list("to_fetch", buffer.to_fetch.iter().copied().collect(), &|queue| queue.is_listed);
+    check_list("timers", delayed, &|queue| queue.status == Status::Blocked);
+    check_list("to_fetch", buffer.to_fetch.iter().copied().collect(), &|queue| queue.is_in_fetch_list);
     for (id, queue_id) in &buffer.fresh {
         let first = &buffer.queues[queue_id].slots[0];
         assert!(first.entry.position == *id && !first.is_retry(), "list: {id} is not fresh");
     }
-    assert!(buffer.waiting.iter().map(|(_, arrival)| arrival.id()).is_sorted(), "list: waiting");
+    assert!(buffer.arrivals.iter().map(|(_, arrival)| arrival.id()).is_sorted(), "list: arrivals");
 }
 
 /// Checks that something will move the queue on.
 fn check_queue(buffer: &Buffer, queue: &KeyQueue) {
     let may_start = queue.admission(&buffer.watermarks) == Some(Admission::Start);
     let is_consistent = match queue.status {
-        Status::Fetching => may_start && queue.slots.is_empty() && queue.is_listed,
+        Status::Unscheduled => false,
+        Status::Fetching => may_start && queue.slots.is_empty() && queue.is_in_fetch_list,
         Status::Ready(_) => may_start && !queue.slots.is_empty(),
         Status::Running { .. } => queue.is_handed_out(0),
-        Status::Delayed => queue.slots.is_empty() && !queue.parked.is_empty(),
+        Status::Blocked => queue.slots.is_empty() && !queue.parked.is_empty(),
         // Parking can bring a redelivered message to the front, which is then fetched.
-        Status::Held => (!may_start || queue.is_listed) && queue.slots.is_empty() && !queue.parked.is_empty(),
+        Status::Held => {
+            (!may_start || queue.is_in_fetch_list) && queue.slots.is_empty() && !queue.parked.is_empty()
+        }
     };
     assert!(is_consistent, "status: {queue:?}");
     assert!(queue.parked.iter().map(|parked| parked.id).is_sorted(), "list: parked");

@@ -14,6 +14,8 @@ pub(crate) struct FetchPlan {
     pub(crate) bytes: usize,
     /// How many queues from the front of `Buffer::to_fetch` the plan has dealt with.
     queues: usize,
+    /// Whether the next queue's first message does not fit into memory.
+    pub(in crate::consumer::schedule) lacks_memory: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -54,6 +56,7 @@ impl Buffer {
                         plan.add(*queue_id, parked);
                     } else if is_needed_first {
                         // The queue keeps its place, so that smaller messages cannot starve it.
+                        plan.lacks_memory = true;
                         return plan;
                     } else {
                         break;
@@ -96,7 +99,7 @@ impl Buffer {
         }
         for _ in 0..plan.queues {
             let Some(queue_id) = self.to_fetch.pop_front() else { break };
-            self.update_queue(queue_id, |queue, _, _| queue.is_listed = false);
+            self.update_queue(queue_id, |queue, _, _| queue.is_in_fetch_list = false);
         }
         self.admit();
         removed

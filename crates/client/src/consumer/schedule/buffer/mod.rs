@@ -91,7 +91,7 @@ pub(crate) struct Buffer {
     to_fetch: VecDeque<QueueId>,
     /// Messages that cannot enter their queue until the current queues are empty or the watermark
     /// rises. They are either all loaded or all parked.
-    waiting: VecDeque<(QueueId, Arrival)>,
+    arrivals: VecDeque<(QueueId, Arrival)>,
     /// Whether the last read stopped before the end of the shard.
     has_unread: bool,
     /// The [backlog times](KeyQueue::backlog_time) of the queues that ran empty while there were unread
@@ -114,7 +114,7 @@ impl Buffer {
             is_paused: false,
             timers: BinaryHeap::new(),
             to_fetch: VecDeque::new(),
-            waiting: VecDeque::new(),
+            arrivals: VecDeque::new(),
             has_unread: false,
             remembered: HashMap::default(),
             watermarks,
@@ -131,17 +131,17 @@ impl Buffer {
         let queue_id = key.map(|key| self.hasher.hash_one(key));
         let id = slot.entry.position;
         let fits = self.ledger.read_ahead.bytes == 0 || self.bytes() + slot.entry.size <= self.ledger.share;
-        let is_waiting_parked = matches!(self.waiting.front(), Some((_, Arrival::Parked(_))));
+        let are_arrivals_parked = matches!(self.arrivals.front(), Some((_, Arrival::Parked(_))));
         // A redelivered message passes the newer ones, which may be waiting for it.
-        let index = self.waiting.partition_point(|(_, other)| other.id() < id);
+        let index = self.arrivals.partition_point(|(_, other)| other.id() < id);
         self.ledger.add(&slot);
-        let arrival = if fits && (index == 0 || !is_waiting_parked) {
+        let arrival = if fits && (index == 0 || !are_arrivals_parked) {
             Arrival::Loaded(slot)
         } else {
-            self.park_waiting();
+            self.park_arrivals();
             Arrival::Parked(self.ledger.park(&slot))
         };
-        self.waiting.insert(index, (queue_id, arrival));
+        self.arrivals.insert(index, (queue_id, arrival));
         self.admit();
     }
 
@@ -157,17 +157,17 @@ impl Buffer {
         }
     }
 
-    /// Moves waiting messages to their queues, and parks the rest if their wait may be long.
+    /// Moves arrivals to their queues, and parks the rest if their wait may be long.
     fn admit(&mut self) {
-        while let Some((queue_id, arrival)) = self.waiting.front() {
+        while let Some((queue_id, arrival)) = self.arrivals.front() {
             let shard_waits = arrival.admission(&self.watermarks) == Admission::ShardWaits;
             if shard_waits || !self.may_enter(*queue_id, arrival.id()) {
                 if shard_waits || self.ledger.parked > 0 {
-                    self.park_waiting();
+                    self.park_arrivals();
                 }
                 return;
             }
-            let Some((queue_id, arrival)) = self.waiting.pop_front() else { return };
+            let Some((queue_id, arrival)) = self.arrivals.pop_front() else { return };
             self.update_queue(queue_id, |queue, watermarks, ledger| match arrival {
                 Arrival::Loaded(slot) => queue.push(slot, watermarks, ledger),
                 Arrival::Parked(parked) => queue.push_parked(parked, watermarks),
@@ -191,8 +191,8 @@ impl Buffer {
         self.ledger.parked_queues == self.queues.len() && self.queues.values().all(is_newer_and_held)
     }
 
-    fn park_waiting(&mut self) {
-        for (_, arrival) in &mut self.waiting {
+    fn park_arrivals(&mut self) {
+        for (_, arrival) in &mut self.arrivals {
             let Arrival::Loaded(slot) = arrival else { return };
             *arrival = Arrival::Parked(self.ledger.park(slot));
         }
@@ -221,7 +221,7 @@ impl Buffer {
 
         let result = change(queue, &self.watermarks, &mut self.ledger);
 
-        if matches!(queue.status, Status::Fetching | Status::Held) {
+        if matches!(queue.status, Status::Unscheduled | Status::Fetching | Status::Held) {
             let Some(admission) = queue.admission(&self.watermarks) else {
                 let backlog_time = entry.remove().backlog_time;
                 self.remember(queue_id, backlog_time);
@@ -229,11 +229,11 @@ impl Buffer {
             };
             let early = queue.slots.front().filter(|slot| slot.is_early && !mutant!(StartEarly));
             if admission != Admission::Start {
-                queue.block(Status::Held, &mut self.ledger);
+                queue.start_waiting(Status::Held, &mut self.ledger);
             } else if let Some(slot) = early {
                 let timer = Timer { due: slot.attempts.retry_at, first_id: queue.first_id(), queue_id };
                 self.timers.push(Reverse(timer));
-                queue.block(Status::Delayed, &mut self.ledger);
+                queue.start_waiting(Status::Blocked, &mut self.ledger);
             } else {
                 let lane = queue.lane();
                 if lane != Lane::Fresh {
@@ -253,12 +253,18 @@ impl Buffer {
         if !queue.parked.is_empty() {
             self.ledger.parked_queues += 1;
             self.queues_lacking_memory += usize::from(queue.lacks_memory());
-            if !queue.is_listed && queue.next_to_fetch(&self.watermarks, &self.ledger).next().is_some() {
-                queue.is_listed = true;
+            if !queue.is_in_fetch_list && queue.next_to_fetch(&self.watermarks, &self.ledger).next().is_some()
+            {
+                queue.is_in_fetch_list = true;
                 self.to_fetch.push_back(queue_id);
             }
         }
         result
+    }
+
+    /// Chooses the next step of a queue again, after something outside it has changed.
+    fn reschedule(&mut self, queue_id: QueueId) {
+        self.update_queue(queue_id, |_, _, _| {});
     }
 
     /// Keeps the backlog time of a queue that has run empty, if the key may have unread messages.
@@ -266,8 +272,11 @@ impl Buffer {
         if !self.has_unread || mutant!(ForgetBacklogTime) {
             return;
         }
-        if self.remembered.len() >= self.ledger.share / SHARE_PER_REMEMBERED_KEY {
-            self.remembered.clear();
+        if self.remembered.len() > self.ledger.share / SHARE_PER_REMEMBERED_KEY {
+            // The half that is closer to being busy stays, and makes room for the others once it is.
+            let mut times: Vec<Duration> = self.remembered.values().copied().collect();
+            let (_, &mut median, _) = times.select_nth_unstable(self.remembered.len() / 2);
+            self.remembered.retain(|_, time| *time > median);
         }
         self.remembered.insert(queue_id, backlog_time);
     }
@@ -288,7 +297,7 @@ impl Buffer {
             (Status::Ready(lane), _) => self.lane_changes.push(LaneChange::Leave(lane, queue_id)),
             _ => return,
         }
-        queue.status = Status::Fetching;
+        queue.status = Status::Unscheduled;
     }
 
     pub(super) fn is_paused(&self) -> bool {
@@ -300,7 +309,7 @@ impl Buffer {
         self.is_paused = is_paused;
         for queue_id in self.select(|queue| matches!(queue.status, Status::Ready(_))) {
             self.withdraw(queue_id);
-            self.update_queue(queue_id, |_, _, _| {});
+            self.reschedule(queue_id);
         }
         self.admit();
     }
@@ -320,8 +329,8 @@ impl Buffer {
                 self.withdraw(queue_id);
             }
         }
-        for queue_id in self.select(|queue| queue.status != Status::Delayed) {
-            self.update_queue(queue_id, |_, _, _| {});
+        for queue_id in self.select(|queue| queue.status != Status::Blocked) {
+            self.reschedule(queue_id);
         }
         self.admit();
     }
@@ -351,7 +360,7 @@ impl Buffer {
         }
         if !queue.parked.is_empty() {
             // The key's next batch is fetched while this one runs.
-            self.update_queue(queue_id, |_, _, _| {});
+            self.reschedule(queue_id);
         }
         true
     }
@@ -384,7 +393,7 @@ impl Buffer {
         while self.next_retry().is_some_and(|due| due <= now)
             && let Some(Reverse(timer)) = self.timers.pop()
         {
-            self.update_queue(timer.queue_id, |queue, _, _| queue.status = Status::Fetching);
+            self.update_queue(timer.queue_id, |queue, _, _| queue.status = Status::Unscheduled);
         }
         // A queue that is now held no longer keeps a redelivered message waiting.
         self.admit();
@@ -414,25 +423,25 @@ impl Buffer {
 
     /// Returns whether no fresh key is ready, and further reading could find one.
     pub(super) fn needs_other_keys(&self) -> bool {
-        self.fresh.is_empty() && self.waiting.is_empty() && !self.queues.contains_key(&None)
+        self.fresh.is_empty() && self.arrivals.is_empty() && !self.queues.contains_key(&None)
     }
 
     /// Returns whether every new message would have to wait for a parked one, whatever its key.
-    pub(super) fn is_shard_blocked(&self) -> bool {
+    pub(super) fn is_whole_shard_waiting(&self) -> bool {
         self.ledger.parked > 0
-            && (!self.waiting.is_empty()
+            && (!self.arrivals.is_empty()
                 || self.queues.get(&None).is_some_and(|queue| !queue.parked.is_empty()))
     }
 
     /// Returns the ID and epoch of the message with which the shard waits for the watermark.
     pub(crate) fn awaited(&self) -> Option<(EntryId, u64)> {
-        let Some((_, Arrival::Parked(parked))) = self.waiting.front() else { return None };
+        let Some((_, Arrival::Parked(parked))) = self.arrivals.front() else { return None };
         (parked.admission(&self.watermarks) == Admission::ShardWaits).then_some((parked.id, parked.epoch))
     }
 
     /// Lets the [awaited](Self::awaited) message pass every watermark, if it still is `id`.
     pub(crate) fn stop_awaiting(&mut self, id: EntryId) {
-        if let Some((_, Arrival::Parked(parked))) = self.waiting.front_mut()
+        if let Some((_, Arrival::Parked(parked))) = self.arrivals.front_mut()
             && parked.id == id
         {
             parked.epoch = 0;
@@ -445,7 +454,7 @@ impl Buffer {
         if self.awaited().is_none_or(|(awaited, _)| awaited != id) {
             return false;
         }
-        self.waiting.pop_front();
+        self.arrivals.pop_front();
         self.ledger.parked -= 1;
         self.admit();
         true
@@ -461,22 +470,28 @@ impl Buffer {
         self.ledger.parked
     }
 
+    /// Returns whether most parked messages belong to keys that are moving, such as busy ones.
+    pub(super) fn is_mostly_moving(&self) -> bool {
+        let moving = self.queues.values().filter(|queue| !queue.has_just_waited);
+        moving.map(|queue| queue.parked.len()).sum::<usize>() * 2 > self.ledger.parked
+    }
+
     /// Returns the queue that holds `id`, or that `id` is waiting to enter. Searches all queues.
     pub(super) fn queue_of(&self, id: EntryId) -> Option<QueueId> {
-        if let Some(index) = self.waiting_position(id) {
-            return Some(self.waiting[index].0);
+        if let Some(index) = self.arrival_position(id) {
+            return Some(self.arrivals[index].0);
         }
         self.queues.iter().find(|(_, queue)| queue.position(id).is_some()).map(|(queue_id, _)| *queue_id)
     }
 
-    fn waiting_position(&self, id: EntryId) -> Option<usize> {
-        self.waiting.binary_search_by_key(&id, |(_, arrival)| arrival.id()).ok()
+    fn arrival_position(&self, id: EntryId) -> Option<usize> {
+        self.arrivals.binary_search_by_key(&id, |(_, arrival)| arrival.id()).ok()
     }
 
     /// Removes a message wherever it waits. If it was the first of its key, the next one needs no delay.
     pub(super) fn remove(&mut self, queue_id: QueueId, id: EntryId) -> Removal {
-        if let Some(index) = self.waiting_position(id) {
-            match self.waiting.remove(index) {
+        if let Some(index) = self.arrival_position(id) {
+            match self.arrivals.remove(index) {
                 Some((_, Arrival::Loaded(slot))) => self.ledger.remove(&slot),
                 _ => self.ledger.parked -= 1,
             }
@@ -489,7 +504,7 @@ impl Buffer {
             return Removal::HandedOut;
         }
         let is_only_parked = queue.parked.len() == 1 && position == queue.slots.len();
-        if is_only_parked && queue.is_listed {
+        if is_only_parked && queue.is_in_fetch_list {
             // The queue may end before the next fetch. A new one of the same key would be listed twice.
             self.to_fetch.retain(|other| *other != queue_id);
         }
@@ -498,7 +513,7 @@ impl Buffer {
             self.timers.retain(|Reverse(timer)| timer.queue_id != queue_id || mutant!(KeepDelayOfRemoved));
         }
         self.update_queue(queue_id, |queue, _, ledger| {
-            queue.is_listed &= !is_only_parked;
+            queue.is_in_fetch_list &= !is_only_parked;
             queue.remove(position, ledger);
         });
         self.admit();
@@ -510,7 +525,7 @@ impl Buffer {
         for queue_id in self.select(|queue| matches!(queue.status, Status::Ready(_))) {
             self.withdraw(queue_id);
         }
-        self.park_waiting();
+        self.park_arrivals();
         let mut miscounted = self.take_miscounted();
         miscounted.extend(self.queues.values().flat_map(|queue| &queue.slots).filter_map(Slot::miscount));
         *self = Buffer {

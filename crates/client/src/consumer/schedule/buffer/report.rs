@@ -8,7 +8,7 @@ use rsc_protocol::pending::{KeyReport, KeyState, MAX_REPORTED_KEYS, shorten_erro
 
 use super::{Buffer, QueueId};
 use crate::consumer::schedule::key_queue::{KeyQueue, Status};
-use crate::consumer::schedule::slot::FailedMessage;
+use crate::consumer::schedule::slot::{FailedMessage, StoredCount};
 
 /// A key that is not blocked is reported if it has at least this many messages.
 const MIN_REPORTED_LENGTH: usize = 10;
@@ -52,10 +52,14 @@ impl Buffer {
     /// Returns the oldest message, if all that it waits for is its turn.
     pub(crate) fn oldest_queued(&self) -> Option<EntryId> {
         let oldest = self.queues.values().min_by_key(|queue| queue.first_id())?;
-        let is_queued = matches!(oldest.status, Status::Ready(_) | Status::Fetching)
-            && !oldest.is_blocked
-            && oldest.failed().is_none();
-        oldest.first_id().filter(|_| is_queued)
+        let first = oldest.slots.front()?;
+        // One that has been handed out since it was read is not waiting, but being put back.
+        let is_untouched = matches!(first.stored_count, StoredCount::Exact | StoredCount::Ahead);
+        let is_queued = matches!(oldest.status, Status::Ready(_))
+            && is_untouched
+            && !oldest.has_just_waited
+            && first.failure.is_none();
+        is_queued.then_some(first.entry.position)
     }
 
     /// Returns each key's first message if it has failed, with the length of its queue.
@@ -65,7 +69,7 @@ impl Buffer {
 
     /// Returns the first message of each key that has failed or waits for another attempt.
     pub(crate) fn retried(&self) -> impl Iterator<Item = (EntryId, QueueId)> {
-        let is_retried = |queue: &KeyQueue| queue.status == Status::Delayed || queue.failed().is_some();
+        let is_retried = |queue: &KeyQueue| queue.status == Status::Blocked || queue.failed().is_some();
         let queues = self.queues.iter().filter(move |(_, queue)| is_retried(queue));
         queues.filter_map(|(queue_id, queue)| Some((queue.first_id()?, *queue_id)))
     }
@@ -82,7 +86,7 @@ impl Buffer {
             let Some(id) = queue.first_id() else { continue };
             let state = state_of(queue, now);
             // A message without a key delays all later ones.
-            let length = queue.len() + if queue_id.is_none() { self.waiting.len() } else { 0 };
+            let length = queue.len() + if queue_id.is_none() { self.arrivals.len() } else { 0 };
             if state != KeyState::Busy || length >= MIN_REPORTED_LENGTH {
                 let attempts = queue.attempts();
                 let source = Source::Queue(queue);
@@ -107,9 +111,9 @@ fn state_of(queue: &KeyQueue, now: Duration) -> KeyState {
         }
         _ if queue.failed().is_some() => KeyState::Failing,
         Status::Held => KeyState::Held,
-        _ if queue.is_blocked => KeyState::Delayed,
-        Status::Delayed => KeyState::Delayed,
-        Status::Fetching | Status::Ready(_) | Status::Running { .. } => KeyState::Busy,
+        _ if queue.has_just_waited => KeyState::Delayed,
+        Status::Blocked => KeyState::Delayed,
+        Status::Unscheduled | Status::Fetching | Status::Ready(_) | Status::Running { .. } => KeyState::Busy,
     }
 }
 

@@ -150,7 +150,7 @@ fn retry_parks_only_its_key() {
     shard.settle(&first[1], Disposition::Ack);
     shard.handle(&[3], Disposition::Ack);
     assert_eq!((shard.buffer.parked(), shard.buffer.bytes()), (2, 0));
-    assert!(shard.buffer.needs_other_keys() && !shard.buffer.is_shard_blocked());
+    assert!(shard.buffer.needs_other_keys() && !shard.buffer.is_whole_shard_waiting());
     shard.buffer.start_retries(DELAY / 2);
     shard.take(1, &[]);
     shard.buffer.start_retries(DELAY);
@@ -186,7 +186,7 @@ fn message_without_key_runs_alone_in_shard_order() {
 fn message_without_key_waits_for_parked_messages_and_stops_reading() {
     let mut shard = Shard::new("aa-b", Watermarks::default());
     shard.handle(&[0], Disposition::Retry(DELAY));
-    assert!(shard.buffer.is_shard_blocked());
+    assert!(shard.buffer.is_whole_shard_waiting());
     assert_eq!(shard.buffer.bytes(), 0);
     shard.take(1, &[]);
     shard.buffer.start_retries(DELAY);
@@ -216,7 +216,7 @@ fn held_key_waits_alone_and_a_higher_epoch_stops_the_shard() {
     assert_eq!(shard.buffer.awaited().map(|(_, epoch)| epoch), Some(3));
     shard.buffer.set_watermarks(&holding_a(3));
     shard.handle(&[3, 4], Disposition::Ack);
-    assert!(!shard.buffer.is_shard_blocked() && shard.buffer.room_for(1) > 0);
+    assert!(!shard.buffer.is_whole_shard_waiting() && shard.buffer.room_for(1) > 0);
     shard.buffer.set_watermarks(&Watermarks::new(Some(3), None));
     shard.handle(&[1], Disposition::Ack);
 }

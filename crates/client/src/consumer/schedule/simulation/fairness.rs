@@ -105,6 +105,29 @@ pub(super) fn handlers_that_outrun_redis_keep_their_turn() {
 }
 
 #[test]
+fn no_handler_waits_for_a_read_for_which_there_is_no_room() {
+    let message = |number: usize| Message {
+        key: number.is_multiple_of(2).then_some(number),
+        ..Message::new(number, millis(100))
+    };
+    let mut world = world(Setup { shards: 1, concurrency: 1, ..Setup::default() }, (0..1_000).map(message));
+    let period = seconds(5)..seconds(20);
+    world.run_until(period.end);
+    assert!(world.handlers_used(&period, |_| true) >= 0.99);
+}
+
+#[test]
+fn lane_owes_nothing_after_the_handlers_were_idle() {
+    let long_retry = Message { fails_once: true, ..Message::new(1, seconds(60)) };
+    let failing_once = Message { fails_once: true, ..Message::new(0, millis(50)) };
+    let later = [failing_once].into_iter().chain(backlog(seconds(10), 1, millis(50)));
+    let later = later.map(|message| Message { published_at: seconds(200), ..message });
+    let mut world = world(Setup { concurrency: 1, ..Setup::default() }, later.chain([long_retry]));
+    world.run_until(seconds(201));
+    assert_eq!(world.calls_with(|message| message.key == Some(0)).count(), 2);
+}
+
+#[test]
 fn one_lane_alone_gets_all_handlers_that_it_may_use() {
     let period = seconds(2)..seconds(5);
     for concurrency in [1, 16] {

@@ -130,9 +130,35 @@ pub(super) fn keys_that_time_out_leave_handlers_for_the_others() {
     wait_beside_timeouts(Setup { is_pull: true, ..setup(12, 16) }, 40, seconds(10));
 }
 
+/// The success of the first retry doubles the size of the next batch of retries.
+#[test]
+pub(super) fn retry_shares_no_batch_with_keys_that_time_out() {
+    let timeout = seconds(10);
+    let fails_at = seconds(200);
+    let failing_once = (0..2).map(|index| Message {
+        published_at: fails_at + millis(index * 100),
+        fails_once: true,
+        ..Message::new(FIRST_HEALTHY_KEY + index as usize, QUICK_CALL)
+    });
+    let setup = Setup { limits: BATCHES, ..setup(12, 2) };
+    let mut world = world(setup, failing_keys(4, timeout).chain(failing_once));
+    world.run_until(fails_at + seconds(60));
+    for call in world.calls.iter().filter(|call| call.started_at >= fails_at) {
+        let has_healthy_message = call.numbers.iter().any(|number| is_healthy(&world.messages[*number]));
+        assert!(!has_healthy_message || call.ends_at - call.started_at < timeout, "{call:?}");
+    }
+    assert_eq!(world.oracle.unfinished.len(), 4);
+}
+
 #[test]
 pub(super) fn other_keys_pass_many_busy_ones() {
-    wait_beside_busy_keys(setup(12, 16), 20, 1_500);
+    let end = seconds(10);
+    let messages = busy_keys(20, 5_000).chain(healthy_traffic(30, end / 600, end));
+    let mut world = world(setup(12, 16), messages);
+    world.run_until(end);
+    assert_healthy_wait(&world, Duration::ZERO, millis(1_500), "20 busy keys");
+    assert_healthy_wait(&world, seconds(2), millis(20), "20 busy keys");
+
     wait_beside_busy_keys(setup(12, 1), 8, 500);
 }
 
@@ -202,6 +228,7 @@ mod other_numbers {
                 fail_once_beside_timeouts(setup, keys, seconds(timeout));
             }
         }
+        wait_beside_timeouts(Setup { limits: BATCHES, ..setup(12, 16) }, 40, seconds(10));
         for setup in setups(&[1]) {
             for (keys, timeout) in [(3, 2), (10, 2), (10, 20), (100, 2)] {
                 share_with_timeouts(setup, keys, seconds(timeout));

@@ -39,6 +39,8 @@ pub(crate) enum Mutant {
     NoCatchingUp,
     /// Any number of retries may run at once.
     RetriesTakeAllHandlers,
+    /// A quick retry shares its batch with one that times out.
+    MixRetries,
     /// A free handler never waits for a read or fetch.
     NeverWait,
 }
@@ -77,9 +79,10 @@ fn random_schedules_catch_broken_rules() {
 
 #[test]
 fn scenarios_catch_unfair_turns() {
-    let scenarios: [(Mutant, fn()); 10] = [
+    let scenarios: [(Mutant, fn()); 11] = [
         (Mutant::CountCalls, isolation::key_that_fails_once_catches_up_beside_keys_that_time_out),
         (Mutant::RetriesTakeAllHandlers, isolation::keys_that_time_out_leave_handlers_for_the_others),
+        (Mutant::MixRetries, isolation::retry_shares_no_batch_with_keys_that_time_out),
         (Mutant::NeverBusy, isolation::other_keys_pass_many_busy_ones),
         (Mutant::ForgetBacklogTime, isolation::other_keys_pass_more_busy_ones_than_a_read_has_messages),
         (Mutant::EqualLanes, isolation::other_keys_keep_up_beside_a_busy_one_on_one_handler),
