@@ -155,7 +155,8 @@ async def wait_async(operation: _native.Operation[object], timeout: float | None
 def result(operation: _native.Operation[T]) -> T:
     """Blocks for the operation's result. An exception, such as Ctrl-C, cancels the operation."""
     try:
-        wait(operation)
+        if not operation.poll():
+            wait(operation)
     except BaseException:
         operation.cancel()
         raise
@@ -185,8 +186,8 @@ def result_directly(operation: _native.Operation[T]) -> T:
 async def result_async(operation: _native.Operation[T]) -> T:
     """Like `result`, on the running event loop."""
     try:
-        while not await wait_async(operation):
-            pass
+        while not operation.poll():
+            await wait_async(operation)
     except BaseException:
         operation.cancel()
         raise

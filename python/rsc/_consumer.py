@@ -190,8 +190,13 @@ class Consumer(BaseConsumer[None]):
                     worker.batch = batch
                     try:
                         argument = list(map(received, raw)) if limit else received(raw[0])
-                        with _tracing.process_span(self._group_name, argument):
+                        span = _tracing.process_span(self._group_name, argument)
+                        # Entering even an empty context costs a tenth of a quick handler's time.
+                        if span is _tracing.NO_SPAN:
                             _call(handler, argument)
+                        else:
+                            with span:
+                                _call(handler, argument)
                     except BaseException as error:
                         self._on_error(batch, error)
                     else:

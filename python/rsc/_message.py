@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import itertools
-import json
 import threading
 import time
 import traceback
@@ -65,6 +64,9 @@ class _Constructed:
 
     def key(self) -> bytes | None:
         return self._key
+
+    def field(self, name: str) -> bytes | None:
+        return self._fields.get(name)
 
     def fields(self) -> dict[str, bytes]:
         return self._fields
@@ -282,12 +284,17 @@ class Message:
         """Parses a field as JSON, or raises `DecodeError`."""
         value = self._field(name)
         try:
-            return json.loads(value)
+            return _json.decode(value)
         except (ValueError, RecursionError) as error:
             raise self._malformed(name, error) from error
 
     def _field(self, name: str) -> bytes:
-        if (value := self.fields.get(name)) is None:
+        # Most handlers read only the data, which need not copy the other fields.
+        if name == DATA_FIELD and self._fields is None:
+            value = self._raw.field(name)
+        else:
+            value = self.fields.get(name)
+        if value is None:
             check.instance("name", name, str)
             raise DecodeError(f"message {self.id} in {self.stream_key} has no field {name!r}")
         return value

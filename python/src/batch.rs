@@ -114,6 +114,10 @@ impl Message {
         (self.message.traceparent(), self.message.tracestate())
     }
 
+    fn field(&self, name: &str) -> Option<&[u8]> {
+        self.message.field(name)
+    }
+
     fn fields<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyDict>> {
         let fields = PyDict::new(py);
         for (name, value) in self.message.fields() {

@@ -19,6 +19,8 @@ static FIRST: OnceLock<Box<Process>> = OnceLock::new();
 
 pub(crate) struct Process {
     pid: u32,
+    /// Detects any `fork` of the C library, without the system call that comparing `pid` would need.
+    forks: forkguard::Guard,
     /// Runs operations and callbacks. Each client has another thread for its heartbeats.
     pub(crate) runtime: Handle,
     /// The IDs of the operations that Python should poll again.
@@ -49,6 +51,7 @@ impl Process {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let process = Box::new(Process {
             pid: std::process::id(),
+            forks: forkguard::Guard::try_new().map_err(io::Error::other)?,
             runtime: runtime.handle().clone(),
             woken: Mailbox::new()?,
             direct: Notifier::new()?,
@@ -63,7 +66,8 @@ impl Process {
     }
 
     fn is_current(&self) -> bool {
-        self.pid == std::process::id()
+        // A guard reports a fork only once, so the original must not be asked.
+        !self.forks.clone().detected_fork()
     }
 
     /// Fails in a forked child, which has none of this process's threads.

@@ -1,8 +1,9 @@
 //! Keeps the consumers of one process from handling the same key at the same time.
 
-use std::collections::HashMap;
-use std::hash::{BuildHasher, RandomState};
+use std::hash::BuildHasher;
 
+use foldhash::HashMap;
+use foldhash::quality::RandomState;
 use parking_lot::Mutex;
 use rsc_client::consumer::Delivery;
 

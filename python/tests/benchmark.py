@@ -1,7 +1,7 @@
 """Compares the consumers and the producer with plain redis-py loops.
 
 Run it with `scripts/python bench`. Every consumer reads the same backlog in its own group, and
-reads each message's payload. The clock runs from the first message to the last acknowledgement.
+parses each message's data. The clock runs from the first message to the last acknowledgement.
 A publisher waits for each message before it sends the next.
 Exits with code 1 if a contender misses its target.
 """
@@ -23,7 +23,7 @@ from support import AUDIT, Stream
 import rsc
 from rsc.testing import Deployment
 
-SHARDS, KEYS, BATCH, PAYLOAD = 12, 5_000, 128, b"x" * 100
+SHARDS, KEYS, BATCH, PAYLOAD = 12, 5_000, 128, "x" * 100
 
 
 class Meter:
@@ -48,7 +48,7 @@ def plain_loop(stream: Stream, group: str, messages: int) -> Meter:
     shards = {f"{stream.name}:{shard}": ">" for shard in range(SHARDS)}
     while meter.remaining:
         for key, entries in stream.redis.xreadgroup(group, "plain", shards, count=BATCH):
-            meter.add(sum(len(fields[b"payload"]) for _, fields in entries))
+            meter.add(sum(len(json.loads(fields[b"data"])["payload"]) for _, fields in entries))
             stream.redis.xack(key, group, *(entry_id for entry_id, _ in entries))
     meter.end()
     return meter
@@ -61,10 +61,10 @@ def consume(stream: Stream, group: str, messages: int, is_async: bool, is_batch:
     consumer = kind(stream.name, group, **stream.urls, on_revoked=meter.end)
 
     def single(message: rsc.Message) -> None:
-        meter.add(len(message.fields["payload"]))
+        meter.add(len(message.data["payload"]))
 
     def batch(messages: list[rsc.Message]) -> None:
-        meter.add(sum(len(message.fields["payload"]) for message in messages))
+        meter.add(sum(len(message.data["payload"]) for message in messages))
 
     async def single_async(message: rsc.Message) -> None:
         single(message)
@@ -101,9 +101,7 @@ def measure_consumers(stream: Stream, messages: int, rounds: int) -> dict[str, f
     with stream.producer() as producer:
         for first in range(0, messages, 500):
             numbers = range(first, min(first + 500, messages))
-            producer.publish_batch(
-                rsc.Message(n % KEYS, fields={"payload": PAYLOAD}) for n in numbers
-            )
+            producer.publish_batch((n % KEYS, {"payload": PAYLOAD}) for n in numbers)
     rates: dict[str, list[float]] = {name: [] for name, _, _ in CONTENDERS}
     for index, (name, run, _) in enumerate(CONTENDERS * rounds):
         group = f"run{index}"
@@ -123,7 +121,7 @@ def rate_of(publish: Callable[[int], object], messages: int) -> float:
 
 def measure_publishers(stream: Stream, messages: int) -> dict[str, float]:
     """Returns each publisher's median rate over many short turns. Only ours encodes JSON."""
-    data = {"payload": PAYLOAD.decode()}
+    data = {"payload": PAYLOAD}
     fields = {"data": json.dumps(data)}
     plain_rates, rates = [], []
     with stream.producer() as producer:

@@ -72,6 +72,15 @@ def test_stores_data_as_json_that_parse_reads_back() -> None:
     assert rsc.Message("a", "12", fields={"raw": "12"}).fields == {"data": b'"12"', "raw": b"12"}
 
 
+def test_reads_every_document_that_json_loads_accepts() -> None:
+    for encoding in "utf-8", "utf-8-sig", "utf-16-le", "utf-32":
+        for text, value in ('{"a":"é"}', {"a": "é"}), (" 12 ", 12), ("1", 1):
+            assert rsc.Message("a", fields={"data": text.encode(encoding)}).data == value
+    for invalid in b"", b"1 2", b'{"a":1}x', b'"\xff"':
+        with pytest.raises(rsc.DecodeError):
+            _ = rsc.Message("a", fields={"data": invalid}).data
+
+
 def test_rejects_data_that_json_cannot_express() -> None:
     for data in b"bytes", [object()], Item, Order:
         with pytest.raises(TypeError, match="JSON"):
