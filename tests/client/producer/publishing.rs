@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
 use redis::streams::StreamRangeReply;
 use rsc_client::StartError;
 use rsc_client::producer::{Message, Producer, ProducerBuilder, PublishError, Published};
