@@ -3,16 +3,15 @@
 //! Each reading has two uses. [`pressure`] trims a node that is short of memory at once. A separate
 //! job reports what fills a node, because its many reads must not delay trimming.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use rsc_actors::runtime::Job;
-use rsc_store::NodeMemory;
 use tokio::sync::watch;
 
 use crate::data::DataOperations;
 use crate::data::pressure::{self, TrimOutcome};
+use crate::lag::filling::MemoryReading;
 
 /// At 1% of `maxmemory` a second, a node is full 20 s after default retention starts to shrink.
 const MIN_DELAY: Duration = Duration::from_secs(1);
@@ -20,9 +19,6 @@ const MAX_DELAY: Duration = Duration::from_secs(3);
 /// After a check that found nothing to trim, the next one waits this many times as long as it took.
 const IDLE_DELAY_FACTOR: u32 = 10;
 const MAX_IDLE_DELAY: Duration = Duration::from_secs(10);
-
-/// The memory use of each Redis master. Empty before the first poll, and after one that failed.
-pub(crate) type MemoryReading = BTreeMap<String, NodeMemory>;
 
 /// Costs one `INFO` per node, and further reads only while a node is short of memory.
 pub(crate) struct MemoryCheck {

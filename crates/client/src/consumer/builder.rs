@@ -451,7 +451,8 @@ impl ConsumerBuilder {
     /// older than `handler_timeout` stops being current when its shard is revoked.
     ///
     /// Batches of retries are limited to three quarters of the batches that the application can work on
-    /// at once. That is `concurrency` if it is above 1, and otherwise the most that it has asked for.
+    /// at once. That is `concurrency` if it is above 1, and otherwise what it was seen to run when it
+    /// stopped asking for more.
     ///
     /// # Errors
     /// See [`start`](Self::start).

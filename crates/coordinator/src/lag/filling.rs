@@ -22,7 +22,6 @@ use tokio::sync::watch;
 use super::memory_holders::{self, Contents, RetentionKind, Usage};
 use super::sampler::{Sample, Sampler};
 use crate::data::DataOperations;
-use crate::memory::MemoryReading;
 
 /// Default retention works from 80%, so a node that reaches this has messages that it cannot remove.
 const FILLING_PERCENT: u128 = 90;
@@ -30,6 +29,9 @@ const FILLING_PERCENT: u128 = 90;
 const MAX_STREAMS: usize = 5;
 /// The dead-letter streams that are measured on one node.
 const MAX_DEAD_LETTER_STREAMS: usize = 20;
+
+/// The memory use of each Redis master. Empty before the first poll, and after one that failed.
+pub(crate) type MemoryReading = BTreeMap<String, NodeMemory>;
 
 /// Builds the report from the latest reading after every round of samples, and during a long round.
 pub(crate) struct MemoryReporting {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::batch::Batch;
+use super::key_queue::BUSY_AFTER;
 use super::lane::Lane;
 
 /// A batch that was handed out. Each of its messages passes it to
@@ -42,9 +43,19 @@ struct RunningCall {
 #[derive(Clone, Copy, Debug)]
 enum Handlers {
     Configured(usize),
-    /// The most calls and waiting receivers so far. An application that pulls its messages need not set
-    /// `concurrency`.
-    Observed(usize),
+    /// An application that pulls its messages need not set `concurrency`.
+    Observed(Observation),
+}
+
+/// What the receivers have shown of an application's handlers.
+#[derive(Clone, Copy, Debug, Default)]
+struct Observation {
+    /// The most calls and waiting receivers at once.
+    most: usize,
+    /// When a call took the last waiting receiver, if none has asked since.
+    all_taken_at: Option<Duration>,
+    /// Whether the application has ever stopped asking. Until then, it may have any number of handlers.
+    has_run_out: bool,
 }
 
 #[derive(Debug)]
@@ -59,8 +70,11 @@ pub(super) struct Calls {
 
 impl Calls {
     pub(super) fn new(concurrency: usize) -> Self {
-        let handlers =
-            if concurrency > 1 { Handlers::Configured(concurrency) } else { Handlers::Observed(1) };
+        let handlers = if concurrency > 1 {
+            Handlers::Configured(concurrency)
+        } else {
+            Handlers::Observed(Observation::default())
+        };
         Calls { running: BTreeMap::new(), started: 0, retries: 0, handlers }
     }
 
@@ -74,15 +88,28 @@ impl Calls {
     }
 
     /// Notes that this many receivers are asking for messages.
-    pub(super) fn observe_receivers(&mut self, receivers: usize) {
-        if let Handlers::Observed(most) = &mut self.handlers {
-            *most = (*most).max(self.running.len() + receivers);
+    pub(super) fn observe_receivers(&mut self, receivers: usize, now: Duration) {
+        let Handlers::Observed(observation) = &mut self.handlers else { return };
+        observation.most = observation.most.max(self.running.len() + receivers);
+        if let Some(all_taken_at) = observation.all_taken_at.take() {
+            observation.has_run_out |= now.saturating_sub(all_taken_at) >= BUSY_AFTER;
+        }
+    }
+
+    /// Notes that a call has taken the last waiting receiver.
+    pub(super) fn observe_last_receiver(&mut self, now: Duration) {
+        if let Handlers::Observed(observation) = &mut self.handlers {
+            observation.all_taken_at = Some(now);
         }
     }
 
     /// Returns whether another retry may start. Retries that time out must not take every handler.
     pub(super) fn has_room_for_retry(&self) -> bool {
-        let (Handlers::Configured(handlers) | Handlers::Observed(handlers)) = self.handlers;
+        let handlers = match self.handlers {
+            Handlers::Configured(handlers) => handlers,
+            Handlers::Observed(observation) if observation.has_run_out => observation.most,
+            Handlers::Observed(_) => return true,
+        };
         let limit = (handlers * 3 / 4).max(1);
         self.retries < limit || mutant!(RetriesTakeAllHandlers)
     }

@@ -250,7 +250,7 @@ impl Scheduler {
         while let Some(call) = self.calls.end_overdue(self.settings.handler_timeout, now) {
             self.end_call(&call, now);
         }
-        self.calls.observe_receivers(free_handlers);
+        self.calls.observe_receivers(free_handlers, now);
         let lane = self.next_lane(now)?;
         let may_run_alone = self.calls.is_empty() || mutant!(StartBesideOthers);
         let mut batch = Batch::new(limits, self.retry_batch_size, may_run_alone);
@@ -258,6 +258,9 @@ impl Scheduler {
         self.awaits_lone_call = batch.waits_to_run_alone();
         if batch.len == 0 {
             return None;
+        }
+        if free_handlers == 1 {
+            self.calls.observe_last_receiver(now);
         }
         self.debts.start_call(lane, batch.expected_time);
         Some(self.calls.start(lane, &batch, now))
