@@ -96,25 +96,28 @@ fuzz: ## Fuzz metadata and HTTP requests with libFuzzer (FUZZ inputs per test)
 	scripts/fuzz $(FUZZ)
 
 BENCH_SECONDS ?= 5
-bench: redis ## Measure message throughput and heartbeat cost (BENCH_SECONDS, BASELINE)
-	$(CARGO) build --locked --release -p redis-stream-coordinator -p rsc-bench
-	target/release/rsc-bench run --seconds $(BENCH_SECONDS)
-	ulimit -n 16384 && target/release/rsc-bench sizing
-	target/release/rsc-bench messages
-	target/release/rsc-bench publish
-	target/release/rsc-bench drain $(if $(BASELINE),--baseline $(BASELINE))
-	target/release/rsc-bench replicas
-	target/release/rsc-bench growth
-	target/release/rsc-bench idle
-	target/release/rsc-bench reads
-	target/release/rsc-bench isolation
-	target/release/rsc-bench added-consumers
-	target/release/rsc-bench blocked-keys
-	target/release/rsc-bench busy-key
-	target/release/rsc-bench key-search
+# The published figures are those of the shipped build. `release` builds in about half the time.
+BENCH_PROFILE ?= dist
+BENCH = target/$(BENCH_PROFILE)/rsc-bench
+bench: redis ## Measure message throughput and heartbeat cost (BENCH_SECONDS, BENCH_PROFILE, BASELINE)
+	$(CARGO) build --locked --profile $(BENCH_PROFILE) -p redis-stream-coordinator -p rsc-bench
+	$(BENCH) run --seconds $(BENCH_SECONDS)
+	ulimit -n 16384 && $(BENCH) sizing
+	$(BENCH) messages
+	$(BENCH) publish
+	$(BENCH) drain $(if $(BASELINE),--baseline $(BASELINE))
+	$(BENCH) replicas
+	$(BENCH) growth
+	$(BENCH) idle
+	$(BENCH) reads
+	$(BENCH) isolation
+	$(BENCH) added-consumers
+	$(BENCH) blocked-keys
+	$(BENCH) busy-key
+	$(BENCH) key-search
 	scripts/install-tools bench
-	target/release/rsc-bench sidecar
-	scripts/python bench
+	$(BENCH) sidecar
+	BENCH_PROFILE=$(BENCH_PROFILE) scripts/python bench
 
 container-test: ## Build and test the container image; needs podman and root
 	scripts/container-test

@@ -130,9 +130,14 @@ enum Command {
 
 #[derive(clap::Args)]
 pub(crate) struct Program {
-    /// The coordinator to measure, a release build.
-    #[arg(long, default_value = "target/release/rsc")]
+    /// The coordinator to measure, an optimized build.
+    #[arg(long, default_value_os_t = sibling_rsc())]
     pub(crate) rsc: PathBuf,
+}
+
+/// Returns the path of the `rsc` that was built with the same profile as this program.
+fn sibling_rsc() -> PathBuf {
+    std::env::current_exe().unwrap_or_default().with_file_name("rsc")
 }
 
 #[derive(clap::Args)]
