@@ -38,7 +38,8 @@ struct Case {
     rounds: usize,
 }
 
-struct Bench<'a> {
+/// The stream that the contenders drain.
+struct Drain<'a> {
     server: &'a RedisServer,
     target: Target,
     shard_keys: Vec<String>,
@@ -53,7 +54,7 @@ pub(crate) fn run(program: &Program, baseline: Option<&Path>, messages: u64) -> 
     let redis = ConnectionSettings::new(server.url());
     let target =
         runtime.block_on(Target::create(deployment.ports[0], STREAM.to_owned(), SHARDS, redis, loops))?;
-    let bench = Bench { server: &server, target, shard_keys };
+    let drain = Drain { server: &server, target, shard_keys };
 
     println!("| Handler | Keys | `rsc consume`, per second | Plain loop | Baseline |");
     println!("| --- | ---: | ---: | ---: | ---: |");
@@ -67,13 +68,13 @@ pub(crate) fn run(program: &Program, baseline: Option<&Path>, messages: u64) -> 
             rounds: 1,
         };
         for case in [empty, slow] {
-            println!("{}", runtime.block_on(bench.row(case, &program.rsc, baseline))?);
+            println!("{}", runtime.block_on(drain.row(case, &program.rsc, baseline))?);
         }
     }
     Ok(())
 }
 
-impl Bench<'_> {
+impl Drain<'_> {
     /// Returns the table row of a case. The contenders take turns, so that noise affects all alike.
     async fn row(&self, case: Case, rsc: &Path, baseline: Option<&Path>) -> Result<String> {
         let mut rates = Vec::new();

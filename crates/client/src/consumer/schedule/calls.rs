@@ -47,7 +47,7 @@ enum Handlers {
     Observed(Observation),
 }
 
-/// What the receivers have shown of an application's handlers.
+/// The evidence that the receivers give of an application's number of handlers.
 #[derive(Clone, Copy, Debug, Default)]
 struct Observation {
     /// The most calls and waiting receivers at once.

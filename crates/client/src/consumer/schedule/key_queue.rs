@@ -55,6 +55,18 @@ pub(super) enum Status {
     Held,
 }
 
+/// The buffer's task after [`KeyQueue::schedule`].
+#[derive(Clone, Copy, Debug)]
+pub(super) enum NextStep {
+    Nothing,
+    /// The queue is empty.
+    Remove,
+    /// The key is blocked until this time.
+    RetryAt(Duration),
+    /// The key is ready, and this is its first message.
+    Join(Lane, EntryId),
+}
+
 #[derive(Debug)]
 pub(super) struct KeyQueue {
     pub(super) status: Status,
@@ -164,8 +176,35 @@ impl KeyQueue {
         self.window.min(ledger.window_limit(size) + self.taken.len())
     }
 
+    /// Chooses the queue's status after a change, unless it is ready, running or blocked.
+    pub(super) fn schedule(&mut self, watermarks: &Watermarks, ledger: &mut Ledger) -> NextStep {
+        if !matches!(self.status, Status::Unscheduled | Status::Fetching | Status::Held) {
+            return NextStep::Nothing;
+        }
+        let Some(admission) = self.admission(watermarks) else { return NextStep::Remove };
+        if admission != Admission::Start {
+            self.start_waiting(Status::Held, ledger);
+            return NextStep::Nothing;
+        }
+        if let Some(first) = self.slots.front().filter(|slot| slot.is_early && !mutant!(StartEarly)) {
+            let due = first.attempts.retry_at;
+            self.start_waiting(Status::Blocked, ledger);
+            return NextStep::RetryAt(due);
+        }
+        let lane = self.lane();
+        if lane != Lane::Fresh {
+            self.leave_fresh_lane(ledger);
+        }
+        let Some(first) = self.slots.front() else {
+            self.status = Status::Fetching;
+            return NextStep::Nothing;
+        };
+        self.status = Status::Ready(lane);
+        NextStep::Join(lane, first.entry.position)
+    }
+
     /// Returns the lane in which the first message has to wait for its turn.
-    pub(super) fn lane(&self) -> Lane {
+    fn lane(&self) -> Lane {
         let is_busy = self.backlog_time >= BUSY_AFTER && !mutant!(NeverBusy);
         if self.slots.front().is_some_and(Slot::is_retry) {
             Lane::Retry
@@ -178,7 +217,7 @@ impl KeyQueue {
 
     /// Takes the key's messages out of the read-ahead, so that the reader goes on to other keys. Those
     /// beyond the window are parked. None of them may be handed out.
-    pub(super) fn leave_fresh_lane(&mut self, ledger: &mut Ledger) {
+    fn leave_fresh_lane(&mut self, ledger: &mut Ledger) {
         self.is_fresh = false;
         let Some(first) = self.slots.front() else { return };
         if first.pool == Pool::Window || !self.has_key {
@@ -218,7 +257,7 @@ impl KeyQueue {
     }
 
     /// Parks all messages of a key that becomes blocked or held.
-    pub(super) fn start_waiting(&mut self, status: Status, ledger: &mut Ledger) {
+    fn start_waiting(&mut self, status: Status, ledger: &mut Ledger) {
         self.status = status;
         self.is_fresh = false;
         self.has_just_waited = true;

@@ -47,7 +47,7 @@ impl Taken {
     }
 }
 
-/// What a shard's reader may do next.
+/// The limits of a shard's next read.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReadPlan {
     /// How many messages it may read or claim.
@@ -92,6 +92,7 @@ pub(crate) struct Scheduler {
     /// The ready keys of the other two lanes.
     pub(super) fair_queues: PerLane<FairQueue<KeyId>>,
     debts: Debts,
+    /// The length of each lane's last call.
     last_call_of: PerLane<Duration>,
     calls: Calls,
     /// Whether nothing may start before the first key of [`Lane::Retry`], which has to run alone.
@@ -112,6 +113,7 @@ impl Scheduler {
             rotation: Rotation::default(),
             fair_queues: PerLane::default(),
             debts: Debts::default(),
+            /// The length of each lane's last call.
             last_call_of: PerLane::default(),
             awaits_lone_call: false,
             retry_batch_size: 1,

@@ -20,7 +20,7 @@ use crate::state::Watermarks;
 /// How long a handoff waits for acknowledgements once no handler is running.
 const HANDOFF_ACK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What a session's reader has been doing.
+/// The state of a session's reader, for health reports and handoffs.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Activity {
     /// The time of the last successful read, including empty reads.

@@ -30,7 +30,7 @@ use rsc_protocol::monitoring::EntryId;
 pub(crate) use self::fetch::{FetchPlan, FetchRequest};
 use super::batch::Batch;
 use super::fair_queue::Start;
-use super::key_queue::{Disposition, KeyQueue, Settlement, Status};
+use super::key_queue::{Disposition, KeyQueue, NextStep, Settlement, Status};
 use super::lane::Lane;
 use super::ledger::Ledger;
 use super::slot::{Parked, Slot};
@@ -221,33 +221,22 @@ impl Buffer {
 
         let result = change(queue, &self.watermarks, &mut self.ledger);
 
-        if matches!(queue.status, Status::Unscheduled | Status::Fetching | Status::Held) {
-            let Some(admission) = queue.admission(&self.watermarks) else {
+        match queue.schedule(&self.watermarks, &mut self.ledger) {
+            NextStep::Nothing => {}
+            NextStep::Remove => {
                 let backlog_time = entry.remove().backlog_time;
                 self.remember(queue_id, backlog_time);
                 return result;
-            };
-            let early = queue.slots.front().filter(|slot| slot.is_early && !mutant!(StartEarly));
-            if admission != Admission::Start {
-                queue.start_waiting(Status::Held, &mut self.ledger);
-            } else if let Some(slot) = early {
-                let timer = Timer { due: slot.attempts.retry_at, first_id: queue.first_id(), queue_id };
-                self.timers.push(Reverse(timer));
-                queue.start_waiting(Status::Blocked, &mut self.ledger);
-            } else {
-                let lane = queue.lane();
-                if lane != Lane::Fresh {
-                    queue.leave_fresh_lane(&mut self.ledger);
-                }
-                queue.status = if queue.slots.is_empty() { Status::Fetching } else { Status::Ready(lane) };
-                match (queue.slots.front(), lane) {
-                    (None, _) => {}
-                    (Some(_), _) if self.is_paused => {}
-                    (Some(slot), Lane::Fresh) => drop(self.fresh.insert((slot.entry.position, queue_id))),
-                    (Some(_), _) => {
-                        self.lane_changes.push(LaneChange::Join(lane, queue_id, queue.start_in(lane)))
-                    }
-                }
+            }
+            NextStep::RetryAt(due) => {
+                self.timers.push(Reverse(Timer { due, first_id: queue.first_id(), queue_id }));
+            }
+            NextStep::Join(..) if self.is_paused => {}
+            NextStep::Join(Lane::Fresh, first_id) => {
+                self.fresh.insert((first_id, queue_id));
+            }
+            NextStep::Join(lane, _) => {
+                self.lane_changes.push(LaneChange::Join(lane, queue_id, queue.start_in(lane)));
             }
         }
         if !queue.parked.is_empty() {
