@@ -23,9 +23,8 @@ example: ## Run the FastAPI and PostgreSQL example; pass uvicorn flags with ARGS
 test: redis ## Run the quick unit tests and the priority scenarios
 	scripts/test fast
 
-# Incremental compilation and debug information only slow down a one-off build.
+# Incremental compilation only slows down a one-off build.
 verify: export CARGO_INCREMENTAL = 0
-verify: export CARGO_PROFILE_DEV_DEBUG = false
 verify: ## Run the checks and all but the long tests, as CI does
 	@scripts/unchanged-tree scripts/verify
 
