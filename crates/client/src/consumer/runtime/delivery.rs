@@ -12,7 +12,7 @@ use super::callbacks::error_chain;
 use super::dead_letter;
 use crate::consumer::message::{BoxError, Declined, Message, Permanent};
 use crate::consumer::schedule::{BatchLimits, Disposition, StoredCount};
-use crate::consumer::shard::dispatcher::Dispatcher;
+use crate::consumer::shard::dispatcher::{Dispatched, Dispatcher};
 use crate::consumer::shard::records::Record;
 use crate::consumer::shard::session::ShardSession;
 use crate::consumer::shard::{acks, claims};
@@ -50,7 +50,7 @@ pub(crate) async fn receive(
     loop {
         // A receiver that always finds work must not monopolize its thread.
         tokio::task::coop::consume_budget().await;
-        let (call, messages) = dispatcher.next(limits).await?;
+        let Dispatched { call, messages } = dispatcher.next(limits).await?;
         let mut attempts: Vec<Attempt> =
             messages.into_iter().map(|(session, taken)| Attempt::new(session, taken, call)).collect();
         attempts.extract_if(.., |attempt| attempt.taken.slot.is_final()).for_each(dead_letter::spawn);

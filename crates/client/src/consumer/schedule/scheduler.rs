@@ -113,7 +113,6 @@ impl Scheduler {
             rotation: Rotation::default(),
             fair_queues: PerLane::default(),
             debts: Debts::default(),
-            /// The length of each lane's last call.
             last_call_of: PerLane::default(),
             awaits_lone_call: false,
             retry_batch_size: 1,

@@ -30,6 +30,12 @@ struct State<S> {
     sessions: HashMap<ShardId, (Weak<S>, Arc<Signals>)>,
 }
 
+/// A call that has started, and its messages with their sessions.
+pub(crate) struct Dispatched<S> {
+    pub(crate) call: Call,
+    pub(crate) messages: Vec<(Arc<S>, Taken)>,
+}
+
 /// Wakes the tasks of one shard; see [`Wakeups`].
 #[derive(Default)]
 pub(super) struct Signals {
@@ -123,7 +129,7 @@ impl<S> Dispatcher<S> {
     }
 
     /// Waits for at least one message. Returns `None` once the dispatcher is closed. Cancel-safe.
-    pub(crate) async fn next(&self, limits: BatchLimits) -> Option<(Call, Vec<(Arc<S>, Taken)>)> {
+    pub(crate) async fn next(&self, limits: BatchLimits) -> Option<Dispatched<S>> {
         while !self.is_closed() {
             if let Some(batch) = self.take(limits) {
                 return Some(batch);
@@ -139,7 +145,7 @@ impl<S> Dispatcher<S> {
         None
     }
 
-    fn take(&self, limits: BatchLimits) -> Option<(Call, Vec<(Arc<S>, Taken)>)> {
+    fn take(&self, limits: BatchLimits) -> Option<Dispatched<S>> {
         // This outlives the lock, which dropping a session takes too.
         let mut messages: Vec<(Arc<S>, Taken)> = Vec::new();
         let mut state = self.state.lock();
@@ -166,7 +172,7 @@ impl<S> Dispatcher<S> {
         if has_more {
             self.wake();
         }
-        Some((call, messages))
+        Some(Dispatched { call, messages })
     }
 }
 
