@@ -14,8 +14,10 @@ use crate::state::{Admission, Watermarks};
 
 /// A key is *busy* once its unbroken backlog has used this much handler time.
 pub(super) const BUSY_AFTER: Duration = Duration::from_millis(500);
-/// A backlog that needs less handler time than this gets a larger share of its lane, in proportion.
-const LONG_BACKLOG: Duration = Duration::from_secs(5);
+/// A key counts as still receiving messages for this long after its last one.
+const ACTIVE_FOR: Duration = Duration::from_secs(5);
+/// A key that could keep up with its own traffic pays at most this part of its turn's cost.
+const CATCH_UP_COST: f64 = 0.01;
 
 /// The next step for a message that was handed out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,6 +57,25 @@ pub(super) enum Status {
     Held,
 }
 
+/// Whether a key is still receiving messages, as of its last call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Activity {
+    JustReceived,
+    /// It has received none since the call that ended at this time.
+    QuietSince(Duration),
+    Inactive,
+}
+
+impl Activity {
+    fn after_call(self, now: Duration) -> Self {
+        match self {
+            Activity::JustReceived => Activity::QuietSince(now),
+            Activity::QuietSince(since) if now.saturating_sub(since) < ACTIVE_FOR => self,
+            Activity::QuietSince(_) | Activity::Inactive => Activity::Inactive,
+        }
+    }
+}
+
 /// The buffer's task after [`KeyQueue::schedule`].
 #[derive(Clone, Copy, Debug)]
 pub(super) enum NextStep {
@@ -82,6 +103,7 @@ pub(super) struct KeyQueue {
     pub(super) last_call: Duration,
     /// The last message's part of its call.
     last_message_time: Duration,
+    activity: Activity,
     pub(super) slots: VecDeque<Slot>,
     /// The later messages, in ID order.
     pub(super) parked: VecDeque<Parked>,
@@ -106,6 +128,7 @@ impl KeyQueue {
             backlog_time,
             last_call: Duration::ZERO,
             last_message_time: Duration::ZERO,
+            activity: Activity::JustReceived,
             slots: VecDeque::new(),
             parked: VecDeque::new(),
             taken: VecDeque::new(),
@@ -130,6 +153,7 @@ impl KeyQueue {
 
     /// Appends a message, and parks it unless its turn can come soon.
     pub(super) fn push(&mut self, mut slot: Slot, watermarks: &Watermarks, ledger: &mut Ledger) {
+        self.activity = Activity::JustReceived;
         let is_held = slot.admission(watermarks) != Admission::Start;
         self.is_fresh &= !is_held;
         let follows_parked = !self.parked.is_empty() && !mutant!(PassParked);
@@ -150,6 +174,7 @@ impl KeyQueue {
 
     /// Appends a message that is already parked.
     pub(super) fn push_parked(&mut self, parked: Parked, watermarks: &Watermarks) {
+        self.activity = Activity::JustReceived;
         self.is_fresh &= parked.admission(watermarks) == Admission::Start;
         self.insert_parked(parked);
     }
@@ -246,14 +271,24 @@ impl KeyQueue {
         if mutant!(CountCalls) {
             return Start::After(Duration::from_millis(1));
         }
-        if lane == Lane::Retry || mutant!(NoCatchingUp) {
-            return Start::After(self.last_call);
-        }
         // An equal share among many busy keys can be less than a healthy key's own rate. Once it had
         // fallen behind, it would then never catch up.
-        let messages = u32::try_from(self.len()).unwrap_or(u32::MAX);
-        let remaining = self.last_message_time.saturating_mul(messages).min(LONG_BACKLOG);
-        Start::After(self.last_call.mul_f64(remaining.div_duration_f64(LONG_BACKLOG)))
+        let load = self.load_factor();
+        let can_catch_up = lane == Lane::Backlog && self.activity != Activity::Inactive && load < 1.0;
+        if can_catch_up && !mutant!(NoCatchingUp) {
+            return Start::After(self.last_call.mul_f64(load * CATCH_UP_COST));
+        }
+        Start::After(self.last_call)
+    }
+
+    /// Returns the part of one handler that the key needs, at the rate at which its queued messages were
+    /// published. An entry ID has the time of publishing.
+    fn load_factor(&self) -> f64 {
+        let last_loaded = self.slots.back().map(|slot| slot.entry.position);
+        let last_id = self.parked.back().map(|parked| parked.id).or(last_loaded);
+        let Some((first_id, last_id)) = self.first_id().zip(last_id) else { return 0.0 };
+        let span = Duration::from_millis(last_id.milliseconds.saturating_sub(first_id.milliseconds).max(1));
+        self.last_message_time.div_duration_f64(span) * (self.len() - 1) as f64
     }
 
     /// Parks all messages of a key that becomes blocked or held.
@@ -320,12 +355,14 @@ impl KeyQueue {
     pub(super) fn settle(
         &mut self,
         settlement: Settlement,
+        now: Duration,
         ledger: &mut Ledger,
         finished: &mut Vec<(EntryId, Disposition)>,
     ) -> Option<Duration> {
         let Settlement { slot, disposition, handler_time } = settlement;
         let mut taken = self.slots.iter_mut().zip(&mut self.taken);
         let (stored, result) = taken.find(|(stored, _)| stored.entry.position == slot.entry.position)?;
+        self.activity = self.activity.after_call(now);
         self.last_message_time = handler_time;
         self.last_call += handler_time;
         if !slot.is_retry() {

@@ -363,7 +363,7 @@ impl Buffer {
         finished: &mut Vec<(EntryId, Disposition)>,
     ) {
         let timer = self.update_queue(queue_id, |queue, _, ledger| {
-            let delay = queue.settle(settlement, ledger, finished)?;
+            let delay = queue.settle(settlement, now, ledger, finished)?;
             Some(Timer { due: now.saturating_add(delay), first_id: queue.first_id(), queue_id })
         });
         self.timers.extend(timer.map(Reverse));

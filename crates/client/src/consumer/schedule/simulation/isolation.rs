@@ -119,6 +119,32 @@ fn share_with_timeouts(setup: Setup, keys: usize, timeout: Duration) {
     assert!((0.42..=0.58).contains(&share), "{share}");
 }
 
+/// The healthy key needs 40% of a handler, and falls behind while the busy keys are being found.
+///
+/// Each of those has 20 s of work, which was published at one message per `interval`.
+fn catch_up_beside_busy_keys(setup: Setup, keys: usize, interval: Duration) {
+    let call = millis(50);
+    let busy = (0..keys * 400).map(|index| Message {
+        published_at: interval * (index / keys) as u32,
+        ..Message::new(index % keys, call)
+    });
+    let until_busy = millis(500) * keys.div_ceil(setup.concurrency) as u32;
+    let since = until_busy * 4 + seconds(10);
+    let end = since + seconds(5);
+    let steady =
+        healthy_traffic(1, call, end).map(|message| Message { handling_time: millis(20), ..message });
+    let mut world = world(setup, busy.chain(steady));
+    world.run_until(end);
+    let case = format!("steady traffic beside {keys} keys with a message every {interval:?}");
+    assert_healthy_wait(&world, since, millis(500), &case);
+}
+
+#[test]
+pub(super) fn key_with_steady_traffic_catches_up_beside_busy_keys() {
+    catch_up_beside_busy_keys(setup(12, 1), 7, Duration::ZERO);
+    catch_up_beside_busy_keys(setup(12, 4), 40, Duration::ZERO);
+}
+
 #[test]
 pub(super) fn key_that_fails_once_catches_up_beside_keys_that_time_out() {
     fail_once_beside_timeouts(setup(12, 16), 40, seconds(10));
@@ -232,6 +258,16 @@ mod other_numbers {
         for setup in setups(&[1]) {
             for (keys, timeout) in [(3, 2), (10, 2), (10, 20), (100, 2)] {
                 share_with_timeouts(setup, keys, seconds(timeout));
+            }
+        }
+    }
+
+    #[test]
+    #[ignore = "takes minutes"]
+    fn steady_traffic_beside_other_numbers() {
+        for (keys, concurrency) in [(7, 1), (20, 1), (50, 16), (200, 16)] {
+            for interval in [0, 10, 40] {
+                catch_up_beside_busy_keys(setup(12, concurrency), keys, millis(interval));
             }
         }
     }

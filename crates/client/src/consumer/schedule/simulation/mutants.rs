@@ -35,7 +35,7 @@ pub(crate) enum Mutant {
     NeverBusy,
     /// A key's backlog ends when its queue runs empty, although it has unread messages.
     ForgetBacklogTime,
-    /// A short backlog gets no more time than a long one.
+    /// A key that could keep up with its traffic gets no more time than a busy one.
     NoCatchingUp,
     /// Any number of retries may run at once.
     RetriesTakeAllHandlers,
@@ -79,7 +79,7 @@ fn random_schedules_catch_broken_rules() {
 
 #[test]
 fn scenarios_catch_unfair_turns() {
-    let scenarios: [(Mutant, fn()); 11] = [
+    let scenarios: [(Mutant, fn()); 12] = [
         (Mutant::CountCalls, isolation::key_that_fails_once_catches_up_beside_keys_that_time_out),
         (Mutant::RetriesTakeAllHandlers, isolation::keys_that_time_out_leave_handlers_for_the_others),
         (Mutant::MixRetries, isolation::retry_shares_no_batch_with_keys_that_time_out),
@@ -87,6 +87,7 @@ fn scenarios_catch_unfair_turns() {
         (Mutant::ForgetBacklogTime, isolation::other_keys_pass_more_busy_ones_than_a_read_has_messages),
         (Mutant::EqualLanes, isolation::other_keys_keep_up_beside_a_busy_one_on_one_handler),
         (Mutant::NoCatchingUp, isolation::key_that_fails_once_catches_up_beside_busy_keys),
+        (Mutant::NoCatchingUp, isolation::key_with_steady_traffic_catches_up_beside_busy_keys),
         (Mutant::NeverWait, fairness::handlers_that_outrun_redis_keep_their_turn),
         (Mutant::CountCalls, fairness::busy_keys_share_time_rather_than_calls),
         (Mutant::FreshFirst, fairness::retry_does_not_wait_for_a_backlog),

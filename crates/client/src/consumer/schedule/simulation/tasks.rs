@@ -6,7 +6,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use super::workload::{Number, id_of, number_of};
+use super::workload::{Number, number_of};
 use super::world::{Event, World};
 use crate::consumer::retry::Attempts;
 use crate::consumer::schedule::{
@@ -132,7 +132,7 @@ impl World {
         // Redelivery goes on while the shard is blocked, but never overtakes the scan after a handoff.
         let shard = self.scheduler.shard(tasks.id);
         let first_unread = tasks.unread.front().copied().unwrap_or(Number::MAX);
-        let is_due = |number: &Number| shard.may_claim(id_of(*number), self.now);
+        let is_due = |number: &Number| shard.may_claim(self.messages[*number].id(*number), self.now);
         let due: Vec<Number> =
             tasks.left_pending.range(..first_unread).copied().filter(is_due).take(plan.messages).collect();
         let event = if !due.is_empty() {
@@ -258,9 +258,10 @@ impl World {
     pub(super) fn apply_skips(&mut self, index: usize) {
         let is_in_shard = |number: &Number| self.messages[*number].shard(&self.setup) == index;
         let numbers: Vec<Number> = self.skipped.iter().copied().filter(is_in_shard).collect();
-        if !numbers.is_empty() {
+        let ids: Vec<_> = numbers.into_iter().map(|number| self.messages[number].id(number)).collect();
+        if !ids.is_empty() {
             let now = self.now;
-            self.update(index, |shard| shard.skip(numbers.into_iter().map(id_of), now));
+            self.update(index, |shard| shard.skip(ids.into_iter(), now));
         }
     }
 

@@ -16,7 +16,7 @@ use crate::consumer::retry::{Attempts, RetryPolicy};
 use crate::consumer::schedule::{BatchLimits, Settings, Slot, StoredCount};
 use crate::state::Watermarks;
 
-/// The position of a message among those of all shards. It also serves as its entry ID.
+/// The position of a message among those of all shards. It is also part of its entry ID.
 pub(super) type Number = usize;
 pub(super) type Key = usize;
 
@@ -28,12 +28,8 @@ pub(super) const fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
 }
 
-pub(super) fn id_of(number: Number) -> EntryId {
-    EntryId { milliseconds: number as u64, sequence: 0 }
-}
-
 pub(super) fn number_of(id: EntryId) -> Number {
-    id.milliseconds as Number
+    id.sequence as Number
 }
 
 pub(super) fn pick<T: Copy>(rng: &mut StdRng, choices: &[T]) -> T {
@@ -145,9 +141,13 @@ impl Message {
         self.route % setup.shards
     }
 
+    pub(super) fn id(&self, number: Number) -> EntryId {
+        EntryId { milliseconds: self.published_at.as_millis() as u64, sequence: number as u64 }
+    }
+
     pub(super) fn to_slot(self, number: Number, attempts: Attempts) -> Slot {
         let key_field = self.key.map(|key| (envelope::KEY.into(), key.to_le_bytes().to_vec()));
-        let mut entry = Entry::from_parts(String::new(), id_of(number), Vec::from_iter(key_field));
+        let mut entry = Entry::from_parts(String::new(), self.id(number), Vec::from_iter(key_field));
         entry.size = self.size;
         let stored_count = if attempts.count == 0 { StoredCount::Ahead } else { StoredCount::Exact };
         Slot::new(entry, attempts, stored_count)

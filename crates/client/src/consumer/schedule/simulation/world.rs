@@ -9,7 +9,7 @@ use rand::rngs::StdRng;
 use super::handler::{Attempt, Call};
 use super::oracle::Oracle;
 use super::tasks::Tasks;
-use super::workload::{EpochLimits, Message, Number, Setup, id_of, millis, pick, seconds};
+use super::workload::{EpochLimits, Message, Number, Setup, millis, pick, seconds};
 use crate::consumer::retry::Attempts;
 use crate::consumer::schedule::buffer::audit;
 use crate::consumer::schedule::lane::Lane;
@@ -230,7 +230,9 @@ impl World {
 
     fn inject_fault(&mut self) {
         let index = self.rng.random_range(0..self.shards.len());
-        let is_buffered = |number: &&Number| self.shard(index).buffer.queue_of(id_of(**number)).is_some();
+        let is_buffered = |number: &&Number| {
+            self.shard(index).buffer.queue_of(self.messages[**number].id(**number)).is_some()
+        };
         let buffered = Vec::from_iter(self.shards[index].pending.iter().filter(is_buffered).copied());
         match self.rng.random_range(0..20) {
             0 => self.update(index, |shard| shard.buffer.set_paused(true)),
