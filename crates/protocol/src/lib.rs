@@ -29,6 +29,7 @@ pub mod ordering;
 pub mod pending;
 pub mod problems;
 pub mod resize;
+pub mod retained;
 pub mod routing;
 pub mod search;
 pub mod selection;

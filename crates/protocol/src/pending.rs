@@ -244,6 +244,10 @@ pub struct PendingKey {
     /// Whether the key is one of the group's held keys after a resize.
     #[serde(default)]
     pub is_held: bool,
+    /// The shard's former owner, if its handler is still running for the message (protocol: "Retained
+    /// keys"). That member may have left the group.
+    #[serde(default)]
+    pub retained_by: Option<String>,
 }
 
 /// Body of `POST …/skip`. It has either `shardIndex` and `id`, or one or both of `key` and `error`.

@@ -69,6 +69,7 @@ impl Consumer {
                 handler_timeout: Duration::from_secs(300),
                 retry_delay: Duration::from_millis(250),
                 drain_timeout: Duration::from_secs(30),
+                handoff_wait: None,
                 max_retry_delay: Duration::from_secs(30),
                 retry_for: None,
                 max_deliveries: None,
@@ -245,6 +246,20 @@ impl ConsumerBuilder {
     /// shard moves between running consumers; see [`handler_timeout`](Self::handler_timeout).
     pub fn drain_timeout(mut self, duration: Duration) -> Self {
         self.options.drain_timeout = duration;
+        self
+    }
+
+    /// Sets how long a shard that moves to another member waits for running handlers. Default: until
+    /// they have ended.
+    ///
+    /// After that the shard moves, and each running handler *retains* its key: the new owner processes
+    /// all other keys, and continues with that key once the handler has ended. This also applies when
+    /// the consumer is stopping (protocol: "Retained keys").
+    ///
+    /// A shard still waits for a message without a key, and with [`Order::Shard`].
+    /// [`on_revoked`](Self::on_revoked) can run before a retained handler has ended.
+    pub fn handoff_wait(mut self, duration: Duration) -> Self {
+        self.options.handoff_wait = Some(duration);
         self
     }
 

@@ -58,6 +58,7 @@ pub(crate) struct Options {
     pub(crate) handler_timeout: Duration,
     pub(crate) retry_delay: Duration,
     pub(crate) drain_timeout: Duration,
+    pub(crate) handoff_wait: Option<Duration>,
     pub(crate) max_retry_delay: Duration,
     pub(crate) retry_for: Option<Duration>,
     pub(crate) max_deliveries: Option<u64>,

@@ -138,6 +138,7 @@ async fn list_shard(
         owner: owner.clone(),
         is_skipped: skips.contains_key(&id),
         is_held: false,
+        retained_by: None,
     };
     if !is_current {
         let keys = entries.iter().map(|(id, entry)| from_redis(*id, entry.deliveries)).collect();

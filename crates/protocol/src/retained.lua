@@ -1,0 +1,26 @@
+-- The retained keys in a shard's fence (protocol: "Retained keys").
+
+-- Returns the records by their IDs. Fails unless the shard has the consumer group.
+-- The empty XACK counts as a write, after which Redis lets a script write at `maxmemory`.
+local function read_records(shard, fence, group)
+  redis.call('XPENDING', shard, group, '-', '+', 1)
+  redis.pcall('XACK', shard, group, '0-0')
+  local _, stored = pcall(cjson.decode, redis.call('HGET', fence, 'retained:' .. group) or '{}')
+  local records = {}
+  for id, record in pairs(type(stored) == 'table' and stored or {}) do
+    if type(id) == 'string' and type(record) == 'table' then
+      records[id] = record
+    end
+  end
+  return records
+end
+
+-- Stores the records, and returns their JSON. It always writes, so that WAIT also confirms a read.
+local function write_records(fence, group, records)
+  local json = cjson.encode(records)
+  redis.call('HSET', fence, 'retained:' .. group, json)
+  if next(records) == nil then
+    redis.call('HDEL', fence, 'retained:' .. group)
+  end
+  return json
+end
