@@ -4,6 +4,7 @@ mod connections;
 mod exactly_once;
 mod failover;
 mod fairness;
+mod handoff;
 mod lease;
 mod lifecycle;
 mod long_jobs;

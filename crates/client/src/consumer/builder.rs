@@ -233,8 +233,8 @@ impl ConsumerBuilder {
     /// Sets how long a handler may run. Default: 5 min.
     ///
     /// After that it is cancelled, which counts as a failure. Until then, a shard that moves to another
-    /// member waits for the handler, and so do the shard's other keys. The consumer requests a rebalance
-    /// timeout that allows this, and logs a warning if it gets a shorter one.
+    /// member waits for the handler, unless [`handoff_wait`](Self::handoff_wait) is set. The consumer
+    /// requests a rebalance timeout that allows this, and logs a warning if it gets a shorter one.
     pub fn handler_timeout(mut self, duration: Duration) -> Self {
         self.options.handler_timeout = duration;
         self

@@ -107,7 +107,7 @@ impl Receiver {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StopReport {
-    /// Shards whose in-flight work finished.
+    /// Shards whose in-flight work finished, including that of retained keys.
     pub drained: Vec<u32>,
     /// Shards that were lost or whose drain timed out. Their in-flight messages stay pending.
     pub abandoned: Vec<u32>,
@@ -185,7 +185,7 @@ impl Consumer {
     pub async fn health(&self) -> Health {
         let member = self.member_health();
         let sessions = self.0.sessions(|session| session.lease.phase() != Phase::Lost);
-        Health { member, shards: health::shards(&sessions).await }
+        Health { member, shards: health::shards(self.member(), &sessions).await }
     }
 
     /// Returns the part of [`health`](Self::health) that needs no query and that no message affects.
@@ -204,7 +204,7 @@ impl Consumer {
     }
 
     /// Like [`suspend`](Self::suspend), but releases each shard only when its running handlers have
-    /// finished, or exceeded `handler_timeout`. Use it if cancelling a handler does not stop its work.
+    /// finished, exceeded `handler_timeout` or retained their keys. Use it if cancelling a handler does not stop its work.
     pub fn drain_and_suspend(&self, reason: impl Into<String>) {
         self.member().suspend(Suspension { reason: reason.into(), cancels_handlers: false });
     }
@@ -220,6 +220,9 @@ impl Consumer {
     }
 
     /// Finishes the running handlers, releases all shards and leaves the group.
+    ///
+    /// With [`handoff_wait`](super::ConsumerBuilder::handoff_wait), the member leaves first, and this then
+    /// waits for the handlers that have retained their keys.
     ///
     /// Waits up to `drain_timeout` plus about ten seconds, even if handlers or callbacks block their
     /// threads. Concurrent calls wait for the same shutdown.
@@ -244,7 +247,9 @@ impl Consumer {
     pub async fn terminated(&self) -> Result<(), MemberRejected> {
         let member = self.member();
         let member_id = self.member_id().to_owned();
-        if let Termination::Rejected { status, reason } = member.terminated().await {
+        let termination = member.terminated().await;
+        member.handoffs_ended().await;
+        if let Termination::Rejected { status, reason } = termination {
             return Err(MemberRejected::Protocol { member_id, status, reason });
         }
         match member.status.lock().fatal_error.clone() {
@@ -306,11 +311,22 @@ impl Inner {
                 "leave not confirmed; shards are reassigned when the lease expires"
             );
         }
+        self.wait_for_retained_handlers().await;
         self.member.abort();
+        self.member.handoffs_ended().await;
         // Wait for `on_lost`, but not again for callbacks that have already timed out.
         let remaining = self.sessions(|session| !drain_timed_out || session.lease.phase() == Phase::Lost);
         let _ = timeout(SHUTDOWN_GRACE, all_finished(&remaining)).await;
         StopReport { unconfirmed, ..self.report() }
+    }
+
+    /// Waits until the results of retained handlers are stored. `drain_timeout` cancels those handlers.
+    async fn wait_for_retained_handlers(&self) {
+        let context = &self.member.context;
+        let now = context.clock.now();
+        let stopping_for = now.saturating_sub(*self.member.lease.stopping_since.get_or_init(|| now));
+        let limit = context.options.drain_timeout.saturating_add(SHUTDOWN_GRACE);
+        let _ = timeout(limit.saturating_sub(stopping_for), self.member.handoffs_ended()).await;
     }
 
     /// Waits until every shard is released or lost.

@@ -206,10 +206,10 @@ pub(super) fn member(member: &Member) -> MemberHealth {
 }
 
 /// Returns the health of each session's shard.
-pub(super) async fn shards(sessions: &[Arc<ShardSession>]) -> Vec<ShardHealth> {
-    let are_all_handlers_busy = sessions
-        .iter()
-        .any(|session| session.has_running_handler() && !session.messages.dispatcher.has_idle_receivers());
+pub(super) async fn shards(member: &Member, sessions: &[Arc<ShardSession>]) -> Vec<ShardHealth> {
+    let dispatcher = &member.dispatcher;
+    let are_all_handlers_busy = !dispatcher.has_idle_receivers()
+        && dispatcher.sessions().iter().any(|session| session.has_running_handler());
     join_all(sessions.iter().map(|session| shard(session, are_all_handlers_busy))).await
 }
 

@@ -2,11 +2,13 @@
 //!
 //! Each check reads the clock, so a lease expires on time even if the heartbeat loop is delayed.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{AssignedShard, FencingToken, HeartbeatResponse};
 use tokio::sync::watch;
 
@@ -107,7 +109,7 @@ pub(crate) enum Phase {
     Reading,
     /// No new messages are read while the running handlers finish.
     Draining,
-    /// Nothing is in flight. The shard is released once its last callback returns.
+    /// Nothing is in flight but retained messages. The shard is released once its last callback returns.
     Revoked,
     /// The lease has ended. No further command may be sent for this shard.
     Lost,
@@ -117,6 +119,24 @@ struct State {
     phase: Phase,
     fencing_token: Option<FencingToken>,
     drain_timed_out: bool,
+    /// The messages whose handlers go on after the shard is released (protocol: "Retained keys").
+    retained: BTreeMap<EntryId, RetainedLease>,
+}
+
+/// The lease of a retained message, which replaces the member's once the shard is [revoked](Phase::Revoked).
+#[derive(Clone, Copy, Debug, Default)]
+struct RetainedLease {
+    /// `None` until its record is stored, and after the record is removed or lost.
+    expires_at: Option<Duration>,
+    /// Whether the handler has run out of time. Its result can still be stored.
+    is_cancelled: bool,
+}
+
+/// The permission to process one message: that of its shard, or its own while it is retained.
+#[derive(Clone, Copy)]
+pub(crate) struct MessageLease<'a> {
+    shard: &'a ShardLease,
+    id: EntryId,
 }
 
 /// A member's permission to process one shard.
@@ -129,8 +149,7 @@ pub(crate) struct ShardLease {
 
 impl ShardLease {
     pub(crate) fn new(member: Arc<MemberLease>, stream_key: String, shard: AssignedShard) -> Self {
-        let state =
-            State { phase: Phase::Reading, fencing_token: shard.fencing_token, drain_timed_out: false };
+        let state = State::reading(shard.fencing_token);
         ShardLease { member, index: shard.shard_index, stream_key, state: watch::Sender::new(state) }
     }
 
@@ -149,9 +168,18 @@ impl ShardLease {
         }
     }
 
-    /// Stays zero once the shard is lost, even if the member rejoins and gets a new lease.
+    /// Stays zero once the shard is lost, even if the member rejoins and gets a new lease. The same holds
+    /// once it has been released with retained messages, whose attempts outlive the session.
     pub(crate) fn remaining(&self) -> Duration {
-        if self.phase() == Phase::Lost { Duration::ZERO } else { self.member.remaining() }
+        let state = self.state.borrow();
+        if state.phase == Phase::Lost || state.has_released_retained() {
+            return Duration::ZERO;
+        }
+        self.member.remaining()
+    }
+
+    pub(crate) fn of_message(&self, id: EntryId) -> MessageLease<'_> {
+        MessageLease { shard: self, id }
     }
 
     /// Returns whether messages may be claimed and acknowledged.
@@ -170,19 +198,70 @@ impl ShardLease {
         self.update_if(from, |state| state.phase = next)
     }
 
-    /// Resumes reading under a new grant. Returns `false` if the shard is not draining.
+    /// Resumes reading under a new grant. Returns `false` if the shard is not draining, or has begun to
+    /// retain messages.
     pub(crate) fn resume(&self, AssignedShard { fencing_token, .. }: AssignedShard) -> bool {
-        self.update_if(&[Phase::Draining], |state| {
-            *state = State { phase: Phase::Reading, fencing_token, drain_timed_out: false };
+        self.state.send_if_modified(|state| {
+            let may_resume = state.phase == Phase::Draining && state.retained.is_empty();
+            if may_resume {
+                *state = State::reading(fencing_token);
+            }
+            may_resume
         })
     }
 
-    /// Ends the time for draining, which cancels the running handlers. Returns `false` if the shard
-    /// is not draining or its time has already ended.
+    /// Ends the time for draining, which cancels the running handlers, including retained ones. Returns
+    /// `false` if the shard has neither, or its time has already ended.
     pub(crate) fn cancel(&self) -> bool {
         self.state.send_if_modified(|state| {
-            state.phase == Phase::Draining && !std::mem::replace(&mut state.drain_timed_out, true)
+            let may_cancel = state.phase == Phase::Draining || state.has_released_retained();
+            may_cancel && !std::mem::replace(&mut state.drain_timed_out, true)
         })
+    }
+
+    /// Chooses the messages to retain. They stay under the member's lease until [`Self::release_retained`].
+    pub(crate) fn retain(&self, ids: impl Iterator<Item = EntryId>) {
+        self.state.send_modify(|state| state.retained.extend(ids.map(|id| (id, RetainedLease::default()))));
+    }
+
+    /// Ends a drain, and gives each retained message a lease of its own. Returns `false` if the shard is lost.
+    pub(crate) fn release_retained(&self, expires_at: Duration) -> bool {
+        self.update_if(&[Phase::Draining], |state| {
+            state.phase = Phase::Revoked;
+            state.retained.values_mut().for_each(|lease| lease.expires_at = Some(expires_at));
+        })
+    }
+
+    /// Extends the leases of retained messages, unless they have expired: a handler may have seen that.
+    pub(crate) fn renew_retained(&self, ids: &[EntryId], expires_at: Duration) {
+        let now = self.member.clock.now();
+        self.update_retained(ids, |lease| {
+            if lease.expires_at.is_some_and(|previous| now < previous) {
+                lease.expires_at = Some(expires_at);
+            }
+        });
+    }
+
+    /// Cancels the handler of retained messages.
+    pub(crate) fn cancel_retained(&self, ids: &[EntryId]) {
+        self.update_retained(ids, |lease| lease.is_cancelled = true);
+    }
+
+    /// Ends the leases of retained messages, which also cancels their handler.
+    pub(crate) fn end_retained(&self, ids: &[EntryId]) {
+        self.update_retained(ids, |lease| lease.expires_at = None);
+    }
+
+    pub(crate) fn end_all_retained(&self) {
+        self.state.send_modify(|state| state.retained.values_mut().for_each(|lease| lease.expires_at = None));
+    }
+
+    fn update_retained(&self, ids: &[EntryId], update: impl Fn(&mut RetainedLease)) {
+        self.state.send_modify(|state| {
+            for id in ids {
+                state.retained.entry(*id).and_modify(&update);
+            }
+        });
     }
 
     pub(crate) fn has_drain_timed_out(&self) -> bool {
@@ -212,16 +291,6 @@ impl ShardLease {
         self.wait_for(|state| state.phase == Phase::Lost).await;
     }
 
-    /// Waits until the shard is lost or its drain times out.
-    pub(crate) async fn cancelled(&self) {
-        self.wait_for(|state| state.phase == Phase::Lost || state.drain_timed_out).await;
-    }
-
-    /// Waits until the shard is released or lost, or its drain times out.
-    pub(crate) async fn invalidated(&self) {
-        self.wait_for(|state| !state.is_active()).await;
-    }
-
     fn update_if(&self, phases: &[Phase], update: impl FnOnce(&mut State)) -> bool {
         self.state.send_if_modified(|state| {
             let allowed = phases.contains(&state.phase);
@@ -237,8 +306,60 @@ impl ShardLease {
     }
 }
 
+impl MessageLease<'_> {
+    pub(crate) fn remaining(self) -> Duration {
+        let member = &self.shard.member;
+        let state = self.shard.state.borrow();
+        match state.phase {
+            Phase::Reading | Phase::Draining => member.remaining(),
+            Phase::Revoked => {
+                state.retained_expiry(self.id).unwrap_or_default().saturating_sub(member.clock.now())
+            }
+            Phase::Lost => Duration::ZERO,
+        }
+    }
+
+    /// Returns whether the message's result may be stored.
+    pub(crate) fn is_valid(self) -> bool {
+        !self.remaining().is_zero()
+    }
+
+    /// Returns whether the application may still process the message.
+    pub(crate) fn is_current(self) -> bool {
+        let may_process = self.shard.state.borrow().may_process(self.id);
+        may_process && self.is_valid()
+    }
+
+    /// Returns whether the record of a retained message is removed or known to be lost.
+    pub(crate) fn has_ended(self) -> bool {
+        self.shard.state.borrow().retained_expiry(self.id).is_none()
+    }
+
+    /// Waits until the application may no longer process the message.
+    pub(crate) async fn cancelled(self) {
+        self.shard.wait_for(|state| !state.may_process(self.id)).await;
+    }
+}
+
 impl State {
+    fn reading(fencing_token: Option<FencingToken>) -> Self {
+        State { phase: Phase::Reading, fencing_token, drain_timed_out: false, retained: BTreeMap::new() }
+    }
+
     fn is_active(&self) -> bool {
         matches!(self.phase, Phase::Reading | Phase::Draining) && !self.drain_timed_out
+    }
+
+    fn has_released_retained(&self) -> bool {
+        self.phase == Phase::Revoked && !self.retained.is_empty()
+    }
+
+    fn retained_expiry(&self, id: EntryId) -> Option<Duration> {
+        self.retained.get(&id)?.expires_at
+    }
+
+    fn may_process(&self, id: EntryId) -> bool {
+        let is_running = |lease: &RetainedLease| lease.expires_at.is_some() && !lease.is_cancelled;
+        self.is_active() || (!self.drain_timed_out && self.retained.get(&id).is_some_and(is_running))
     }
 }

@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use thiserror::Error;
 
 use super::entries::Entry;
-use super::lease::ShardLease;
+use super::lease::{MessageLease, ShardLease};
 use crate::clock::MAX_DURATION;
 
 /// A type-erased handler error.
@@ -261,16 +261,17 @@ impl Message {
         from_json(value).map_err(|error| self.malformed(name, error))
     }
 
-    /// Returns whether this consumer still owns the shard and may process the message.
+    /// Returns whether this consumer may still process the message: it owns the shard, or has
+    /// [retained](super::ConsumerBuilder::handoff_wait) the key.
     #[must_use]
     pub fn is_current(&self) -> bool {
-        self.lease.is_current()
+        self.own_lease().is_current()
     }
 
-    /// Returns the time left on the lease. Heartbeats renew it, so this is not a handler deadline.
+    /// Returns the time left on the lease. The consumer renews it, so this is not a handler deadline.
     #[must_use]
     pub fn lease_remaining(&self) -> Duration {
-        self.lease.remaining()
+        self.own_lease().remaining()
     }
 
     /// Returns the length of a lease that has just been renewed.
@@ -283,7 +284,11 @@ impl Message {
     ///
     /// The handler is cancelled automatically. Use this to stop tasks that it spawned.
     pub async fn lost(&self) {
-        self.lease.invalidated().await;
+        self.own_lease().cancelled().await;
+    }
+
+    pub(super) fn own_lease(&self) -> MessageLease<'_> {
+        self.lease.of_message(self.entry.position)
     }
 
     fn required(&self, name: &str) -> Result<&[u8], DecodeError> {

@@ -88,6 +88,7 @@ impl Options {
 
     /// Caps values such as `Duration::MAX` to keep deadline arithmetic from overflowing.
     pub(crate) fn clamp_durations(&mut self) {
+        self.handoff_wait = self.handoff_wait.map(|wait| wait.min(MAX_DURATION));
         for duration in [
             &mut self.handler_timeout,
             &mut self.retry_delay,

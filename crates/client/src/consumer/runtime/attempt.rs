@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::callbacks::{Interrupted, error_chain};
 use super::dead_letter;
 use crate::consumer::context::Context;
+use crate::consumer::lease::MessageLease;
 use crate::consumer::message::{BoxError, Declined, DecodeError, Message, Permanent};
 use crate::consumer::metrics::HandlerOutcome;
 use crate::consumer::options::FailureMode;
@@ -41,6 +42,10 @@ impl Attempt {
 
     fn context(&self) -> &Context {
         &self.session.context
+    }
+
+    pub(super) fn lease(&self) -> MessageLease<'_> {
+        self.session.lease.of_message(self.taken.slot.entry.position)
     }
 
     /// Returns whether Redis does not count the attempt yet.

@@ -13,7 +13,7 @@ use futures_util::future::{BoxFuture, select_all};
 use thiserror::Error;
 use tokio::sync::Notify;
 
-use crate::consumer::lease::ShardLease;
+use crate::consumer::lease::{MessageLease, ShardLease};
 use crate::consumer::message::{BoxError, chain};
 
 /// Returns a future that runs the application's callback for an event, if it has one.
@@ -74,11 +74,11 @@ pub(super) async fn run_isolated<T: Send + 'static>(
 
 /// Runs a handler.
 ///
-/// Cancels it after `timeout`, or if one of its shards is lost or runs out of time for draining.
+/// Cancels it after `timeout`, or if one of its leases is lost or runs out of time for draining.
 ///
 /// If it returns no result, the error is an [`Interrupted`].
 pub(super) async fn run_while_owned(
-    leases: &[&Arc<ShardLease>],
+    leases: &[MessageLease<'_>],
     timeout: Duration,
     future: impl Future<Output = Result<(), BoxError>> + Send + 'static,
 ) -> Result<(), BoxError> {

@@ -10,9 +10,9 @@ use rsc_protocol::keys::dead_letter_key;
 use rsc_redis::{CommandError, ConnectionRole, KeyHint, RedisClientError, WrongTypeError};
 
 use super::attempt::Attempt;
+use crate::consumer::context::Context;
 use crate::consumer::message::Message;
 use crate::consumer::schedule::Disposition;
-use crate::consumer::shard::session::ShardSession;
 use crate::transport::permissions::immediate_wait;
 
 /// The maximum number of characters of an error that a dead letter stores.
@@ -32,8 +32,8 @@ async fn run(attempt: Attempt) {
     let result = tokio::select! {
         biased;
         // The shard's next owner decides again.
-        () = message.lease.cancelled() => return,
-        result = append(&attempt.session, &key, &message) => result,
+        () = message.lost() => return,
+        result = append(context, &key, &message) => result,
     };
     let shard = message.stream_key();
     let id = message.id();
@@ -64,11 +64,10 @@ async fn run(attempt: Attempt) {
     }
 }
 
-async fn append(session: &ShardSession, key: &str, message: &Message) -> Result<(), CommandError> {
-    let context = &session.context;
+async fn append(context: &Context, key: &str, message: &Message) -> Result<(), CommandError> {
     // While replicas are away, each resend would add another copy that they do not confirm.
     if context.wait_replicas() > 0 {
-        send(session, key, immediate_wait()).await?;
+        send(context, key, message, immediate_wait()).await?;
     }
     let error: String = message.last_error().unwrap_or_default().chars().take(MAX_ERROR_LENGTH).collect();
     let mut command = redis::cmd("XADD");
@@ -80,13 +79,18 @@ async fn append(session: &ShardSession, key: &str, message: &Message) -> Result<
     for (name, value) in envelope.chain(message.fields()) {
         command.arg(name).arg(value);
     }
-    send(session, key, command).await
+    send(context, key, message, command).await
 }
 
-async fn send(session: &ShardSession, key: &str, command: redis::Cmd) -> Result<(), CommandError> {
+async fn send(
+    context: &Context,
+    key: &str,
+    message: &Message,
+    command: redis::Cmd,
+) -> Result<(), CommandError> {
     // The longer timeout of this role outlasts a short stall, which would otherwise store a second copy.
     let role = ConnectionRole::Bulk;
-    let result = session.context.send_replicated(role, key, &[command], &|| session.lease.remaining()).await;
+    let result = context.send_replicated(role, key, &[command], &|| message.lease_remaining()).await;
     let mut replies = result.into_results();
     replies.pop().unwrap_or_else(|| Err(CommandError::missing_reply())).map(drop)
 }

@@ -20,8 +20,8 @@ use crate::consumer::shard::{acks, claims};
 /// A received message, which dereferences to [`Message`].
 ///
 /// Call [`ack`](Self::ack), [`fail`](Self::fail) or [`release`](Self::release). Until then, later
-/// messages with the same key wait and the shard cannot be handed off. Dropping a delivery counts
-/// as a failure.
+/// messages with the same key wait, and so does a handoff of the shard, for at most
+/// [`handoff_wait`](crate::consumer::ConsumerBuilder::handoff_wait). Dropping a delivery counts as a failure.
 #[must_use = "dropping a delivery counts as a failure"]
 pub struct Delivery {
     message: Message,
@@ -106,7 +106,7 @@ async fn record(attempts: Vec<Attempt>) -> Vec<Attempt> {
         attempts
     });
     let attempts = join_all(recorded).await.into_iter().flatten();
-    attempts.filter(|attempt| attempt.session.lease.is_current()).collect()
+    attempts.filter(|attempt| attempt.lease().is_current()).collect()
 }
 
 impl Delivery {
@@ -116,14 +116,14 @@ impl Delivery {
 
     /// Marks the message as processed.
     ///
-    /// The acknowledgement is sent in the background, and always before the shard is released.
+    /// The acknowledgement is sent in the background, and always before the key can run elsewhere.
     ///
     /// # Errors
     /// Fails if the lease has expired or the shard was lost. The message is then delivered again.
     pub fn ack(mut self) -> Result<(), ShardLost> {
         let Some(attempt) = self.attempt.take() else { return Ok(()) };
         attempt.record_success();
-        if !self.message.lease.is_valid() {
+        if !self.message.own_lease().is_valid() {
             acks::report_unacknowledged(&attempt.session, 1, "lease expired");
             return Err(ShardLost { stream_key: self.stream_key().to_owned(), id: self.id().to_owned() });
         }

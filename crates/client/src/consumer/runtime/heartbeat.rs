@@ -334,9 +334,12 @@ impl<'a> HeartbeatLoop<'a> {
                     }
                 }
                 Action::Abandon(shard) => {
-                    if let Some(session) = self.member.session(shard) {
-                        session.abandon();
-                    }
+                    // An earlier session may still be storing its retained keys.
+                    let sessions = self.member.all_sessions();
+                    sessions
+                        .iter()
+                        .filter(|session| session.lease.index == shard)
+                        .for_each(|session| session.abandon());
                 }
                 Action::Terminated(termination) => {
                     if let Termination::Rejected { status, reason } = &termination {
@@ -490,7 +493,7 @@ fn shard_progress(session: &ShardSession) -> Option<ShardProgress> {
 }
 
 fn capacity(member: &Member) -> CapacityReport {
-    let running: usize = member.all_sessions().iter().map(|session| session.progress().running).sum();
+    let running: usize = member.dispatcher.sessions().iter().map(|session| session.progress().running).sum();
     let max = member.context.options.concurrency;
     let available = max.saturating_sub(u32::try_from(running).unwrap_or(max));
     CapacityReport { runtime_max_concurrency: max, available_concurrency: available }

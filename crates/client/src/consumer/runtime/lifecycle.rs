@@ -12,7 +12,8 @@ use tokio::time::{sleep, timeout};
 use super::callbacks::{Interrupted, RebalanceEvent, run_isolated};
 use super::member::{Command, Member};
 use crate::consumer::lease::Phase;
-use crate::consumer::shard::reader::{Outcome, Reader};
+use crate::consumer::shard::handoff::Handoff;
+use crate::consumer::shard::reader::{End, Outcome, Reader};
 use crate::consumer::shard::session::ShardSession;
 use crate::consumer::shard::{acks, claims, reports};
 
@@ -50,7 +51,7 @@ pub(super) async fn run(
     }
 }
 
-async fn consume(member: &Member, session: &ShardSession) {
+async fn consume(member: &Arc<Member>, session: &Arc<ShardSession>) {
     // A shard that is lost before `on_assigned` gets no callbacks at all.
     if session.lease.phase() == Phase::Lost {
         return;
@@ -63,13 +64,18 @@ async fn consume(member: &Member, session: &ShardSession) {
     };
     invoke(member, session, RebalanceEvent::Assigned, grace_expired).await;
 
-    let outcome = tokio::select! {
-        outcome = Reader::new(session, &member.arrivals).run() => outcome,
+    let end = tokio::select! {
+        end = Reader::new(session, &member.arrivals).run() => end,
         never = claims::remove_idle_consumers(session) => match never {},
         never = reports::run(session) => match never {},
     };
-    if member.is_stopping() {
-        member.stop_outcomes.lock().insert(session.lease.index, outcome);
+    let outcome = match &end {
+        End::Finished(outcome) => *outcome,
+        End::Retained(_) => Outcome::Drained,
+    };
+    member.record_outcome(session.lease.index, outcome);
+    if let End::Retained(handoff) = end {
+        spawn_handoff(member, session.lease.index, handoff);
     }
     match outcome {
         Outcome::Drained => {
@@ -88,6 +94,19 @@ async fn consume(member: &Member, session: &ShardSession) {
             invoke(member, session, RebalanceEvent::Lost, pending()).await;
         }
     }
+}
+
+/// Looks after retained handlers in a task of its own, which delays neither the release nor the next session.
+fn spawn_handoff(member: &Arc<Member>, shard: u32, handoff: Handoff) {
+    let running = member.track_handoff();
+    let background = member.context.background.clone();
+    let member = Arc::clone(member);
+    background.spawn(async move {
+        if !handoff.run().await {
+            member.record_outcome(shard, Outcome::Abandoned);
+        }
+        drop(running);
+    });
 }
 
 /// Runs a callback on the application's runtime until it returns or `cancel` resolves.
@@ -113,7 +132,7 @@ async fn invoke(
 }
 
 async fn handlers_finished(session: &ShardSession) {
-    while session.progress().running > 0 {
+    while session.has_unretained_handler() {
         sleep(HANDLER_POLL_INTERVAL).await;
     }
 }

@@ -42,6 +42,8 @@ pub(crate) struct Member {
     /// The sessions in order of shard and age. A lost session stays until its handlers have ended,
     /// so a shard can have several.
     sessions: Mutex<Vec<Arc<ShardSession>>>,
+    /// Has one receiver for each handoff whose retained handlers have not ended.
+    handoffs: watch::Sender<()>,
     suspension: Mutex<Option<Suspension>>,
     termination: watch::Sender<Option<Termination>>,
     commands: mpsc::UnboundedSender<Command>,
@@ -86,6 +88,7 @@ impl Member {
             listener,
             arrivals: Arrivals::default(),
             sessions: Mutex::default(),
+            handoffs: watch::Sender::new(()),
             suspension: Mutex::new(suspension),
             termination: watch::Sender::new(None),
             commands,
@@ -117,7 +120,7 @@ impl Member {
         let previous = self.suspension.lock().replace(suspension.clone());
         if suspension.cancels_handlers {
             // The heartbeat loop cancels only the drains that start from now on.
-            for session in self.all_sessions() {
+            for session in self.dispatcher.sessions() {
                 session.lease.cancel();
             }
         }
@@ -182,6 +185,23 @@ impl Member {
         self.sessions.lock().clone()
     }
 
+    /// Notes how a shard has ended, if the consumer is stopping.
+    pub(super) fn record_outcome(&self, shard: u32, outcome: Outcome) {
+        if self.is_stopping() {
+            self.stop_outcomes.lock().insert(shard, outcome);
+        }
+    }
+
+    /// Returns a value that delays [`handoffs_ended`](Self::handoffs_ended) until it is dropped.
+    pub(super) fn track_handoff(&self) -> watch::Receiver<()> {
+        self.handoffs.subscribe()
+    }
+
+    /// Waits until no key is retained.
+    pub(crate) async fn handoffs_ended(&self) {
+        self.handoffs.closed().await;
+    }
+
     pub(crate) async fn terminated(&self) -> Termination {
         let mut receiver = self.termination.subscribe();
         let termination = receiver.wait_for(Option::is_some).await;
@@ -193,7 +213,12 @@ impl Member {
     }
 
     /// Stops all work for good, without notifying the coordinator. The first reason is kept.
+    ///
+    /// Retained handlers go on if the member has merely left.
     pub(crate) fn terminate(&self, reason: Termination) {
+        if reason != Termination::Left {
+            self.abandon_retained_keys();
+        }
         self.dispatcher.close();
         self.lease.set_expiry(None);
         self.all_sessions().iter().for_each(|session| session.abandon());
@@ -205,5 +230,10 @@ impl Member {
     /// Stops all work as if the process had crashed.
     pub(crate) fn abort(&self) {
         self.terminate(Termination::Left);
+        self.abandon_retained_keys();
+    }
+
+    fn abandon_retained_keys(&self) {
+        self.dispatcher.sessions().iter().for_each(|session| session.lease.end_all_retained());
     }
 }

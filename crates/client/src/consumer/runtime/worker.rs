@@ -21,7 +21,7 @@ pub(crate) async fn run(member: Arc<Member>, handler: Handler<Message>) {
         let handler = Arc::clone(&handler);
         let message = Message::clone(delivery);
         let handling = async move { handler(message).await }.instrument(span);
-        let result = run_while_owned(&[&delivery.lease], timeout, handling).await;
+        let result = run_while_owned(&[delivery.own_lease()], timeout, handling).await;
         Delivery::settle_batch(deliveries, result);
     }
 }
@@ -34,8 +34,9 @@ pub(crate) async fn run_batches(member: Arc<Member>, max: usize, handler: Handle
     {
         let span = tracing::info_span!("process", messages = deliveries.len());
         deliveries.iter().for_each(|delivery| link(&span, delivery));
-        let mut leases: Vec<_> = deliveries.iter().map(|delivery| &delivery.lease).collect();
-        leases.dedup_by_key(|lease| Arc::as_ptr(lease));
+        // A call's messages in one shard are retained and lost together, so the first stands for all.
+        let by_shard = deliveries.chunk_by(|first, second| Arc::ptr_eq(&first.lease, &second.lease));
+        let leases: Vec<_> = by_shard.map(|same_shard| same_shard[0].own_lease()).collect();
         let messages = deliveries.iter().map(|delivery| Message::clone(delivery)).collect();
         let handler = Arc::clone(&handler);
         let handling = async move { handler(messages).await }.instrument(span);

@@ -7,10 +7,12 @@ use rsc_protocol::monitoring::EntryId;
 
 use super::batch::Batch;
 use super::fair_queue::Start;
+use super::gate::Gate;
 use super::lane::Lane;
 use super::ledger::Ledger;
+use super::retained_call::RetainedCall;
 use super::slot::{FailedMessage, Parked, Pool, Slot, StoredCount};
-use crate::state::{Admission, Watermarks};
+use crate::state::Admission;
 
 /// A key is *busy* once its unbroken backlog has used this much handler time.
 pub(super) const BUSY_AFTER: Duration = Duration::from_millis(500);
@@ -53,7 +55,7 @@ pub(super) enum Status {
     Running { since: Duration, is_reported: bool },
     /// It waits for the time of its retry.
     Blocked,
-    /// It waits for the watermark.
+    /// It waits for the watermark, or for a former owner that has retained its key.
     Held,
 }
 
@@ -151,10 +153,18 @@ impl KeyQueue {
         Some(KeyQueue { status: self.status, slots, taken, discards_results: true, ..empty })
     }
 
+    /// Splits off the messages that are handed out, if any. The queue must be dropped afterwards.
+    pub(super) fn retain_handed_out(&mut self) -> Option<RetainedCall> {
+        let Status::Running { since, .. } = self.status else { return None };
+        let results = std::mem::take(&mut self.taken);
+        let messages = self.slots.drain(..results.len()).zip(results).collect();
+        Some(RetainedCall::new(messages, since, self.discards_results))
+    }
+
     /// Appends a message, and parks it unless its turn can come soon.
-    pub(super) fn push(&mut self, mut slot: Slot, watermarks: &Watermarks, ledger: &mut Ledger) {
+    pub(super) fn push(&mut self, mut slot: Slot, gate: &Gate, ledger: &mut Ledger) {
         self.activity = Activity::JustReceived;
-        let is_held = slot.admission(watermarks) != Admission::Start;
+        let is_held = slot.admission(gate) != Admission::Start;
         self.is_fresh &= !is_held;
         let follows_parked = !self.parked.is_empty() && !mutant!(PassParked);
         let stays_in_memory = if is_held || follows_parked {
@@ -173,9 +183,9 @@ impl KeyQueue {
     }
 
     /// Appends a message that is already parked.
-    pub(super) fn push_parked(&mut self, parked: Parked, watermarks: &Watermarks) {
+    pub(super) fn push_parked(&mut self, parked: Parked, gate: &Gate) {
         self.activity = Activity::JustReceived;
-        self.is_fresh &= parked.admission(watermarks) == Admission::Start;
+        self.is_fresh &= parked.admission(gate) == Admission::Start;
         self.insert_parked(parked);
     }
 
@@ -202,11 +212,11 @@ impl KeyQueue {
     }
 
     /// Chooses the queue's status after a change, unless it is ready, running or blocked.
-    pub(super) fn schedule(&mut self, watermarks: &Watermarks, ledger: &mut Ledger) -> NextStep {
+    pub(super) fn schedule(&mut self, gate: &Gate, ledger: &mut Ledger) -> NextStep {
         if !matches!(self.status, Status::Unscheduled | Status::Fetching | Status::Held) {
             return NextStep::Nothing;
         }
-        let Some(admission) = self.admission(watermarks) else { return NextStep::Remove };
+        let Some(admission) = self.admission(gate) else { return NextStep::Remove };
         if admission != Admission::Start {
             self.start_waiting(Status::Held, ledger);
             return NextStep::Nothing;
@@ -323,7 +333,7 @@ impl KeyQueue {
         &mut self,
         batch: &mut Batch,
         now: Duration,
-        watermarks: &Watermarks,
+        gate: &Gate,
         mut hand_out: impl FnMut(Slot),
     ) -> bool {
         if !batch.admits_key(self.last_call) {
@@ -331,7 +341,7 @@ impl KeyQueue {
         }
         for slot in self.slots.iter().take(batch.limits.per_key) {
             let is_first = self.taken.is_empty();
-            let may_start = is_first || (!slot.is_early && slot.admission(watermarks) == Admission::Start);
+            let may_start = is_first || (!slot.is_early && slot.admission(gate) == Admission::Start);
             if !may_start || !batch.try_add(slot) {
                 break;
             }
@@ -419,7 +429,7 @@ impl KeyQueue {
     /// Returns the parked messages that should be fetched now.
     pub(super) fn next_to_fetch<'a>(
         &'a self,
-        watermarks: &'a Watermarks,
+        gate: &'a Gate,
         ledger: &Ledger,
     ) -> impl Iterator<Item = &'a Parked> + use<'a> {
         let size = self.parked.front().map_or(0, Parked::size);
@@ -427,7 +437,7 @@ impl KeyQueue {
         // Wait until half of the window is free, to keep fetches large.
         let is_due = self.status != Status::Blocked && free * 2 >= self.window.min(ledger.window_limit(size));
         let count = if is_due { free } else { 0 };
-        self.parked.iter().take(count).take_while(|parked| parked.admission(watermarks) == Admission::Start)
+        self.parked.iter().take(count).take_while(|parked| parked.admission(gate) == Admission::Start)
     }
 
     /// Takes a fetched message into memory, unless the key has had to wait since it was requested.
@@ -507,11 +517,11 @@ impl KeyQueue {
         self.is_fresh && !self.parked.is_empty()
     }
 
-    /// Returns whether the watermarks let the first message start, or `None` if the queue is empty.
-    pub(super) fn admission(&self, watermarks: &Watermarks) -> Option<Admission> {
+    /// Returns whether the gate lets the first message start, or `None` if the queue is empty.
+    pub(super) fn admission(&self, gate: &Gate) -> Option<Admission> {
         match self.slots.front() {
-            Some(slot) => Some(slot.admission(watermarks)),
-            None => Some(self.parked.front()?.admission(watermarks)),
+            Some(slot) => Some(slot.admission(gate)),
+            None => Some(self.parked.front()?.admission(gate)),
         }
     }
 

@@ -11,6 +11,8 @@
 //! | [`calls`], [`batch`] | How many retries may run, and which messages may run together |
 //! | [`shard`] | How much a shard reads, and which of its tasks must wake up |
 //! | [`buffer`], [`key_queue`] | Which keys are ready, and which messages are parked |
+//! | [`gate`] | Which keys wait for another shard, or for a former owner |
+//! | [`retained_call`] | What becomes of a call that outlives its shard's handoff |
 //! | [`slot`], [`ledger`] | What is kept of a message, and how much memory that takes |
 
 /// Whether the named rule is deliberately broken, to test the scheduler's tests. Otherwise always false.
@@ -33,10 +35,12 @@ mod batch;
 mod buffer;
 mod calls;
 mod fair_queue;
+mod gate;
 mod key_queue;
 mod lane;
 mod ledger;
 mod left_pending;
+mod retained_call;
 mod rotation;
 mod scheduler;
 mod shard;
@@ -46,9 +50,11 @@ mod skips;
 mod slot;
 
 pub(crate) use self::batch::BatchLimits;
-pub(crate) use self::buffer::{FetchPlan, FetchRequest};
+pub(crate) use self::buffer::{FetchPlan, FetchRequest, QueueId};
 pub(crate) use self::calls::Call;
+pub(crate) use self::gate::RetainedMessages;
 pub(crate) use self::key_queue::Disposition;
+pub(crate) use self::retained_call::{CallResult, RetainedCall};
 pub(crate) use self::scheduler::{ReadPlan, Scheduler, ShardId, Taken};
 pub(crate) use self::shard::{Progress, Settings, Shard, Wakeups};
 pub(crate) use self::slot::{FailedMessage, FailingTime, Failure, Isolation, Slot, StoredCount};

@@ -12,9 +12,11 @@ use rsc_protocol::pending::{KeyReport, MAX_REPORTED_KEYS};
 
 use super::batch::Batch;
 use super::buffer::{Buffer, FetchPlan, QueueId, Removal};
+use super::gate::RetainedMessages;
 use super::key_queue::{Disposition, Settlement};
 use super::lane::{Lane, PerLane};
 use super::left_pending::LeftPending;
+use super::retained_call::RetainedCall;
 use super::skips::{Cause, Skips};
 use super::slot::Slot;
 use crate::consumer::options::{Options, Order};
@@ -65,7 +67,8 @@ impl Settings {
 /// The tasks of a shard that can proceed.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Wakeups {
-    /// There is room to read, or a drain has no handler left to wait for.
+    /// There is room to read, a drain has no handler left to wait for, or a retained call may
+    /// have ended.
     pub(crate) reader: bool,
     pub(crate) fetcher: bool,
     pub(crate) acks: bool,
@@ -88,6 +91,8 @@ pub(crate) struct Shard {
     pub(crate) buffer: Buffer,
     pub(crate) left_pending: LeftPending,
     pub(crate) progress: Progress,
+    /// The calls that go on while the shard moves. Once there are any, the shard gets no more messages.
+    pub(crate) retained_calls: HashMap<QueueId, RetainedCall>,
     /// Finished messages that Redis has not yet confirmed, in the order they finished.
     finished: Vec<(EntryId, Disposition)>,
     /// All messages in `buffer`, including the parked ones, and in `finished`.
@@ -117,6 +122,7 @@ impl Shard {
             settings,
             left_pending: LeftPending::default(),
             progress: Progress { handled_at: now, ..Progress::default() },
+            retained_calls: HashMap::default(),
             finished: Vec::new(),
             tracked_ids: HashSet::default(),
             redeliver_at: HashMap::default(),
@@ -138,7 +144,7 @@ impl Shard {
         let knows_of_acks = std::mem::replace(&mut self.has_announced_acks, has_acks);
         let is_drained = self.buffer.is_paused() && self.progress.running == 0;
         Wakeups {
-            reader: is_drained || self.room_to_read(has_idle_handlers) > 0,
+            reader: is_drained || !self.retained_calls.is_empty() || self.room_to_read(has_idle_handlers) > 0,
             fetcher: has_new_retry || self.buffer.needs_fetch() || !self.buffer.ledger.miscounted.is_empty(),
             acks: has_acks && (!knows_of_acks || self.is_ack_due()),
         }
@@ -214,9 +220,38 @@ impl Shard {
         }
     }
 
-    /// Returns whether a pending message is neither in flight, parked nor waiting for `max_retry_delay`.
+    /// Returns whether a pending message is neither in flight, parked, retained nor waiting for
+    /// `max_retry_delay`.
     pub(crate) fn may_claim(&self, id: EntryId, now: Duration) -> bool {
-        !self.tracked_ids.contains(&id) && self.redeliver_at.get(&id).is_none_or(|until| now >= *until)
+        !self.tracked_ids.contains(&id)
+            && !self.is_retained(id)
+            && self.redeliver_at.get(&id).is_none_or(|until| now >= *until)
+    }
+
+    /// Returns whether a handler outside the buffer may be running for the message.
+    fn is_retained(&self, id: EntryId) -> bool {
+        self.buffer.running_elsewhere().contains_key(&id)
+            || self.retained_calls.values().flat_map(RetainedCall::ids).any(|retained| retained == id)
+    }
+
+    /// Holds the keys that former owners have retained. The `running` messages are neither claimed nor
+    /// skipped. The `ended` ones may be, but their keys wait until a later call omits them.
+    pub(crate) fn set_retained(&mut self, running: &RetainedMessages, ended: &RetainedMessages) {
+        self.buffer.set_retained(running, ended, self.settings.order);
+    }
+
+    /// Like [`Self::clear`], but the running messages become [`Self::retained_calls`].
+    ///
+    /// Returns `None` and changes nothing if they run in shard order.
+    pub(crate) fn retain_running(&mut self) -> Option<Vec<(EntryId, Attempts)>> {
+        self.retained_calls = self.buffer.retain_handed_out()?;
+        Some(self.clear())
+    }
+
+    /// Returns when the last of the messages that are still running was handed out.
+    pub(crate) fn newest_running_since(&self) -> Option<Duration> {
+        let retained = self.retained_calls.values().filter(|call| call.is_running());
+        retained.map(|call| call.running_since).chain(self.buffer.newest_running_since()).max()
     }
 
     /// Returns the messages that were left pending and are due again, in ID order and each once.
@@ -273,6 +308,9 @@ impl Shard {
     pub(super) fn settle(&mut self, queue_id: QueueId, settlement: Settlement, now: Duration) {
         self.progress.running -= 1;
         self.progress.handled_at = now;
+        if let Some(call) = self.retained_calls.get_mut(&queue_id) {
+            return call.settle(settlement.slot, settlement.disposition);
+        }
         let finished_before = self.finished.len();
         self.left_pending.record_result(&settlement.slot, settlement.disposition);
         self.buffer.settle(queue_id, settlement, now, &mut self.finished);
@@ -358,6 +396,9 @@ impl Shard {
         self.finished.clear();
         self.tracked_ids.clear();
         self.skips.forget_skipped();
+        for call in self.retained_calls.values_mut() {
+            call.discards_results = true;
+        }
     }
 
     /// Accepts messages again after [`Self::start_over`]. No earlier read or fetch may be in progress.
@@ -375,11 +416,14 @@ impl Shard {
     }
 
     /// Has skipped messages acknowledged, and returns those whose skip is new. One that is handed out is
-    /// acknowledged after its attempt.
+    /// acknowledged after its attempt. A retained one is ignored, so it has to be passed again.
     pub(crate) fn skip(&mut self, ids: impl Iterator<Item = EntryId>, now: Duration) -> Vec<EntryId> {
         self.skips.expire(now);
         let mut new_skips = Vec::new();
         for id in ids {
+            if self.is_retained(id) {
+                continue;
+            }
             self.forget_failure(id);
             if self.skips.record_skip(id, now) {
                 new_skips.push(id);
@@ -437,6 +481,7 @@ impl Shard {
     /// Returns whether the shard has a message that an operator could want to remove.
     pub(crate) fn has_unfinished(&self, now: Duration) -> bool {
         !self.tracked_ids.is_empty()
+            || !self.buffer.running_elsewhere().is_empty()
             || !self.skips.is_empty()
             || !self.left_pending.is_empty()
             || self.redeliver_at.values().any(|until| now < *until)

@@ -7,9 +7,10 @@ use rsc_protocol::hash::key_hash;
 use rsc_protocol::monitoring::{EntryId, FieldText};
 use rsc_protocol::pending::shorten_key;
 
+use super::gate::Gate;
 use crate::consumer::entries::Entry;
 use crate::consumer::retry::{Attempts, RetryPolicy};
-use crate::state::{Admission, Watermarks};
+use crate::state::Admission;
 
 /// The length in bytes to which the error of a parked message is cut. An error may quote the payload.
 const MAX_PARKED_ERROR: usize = 1_024;
@@ -100,7 +101,7 @@ pub(super) enum Pool {
 pub(super) struct Parked {
     pub(super) id: EntryId,
     pub(super) epoch: u64,
-    key_hash: Option<u32>,
+    pub(super) key_hash: Option<u32>,
     size: u32,
     /// `None` for most messages, which have never been handed out.
     history: Option<Box<History>>,
@@ -145,11 +146,11 @@ impl Slot {
         }
     }
 
-    pub(crate) fn admission(&self, watermarks: &Watermarks) -> Admission {
-        if watermarks.passes_all_keys(self.epoch) {
+    pub(super) fn admission(&self, gate: &Gate) -> Admission {
+        if gate.passes_all_keys(self.epoch) {
             return Admission::Start;
         }
-        watermarks.admit(self.entry.key(), self.epoch)
+        gate.admit_hash(self.entry.key().map(key_hash), self.epoch)
     }
 
     /// Returns whether the message has failed, or was in a batch that was not handled.
@@ -227,8 +228,8 @@ impl Parked {
         fetched
     }
 
-    pub(super) fn admission(&self, watermarks: &Watermarks) -> Admission {
-        watermarks.admit_hash(self.key_hash, self.epoch)
+    pub(super) fn admission(&self, gate: &Gate) -> Admission {
+        gate.admit_hash(self.key_hash, self.epoch)
     }
 
     /// Returns the memory that the message needs once it is fetched, in bytes.

@@ -111,7 +111,7 @@ fn may_claim(session: &ShardSession, id: EntryId) -> bool {
 }
 
 /// Returns whether a message has failed in a mode that lets its key continue, and is not due again.
-fn is_left_pending(context: &Context, row: &PendingEntry) -> bool {
+pub(super) fn is_left_pending(context: &Context, row: &PendingEntry) -> bool {
     if context.options.failure_mode == FailureMode::RetryInPlace {
         return false;
     }
@@ -289,10 +289,7 @@ pub(crate) async fn store_records(
     session: &ShardSession,
     records: impl Iterator<Item = (EntryId, Record)>,
 ) -> Result<(), CommandError> {
-    let mut claims = claim_commands(&session.context, session.key(), records);
-    for claim in &mut claims {
-        claim.arg("JUSTID");
-    }
+    let claims = record_commands(&session.context, session.key(), records);
     pipeline(session, ConnectionRole::Default, &claims)
         .await
         .into_iter()
@@ -320,6 +317,19 @@ pub(crate) async fn record_waiting(session: &ShardSession, attempts: &[(EntryId,
         let error = failure.into_error();
         log!(debug, session.context.group, shard = session.key(), %error, "failed to record attempts");
     }
+}
+
+/// Like [`claim_commands`], without returning the messages.
+pub(super) fn record_commands(
+    context: &Context,
+    key: &str,
+    records: impl Iterator<Item = (EntryId, Record)>,
+) -> Vec<Cmd> {
+    let mut claims = claim_commands(context, key, records);
+    for claim in &mut claims {
+        claim.arg("JUSTID");
+    }
+    claims
 }
 
 /// Builds one `XCLAIM` for each distinct record.

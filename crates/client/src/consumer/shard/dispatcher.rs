@@ -94,6 +94,11 @@ impl<S> Dispatcher<S> {
         ShardHandle { dispatcher: Arc::clone(self), signals, id }
     }
 
+    /// Returns all sessions, including those that have ended but still have a message with a handler.
+    pub(crate) fn sessions(&self) -> Vec<Arc<S>> {
+        self.state.lock().sessions.values().filter_map(|(session, _)| session.upgrade()).collect()
+    }
+
     /// See [`Scheduler::started_calls`].
     pub(super) fn started_calls(&self) -> u64 {
         self.state.lock().scheduler.started_calls()

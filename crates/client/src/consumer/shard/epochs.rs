@@ -15,7 +15,10 @@ pub(super) async fn assign(session: &ShardSession, slots: &mut [Slot]) {
     for slot in &mut *slots {
         slot.epoch = slot.entry.epoch();
     }
-    let waits = |slot: &Slot| slot.admission(&watermarks) == Admission::ShardWaits;
+    let waits = |slot: &Slot| {
+        !watermarks.passes_all_keys(slot.epoch)
+            && watermarks.admit(slot.entry.key(), slot.epoch) == Admission::ShardWaits
+    };
     if !slots.iter().any(waits) {
         return;
     }

@@ -20,6 +20,7 @@ use std::time::Duration;
 use ::redis::{Arg, Cmd, Value};
 use rsc_protocol::keys::fence_key;
 use rsc_protocol::ordering::OWNER_FIELD_PREFIX;
+use rsc_protocol::retained::{RETAINED_LUA, RetainedKeys};
 use rsc_redis::{CommandError, ConnectionRole, KeyHint, RedisClientError, WrongTypeError};
 
 use super::claims;
@@ -27,29 +28,52 @@ use super::owner::{Entry, Owner};
 use super::session::ShardSession;
 use crate::consumer::permissions;
 
-/// Runs a command and raises the count, if the fence has the expected value or has kept this owner's
-/// confirmed count.
+/// The start of a script that acts only if the fence has the expected value, or has kept this owner's
+/// confirmed count. Otherwise it returns the field's value. An [`Action`] and [`RAISE_COUNT`] follow.
 ///
 /// The keys are the shard and its fence. The arguments are the group, the owner's field, the expected
-/// value, this owner's ID, its confirmed count, the new count and optionally the command. Returns 1, or
-/// the field's value if it does not fit.
+/// value, this owner's ID, its confirmed count, the new count and those of the action.
 ///
 /// `XPENDING` fails unless the group exists, so no fence outlives its shard. An `XACK`, even an empty one,
-/// lets the script write at `maxmemory`. The `HSET` runs even if it changes nothing, because `WAIT` covers
-/// a repeated command only if it writes. The source has no comments because every call sends it.
-const SCRIPT: &str = "\
+/// lets the script write at `maxmemory`. The source has no comments because every call sends it.
+const CHECK_OWNER: &str = "\
 local value = redis.pcall('HGET', KEYS[2], ARGV[2]) or ''
 if type(value) == 'table' then return redis.error_reply((value.err:gsub('^WRONGTYPE', 'NOFENCE'))) end
 local count = tonumber(value:match('^' .. ARGV[4] .. ':(%d+)$')) or -1
-local is_foreign = count < tonumber(ARGV[5])
-if is_foreign then
+if count < tonumber(ARGV[5]) then
   if value ~= ARGV[3] then return value end
   redis.call('XPENDING', KEYS[1], ARGV[1], '-', '+', 1)
+  redis.pcall('XACK', KEYS[1], ARGV[1], '0-0')
 end
-if is_foreign or not ARGV[7] then redis.pcall('XACK', KEYS[1], ARGV[1], '0-0') end
-if ARGV[7] then redis.call(unpack(ARGV, 7)) end
+local reply = 1
+";
+const TAKE_OVER: &str = "\
+redis.pcall('XACK', KEYS[1], ARGV[1], '0-0')
+reply = {redis.call('HGET', KEYS[2], 'retained:' .. ARGV[1])}
+";
+const RUN_COMMAND: &str = "redis.call(unpack(ARGV, 7))\n";
+const STORE_RETAINED: &str = "\
+local records = read_records(KEYS[1], KEYS[2], ARGV[1])
+for id, record in pairs(cjson.decode(ARGV[7])) do records[id] = record end
+write_records(KEYS[2], ARGV[1], records)
+";
+/// The `HSET` runs even if it changes nothing, because `WAIT` covers a repeated command only if it writes.
+const RAISE_COUNT: &str = "\
 redis.call('HSET', KEYS[2], ARGV[2], count > tonumber(ARGV[6]) and value or ARGV[4] .. ':' .. ARGV[6])
-return 1";
+return reply";
+
+/// What the script does as the shard's owner.
+#[derive(Clone, Copy)]
+enum Action<'a> {
+    /// Reads the retained keys. After this, no former owner can add any.
+    TakeOver,
+    /// Runs a command whose loss in a failover does no harm.
+    Run(&'a Cmd),
+    /// Runs a command and raises the count.
+    Acknowledge(&'a Cmd),
+    /// Adds records to those of earlier owners.
+    StoreRetained(&'a RetainedKeys),
+}
 
 /// The result of a command for which the session must own the shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,23 +83,34 @@ pub(super) enum Fenced {
     Obsolete,
 }
 
-/// Records the session as the shard's owner. This must succeed before it reads or claims.
+impl From<Option<Value>> for Fenced {
+    fn from(reply: Option<Value>) -> Self {
+        if reply.is_some() { Fenced::Executed } else { Fenced::Obsolete }
+    }
+}
+
+/// Records the session as the shard's owner, and returns the keys that former owners have retained. This
+/// must succeed before it reads or claims. Returns `None` if the session has started over meanwhile.
 ///
 /// A session that lacks a command would find out only after it has handled messages, so it fails here.
-pub(super) async fn take_over(session: &ShardSession) -> Result<(), CommandError> {
+pub(super) async fn take_over(session: &ShardSession) -> Result<Option<RetainedKeys>, CommandError> {
     let context = &session.context;
     if let Some(denial) = permissions::check_before_start(context, session.lease.index).await? {
         context.redis_activity.command_denied.notify_one();
         return Err(CommandError::NotSent(denial.to_error()));
     }
-    let owner = session.owner();
-    run_as_owner(session, owner, owner.count.max(1), None).await.map(drop)
+    let Some(reply) = run_as_owner(session, session.owner(), Action::TakeOver).await? else {
+        return Ok(None);
+    };
+    Ok(Some(match reply.as_sequence() {
+        Some([Value::BulkString(json)]) => RetainedKeys::decode(json),
+        _ => RetainedKeys::default(),
+    }))
 }
 
 /// Sends a command that Redis runs only while no other session has taken over the shard.
 pub(super) async fn send(session: &ShardSession, command: &Cmd) -> Result<(), CommandError> {
-    let owner = session.owner();
-    run_as_owner(session, owner, owner.count, Some(command)).await.map(drop)
+    run_as_owner(session, session.owner(), Action::Run(command)).await.map(drop)
 }
 
 /// Like [`send`], for acknowledgements that were collected under the owner ID `id`.
@@ -87,7 +122,15 @@ pub(super) async fn send_counted(
     command: &Cmd,
 ) -> Result<Fenced, CommandError> {
     let owner = Owner { id, ..session.owner() };
-    run_as_owner(session, owner, owner.count + 1, Some(command)).await
+    run_as_owner(session, owner, Action::Acknowledge(command)).await.map(Fenced::from)
+}
+
+/// Stores the records of retained keys, unless another session has taken over the shard.
+pub(super) async fn store_retained(
+    session: &ShardSession,
+    records: &RetainedKeys,
+) -> Result<Fenced, CommandError> {
+    run_as_owner(session, session.owner(), Action::StoreRetained(records)).await.map(Fenced::from)
 }
 
 /// Builds the query for [`check`].
@@ -117,7 +160,7 @@ fn damaged_fence(session: &ShardSession) -> RedisClientError {
     WrongTypeError { key: key(session), found: None, expected: "a shard fence", hint: KeyHint::Delete }.into()
 }
 
-fn key(session: &ShardSession) -> String {
+pub(super) fn key(session: &ShardSession) -> String {
     fence_key(session.context.group.stream_prefix(), session.lease.index)
 }
 
@@ -125,24 +168,30 @@ fn field(session: &ShardSession) -> String {
     format!("{OWNER_FIELD_PREFIX}{}", session.context.group.consumer_group())
 }
 
-/// Runs the script until it succeeds. The end of the lease ends the loop, because nothing is sent then.
+/// Runs the script until it succeeds, and returns its reply, or `None` if the session has started over.
+///
+/// The end of the lease ends the loop, because nothing is sent then.
 async fn run_as_owner(
     session: &ShardSession,
     owner: Owner,
-    new_count: u64,
-    command: Option<&Cmd>,
-) -> Result<Fenced, CommandError> {
+    action: Action<'_>,
+) -> Result<Option<Value>, CommandError> {
+    let new_count = match action {
+        Action::TakeOver | Action::StoreRetained(_) => owner.count.max(1),
+        Action::Run(_) => owner.count,
+        Action::Acknowledge(_) => owner.count + 1,
+    };
     // No field has this value, so the first call replaces nothing.
     let mut expected = owner.name().into_bytes();
     while session.owner().id == owner.id {
-        let script = script(session, &expected, owner, new_count, command);
+        let script = script(session, &expected, owner, new_count, action);
         // A count that replicas have not confirmed would make a harmless failover look like a loss.
-        let reply = if new_count > owner.count {
+        let reply = if matches!(action, Action::Run(_)) {
+            claims::send(session, &script).await
+        } else {
             let mut replies =
                 claims::send_replicated(session, ConnectionRole::Default, &[script], Duration::ZERO).await;
             replies.pop().unwrap_or_else(|| Err(CommandError::missing_reply()))
-        } else {
-            claims::send(session, &script).await
         };
         match reply {
             Ok(Value::BulkString(value)) => {
@@ -154,10 +203,10 @@ async fn run_as_owner(
                 }
                 expected = value;
             }
-            Ok(_) => {
+            Ok(reply) => {
                 session.is_fence_damaged.store(false, Ordering::Relaxed);
                 session.confirm(Owner { count: new_count, ..owner });
-                return Ok(Fenced::Executed);
+                return Ok(Some(reply));
             }
             Err(CommandError::Rejected(error)) if error.code == "NOFENCE" => {
                 session.is_fence_damaged.store(true, Ordering::Relaxed);
@@ -166,23 +215,30 @@ async fn run_as_owner(
             Err(failure) => return Err(failure),
         }
     }
-    Ok(Fenced::Obsolete)
+    Ok(None)
 }
 
-fn script(
-    session: &ShardSession,
-    expected: &[u8],
-    owner: Owner,
-    new_count: u64,
-    command: Option<&Cmd>,
-) -> Cmd {
+fn script(session: &ShardSession, expected: &[u8], owner: Owner, new_count: u64, action: Action<'_>) -> Cmd {
+    let source = match action {
+        Action::TakeOver => [CHECK_OWNER, TAKE_OVER, RAISE_COUNT].concat(),
+        Action::Run(_) | Action::Acknowledge(_) => [CHECK_OWNER, RUN_COMMAND, RAISE_COUNT].concat(),
+        Action::StoreRetained(_) => [RETAINED_LUA, CHECK_OWNER, STORE_RETAINED, RAISE_COUNT].concat(),
+    };
     let mut script = ::redis::cmd("EVAL");
-    script.arg(SCRIPT).arg(2).arg(session.key()).arg(key(session));
+    script.arg(source).arg(2).arg(session.key()).arg(key(session));
     script.arg(session.context.group.consumer_group()).arg(field(session)).arg(expected);
     script.arg(owner.name()).arg(owner.count).arg(new_count);
-    for argument in command.into_iter().flat_map(Cmd::args_iter) {
-        if let Arg::Simple(bytes) = argument {
-            script.arg(bytes);
+    match action {
+        Action::TakeOver => {}
+        Action::Run(command) | Action::Acknowledge(command) => {
+            for argument in command.args_iter() {
+                if let Arg::Simple(bytes) = argument {
+                    script.arg(bytes);
+                }
+            }
+        }
+        Action::StoreRetained(records) => {
+            script.arg(records.encode());
         }
     }
     script

@@ -4,7 +4,8 @@
 //! parked messages again. These tasks only do the I/O: the [scheduler](super::schedule) decides, and the
 //! [`dispatcher`] connects it to them and to the receivers. All sessions share one [`budget`] and the
 //! [`arrivals`] watcher. [`records`] keeps the attempts in Redis, and [`reports`] tells operators about
-//! blocked keys.
+//! blocked keys. In a [`handoff`], running handlers can keep their keys, and the next owner waits only for
+//! those [`retained`] keys.
 
 pub(crate) mod acks;
 pub(crate) mod arrivals;
@@ -15,10 +16,12 @@ mod epochs;
 mod failure_list;
 pub(crate) mod fence;
 mod fetcher;
+pub(crate) mod handoff;
 mod owner;
 pub(crate) mod reader;
 pub(crate) mod records;
 mod redelivery;
 pub(crate) mod reports;
+mod retained;
 pub(crate) mod session;
 mod watch_limits;

@@ -1,5 +1,7 @@
 //! Reads one shard: claims pending messages, reads new ones, and drains on revocation.
 
+use std::convert::Infallible;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -11,8 +13,10 @@ use rsc_redis::{CommandError, ConnectionRole};
 
 use super::arrivals::{Arrivals, MAX_BLOCK, Subscription};
 use super::claims::{self, PendingScan};
+use super::handoff::Handoff;
 use super::owner::Entry;
 use super::redelivery::Redelivery;
+use super::retained::RetainedWatch;
 use super::session::ShardSession;
 use super::{epochs, fence, fetcher, reports};
 use crate::consumer::context::Context;
@@ -38,10 +42,17 @@ const LIMIT_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// The way a session ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// All in-flight work finished.
+    /// All in-flight work finished, or was retained.
     Drained,
     /// The shard was lost or its drain timed out.
     Abandoned,
+}
+
+/// The result of [`Reader::run`].
+pub(crate) enum End {
+    Finished(Outcome),
+    /// The shard is drained except for these handlers. [`Handoff::run`] must follow at once.
+    Retained(Handoff),
 }
 
 /// Where the reader has found messages.
@@ -49,18 +60,19 @@ pub(crate) enum Outcome {
 enum Source {
     /// Next in the shard. `has_unread` says that the read or scan stopped before the shard's end.
     InOrder { has_unread: bool },
-    /// Among those that were left pending.
+    /// Among those that were left pending or retained.
     Redelivery,
 }
 
 pub(crate) struct Reader<'a> {
-    session: &'a ShardSession,
+    session: &'a Arc<ShardSession>,
     arrivals: Subscription,
     /// Whether the shard's fence rejects the acknowledgements of former owners.
     has_taken_over: bool,
     /// A scan of all pending messages. It must complete before new ones are read, to keep their order.
     scan: Option<PendingScan>,
     redelivery: Redelivery,
+    retained: RetainedWatch,
     backoff: Backoff,
     poll_interval: Backoff,
     /// The maximum read size. It starts small because the size of the messages is unknown, and is
@@ -85,7 +97,7 @@ pub(crate) struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    pub(crate) fn new(session: &'a ShardSession, arrivals: &Arrivals) -> Self {
+    pub(crate) fn new(session: &'a Arc<ShardSession>, arrivals: &Arrivals) -> Self {
         let context = &session.context;
         Reader {
             session,
@@ -99,6 +111,7 @@ impl<'a> Reader<'a> {
             expects_messages: true,
             last_error_kind: None,
             redelivery: Redelivery::new(context),
+            retained: RetainedWatch::new(),
             known_up_to: EntryId::MIN,
             last_read: EntryId::MIN,
             cursor: None,
@@ -108,17 +121,20 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads and drains until the shard is released or lost.
-    pub(crate) async fn run(mut self) -> Outcome {
+    pub(crate) async fn run(mut self) -> End {
+        let session = self.session;
         loop {
-            match self.session.lease.phase() {
+            match session.lease.phase() {
                 Phase::Reading => self.read().await,
-                Phase::Draining => {
-                    if let Some(outcome) = self.drain().await {
-                        return outcome;
-                    }
-                }
-                Phase::Revoked => return Outcome::Drained,
-                Phase::Lost => return Outcome::Abandoned,
+                Phase::Draining => tokio::select! {
+                    biased;
+                    end = self.drain() => if let Some(end) = end {
+                        return end;
+                    },
+                    never = cancel_at_deadline(session) => match never {},
+                },
+                Phase::Revoked => return End::Finished(Outcome::Drained),
+                Phase::Lost => return End::Finished(Outcome::Abandoned),
             }
         }
     }
@@ -167,6 +183,10 @@ impl<'a> Reader<'a> {
         let session = self.session;
         let context = &session.context;
         let dispatcher = &session.messages.dispatcher;
+        // This needs no room to read, because the messages that fill the buffer may be waiting for it.
+        if self.has_taken_over && session.lease.is_valid() {
+            self.follow_retained_keys().await?;
+        }
         let plan = session.messages.plan_read();
         if plan.messages == 0 || session.lease.remaining() <= LEASE_MARGIN {
             // A running call makes room if it turns out to be long.
@@ -175,7 +195,8 @@ impl<'a> Reader<'a> {
             return Ok(());
         }
         if !self.has_taken_over {
-            fence::take_over(session).await?;
+            let Some(retained) = fence::take_over(session).await? else { return Ok(()) };
+            self.retained.observe(session, &retained);
             reports::start(session).await?;
             self.has_taken_over = true;
             return Ok(());
@@ -210,6 +231,36 @@ impl<'a> Reader<'a> {
             self.wait_for_message().await?;
         }
         Ok(())
+    }
+
+    /// Frees each key whose former owner has ended, after claiming what that one has left pending.
+    async fn follow_retained_keys(&mut self) -> Result<(), CommandError> {
+        let session = self.session;
+        if self.retained.until_due(&session.context).is_zero() {
+            self.retained.poll(session).await?;
+        }
+        let mut ended = self.retained.ended();
+        if ended.is_empty() {
+            return Ok(());
+        }
+        // A message that was skipped while it was retained must not get another attempt.
+        reports::apply_skips(session).await?;
+        // The scan has yet to reach the others, and claims them in their order.
+        ended.retain(|id| *id <= self.known_up_to);
+        let mut rows = claims::look_up(session, &ended).await?;
+        rows.retain(|row| !claims::is_left_pending(&session.context, row));
+        for page in rows.chunks(self.batch_size) {
+            let slots = claims::claim(session, page).await?;
+            self.push(slots, Source::Redelivery).await;
+        }
+        self.retained.free_ended(session);
+        Ok(())
+    }
+
+    /// Returns the time until the reader has work that no new message announces.
+    fn until_due(&self) -> Duration {
+        let context = &self.session.context;
+        self.redelivery.until_due(context).min(self.retained.until_due(context))
     }
 
     fn warn_if_at_parked_limit(&mut self) {
@@ -248,7 +299,7 @@ impl<'a> Reader<'a> {
             }
             self.check_awaited_at = context.clock.now() + MAX_IDLE;
         }
-        self.wait_for_change(self.redelivery.until_due(context).min(MAX_IDLE)).await;
+        self.wait_for_change(self.until_due().min(MAX_IDLE)).await;
     }
 
     /// Claims up to `count` messages from the next page of `scan`.
@@ -363,16 +414,14 @@ impl<'a> Reader<'a> {
             self.batch_size.max(messages * self.growth).min(self.session.context.options.read_ahead);
     }
 
-    /// Waits until the shard may have a new message, or a redelivery scan is due.
+    /// Waits until the shard may have a new message, or other work is due.
     async fn wait_for_message(&mut self) -> Result<(), CommandError> {
-        let context = &self.session.context;
         if self.cursor.is_none() {
             self.cursor = self.query_cursor().await?;
         }
         let poll = self.poll_interval.next_delay();
         // Reading regularly also detects a moved cursor and an unreachable Redis.
-        let until_scan = self.redelivery.until_due(context);
-        let max = MAX_BLOCK.min(until_scan).min(self.session.lease.member.duration() / 2);
+        let max = MAX_BLOCK.min(self.until_due()).min(self.session.lease.member.duration() / 2);
         let Some(after) = self.cursor else {
             self.session.lease.while_reading(tokio::time::sleep(poll.min(max))).await;
             return Ok(());
@@ -427,46 +476,71 @@ impl<'a> Reader<'a> {
 
     /// Waits for the running handlers, releases the other messages and waits for acknowledgements.
     ///
-    /// Messages that are waiting for a retry are released too. Returns `None` if the shard is
-    /// granted again or lost in the meantime.
-    async fn drain(&mut self) -> Option<Outcome> {
+    /// Messages that are waiting for a retry are released too. After `handoff_wait`, the handlers retain
+    /// their keys instead. Returns `None` if the shard is granted again or lost in the meantime.
+    async fn drain(&mut self) -> Option<End> {
         let session = self.session;
-        let context = &session.context;
         let lease = &session.lease;
-        let mut is_released = false;
+        let (mut handoff, miscounted) = loop {
+            if lease.phase() != Phase::Draining {
+                return None;
+            }
+            if session.progress().running == 0 {
+                break (None, session.messages.update(|shard| shard.clear()));
+            }
+            if session.is_handoff_due()
+                && let Some((handoff, miscounted)) = Handoff::begin(session)
+            {
+                break (Some(handoff), miscounted);
+            }
+            self.wait_for_drain_progress().await;
+        };
+        // The shard may be granted back.
+        self.forget_position();
+        if session.context.redis_activity.error().is_none() {
+            claims::record_waiting(session, &miscounted).await;
+        }
+
         while lease.phase() == Phase::Draining {
-            let progress = session.progress();
-            if progress.running == 0 && !is_released {
-                is_released = true;
-                let miscounted = session.messages.update(|shard| shard.clear());
-                // The shard may be granted back.
-                self.forget_position();
-                if context.redis_activity.error().is_none() {
-                    claims::record_waiting(session, &miscounted).await;
-                }
+            let is_acknowledged = session.in_flight() == 0;
+            if is_acknowledged
+                && let Some(retaining) = &handoff
+                && retaining.try_release().await
+            {
+                return handoff.take().map(End::Retained);
             }
             let has_timed_out = lease.has_drain_timed_out();
-            if is_released && (has_timed_out || session.in_flight() == 0) {
+            let is_complete = is_acknowledged && handoff.is_none();
+            if is_complete || (has_timed_out && session.progress().running == 0) {
                 // After a process pause, the heartbeat loop may not have noticed the expiry yet.
                 let is_abandoned = has_timed_out || !lease.is_valid();
                 let outcome = if is_abandoned { Outcome::Abandoned } else { Outcome::Drained };
-                return lease.transition(&[Phase::Draining], Phase::Revoked).then_some(outcome);
+                return lease
+                    .transition(&[Phase::Draining], Phase::Revoked)
+                    .then_some(End::Finished(outcome));
             }
-            if context.clock.now() >= session.drain_deadline() && lease.cancel() {
-                log!(
-                    warn,
-                    session.context.group,
-                    shard = session.key(),
-                    "drain timed out; cancelling handlers"
-                );
-            }
-            tokio::select! {
-                () = session.messages.signals.reader.notified() => {}
-                () = lease.left_phase(Phase::Draining) => {}
-                () = tokio::time::sleep(RECHECK_INTERVAL) => {}
-            }
+            self.wait_for_drain_progress().await;
         }
         None
+    }
+
+    async fn wait_for_drain_progress(&self) {
+        tokio::select! {
+            () = self.session.messages.signals.reader.notified() => {}
+            () = self.session.lease.left_phase(Phase::Draining) => {}
+            () = tokio::time::sleep(RECHECK_INTERVAL) => {}
+        }
+    }
+}
+
+/// Cancels the handlers of a drain that takes too long, even while the drain waits for Redis.
+async fn cancel_at_deadline(session: &ShardSession) -> Infallible {
+    let context = &session.context;
+    loop {
+        if context.clock.now() >= session.drain_deadline() && session.lease.cancel() {
+            log!(warn, context.group, shard = session.key(), "drain timed out; cancelling handlers");
+        }
+        tokio::time::sleep(RECHECK_INTERVAL).await;
     }
 }
 

@@ -22,6 +22,7 @@ use super::failure_list::{self, FailureList};
 use super::session::ShardSession;
 use super::{claims, fence};
 use crate::consumer::lease::Phase;
+use crate::consumer::schedule::Shard;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// An unchanged report is stored again after this many intervals, in case Redis has lost it.
@@ -127,7 +128,8 @@ fn list_failures(session: &ShardSession) -> ShardReport {
 
 /// A drained shard keeps its last report, whose errors are still of use.
 fn is_drained(session: &ShardSession) -> bool {
-    session.lease.phase() != Phase::Reading && session.progress().running == 0
+    let is_cleared = |shard: &Shard| shard.progress.running == 0 || !shard.retained_calls.is_empty();
+    session.lease.phase() != Phase::Reading && session.messages.inspect(is_cleared)
 }
 
 /// Lets go of the messages that wait for a retry although another client has acknowledged them.
@@ -152,7 +154,7 @@ async fn store(session: &ShardSession, report: &str, failures: Option<&str>) -> 
     fence::send(session, &command).await
 }
 
-async fn apply_skips(session: &ShardSession) -> Result<(), CommandError> {
+pub(super) async fn apply_skips(session: &ShardSession) -> Result<(), CommandError> {
     let (key, field) = fence_field(session, SKIP_FIELD_PREFIX);
     let stored = claims::send(session, ::redis::cmd("HGET").arg(&key).arg(&field)).await?;
     let mut skips = String::new();

@@ -14,7 +14,8 @@ use super::dispatcher::{Dispatcher, ShardHandle};
 use super::owner::Owner;
 use crate::consumer::context::Context;
 use crate::consumer::lease::{Phase, ShardLease};
-use crate::consumer::schedule::Progress;
+use crate::consumer::retry::Attempts;
+use crate::consumer::schedule::{Progress, RetainedCall};
 use crate::state::Watermarks;
 
 /// How long a handoff waits for acknowledgements once no handler is running.
@@ -102,9 +103,33 @@ impl ShardSession {
         }
     }
 
-    /// Resumes reading under a new grant. Returns `false` if the session is no longer draining.
+    /// Resumes reading under a new grant. Returns `false` if it is too late for that.
     pub(crate) fn resume(&self, shard: AssignedShard) -> bool {
         self.change_phase(|lease| lease.resume(shard))
+    }
+
+    /// Returns whether a drain has lasted for `handoff_wait`, and its handlers may go on.
+    pub(super) fn is_handoff_due(&self) -> bool {
+        let waited = self.context.clock.now().saturating_sub(self.activity.lock().draining_since);
+        self.context.options.handoff_wait.is_some_and(|wait| waited >= wait) && self.lease.is_current()
+    }
+
+    /// Calls [`Shard::retain_running`](crate::consumer::schedule::Shard::retain_running) if the shard is
+    /// draining. After that, it can no longer be resumed.
+    pub(super) fn retain_running(&self) -> Option<Vec<(EntryId, Attempts)>> {
+        self.messages.update(|shard| {
+            if self.lease.phase() != Phase::Draining || shard.progress.running == 0 {
+                return None;
+            }
+            let miscounted = shard.retain_running()?;
+            self.lease.retain(shard.retained_calls.values().flat_map(RetainedCall::ids));
+            Some(miscounted)
+        })
+    }
+
+    /// Returns whether a handler is running that has not retained its key.
+    pub(crate) fn has_unretained_handler(&self) -> bool {
+        self.lease.phase() != Phase::Revoked && self.progress().running > 0
     }
 
     /// Marks the shard as lost, unless it has already been drained.
@@ -126,7 +151,7 @@ impl ShardSession {
     /// Returns whether a message is being handled, and has not reached `handler_timeout`.
     pub(crate) fn has_running_handler(&self) -> bool {
         let now = self.context.clock.now();
-        let running_since = self.messages.inspect(|shard| shard.buffer.newest_running_since());
+        let running_since = self.messages.inspect(|shard| shard.newest_running_since());
         running_since.is_some_and(|since| now.saturating_sub(since) < self.context.options.handler_timeout)
     }
 
@@ -136,10 +161,10 @@ impl ShardSession {
         let member = &self.lease.member;
         let draining_since = self.activity.lock().draining_since;
         let (handled_at, running_since) =
-            self.messages.inspect(|shard| (shard.progress.handled_at, shard.buffer.newest_running_since()));
+            self.messages.inspect(|shard| (shard.progress.handled_at, shard.newest_running_since()));
         let last_progress = draining_since.max(handled_at);
-        let deadline = if let Some(stopping_since) = member.stopping_since.get() {
-            *stopping_since + options.drain_timeout
+        let deadline = if let Some(stop_deadline) = self.stop_deadline() {
+            stop_deadline
         } else if let Some(running_since) = running_since {
             // The extra time covers recording the attempt before the handler starts, and acknowledging
             // the messages that finish beside an overdue one.
@@ -151,6 +176,11 @@ impl ShardSession {
             last_progress + HANDOFF_ACK_TIMEOUT
         };
         deadline.min(draining_since.saturating_add(member.max_drain_time()))
+    }
+
+    /// Returns when handlers are cancelled because the consumer is stopping, if it is.
+    pub(super) fn stop_deadline(&self) -> Option<Duration> {
+        Some(*self.lease.member.stopping_since.get()? + self.context.options.drain_timeout)
     }
 
     /// Returns why the shard waits for replicas, if it does.

@@ -73,7 +73,7 @@ fn check_lists(buffer: &Buffer, waiting_in: impl Fn(Lane) -> Vec<QueueId>) {
 
 /// Checks that something will move the queue on.
 fn check_queue(buffer: &Buffer, queue: &KeyQueue) {
-    let may_start = queue.admission(&buffer.watermarks) == Some(Admission::Start);
+    let may_start = queue.admission(&buffer.gate) == Some(Admission::Start);
     let is_consistent = match queue.status {
         Status::Unscheduled => false,
         Status::Fetching => may_start && queue.slots.is_empty() && queue.is_in_fetch_list,

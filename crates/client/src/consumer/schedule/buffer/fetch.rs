@@ -48,7 +48,7 @@ impl Buffer {
                 break;
             }
             if let Some(queue) = self.queues.get(queue_id) {
-                for (index, parked) in queue.next_to_fetch(&self.watermarks, &self.ledger).enumerate() {
+                for (index, parked) in queue.next_to_fetch(&self.gate, &self.ledger).enumerate() {
                     let is_needed_first = index == 0 && queue.slots.is_empty();
                     let fits = self.fits_fetched(queue, plan.bytes + parked.size())
                         || (is_needed_first && plan.messages.is_empty() && self.may_exceed_share(queue));

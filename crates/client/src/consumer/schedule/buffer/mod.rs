@@ -30,10 +30,13 @@ use rsc_protocol::monitoring::EntryId;
 pub(crate) use self::fetch::{FetchPlan, FetchRequest};
 use super::batch::Batch;
 use super::fair_queue::Start;
+use super::gate::{Gate, RetainedMessages};
 use super::key_queue::{Disposition, KeyQueue, NextStep, Settlement, Status};
 use super::lane::Lane;
 use super::ledger::Ledger;
+use super::retained_call::RetainedCall;
 use super::slot::{Parked, Slot};
+use crate::consumer::options::Order;
 use crate::consumer::retry::Attempts;
 use crate::state::{Admission, Watermarks};
 
@@ -89,15 +92,15 @@ pub(crate) struct Buffer {
     timers: BinaryHeap<Reverse<Timer>>,
     /// The queues that need parked messages, in the order they asked.
     to_fetch: VecDeque<QueueId>,
-    /// Messages that cannot enter their queue until the current queues are empty or the watermark
-    /// rises. They are either all loaded or all parked.
+    /// Messages that cannot enter their queue until the current queues are empty or the gate
+    /// opens. They are either all loaded or all parked.
     arrivals: VecDeque<(QueueId, Arrival)>,
     /// Whether the last read stopped before the end of the shard.
     has_unread: bool,
     /// The [backlog times](KeyQueue::backlog_time) of the queues that ran empty while there were unread
     /// messages. With more keys than a read has messages, no key would otherwise ever be found busy.
     remembered: HashMap<QueueId, Duration>,
-    watermarks: Watermarks,
+    gate: Gate,
     pub(super) ledger: Ledger,
     /// The number of queues that [lack memory](KeyQueue::lacks_memory).
     queues_lacking_memory: usize,
@@ -117,7 +120,7 @@ impl Buffer {
             arrivals: VecDeque::new(),
             has_unread: false,
             remembered: HashMap::default(),
-            watermarks,
+            gate: Gate::new(watermarks),
             ledger: Ledger::new(share, max_window),
             queues_lacking_memory: 0,
             hasher: RandomState::default(),
@@ -160,7 +163,7 @@ impl Buffer {
     /// Moves arrivals to their queues, and parks the rest if their wait may be long.
     fn admit(&mut self) {
         while let Some((queue_id, arrival)) = self.arrivals.front() {
-            let shard_waits = arrival.admission(&self.watermarks) == Admission::ShardWaits;
+            let shard_waits = arrival.admission(&self.gate) == Admission::ShardWaits;
             if shard_waits || !self.may_enter(*queue_id, arrival.id()) {
                 if shard_waits || self.ledger.parked > 0 {
                     self.park_arrivals();
@@ -168,9 +171,9 @@ impl Buffer {
                 return;
             }
             let Some((queue_id, arrival)) = self.arrivals.pop_front() else { return };
-            self.update_queue(queue_id, |queue, watermarks, ledger| match arrival {
-                Arrival::Loaded(slot) => queue.push(slot, watermarks, ledger),
-                Arrival::Parked(parked) => queue.push_parked(parked, watermarks),
+            self.update_queue(queue_id, |queue, gate, ledger| match arrival {
+                Arrival::Loaded(slot) => queue.push(slot, gate, ledger),
+                Arrival::Parked(parked) => queue.push_parked(parked, gate),
             });
         }
     }
@@ -205,7 +208,7 @@ impl Buffer {
     fn update_queue<T>(
         &mut self,
         queue_id: QueueId,
-        change: impl FnOnce(&mut KeyQueue, &Watermarks, &mut Ledger) -> T,
+        change: impl FnOnce(&mut KeyQueue, &Gate, &mut Ledger) -> T,
     ) -> T {
         let mut entry = match self.queues.entry(queue_id) {
             Entry::Occupied(entry) => entry,
@@ -219,9 +222,9 @@ impl Buffer {
         self.ledger.parked_queues -= usize::from(!queue.parked.is_empty());
         self.queues_lacking_memory -= usize::from(queue.lacks_memory());
 
-        let result = change(queue, &self.watermarks, &mut self.ledger);
+        let result = change(queue, &self.gate, &mut self.ledger);
 
-        match queue.schedule(&self.watermarks, &mut self.ledger) {
+        match queue.schedule(&self.gate, &mut self.ledger) {
             NextStep::Nothing => {}
             NextStep::Remove => {
                 let backlog_time = entry.remove().backlog_time;
@@ -242,8 +245,7 @@ impl Buffer {
         if !queue.parked.is_empty() {
             self.ledger.parked_queues += 1;
             self.queues_lacking_memory += usize::from(queue.lacks_memory());
-            if !queue.is_in_fetch_list && queue.next_to_fetch(&self.watermarks, &self.ledger).next().is_some()
-            {
+            if !queue.is_in_fetch_list && queue.next_to_fetch(&self.gate, &self.ledger).next().is_some() {
                 queue.is_in_fetch_list = true;
                 self.to_fetch.push_back(queue_id);
             }
@@ -304,17 +306,37 @@ impl Buffer {
     }
 
     pub(crate) fn watermarks(&self) -> &Watermarks {
-        &self.watermarks
+        &self.gate.watermarks
     }
 
     /// Replaces the watermarks. Lower ones also apply to the messages that are already buffered.
     pub(crate) fn set_watermarks(&mut self, watermarks: &Watermarks) {
-        if self.watermarks == *watermarks {
-            return;
+        if self.gate.watermarks != *watermarks {
+            self.gate.watermarks = watermarks.clone();
+            self.apply_gate();
         }
-        self.watermarks = watermarks.clone();
+    }
+
+    /// See [`Gate::set_retained`].
+    pub(super) fn set_retained(
+        &mut self,
+        running: &RetainedMessages,
+        ended: &RetainedMessages,
+        order: Order,
+    ) {
+        self.gate.set_retained(running, ended, order);
+        self.apply_gate();
+    }
+
+    /// Returns the messages that a handler of a former owner may still be running.
+    pub(super) fn running_elsewhere(&self) -> &RetainedMessages {
+        &self.gate.running_elsewhere
+    }
+
+    /// Holds and frees the buffered messages after the gate has changed.
+    fn apply_gate(&mut self) {
         if !mutant!(KeepReadyWhenHeld) {
-            for queue_id in self.select(|queue| queue.admission(watermarks) != Some(Admission::Start)) {
+            for queue_id in self.select(|queue| queue.admission(&self.gate) != Some(Admission::Start)) {
                 self.withdraw(queue_id);
             }
         }
@@ -341,7 +363,7 @@ impl Buffer {
     ) -> bool {
         let Some(queue) = self.queues.get_mut(&queue_id) else { return false };
         let was_fresh = queue.status == Status::Ready(Lane::Fresh);
-        if !queue.take(batch, now, &self.watermarks, hand_out) {
+        if !queue.take(batch, now, &self.gate, hand_out) {
             return false;
         }
         if was_fresh && let Some(first_id) = queue.first_id() {
@@ -425,7 +447,8 @@ impl Buffer {
     /// Returns the ID and epoch of the message with which the shard waits for the watermark.
     pub(crate) fn awaited(&self) -> Option<(EntryId, u64)> {
         let Some((_, Arrival::Parked(parked))) = self.arrivals.front() else { return None };
-        (parked.admission(&self.watermarks) == Admission::ShardWaits).then_some((parked.id, parked.epoch))
+        let admission = self.gate.watermarks.admit_hash(parked.key_hash, parked.epoch);
+        (admission == Admission::ShardWaits).then_some((parked.id, parked.epoch))
     }
 
     /// Lets the [awaited](Self::awaited) message pass every watermark, if it still is `id`.
@@ -521,9 +544,23 @@ impl Buffer {
             lane_changes: std::mem::take(&mut self.lane_changes),
             is_paused: self.is_paused,
             hasher: self.hasher.clone(),
-            ..Buffer::new(self.watermarks.clone(), self.ledger.share, self.ledger.max_window)
+            gate: std::mem::take(&mut self.gate),
+            ..Buffer::new(Watermarks::default(), self.ledger.share, self.ledger.max_window)
         };
         miscounted
+    }
+
+    /// Takes out the messages that are handed out. [`Self::clear`] must follow.
+    ///
+    /// Returns `None` and changes nothing if they run in shard order, because the next owner could then
+    /// start no other message either.
+    pub(super) fn retain_handed_out(&mut self) -> Option<HashMap<QueueId, RetainedCall>> {
+        if self.queues.get(&None).is_some_and(|queue| queue.is_handed_out(0)) {
+            return None;
+        }
+        let retain =
+            |(queue_id, queue): (&QueueId, &mut KeyQueue)| Some((*queue_id, queue.retain_handed_out()?));
+        Some(self.queues.iter_mut().filter_map(retain).collect())
     }
 
     /// Like [`Self::clear`], while handlers may be running. Their keys wait for them, but their results
@@ -549,10 +586,10 @@ impl Arrival {
         }
     }
 
-    fn admission(&self, watermarks: &Watermarks) -> Admission {
+    fn admission(&self, gate: &Gate) -> Admission {
         match self {
-            Arrival::Loaded(slot) => slot.admission(watermarks),
-            Arrival::Parked(parked) => parked.admission(watermarks),
+            Arrival::Loaded(slot) => slot.admission(gate),
+            Arrival::Parked(parked) => parked.admission(gate),
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Describes a buffer's keys for its shard's report (protocol: "Reports"), health and log.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use rsc_protocol::monitoring::EntryId;
@@ -36,7 +37,7 @@ impl Buffer {
     }
 
     /// Returns when the last of the messages that are still running was handed out.
-    pub(crate) fn newest_running_since(&self) -> Option<Duration> {
+    pub(in crate::consumer::schedule) fn newest_running_since(&self) -> Option<Duration> {
         let running_since = self.queues.values().filter_map(|queue| match queue.status {
             Status::Running { since, .. } => Some(since),
             _ => None,
@@ -81,9 +82,19 @@ impl Buffer {
         left_pending: impl IntoIterator<Item = &'a KeyReport>,
         now: Duration,
     ) -> (usize, Vec<KeyReport>) {
+        let mut retained: BTreeMap<u32, Candidate<'_>> = BTreeMap::new();
+        for (id, key_hash) in self.running_elsewhere() {
+            retained.entry(*key_hash).or_insert(Candidate::retained(*id)).queue_length += 1;
+        }
         let mut candidates = Vec::new();
         for (queue_id, queue) in &self.queues {
             let Some(id) = queue.first_id() else { continue };
+            if let Some(key_hash) = queue.parked.front().and_then(|parked| parked.key_hash)
+                && let Some(running) = retained.get_mut(&key_hash)
+            {
+                running.queue_length += queue.len() as u64;
+                continue;
+            }
             let state = state_of(queue, now);
             // A message without a key delays all later ones.
             let length = queue.len() + if queue_id.is_none() { self.arrivals.len() } else { 0 };
@@ -93,6 +104,7 @@ impl Buffer {
                 candidates.push(Candidate { id, state, attempts, queue_length: length as u64, source });
             }
         }
+        candidates.extend(retained.into_values());
         for row in left_pending {
             // The message may be in the buffer again, for its next attempt.
             if candidates.iter().all(|candidate| candidate.id != row.id) {
@@ -130,6 +142,8 @@ struct Candidate<'a> {
 enum Source<'a> {
     Queue(&'a KeyQueue),
     LeftPending(&'a KeyReport),
+    /// Only the former owner has them.
+    Retained,
 }
 
 impl<'a> Candidate<'a> {
@@ -143,13 +157,18 @@ impl<'a> Candidate<'a> {
         }
     }
 
+    fn retained(id: EntryId) -> Self {
+        Candidate { id, state: KeyState::Running, attempts: 1, queue_length: 0, source: Source::Retained }
+    }
+
     fn to_row(&self) -> KeyReport {
         let queue = match self.source {
-            Source::Queue(queue) => queue,
+            Source::Queue(queue) => Some(queue),
             Source::LeftPending(row) => return row.clone(),
+            Source::Retained => None,
         };
-        let key = queue.slots.front().and_then(|slot| slot.entry.key());
-        let failed = queue.failed();
+        let key = queue.and_then(|queue| queue.slots.front()?.entry.key());
+        let failed = queue.and_then(KeyQueue::failed);
         KeyReport {
             id: self.id,
             state: self.state,
