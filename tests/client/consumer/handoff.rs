@@ -8,6 +8,7 @@ use std::time::Duration;
 use rsc_client::consumer::{
     BoxError, Consumer, ConsumerBuilder, Delivery, FailureMode, Message, Order, Permanent, Receiver,
 };
+use rsc_client::producer::Producer;
 use rsc_protocol::retained::RetainedKeys;
 use rsc_testkit::{Daemon, DaemonBuilder, Proxy, RedisServer, Stream, wait_until};
 use serde_json::json;
@@ -338,15 +339,10 @@ async fn resize_holds_only_the_retained_key() {
     let _b = test.take_over(test.builder("b"), 2).await;
     test.stream.scale(8).await;
     test.stream.wait_until_fenced().await;
-    let producer = rsc_client::producer::Producer::builder()
-        .coordinator(test.daemon.url())
-        .redis(test.redis.url())
-        .stream("orders")
-        .build()
-        .await
-        .unwrap();
+    let builder = Producer::builder().coordinator(test.daemon.url()).redis(test.redis.url());
+    let producer = builder.stream("orders").start().await.unwrap();
     for (key, number) in [("job", "3"), ("other", "4")] {
-        producer.publish(key, [("number", number)]).await.unwrap();
+        producer.publish_fields(key, [("number", number)]).await.unwrap();
     }
     test.wait_for(4).await;
     assert_eq!(test.log.numbers(), [2, 4]);
