@@ -241,11 +241,9 @@ impl Shard {
     }
 
     /// Like [`Self::clear`], but the running messages become [`Self::retained_calls`].
-    ///
-    /// Returns `None` and changes nothing if they run in shard order.
-    pub(crate) fn retain_running(&mut self) -> Option<Vec<(EntryId, Attempts)>> {
-        self.retained_calls = self.buffer.retain_handed_out()?;
-        Some(self.clear())
+    pub(crate) fn retain_running(&mut self) -> Vec<(EntryId, Attempts)> {
+        self.retained_calls = self.buffer.retain_handed_out();
+        self.clear()
     }
 
     /// Returns when the last of the messages that are still running was handed out.

@@ -66,7 +66,7 @@ impl Handoff {
     /// Retains the running handlers' keys, and forgets the session's other unfinished messages.
     ///
     /// Also returns the attempts of those whose record is out of date. Returns `None` and changes
-    /// nothing if the shard has to go on waiting for its handlers.
+    /// nothing if there is no such handler.
     pub(super) fn begin(session: &Arc<ShardSession>) -> Option<(Self, Vec<(EntryId, Attempts)>)> {
         let options = &session.context.options;
         let miscounted = session.retain_running()?;

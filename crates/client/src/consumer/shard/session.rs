@@ -108,20 +108,23 @@ impl ShardSession {
         self.change_phase(|lease| lease.resume(shard))
     }
 
-    /// Returns whether a drain has lasted for `handoff_wait`, and its handlers may go on.
+    /// Returns whether a drain has lasted for `handoff_wait`, and its handlers may retain their keys.
     pub(super) fn is_handoff_due(&self) -> bool {
         let waited = self.context.clock.now().saturating_sub(self.activity.lock().draining_since);
-        self.context.options.handoff_wait.is_some_and(|wait| waited >= wait) && self.lease.is_current()
+        self.context.options.handoff_wait.is_some_and(|wait| waited >= wait)
+            && self.lease.is_current()
+            // The next owner could start no other message anyway.
+            && !self.messages.inspect(|shard| shard.buffer.is_running_in_shard_order())
     }
 
-    /// Calls [`Shard::retain_running`](crate::consumer::schedule::Shard::retain_running) if the shard is
-    /// draining. After that, it can no longer be resumed.
+    /// Calls [`Shard::retain_running`](crate::consumer::schedule::Shard::retain_running), after which the
+    /// shard cannot be resumed. Returns `None` if it has been resumed or no handler is running.
     pub(super) fn retain_running(&self) -> Option<Vec<(EntryId, Attempts)>> {
         self.messages.update(|shard| {
             if self.lease.phase() != Phase::Draining || shard.progress.running == 0 {
                 return None;
             }
-            let miscounted = shard.retain_running()?;
+            let miscounted = shard.retain_running();
             self.lease.retain(shard.retained_calls.values().flat_map(RetainedCall::ids));
             Some(miscounted)
         })

@@ -550,17 +550,16 @@ impl Buffer {
         miscounted
     }
 
+    /// Returns whether a message that runs in shard order is handed out.
+    pub(crate) fn is_running_in_shard_order(&self) -> bool {
+        self.queues.get(&None).is_some_and(|queue| queue.is_handed_out(0))
+    }
+
     /// Takes out the messages that are handed out. [`Self::clear`] must follow.
-    ///
-    /// Returns `None` and changes nothing if they run in shard order, because the next owner could then
-    /// start no other message either.
-    pub(super) fn retain_handed_out(&mut self) -> Option<HashMap<QueueId, RetainedCall>> {
-        if self.queues.get(&None).is_some_and(|queue| queue.is_handed_out(0)) {
-            return None;
-        }
+    pub(super) fn retain_handed_out(&mut self) -> HashMap<QueueId, RetainedCall> {
         let retain =
             |(queue_id, queue): (&QueueId, &mut KeyQueue)| Some((*queue_id, queue.retain_handed_out()?));
-        Some(self.queues.iter_mut().filter_map(retain).collect())
+        self.queues.iter_mut().filter_map(retain).collect()
     }
 
     /// Like [`Self::clear`], while handlers may be running. Their keys wait for them, but their results
