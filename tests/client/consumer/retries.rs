@@ -258,9 +258,11 @@ mod crashes {
     use rsc_client::consumer::ConsumerBuilder;
     use rsc_protocol::monitoring::FieldText;
     use rsc_protocol::pending::{KeyState, PendingResponse};
+    use rsc_testkit::Stream;
     use tokio::sync::Notify;
 
     use super::*;
+    use crate::support::{setup_with, short_lease};
 
     /// Restarts a consumer whenever it gets a fatal message, until `is_done`. Returns the number of crashes.
     ///
@@ -301,7 +303,7 @@ mod crashes {
 
     #[tokio::test]
     async fn only_the_messages_that_crash_the_process_are_dead_lettered() {
-        let (redis, daemon, _stream, log) = setup(1).await;
+        let (redis, daemon, _stream, log) = setup_with(1, short_lease).await;
         add_among_keys(&redis, 160, 160).await;
         let builder = || consumer_builder(&daemon, &redis, &log, "a").max_deliveries(3);
         let is_done = async || dead_letters(&redis).len() >= 8 && pending_entries(&redis, 0).await.is_empty();
@@ -312,7 +314,7 @@ mod crashes {
 
     #[tokio::test]
     async fn retry_for_gives_up_after_five_crashes() {
-        let (redis, daemon, _stream, log) = setup(1).await;
+        let (redis, daemon, _stream, log) = setup_with(1, short_lease).await;
         add_among_keys(&redis, 20, 20).await;
         let builder = || consumer_builder(&daemon, &redis, &log, "a").retry_for(HOUR);
         let is_done =
@@ -323,7 +325,7 @@ mod crashes {
 
     #[tokio::test]
     async fn message_that_keeps_crashing_the_process_is_reported() {
-        let (redis, daemon, _stream, log) = setup(1).await;
+        let (redis, daemon, _stream, log) = setup_with(1, short_lease).await;
         let ids = add_keyed(&redis, ["fatal"]).await;
         let mut pending = PendingResponse::default();
         let is_reported = async || {
@@ -337,15 +339,62 @@ mod crashes {
         assert_eq!(pending.blocked_keys, 1);
     }
 
+    /// The lease outlasts the test, so a message that is caught in two crashes is never handled.
     #[tokio::test]
-    async fn message_that_ran_beside_a_fatal_one_goes_before_it() {
+    async fn second_crash_delays_only_its_cause() {
         let (redis, daemon, _stream, log) = setup(1).await;
-        let ids = add_keyed(&redis, ["fatal", "innocent"]).await;
-        redis.exec(&["XREADGROUP", "GROUP", "g", "dead", "STREAMS", "orders:0", ">"]);
-        redis.exec(&["XCLAIM", "orders:0", "g", "dead:running-4-4", "0", &ids[0], "RETRYCOUNT", "5"]);
-        redis.exec(&["XCLAIM", "orders:0", "g", "dead:waiting-3-3", "0", &ids[1], "RETRYCOUNT", "3"]);
-        let receiver = consumer_builder(&daemon, &redis, &log, "a").subscribe().await.unwrap();
-        assert_eq!(number(&receiver.receive(10).await.unwrap()[0]), 1);
+        add_among_keys(&redis, 12, 12).await;
+        let builder = || consumer_builder(&daemon, &redis, &log, "a");
+        let is_done = async || matches!(&pending_entries(&redis, 0).await[..], [(_, name, _)] if name.contains(":waiting-2"));
+        assert_eq!(crash_loop(&redis, builder, |number| number == 0, is_done).await, 2);
+    }
+
+    /// Records an attempt of a consumer that no longer exists, whose wait is over.
+    fn add_suspect(redis: &RedisServer, id: &str, name: &str) {
+        redis.exec(&["XCLAIM", "orders:0", "g", name, "0", id, "FORCE", "IDLE", "60000", "RETRYCOUNT", "5"]);
+        redis.exec(&["XGROUP", "SETID", "orders:0", "g", id]);
+    }
+
+    #[tokio::test]
+    async fn crashes_are_blamed_on_a_message_only_if_others_have_succeeded() {
+        let (redis, daemon, _stream, log) = setup_with(1, short_lease).await;
+        let ids = add_keyed(&redis, ["in an outage", "fatal"]).await;
+        add_suspect(&redis, &ids[0], "dead:running-4-4");
+        add_suspect(&redis, &ids[1], "dead:running-4-4-1");
+        let builder = consumer_builder(&daemon, &redis, &log, "a").retry_for(HOUR);
+        let receiver = builder.subscribe().await.unwrap();
+        let delivery = receiver.receive(10).await.unwrap().remove(0);
+        assert_eq!((number(&delivery), dead_letters(&redis)), (0, vec![1]));
+        // A dead letter is no success.
+        assert!(pending_entries(&redis, 0).await[0].1.ends_with(":running-4-4"));
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn suspect_runs_alone_among_all_streams_of_the_process() {
+        let (redis, daemon, _stream, log) = setup(1).await;
+        Stream::create(&daemon.api(), "other", 1, &["g"]).await;
+        let add_other = |key: &str| redis.exec(&["XADD", "other:0", "*", "rsc-key", key]);
+        let other = consumer_builder(&daemon, &redis, &log, "a").stream("other").subscribe().await.unwrap();
+        add_other("running");
+        let running = other.receive(1).await.unwrap().remove(0);
+
+        let ids = add_keyed(&redis, ["suspect"]).await;
+        add_suspect(&redis, &ids[0], "dead:waiting-3-3");
+        let orders = consumer_builder(&daemon, &redis, &log, "a").subscribe().await.unwrap();
+        let wait_until_buffered = async |receiver: &Receiver| {
+            let shards = async || receiver.consumer().health().await.shards;
+            wait_until("it is read", async || shards().await.iter().any(|shard| shard.in_flight > 0)).await;
+        };
+        wait_until_buffered(&orders).await;
+        assert!(tokio::time::timeout(ms(200), orders.receive(1)).await.is_err());
+        running.ack().unwrap();
+        let suspect = orders.receive(1).await.unwrap().remove(0);
+
+        add_other("next");
+        wait_until_buffered(&other).await;
+        assert!(tokio::time::timeout(ms(200), other.receive(1)).await.is_err());
+        suspect.ack().unwrap();
+        assert_eq!(other.receive(1).await.unwrap()[0].key_text(), Some("next"));
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -16,6 +16,7 @@ use super::context::{Context, RedisActivity};
 use super::handle::{Callbacks, Consumer, Receiver, Shard};
 use super::identity_file::Role;
 use super::incarnation::Incarnation;
+use super::lease::MemberLease;
 use super::message::{BoxError, DecodeError, Handler, Message};
 use super::metrics::Metrics;
 use super::options::{AckMode, FailureMode, Options, Order};
@@ -287,6 +288,9 @@ impl ConsumerBuilder {
     /// count, and a handoff can only make it longer. A message that crashes the process is dead-lettered
     /// after five crashes in a row (protocol: "Retries").
     ///
+    /// A message that crashes the process is dead-lettered sooner, after five crashes, if other messages
+    /// succeed meanwhile.
+    ///
     /// Dead letters go to the stream `{stream}:{group}:dlq`, with their source, attempts and last error.
     pub fn retry_for(mut self, duration: Duration) -> Self {
         self.options.retry_for = Some(duration);
@@ -484,21 +488,20 @@ impl ConsumerBuilder {
             "rsc-consumer".clone_into(&mut settings.client_name);
         }
         self.options.clamp_durations();
-        let retries = self.options.retry_policy();
-        warn_if_limit_is_short(&group, &retries);
         let (redis, runtime) = Redis::with_runtime(&settings, self.options.command_timeout)?;
         let is_connected = self.connect(&redis, &group).await?;
         let use_xackdel = (self.options.ack_mode != AckMode::Xack).into();
         let incarnation = self.incarnation(&group, runtime.handle()).await?;
         self.options.member_id.clone_from(&incarnation.member_id);
+        let clock = Clock::new();
         let context = Context {
-            clock: Clock::new(),
+            clock,
+            lease: Arc::new(MemberLease::new(self.options.member_id.clone(), clock)),
             redis,
             redis_activity: RedisActivity::default(),
             consumer_name: format!("{}:{:08x}", self.options.member_id, rand::random::<u32>()),
             metrics: Metrics::new(&group, &self.options.member_id),
             group,
-            retries,
             options: self.options,
             use_xackdel,
             wait_replicas: 0.into(),
@@ -506,6 +509,7 @@ impl ConsumerBuilder {
             background: runtime.handle().clone(),
             application: Handle::current(),
         };
+        warn_if_limit_is_short(&context.group, &context.retries());
         // Otherwise, and if the check fails, the watchdog repeats it.
         if is_connected {
             let _ = startup::check(&context).await;

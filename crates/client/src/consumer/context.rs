@@ -1,7 +1,7 @@
 //! The settings and connections that every task of a consumer needs.
 
-use std::sync::Once;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use ::redis::{Cmd, Value};
@@ -12,6 +12,7 @@ use rsc_redis::{CommandError, ConnectionRole, RedisClientError, Replicated, Repl
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
+use super::lease::MemberLease;
 use super::metrics::Metrics;
 use super::options::Options;
 use super::retry::{Attempts, RetryPolicy};
@@ -31,7 +32,7 @@ pub(crate) struct Context {
     /// messages from those that a previous process left pending.
     pub(crate) consumer_name: String,
     pub(crate) options: Options,
-    pub(crate) retries: RetryPolicy,
+    pub(crate) lease: Arc<MemberLease>,
     /// Whether to acknowledge with `XACKDEL` rather than `XACK`.
     pub(crate) use_xackdel: AtomicBool,
     /// The coordinator's `redis.wait-replicas`. It is known before any shard is assigned.
@@ -46,13 +47,17 @@ pub(crate) struct Context {
 }
 
 impl Context {
+    pub(crate) fn retries(&self) -> RetryPolicy {
+        self.options.retry_policy(self.lease.duration())
+    }
+
     /// Returns the least time that a message will have been failing at its next attempt.
     ///
     /// The message's age limits the result, because another session may have had shorter delays.
     pub(crate) fn min_failing_time(&self, id: EntryId, attempts: &Attempts) -> Duration {
         let age = Duration::from_millis(wall_millis().saturating_sub(id.milliseconds));
         let until_retry = attempts.retry_at.saturating_sub(self.clock.now());
-        self.retries.min_failing_time(attempts.failures()).min(age + until_retry)
+        self.retries().min_failing_time(attempts.failures()).min(age + until_retry)
     }
 
     pub(crate) fn wait_replicas(&self) -> u32 {

@@ -134,7 +134,6 @@ pub struct Message {
     pub(super) fencing_token: Option<FencingToken>,
     pub(super) delivery_count: u64,
     pub(super) last_error: Option<Arc<str>>,
-    pub(super) runs_alone: bool,
 }
 
 impl Message {
@@ -196,14 +195,6 @@ impl Message {
     #[must_use]
     pub fn last_error(&self) -> Option<&str> {
         self.last_error.as_deref()
-    }
-
-    /// Returns whether the consumer runs nothing beside this delivery, to find out whether the message
-    /// causes crashes (protocol: "Retries").
-    #[doc(hidden)]
-    #[must_use]
-    pub fn runs_alone(&self) -> bool {
-        self.runs_alone
     }
 
     /// Returns the ID of the member handling the message.

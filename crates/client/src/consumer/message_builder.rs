@@ -151,7 +151,6 @@ impl MessageBuilder {
             fencing_token: self.fencing_token,
             delivery_count: self.delivery_count,
             last_error: self.last_error,
-            runs_alone: false,
         }
     }
 }

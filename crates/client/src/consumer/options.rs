@@ -71,13 +71,14 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    pub(crate) fn retry_policy(&self) -> RetryPolicy {
+    pub(crate) fn retry_policy(&self, lease: Duration) -> RetryPolicy {
         let is_in_place = self.failure_mode == FailureMode::RetryInPlace;
         RetryPolicy {
             first_delay: if is_in_place { self.retry_delay } else { self.max_retry_delay },
             max_delay: self.max_retry_delay,
             retry_for: self.retry_for,
             max_deliveries: self.max_deliveries,
+            lease,
         }
     }
 

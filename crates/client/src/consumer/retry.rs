@@ -7,18 +7,19 @@ use std::time::Duration;
 
 use rsc_protocol::backoff::Backoff;
 
-/// A message runs alone once the process has crashed during this many of its attempts in a row.
+/// A message waits for one lease once the process has crashed during this many of its attempts in a row.
+/// Otherwise it would end one consumer after another, faster than they restart.
+const CRASHES_UNTIL_WAIT: u8 = 2;
+/// A message runs alone after this many.
 const CRASHES_UNTIL_ALONE: u8 = 3;
 /// With a limit, this many crashes in a row dead-letter a message. It ran alone in the last two, so
 /// that one crash with another cause is not enough.
 pub(crate) const MAX_CRASHES: u8 = CRASHES_UNTIL_ALONE + 2;
 /// [`Attempts::interrupted`] stops at this number, because each value is a consumer name in Redis.
 pub(crate) const MAX_INTERRUPTED: u8 = 99;
-/// The wait of a message that has kept crashing the process. Meanwhile other keys make progress, and
-/// the shard's report names the message.
-const CRASH_DELAY: Duration = Duration::from_secs(2);
-/// Each further crash adds this, so that the messages that merely ran beside the cause go before it.
-const CRASH_DELAY_STEP: Duration = Duration::from_millis(250);
+/// For this long after they fall due, suspects run one at a time. The next crash then counts only for the
+/// one that causes it, so the others need not wait for a lease. The limit is for suspects that are slow.
+const ONE_AT_A_TIME_FOR: Duration = Duration::from_millis(500);
 /// A retry can come early by its delay divided by this number.
 const STEPS_PER_DELAY: u32 = 5;
 
@@ -30,6 +31,9 @@ pub(crate) struct Attempts {
     pub(crate) interrupted: u8,
     /// How many of the latest ones in a row ended with a crash.
     pub(crate) crashes: u8,
+    /// Whether another message has succeeded since the first of those. Until then, the process may be
+    /// crashing on every message, for example because its database is down.
+    pub(crate) have_others_succeeded: bool,
     /// The time on the consumer's clock before which the next attempt must not start.
     pub(crate) retry_at: Duration,
 }
@@ -42,6 +46,7 @@ impl Attempts {
     pub(crate) fn add_failure(&mut self) {
         self.count = self.count.saturating_add(1);
         self.crashes = 0;
+        self.have_others_succeeded = false;
     }
 
     /// Counts an attempt that ended with neither a failure nor a crash.
@@ -51,9 +56,22 @@ impl Attempts {
     }
 
     pub(crate) fn add_crash(&mut self) {
-        let crashes = (self.crashes + 1).min(MAX_CRASHES);
-        self.add_interruption();
-        self.crashes = crashes;
+        self.count = self.count.saturating_add(1);
+        // Instead of the crash that would blame the message, this one is a failure, which `retry_for` limits.
+        if self.crashes >= MAX_CRASHES - 1 && !self.have_others_succeeded {
+            return;
+        }
+        self.interrupted = (self.interrupted + 1).min(MAX_INTERRUPTED);
+        self.crashes = (self.crashes + 1).min(MAX_CRASHES);
+    }
+
+    /// Returns for how much longer the message takes turns with other suspects, whose last attempts also
+    /// ended with a crash. It is zero for all other messages.
+    pub(crate) fn takes_turns_for(&self, now: Duration) -> Duration {
+        if self.crashes == 0 {
+            return Duration::ZERO;
+        }
+        self.retry_at.saturating_add(ONE_AT_A_TIME_FOR).saturating_sub(now)
     }
 }
 
@@ -65,6 +83,8 @@ pub(crate) struct RetryPolicy {
     pub(crate) max_delay: Duration,
     pub(crate) retry_for: Option<Duration>,
     pub(crate) max_deliveries: Option<u64>,
+    /// The length of the member's lease.
+    pub(crate) lease: Duration,
 }
 
 impl RetryPolicy {
@@ -100,13 +120,15 @@ impl RetryPolicy {
         due - Duration::from_nanos(excess)
     }
 
-    /// Returns the time of the next attempt of a message that was found crashed at `now`.
-    pub(crate) fn retry_at_after_crash(&self, attempts: &Attempts, now: Duration) -> Duration {
-        match attempts.crashes.checked_sub(CRASHES_UNTIL_ALONE) {
-            Some(further_crashes) if !self.gives_up_after_crash(attempts) => {
-                now + CRASH_DELAY + CRASH_DELAY_STEP * u32::from(further_crashes)
-            }
-            _ => Duration::ZERO,
+    /// Returns the full delay after the last of these attempts.
+    pub(crate) fn delay_after(&self, attempts: &Attempts) -> Duration {
+        let delay = self.delay(attempts.failures());
+        if attempts.crashes == 0 {
+            delay
+        } else if attempts.crashes < CRASHES_UNTIL_WAIT || self.gives_up_after_crash(attempts) {
+            Duration::ZERO
+        } else {
+            delay.max(self.lease)
         }
     }
 
@@ -129,7 +151,11 @@ impl RetryPolicy {
     pub(crate) fn gives_up_after_crash(&self, attempts: &Attempts) -> bool {
         let has_limit = self.max_deliveries.is_some() || self.retry_for.is_some();
         let has_used_deliveries = self.max_deliveries.is_some_and(|max| attempts.count >= max);
-        (has_limit && attempts.crashes >= MAX_CRASHES) || (has_used_deliveries && attempts.crashes >= 2)
+        let has_used_time =
+            || self.retry_for.is_some_and(|max| self.min_failing_time(attempts.failures()) >= max);
+        (has_limit && attempts.crashes >= MAX_CRASHES)
+            || (has_used_deliveries && attempts.crashes >= 2)
+            || (attempts.crashes > CRASHES_UNTIL_ALONE && has_used_time())
     }
 
     /// Returns whether nothing else may run beside the next attempt, so that a crash can be blamed on it.
@@ -148,6 +174,7 @@ mod tests {
         max_delay: Duration::from_secs(30),
         retry_for: None,
         max_deliveries: None,
+        lease: Duration::from_millis(13_500),
     };
 
     #[test]
@@ -180,12 +207,28 @@ mod tests {
             let mut attempts = Attempts { count: earlier_failures, ..Attempts::default() };
             let crashes = (1..200).find(|_| {
                 let ran_alone = policy.must_run_alone(&attempts);
+                attempts.have_others_succeeded = attempts.crashes > 0;
                 attempts.add_crash();
                 let gives_up = policy.gives_up_after_crash(&attempts);
                 assert!(ran_alone || !gives_up, "{policy:?}: {attempts:?}");
                 gives_up
             });
             assert_eq!(crashes, expected_crashes, "{policy:?}");
+        }
+    }
+
+    #[test]
+    fn process_that_crashes_on_every_message_dead_letters_none_before_retry_for() {
+        for retry_for in [60, 600, 3_600, 36_000].map(Duration::from_secs) {
+            let policy = RetryPolicy { retry_for: Some(retry_for), ..DEFAULTS };
+            let mut attempts = Attempts::default();
+            let mut waited = Duration::ZERO;
+            while !policy.gives_up_after_crash(&attempts) {
+                waited += policy.delay_after(&attempts);
+                assert!(waited < retry_for * 2 + Duration::from_secs(120), "{retry_for:?}");
+                attempts.add_crash();
+            }
+            assert!(waited >= retry_for, "{waited:?} of {retry_for:?}");
         }
     }
 }

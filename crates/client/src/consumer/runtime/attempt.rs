@@ -12,6 +12,7 @@ use crate::consumer::metrics::HandlerOutcome;
 use crate::consumer::options::FailureMode;
 use crate::consumer::schedule::{Call, Disposition, FailingTime, Failure, Isolation, StoredCount, Taken};
 use crate::consumer::shard::claims;
+use crate::consumer::shard::process::Turn;
 use crate::consumer::shard::session::ShardSession;
 
 /// The delay before a message is delivered again after an attempt that did not fail.
@@ -26,6 +27,8 @@ pub(super) struct Attempt {
     call: Call,
     disposition: Disposition,
     started_at: Duration,
+    /// Keeps other crash suspects from starting.
+    turn: Option<Turn>,
 }
 
 impl Attempt {
@@ -37,6 +40,7 @@ impl Attempt {
             call,
             disposition: Disposition::Retry(Duration::ZERO),
             started_at: Duration::ZERO,
+            turn: None,
         }
     }
 
@@ -51,6 +55,23 @@ impl Attempt {
     /// Returns whether Redis does not count the attempt yet.
     pub(super) fn is_unrecorded(&self) -> bool {
         !matches!(self.taken.slot.stored_count, StoredCount::Ahead | StoredCount::Started)
+    }
+
+    /// Prepares the attempt of a message whose last one ended with a crash. It must not be recorded yet.
+    pub(super) async fn prepare_suspect(&mut self) {
+        let session = &self.session;
+        let dispatcher = &session.messages.dispatcher;
+        let attempts = &mut self.taken.slot.attempts;
+        if attempts.crashes == 0 {
+            return;
+        }
+        let limit = attempts.takes_turns_for(session.context.clock.now());
+        if !limit.is_zero() {
+            self.turn = dispatcher.wait_for_turn(limit).await;
+        }
+        // A call from before the crash may have succeeded only because an outage had not begun.
+        let crashed_at = attempts.retry_at.saturating_sub(session.context.retries().delay_after(attempts));
+        attempts.have_others_succeeded |= dispatcher.last_success().is_some_and(|start| start >= crashed_at);
     }
 
     /// Starts the attempt, and returns the message for the application.
@@ -74,21 +95,20 @@ impl Attempt {
             fencing_token: session.lease.fencing_token(),
             delivery_count,
             last_error: slot.failure.as_ref().map(|failure| Arc::clone(&failure.error)),
-            runs_alone: self.call.is_alone,
         }
     }
 
     /// Returns the message to its buffer with this next step.
     ///
     /// The fetcher records the end of an attempt a little later, once the message is parked. In two cases
-    /// it is recorded first: a message that is left pending is never parked, and one that ran alone must
-    /// not be blamed for a crash that the next message causes.
+    /// it is recorded first: a message that is left pending is never parked, and one that ran alone or had
+    /// its turn must not be blamed for a crash that the next message causes.
     pub(super) fn settle(mut self, disposition: Disposition) {
         self.disposition = disposition;
         // `XNACK` records it too, and a claim would undo that.
         let is_left_pending = disposition == Disposition::LeavePending
             && self.context().options.failure_mode == FailureMode::LeavePending;
-        if is_left_pending || self.call.is_alone {
+        if is_left_pending || self.call.is_alone || self.turn.is_some() {
             self.context().background.clone().spawn(async move {
                 // The task owns the attempt, and so drops it only afterwards.
                 let attempt = self;
@@ -144,7 +164,7 @@ impl Attempt {
             None => HandlerOutcome::Failed,
         };
         self.record_outcome(outcome);
-        let retries = self.context().retries;
+        let retries = self.context().retries();
         let now = self.context().clock.now();
         let failing_for = self.failing_for(now);
         // Behind another message of its key, the message may wait for much longer than its own delay.
@@ -201,7 +221,7 @@ impl Attempt {
     /// Applies a crash of the process that ran the handler, which this one has survived.
     fn crash(mut self, error: &BoxError) {
         self.record_outcome(HandlerOutcome::Failed);
-        let retries = self.context().retries;
+        let retries = self.context().retries();
         let now = self.context().clock.now();
         let failing_for = self.failing_for(now);
         let slot = &mut self.taken.slot;
@@ -210,8 +230,8 @@ impl Attempt {
         if slot.is_final() {
             return self.give_up();
         }
-        slot.attempts.retry_at = retries.retry_at_after_crash(&slot.attempts, now);
-        let delay = slot.attempts.retry_at.saturating_sub(now).max(REQUEUE_DELAY);
+        let delay = retries.delay_after(&slot.attempts).max(REQUEUE_DELAY);
+        slot.attempts.retry_at = now + delay;
         self.log_retry(delay);
         self.settle(Disposition::Retry(delay));
     }
@@ -227,7 +247,7 @@ impl Attempt {
     ///
     /// The handler gets it again, so that a success can still end it, unless it crashes the process.
     pub(super) fn resume_retries(mut self) {
-        let retries = self.context().retries;
+        let retries = self.context().retries();
         if retries.gives_up_after_crash(&self.taken.slot.attempts) {
             return self.settle(Disposition::Retry(retries.max_delay));
         }
@@ -255,8 +275,8 @@ impl Attempt {
         let context = &self.session.context;
         let slot = &mut self.taken.slot;
         slot.attempts.retry_at = match context.options.failure_mode {
-            FailureMode::RetryInPlace => context.retries.retry_at(slot.attempts.failures(), now),
-            FailureMode::LeavePending | FailureMode::Xnack => now + context.retries.max_delay,
+            FailureMode::RetryInPlace => context.retries().retry_at(slot.attempts.failures(), now),
+            FailureMode::LeavePending | FailureMode::Xnack => now + context.retries().max_delay,
         };
         slot.attempts.retry_at.saturating_sub(now)
     }

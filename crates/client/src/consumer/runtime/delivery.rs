@@ -84,6 +84,7 @@ async fn record(attempts: Vec<Attempt>) -> Vec<Attempt> {
         let session = Arc::clone(&attempts[0].session);
         let mut records = Vec::new();
         for attempt in attempts.iter_mut().filter(|attempt| attempt.is_unrecorded()) {
+            attempt.prepare_suspect().await;
             let slot = &mut attempt.taken.slot;
             slot.stored_count = StoredCount::Unknown;
             records.push((slot.entry.position, Record::running(&slot.attempts)));

@@ -74,7 +74,7 @@ impl Member {
         listener: RebalanceListener,
         commands: mpsc::UnboundedSender<Command>,
     ) -> Self {
-        let lease = Arc::new(MemberLease::new(context.options.member_id.clone(), context.clock));
+        let lease = Arc::clone(&context.lease);
         let suspension = context.options.suspended_because.clone();
         let suspension = suspension.map(|reason| Suspension { reason, cancels_handlers: false });
         let settings = Settings::new(&context.options, context.group.consumer_group());

@@ -70,10 +70,11 @@ impl Batch {
     }
 
     /// Adds a message, or returns `false` if it has to wait for another batch.
-    pub(super) fn try_add(&mut self, slot: &Slot) -> bool {
+    pub(super) fn try_add(&mut self, slot: &Slot, now: Duration) -> bool {
         let max_size = match slot.isolation {
             // The next message of its key must wait until the dead letter is stored.
             _ if slot.is_final() => 1,
+            _ if !slot.attempts.takes_turns_for(now).is_zero() => 1,
             Isolation::None => usize::MAX,
             Isolation::BatchOf(size) => size.max(self.retry_size),
             Isolation::Alone => 1,

@@ -13,7 +13,7 @@ use super::lane::Lane;
 pub(crate) struct Call {
     number: u64,
     pub(super) lane: Lane,
-    started_at: Duration,
+    pub(super) started_at: Duration,
     pub(super) expected_time: Duration,
     messages: usize,
     /// Whether one of its messages was in a batch that was not handled.
@@ -85,6 +85,11 @@ impl Calls {
     /// Returns whether a call is running beside which nothing may start.
     pub(super) fn has_lone_call(&self) -> bool {
         self.running.first_key_value().is_some_and(|(_, running)| running.call.is_alone)
+    }
+
+    /// Returns when the newest running call started.
+    pub(super) fn newest_start(&self) -> Option<Duration> {
+        self.running.last_key_value().map(|(_, running)| running.call.started_at)
     }
 
     /// Notes that this many receivers are asking for messages.

@@ -342,7 +342,7 @@ impl KeyQueue {
         for slot in self.slots.iter().take(batch.limits.per_key) {
             let is_first = self.taken.is_empty();
             let may_start = is_first || (!slot.is_early && slot.admission(gate) == Admission::Start);
-            if !may_start || !batch.try_add(slot) {
+            if !may_start || !batch.try_add(slot, now) {
                 break;
             }
             hand_out(slot.clone());

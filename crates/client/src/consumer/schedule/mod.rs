@@ -55,6 +55,6 @@ pub(crate) use self::calls::Call;
 pub(crate) use self::gate::RetainedMessages;
 pub(crate) use self::key_queue::Disposition;
 pub(crate) use self::retained_call::{CallResult, RetainedCall};
-pub(crate) use self::scheduler::{ReadPlan, Scheduler, ShardId, Taken};
+pub(crate) use self::scheduler::{Occupancy, ReadPlan, Scheduler, ShardId, Taken};
 pub(crate) use self::shard::{Progress, Settings, Shard, Wakeups};
 pub(crate) use self::slot::{FailedMessage, FailingTime, Failure, Isolation, Slot, StoredCount};

@@ -21,6 +21,10 @@ const MAX_PARKED: usize = 1_000_000;
 /// The part of that limit that is divided equally among the shards. Any shard may use the rest.
 const RESERVED_PARKED: usize = MAX_PARKED / 10;
 
+/// Other consumers of the process make way for a message that waits to run alone for this long after a
+/// receiver has last asked for it. An idle receiver asks several times as often.
+const ASKED_WITHIN: Duration = Duration::from_secs(1);
+
 /// Identifies a shard from [`Scheduler::add_shard`] until [`Scheduler::remove_shard`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct ShardId(usize);
@@ -59,6 +63,15 @@ pub(crate) struct ReadPlan {
     /// Whether it may only claim messages that were left pending, because new ones would be parked for
     /// nothing or beyond the limit.
     pub(crate) only_redelivers: bool,
+}
+
+/// What the other consumers of the process must know, so that a message can run alone in it.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Occupancy {
+    /// If calls are running, when the last of them stops counting.
+    pub(crate) busy_until: Option<Duration>,
+    /// If a message runs alone or waits to do so, when that stops counting.
+    pub(crate) alone_until: Option<Duration>,
 }
 
 #[derive(Debug)]
@@ -100,6 +113,8 @@ pub(crate) struct Scheduler {
     /// The size that every batch of retries may have. Each one that is handled doubles it, so that a
     /// backlog recovers from an outage in full batches.
     retry_batch_size: usize,
+    /// The latest start of a call that has handled a message.
+    last_success: Option<Duration>,
 }
 
 impl Scheduler {
@@ -116,6 +131,7 @@ impl Scheduler {
             last_call_of: PerLane::default(),
             awaits_lone_call: false,
             retry_batch_size: 1,
+            last_success: None,
         }
     }
 
@@ -241,10 +257,12 @@ impl Scheduler {
     /// Starts a call for one of `free_handlers`, and passes its messages to `hand_out`.
     ///
     /// Returns `None` if nothing may start now. Some waits end with time, so ask again regularly.
+    /// `are_neighbors_idle` says whether the process's other consumers are running nothing.
     pub(crate) fn take(
         &mut self,
         limits: BatchLimits,
         free_handlers: usize,
+        are_neighbors_idle: bool,
         now: Duration,
         hand_out: impl FnMut(Taken),
     ) -> Option<Call> {
@@ -253,7 +271,7 @@ impl Scheduler {
         }
         self.calls.observe_receivers(free_handlers, now);
         let lane = self.next_lane(now)?;
-        let may_run_alone = self.calls.is_empty() || mutant!(StartBesideOthers);
+        let may_run_alone = (self.calls.is_empty() && are_neighbors_idle) || mutant!(StartBesideOthers);
         let mut batch = Batch::new(limits, self.retry_batch_size, may_run_alone);
         self.fill(&mut batch, lane, now, hand_out);
         self.awaits_lone_call = batch.waits_to_run_alone();
@@ -337,6 +355,9 @@ impl Scheduler {
         // Its receiver was cancelled. Redis records it as running alone, so it would be blamed for the
         // crash of any other message.
         self.awaits_lone_call |= call.is_alone && slot.stored_count == StoredCount::Started;
+        if disposition == Disposition::Ack && !slot.is_final() {
+            self.last_success = self.last_success.max(Some(call.started_at));
+        }
         let handler_time = call.time_per_message(now).min(self.settings.handler_timeout);
         let settlement = Settlement { slot, disposition, handler_time };
         self.update(key.shard, |shard| {
@@ -352,6 +373,21 @@ impl Scheduler {
         let elapsed = call.elapsed(now);
         self.last_call_of[call.lane] = elapsed;
         self.debts.end_call(call.lane, call.expected_time, elapsed);
+    }
+
+    /// Returns the latest start of a call that has handled a message.
+    pub(crate) fn last_success(&self) -> Option<Duration> {
+        self.last_success
+    }
+
+    pub(crate) fn occupancy(&self, now: Duration) -> Occupancy {
+        let busy_until = self.calls.newest_start().map(|start| start + self.settings.handler_timeout);
+        let alone_until = if self.calls.has_lone_call() {
+            busy_until
+        } else {
+            self.awaits_lone_call.then_some(now + ASKED_WITHIN)
+        };
+        Occupancy { busy_until, alone_until }
     }
 
     /// Returns the number of calls that have started.

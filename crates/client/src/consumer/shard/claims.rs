@@ -116,7 +116,7 @@ pub(super) fn is_left_pending(context: &Context, row: &PendingEntry) -> bool {
         return false;
     }
     let now = context.clock.now();
-    let attempts = records::attempts_of(row, &context.consumer_name, &context.retries, now);
+    let attempts = records::attempts_of(row, &context.consumer_name, &context.retries(), now);
     attempts.crashes == 0 && attempts.retry_at > now
 }
 
@@ -131,7 +131,7 @@ fn claimed_slot(context: &Context, mut entry: Entry, attempts: Attempts) -> Slot
         entry.use_key_field(name);
     }
     if attempts.count == 0 {
-        let is_read_counted = context.retries.max_deliveries.is_none();
+        let is_read_counted = context.options.max_deliveries.is_none();
         return Slot::new(
             entry,
             attempts,
@@ -146,8 +146,8 @@ fn claimed_slot(context: &Context, mut entry: Entry, attempts: Attempts) -> Slot
 /// Derives the last error and the isolation of a message from the attempts in other sessions.
 fn inherit_failure(context: &Context, slot: &mut Slot) {
     let failing_for = || context.min_failing_time(slot.entry.position, &slot.attempts);
-    if context.retries.must_run_alone(&slot.attempts) {
-        slot.blame_for_crash(CRASH_ERROR.into(), failing_for(), &context.retries);
+    if context.retries().must_run_alone(&slot.attempts) {
+        slot.blame_for_crash(CRASH_ERROR.into(), failing_for(), &context.retries());
     } else if slot.attempts.failures() > 0 {
         // In the other modes, this session may know more; see `LeftPending`.
         if context.options.failure_mode == FailureMode::RetryInPlace {
@@ -192,7 +192,7 @@ fn pending_query(session: &ShardSession, id: EntryId) -> Cmd {
 pub(super) async fn claim(session: &ShardSession, rows: &[PendingEntry]) -> Result<Vec<Slot>, CommandError> {
     let context = &session.context;
     let now = context.clock.now();
-    let attempts_of = |row| records::attempts_of(row, &context.consumer_name, &context.retries, now);
+    let attempts_of = |row| records::attempts_of(row, &context.consumer_name, &context.retries(), now);
     let messages: Vec<(EntryId, Attempts)> = rows.iter().map(|row| (row.id, attempts_of(row))).collect();
     let mut slots = claim_with_attempts(session, &messages).await?;
     slots.iter_mut().for_each(|slot| inherit_failure(context, slot));
@@ -229,7 +229,7 @@ async fn claim_with_attempts(
     // push the prefetched messages behind it to the limit.
     let record_of = |attempts: &Attempts| match attempts.count {
         0 => Record::READ,
-        _ => Record::waiting(attempts, &context.retries, now),
+        _ => Record::waiting(attempts, &context.retries(), now),
     };
     let claims = claim_commands(
         context,
@@ -305,7 +305,7 @@ pub(super) async fn try_record_waiting(
     for chunk in attempts.chunks(MAX_RECORDS_PER_CALL) {
         let now = context.clock.now();
         let records =
-            chunk.iter().map(|(id, attempts)| (*id, Record::waiting(attempts, &context.retries, now)));
+            chunk.iter().map(|(id, attempts)| (*id, Record::waiting(attempts, &context.retries(), now)));
         store_records(session, records).await?;
     }
     Ok(())

@@ -3,12 +3,14 @@
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use foldhash::HashMap;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::budget::Budget;
+use super::process::{Registration, Turn};
 use crate::consumer::lease::MemberLease;
 use crate::consumer::schedule::{
     BatchLimits, Call, Disposition, ReadPlan, Scheduler, Settings, Shard, ShardId, Taken, Wakeups,
@@ -20,7 +22,9 @@ pub(crate) struct Dispatcher<S> {
     lease: Arc<MemberLease>,
     pub(crate) budget: Budget,
     state: Mutex<State<S>>,
-    has_work: Notify,
+    /// Its neighbors are locked after `state`.
+    process: Registration,
+    has_work: Arc<Notify>,
     idle_receivers: AtomicUsize,
     is_closed: AtomicBool,
 }
@@ -76,11 +80,13 @@ impl Signals {
 
 impl<S> Dispatcher<S> {
     pub(crate) fn new(lease: Arc<MemberLease>, settings: Settings) -> Self {
+        let has_work = Arc::default();
         Dispatcher {
+            process: Registration::new(Arc::clone(&has_work), lease.clock),
             lease,
             budget: Budget::new(settings.max_buffer_bytes),
             state: Mutex::new(State { scheduler: Scheduler::new(settings), sessions: HashMap::default() }),
-            has_work: Notify::new(),
+            has_work,
             idle_receivers: 0.into(),
             is_closed: false.into(),
         }
@@ -102,6 +108,16 @@ impl<S> Dispatcher<S> {
     /// See [`Scheduler::started_calls`].
     pub(super) fn started_calls(&self) -> u64 {
         self.state.lock().scheduler.started_calls()
+    }
+
+    /// See [`Scheduler::last_success`].
+    pub(crate) fn last_success(&self) -> Option<Duration> {
+        self.state.lock().scheduler.last_success()
+    }
+
+    /// See [`Registration::wait_for_turn`].
+    pub(crate) async fn wait_for_turn(&self, limit: Duration) -> Option<Turn> {
+        self.process.wait_for_turn(limit).await
     }
 
     /// See [`Scheduler::grow_retry_batches`].
@@ -160,12 +176,18 @@ impl<S> Dispatcher<S> {
             return None;
         }
         let State { scheduler, sessions } = &mut *state;
+        let neighbors = self.process.neighbors();
+        if neighbors.have_lone_call() {
+            return None;
+        }
         let other_receivers = self.idle_receivers.load(Ordering::Relaxed);
-        let call = scheduler.take(limits, other_receivers + 1, now, |taken| {
+        let call = scheduler.take(limits, other_receivers + 1, neighbors.are_idle(), now, |taken| {
             // A session is paused before it is dropped, unless the whole consumer is being dropped.
             let session = sessions.get(&taken.shard()).and_then(|(session, _)| session.upgrade());
             messages.extend(session.map(|session| (session, taken)));
-        })?;
+        });
+        neighbors.publish(scheduler.occupancy(now));
+        let call = call?;
         for same_shard in messages.chunk_by(|(_, first), (_, second)| first.shard() == second.shard()) {
             let id = same_shard[0].1.shard();
             if let Some((_, signals)) = sessions.get(&id) {
@@ -213,7 +235,10 @@ impl<S> ShardHandle<S> {
     /// See [`Scheduler::settle`].
     pub(crate) fn settle(&self, call: &Call, taken: Taken, disposition: Disposition) {
         let now = self.dispatcher.lease.clock.now();
-        self.apply(|scheduler| scheduler.settle(call, taken, disposition, now));
+        self.apply(|scheduler| {
+            scheduler.settle(call, taken, disposition, now);
+            self.dispatcher.process.neighbors().publish(scheduler.occupancy(now));
+        });
     }
 
     /// See [`Scheduler::is_at_parked_limit`].

@@ -244,8 +244,9 @@ impl Handoff {
         }
         let now = context.clock.now();
         for messages in waiting.chunks(MAX_IDS_PER_COMMAND) {
-            let records =
-                messages.iter().map(|(id, attempts)| (*id, Record::waiting(attempts, &context.retries, now)));
+            let records = messages
+                .iter()
+                .map(|(id, attempts)| (*id, Record::waiting(attempts, &context.retries(), now)));
             commands.extend(claims::record_commands(context, shard, records));
         }
         commands.iter().map(words).collect()

@@ -18,6 +18,7 @@ pub(crate) mod fence;
 mod fetcher;
 pub(crate) mod handoff;
 mod owner;
+pub(crate) mod process;
 pub(crate) mod reader;
 pub(crate) mod records;
 mod redelivery;

@@ -30,12 +30,14 @@ pub(crate) struct Record {
     pub(super) idle_ms: u64,
 }
 
-/// The end of a consumer name, such as `:waiting` or `:running-2-1`.
+/// The end of a consumer name, such as `:waiting` or `:running-2-1`. A further `-1` stands for
+/// [`Attempts::have_others_succeeded`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Suffix {
     is_running: bool,
     interrupted: u8,
     crashes: u8,
+    have_others_succeeded: bool,
 }
 
 impl Record {
@@ -47,7 +49,7 @@ impl Record {
         if attempts.count == 0 {
             return Record { count: uncounted_reads(policy), ..Record::READ };
         }
-        let passed = policy.delay(attempts.failures()).saturating_sub(attempts.retry_at.saturating_sub(now));
+        let passed = policy.delay_after(attempts).saturating_sub(attempts.retry_at.saturating_sub(now));
         Record {
             count: attempts.count,
             suffix: Some(Suffix::new(attempts, false)),
@@ -66,12 +68,14 @@ impl Record {
 
     /// Returns the name under which the consumer `own_name` stores the record.
     pub(super) fn consumer_name(&self, own_name: &str) -> String {
-        let Some(Suffix { is_running, interrupted, crashes }) = self.suffix else {
+        let Some(Suffix { is_running, interrupted, crashes, have_others_succeeded }) = self.suffix else {
             return own_name.to_owned();
         };
         let state = if is_running { RUNNING } else { WAITING };
         if interrupted == 0 {
             format!("{own_name}:{state}")
+        } else if have_others_succeeded {
+            format!("{own_name}:{state}-{interrupted}-{crashes}-1")
         } else {
             format!("{own_name}:{state}-{interrupted}-{crashes}")
         }
@@ -80,17 +84,20 @@ impl Record {
 
 impl Suffix {
     fn new(attempts: &Attempts, is_running: bool) -> Self {
-        Suffix { is_running, interrupted: attempts.interrupted, crashes: attempts.crashes }
+        let Attempts { interrupted, crashes, have_others_succeeded, .. } = *attempts;
+        Suffix { is_running, interrupted, crashes, have_others_succeeded }
     }
 
     fn parse(consumer_name: &str) -> Option<Self> {
         let (_, suffix) = consumer_name.rsplit_once(':')?;
         let (state, counts) = suffix.split_once('-').unwrap_or((suffix, "0-0"));
         let (interrupted, crashes) = counts.split_once('-')?;
+        let (crashes, successes) = crashes.split_once('-').unwrap_or((crashes, "0"));
         [WAITING, RUNNING].contains(&state).then_some(Suffix {
             is_running: state == RUNNING,
             interrupted: interrupted.parse::<u8>().ok()?.min(MAX_INTERRUPTED),
             crashes: crashes.parse::<u8>().ok()?.min(MAX_CRASHES),
+            have_others_succeeded: successes == "1",
         })
     }
 }
@@ -108,10 +115,7 @@ pub(super) fn attempts_of(
         Some(suffix) => (row.count, suffix),
         // `XNACK` removes the name after a failure, and the idle time with it.
         None if row.consumer.is_empty() => return Attempts { count: row.count, ..Attempts::default() },
-        None => (
-            row.count.saturating_sub(uncounted_reads(policy)),
-            Suffix { is_running: true, interrupted: 0, crashes: 0 },
-        ),
+        None => (row.count.saturating_sub(uncounted_reads(policy)), Suffix::new(&Attempts::default(), true)),
     };
     if count == 0 {
         return Attempts::default();
@@ -120,19 +124,18 @@ pub(super) fn attempts_of(
         count: count - u64::from(suffix.is_running),
         interrupted: suffix.interrupted,
         crashes: suffix.crashes,
+        have_others_succeeded: suffix.have_others_succeeded,
         retry_at: Duration::ZERO,
     };
-    if suffix.is_running && is_own(row, own_name) {
-        attempts.add_interruption();
-    } else if suffix.is_running {
-        attempts.add_crash();
-    }
-    if attempts.crashes > 0 {
-        attempts.retry_at = policy.retry_at_after_crash(&attempts, now);
-    } else if !suffix.is_running {
+    if !suffix.is_running {
         // The idle time is negative if the Redis clock went back.
         let idle = Duration::from_millis(u64::try_from(row.idle).unwrap_or(0));
-        attempts.retry_at = now + policy.delay(attempts.failures()).saturating_sub(idle);
+        attempts.retry_at = now + policy.delay_after(&attempts).saturating_sub(idle);
+    } else if is_own(row, own_name) {
+        attempts.add_interruption();
+    } else {
+        attempts.add_crash();
+        attempts.retry_at = now + policy.delay_after(&attempts);
     }
     attempts
 }
@@ -158,6 +161,7 @@ mod tests {
         max_delay: Duration::from_secs(30),
         retry_for: None,
         max_deliveries: None,
+        lease: Duration::from_secs(10),
     };
 
     /// Returns what the consumer `reader` finds at the time 0, a second after `a:1` stored `record`.
@@ -175,15 +179,34 @@ mod tests {
     #[test]
     fn next_owner_continues_the_delay_and_tells_a_failure_from_a_crash() {
         let now = Duration::from_secs(100);
-        let failed =
-            Attempts { count: 5, interrupted: 1, crashes: 0, retry_at: now + Duration::from_secs(6) };
+        let failed = Attempts {
+            count: 5,
+            interrupted: 1,
+            retry_at: now + Duration::from_secs(6),
+            ..Attempts::default()
+        };
         let waiting = read_back(Record::waiting(&failed, &POLICY, now), "b:2", &POLICY);
         assert_eq!(waiting, Attempts { retry_at: Duration::from_secs(5), ..failed });
 
         let crashed = read_back(Record::running(&failed), "b:2", &POLICY);
-        assert_eq!(crashed, Attempts { count: 6, interrupted: 2, crashes: 1, retry_at: Duration::ZERO });
+        assert_eq!(crashed, Attempts { count: 6, interrupted: 2, crashes: 1, ..Attempts::default() });
         assert_eq!(read_back(Record::waiting(&crashed, &POLICY, now), "b:2", &POLICY), crashed);
         assert_eq!(read_back(Record::running(&failed), "a:1", &POLICY), Attempts { crashes: 0, ..crashed });
+    }
+
+    #[test]
+    fn second_crash_starts_a_wait_of_one_lease_that_the_next_owner_continues() {
+        let once = Attempts {
+            count: 1,
+            interrupted: 1,
+            crashes: 1,
+            have_others_succeeded: true,
+            ..Attempts::default()
+        };
+        let twice = read_back(Record::running(&once), "b:2", &POLICY);
+        assert_eq!(twice, Attempts { count: 2, interrupted: 2, crashes: 2, retry_at: POLICY.lease, ..once });
+        let handed_off = read_back(Record::waiting(&twice, &POLICY, Duration::from_secs(3)), "c:3", &POLICY);
+        assert_eq!(handed_off, Attempts { retry_at: Duration::from_secs(6), ..twice });
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::time::Duration;
 use reqwest::header::CONTENT_TYPE;
 use rsc_client::consumer::{BoxError, Consumer, Declined, Interrupted, Message, Permanent};
 use tokio::net::TcpStream;
-use tokio::sync::{Mutex, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use url::Url;
 
@@ -53,9 +53,6 @@ pub(super) struct Application {
     connect_error: watch::Sender<String>,
     /// Why the application cannot handle messages, while that is so.
     unavailable: watch::Sender<Option<String>>,
-    /// Held during the request for a message that is suspected of crashing the application. A consumer
-    /// runs one of those at a time, but that of another stream would share the blame.
-    suspect: Mutex<()>,
 }
 
 impl Application {
@@ -78,7 +75,6 @@ impl Application {
             crash_checks: Counter::default(),
             connect_error: watch::Sender::default(),
             unavailable: watch::Sender::new(Some(WAITING.to_owned())),
-            suspect: Mutex::default(),
         })
     }
 
@@ -88,10 +84,6 @@ impl Application {
     /// See [`response::interpret`]. A message that could not be sent, or that failed while the health
     /// check did, is [`struct@Declined`].
     pub(super) async fn deliver(&self, url: &Url, message: &Message) -> Result<(), BoxError> {
-        let mut _suspect = None;
-        if message.runs_alone() {
-            _suspect = Some(self.suspect.try_lock().map_err(|_| Declined)?);
-        }
         let Some(health) = &self.health else { return self.post(url, message, None).await };
         if health.has_hung().await {
             return Err(Declined.into());

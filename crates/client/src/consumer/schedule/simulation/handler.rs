@@ -156,7 +156,7 @@ impl World {
         if slot.is_final() {
             return self.give_up(attempt);
         }
-        slot.attempts.retry_at = self.setup.retries.retry_at_after_crash(&slot.attempts, self.now);
+        slot.attempts.retry_at = self.now + self.setup.retries.delay_after(&slot.attempts);
         let delay = slot.attempts.retry_at.saturating_sub(self.now).max(REQUEUE_DELAY);
         self.settle(attempt, Disposition::Retry(delay));
     }

@@ -76,6 +76,7 @@ impl Default for Setup {
             max_buffered: 10_000,
             share: 16 << 20,
             retries: RetryPolicy {
+                lease: seconds(2),
                 first_delay: millis(250),
                 max_delay: seconds(30),
                 retry_for: None,
@@ -194,6 +195,7 @@ pub(super) fn random_setup(rng: &mut StdRng) -> Setup {
         max_buffered: read_ahead * pick(rng, &[1, 4]),
         share: pick(rng, &[300, 2_000, 6_000, 1 << 20]),
         retries: RetryPolicy {
+            lease: seconds(2),
             first_delay: pick(rng, &[millis(5), millis(250)]),
             max_delay: pick(rng, &[millis(250), seconds(2)]),
             retry_for: pick(rng, &[None, Some(seconds(1))]),
@@ -238,5 +240,5 @@ fn random_attempts(rng: &mut StdRng, setup: &Setup) -> Attempts {
     let crashes = if setup.has_crashes { pick(rng, &[0, 0, 1, 3, 5]) } else { 0 };
     let count = u64::from(crashes) + rng.random_range(0..3_u64);
     let retry_at = if count == 0 { Duration::ZERO } else { millis(rng.random_range(0..2_000)) };
-    Attempts { count, interrupted: crashes, crashes, retry_at }
+    Attempts { count, interrupted: crashes, crashes, have_others_succeeded: crashes > 0, retry_at }
 }

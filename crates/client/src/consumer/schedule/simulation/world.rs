@@ -206,7 +206,8 @@ impl World {
         while self.idle_receivers > 0 && std::mem::take(&mut self.is_receiver_woken) {
             let mut messages = Vec::new();
             let hand_out = |taken| messages.push(taken);
-            let Some(call) = self.scheduler.take(self.setup.limits, self.idle_receivers, self.now, hand_out)
+            let Some(call) =
+                self.scheduler.take(self.setup.limits, self.idle_receivers, true, self.now, hand_out)
             else {
                 return;
             };
