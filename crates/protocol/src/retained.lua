@@ -20,7 +20,8 @@ local function write_records(fence, group, records)
   local json = cjson.encode(records)
   redis.call('HSET', fence, 'retained:' .. group, json)
   if next(records) == nil then
-    redis.call('HDEL', fence, 'retained:' .. group)
+    -- A user without this command leaves `{}`, which means the same.
+    redis.pcall('HDEL', fence, 'retained:' .. group)
   end
   return json
 end

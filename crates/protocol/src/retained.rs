@@ -9,7 +9,7 @@ use crate::monitoring::EntryId;
 
 /// Followed by the group, the field of a shard's fence that has the [`RetainedKeys`].
 ///
-/// The field is absent while there is no record.
+/// The field is absent or `{}` while there is no record.
 pub const RETAINED_FIELD_PREFIX: &str = "retained:";
 
 /// Defines the Lua functions `read_records` and `write_records`, which access that field.

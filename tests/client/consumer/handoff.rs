@@ -303,12 +303,40 @@ async fn new_owner_that_orders_by_shard_waits_with_all_keys() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn works_while_redis_is_full() {
+async fn key_is_repeated_in_order_if_redis_loses_the_result() {
+    let test = Fixture::new(DaemonBuilder::long_lease).await;
+    let (_a, job) = test.retain_job(test.retaining()).await;
+    let b = test.builder("b").subscribe().await.unwrap();
+    wait_until("b has claimed", async || {
+        b.consumer().health().await.shards.iter().any(|shard| shard.parked > 0)
+    })
+    .await;
+    let job_id = job.id().to_owned();
+    let owner: String = test.redis.query(&["HGET", FENCE, "owner:g"]);
+    job.ack().unwrap();
+    let next = b.receive(1).await.unwrap().remove(0);
+
+    let lose = "redis.call('XCLAIM', KEYS[1], 'g', 'a', 0, ARGV[1], 'FORCE', 'JUSTID')
+                redis.call('HSET', KEYS[2], 'owner:g', ARGV[2])";
+    test.redis.exec(&["EVAL", lose, "2", "orders:0", FENCE, &job_id, &owner]);
+    next.ack().unwrap();
+    for expected in [0, 1] {
+        let repeated = b.receive(1).await.unwrap().remove(0);
+        assert_eq!(number(&repeated), expected);
+        repeated.ack().unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn works_while_redis_is_full_and_without_hdel() {
     let test = Fixture::new(DaemonBuilder::long_lease).await;
     add_keyed(&test.redis, ["job", "job", "other"]).await;
-    let a = test.retaining().subscribe().await.unwrap();
+    // The documented user of a consumer lacks that command.
+    test.redis.exec(&["ACL", "SETUSER", "consumer", "on", ">secret", "~*", "+@all", "-hdel"]);
+    let url = format!("redis://consumer:secret@127.0.0.1:{}", test.redis.port());
+    let a = test.retaining().redis(url.clone()).subscribe().await.unwrap();
     let job = a.receive(1).await.unwrap().remove(0);
-    let _b = test.builder("b").start(recording_handler(&test.log)).await.unwrap();
+    let _b = test.builder("b").redis(url).start(recording_handler(&test.log)).await.unwrap();
     test.redis.exec(&["CONFIG", "SET", "maxmemory", "1"]);
     a.consumer().begin_stop();
     wait_until("the key is retained", async || !test.records().is_empty()).await;

@@ -286,10 +286,7 @@ impl ConsumerBuilder {
     /// Choose a time that outlasts an outage of whatever the handler depends on, such as an hour. Time
     /// that the message spends behind its key, paused or [declined](struct@super::Declined) does not
     /// count, and a handoff can only make it longer. A message that crashes the process is dead-lettered
-    /// after five crashes in a row (protocol: "Retries").
-    ///
-    /// A message that crashes the process is dead-lettered sooner, after five crashes, if other messages
-    /// succeed meanwhile.
+    /// sooner, after five crashes in a row, if other messages succeed meanwhile (protocol: "Retries").
     ///
     /// Dead letters go to the stream `{stream}:{group}:dlq`, with their source, attempts and last error.
     pub fn retry_for(mut self, duration: Duration) -> Self {

@@ -204,7 +204,8 @@ impl Consumer {
     }
 
     /// Like [`suspend`](Self::suspend), but releases each shard only when its running handlers have
-    /// finished, exceeded `handler_timeout` or retained their keys. Use it if cancelling a handler does not stop its work.
+    /// finished, exceeded `handler_timeout` or retained their keys. Use it if cancelling a handler does not
+    /// stop its work.
     pub fn drain_and_suspend(&self, reason: impl Into<String>) {
         self.member().suspend(Suspension { reason: reason.into(), cancels_handlers: false });
     }

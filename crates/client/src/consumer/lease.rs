@@ -330,9 +330,9 @@ impl MessageLease<'_> {
         may_process && self.is_valid()
     }
 
-    /// Returns whether the record of a retained message is removed or known to be lost.
-    pub(crate) fn has_ended(self) -> bool {
-        self.shard.state.borrow().retained_expiry(self.id).is_none()
+    /// Returns whether the message is retained by a stored record that is neither removed nor known to be lost.
+    pub(crate) fn has_record(self) -> bool {
+        self.shard.state.borrow().retained_expiry(self.id).is_some()
     }
 
     /// Waits until the application may no longer process the message.

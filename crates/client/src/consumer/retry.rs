@@ -57,12 +57,20 @@ impl Attempts {
 
     pub(crate) fn add_crash(&mut self) {
         self.count = self.count.saturating_add(1);
-        // Instead of the crash that would blame the message, this one is a failure, which `retry_for` limits.
+        // While no other message has succeeded, the crashes stop one short of a dead letter. Further ones
+        // count as failures, so that `retry_for` still ends them.
         if self.crashes >= MAX_CRASHES - 1 && !self.have_others_succeeded {
             return;
         }
         self.interrupted = (self.interrupted + 1).min(MAX_INTERRUPTED);
         self.crashes = (self.crashes + 1).min(MAX_CRASHES);
+    }
+
+    /// Notes that another message has succeeded. This one can be blamed after two more crashes on its own.
+    pub(crate) fn add_success_of_other(&mut self) {
+        if !std::mem::replace(&mut self.have_others_succeeded, true) {
+            self.crashes = self.crashes.min(CRASHES_UNTIL_ALONE);
+        }
     }
 
     /// Returns for how much longer the message takes turns with other suspects, whose last attempts also
@@ -151,11 +159,12 @@ impl RetryPolicy {
     pub(crate) fn gives_up_after_crash(&self, attempts: &Attempts) -> bool {
         let has_limit = self.max_deliveries.is_some() || self.retry_for.is_some();
         let has_used_deliveries = self.max_deliveries.is_some_and(|max| attempts.count >= max);
+        let ran_alone = attempts.crashes > CRASHES_UNTIL_ALONE;
         let has_used_time =
             || self.retry_for.is_some_and(|max| self.min_failing_time(attempts.failures()) >= max);
         (has_limit && attempts.crashes >= MAX_CRASHES)
             || (has_used_deliveries && attempts.crashes >= 2)
-            || (attempts.crashes > CRASHES_UNTIL_ALONE && has_used_time())
+            || (ran_alone && has_used_time())
     }
 
     /// Returns whether nothing else may run beside the next attempt, so that a crash can be blamed on it.
@@ -230,5 +239,18 @@ mod tests {
             }
             assert!(waited >= retry_for, "{waited:?} of {retry_for:?}");
         }
+    }
+
+    #[test]
+    fn one_crash_after_an_outage_is_not_enough() {
+        let policy = RetryPolicy { retry_for: Some(Duration::from_secs(3_600)), ..DEFAULTS };
+        let mut attempts = Attempts::default();
+        (0..10).for_each(|_| attempts.add_crash());
+        let gives_up = [(); 2].map(|()| {
+            attempts.add_success_of_other();
+            attempts.add_crash();
+            policy.gives_up_after_crash(&attempts)
+        });
+        assert_eq!(gives_up, [false, true]);
     }
 }

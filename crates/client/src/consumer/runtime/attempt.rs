@@ -71,7 +71,9 @@ impl Attempt {
         }
         // A call from before the crash may have succeeded only because an outage had not begun.
         let crashed_at = attempts.retry_at.saturating_sub(session.context.retries().delay_after(attempts));
-        attempts.have_others_succeeded |= dispatcher.last_success().is_some_and(|start| start >= crashed_at);
+        if dispatcher.last_success().is_some_and(|start| start >= crashed_at) {
+            attempts.add_success_of_other();
+        }
     }
 
     /// Starts the attempt, and returns the message for the application.

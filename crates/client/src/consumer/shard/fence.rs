@@ -20,7 +20,7 @@ use std::time::Duration;
 use ::redis::{Arg, Cmd, Value};
 use rsc_protocol::keys::fence_key;
 use rsc_protocol::ordering::OWNER_FIELD_PREFIX;
-use rsc_protocol::retained::{RETAINED_LUA, RetainedKeys};
+use rsc_protocol::retained::{ExpiredRecord, POLL_RETAINED_LUA, RETAINED_LUA, RetainedKeys};
 use rsc_redis::{CommandError, ConnectionRole, KeyHint, RedisClientError, WrongTypeError};
 
 use super::claims;
@@ -57,6 +57,9 @@ local records = read_records(KEYS[1], KEYS[2], ARGV[1])
 for id, record in pairs(cjson.decode(ARGV[7])) do records[id] = record end
 write_records(KEYS[2], ARGV[1], records)
 ";
+/// These two enclose [`POLL_RETAINED_LUA`], and give it the arguments that it expects.
+const START_POLL: &str = "local function poll(ARGV)\n";
+const END_POLL: &str = "\nend\nreply = {poll({ARGV[1], unpack(ARGV, 7)})}\n";
 /// The `HSET` runs even if it changes nothing, because `WAIT` covers a repeated command only if it writes.
 const RAISE_COUNT: &str = "\
 redis.call('HSET', KEYS[2], ARGV[2], count > tonumber(ARGV[6]) and value or ARGV[4] .. ':' .. ARGV[6])
@@ -73,6 +76,8 @@ enum Action<'a> {
     Acknowledge(&'a Cmd),
     /// Adds records to those of earlier owners.
     StoreRetained(&'a RetainedKeys),
+    /// Removes these records, reads the others and raises the count.
+    PollRetained(&'a [ExpiredRecord]),
 }
 
 /// The result of a command for which the session must own the shard.
@@ -99,13 +104,29 @@ pub(super) async fn take_over(session: &ShardSession) -> Result<Option<RetainedK
         context.redis_activity.command_denied.notify_one();
         return Err(CommandError::NotSent(denial.to_error()));
     }
-    let Some(reply) = run_as_owner(session, session.owner(), Action::TakeOver).await? else {
-        return Ok(None);
-    };
-    Ok(Some(match reply.as_sequence() {
+    Ok(run_as_owner(session, session.owner(), Action::TakeOver).await?.as_ref().map(parse_retained))
+}
+
+/// Removes the `expired` records, and returns the others, or `None` if the session has started over.
+///
+/// This counts like an acknowledgement. If Redis loses that of a former owner, after the key has gone on,
+/// the session therefore notices it.
+pub(super) async fn poll_retained(
+    session: &ShardSession,
+    expired: &[ExpiredRecord],
+) -> Result<Option<RetainedKeys>, CommandError> {
+    let _counting = session.counting.lock().await;
+    Ok(run_as_owner(session, session.owner(), Action::PollRetained(expired))
+        .await?
+        .as_ref()
+        .map(parse_retained))
+}
+
+fn parse_retained(reply: &Value) -> RetainedKeys {
+    match reply.as_sequence() {
         Some([Value::BulkString(json)]) => RetainedKeys::decode(json),
         _ => RetainedKeys::default(),
-    }))
+    }
 }
 
 /// Sends a command that Redis runs only while no other session has taken over the shard.
@@ -114,13 +135,12 @@ pub(super) async fn send(session: &ShardSession, command: &Cmd) -> Result<(), Co
 }
 
 /// Like [`send`], for acknowledgements that were collected under the owner ID `id`.
-///
-/// Calls must not overlap, or one could raise the count past another that Redis has lost.
 pub(super) async fn send_counted(
     session: &ShardSession,
     id: u64,
     command: &Cmd,
 ) -> Result<Fenced, CommandError> {
+    let _counting = session.counting.lock().await;
     let owner = Owner { id, ..session.owner() };
     run_as_owner(session, owner, Action::Acknowledge(command)).await.map(Fenced::from)
 }
@@ -179,7 +199,7 @@ async fn run_as_owner(
     let new_count = match action {
         Action::TakeOver | Action::StoreRetained(_) => owner.count.max(1),
         Action::Run(_) => owner.count,
-        Action::Acknowledge(_) => owner.count + 1,
+        Action::Acknowledge(_) | Action::PollRetained(_) => owner.count + 1,
     };
     // No field has this value, so the first call replaces nothing.
     let mut expected = owner.name().into_bytes();
@@ -223,6 +243,9 @@ fn script(session: &ShardSession, expected: &[u8], owner: Owner, new_count: u64,
         Action::TakeOver => [CHECK_OWNER, TAKE_OVER, RAISE_COUNT].concat(),
         Action::Run(_) | Action::Acknowledge(_) => [CHECK_OWNER, RUN_COMMAND, RAISE_COUNT].concat(),
         Action::StoreRetained(_) => [RETAINED_LUA, CHECK_OWNER, STORE_RETAINED, RAISE_COUNT].concat(),
+        Action::PollRetained(_) => {
+            [CHECK_OWNER, START_POLL, POLL_RETAINED_LUA, END_POLL, RAISE_COUNT].concat()
+        }
     };
     let mut script = ::redis::cmd("EVAL");
     script.arg(source).arg(2).arg(session.key()).arg(key(session));
@@ -239,6 +262,11 @@ fn script(session: &ShardSession, expected: &[u8], owner: Owner, new_count: u64,
         }
         Action::StoreRetained(records) => {
             script.arg(records.encode());
+        }
+        Action::PollRetained(expired) => {
+            for record in expired {
+                script.arg(&record.record_id).arg(&record.stamp);
+            }
         }
     }
     script

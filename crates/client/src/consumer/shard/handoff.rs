@@ -5,7 +5,7 @@
 //! nor the owner's entry in the fence. Its only authority is that its records still exist.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use ::redis::{Arg, Cmd};
@@ -16,7 +16,7 @@ use rsc_redis::{CommandError, ConnectionRole, unexpected};
 use serde::Serialize;
 use tokio::time::{sleep, timeout};
 
-use super::records::Record;
+use super::records::Record as AttemptRecord;
 use super::session::ShardSession;
 use super::{acks, claims, fence};
 use crate::consumer::lease::MessageLease;
@@ -38,13 +38,15 @@ const MAX_IDS_PER_COMMAND: usize = 512;
 pub(crate) struct Handoff {
     session: Arc<ShardSession>,
     /// By the IDs of their records.
-    calls: BTreeMap<String, Call>,
+    calls: BTreeMap<String, KeyCall>,
     /// How long a record protects its messages, from the sending of its last stamp.
     lease: Duration,
+    /// Limits the warning about a failed store to one.
+    store_warning: Once,
 }
 
 /// The running messages of one key.
-struct Call {
+struct KeyCall {
     queue_id: QueueId,
     key_hash: u32,
     /// Never empty.
@@ -71,7 +73,7 @@ impl Handoff {
         let options = &session.context.options;
         let miscounted = session.retain_running()?;
         let calls = session.messages.inspect(|shard| {
-            let calls = shard.retained_calls.iter().map(|(queue_id, call)| Call {
+            let calls = shard.retained_calls.iter().map(|(queue_id, call)| KeyCall {
                 queue_id: *queue_id,
                 key_hash: call.key_hash,
                 ids: call.ids().collect(),
@@ -80,7 +82,7 @@ impl Handoff {
             calls.map(|call| (random_text(), call)).collect()
         });
         let lease = session.lease.member.duration();
-        Some((Handoff { session: Arc::clone(session), calls, lease }, miscounted))
+        Some((Handoff { session: Arc::clone(session), calls, lease, store_warning: Once::new() }, miscounted))
     }
 
     /// Stores the records, and then ends the session's ownership. Returns whether it did both.
@@ -94,9 +96,22 @@ impl Handoff {
             Ok(fence::Fenced::Executed) => {}
             Ok(fence::Fenced::Obsolete) => return false,
             Err(failure) => {
-                context.redis_activity.record_failure();
+                if !claims::is_shard_missing(&failure) {
+                    context.redis_activity.record_failure();
+                } else if session.progress().running == 0 {
+                    // No result can be stored, so there is nothing left to wait for.
+                    session.lease.cancel();
+                }
                 let error = claims::describe_failure(session, failure);
-                log!(debug, context.group, shard = session.key(), error, "failed to retain keys; retrying");
+                self.store_warning.call_once(|| {
+                    log!(
+                        warn,
+                        context.group,
+                        shard = session.key(),
+                        error,
+                        "failed to retain keys; retrying"
+                    );
+                });
                 return false;
             }
         }
@@ -113,7 +128,7 @@ impl Handoff {
         // Like the member's lease, this one is 90% of the time that others wait.
         let lease_ms = u64::try_from((self.lease * 10).as_millis().div_ceil(9)).unwrap_or(u64::MAX);
         let stamp = random_text();
-        let record = |call: &Call| RetainedKey {
+        let record = |call: &KeyCall| RetainedKey {
             key_hash: call.key_hash,
             ids: call.ids.clone(),
             member_id: self.session.lease.member.member_id.clone(),
@@ -137,13 +152,17 @@ impl Handoff {
         completed == self.calls.len()
     }
 
-    fn lease_of(&self, call: &Call) -> MessageLease<'_> {
+    fn lease_of(&self, call: &KeyCall) -> MessageLease<'_> {
         self.session.lease.of_message(call.ids[0])
     }
 
+    fn result_of(&self, call: &KeyCall) -> Option<CallResult> {
+        self.session.messages.inspect(|shard| shard.retained_calls.get(&call.queue_id)?.result())
+    }
+
     /// Returns the calls whose records are neither removed nor known to be lost.
-    fn live_calls(&self) -> impl Iterator<Item = (&String, &Call)> {
-        self.calls.iter().filter(|(_, call)| !self.lease_of(call).has_ended())
+    fn live_calls(&self) -> impl Iterator<Item = (&String, &KeyCall)> {
+        self.calls.iter().filter(|(_, call)| self.lease_of(call).has_record())
     }
 
     /// Cancels the handlers that run out of time. This must not wait for Redis.
@@ -168,11 +187,14 @@ impl Handoff {
         }
     }
 
-    fn lose(&self, call: &Call, reason: &str) {
+    fn lose(&self, call: &KeyCall, reason: &str) {
         let session = &self.session;
         session.lease.end_retained(&call.ids);
         let shard = session.key();
         let id = call.ids[0];
+        if let Some(result) = self.result_of(call) {
+            session.context.metrics.unacknowledged(result.succeeded.len());
+        }
         log!(warn, session.context.group, shard, %id, reason, "retained key lost; its messages may be redelivered");
     }
 
@@ -213,9 +235,7 @@ impl Handoff {
     fn next_update(&self) -> Update<'_> {
         let mut update = Update { stamp: random_text(), ..Update::default() };
         for (record_id, call) in self.live_calls() {
-            let result =
-                self.session.messages.inspect(|shard| shard.retained_calls.get(&call.queue_id)?.result());
-            match result {
+            match self.result_of(call) {
                 Some(result) => drop(update.finish.insert(record_id, self.commands(&result))),
                 None if self.lease_of(call).is_current() => update.renew.push(record_id),
                 // A handler that hangs after its cancellation must not keep its key for ever.
@@ -246,7 +266,7 @@ impl Handoff {
         for messages in waiting.chunks(MAX_IDS_PER_COMMAND) {
             let records = messages
                 .iter()
-                .map(|(id, attempts)| (*id, Record::waiting(attempts, &context.retries(), now)));
+                .map(|(id, attempts)| (*id, AttemptRecord::waiting(attempts, &context.retries(), now)));
             commands.extend(claims::record_commands(context, shard, records));
         }
         commands.iter().map(words).collect()

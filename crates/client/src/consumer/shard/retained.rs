@@ -7,18 +7,21 @@ use std::time::Duration;
 
 use rsc_protocol::backoff::Backoff;
 use rsc_protocol::monitoring::EntryId;
-use rsc_protocol::retained::{ExpiryWatch, POLL_RETAINED_LUA, RetainedKeys};
-use rsc_redis::{CommandError, ConnectionRole};
+use rsc_protocol::retained::{ExpiryWatch, RetainedKeys};
+use rsc_redis::CommandError;
 
+use super::fence;
 use super::session::ShardSession;
-use super::{claims, fence};
 use crate::consumer::context::Context;
 use crate::consumer::schedule::RetainedMessages;
 
 /// The interval between two polls grows within this range, because most handlers end soon.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Lua cannot unpack more than about 8,000 values.
+const MAX_EXPIRED_PER_POLL: usize = 1_000;
 
+/// The keys of a shard that former owners have retained.
 pub(super) struct RetainedWatch {
     /// The messages whose handlers may still be running.
     running: RetainedMessages,
@@ -48,17 +51,9 @@ impl RetainedWatch {
     /// Removes the records that are no longer renewed, and notes which ones are gone.
     pub(super) async fn poll(&mut self, session: &ShardSession) -> Result<(), CommandError> {
         let context = &session.context;
-        let expired = self.expiry.expired(context.clock.now());
-        let mut script = ::redis::cmd("EVAL");
-        script.arg(POLL_RETAINED_LUA).arg(2).arg(session.key()).arg(fence::key(session));
-        script.arg(context.group.consumer_group());
-        for record in &expired {
-            script.arg(&record.record_id).arg(&record.stamp);
-        }
-        let mut replies =
-            claims::send_replicated(session, ConnectionRole::Default, &[script], Duration::ZERO).await;
-        let reply = replies.pop().unwrap_or_else(|| Err(CommandError::missing_reply()))?;
-        let records = RetainedKeys::decode(rsc_redis::text(reply).map_err(CommandError::Unknown)?.as_bytes());
+        let mut expired = self.expiry.expired(context.clock.now());
+        expired.truncate(MAX_EXPIRED_PER_POLL);
+        let Some(records) = fence::poll_retained(session, &expired).await? else { return Ok(()) };
         context.redis_activity.record_success();
         session.record_read();
         let keys = expired.iter().filter(|record| !records.0.contains_key(&record.record_id)).count();

@@ -50,6 +50,9 @@ pub(crate) struct ShardSession {
     pub(super) unconfirmed: Mutex<Option<ReplicationError>>,
     /// Locked before `messages`, where both change together.
     owner: Mutex<Owner>,
+    /// Held while a script raises the owner's count. If two overlapped, one could raise it past another
+    /// that Redis has lost.
+    pub(super) counting: tokio::sync::Mutex<()>,
     pub(super) wake_reports: Notify,
     pub(super) started_over: Notify,
     is_finished: watch::Sender<bool>,
@@ -74,6 +77,7 @@ impl ShardSession {
             needs_scan: AtomicBool::new(false),
             unconfirmed: Mutex::default(),
             owner: Mutex::new(Owner::new()),
+            counting: tokio::sync::Mutex::default(),
             wake_reports: Notify::new(),
             started_over: Notify::new(),
             is_finished: watch::Sender::new(false),
@@ -113,8 +117,7 @@ impl ShardSession {
         let waited = self.context.clock.now().saturating_sub(self.activity.lock().draining_since);
         self.context.options.handoff_wait.is_some_and(|wait| waited >= wait)
             && self.lease.is_current()
-            // The next owner could start no other message anyway.
-            && !self.messages.inspect(|shard| shard.buffer.is_running_in_shard_order())
+            && self.messages.inspect(|shard| shard.buffer.may_retain())
     }
 
     /// Calls [`Shard::retain_running`](crate::consumer::schedule::Shard::retain_running), after which the

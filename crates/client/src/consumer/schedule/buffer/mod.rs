@@ -35,7 +35,7 @@ use super::key_queue::{Disposition, KeyQueue, NextStep, Settlement, Status};
 use super::lane::Lane;
 use super::ledger::Ledger;
 use super::retained_call::RetainedCall;
-use super::slot::{Parked, Slot};
+use super::slot::{Isolation, Parked, Slot};
 use crate::consumer::options::Order;
 use crate::consumer::retry::Attempts;
 use crate::state::{Admission, Watermarks};
@@ -550,9 +550,15 @@ impl Buffer {
         miscounted
     }
 
-    /// Returns whether a message that runs in shard order is handed out.
-    pub(crate) fn is_running_in_shard_order(&self) -> bool {
-        self.queues.get(&None).is_some_and(|queue| queue.is_handed_out(0))
+    /// Returns whether the messages that are handed out may retain their keys.
+    ///
+    /// Beside one that runs in shard order, the next owner could start nothing anyway. The end of one that
+    /// runs alone must be recorded before any other starts, which needs the session.
+    pub(crate) fn may_retain(&self) -> bool {
+        let mut running = self.queues.iter().filter(|(_, queue)| queue.is_handed_out(0));
+        running.all(|(queue_id, queue)| {
+            queue_id.is_some() && queue.slots.front().is_some_and(|slot| slot.isolation != Isolation::Alone)
+        })
     }
 
     /// Takes out the messages that are handed out. [`Self::clear`] must follow.
