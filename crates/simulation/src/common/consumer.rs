@@ -147,7 +147,8 @@ impl Process {
         (at - self.started_at) * (1_000_000 + self.fast_ppm) / 1_000
     }
 
-    fn duration(&self, at: i64) -> Duration {
+    /// Returns the local time since the process started.
+    pub(crate) fn duration(&self, at: i64) -> Duration {
         Duration::from_micros(u64::try_from(self.clock(at)).unwrap_or(0))
     }
 

@@ -10,6 +10,7 @@ use rsc_protocol::{HeartbeatRequest, HeartbeatResponse};
 
 use super::coordinators::Sender;
 use super::plan::StreamModelMutant;
+use super::retained::{Reserved, Session};
 use super::world::{Event, MEMBERS, StreamWorld};
 use crate::common::actor::ActorWorld;
 use crate::common::consumer::{ClientKind, Effect, Process};
@@ -28,7 +29,15 @@ pub(crate) struct Reader {
     pub(crate) group: usize,
     /// Unacknowledged message IDs by shard.
     pub(crate) in_flight: BTreeMap<u32, BTreeSet<u64>>,
-    draining: BTreeSet<u32>,
+    /// The messages in flight whose handler has ended.
+    pub(super) acknowledging: BTreeSet<u64>,
+    pub(super) draining: BTreeSet<u32>,
+    /// By shard. Empty unless the run retains keys.
+    pub(super) sessions: BTreeMap<u32, Session>,
+    /// The consumer option, in milliseconds.
+    pub(super) handoff_wait: Option<i64>,
+    /// Until then, its calls for the records of retained keys are lost.
+    pub(super) offline_until: i64,
     max_processing_ms: i64,
     /// The held keys of the last response, which only a mutant has yet to adopt.
     late_held_keys: Vec<HeldKey>,
@@ -84,8 +93,10 @@ impl StreamWorld {
                 self.apply_effects(process, effects);
             }
             Event::Poll { process } if self.is_running(process) => self.poll(process),
-            Event::Processed { process, shard, id } if self.is_running(process) => {
-                self.process(process, shard, id)
+            Event::Processed { process, shard, id } => {
+                if !self.finish_job(process, shard, id) && self.is_running(process) {
+                    self.process(process, shard, id);
+                }
             }
             Event::Acknowledge { process, shard, id } => self.acknowledge(process, shard, id),
             _ => {}
@@ -117,11 +128,17 @@ impl StreamWorld {
         let max_processing_ms =
             if self.rng.chance(0.2) { self.params.timing.rebalance / 2 } else { NORMAL_PROCESSING_MS };
         self.log(|world| format!("process {number} of {}/{} starts", world.name(group), MEMBERS[member]));
+        let handoff_wait = (self.plan.retains_keys() && self.rng.chance(0.85))
+            .then(|| self.rng.between(0, self.params.timing.heartbeat / 2));
         self.processes.push(process);
         self.readers.push(Reader {
             group,
             in_flight: BTreeMap::new(),
+            acknowledging: BTreeSet::new(),
             draining: BTreeSet::new(),
+            sessions: BTreeMap::new(),
+            handoff_wait,
+            offline_until: 0,
             max_processing_ms,
             late_held_keys: Vec::new(),
         });
@@ -140,10 +157,12 @@ impl StreamWorld {
                 Effect::Drain(shard) => {
                     self.readers[process].draining.insert(shard);
                     self.log(|_| format!("process {process} drains shard {shard}"));
+                    self.schedule_handoff(process, shard);
                     self.finish_drain_if_idle(process, shard);
                 }
                 Effect::Started(shard) => {
                     has_started = true;
+                    self.start_session(process, shard);
                     self.readers[process].draining.remove(&shard);
                     self.log(|_| format!("process {process} reads shard {shard}"));
                 }
@@ -161,7 +180,7 @@ impl StreamWorld {
     }
 
     /// Drops in-flight work on shards lost to lease expiry or fencing.
-    fn drop_abandoned(&mut self, process: usize) {
+    pub(super) fn drop_abandoned(&mut self, process: usize) {
         let active = self.processes[process].active_shards(self.now);
         let is_active = |shard: &u32| active.iter().any(|(index, _)| index == shard);
         let reader = &mut self.readers[process];
@@ -169,9 +188,10 @@ impl StreamWorld {
         reader.draining.retain(is_active);
     }
 
-    fn finish_drain_if_idle(&mut self, process: usize, shard: u32) {
+    pub(super) fn finish_drain_if_idle(&mut self, process: usize, shard: u32) {
         let reader = &self.readers[process];
-        let is_done = reader.in_flight.get(&shard).is_none_or(BTreeSet::is_empty);
+        let is_done = reader.in_flight.get(&shard).is_none_or(BTreeSet::is_empty)
+            && !self.jobs.is_storing(process, shard);
         if reader.draining.contains(&shard) && is_done && !self.processes[process].never_drains {
             self.readers[process].draining.remove(&shard);
             self.schedule(self.now, Event::Drained { process, shard });
@@ -187,6 +207,7 @@ impl StreamWorld {
         let first = self.rng.below(shards.len());
         shards.rotate_left(first);
         for (shard, is_reading) in shards {
+            let Some(mut reserved) = self.reserved(process, shard) else { continue };
             let in_flight = &self.readers[process].in_flight;
             let local = in_flight.get(&shard);
             let buffered = in_flight.values().map(BTreeSet::len).sum::<usize>();
@@ -197,17 +218,20 @@ impl StreamWorld {
             let is_buffered = self.plan.has_mutant(StreamModelMutant::WaitingMessagesBuffered);
             let watermarks = if is_buffered { Watermarks::default() } else { self.watermarks(process) };
             let mut selection = Selection::default();
-            let claimed = self.streams.claim(shard, group, process, local, self.params.drops_dangling);
-            self.select(&mut selection, shard, &claimed, &watermarks);
+            reserved.ids.extend(local.into_iter().flatten());
+            let claimed =
+                self.streams.claim(shard, group, process, Some(&reserved.ids), self.params.drops_dangling);
+            self.select(&mut selection, shard, &claimed, &watermarks, &reserved);
             if !selection.is_shard_waiting && selection.ids.len() < capacity {
                 let read = self.streams.read(shard, group, process, capacity - selection.ids.len());
-                self.select(&mut selection, shard, &read, &watermarks);
+                self.select(&mut selection, shard, &read, &watermarks, &reserved);
             }
             let mut ids = selection.ids;
             ids.truncate(capacity);
             for id in ids {
                 self.readers[process].in_flight.entry(shard).or_default().insert(id);
-                let delay = self.rng.between(1, max_processing_ms);
+                self.check_one_handler(process, shard, id);
+                let delay = self.long_job_ms().unwrap_or_else(|| self.rng.between(1, max_processing_ms));
                 self.schedule(self.now + delay, Event::Processed { process, shard, id });
             }
         }
@@ -216,10 +240,24 @@ impl StreamWorld {
     }
 
     /// Adds those of `ids` that can start. The others stay pending in Redis.
-    fn select(&self, selection: &mut Selection, shard: u32, ids: &[u64], watermarks: &Watermarks) {
+    fn select(
+        &self,
+        selection: &mut Selection,
+        shard: u32,
+        ids: &[u64],
+        watermarks: &Watermarks,
+        reserved: &Reserved,
+    ) {
         for id in ids {
             let key = self.order.key_of(*id);
-            let admission = self.streams.admit(shard, *id, watermarks);
+            let admission =
+                match (self.streams.admit(shard, *id, watermarks), self.streams.key_hashes.get(id)) {
+                    (_, None) if !reserved.key_hashes.is_empty() => Admission::ShardWaits,
+                    (Admission::Start, Some(hash)) if reserved.key_hashes.contains(hash) => {
+                        Admission::KeyHeld
+                    }
+                    (admission, _) => admission,
+                };
             if admission == Admission::ShardWaits {
                 selection.is_shard_waiting = true;
                 return;
@@ -254,6 +292,7 @@ impl StreamWorld {
         let group = *group;
         self.log(|world| format!("process {process} of {} processes message {id}", world.name(group)));
         self.order.processed(group, id, self.streams.stamps.get(&id).copied());
+        self.readers[process].acknowledging.insert(id);
         let delay = self.rng.between(0, 4);
         self.schedule(self.now + delay, Event::Acknowledge { process, shard, id });
     }
@@ -262,6 +301,7 @@ impl StreamWorld {
         let group = self.readers[process].group;
         self.streams.ack(shard, group, id);
         self.ledger.acknowledged(id, group);
+        self.readers[process].acknowledging.remove(&id);
         if self.is_running(process) {
             if let Some(ids) = self.readers[process].in_flight.get_mut(&shard) {
                 ids.remove(&id);

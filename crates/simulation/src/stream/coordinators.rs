@@ -6,6 +6,7 @@ use std::sync::Arc;
 use rsc_actors::manual::Response;
 use rsc_core::{Command, Group, KeyScan};
 use rsc_protocol::HeartbeatRequest;
+use rsc_protocol::retained::ExpiryWatch;
 
 use super::driver::Driver;
 use super::tasks::Task;
@@ -45,6 +46,8 @@ pub(crate) struct Coordinator {
     pub(crate) tasks: BTreeMap<usize, Task>,
     /// The scan of each waiting group, which outlives its tasks.
     pub(crate) scans: BTreeMap<usize, KeyScan>,
+    /// The records that seeks wait for, by group and shard.
+    pub(crate) expiry: BTreeMap<(usize, u32), ExpiryWatch>,
 }
 
 impl StreamWorld {

@@ -129,6 +129,9 @@ impl StreamWorld {
             let layout = stream.fence.layout;
             stream.fence = rsc_core::ShardFence::default();
             stream.before_raise = None;
+            stream.owners.clear();
+            stream.retained.clear();
+            self.jobs.lose_records(shard);
             // Consumers take a stamp above the shard fence for a copy, and stop waiting.
             stream.messages.iter().for_each(|id| self.order.exempt(*id));
             self.on_fence_lost(layout);

@@ -45,6 +45,18 @@ pub enum StreamModelMutant {
     WaitingMessagesBuffered,
     /// A consumer adopts the epoch of a key watermark one response before its held keys.
     EpochAdoptedFirst,
+    /// A new owner ignores the records of retained keys.
+    RecordsIgnored,
+    /// An expired record is removed although its stamp has changed.
+    ExpiryIgnoresStamp,
+    /// A record's lease counts from the reply instead of the request.
+    RecordLeaseFromReply,
+    /// A new owner frees the key of a finished record before it claims the message.
+    KeyFreedBeforeClaim,
+    /// A shard is released before its records are stored.
+    ReleasedBeforeStore,
+    /// A seek moves the cursor of a shard that has records.
+    SeekIgnoresRecords,
 }
 
 impl StreamModelMutant {
@@ -68,6 +80,12 @@ impl StreamModelMutant {
         StreamModelMutant::WatermarkIgnored,
         StreamModelMutant::WaitingMessagesBuffered,
         StreamModelMutant::EpochAdoptedFirst,
+        StreamModelMutant::RecordsIgnored,
+        StreamModelMutant::ExpiryIgnoresStamp,
+        StreamModelMutant::RecordLeaseFromReply,
+        StreamModelMutant::KeyFreedBeforeClaim,
+        StreamModelMutant::ReleasedBeforeStore,
+        StreamModelMutant::SeekIgnoresRecords,
     ];
 }
 
@@ -126,6 +144,14 @@ impl StreamPlan {
     #[must_use]
     pub fn has_blocked_key(&self) -> bool {
         Parameters::random(&mut self.rng(), self).blocked_from.is_some()
+    }
+
+    /// Returns whether the run has long jobs and `handoff_wait`, as every second thousand seeds do.
+    ///
+    /// Does not use the RNG, so the other runs keep their schedules.
+    #[must_use]
+    pub fn retains_keys(&self) -> bool {
+        self.seed / 1_000 % 2 == 1
     }
 
     pub(crate) fn rng(&self) -> Rng {

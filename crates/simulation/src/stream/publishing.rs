@@ -68,7 +68,10 @@ impl StreamWorld {
         let Some(id) = self.streams.add(shard, stamp) else { return };
         self.ledger.added(id, shard, producer, self.now);
         self.order.added(id, publish_id);
-        if let Some(key) = self.order.key_of_publish(publish_id) {
+        // A message without a key would wait for the blocked key, and has no order to check.
+        let may_lack_key = self.plan.retains_keys() && self.params.blocked_from.is_none() && stamp.is_none();
+        let lacks_key = may_lack_key && self.rng.chance(0.1);
+        if let Some(key) = self.order.key_of_publish(publish_id).filter(|_| !lacks_key) {
             self.streams.key_hashes.insert(id, key_hash(&partition_key(key)));
             let is_due = self.faults_enabled && self.params.blocked_from.is_some_and(|from| from <= self.now);
             if key == BLOCKED_KEY && is_due {

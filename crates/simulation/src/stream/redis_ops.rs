@@ -67,6 +67,9 @@ impl StreamWorld {
                 self.move_cursor(group, shard, cursor);
                 RedisReply::Done
             }
+            Op::PollRetained { group, shard, expired } => {
+                RedisReply::Retained(shard, self.poll_records(group, shard, &expired))
+            }
             Op::Provision { group, shard } => {
                 self.streams.create_group(shard, group);
                 self.destroyed.retain(|one| *one != (shard, group));
@@ -96,6 +99,7 @@ impl StreamWorld {
             return;
         }
         self.log(|world| format!("the cursor of {} in shard {shard} moves to {cursor}", world.name(group)));
+        self.check_free(group, shard);
         self.order.restart(group);
         for id in &self.streams.keys[&shard].messages {
             if *id <= cursor {
@@ -146,6 +150,8 @@ impl StreamWorld {
             return check;
         }
         self.streams.keys.remove(&shard);
+        // A drained shard can have a job only if its message was deleted.
+        self.jobs.lose_records(shard);
         self.counts.deletions += 1;
         self.log(|_| format!("the key of shard {shard} is deleted"));
         if self.faults_enabled && self.rng.chance(self.params.lease_fault(0.3, 0.7)) {

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::plan::{StreamMutant, StreamPlan};
 use super::producers::BLOCKED_KEY;
+use super::retained::MAX_JOB_LENGTH;
 use super::world::{GROUPS, StreamWorld};
 use crate::common::actor::{ActorWorld, TxnCounts};
 use crate::common::plan::FaultMix;
@@ -50,6 +51,14 @@ pub struct Counters {
     pub rejected_publishes: u64,
     /// Processed messages whose key order was checked, counted once per group and seek.
     pub order_checked: u64,
+    /// Handlers that went on running after their shard began to move.
+    pub retained_jobs: u64,
+    /// Messages that a shard's former owner acknowledged.
+    pub retained_acks: u64,
+    /// Records of retained keys that were removed because they had expired.
+    pub expired_records: u64,
+    /// Times a seek waited for a retained job.
+    pub seeks_delayed: u64,
 }
 
 impl Counters {
@@ -73,6 +82,10 @@ impl Counters {
         self.lost_fences += other.lost_fences;
         self.rejected_publishes += other.rejected_publishes;
         self.order_checked += other.order_checked;
+        self.retained_jobs += other.retained_jobs;
+        self.retained_acks += other.retained_acks;
+        self.expired_records += other.expired_records;
+        self.seeks_delayed += other.seeks_delayed;
     }
 }
 
@@ -143,7 +156,8 @@ fn converge(world: &mut StreamWorld, quiet_from: i64, unmet: fn(&StreamWorld) ->
     let bound = quiet_from
         + 2 * (params.routing_ttl + margin)
         + 2 * params.timing.convergence_bound()
-        + 2 * params.timing.lease;
+        + 2 * params.timing.lease
+        + if world.plan.retains_keys() { (MAX_JOB_LENGTH + 1) * params.timing.lease } else { 0 };
     let step = params.timing.heartbeat / 2;
     while world.violation.is_none() {
         let until = world.now + step;

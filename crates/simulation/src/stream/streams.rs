@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rsc_core::ShardFence;
 use rsc_core::resize::DrainCheck;
+use rsc_protocol::retained::RetainedKeys;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ConsumerGroup {
@@ -27,6 +28,10 @@ pub(crate) struct Stream {
     pub(crate) before_raise: Option<(ShardFence, u64)>,
     /// The highest epoch that the shard fence has had. It is above the fence after a lost write.
     pub(crate) highest_epoch: u64,
+    /// The session in the shard fence's `owner:` field, by group index.
+    pub(crate) owners: BTreeMap<usize, u64>,
+    /// The shard fence's `retained:` field, by group index.
+    pub(crate) retained: BTreeMap<usize, RetainedKeys>,
 }
 
 impl Stream {

@@ -4,11 +4,13 @@
 //! so the engine has to reject every outdated result.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use rsc_core::{CURSOR_MOVE_WINDOW_MS, Command, ControlChange, Group, KeyOrder, KeyScan, ShardFence};
 use rsc_protocol::controls::Seek;
 
 use super::coordinators::{Coordinator, Sender};
+use super::plan::StreamModelMutant;
 use super::world::{Caller, Event, GROUPS, Op, RedisReply, StreamWorld};
 use crate::common::actor::ActorWorld;
 
@@ -16,10 +18,25 @@ const MOVE_WINDOW_MS: i64 = CURSOR_MOVE_WINDOW_MS.cast_signed();
 
 #[derive(Debug)]
 enum Work {
-    Measure { ordering: KeyOrder, fences: BTreeMap<u32, ShardFence> },
-    Scan { ordering: KeyOrder },
-    MoveCursors { seek_id: String },
-    FinishSeek { seek: Seek, at: i64 },
+    Measure {
+        ordering: KeyOrder,
+        fences: BTreeMap<u32, ShardFence>,
+    },
+    Scan {
+        ordering: KeyOrder,
+    },
+    /// Reads the records of a seek's shards, and makes the `moves` if there are none.
+    CheckFree {
+        seek_id: String,
+        moves: Vec<Op>,
+    },
+    MoveCursors {
+        seek_id: String,
+    },
+    FinishSeek {
+        seek: Seek,
+        at: i64,
+    },
 }
 
 #[derive(Debug)]
@@ -48,7 +65,7 @@ impl StreamWorld {
     fn start_task(&mut self, coordinator: usize, group: usize) {
         let cached = self.coordinators[coordinator].actors[group].inner.cached();
         let Some(cached) = cached else { return };
-        let next = self.next_work(group, &cached.group);
+        let next = self.next_work(coordinator, group, &cached.group);
         if !matches!(next, Some((Work::Measure { .. }, _))) {
             self.coordinators[coordinator].scans.remove(&group);
         }
@@ -63,7 +80,7 @@ impl StreamWorld {
         self.coordinators[coordinator].tasks.insert(group, Task { work, calls });
     }
 
-    fn next_work(&self, group: usize, cached: &Group) -> Option<(Work, Vec<Op>)> {
+    fn next_work(&self, coordinator: usize, group: usize, cached: &Group) -> Option<(Work, Vec<Op>)> {
         if cached.provisioning_pending || cached.metadata_correction.is_some() {
             return None;
         }
@@ -86,8 +103,23 @@ impl StreamWorld {
             cursor: cursor.milliseconds,
             before,
         });
-        let work = Work::MoveCursors { seek_id: seek.seek_id.clone() };
-        (stored.group.ready_seek() == Some(seek)).then(|| (work, moves.collect()))
+        if stored.group.ready_seek() != Some(seek) {
+            return None;
+        }
+        let seek_id = seek.seek_id.clone();
+        if !self.plan.retains_keys() || self.plan.has_mutant(StreamModelMutant::SeekIgnoresRecords) {
+            return Some((Work::MoveCursors { seek_id }, moves.collect()));
+        }
+        let poll = |&shard| {
+            let watch = self.coordinators[coordinator].expiry.get(&(group, shard));
+            let expired = watch.map(|watch| watch.expired(self.elapsed())).unwrap_or_default();
+            Op::PollRetained { group, shard, expired }
+        };
+        Some((Work::CheckFree { seek_id, moves: moves.collect() }, seek.cursors.keys().map(poll).collect()))
+    }
+
+    fn elapsed(&self) -> Duration {
+        Duration::from_millis(self.now.unsigned_abs())
     }
 
     /// Handles the reply to a task's call, or its timeout if `reply` is `None`.
@@ -98,7 +130,11 @@ impl StreamWorld {
         rpc: u64,
         reply: Option<RedisReply>,
     ) {
-        let Coordinator { tasks, scans, .. } = &mut self.coordinators[coordinator];
+        let now = self.elapsed();
+        let Coordinator { tasks, scans, expiry, .. } = &mut self.coordinators[coordinator];
+        if let Some(RedisReply::Retained(shard, records)) = &reply {
+            expiry.entry((group, *shard)).or_default().observe(records, now);
+        }
         let Some(task) = tasks.get_mut(&group).filter(|task| task.calls.contains(&rpc)) else { return };
         task.calls.remove(&rpc);
         match (&mut task.work, reply) {
@@ -111,6 +147,12 @@ impl StreamWorld {
                 }
             }
             (_, Some(RedisReply::Done)) => {}
+            (_, Some(RedisReply::Retained(_, records))) => {
+                if !records.is_empty() {
+                    self.counts.seeks_delayed += 1;
+                    tasks.remove(&group);
+                }
+            }
             _ => {
                 tasks.remove(&group);
             }
@@ -142,9 +184,9 @@ impl StreamWorld {
     /// Submits the task's result if it is ready.
     fn complete_task(&mut self, coordinator: usize, group: usize) {
         let Coordinator { tasks, scans, .. } = &mut self.coordinators[coordinator];
-        let Some(task) = tasks.get(&group).filter(|task| task.calls.is_empty()) else { return };
+        let Some(task) = tasks.get_mut(&group).filter(|task| task.calls.is_empty()) else { return };
         let control = |change| Some(Command::Control(Box::new(change)));
-        let command = match &task.work {
+        let command = match &mut task.work {
             Work::Measure { ordering, fences } => {
                 let raise = ordering.measure(fences);
                 if raise.is_none() && ordering.is_waiting() {
@@ -158,6 +200,11 @@ impl StreamWorld {
             Work::Scan { ordering } => {
                 let ordering = ordering.clone();
                 return self.continue_scan(coordinator, group, ordering);
+            }
+            Work::CheckFree { seek_id, moves } => {
+                let work = Work::MoveCursors { seek_id: seek_id.clone() };
+                let moves = std::mem::take(moves);
+                return self.send_calls(coordinator, group, work, moves);
             }
             Work::MoveCursors { seek_id } => control(ControlChange::CursorsMoved(seek_id.clone())),
             Work::FinishSeek { at, .. } if self.now < *at => return,

@@ -8,6 +8,7 @@ use rsc_client::state::{Batch, BatchOutcome};
 use rsc_core::resize::{DrainCheck, next_epoch};
 use rsc_core::{KeyOrder, Migration, ScanReply, ScanRequest, ShardFence};
 use rsc_protocol::ordering::ShardLayout;
+use rsc_protocol::retained::{ExpiredRecord, RetainedKeys};
 use rsc_protocol::routing::ProducerRouting;
 use rsc_protocol::{GroupKey, HeartbeatRequest, HeartbeatResponse};
 
@@ -17,6 +18,7 @@ use super::ledger::Ledger;
 use super::order::OrderCheck;
 use super::plan::{Parameters, StreamModelMutant, StreamPlan};
 use super::producers::ProducerProcess;
+use super::retained::{Jobs, RetainedEvent};
 use super::streams::{DrainCheckRules, Streams};
 use crate::common::actor::{ActorEvent, ActorId, ActorWorld};
 use crate::common::consumer::Process;
@@ -106,6 +108,11 @@ pub(crate) enum Op {
         cursor: u64,
         before: i64,
     },
+    PollRetained {
+        group: usize,
+        shard: u32,
+        expired: Vec<ExpiredRecord>,
+    },
     Provision {
         group: usize,
         shard: u32,
@@ -130,6 +137,7 @@ pub(crate) enum RedisReply {
     Routing(Option<Box<ProducerRouting>>),
     Fence(u32, ShardFence),
     Scan(u32, ScanRequest, ScanReply),
+    Retained(u32, RetainedKeys),
     /// The operation missed its deadline.
     TooLate,
     Done,
@@ -159,6 +167,7 @@ pub(crate) enum Event {
     Poll { process: usize },
     Processed { process: usize, shard: u32, id: u64 },
     Acknowledge { process: usize, shard: u32, id: u64 },
+    Retained(RetainedEvent),
     Publish { producer: usize },
     PublishOne { producer: usize, key: usize },
     ProducerWakes { producer: usize, timer: u64 },
@@ -198,6 +207,7 @@ pub(crate) struct StreamWorld {
     pub(crate) processes: Vec<Process>,
     /// Indexed like `processes`.
     pub(crate) readers: Vec<Reader>,
+    pub(crate) jobs: Jobs,
     pub(crate) producers: Vec<ProducerProcess>,
     /// When migrations were first activated.
     pub(crate) activated_at: BTreeMap<String, i64>,
@@ -239,6 +249,7 @@ impl StreamWorld {
             coordinators: Vec::new(),
             processes: Vec::new(),
             readers: Vec::new(),
+            jobs: Jobs::default(),
             producers: Vec::new(),
             activated_at: BTreeMap::new(),
             lost_deletions: Vec::new(),
@@ -380,6 +391,7 @@ impl StreamWorld {
             | Event::Drained { process, .. }
             | Event::Poll { process }
             | Event::Processed { process, .. } => self.processes[*process].paused_until,
+            Event::Retained(event) => self.processes[event.process()?].paused_until,
             Event::RedisReply { coordinator, .. }
             | Event::TimedOut { coordinator, .. }
             | Event::Request { coordinator, .. }
@@ -445,6 +457,7 @@ impl StreamWorld {
             }
             Event::StartCoordinator { coordinator } => self.start_coordinator(coordinator),
             Event::Restore { group } => self.restore(group),
+            Event::Retained(event) => self.retained_event(event),
             Event::Disrupt => self.disrupt(),
             Event::Failover => self.fail_over(),
             Event::Operate => self.operate(),

@@ -87,6 +87,22 @@ fn runs_exercise_resizing_without_violation() {
 }
 
 #[test]
+fn runs_retain_keys_without_violation() {
+    let mut sum = rsc_simulation::stream::run::Counters::default();
+    for seed in 1_000..1_000 + SEEDS {
+        for faults in [FaultMix::Network, FaultMix::Crash, FaultMix::All] {
+            let plan = StreamPlan { seed, faults, mutant: None };
+            let outcome = run_stream(plan, false);
+            assert_eq!(outcome.violation, None, "{}", replay_hint(plan));
+            sum.add(&outcome.counts);
+        }
+    }
+    for count in [sum.retained_jobs, sum.retained_acks, sum.expired_records, sum.seeks_delayed] {
+        assert!(count > 0, "{sum:?}");
+    }
+}
+
+#[test]
 fn same_seed_gives_same_trace() {
     let plan = StreamPlan { seed: 5, faults: FaultMix::All, mutant: None };
     let (one, other) = (run_stream(plan, true), run_stream(plan, true));

@@ -35,6 +35,20 @@ const HELD_KEY_MUTANTS: [StreamMutant; 6] = [
     Model(StreamModelMutant::EpochAdoptedFirst),
 ];
 
+/// The mutants of the rules for retained keys, and the invariant that must catch each.
+const RETAINED_KEY_MUTANTS: [(StreamMutant, &str); 6] = [
+    (Model(StreamModelMutant::RecordsIgnored), "one-handler"),
+    (Model(StreamModelMutant::ExpiryIgnoresStamp), "one-handler"),
+    (Model(StreamModelMutant::RecordLeaseFromReply), "one-handler"),
+    (Model(StreamModelMutant::KeyFreedBeforeClaim), "key-order"),
+    (Model(StreamModelMutant::ReleasedBeforeStore), "one-handler"),
+    (Model(StreamModelMutant::SeekIgnoresRecords), "seek-when-free"),
+];
+
+fn is_of_retained_keys(mutant: StreamMutant) -> bool {
+    RETAINED_KEY_MUTANTS.iter().any(|(listed, _)| *listed == mutant)
+}
+
 /// Returns the mix that is most likely to expose a mutant.
 fn fault_mix_for(mutant: StreamMutant) -> FaultMix {
     match mutant {
@@ -83,6 +97,11 @@ fn known_seed(mutant: StreamMutant) -> u64 {
         Model(StreamModelMutant::WatermarkIgnored) => 2,
         Model(StreamModelMutant::WaitingMessagesBuffered) => 2,
         Model(StreamModelMutant::EpochAdoptedFirst) => 6,
+        Model(StreamModelMutant::RecordsIgnored | StreamModelMutant::KeyFreedBeforeClaim) => 1_000,
+        Model(StreamModelMutant::ExpiryIgnoresStamp) => 1_052,
+        Model(StreamModelMutant::RecordLeaseFromReply) => 1_029,
+        Model(StreamModelMutant::ReleasedBeforeStore) => 1_002,
+        Model(StreamModelMutant::SeekIgnoresRecords) => 1_010,
         _ => 0,
     }
 }
@@ -94,6 +113,7 @@ fn assert_caught(mutant: StreamMutant, faults: FaultMix, seeds: usize, invariant
         |seed: &u64| run_stream(plan(*seed), false).violation.is_some_and(|it| it.starts_with(invariant));
     // Fences hide most faults of routing leases and deadlines, which are those that need a bad network.
     let is_suitable = |seed: &u64| match faults {
+        _ if is_of_retained_keys(mutant) => plan(*seed).retains_keys(),
         _ if HELD_KEY_MUTANTS.contains(&mutant) => plan(*seed).has_blocked_key(),
         FaultMix::Network => plan(*seed).has_only_plain_producers(),
         _ => true,
@@ -113,7 +133,7 @@ fn assert_caught(mutant: StreamMutant, faults: FaultMix, seeds: usize, invariant
 fn catches_other_mutants() {
     let others =
         StreamMutant::all().into_iter().filter(|it| ORDER_MUTANTS.iter().all(|(mutant, _)| mutant != it));
-    let others = others.filter(|mutant| !HELD_KEY_MUTANTS.contains(mutant));
+    let others = others.filter(|mutant| !HELD_KEY_MUTANTS.contains(mutant) && !is_of_retained_keys(*mutant));
     for mutant in others {
         assert_caught(mutant, fault_mix_for(mutant), MAX_SEEDS, "");
     }
@@ -130,5 +150,12 @@ fn catches_key_order_mutants() {
 fn catches_held_key_mutants() {
     for mutant in HELD_KEY_MUTANTS {
         assert_caught(mutant, FaultMix::None, MAX_ORDER_SEEDS, "key-order");
+    }
+}
+
+#[test]
+fn catches_retained_key_mutants() {
+    for (mutant, invariant) in RETAINED_KEY_MUTANTS {
+        assert_caught(mutant, FaultMix::Network, MAX_SEEDS, invariant);
     }
 }
