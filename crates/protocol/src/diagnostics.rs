@@ -86,7 +86,8 @@ pub struct ShardRow {
     /// The live member that owns it and may be reading it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub holder_member_id: Option<String>,
-    /// For `HELD`: the former owner that may still be reading.
+    /// For `HELD`: the former owner that may still be reading. For `DRAINING` without an owner: one that
+    /// runs a retained job.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub held_by: Option<String>,
     /// For `HELD`: why the shard hold was set.
@@ -107,7 +108,8 @@ pub struct ShardRow {
 pub enum ShardState {
     /// Granted to its target owner.
     Owned,
-    /// Its owner must release it or is finishing in-flight work on it.
+    /// Its owner must release it or is finishing in-flight work on it, or a pause or seek waits for a
+    /// retained job.
     Draining,
     /// Under a shard hold, because a former owner may still be reading it.
     Held,

@@ -42,7 +42,8 @@ pub struct GroupLag {
     #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<f64>))]
     pub dead_letter_rate: Option<Rate>,
-    /// The highest `oldestUnackedAgeMs` of the shards that are neither paused nor seeking, or 0.
+    /// The highest `oldestUnackedAgeMs` of the shards that are neither paused nor seeking, or 0. A shard
+    /// whose oldest message is retained counts with its first unread one.
     #[serde(default)]
     pub oldest_unpaused_age_ms: u64,
     /// The shards whose older messages the group has to finish after a resize, to keep key order.

@@ -327,9 +327,9 @@ pub struct SkippedMessage {
     /// The first 256 bytes of its key, if the request has a selection and the key is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<FieldText>,
-    /// The member that owned the shard when the request arrived.
+    /// The member that retained the message when the request arrived, or else the shard's owner.
     pub owner: Option<String>,
-    /// Whether that member reported that the message's handler has been running for a while.
+    /// Whether that member retains the message, or reported that its handler has been running for a while.
     pub is_running: bool,
     /// `false` if the message had been trimmed or deleted, so that there is nothing to keep.
     pub has_dead_letter: bool,
