@@ -25,8 +25,8 @@ pub(crate) fn problems(snapshot: Result<&GroupSnapshot, &CoordinatorError>, lag:
             let group = &snapshot.group;
             add_no_consumer(group, lag, &mut problems);
             problems.extend(correction(group));
-            problems.extend(pauses(group));
-            problems.extend(seek(group));
+            problems.extend(pauses(snapshot));
+            problems.extend(seek(snapshot));
             problems.extend(resize(group));
             problems.extend(key_order_wait(group, lag));
             problems.extend(ownership::problems(snapshot));
@@ -92,24 +92,31 @@ fn correction(group: &Group) -> Option<Problem> {
     Some(Problem::new(ProblemKind::Correction, Severity::Warning, ShardSet::new(), message))
 }
 
-fn pauses(group: &Group) -> impl Iterator<Item = Problem> {
+fn pauses(snapshot: &GroupSnapshot) -> impl Iterator<Item = Problem> {
+    let group = &snapshot.group;
     group.controls.pauses.iter().map(|pause| {
         let shards = group.read_set().iter().filter(|shard| pause.covers(*shard)).collect();
-        let problem = Problem::new(ProblemKind::Paused, Severity::Info, shards, pause.to_string());
+        let message = match snapshot.describe_retained(&shards) {
+            Some(jobs) => format!("{pause}; waiting for {jobs}"),
+            None => pause.to_string(),
+        };
+        let problem = Problem::new(ProblemKind::Paused, Severity::Info, shards, message);
         let hint = format!("to continue, run {}", command(group, "resume", &[], ""));
         Problem { since: Some(pause.since), until: pause.until, ..problem.with_hint(hint) }
     })
 }
 
-fn seek(group: &Group) -> Option<Problem> {
+fn seek(snapshot: &GroupSnapshot) -> Option<Problem> {
+    let group = &snapshot.group;
     let seek = group.controls.seek.as_ref()?;
+    let shards = seek.shards();
+    let waiting = snapshot.describe_retained(&shards).map(|jobs| format!("waiting for {jobs}"));
     let phase = match (seek.moved_at, group.ready_seek()) {
         (Some(_), _) if seek.cancelled => "it was cancelled and ends in a few seconds",
         (Some(_), _) => "the cursors are moved and it ends in a few seconds",
-        (None, Some(_)) => "moving the cursors",
+        (None, Some(_)) => waiting.as_deref().unwrap_or("moving the cursors"),
         (None, None) => "waiting until no member can be reading",
     };
-    let shards = seek.shards();
     let message = format!("{} paused for a seek to {}: {phase}", shards.describe_with_verb(), seek.to);
     Some(Problem::new(ProblemKind::Seeking, Severity::Info, shards, message))
 }

@@ -11,21 +11,18 @@ use super::deadlines::{Deadlines, hold_deadline};
 
 /// Returns a row for every shard that is being consumed or is still owned, in index order.
 pub(super) fn shard_rows(snapshot: &GroupSnapshot) -> Vec<ShardRow> {
-    classify(&snapshot.group, snapshot.read_at, |owner| Deadlines::of(snapshot, owner).free_at)
+    classify(snapshot, |owner| Deadlines::of(snapshot, owner).free_at)
 }
 
 /// Like [`shard_rows`], but returns only the states.
-pub(crate) fn shard_states(group: &Group, now: Timestamp) -> impl Iterator<Item = ShardState> {
-    classify(group, now, |_| None).into_iter().map(|row| row.state)
+pub(crate) fn shard_states(snapshot: &GroupSnapshot) -> impl Iterator<Item = ShardState> {
+    classify(snapshot, |_| None).into_iter().map(|row| row.state)
 }
 
-fn classify(
-    group: &Group,
-    now: Timestamp,
-    drain_deadline: impl Fn(&str) -> Option<Timestamp>,
-) -> Vec<ShardRow> {
+fn classify(snapshot: &GroupSnapshot, drain_deadline: impl Fn(&str) -> Option<Timestamp>) -> Vec<ShardRow> {
+    let group = &snapshot.group;
     let owners = group.owners();
-    let holds = longest_holds(group, now);
+    let holds = longest_holds(group, snapshot.read_at);
     let targets: BTreeMap<u32, &str> = group
         .targets
         .iter()
@@ -40,12 +37,17 @@ fn classify(
         let owner = owner_id.and_then(|id| group.members.get(id));
         let revoking = owner.and_then(|owner| owner.revoking.get(&shard));
         let hold = holds.get(&shard).filter(|_| owner.is_none());
+        let is_paused = group.controls.is_seeking(shard) || group.controls.is_paused(shard);
+        let retained =
+            snapshot.retained.get(&shard).filter(|_| is_paused && owner.is_none() && hold.is_none());
+        let records = || retained.into_iter().flat_map(|retained| retained.0.values());
         let state = match owner {
             // A shard can return to its owner's target while the owner is still draining it.
             Some(_) if owner_id != target || revoking.is_some() => ShardState::Draining,
             Some(owner) if may_read(owner, shard) => ShardState::Owned,
             None if hold.is_some() => ShardState::Held,
-            None if group.controls.is_seeking(shard) || group.controls.is_paused(shard) => ShardState::Paused,
+            None if retained.is_some() || snapshot.unverified.contains(shard) => ShardState::Draining,
+            None if is_paused => ShardState::Paused,
             None if target.is_none() => ShardState::Unowned,
             _ => ShardState::Pending,
         };
@@ -56,9 +58,15 @@ fn classify(
                 && owner.is_some_and(|owner| !owner.current.contains(shard)),
             target_member_id: target.map(str::to_owned),
             holder_member_id: owner_id.map(str::to_owned),
-            held_by: hold.map(|hold| hold.member_id.clone()),
+            held_by: hold
+                .map(|hold| &hold.member_id)
+                .or(records().next().map(|record| &record.member_id))
+                .cloned(),
             hold_cause: hold.map(|hold| hold.cause),
-            in_flight: revoking.map(|revoking| revoking.in_flight),
+            in_flight: match retained {
+                Some(_) => Some(records().map(|record| record.ids.len() as u64).sum()),
+                None => revoking.map(|revoking| revoking.in_flight),
+            },
             until: match state {
                 ShardState::Draining => owner_id.and_then(&drain_deadline),
                 ShardState::Paused => group.controls.pause_of(shard).and_then(|pause| pause.until),

@@ -76,6 +76,8 @@ fn snapshot(group: &Group) -> GroupSnapshot {
         expiry_suspended_until: None,
         is_served_by_other_instance: false,
         blocked: None,
+        retained: std::collections::BTreeMap::new(),
+        unverified: rsc_protocol::ShardSet::new(),
     }
 }
 
@@ -109,7 +111,7 @@ fn shard_reassigned_to_draining_member_waits_for_heartbeat() {
     assert_eq!(view["unownedShards"], json!([]));
     // The shard is back in the member's target but still draining.
     assert_eq!(view["shards"][1]["state"], "DRAINING");
-    assert!(shard_states(&group, NOW).eq([ShardState::Owned, ShardState::Draining]));
+    assert!(shard_states(&snapshot(&group)).eq([ShardState::Owned, ShardState::Draining]));
     assert_eq!(
         view["revokeProgress"],
         json!([{"memberId": "a", "shardIndex": 1, "state": "DRAINING", "inFlight": 3, "deadline": null, "until": null}])

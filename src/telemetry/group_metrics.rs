@@ -161,7 +161,7 @@ fn record_group(labels: &Labels<'_>, overview: &GroupOverview, lag: &GroupLag) {
     labels.set("rsc_group_queue_depth", overview.actor.mailbox_depth as f64);
     record_lag(&labels, lag);
     record_problems(&labels, &problems(overview.snapshot.as_ref(), lag));
-    let Ok(GroupSnapshot { group, read_at: now, .. }) = &overview.snapshot else { return };
+    let Ok(snapshot @ GroupSnapshot { group, read_at: now, .. }) = &overview.snapshot else { return };
     let now = *now;
 
     labels.count_by("rsc_group_state", "state", &GROUP_STATES, [group.state]);
@@ -170,7 +170,7 @@ fn record_group(labels: &Labels<'_>, overview: &GroupOverview, lag: &GroupLag) {
     labels.set("rsc_group_metadata_version", group.metadata_version.0 as f64);
     labels.set("rsc_group_correction_running", group.metadata_correction.is_some());
     labels.set("rsc_group_routed_shards", group.shard_count);
-    labels.count_by("rsc_group_shards", "state", &SHARD_STATES, shard_states(group, now));
+    labels.count_by("rsc_group_shards", "state", &SHARD_STATES, shard_states(snapshot));
 
     let holds = || group.holds.iter().filter(|hold| group.hold_end(hold) > now);
     let remaining = holds().map(|hold| group.hold_end(hold).since(now)).max();

@@ -6,6 +6,7 @@ pub mod index;
 pub mod index_cache;
 pub mod manifest;
 pub mod provision;
+pub mod retained;
 pub mod seek;
 pub mod trackers;
 pub(crate) mod watermark;
@@ -15,6 +16,7 @@ use std::sync::Arc;
 use rsc_protocol::Timestamp;
 use rsc_store::{GroupStore, MessageStore};
 
+use self::retained::SeenRecords;
 use self::trackers::Trackers;
 use crate::config::CoordinatorSettings;
 use crate::error::{CoordinatorError, Result};
@@ -27,6 +29,8 @@ pub struct Storage {
     pub settings: CoordinatorSettings,
     /// The problems that recent writes have revealed.
     pub trackers: Trackers,
+    /// The retained keys that recent reads have shown.
+    pub retained: SeenRecords,
 }
 
 impl Storage {

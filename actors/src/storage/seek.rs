@@ -16,7 +16,7 @@ use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_store::{CountRange, CursorMove, ReadResult, ShardView, StoreError, StreamView};
 use tokio::time::Instant;
 
-use super::Storage;
+use super::{Storage, retained};
 use crate::error::{CoordinatorError, Result};
 use crate::runtime::time::millis;
 use crate::runtime::timeout::report_progress;
@@ -78,7 +78,7 @@ pub async fn count(
 
 /// Runs the next phase of a seek that is ready, and returns the change that commits it.
 ///
-/// Returns `None` if the stored seek has moved on or a move was too late.
+/// Returns `None` if the stored seek has moved on, a key is still retained, or a move was too late.
 pub async fn advance(storage: &Storage, group: &GroupKey, seek: Seek) -> Result<Option<ControlChange>> {
     if seek.moved_at.is_some() {
         // The extra tenth covers the drift of the shards' clocks.
@@ -86,6 +86,10 @@ pub async fn advance(storage: &Storage, group: &GroupKey, seek: Seek) -> Result<
         return Ok(Some(ControlChange::FinishSeek(seek)));
     }
     let messages = storage.messages()?;
+    // No cursor moves while the seek waits, so that cancelling it then changes nothing.
+    if !may_move(storage, group, &seek, &seek.shards()).await? {
+        return Ok(None);
+    }
     let shards: Vec<u32> = seek.cursors.keys().copied().collect();
     let mut count_budget = COUNT_BUDGET;
     for step in shards.chunks(SHARDS_PER_STEP) {
@@ -96,7 +100,7 @@ pub async fn advance(storage: &Storage, group: &GroupKey, seek: Seek) -> Result<
         // The order matters: deadlines first, then the confirmation, then the moves.
         let times = messages.shard_times(group.stream_prefix(), &step).await;
         let times = times.map_err(store_error(group))?;
-        if !is_still_ready(storage, group, &seek).await? {
+        if !may_move(storage, group, &seek, &step).await? {
             return Ok(None);
         }
         let moves = times.into_iter().filter_map(|(shard, time)| {
@@ -149,8 +153,11 @@ async fn plan_moves(
     Ok(moves)
 }
 
-async fn is_still_ready(storage: &Storage, group: &GroupKey, seek: &Seek) -> Result<bool> {
-    Ok(stored_group(storage, group).await?.is_some_and(|group| group.ready_seek() == Some(seek)))
+/// Returns whether the stored seek is still `seek` and ready, and `shards` are free.
+async fn may_move(storage: &Storage, group: &GroupKey, seek: &Seek, shards: &ShardSet) -> Result<bool> {
+    let stored = stored_group(storage, group).await?;
+    let Some(stored) = stored.filter(|stored| stored.ready_seek() == Some(seek)) else { return Ok(false) };
+    retained::are_free(storage, &stored, shards).await.map_err(store_error(group))
 }
 
 async fn stored_group(storage: &Storage, group: &GroupKey) -> Result<Option<Group>> {

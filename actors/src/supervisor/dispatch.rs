@@ -30,6 +30,7 @@ use crate::runtime::{Job, Runtime, Threads};
 use crate::storage::Storage;
 use crate::storage::catalog::{Catalog, Presence};
 use crate::storage::index_cache::IndexCache;
+use crate::storage::retained::SeenRecords;
 use crate::storage::trackers::Trackers;
 
 /// Limits retries when the actor stops between the lookup and the push.
@@ -60,7 +61,12 @@ impl Actors {
         let registry = Arc::<Registry>::default();
         let index =
             IndexCache::new(Arc::clone(&store), Arc::clone(&registry), Arc::clone(&runtime.background));
-        let storage = Arc::new(Storage { store, settings, trackers: Trackers::default() });
+        let storage = Arc::new(Storage {
+            store,
+            settings,
+            trackers: Trackers::default(),
+            retained: SeenRecords::new(),
+        });
         let catalog =
             Arc::new(Catalog { storage: Arc::clone(&storage), registry: Arc::clone(&registry), index });
         let shared = Arc::new(Shared {

@@ -13,7 +13,7 @@ function describe(shard) {
     `shard ${shard.index}: ${STATES[shard.state]}`,
     shard.holder && `owner: ${shard.holder}`,
     shard.target !== shard.holder && `target: ${shard.target ?? "none"}`,
-    shard.heldFor && `shard hold for: ${shard.heldFor}`,
+    shard.heldFor && `${shard.state === "HELD" ? "shard hold for" : "retained job of"}: ${shard.heldFor}`,
     note(shard),
     shard.sample?.backlog && `lag ${lagText(shard.sample.backlog)}`,
     shard.until !== null &&
@@ -105,7 +105,7 @@ export class ShardMap {
 
   show(cell, shard) {
     const { element } = cell;
-    const memberId = shard.state === "HELD" ? shard.heldFor : (shard.holder ?? shard.target);
+    const memberId = shard.heldFor ?? shard.holder ?? shard.target;
     const from = memberId === null ? null : this.tags.of(memberId);
     const moves = shard.state === "DRAINING" && shard.target !== null && shard.target !== shard.holder;
     const to = moves ? this.tags.of(shard.target) : null;
@@ -167,7 +167,7 @@ export class ShardMap {
         context.fillStyle = colour(shard.holder);
         context.fillRect(x, y, inner, inner);
       } else if (shard.state === "DRAINING") {
-        context.fillStyle = colour(shard.holder);
+        context.fillStyle = colour(shard.heldFor ?? shard.holder);
         context.fillRect(x, y, inner, inner);
         context.fillStyle = shard.target === null ? theme.alarm : colour(shard.target);
         context.beginPath();
@@ -292,7 +292,8 @@ export class ShardMap {
         {},
         row("Owner", member(shard.holder)),
         row("Target owner", member(shard.target)),
-        shard.state === "DRAINING"
+        shard.state === "DRAINING" && shard.heldFor ? row("Retained job of", member(shard.heldFor)) : null,
+        shard.state === "DRAINING" && shard.holder !== null
           ? [
               row("In flight", amount(shard.inFlight, { reason: "not reported by the member" })),
               row("Draining for", shard.since === null ? "unknown" : duration(storeNow() - shard.since)),

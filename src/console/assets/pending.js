@@ -31,7 +31,8 @@ const NOT_AT_FAULT = ["BUSY", "HELD"];
 
 function stateBadge(row) {
   const [text, kind, title] = STATES[row.isSkipped ? "SKIPPED" : row.state] ?? STATES.UNKNOWN;
-  return h("span", { title }, badge(text, kind));
+  const retained = row.retainedBy ? [" retained by ", isolated(row.retainedBy)] : null;
+  return h("span", { title }, badge(text, kind), retained);
 }
 
 function describeSkip({ dryRun, messages, deadLetterKey, errors, remaining, ...result }) {

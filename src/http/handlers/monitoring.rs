@@ -77,7 +77,7 @@ pub(crate) async fn assignments(
     GroupPath(group): GroupPath,
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
-    let snapshot = state.coordinator.queries().snapshot(&group).await?;
+    let snapshot = state.coordinator.queries().verified_snapshot(&group).await?;
     let lag = state.coordinator.lag().summary(&group);
     Ok(json_response(HttpResponse::Ok(), &diagnostics::assignments(&snapshot, &lag)))
 }

@@ -162,7 +162,7 @@ const LAG: &[Metric] = define! {
     Gauge rsc_group_dead_letters() "Messages in the group's dead-letter stream.";
     Gauge rsc_group_dead_letter_rate() "Growth of that stream per second, over the last six samples.";
     Gauge rsc_group_oldest_unacked_age_seconds()
-        "Age of the oldest undelivered or pending message outside paused shards, or 0.";
+        "Age of the oldest undelivered or pending message outside paused shards and retained jobs, or 0.";
     Gauge rsc_group_order_wait_shards()
         "Shards whose messages from before a resize hold back the group's newer messages.";
     Gauge rsc_group_order_wait_seconds() "Time for which this instance has seen such shards, or 0.";

@@ -354,7 +354,7 @@ async fn reports_missing_fence_permissions() {
     })
     .await;
     let report = Tool::on(&redis).doctor().await;
-    assert_eq!(report.expect("shard.rights", "error", "HGETALL, HMGET, HSET, HDEL").subject, "orders");
+    assert_eq!(report.expect("shard.rights", "error", "HGETALL, HGET, HMGET, HSET, HDEL").subject, "orders");
     expect(&cli, "create denied g --shards 1", 5, &["the health report shows"]).await;
     wait_until("health names the fence of the denied stream", async || {
         api.get("/coord/v1/monitoring/health").await.success().to_string().contains("denied:fence:")

@@ -13,6 +13,7 @@ pub(crate) mod init;
 mod login;
 pub(crate) mod memory_store;
 mod paused_drain;
+mod retained;
 mod scale;
 pub(crate) mod stalls;
 pub(crate) mod status;

@@ -283,7 +283,7 @@ async fn reports_conflicting_timeouts() {
 /// The required permissions listed in docs/operations/redis.md.
 const PERMISSIONS: &str = "+evalsha +eval +script|load +time +type +get +set +del +pttl +pexpire +persist +hgetall +hmget +hset \
     +hdel +xadd +xrevrange +smembers +sismember +sadd +srem +xgroup|create +xinfo|groups +xinfo|stream +xrange +xpending +xack \
-    +unlink +xlen +hstrlen +xtrim +xdel +xgroup|setid +xgroup|destroy";
+    +unlink +xlen +hget +hstrlen +xtrim +xdel +xgroup|setid +xgroup|destroy";
 
 async fn user(redis: &RedisServer, rules: &str) -> Tool {
     let rules: Vec<&str> = rules.split_whitespace().collect();

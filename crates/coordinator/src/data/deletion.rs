@@ -18,6 +18,7 @@ use rsc_protocol::{ErrorBody, ErrorCode, GroupKey};
 use rsc_store::{GroupView, MessageRange, MutexToken, ShardView, StreamDeletion, StreamSettings, StreamView};
 
 use super::DataOperations;
+use super::removal::reject_retained_jobs;
 use super::stream::{MAX_IN_FLIGHT, Stream, failed};
 use crate::admin::validate::check_reason;
 use crate::metrics;
@@ -156,6 +157,10 @@ async fn plan(
         }
         if !request.force {
             rejection = check_readers(prefix, stream, &shards).err();
+            let all_shards = shards.keys().copied().collect();
+            for group in group_keys(prefix, groups.keys()) {
+                rejection = rejection.or(reject_retained_jobs(storage, &group, &all_shards).await?);
+            }
         }
     }
     if !stream.exists() && shards.is_empty() && response.dead_letters == 0 {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use rsc_actors::error::{CoordinatorError, InDoubt, Result};
 use rsc_actors::runtime::timeout::report_progress;
-use rsc_actors::storage::Storage;
+use rsc_actors::storage::{Storage, retained};
 use rsc_actors::{Request, Response};
 use rsc_protocol::admin::{DeleteGroupRequest, GroupRemoval, GroupResponse};
 use rsc_protocol::keys::{fence_key, shard_key};
@@ -55,6 +55,11 @@ async fn remove(
     let views = find_shards(storage, prefix, &stream).await?;
     let shards = shards_with_group(&stream, &views, group, request.force)?;
     check_permission(storage, prefix, &shards).await?;
+    if !request.force
+        && let Some(rejection) = reject_retained_jobs(storage, group, &shards).await?
+    {
+        return Err(rejection);
+    }
     let discarded = warnings::of_removal(storage.messages()?, group, &shards).await;
 
     // Only the actor can tell that there is no such group, because the index may lack it.
@@ -103,6 +108,20 @@ fn shards_with_group(
         shards.insert(*shard);
     }
     Ok(shards)
+}
+
+/// Returns the error for deleting records whose handlers are running, which would cancel those.
+pub(super) async fn reject_retained_jobs(
+    storage: &Storage,
+    group: &GroupKey,
+    shards: &ShardSet,
+) -> Result<Option<CoordinatorError>> {
+    let records = retained::poll_all(storage, group, shards).await;
+    let records = records.map_err(failed("read retained keys", group.stream_prefix()))?;
+    Ok(retained::describe(&records, shards).map(|jobs| {
+        CoordinatorError::new(ErrorCode::GroupHasActiveMembers, format!("group {group} has {jobs}"))
+            .with_hint("wait until rsc pending shows none, or force the deletion")
+    }))
 }
 
 /// Fails if Redis would deny the removal, by removing a consumer group that does not exist.

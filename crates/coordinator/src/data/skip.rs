@@ -2,7 +2,7 @@
 //!
 //! The coordinator copies a message and records the skip in the shard's fence. Only the shard's
 //! owner knows whether a handler is running, so it acknowledges the message. The coordinator does that
-//! only while no client may read the shard. A shard's list of skips is short, so a request works in
+//! only while the shard is free. A shard's list of skips is short, so a request works in
 //! rounds: it fills the lists, and continues as they empty.
 //!
 //! A skip takes no mutex and changes no metadata, so nothing that waits for the message can delay it.
@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use rsc_actors::error::{CoordinatorError, InDoubt, Result, may_have_executed};
 use rsc_actors::runtime::timeout::report_progress;
+use rsc_actors::storage::retained;
 use rsc_core::ShardSet;
 use rsc_protocol::envelope::{self, dead_letter};
 use rsc_protocol::keys::{dead_letter_key, shard_key};
@@ -249,7 +250,9 @@ impl Skip {
         let mut found = read_pending(&self.data, &self.group, shard, &ids).await?;
         let read_at = Instant::now();
         let group = load_group(&self.data.catalog, &self.group).await?;
-        let is_free = group.are_free(&ShardSet::from_iter([shard]));
+        let is_free = retained::are_free(&self.data.storage, &group, &ShardSet::from_iter([shard])).await;
+        let is_free =
+            is_free.map_err(failed("read retained keys", &shard_key(self.group.stream_prefix(), shard)))?;
         for item in recorded {
             item.target.message.is_acknowledged = match found.entries.get(&item.target.message.id) {
                 Some(entry) => is_free && self.acknowledge(&item.target, entry, read_at).await?,

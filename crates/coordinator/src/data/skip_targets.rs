@@ -1,15 +1,18 @@
 //! Finds the messages that a skip names or selects (protocol: "Skip").
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::runtime::timeout::report_progress;
+use rsc_actors::storage::retained;
 use rsc_core::{Group, ShardSet};
 use rsc_protocol::hash::shard_of;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::{EntryId, FieldText};
 use rsc_protocol::pending::{KeyReport, KeyState, MAX_KEY_BYTES, MAX_SKIPS, SkippedMessage, shorten_key};
+use rsc_protocol::retained::RetainedKeys;
 use rsc_protocol::search::MessageRef;
 use rsc_protocol::selection::Selection;
 use rsc_protocol::{ErrorCode, GroupKey, envelope, pluralize};
@@ -68,14 +71,17 @@ impl Target {
         id: EntryId,
         entry: PendingEntry,
         row: Option<&KeyReport>,
+        retained: &RetainedKeys,
     ) -> Self {
+        let retained_by = retained.find(id).map(|record| record.member_id.as_str());
+        let is_reported = owner.is_some() && row.is_some_and(|row| row.state == KeyState::Running);
         Target {
             message: SkippedMessage {
                 shard_index: shard,
                 id,
                 key: None,
-                is_running: owner.is_some() && row.is_some_and(|row| row.state == KeyState::Running),
-                owner: owner.map(str::to_owned),
+                is_running: is_reported || retained_by.is_some(),
+                owner: retained_by.or(owner).map(str::to_owned),
                 has_dead_letter: true,
                 dead_letter_id: None,
                 is_acknowledged: false,
@@ -99,7 +105,9 @@ pub(super) async fn by_id(data: &DataOperations, group: &Group, shard: u32, id: 
     let entry = found.entries.get(&id).ok_or_else(|| not_pending(&group.key, shard, id))?;
     check_owner(group, shard, &found)?;
     let (rows, _) = read_blocked(data, &group.key, shard).await?.unwrap_or_default();
-    let mut target = Target::new(group.owners().get(&shard).copied(), shard, id, *entry, rows.get(&id));
+    let retained = read_retained(data, &group.key, shard).await?;
+    let owner = group.owners().get(&shard).copied();
+    let mut target = Target::new(owner, shard, id, *entry, rows.get(&id), &retained);
     let message = read_message(data, &group.key, shard, id, &mut Budget::lasting(MAX_SEARCH_TIME)).await?;
     let is_kept = found.skips.get(&id).is_some_and(|dead_letter| *dead_letter != EntryId::MIN);
     target.message.has_dead_letter = is_kept || message.is_some();
@@ -162,12 +170,13 @@ impl Search<'_> {
                 && self.only.is_none_or(|only| only.contains(&MessageRef { id, shard_index: shard }))
         });
         let owner = group.owners().get(&shard).copied();
+        let retained = read_retained(self.data, &group.key, shard).await?;
         let ids: Vec<EntryId> = rows.keys().copied().collect();
         for ids in ids.chunks(MAX_SKIPS) {
             for (id, entry) in read_pending(self.data, &group.key, shard, ids).await?.entries {
                 let row = rows.get(&id);
                 let reported_key = row.and_then(|row| row.key.as_ref());
-                self.examine(Target::new(owner, shard, id, entry, row), reported_key).await?;
+                self.examine(Target::new(owner, shard, id, entry, row, &retained), reported_key).await?;
             }
         }
         Ok(())
@@ -223,6 +232,11 @@ pub(super) async fn read_pending(
     let found = data.storage.messages()?.pending(group, shard, ids).await;
     report_progress();
     found.map_err(failed("read pending entries", &shard_key(group.stream_prefix(), shard)))
+}
+
+async fn read_retained(data: &DataOperations, group: &GroupKey, shard: u32) -> Result<Arc<RetainedKeys>> {
+    let records = retained::poll(&data.storage, group, shard).await;
+    records.map_err(failed("read retained keys", &shard_key(group.stream_prefix(), shard)))
 }
 
 /// Returns the reported messages of a shard, and the number of blocked keys that are not among them.

@@ -50,14 +50,15 @@ fn mark_queued(sample: &mut Sample, reports: &BTreeMap<u32, ShardReport>) {
 /// A mark outlasts its job, because the member's next job is reported only after two seconds.
 fn mark_long_jobs(sample: &mut Sample, reports: &BTreeMap<u32, ShardReport>) {
     let group = &sample.group;
-    let mut working = BTreeSet::new();
+    // A retained job occupies a worker of the former owner, although the new one reports it.
+    let mut working: BTreeSet<&str> = sample.retained.members().collect();
     let mut faulty = BTreeSet::new();
     for (shard, report) in reports {
         let Some(owner) = group.owner(*shard).filter(|owner| *owner == report.member_id) else { continue };
         for row in &report.keys {
             if has_fault(row) {
                 faulty.insert((*shard, row.id));
-            } else if row.state == KeyState::Running {
+            } else if row.state == KeyState::Running && !sample.retained.contains(*shard, row.id) {
                 working.insert(owner);
             }
         }

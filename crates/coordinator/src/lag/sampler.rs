@@ -12,6 +12,7 @@ use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::runtime::Job;
 use rsc_actors::storage::Storage;
 use rsc_actors::storage::catalog::Catalog;
+use rsc_actors::storage::retained::{RetainedShards, poll};
 use rsc_core::{Group, KeyOrder, Settings, ShardSet};
 use rsc_protocol::lag::Backlog;
 use rsc_protocol::pending::ShardReport;
@@ -28,6 +29,7 @@ use super::ordering::Wait;
 use super::problems;
 use super::rates::{Interval, Rates};
 use super::reports;
+use super::retained::{self, RetainedJobs};
 use super::shard::{ShardState, Throughput};
 use crate::stream::groups::load_group;
 use crate::stream::samples::{MAX_CONCURRENT_READS, sample_shards};
@@ -124,6 +126,7 @@ pub(super) struct Sample {
     pub(super) shards: Vec<(u32, ShardState)>,
     pub(super) total: Backlog,
     pub(super) oldest_unpaused_age_ms: u64,
+    pub(super) retained: RetainedJobs,
     /// When a sample first showed the running seek.
     pub(super) seeking_since: Instant,
     pub(super) wait: Wait,
@@ -155,6 +158,8 @@ pub(super) struct SampledGroup {
     pub(super) seek: Option<(String, ShardSet)>,
     /// The longest rebalance timeout of the group and its live members.
     pub(super) rebalance_timeout: Duration,
+    /// The longest rebalance timeout that the coordinator allows.
+    pub(super) longest_job: Duration,
     pub(super) has_members: bool,
     owners: BTreeMap<u32, Box<str>>,
     /// The shards that the running migration removes.
@@ -175,6 +180,7 @@ impl SampledGroup {
             paused: group.paused_shards(),
             seek: group.controls.seek.as_ref().map(|seek| (seek.seek_id.clone(), seek.shards())),
             rebalance_timeout: Duration::from_millis(longest_timeout_ms),
+            longest_job: Duration::from_millis(defaults.max_rebalance_timeout_ms),
             has_members: group.live_members().next().is_some(),
             owners: group.owners().into_iter().map(|(shard, id)| (shard, id.into())).collect(),
             removed: group.active_migration().map(|migration| migration.removed()).unwrap_or_default(),
@@ -193,6 +199,7 @@ impl SampledGroup {
             paused: ShardSet::new(),
             seek: None,
             rebalance_timeout: Duration::from_secs(60),
+            longest_job: Duration::from_secs(300),
             has_members: true,
             owners: (0..shard_count).map(|shard| (shard, member.into())).collect(),
             removed: ShardSet::new(),
@@ -294,6 +301,8 @@ impl Sampler {
             let previous = previous.filter(|previous| previous.group.created_at == group.created_at);
             let readings = Readings { at, shards: &samples, coordinated: &coordinated, wait, dead_letters };
             let mut sample = Sample::next(previous.as_deref(), key, group, readings, &self.settings);
+            let retained = self.read_retained(key, &sample).await;
+            sample.add_retained(previous.as_deref(), &retained);
             let reports = self.read_reports(messages, key, &sample).await;
             sample.find_problems(previous.as_deref(), key, &reports, &self.settings);
             let Some(mut entry) = self.groups.get_mut(key) else { continue };
@@ -311,6 +320,18 @@ impl Sampler {
             entry.extend_history(self.stale_after());
         }
         Ok(())
+    }
+
+    /// Reads the retained keys that could explain a wait, and those that were seen before.
+    async fn read_retained(&self, key: &GroupKey, sample: &Sample) -> RetainedShards {
+        let mut shards = retained::shards_to_examine(sample, self.settings.stall_timeout);
+        shards.extend(self.storage.retained.of(key).into_keys());
+        let read = |shard| async move {
+            self.spend(1).await;
+            Some((shard, poll(&self.storage, key, shard).await.ok()?))
+        };
+        let records = stream::iter(shards.iter()).map(read).buffer_unordered(MAX_CONCURRENT_READS);
+        records.filter_map(std::future::ready).collect().await
     }
 
     /// Reads the reports that could explain a lack of progress. One that cannot be read explains nothing.
@@ -411,9 +432,6 @@ impl Sample {
             ..Backlog::default()
         };
         let assigned = shards.iter().filter(|(index, _)| group.read_set.contains(*index));
-        let unpaused = assigned.clone().filter(|(index, _)| !group.paused.contains(*index));
-        let oldest_unpaused_age_ms =
-            Backlog::sum(unpaused.filter_map(|(_, state)| state.backlog)).oldest_unacked_age_ms;
         let mut seeking_since = at;
         let mut waiting_since = at;
         if let Some(previous) = previous {
@@ -435,7 +453,8 @@ impl Sample {
             redis_time,
             shards,
             total,
-            oldest_unpaused_age_ms,
+            oldest_unpaused_age_ms: 0,
+            retained: RetainedJobs::default(),
             seeking_since,
             wait,
             waiting_since,
@@ -455,6 +474,12 @@ impl Sample {
         sample
     }
 
+    /// Exempts what waits for a retained job from the stall timeout.
+    pub(super) fn add_retained(&mut self, previous: Option<&Sample>, records: &RetainedShards) {
+        self.retained = RetainedJobs::next(previous, self, records);
+        retained::restart_timeouts(self);
+    }
+
     /// Derives the errors from the figures and from the `reports` of the shards' owners.
     pub(super) fn find_problems(
         &mut self,
@@ -463,6 +488,13 @@ impl Sample {
         reports: &BTreeMap<u32, ShardReport>,
         settings: &LagSettings,
     ) {
+        let group = &self.group;
+        let unpaused = self
+            .shards
+            .iter()
+            .filter(|(index, _)| group.read_set.contains(*index) && !group.paused.contains(*index));
+        let ages = unpaused.map(|(index, state)| retained::waiting_age_ms(self, *index, state));
+        self.oldest_unpaused_age_ms = ages.max().unwrap_or(0);
         reports::apply(self, reports);
         self.drains = drains::find(key, self, previous, settings.stall_timeout);
         self.problems = problems::find(key, self, settings.stall_timeout);

@@ -60,7 +60,7 @@ pub(super) struct Throughput {
 #[derive(Clone, Debug)]
 pub(super) struct Head {
     pub(super) pending_id: Option<EntryId>,
-    next_id: Option<EntryId>,
+    pub(super) next_id: Option<EntryId>,
     /// When a sample first showed this message as the oldest.
     pub(super) since: Instant,
     /// Whether later messages were acknowledged since then.

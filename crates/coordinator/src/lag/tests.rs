@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use rsc_actors::storage::retained::RetainedShards;
 use rsc_protocol::lag::Rate;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::{KeyReport, KeyState, QueuedMessage, ShardReport};
 use rsc_protocol::problems::ProblemKind::{self, MessageStuck, Stalled, Trimmed};
+use rsc_protocol::retained::RetainedKeys;
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{CounterScope, GroupSample, ShardSample, StreamSample};
 use tokio::time::Instant;
@@ -69,6 +71,17 @@ fn sample_reporting<const N: usize>(
     reports: impl Fn(u64) -> BTreeMap<u32, ShardReport>,
     script: impl Fn(u64) -> [GroupSample; N],
 ) -> Sample {
+    sample_retaining(group, rounds, wait, reports, |_| RetainedShards::new(), script)
+}
+
+fn sample_retaining<const N: usize>(
+    group: SampledGroup,
+    rounds: u64,
+    wait: impl Fn(u64) -> Wait,
+    reports: impl Fn(u64) -> BTreeMap<u32, ShardReport>,
+    retained: impl Fn(u64) -> RetainedShards,
+    script: impl Fn(u64) -> [GroupSample; N],
+) -> Sample {
     let settings = LagSettings::default();
     let key = GroupKey::new("orders", "g").unwrap();
     let started = Instant::now();
@@ -99,6 +112,7 @@ fn sample_reporting<const N: usize>(
             Readings { at: now, shards: &samples, coordinated: &[], wait: wait(round), dead_letters: None },
             &settings,
         );
+        next.add_retained(sample.as_ref(), &retained(round));
         next.find_problems(sample.as_ref(), &key, &reports(round), &settings);
         sample = Some(next);
     }
@@ -335,4 +349,34 @@ fn raises_a_lower_bound_only_if_the_error_of_the_redis_counters_is_known() {
     };
     assert_eq!(run(Some(7)), (900, Some(Rate(10.0))));
     assert_eq!(run(None), (100, None));
+}
+
+/// Returns the last round's problems, if member `m` retains message 5 of shard 0 before round `until`.
+fn problems_retaining(group: SampledGroup, rounds: u64, until: u64) -> Vec<(ProblemKind, String)> {
+    let json = br#"{"r": {"keyHash": 1, "ids": ["5-0"], "memberId": "m", "leaseMs": 1, "stamp": ""}}"#;
+    let retained =
+        |round| (round < until).then(|| (0, Arc::new(RetainedKeys::decode(json)))).into_iter().collect();
+    let script = |_| [at(5, &[5])];
+    kinds(&sample_retaining(group, rounds, |_| Wait::default(), |_| BTreeMap::new(), retained, script))
+}
+
+#[test]
+fn retained_job_explains_a_wait_until_it_ends_or_takes_too_long() {
+    let group = || SampledGroup::owned_by("m", 1);
+    assert_eq!(problems_retaining(group(), 60, u64::MAX), []);
+    assert_eq!(problems_retaining(group(), 80, u64::MAX), on(Stalled, "0"));
+    assert_eq!(problems_retaining(group(), 24, 20), [], "the next attempt has its own timeout");
+    assert_eq!(problems_retaining(group(), 40, 20), on(Stalled, "0"));
+}
+
+#[test]
+fn seek_is_not_stalled_by_a_retained_job() {
+    let seeking = || {
+        let mut group = SampledGroup::owned_by("m", 1);
+        group.paused = group.read_set.clone();
+        group.seek = Some(("s".to_owned(), group.read_set.clone()));
+        group
+    };
+    assert_eq!(problems_retaining(seeking(), 40, u64::MAX), []);
+    assert_eq!(problems_retaining(seeking(), 40, 0), on(Stalled, "0"));
 }

@@ -13,6 +13,7 @@ use rsc_protocol::{GroupKey, pluralize};
 use tokio::time::Instant;
 
 use super::history::History;
+use super::retained::waiting_age_ms;
 use super::sampler::{Entry, Sample, Sampler};
 use crate::stream::shell_arguments;
 
@@ -148,7 +149,7 @@ fn behind(sample: &Sample, timeout: Duration) -> Option<Problem> {
     let late = sample.shards.iter().filter(|(index, state)| {
         group.read_set.contains(*index)
             && !group.paused.contains(*index)
-            && state.backlog.is_some_and(|backlog| is_late(backlog.oldest_unacked_age_ms, timeout))
+            && is_late(waiting_age_ms(sample, *index, state), timeout)
     });
     let shards: ShardSet = late.map(|(index, _)| *index).collect();
     if shards.is_empty() {

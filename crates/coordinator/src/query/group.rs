@@ -5,8 +5,9 @@ use std::time::Duration;
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::runtime::time::{duration_between, millis};
 use rsc_actors::storage::catalog::{Catalog, Presence};
+use rsc_actors::storage::retained::{self, RetainedShards};
 use rsc_actors::{ActorStatus, unhealthy_response, version_poll_interval};
-use rsc_core::Group;
+use rsc_core::{Group, ShardSet};
 use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::monitoring::{EntryId, HistoryEntry};
 use rsc_protocol::{GroupKey, Timestamp};
@@ -35,6 +36,18 @@ pub struct GroupSnapshot {
     pub blocked: Option<CoordinatorError>,
     /// Another instance served the group last. Its grace period is not known here.
     pub is_served_by_other_instance: bool,
+    /// The retained keys, as this instance last read them. See [`Queries::verified_snapshot`].
+    pub retained: RetainedShards,
+    /// The paused shards whose retained keys could not be read.
+    pub unverified: ShardSet,
+}
+
+impl GroupSnapshot {
+    /// Describes the retained jobs in `shards`, if there are any.
+    #[must_use]
+    pub fn describe_retained(&self, shards: &ShardSet) -> Option<String> {
+        retained::describe(&self.retained, shards)
+    }
 }
 
 /// A group's summary and the metadata behind it.
@@ -83,6 +96,24 @@ impl Queries {
         }
     }
 
+    /// Like [`Self::snapshot`], and then reads the retained keys of the paused shards without an owner.
+    ///
+    /// # Errors
+    /// Same as [`Self::metadata`].
+    pub async fn verified_snapshot(&self, group: &GroupKey) -> Result<GroupSnapshot> {
+        let mut snapshot = self.snapshot(group).await?;
+        let owned = snapshot.group.owners().into_keys().collect();
+        let released = snapshot.group.paused_shards().minus(&owned);
+        match retained::poll_all(&self.storage, group, &released).await {
+            Ok(retained) => snapshot.retained = retained,
+            Err(error) => {
+                tracing::debug!(%group, %error, "failed to read retained keys");
+                snapshot.unverified = released;
+            }
+        }
+        Ok(snapshot)
+    }
+
     /// Adds the context to metadata that was read at about `now`.
     pub(super) fn snapshot_of(
         &self,
@@ -97,7 +128,15 @@ impl Queries {
         let read_at = if is_blocked { group.updated_at } else { now.max(group.updated_at) };
         let (expiry_suspended_until, is_served_by_other_instance) =
             expiry_status(&self.catalog, &group, read_at);
-        GroupSnapshot { group, read_at, expiry_suspended_until, is_served_by_other_instance, blocked }
+        GroupSnapshot {
+            retained: self.storage.retained.of(&group.key),
+            unverified: ShardSet::new(),
+            group,
+            read_at,
+            expiry_suspended_until,
+            is_served_by_other_instance,
+            blocked,
+        }
     }
 
     /// Summarizes a group. Missing or corrupt metadata is reported as an unhealthy group.

@@ -1,4 +1,6 @@
-//! Read-only queries. They go directly to the store and never lock or write.
+//! Read-only queries. They go directly to the store and never lock.
+//!
+//! They write nothing, except that reading the record of a retained key removes it if it has expired.
 
 pub(crate) mod group;
 pub(crate) mod health;

@@ -2,15 +2,18 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use moka::future::Cache;
+use rsc_actors::storage::{Storage, retained};
 use rsc_core::Group;
 use rsc_protocol::envelope;
 use rsc_protocol::hash::key_hash;
 use rsc_protocol::monitoring::{EntryId, FieldText};
 use rsc_protocol::pending::{KeyReport, KeyState, PendingKey, PendingResponse, shorten_key};
+use rsc_protocol::retained::RetainedKeys;
 use rsc_store::{MessageRange, MessageStore, ShardPending, StoreError};
 
 /// Number of shards read concurrently.
@@ -60,8 +63,9 @@ impl MessageKeys {
     }
 }
 
-/// Combines the reports and the pending entries of the shards that `group` reads.
+/// Combines the reports, retained keys and pending entries of the shards that `group` reads.
 pub(super) async fn list(
+    storage: &Storage,
     messages: &dyn MessageStore,
     message_keys: &MessageKeys,
     group: &Group,
@@ -71,7 +75,7 @@ pub(super) async fn list(
     let shards: Vec<(u32, Option<String>)> =
         group.read_set().iter().map(|shard| (shard, owner_of(shard))).collect();
     let mut shards = stream::iter(shards)
-        .map(|(shard, owner)| list_shard(messages, group, shard, owner))
+        .map(|(shard, owner)| list_shard(storage, messages, group, shard, owner))
         .buffer_unordered(MAX_IN_FLIGHT);
     let mut all = PendingResponse::default();
     while let Some(shard) = shards.try_next().await? {
@@ -110,6 +114,7 @@ fn keep_most_important(rows: &mut Vec<PendingKey>) {
 }
 
 async fn list_shard(
+    storage: &Storage,
     messages: &dyn MessageStore,
     group: &Group,
     shard: u32,
@@ -120,7 +125,10 @@ async fn list_shard(
     let report = report.unwrap_or_default();
     let is_current = owner.as_deref().is_some_and(|owner| report.is_from(owner, group.instance_id_of(owner)));
     let reported: BTreeMap<EntryId, KeyReport> = report.keys.into_iter().map(|row| (row.id, row)).collect();
-    let unchecked: Vec<EntryId> = reported.keys().filter(|id| !entries.contains_key(id)).copied().collect();
+    let retained = if count > 0 { retained::poll(storage, &group.key, shard).await? } else { Arc::default() };
+    let jobs = oldest_jobs(&retained);
+    let unchecked: Vec<EntryId> =
+        reported.keys().chain(jobs.keys()).filter(|id| !entries.contains_key(id)).copied().collect();
     if !unchecked.is_empty() {
         entries.extend(messages.pending(&group.key, shard, &unchecked).await?.entries);
     }
@@ -140,22 +148,47 @@ async fn list_shard(
         is_held: false,
         retained_by: None,
     };
-    if !is_current {
-        let keys = entries.iter().map(|(id, entry)| from_redis(*id, entry.deliveries)).collect();
-        return Ok(PendingResponse { pending: count, blocked_keys: 0, keys });
-    }
-    // A busy key has usually moved on to another message since the report.
-    let is_valid = |row: &&KeyReport| row.state == KeyState::Busy || entries.contains_key(&row.id);
-    let keys: Vec<PendingKey> = reported
-        .values()
-        .filter(is_valid)
-        .map(|row| PendingKey {
+    let mut keys: Vec<PendingKey> = if is_current {
+        // A busy key has usually moved on to another message since the report.
+        let is_valid = |row: &&KeyReport| row.state == KeyState::Busy || entries.contains_key(&row.id);
+        let from_report = |row: &KeyReport| PendingKey {
             state: row.state,
             queue_length: Some(row.queue_length),
             ..from_redis(row.id, row.attempts)
-        })
+        };
+        reported.values().filter(is_valid).map(from_report).collect()
+    } else {
+        entries.iter().map(|(id, entry)| from_redis(*id, entry.deliveries)).collect()
+    };
+    let mut blocked_keys = 0;
+    if is_current {
+        let finished = (reported.len() - keys.len()) as u64;
+        blocked_keys = report.blocked_keys.saturating_sub(finished).min(count);
+    }
+
+    // The records know better than any report, which may be older than they are.
+    keys.retain(|row| retained.find(row.id).is_none());
+    let mut running = 0;
+    for (id, member_id) in jobs {
+        let Some(entry) = entries.get(&id) else { continue };
+        let row = reported.get(&id).filter(|_| is_current);
+        running += 1;
+        keys.push(PendingKey {
+            state: KeyState::Running,
+            queue_length: row.map(|row| row.queue_length),
+            retained_by: Some(member_id.to_owned()),
+            ..from_redis(id, row.map_or(entry.deliveries, |row| row.attempts).max(1))
+        });
+    }
+    Ok(PendingResponse { pending: count, blocked_keys: blocked_keys.max(running), keys })
+}
+
+/// Returns the first message and the member of as many retained keys as a response can list.
+fn oldest_jobs(retained: &RetainedKeys) -> BTreeMap<EntryId, &str> {
+    let jobs: BTreeMap<EntryId, &str> = retained
+        .0
+        .values()
+        .filter_map(|record| Some((*record.ids.first()?, record.member_id.as_str())))
         .collect();
-    let finished = (reported.len() - keys.len()) as u64;
-    let blocked_keys = report.blocked_keys.saturating_sub(finished).min(count);
-    Ok(PendingResponse { pending: count, blocked_keys, keys })
+    jobs.into_iter().take(MAX_ROWS).collect()
 }

@@ -171,7 +171,8 @@ impl StreamReader {
     pub async fn pending(&self, key: &GroupKey) -> Result<PendingResponse> {
         let messages = self.storage.messages()?;
         let group = load_group(&self.catalog, key).await?;
-        let fetch = self.limited("pending", key, pending::list(messages, &self.message_keys, &group));
+        let fetch =
+            self.limited("pending", key, pending::list(&self.storage, messages, &self.message_keys, &group));
         let found = self.pending.try_get_with((key.clone(), group.metadata_version), fetch).await;
         found.map(Arc::unwrap_or_clone).map_err(Arc::unwrap_or_clone)
     }

@@ -11,6 +11,7 @@ use rsc_protocol::instance::StoreType;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::pending::ShardReport;
+use rsc_protocol::retained::{ExpiredRecord, RetainedKeys};
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{
     AccessCheck, AcknowledgedRange, Appended, CountRange, CursorMove, Cursors, DrainStatus, Fences,
@@ -462,6 +463,8 @@ intercepted! {
     PendingMessages, inner_messages,
     fn pending(group: &GroupKey, shard: u32, ids: &[EntryId]) -> Result<ShardPending, StoreError>;
     fn blocked(group: &GroupKey, shard: u32) -> Result<Option<ShardReport>, StoreError>;
+    fn retained(group: &GroupKey, shard: u32) -> Result<RetainedKeys, StoreError>;
+    fn remove_expired(group: &GroupKey, shard: u32, expired: &[ExpiredRecord]) -> Result<RetainedKeys, StoreError>;
     fn add_dead_letter(key: &str, fields: NewMessage) -> Result<EntryId, StoreError>;
     fn skip(group: &GroupKey, shard: u32, id: EntryId, step: SkipStep) -> Result<SkipOutcome, StoreError>;
 }

@@ -74,12 +74,14 @@ impl Group {
     #[must_use]
     pub fn ready_seek(&self) -> Option<&Seek> {
         let has_moved = |seek: &Seek| seek.moved_at.is_some() && !self.is_correcting();
-        self.controls.seek.as_ref().filter(|seek| has_moved(seek) || self.are_free(&seek.shards()))
+        self.controls.seek.as_ref().filter(|seek| has_moved(seek) || self.are_released(&seek.shards()))
     }
 
     /// Returns whether it is certain that no client is reading any of `shards`.
+    ///
+    /// A former owner may still run the handlers of retained keys, which the metadata does not show.
     #[must_use]
-    pub fn are_free(&self, shards: &ShardSet) -> bool {
+    pub fn are_released(&self, shards: &ShardSet) -> bool {
         !self.is_correcting() && self.grants_from.is_none() && self.shards_in_use(shards).is_empty()
     }
 }

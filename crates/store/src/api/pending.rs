@@ -6,6 +6,7 @@ use async_trait::async_trait;
 use rsc_protocol::GroupKey;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::ShardReport;
+use rsc_protocol::retained::{ExpiredRecord, RetainedKeys};
 
 use crate::api::stream_data::NewMessage;
 use crate::api::types::StoreError;
@@ -27,6 +28,19 @@ pub trait PendingMessages: Send + Sync + 'static {
     ///
     /// The author may be a former owner, and the messages may no longer be pending.
     async fn blocked(&self, group: &GroupKey, shard: u32) -> Result<Option<ShardReport>, StoreError>;
+
+    /// Reads the records of the shard's retained keys. A field above 8 MiB is an error.
+    async fn retained(&self, group: &GroupKey, shard: u32) -> Result<RetainedKeys, StoreError>;
+
+    /// Removes the `expired` records whose stamp is unchanged, and returns all others.
+    ///
+    /// Fails if the shard lacks the consumer group.
+    async fn remove_expired(
+        &self,
+        group: &GroupKey,
+        shard: u32,
+        expired: &[ExpiredRecord],
+    ) -> Result<RetainedKeys, StoreError>;
 
     /// Appends a dead letter to the stream at `key`, and returns its ID.
     async fn add_dead_letter(&self, key: &str, fields: NewMessage) -> Result<EntryId, StoreError>;

@@ -1,14 +1,16 @@
-//! Runs `pending.lua`, `blocked.lua` and `skip.lua`, and stores dead letters (protocol: "Blocked keys").
+//! Reads pending messages, reports and retained keys, and skips messages (protocol: "Blocked keys").
 
 use async_trait::async_trait;
 use rsc_protocol::GroupKey;
 use rsc_protocol::keys::{fence_key, shard_key};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::{MAX_FAILURES_BYTES, MAX_REPORT_BYTES, ShardReport, parse_skips};
+use rsc_protocol::retained::{ExpiredRecord, RetainedKeys};
 use rsc_redis::ConnectionRole;
 use tokio::time::Instant;
 
 use super::RedisStore;
+use super::fences::damaged_fence;
 use super::reply::{bytes, list, number, optional, parse_id, row, text, unexpected};
 use super::scripts::SCRIPTS;
 use crate::api::pending::{PendingEntry, PendingMessages, ShardPending, SkipOutcome, SkipStep};
@@ -52,6 +54,29 @@ impl PendingMessages for RedisStore {
         let Some(mut report) = ShardReport::decode(&bytes(report)?) else { return Ok(None) };
         report.add_failures(&bytes(failures)?);
         Ok(Some(report))
+    }
+
+    async fn retained(&self, group: &GroupKey, shard: u32) -> Result<RetainedKeys, StoreError> {
+        let fence = fence_key(group.stream_prefix(), shard);
+        let reply = self.run_bulk(&SCRIPTS.retained_keys, &[&fence], &[group.consumer_group()]).await?;
+        let json = optional(reply, bytes)?.ok_or_else(|| damaged_fence(&fence))?;
+        Ok(RetainedKeys::decode(&json))
+    }
+
+    async fn remove_expired(
+        &self,
+        group: &GroupKey,
+        shard: u32,
+        expired: &[ExpiredRecord],
+    ) -> Result<RetainedKeys, StoreError> {
+        let key = shard_key(group.stream_prefix(), shard);
+        let fence = fence_key(group.stream_prefix(), shard);
+        let mut arguments = vec![group.consumer_group()];
+        for ExpiredRecord { record_id, stamp } in expired {
+            arguments.extend([record_id.as_str(), stamp.as_str()]);
+        }
+        let reply = self.run_bulk(&SCRIPTS.poll_retained, &[&key, &fence], &arguments).await?;
+        Ok(RetainedKeys::decode(&bytes(reply)?))
     }
 
     async fn add_dead_letter(&self, key: &str, fields: NewMessage) -> Result<EntryId, StoreError> {

@@ -7,6 +7,7 @@ use std::sync::LazyLock;
 use rsc_protocol::lag::ENTRIES_READ_LUA;
 use rsc_protocol::ordering::{PUBLISH_LUA, RAISE_FENCE_LUA};
 use rsc_protocol::pending::SKIPS_LUA;
+use rsc_protocol::retained::POLL_RETAINED_LUA;
 
 #[derive(Debug)]
 pub(super) struct Script {
@@ -71,6 +72,8 @@ scripts! {
     pending: [SKIPS_LUA, lua!("groups", "drain", "pending")].concat().leak(),
     blocked: lua!("blocked"),
     skip: [SKIPS_LUA, lua!("skip")].concat().leak(),
+    retained_keys: lua!("retained_keys"),
+    poll_retained: POLL_RETAINED_LUA,
     publish: PUBLISH_LUA,
     shard_time: lua!("common", "shard_time"),
     view: [ENTRIES_READ_LUA, lua!("common", "groups", "drain", "large", "measure", "view")].concat().leak(),

@@ -134,7 +134,14 @@ async fn does_not_copy_a_large_message_at_rest() {
 async fn destroying_a_group_removes_only_its_fields_from_the_fence() {
     let (server, store) = shard(1);
     server.exec(&["XGROUP", "CREATE", KEY, "billing", "0"]);
-    for field in ["owner:billing", "report:billing", "failures:billing", "skip:billing", "skip:mail"] {
+    for field in [
+        "owner:billing",
+        "report:billing",
+        "failures:billing",
+        "skip:billing",
+        "retained:billing",
+        "skip:mail",
+    ] {
         server.exec(&["HSET", FENCE, field, "x"]);
     }
     assert!(store.destroy_group(KEY, FENCE, "billing", Timestamp::MAX).await.unwrap());

@@ -5,10 +5,13 @@ use std::time::Duration;
 use clap::Args;
 use reqwest::Method;
 use rsc_protocol::controls::{ControlsResponse, Position, Seek, SeekImpact};
+use rsc_protocol::diagnostics::{Assignments, ShardState};
 use rsc_protocol::pluralize;
+use rsc_protocol::problems::ProblemKind;
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
-use crate::admin::api::client::{Client, ResponseBody};
+use crate::admin::api::client::{Client, ResponseBody, monitoring_path};
 use crate::admin::args::{ChangeArguments, CommonArguments, GroupArguments};
 use crate::admin::error::{CommandError, CommandResult};
 use crate::admin::output::format::{at_least, escaped};
@@ -17,6 +20,8 @@ use crate::admin::prompt::confirm;
 use crate::admin::times::{parse_millis, parse_position};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How often a waiting command looks for a retained job, which reads every shard of the seek.
+const EXPLAIN_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ControlArguments {
@@ -229,7 +234,7 @@ pub(crate) async fn seek(client: &Client, screen: &Screen, arguments: &SeekArgum
         return Ok(());
     }
     let Some(started) = &response.value.controls.seek else { return Ok(()) };
-    wait_for_seek(client, arguments, started).await?;
+    wait_for_seek(client, screen, arguments, started).await?;
     if screen.is_json() {
         return Ok(());
     }
@@ -237,7 +242,13 @@ pub(crate) async fn seek(client: &Client, screen: &Screen, arguments: &SeekArgum
 }
 
 /// Waits until the group no longer has the seek `started`. Fails if another caller cancels it.
-async fn wait_for_seek(client: &Client, arguments: &SeekArguments, started: &Seek) -> CommandResult {
+async fn wait_for_seek(
+    client: &Client,
+    screen: &Screen,
+    arguments: &SeekArguments,
+    started: &Seek,
+) -> CommandResult {
+    let mut explain_at = (!screen.is_json()).then(|| Instant::now() + EXPLAIN_INTERVAL);
     loop {
         let current: ControlsResponse = client
             .fetch(&arguments.control.path("settings"))
@@ -249,6 +260,26 @@ async fn wait_for_seek(client: &Client, arguments: &SeekArguments, started: &See
         if seek.cancelled && !arguments.cancel {
             return Err(CommandError::failed("the seek was cancelled; some cursors may have moved"));
         }
+        if seek.moved_at.is_none() && explain_at.is_some_and(|at| at <= Instant::now()) {
+            explain_at = Some(Instant::now() + EXPLAIN_INTERVAL);
+            if let Some(reason) = describe_retained_wait(client, &arguments.control.group, &seek).await {
+                screen.print(&escaped(&reason))?;
+                explain_at = None;
+            }
+        }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Returns the coordinator's description of the seek, if the seek waits for a retained job.
+async fn describe_retained_wait(client: &Client, group: &GroupArguments, seek: &Seek) -> Option<String> {
+    let path = monitoring_path(&group.stream, &group.group, &["assignments"]);
+    let Assignments { shards, problems, .. } = client.fetch(&path).await.ok()?;
+    let is_retained = shards.iter().any(|shard| {
+        shard.state == ShardState::Draining
+            && shard.held_by.is_some()
+            && seek.cursors.contains_key(&shard.shard_index)
+    });
+    let problem = problems.into_iter().find(|problem| problem.kind == ProblemKind::Seeking)?;
+    is_retained.then_some(problem.message)
 }

@@ -202,7 +202,9 @@ impl GroupDetails {
             Some(Severity::Info) | None => "",
         };
         let all_shards = &self.assignments.shards;
-        let paused = all_shards.iter().filter(|shard| shard.state == ShardState::Paused).count();
+        // In a stable group, a shard drains only while its pause waits for a retained job.
+        let is_paused = |shard: &&ShardRow| matches!(shard.state, ShardState::Paused | ShardState::Draining);
+        let paused = all_shards.iter().filter(is_paused).count();
         let members = pluralize(live_members, "member");
         let verb = if live_members == 1 { "reads" } else { "read" };
         let shards = pluralize((all_shards.len() - paused) as u64, "shard");

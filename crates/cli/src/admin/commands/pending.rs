@@ -61,13 +61,19 @@ pub(crate) async fn pending(client: &Client, screen: &Screen, arguments: &Pendin
     if keys.iter().any(|row| row.state == KeyState::Unknown) {
         summary += "; UNKNOWN marks the oldest messages of shards that no consumer reports on";
     }
+    if keys.iter().any(|row| row.retained_by.is_some()) {
+        summary += "; a retained job finishes in its shard's former owner";
+    }
     screen.print(&summary)?;
     let flags = format!("--shard {} --id {}", first.shard_index, first.id);
     screen.print(&format!(
         "to see the first message: {}",
         shell_command("pending", &[stream, group], &flags)
     ))?;
-    if first.is_skipped || matches!(first.state, KeyState::Busy | KeyState::Held) {
+    if first.is_skipped
+        || first.retained_by.is_some()
+        || matches!(first.state, KeyState::Busy | KeyState::Held)
+    {
         return Ok(());
     }
     let skip = shell_command("skip", &[stream, group], &format!("{flags} --reason TEXT"));
@@ -93,9 +99,17 @@ fn fields_of(row: &PendingKey) -> [Field; 9] {
         field(duration(i64::try_from(row.age_ms).unwrap_or(i64::MAX))),
         plain(row.attempts),
         or_unknown(row.queue_length),
-        or_none(row.owner.as_ref()),
+        owner_field(row),
         or_none(row.last_error.as_ref()),
     ]
+}
+
+fn owner_field(row: &PendingKey) -> Field {
+    match (&row.owner, &row.retained_by) {
+        (Some(owner), Some(former)) => field(format!("{owner}, retained by {former}")),
+        (None, Some(former)) => field(format!("retained by {former}")),
+        (owner, None) => or_none(owner.as_ref()),
+    }
 }
 
 fn state_field(row: &PendingKey) -> Field {

@@ -323,7 +323,10 @@ fn waits_for(shard: &ShardRow, problems: &[Problem]) -> Option<String> {
         ShardState::Unowned => "a member".to_owned(),
         ShardState::Paused if problems.iter().any(is_seek) => "seek".to_owned(),
         ShardState::Paused => "resume".to_owned(),
-        ShardState::Draining => "release".to_owned(),
+        ShardState::Draining => match &shard.held_by {
+            Some(member) => format!("retained job of {member}"),
+            None => "release".to_owned(),
+        },
         ShardState::Held => format!("shard hold for {}", shard.held_by.as_ref()?),
         ShardState::Pending => "heartbeat".to_owned(),
     })

@@ -15,6 +15,7 @@ end
 -- fenced, because an empty field does not name it. A damaged fence has no fields.
 if redis.call('TYPE', KEYS[2]).ok == 'hash' then
   local group = ARGV[1]
-  redis.call('HDEL', KEYS[2], 'owner:' .. group, 'report:' .. group, 'failures:' .. group, 'skip:' .. group)
+  redis.call('HDEL', KEYS[2], 'owner:' .. group, 'report:' .. group, 'failures:' .. group, 'skip:' .. group,
+    'retained:' .. group)
 end
 return 1

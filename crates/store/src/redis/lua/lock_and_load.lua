@@ -19,7 +19,7 @@ local function written_since(metadata, live_revision, write_id)
     names[i] = name
   end
   for i = first + 1, last do
-    -- HGET is not among the coordinator's ACL permissions.
+    -- HGET is not among the ACL permissions for this key.
     local entry = redis.call('HMGET', metadata, string.format('write:%d', i % CHANGELOG_SIZE))[1]
     local entry_id, previous_id, rest = string.match(entry or '', '^([^\n]+)\n([^\n]*)(.*)$')
     if previous_id ~= write_id then

@@ -205,6 +205,7 @@ fn shard_probes(stream_prefix: &str) -> Vec<(&'static str, String, Cmd)> {
         on_shard("XGROUP|SETID", &["", "x"]),
         on_shard("XGROUP|DESTROY", &[&unused]),
         call("HGETALL", &fence, &[&unused_fence]),
+        on_fence("HGET", &[&unused]),
         on_fence("HMGET", &[&unused]),
         on_fence("HSET", &["", "", ""]),
         on_fence("HDEL", &[""]),

@@ -10,7 +10,7 @@ use crate::api::types::{MissingCommands, StoreError};
 use crate::redis::RedisStore;
 
 /// The commands that the coordinator requires, including those called from its scripts.
-pub const REQUIRED_COMMANDS: [&str; 30] = [
+pub const REQUIRED_COMMANDS: [&str; 31] = [
     "EVALSHA",
     "EVAL",
     "TIME",
@@ -21,6 +21,7 @@ pub const REQUIRED_COMMANDS: [&str; 30] = [
     "PTTL",
     "PEXPIRE",
     "PERSIST",
+    "HGET",
     "HGETALL",
     "HMGET",
     "HSTRLEN",

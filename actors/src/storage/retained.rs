@@ -1,0 +1,152 @@
+//! Finds the handlers that still run in a shard's former owner (protocol: "Retained keys").
+//!
+//! A record expires once one process has seen its stamp unchanged for a lease. That is longer than a
+//! request lasts, so all readers of this process share what they have seen. A restart only begins the
+//! wait again.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use parking_lot::Mutex;
+use rsc_core::{Group, ShardSet};
+use rsc_protocol::retained::{ExpiredRecord, ExpiryWatch, RetainedKeys};
+use rsc_protocol::{GroupKey, pluralize};
+use rsc_store::StoreError;
+use tokio::time::Instant;
+
+use super::Storage;
+use crate::runtime::timeout::report_progress;
+
+const MAX_CONCURRENT_READS: usize = 32;
+/// Bounds the memory for groups that are deleted, or no longer read, while they have records.
+const FORGET_AFTER: Duration = Duration::from_secs(3_600);
+
+/// The records of the shards that have any.
+pub type RetainedShards = BTreeMap<u32, Arc<RetainedKeys>>;
+
+/// The records that this process has last seen.
+pub struct SeenRecords {
+    origin: Instant,
+    groups: Mutex<HashMap<GroupKey, SeenGroup>>,
+}
+
+#[derive(Default)]
+struct SeenGroup {
+    seen_at: Duration,
+    shards: BTreeMap<u32, SeenShard>,
+}
+
+#[derive(Default)]
+struct SeenShard {
+    records: Arc<RetainedKeys>,
+    expiry: ExpiryWatch,
+}
+
+impl SeenRecords {
+    pub(crate) fn new() -> Self {
+        SeenRecords { origin: Instant::now(), groups: Mutex::default() }
+    }
+
+    /// Returns a group's records as they were last read.
+    #[must_use]
+    pub fn of(&self, group: &GroupKey) -> RetainedShards {
+        let groups = self.groups.lock();
+        let shards = groups.get(group).into_iter().flat_map(|seen| &seen.shards);
+        shards.map(|(shard, seen)| (*shard, Arc::clone(&seen.records))).collect()
+    }
+
+    /// Notes the records in a reply, and returns those that have expired.
+    fn observe(&self, group: &GroupKey, shard: u32, records: &Arc<RetainedKeys>) -> Vec<ExpiredRecord> {
+        let now = self.origin.elapsed();
+        let mut groups = self.groups.lock();
+        if records.is_empty() {
+            if let Some(seen) = groups.get_mut(group) {
+                seen.shards.remove(&shard);
+            }
+            return Vec::new();
+        }
+        groups.retain(|_, seen| now.saturating_sub(seen.seen_at) < FORGET_AFTER);
+        let seen = groups.entry(group.clone()).or_default();
+        seen.seen_at = now;
+        let seen = seen.shards.entry(shard).or_default();
+        seen.records = Arc::clone(records);
+        seen.expiry.observe(records, now);
+        seen.expiry.expired(now)
+    }
+}
+
+/// Returns whether it is certain that no handler runs for any of `shards` (protocol: "Free shards").
+///
+/// An owner stores its records before it releases a shard, so they must be read after `group`.
+///
+/// # Errors
+/// Fails if the records cannot be read.
+pub async fn are_free(storage: &Storage, group: &Group, shards: &ShardSet) -> Result<bool, StoreError> {
+    Ok(group.are_released(shards) && poll_all(storage, &group.key, shards).await?.is_empty())
+}
+
+/// Like [`poll`], for several shards.
+///
+/// # Errors
+/// Fails as soon as one shard cannot be read.
+pub async fn poll_all(
+    storage: &Storage,
+    group: &GroupKey,
+    shards: &ShardSet,
+) -> Result<RetainedShards, StoreError> {
+    let shards: Vec<u32> = shards.iter().collect();
+    let poll_one = |shard| async move {
+        let records = poll(storage, group, shard).await?;
+        Ok((!records.is_empty()).then_some((shard, records)))
+    };
+    let polls = stream::iter(shards).map(poll_one).buffer_unordered(MAX_CONCURRENT_READS);
+    polls.try_filter_map(|found| std::future::ready(Ok(found))).try_collect().await
+}
+
+/// Reads a shard's records, and removes those that have expired.
+///
+/// # Errors
+/// Fails if they cannot be read. A record that cannot be removed is returned like any other.
+pub async fn poll(storage: &Storage, group: &GroupKey, shard: u32) -> Result<Arc<RetainedKeys>, StoreError> {
+    let Some(messages) = storage.store.message_store() else { return Ok(Arc::default()) };
+    let records = Arc::new(messages.retained(group, shard).await?);
+    report_progress();
+    let expired = storage.retained.observe(group, shard, &records);
+    if expired.is_empty() {
+        return Ok(records);
+    }
+    match messages.remove_expired(group, shard, &expired).await {
+        Ok(remaining) => {
+            tracing::info!(%group, shard, keys = expired.len(), "retained keys were not renewed in time");
+            let remaining = Arc::new(remaining);
+            storage.retained.observe(group, shard, &remaining);
+            Ok(remaining)
+        }
+        Err(error) => {
+            tracing::warn!(%group, shard, %error, "failed to remove expired retained keys");
+            Ok(records)
+        }
+    }
+}
+
+/// Describes the jobs, as in `2 retained jobs of member "a" in shards 0-1`. Returns `None` if there are none.
+#[must_use]
+pub fn describe(retained: &RetainedShards, shards: &ShardSet) -> Option<String> {
+    let mut jobs = 0;
+    let mut members = BTreeSet::new();
+    let mut occupied = ShardSet::new();
+    for (shard, records) in retained.iter().filter(|(shard, _)| shards.contains(**shard)) {
+        jobs += records.0.len() as u64;
+        members.extend(records.0.values().map(|record| &record.member_id));
+        occupied.insert(*shard);
+    }
+    let first = members.first()?;
+    let others = match members.len() as u64 - 1 {
+        0 => String::new(),
+        count => format!(" and {}", pluralize(count, "other")),
+    };
+    let jobs = pluralize(jobs, "retained job");
+    Some(format!("{jobs} of member {first:?}{others} in {}", occupied.describe()))
+}
