@@ -143,6 +143,9 @@ impl fmt::Debug for Deadlines<'_> {
 pub trait MasterResolver: fmt::Debug + fmt::Display + Send + Sync {
     /// Returns the master's address, or fails within a limited time.
     fn resolve(&self) -> BoxFuture<'_, Result<Address, RedisClientError>>;
+
+    /// Counts the master's replicas that are not known to be down, or fails within a limited time.
+    fn running_replicas(&self) -> BoxFuture<'_, Result<usize, RedisClientError>>;
 }
 
 /// The server to connect to.
@@ -246,6 +249,15 @@ impl Connection {
 
     pub(crate) fn name_style(&self) -> SettingNameStyle {
         self.dialer.name_style
+    }
+
+    pub(crate) fn connect_timeout(&self) -> Duration {
+        self.dialer.connect_timeout
+    }
+
+    /// Returns how often the connection has been opened.
+    pub(crate) fn generation(&self) -> u64 {
+        self.inner.lock().generation
     }
 
     /// Opens the connection unless it is already open.

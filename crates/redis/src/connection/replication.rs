@@ -3,22 +3,31 @@
 //! `WAIT` covers the writes of its own connection and blocks that connection, so the waits of
 //! concurrent callers would add up. Each server therefore has one *round* in flight: a pipeline with
 //! the commands of all callers that were ready, followed by one `WAIT`.
+//!
+//! Behind sentinels, a round also needs every [in-sync replica](super::in_sync), and ends with `INFO`.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use redis::{Cmd, Value};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-use super::reconnect::{Connection, Deadlines, Reply};
-use crate::error::{Cause, CommandError, ErrorDetail, ReplicationError};
+use super::in_sync::MasterInfo;
+use super::reconnect::{Connection, Deadlines, Reply, Target};
+use super::replica_watch::ReplicaWatch;
+use crate::error::{Cause, CommandError, ErrorDetail, RedisClientError, ReplicationError};
+
+/// How often the in-sync replicas are refreshed between rounds.
+const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The arguments of `WAIT`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicaWait {
-    /// The number of replicas that must confirm a write. With 0, no `WAIT` is sent.
+    /// The least number of replicas that must confirm a write. With 0, no `WAIT` is sent. Otherwise a
+    /// master behind sentinels also needs every in-sync replica (protocol: "In-sync replicas").
     pub replicas: u32,
     /// How long the server waits for them.
     pub timeout: Duration,
@@ -38,7 +47,8 @@ impl ReplicaWait {
     }
 
     /// Interprets the reply to `WAIT`.
-    fn check(self, reply: Option<&Reply>) -> Result<(), ReplicationError> {
+    fn check(self, reply: Option<&Reply>, in_sync_replicas: u32) -> Result<(), ReplicationError> {
+        let required = self.replicas.max(in_sync_replicas);
         let confirmed = match reply {
             Some(Ok(Value::Int(count))) => u32::try_from(*count).unwrap_or(0),
             Some(Err(error)) if error.rules_out_wait() => {
@@ -47,8 +57,8 @@ impl ReplicaWait {
             // For example, the server became a replica while it waited.
             _ => 0,
         };
-        if confirmed < self.replicas {
-            return Err(ReplicationError::Shortfall { required: self.replicas, confirmed });
+        if confirmed < required {
+            return Err(ReplicationError::Shortfall { required, confirmed });
         }
         Ok(())
     }
@@ -94,6 +104,8 @@ impl From<Result<Vec<Reply>, CommandError>> for NodeReplies {
 pub(crate) struct Rounds {
     pub(crate) connection: Arc<Connection>,
     queue: Mutex<Queue>,
+    /// Only for a master behind sentinels. It starts with the first round.
+    watch: Option<ReplicaWatch>,
 }
 
 #[derive(Debug, Default)]
@@ -131,7 +143,11 @@ impl Request {
 
 impl Rounds {
     pub(crate) fn new(connection: Arc<Connection>) -> Self {
-        Rounds { connection, queue: Mutex::default() }
+        let watch = match connection.target() {
+            Target::Master(sentinels) => Some(ReplicaWatch::new(Arc::clone(sentinels))),
+            Target::Server(_) => None,
+        };
+        Rounds { connection, queue: Mutex::default(), watch }
     }
 
     /// Sends `commands` in the next round.
@@ -195,7 +211,7 @@ impl Rounds {
     async fn send_rounds(self: Arc<Self>) {
         while let Some(deadline) = self.latest_deadline() {
             // Connect first, so that the requests are sent right after their deadlines are checked.
-            let connected = self.connection.connect(deadline).await;
+            let connected = self.prepare(deadline).await;
             let queued = std::mem::take(&mut self.queue.lock().requests);
             let mut round = Vec::with_capacity(queued.len());
             for request in queued {
@@ -209,6 +225,37 @@ impl Rounds {
             }
             self.send_round(round).await;
         }
+    }
+
+    /// Connects, and finds out which replicas a round on this connection needs.
+    async fn prepare(self: &Arc<Self>, deadline: Instant) -> Result<(), RedisClientError> {
+        self.connection.connect(deadline).await?;
+        let Some(watch) = &self.watch else { return Ok(()) };
+        if !watch.is_started() {
+            watch.start().await;
+            self.connection.runtime().spawn(Self::refresh_between_rounds(Arc::downgrade(self)));
+        }
+        if watch.is_outdated(&self.connection) {
+            watch.refresh(&self.connection).await;
+        }
+        Ok(())
+    }
+
+    /// Lets an idle client notice a replica that joins or disappears. Runs until `rounds` is dropped.
+    // Boxed, because this future and that of `send_rounds` would otherwise be defined by each other.
+    fn refresh_between_rounds(rounds: Weak<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            loop {
+                tokio::time::sleep(REFRESH_INTERVAL).await;
+                let Some(rounds) = rounds.upgrade() else { return };
+                let Some(watch) = &rounds.watch else { return };
+                let has_sender = std::mem::replace(&mut rounds.queue.lock().has_sender, true);
+                if !has_sender {
+                    watch.refresh(&rounds.connection).await;
+                    rounds.send_rounds().await;
+                }
+            }
+        })
     }
 
     /// Returns the latest deadline in the queue. If it is empty, the sending task must end.
@@ -230,11 +277,19 @@ impl Rounds {
         let max_silence = round.iter().filter_map(|request| request.max_silence).min();
         // A connection that waits must not look like one that was dropped.
         wait.timeout = max_silence.map_or(wait.timeout, |limit| wait.timeout.min(limit / 2));
+        let sent_at = Instant::now();
+        if let Some((in_sync_replicas, limit)) = self.watch.as_ref().map(|watch| watch.plan_wait(sent_at))
+            && in_sync_replicas > wait.replicas
+        {
+            wait = ReplicaWait { replicas: in_sync_replicas, timeout: wait.timeout.min(limit) };
+        }
 
         let counts: Vec<usize> = round.iter().map(|request| request.commands.len()).collect();
         let mut commands: Vec<Cmd> =
             round.iter_mut().flat_map(|request| request.commands.drain(..)).collect();
+        let own_commands_start = commands.len();
         commands.push(wait.command());
+        commands.extend(self.watch.as_ref().map(|_| MasterInfo::command()));
         let send_budget = || round.iter().map(Request::time_to_send).min().unwrap_or_default();
         let deadlines = Deadlines::with_send_budget(&send_budget, deadline).with_max_silence(max_silence);
         let result = self.connection.pipeline(&commands, deadlines).await;
@@ -246,10 +301,16 @@ impl Rounds {
                 return;
             }
         };
-        let wait_reply = if replies.len() == commands.len() { replies.pop() } else { None };
+        let mut own_replies = replies.split_off(own_commands_start.min(replies.len())).into_iter();
+        let wait_reply = own_replies.next();
+        // `WAIT` counts any replica. One that is new to the set must not stand in for a missing one.
+        if let Some((watch, info)) = self.watch.as_ref().zip(own_replies.next()) {
+            watch.observe(info, sent_at);
+        }
+        let in_sync_replicas = self.watch.as_ref().map_or(0, ReplicaWatch::required);
         let mut replies = replies.into_iter();
         for (request, count) in round.into_iter().zip(counts) {
-            let unconfirmed = request.wait.check(wait_reply.as_ref()).err();
+            let unconfirmed = request.wait.check(wait_reply.as_ref(), in_sync_replicas).err();
             request.finish(NodeReplies { replies: Ok(replies.by_ref().take(count).collect()), unconfirmed });
         }
     }

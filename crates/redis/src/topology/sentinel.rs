@@ -4,6 +4,7 @@
 //! its side keeps naming it. A master is therefore used only while a majority of the sentinels
 //! names it, or while it has all of its replicas, so that none can have been promoted (ADR 0056).
 
+use std::collections::HashMap;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -12,25 +13,23 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
-use redis::Value;
+use redis::{Cmd, Value};
 use tokio::time::Instant;
 
 use super::votes::Votes;
 use crate::config::address::{Address, Endpoint, NodeMappings};
 use crate::connection::dial::Dialer;
+use crate::connection::in_sync::MasterInfo;
 use crate::connection::pool::Node;
 use crate::connection::reconnect::{Connection, MasterResolver, Target};
 use crate::error::{Cause, CommandError, ErrorDetail, Hint, RedisClientError, Setting};
-use crate::values::text;
+use crate::values::{text, unexpected};
 
 /// How often to poll for a failover. A replaced master accepts writes until it learns of it.
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How often to ask the sentinels how many replicas the master has.
 const REPLICA_COUNT_INTERVAL: Duration = Duration::from_secs(10);
-
-/// A replica acknowledges every second. One that is silent for longer than this may be cut off.
-const MAX_REPLICA_LAG_SECONDS: u64 = 2;
 
 /// The sentinels of one master.
 pub struct Sentinels {
@@ -85,6 +84,10 @@ impl fmt::Display for Sentinels {
 impl MasterResolver for Sentinels {
     fn resolve(&self) -> BoxFuture<'_, Result<Address, RedisClientError>> {
         Box::pin(self.master())
+    }
+
+    fn running_replicas(&self) -> BoxFuture<'_, Result<usize, RedisClientError>> {
+        Box::pin(self.count_running_replicas())
     }
 }
 
@@ -191,15 +194,32 @@ impl Sentinels {
         }
     }
 
+    /// Returns the highest count among the first majority of sentinels that reply, or among all that do.
+    async fn count_running_replicas(&self) -> Result<usize, RedisClientError> {
+        let command = self.command("REPLICAS");
+        let deadline = Instant::now() + self.query_timeout;
+        let mut pending: FuturesUnordered<_> =
+            self.connections.iter().map(|connection| connection.command(&command, deadline)).collect();
+        let mut counts = Vec::new();
+        let mut last_error = ErrorDetail::new(Cause::NoSentinel).unavailable();
+        while counts.len() * 2 <= self.connections.len()
+            && let Some(reply) = pending.next().await
+        {
+            match reply.map_err(CommandError::into_error).and_then(count_running) {
+                Ok(count) => counts.push(count),
+                Err(error) => last_error = error,
+            }
+        }
+        counts.into_iter().max().ok_or(last_error)
+    }
+
     /// Returns whether the server at `master` proves that every known replica still follows it.
     async fn has_all_replicas(&self, master: &Address) -> bool {
         let Some(expected) = *self.replica_count.lock() else { return false };
-        let mut command = redis::cmd("INFO");
-        command.arg("replication");
         let connection = self.check_connection(master);
-        let reply = connection.command(&command, Instant::now() + self.query_timeout).await;
+        let reply = connection.command(&MasterInfo::command(), Instant::now() + self.query_timeout).await;
         let info = reply.ok().and_then(|reply| text(reply).ok());
-        info.is_some_and(|info| is_master_of(&info, expected))
+        info.as_deref().and_then(MasterInfo::parse).is_some_and(|info| info.responsive_replicas() >= expected)
     }
 
     fn check_connection(&self, master: &Address) -> Arc<Connection> {
@@ -217,8 +237,7 @@ impl Sentinels {
 
     /// Sends `SENTINEL <subcommand> <master>` to all sentinels. Returns each address and reply.
     pub async fn query_all(&self, subcommand: &str) -> Vec<(String, Result<Value, RedisClientError>)> {
-        let mut command = redis::cmd("SENTINEL");
-        command.arg(subcommand).arg(&self.master);
+        let command = self.command(subcommand);
         let deadline = Instant::now() + self.query_timeout;
         let query = async |connection: &Arc<Connection>| {
             let reply = connection.command(&command, deadline).await.map_err(CommandError::into_error);
@@ -227,14 +246,17 @@ impl Sentinels {
         join_all(self.connections.iter().map(query)).await
     }
 
+    fn command(&self, subcommand: &str) -> Cmd {
+        redis::cmd("SENTINEL").arg(subcommand).arg(&self.master).to_owned()
+    }
+
     /// Applies the node mappings to an announced address.
     pub fn map_address(&self, announced: Address) -> Address {
         self.mappings.map_address(announced)
     }
 
     async fn query(&self, connection: &Arc<Connection>) -> Vote {
-        let mut command = redis::cmd("SENTINEL");
-        command.arg("GET-MASTER-ADDR-BY-NAME").arg(&self.master);
+        let command = self.command("GET-MASTER-ADDR-BY-NAME");
         match connection.command(&command, Instant::now() + self.query_timeout).await {
             Ok(Value::Nil) => Vote::Unknown,
             Ok(Value::Array(parts)) => {
@@ -288,15 +310,12 @@ impl Sentinels {
     }
 }
 
-/// Returns whether `INFO replication` shows a master with at least `replicas` responsive replicas.
-fn is_master_of(info: &str, replicas: usize) -> bool {
-    // A replica's line reads `slave0:ip=10.0.0.2,port=6379,state=online,offset=42,lag=0`.
-    let is_responsive = |line: &&str| {
-        let lag = line.split(',').find_map(|field| field.strip_prefix("lag=")?.parse::<u64>().ok());
-        line.contains(",state=online,") && lag.is_some_and(|lag| lag <= MAX_REPLICA_LAG_SECONDS)
-    };
-    let is_master = info.lines().any(|line| line == "role:master");
-    is_master && info.lines().filter(is_responsive).count() >= replicas
+/// Counts the rows of `SENTINEL REPLICAS` without the flag `s_down`.
+fn count_running(reply: Value) -> Result<usize, RedisClientError> {
+    let rows: Vec<HashMap<String, String>> =
+        redis::from_redis_value(reply).map_err(|_| unexpected("invalid list of replicas from a sentinel"))?;
+    let flags = rows.iter().filter_map(|row| row.get("flags"));
+    Ok(flags.filter(|flags| !flags.split(',').any(|flag| flag == "s_down")).count())
 }
 
 fn invalid_reply() -> RedisClientError {
