@@ -187,7 +187,7 @@ fn describe_filling(node: &FillingNode) -> String {
 fn replication_problem(unreplicated_groups: usize) -> Option<String> {
     (unreplicated_groups > 0).then(|| {
         format!(
-            "grants are withheld for {}: fewer than redis.wait-replicas replicas have \
+            "grants are withheld for {}: fewer replicas than redis.wait-replicas requires have \
              acknowledged the latest commits; restore the replicas",
             rsc_protocol::pluralize(unreplicated_groups as u64, "group")
         )
@@ -199,6 +199,6 @@ fn describe_shortfalls(shortfalls: &[ReplicaShortfall]) -> Option<String> {
     let others = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
     Some(format!(
         "streams wait for the replicas of {node}{others}: {confirmed} confirmed a write, but \
-         redis.wait-replicas is {required}; restore the replicas"
+         redis.wait-replicas requires {required}; restore the replicas"
     ))
 }

@@ -216,9 +216,9 @@ const FAULTS: &[Metric] = define! {
         "Invariant violations after a decision. Always a bug.";
     Counter rsc_decide_panic_total() "Panics in the state machine. Always a bug.";
     Counter rsc_replica_shortfall_total()
-        "Commits acknowledged by fewer than `redis.wait-replicas` replicas.";
+        "Commits acknowledged by fewer replicas than `redis.wait-replicas` requires.";
     Gauge rsc_redis_missing_replicas(node)
-        "How many of the `redis.wait-replicas` replicas of a master do not confirm writes. Its streams \
+        "How many of the required replicas of a master do not confirm writes. Its streams \
          wait while this is above 0.";
     Gauge rsc_unreplicated_groups()
         "Groups whose last commit has too few replica acknowledgements.";

@@ -116,18 +116,17 @@ impl Health {
         self.storage.trackers.replication.count(self.storage.settings.lease())
     }
 
-    /// Returns the masters whose writes fewer than `redis.wait-replicas` replicas confirm.
+    /// Returns the masters whose writes too few replicas confirm.
     ///
     /// The result is cached for one second.
     pub async fn replica_shortfalls(&self) -> Vec<ReplicaShortfall> {
-        let required = self.storage.settings.wait_replicas;
         let missing = self.replicas.check(&self.storage).await;
-        let shortfall = |(node, missing): (String, u32)| ReplicaShortfall {
+        let describe = |(node, rsc_store::ReplicaShortfall { required, confirmed })| ReplicaShortfall {
             node,
             required,
-            confirmed: required.saturating_sub(missing),
+            confirmed,
         };
-        missing.into_iter().map(shortfall).collect()
+        missing.into_iter().map(describe).collect()
     }
 
     async fn cached_ping(&self) -> Result<(), StoreError> {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use rsc_actors::storage::Storage;
+use rsc_store::ReplicaShortfall;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
@@ -20,24 +21,26 @@ pub(super) struct ReplicaChecker {
 #[derive(Default)]
 struct LastCheck {
     at: Option<Instant>,
-    missing: BTreeMap<String, u32>,
+    missing: BTreeMap<String, ReplicaShortfall>,
 }
 
 impl ReplicaChecker {
-    /// Returns the number of missing replicas of each master that lacks some.
-    pub(super) async fn check(&self, storage: &Storage) -> BTreeMap<String, u32> {
+    /// Returns the shortfall of each master that has one.
+    pub(super) async fn check(&self, storage: &Storage) -> BTreeMap<String, ReplicaShortfall> {
         let Some(messages) = storage.store.message_store() else { return BTreeMap::new() };
         let mut last_check = self.last_check.lock().await;
         if last_check.at.is_none_or(|at| at.elapsed() >= CACHE_TTL) {
-            let mut missing = messages.missing_replicas().await;
+            let probes = messages.missing_replicas().await;
             // A former master must not keep its last value.
-            for node in last_check.missing.keys().filter(|node| !missing.contains_key(*node)) {
+            for node in last_check.missing.keys().filter(|node| !probes.contains_key(*node)) {
                 metrics::missing_replicas(node, 0);
             }
-            for (node, count) in &missing {
-                metrics::missing_replicas(node, *count);
+            let mut missing = BTreeMap::new();
+            for (node, shortfall) in probes {
+                let count = shortfall.map_or(0, |shortfall| shortfall.required - shortfall.confirmed);
+                metrics::missing_replicas(&node, count);
+                missing.extend(shortfall.map(|shortfall| (node, shortfall)));
             }
-            missing.retain(|_, count| *count > 0);
             *last_check = LastCheck { at: Some(Instant::now()), missing };
         }
         last_check.missing.clone()

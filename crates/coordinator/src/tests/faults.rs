@@ -327,7 +327,7 @@ impl RedisNodes for FaultyStore {
         self.intercept("memory_by_node", self.inner_messages().memory_by_node()).await
     }
 
-    async fn missing_replicas(&self) -> BTreeMap<String, u32> {
+    async fn missing_replicas(&self) -> BTreeMap<String, Option<ReplicaShortfall>> {
         self.inner_messages().missing_replicas().await
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use async_trait::async_trait;
 
-use crate::api::types::StoreError;
+use crate::api::types::{ReplicaShortfall, StoreError};
 
 /// Reads the state of each Redis master.
 #[async_trait]
@@ -15,10 +15,10 @@ pub trait RedisNodes: Send + Sync + 'static {
     /// Fails if no master replies.
     async fn memory_by_node(&self) -> Result<BTreeMap<String, NodeMemory>, StoreError>;
 
-    /// Returns, by master, how many of the `redis.wait-replicas` replicas do not confirm a write.
+    /// Returns, by master, the shortfall of a write, or `None` if the replicas have confirmed it.
     ///
-    /// Leaves out the masters that accept no write. Empty without that setting.
-    async fn missing_replicas(&self) -> BTreeMap<String, u32>;
+    /// Leaves out the masters that accept no write. Empty without `redis.wait-replicas`.
+    async fn missing_replicas(&self) -> BTreeMap<String, Option<ReplicaShortfall>>;
 
     /// Returns Redis's estimate of the memory that `key` takes, in bytes, or 0 if it does not exist.
     ///

@@ -200,7 +200,7 @@ pub enum RenewOutcome {
 /// Too few replicas confirmed a write, so a failover may lose it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicaShortfall {
-    /// The configured number of replicas.
+    /// `redis.wait-replicas`, or the number of in-sync replicas if that is higher.
     pub required: u32,
     /// The number of replicas that confirmed the write.
     pub confirmed: u32,

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use super::RedisStore;
 use super::reply::{number, optional, text, unexpected};
 use crate::api::node_memory::{NodeMemory, RedisNodes};
-use crate::api::types::StoreError;
+use crate::api::types::{ReplicaShortfall, StoreError};
 
 #[async_trait]
 impl RedisNodes for RedisStore {
@@ -29,7 +29,7 @@ impl RedisNodes for RedisStore {
         Ok(nodes)
     }
 
-    async fn missing_replicas(&self) -> BTreeMap<String, u32> {
+    async fn missing_replicas(&self) -> BTreeMap<String, Option<ReplicaShortfall>> {
         self.probe_replicas().await
     }
 

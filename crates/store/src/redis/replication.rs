@@ -196,20 +196,19 @@ impl Replication {
     }
 
     fn shortfall(&self, error: &ReplicationError) -> ReplicaShortfall {
-        let confirmed = match error {
-            ReplicationError::Shortfall { confirmed, .. } => *confirmed,
-            ReplicationError::WaitUnavailable(error) => {
+        match *error {
+            ReplicationError::Shortfall { required, confirmed } => ReplicaShortfall { required, confirmed },
+            ReplicationError::WaitUnavailable(ref error) => {
                 tracing::warn!(error = error.message, "WAIT was rejected; redis.wait-replicas requires it");
-                0
+                ReplicaShortfall { required: self.required(), confirmed: 0 }
             }
-        };
-        ReplicaShortfall { required: self.required(), confirmed }
+        }
     }
 }
 
 impl RedisStore {
     /// See [`RedisNodes::missing_replicas`](crate::RedisNodes::missing_replicas).
-    pub(super) async fn probe_replicas(&self) -> BTreeMap<String, u32> {
+    pub(super) async fn probe_replicas(&self) -> BTreeMap<String, Option<ReplicaShortfall>> {
         let replication = &self.replication;
         if replication.required() == 0 {
             return BTreeMap::new();
@@ -220,8 +219,7 @@ impl RedisStore {
             let sent = replication.send(&self.client, &key, &marker, MAX_PROBE_TIMEOUT, deadline).await;
             sent.replies.first()?.as_ref().ok()?;
             let shortfall = sent.unconfirmed.map(|error| replication.shortfall(&error));
-            let missing = shortfall.map_or(0, |shortfall| shortfall.required - shortfall.confirmed);
-            Some((self.client.owner_name(&key)?, missing))
+            Some((self.client.owner_name(&key)?, shortfall))
         });
         join_all(probes).await.into_iter().flatten().collect()
     }
