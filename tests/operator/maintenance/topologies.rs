@@ -257,6 +257,10 @@ async fn commands_work_through_sentinels() {
     replica.exec(&["CONFIG", "SET", "replica-priority", "50"]);
     let waiting = tool.clone().set("redis", "wait-replicas", "1");
     waiting.doctor().await.expect("replicas", "warning", "different priorities");
+    replica.exec(&["CONFIG", "SET", "replica-priority", "100"]);
+    replica.exec(&["CONFIG", "SET", "repl-diskless-sync", "yes"]);
+    replica.exec(&["CONFIG", "SET", "repl-diskless-sync-delay", "5"]);
+    waiting.doctor().await.expect("replicas", "warning", "repl-diskless-sync-delay is 5");
 
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("backup");

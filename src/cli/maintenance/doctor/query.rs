@@ -19,11 +19,13 @@ pub(super) struct ServerInfo {
     settings: BTreeMap<&'static str, Queried<Option<String>>>,
 }
 
-const SETTINGS: [&str; 8] = [
+const SETTINGS: [&str; 10] = [
     "save",
     "appendfsync",
     "min-replicas-to-write",
     "min-replicas-max-lag",
+    "repl-diskless-sync",
+    "repl-diskless-sync-delay",
     "timeout",
     "tcp-keepalive",
     "busy-reply-threshold",

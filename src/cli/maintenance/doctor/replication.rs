@@ -7,6 +7,7 @@ use rsc_store::NodeRole;
 use super::query::{Info, ServerInfo};
 use super::report::Report;
 use crate::cli::maintenance::RedisContext;
+use crate::config::RedisMode;
 
 const ID: &str = "replicas";
 
@@ -32,6 +33,9 @@ pub(super) fn check(redis: &RedisContext, servers: &[ServerInfo], report: &mut R
         let replicas = replicas_of(info, servers);
         for server in std::iter::once(master).chain(replicas.iter().copied()) {
             check_min_replicas(server, connected, report);
+            if required > 0 && redis.config.redis.mode == RedisMode::Sentinel {
+                check_sync_delay(server, report);
+            }
         }
         if required > 0 {
             check_fsync(master, report);
@@ -129,6 +133,23 @@ fn check_min_replicas(server: &ServerInfo, connected: u64, report: &mut Report) 
             format!("min-replicas-max-lag is {lag}: an isolated master accepts writes for {lag} s"),
             "set min-replicas-max-lag to 3 on every server",
         );
+    }
+}
+
+/// After a planned failover, the replicas need a full synchronization before they confirm a write.
+fn check_sync_delay(server: &ServerInfo, report: &mut Report) {
+    if matches!(server.setting("repl-diskless-sync"), Ok(Some("no"))) {
+        return;
+    }
+    match server.setting("repl-diskless-sync-delay") {
+        Ok(None | Some("0")) => {}
+        Ok(Some(delay)) => report.warning(
+            ID,
+            server.address(),
+            format!("repl-diskless-sync-delay is {delay}: a failover pauses publishing for {delay} s longer"),
+            "set repl-diskless-sync-delay to 0 on every server",
+        ),
+        Err(reason) => report.unknown(ID, server.address(), format!("repl-diskless-sync-delay: {reason}")),
     }
 }
 
