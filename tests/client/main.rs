@@ -21,6 +21,8 @@ mod failover;
 mod metrics;
 mod optional_commands;
 mod producer;
+#[cfg(target_os = "linux")]
+mod production;
 mod readiness;
 mod server_versions;
 mod sidecar;

@@ -3,12 +3,16 @@
 //! `make failover` runs the ignored tests on Redis 8.8 and Valkey. Redis 7.0 is not enough: its
 //! `WAIT` also covers the writes of other connections, which hides a retry that writes nothing.
 
+mod in_sync;
+mod maintenance;
 mod servers;
 mod traffic;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use rsc_client::consumer::Consumer;
+use rsc_client::producer::Producer;
 use rsc_testkit::{Stream, wait_until};
 use serde_json::json;
 use tokio::task::spawn_blocking;
@@ -38,8 +42,11 @@ async fn run(servers: Servers, wait_replicas: u32, fault: Fault, resize: Resize)
         .set("producer", "publish-margin", "1s")
         .start();
     let stream = Stream::create(&daemon.api(), "orders", SHARDS, &["live"]).await;
-    let live = Deliveries::consume(&daemon, &servers, "live", 2).await;
-    let publisher = Publisher::start(&daemon, &servers).await;
+    let consumer =
+        || Consumer::builder().coordinator(daemon.url()).redis(servers.settings()).stream("orders");
+    let live = Deliveries::consume(consumer, "live", 2).await;
+    let producer = Producer::builder().coordinator(daemon.url()).redis(servers.settings());
+    let publisher = Publisher::start(&producer.stream("orders").group("live").start().await.unwrap());
     publisher.wait_for_every_key().await;
 
     if resize == Resize::Yes {
@@ -61,11 +68,11 @@ async fn run(servers: Servers, wait_replicas: u32, fault: Fault, resize: Resize)
         daemon.api().get(path).await.status.is_success()
     })
     .await;
-    let later = Deliveries::consume(&daemon, &servers, "later", 1).await;
+    let later = Deliveries::consume(consumer, "later", 1).await;
     let stored = later.finish(&outcomes).await;
     let handled = live.finish(&outcomes).await;
     println!("{}; {} stored, {} handled", outcomes.summary(), stored.len(), handled.len());
-    outcomes.check_stored(&stored);
+    outcomes.check_once_each(&stored);
     outcomes.check_handled(&handled);
 }
 
@@ -87,7 +94,7 @@ cases! {
     sentinel_crash_during_resize: sentinel, 2, Crash, Yes;
     #[ignore = "make failover"] sentinel_crash: sentinel, 2, Crash, No;
     #[ignore = "make failover"] sentinel_forced: sentinel, 2, Forced, No;
-    #[ignore = "make failover"] sentinel_forced_during_resize: sentinel, 2, Forced, Yes;
+    #[ignore = "make failover"] sentinel_forced_during_resize: sentinel, 1, Forced, Yes;
     #[ignore = "make failover"] sentinel_partition: sentinel, 2, Partition, No;
     #[ignore = "make failover"] sentinel_partition_during_resize: sentinel, 2, Partition, Yes;
     #[ignore = "make failover"] sentinel_crash_with_one_confirmation: sentinel, 1, Crash, Yes;

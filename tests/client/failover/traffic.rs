@@ -5,12 +5,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use rsc_client::consumer::{BoxError, Consumer, Message};
+use rsc_client::FencingToken;
+use rsc_client::consumer::{BoxError, Consumer, ConsumerBuilder, Message};
 use rsc_client::producer::Producer;
-use rsc_testkit::{Daemon, wait_until};
+use rsc_testkit::wait_until;
 use tokio::task::JoinSet;
-
-use super::servers::Servers;
 
 const KEYS: u32 = 41;
 
@@ -46,16 +45,20 @@ impl Outcomes {
         )
     }
 
+    pub(super) fn failed(&self) -> usize {
+        self.in_doubt.len() + self.refused.len()
+    }
+
     /// Returns the sequence number of each key's newest acknowledged message.
     fn newest(&self) -> BTreeMap<u32, u32> {
         self.acknowledged.iter().map(|sent| (sent.key, sent.sequence)).collect()
     }
 
-    /// Checks the messages of a group that started after the fault: each is there once, in order.
-    pub(super) fn check_stored(&self, stored: &[Sent]) {
-        self.check_handled(stored);
-        let distinct: BTreeSet<&Sent> = stored.iter().collect();
-        assert_eq!(stored.len(), distinct.len(), "messages were stored twice");
+    /// Like [`Self::check_handled`], and also checks that no message came twice.
+    pub(super) fn check_once_each(&self, handled: &[Sent]) {
+        self.check_handled(handled);
+        let distinct: BTreeSet<&Sent> = handled.iter().collect();
+        assert_eq!(handled.len(), distinct.len(), "messages came twice");
     }
 
     /// Checks that no acknowledged message is missing, or came behind a newer one of its key.
@@ -82,9 +85,7 @@ pub(super) struct Publisher {
 }
 
 impl Publisher {
-    pub(super) async fn start(daemon: &Daemon, servers: &Servers) -> Self {
-        let builder = Producer::builder().coordinator(daemon.url()).redis(servers.settings());
-        let producer = builder.stream("orders").group("live").start().await.unwrap();
+    pub(super) fn start(producer: &Producer) -> Self {
         let mut publisher =
             Publisher { outcomes: Arc::default(), is_stopping: Arc::default(), tasks: JoinSet::new() };
         for key in 0..KEYS {
@@ -150,29 +151,43 @@ async fn publish_key(
 pub(super) struct Deliveries {
     consumers: Vec<Consumer>,
     received: Arc<Mutex<Vec<Sent>>>,
+    tokens_by_shard: Arc<Mutex<BTreeMap<u32, BTreeSet<FencingToken>>>>,
 }
 
 impl Deliveries {
-    pub(super) async fn consume(daemon: &Daemon, servers: &Servers, group: &str, count: usize) -> Self {
-        let mut deliveries = Deliveries { consumers: Vec::new(), received: Arc::default() };
+    pub(super) async fn consume(builder: impl Fn() -> ConsumerBuilder, group: &str, count: usize) -> Self {
+        let mut deliveries =
+            Deliveries { consumers: Vec::new(), received: Arc::default(), tokens_by_shard: Arc::default() };
         for index in 0..count {
             let received = Arc::clone(&deliveries.received);
+            let tokens_by_shard = Arc::clone(&deliveries.tokens_by_shard);
             let handler = move |message: Message| {
                 let sent =
                     Sent { key: message.json("key").unwrap(), sequence: message.json("sequence").unwrap() };
                 received.lock().unwrap().push(sent);
+                let token = message.fencing_token().unwrap();
+                tokens_by_shard.lock().unwrap().entry(message.shard()).or_default().insert(token);
                 std::future::ready(Ok::<(), BoxError>(()))
             };
-            let builder = Consumer::builder()
-                .coordinator(daemon.url())
-                .redis(servers.settings())
-                .stream("orders")
-                .group(group)
-                .member_id(format!("{group}-{index}"))
-                .concurrency(8);
+            let builder = builder().group(group).member_id(format!("{group}-{index}")).concurrency(8);
             deliveries.consumers.push(builder.start(handler).await.unwrap());
         }
         deliveries
+    }
+
+    /// Waits until the consumers own equally many shards.
+    pub(super) async fn wait_until_balanced(&self) {
+        wait_until("the shards are balanced", async || {
+            let counts: BTreeSet<usize> =
+                self.consumers.iter().map(|consumer| consumer.owned_shards().len()).collect();
+            counts.len() == 1 && !counts.contains(&0)
+        })
+        .await;
+    }
+
+    /// Returns the fencing tokens with which each shard's messages were delivered.
+    pub(super) fn tokens_by_shard(&self) -> BTreeMap<u32, BTreeSet<FencingToken>> {
+        self.tokens_by_shard.lock().unwrap().clone()
     }
 
     /// Waits for each key's newest message, stops the consumers, and returns all deliveries.

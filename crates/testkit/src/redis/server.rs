@@ -50,6 +50,11 @@ impl RedisServer {
         Self::launch(|_| Options { arguments: arguments(), ..Options::default() })
     }
 
+    /// Returns the server's program without arguments, for a test that configures it by itself.
+    pub fn program() -> Command {
+        Command::new(std::env::var_os(PROGRAM_VARIABLE).unwrap_or("redis-server".into()))
+    }
+
     /// Starts a server on which `commands` are disabled with `rename-command`.
     pub fn start_without(commands: &[&str]) -> Self {
         Self::start_with(&commands.iter().flat_map(|name| ["--rename-command", name, ""]).collect::<Vec<_>>())
@@ -218,7 +223,7 @@ impl Drop for RedisServer {
 }
 
 fn spawn(port: u16, directory: &Path, options: &Options, extra_arguments: &[&str]) -> Child {
-    let mut command = Command::new(std::env::var_os(PROGRAM_VARIABLE).unwrap_or("redis-server".into()));
+    let mut command = RedisServer::program();
     match options.sentinel_config {
         Some(_) => command.arg(directory.join("sentinel.conf")).arg("--sentinel"),
         // No test reaches this limit, but the doctor warns without one.

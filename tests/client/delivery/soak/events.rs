@@ -5,10 +5,10 @@ use std::ops::Range;
 use std::time::Duration;
 
 use super::Month;
-use super::production::STREAM;
 use super::prometheus::FIRING;
 use super::traffic::Order;
 use super::workers::KINDS;
+use crate::production::STREAM;
 
 /// The only alert that lasts, because a dead letter waits for a person.
 pub(super) const DEAD_LETTER_ALERT: &str = "RscGroupNeedsAttention DEAD_LETTERS";

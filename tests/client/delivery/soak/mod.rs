@@ -4,10 +4,7 @@
 //! workers' logs with what was published, and the alerts of a real Prometheus with the events.
 
 mod events;
-mod guide;
-mod production;
 mod prometheus;
-mod service;
 mod traffic;
 mod usage;
 mod verdict;
@@ -22,12 +19,12 @@ use rsc_testkit::wait_for;
 use tokio::time::sleep;
 
 use self::events::{DEAD_LETTER_ALERT, Event, ROUND};
-use self::production::Production;
 use self::prometheus::{FIRING, GROUP_ERRORS, Prometheus};
 use self::traffic::Traffic;
 use self::usage::{Gauge, Timeline};
 use self::workers::{KINDS, Kind, Workers};
 use crate::delivery::harness::{Status, now_us};
+use crate::production::Production;
 
 const REPORT: &str = "target/soak-report.md";
 /// About the time that all events take once.

@@ -7,8 +7,8 @@ use std::process::Command;
 use rsc_testkit::{Api, encode, free_port, wait_until};
 use serde_json::{Value, json};
 
-use super::production::Production;
-use super::service::Service;
+use crate::production::Production;
+use crate::production::service::Service;
 
 const SHIPPED: &str = "deploy/prometheus";
 /// The resolution of [`Prometheus::episodes`], which is the shipped scrape interval.

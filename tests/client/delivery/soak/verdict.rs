@@ -3,11 +3,11 @@
 use rsc_protocol::streams::DeadLetterList;
 
 use super::events::{DEAD_LETTER_ALERT, Event};
-use super::production::{GROUP, MAXMEMORY, STREAM};
 use super::prometheus::{Episode, FIRING, GROUP_ERRORS};
 use super::traffic::Ledger;
 use super::{Month, now};
 use crate::delivery::harness::{Findings, HandlerCall, MAX_SHOWN, Outcome, Status, check, find_bug};
+use crate::production::{GROUP, MAXMEMORY, STREAM};
 
 /// Prometheus can show a condition this many seconds late: it scrapes, and then evaluates the rules.
 const PROMETHEUS_DELAY: u64 = 20;

@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use rsc_testkit::{free_port, rsc_path};
 
-use super::guide;
-use super::production::{GROUP, Production, STREAM};
 use crate::delivery::harness::{
     Application, ConsumerProcess, HandlerCall, Outcome, ProcessHistory, python_consumer,
 };
+use crate::production::guide;
+use crate::production::{GROUP, Production, STREAM};
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Kind {

@@ -2,37 +2,41 @@
 //!
 //! Only the addresses, the passwords and `maxmemory` differ from the guide.
 
+pub(crate) mod guide;
+pub(crate) mod service;
+
 use std::collections::HashMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use rsc_client::consumer::{Consumer, ConsumerBuilder};
 use rsc_client::producer::Producer;
 use rsc_client::{ConnectionSettings, Credentials, RedisMode, TlsSettings};
-use rsc_testkit::{free_port, rsc_path, wait_until};
+use rsc_testkit::{RedisServer, free_port, rsc_path, wait_until};
 
-use super::guide::{self, replace_line};
-use super::service::Service;
+use self::guide::replace_line;
+use self::service::Service;
 
-pub(super) const STREAM: &str = "orders";
-pub(super) const GROUP: &str = "billing";
+pub(crate) const STREAM: &str = "orders";
+pub(crate) const GROUP: &str = "billing";
 /// Far below the guide's value, so that a few minutes of traffic exceed it.
-pub(super) const MAXMEMORY: u64 = 64 << 20;
+pub(crate) const MAXMEMORY: u64 = 64 << 20;
 
 const HOST: &str = "127.0.0.1";
 const GUIDE_HOSTS: [&str; 3] = ["a.example.org", "b.example.org", "c.example.org"];
 
 type Variables = HashMap<String, String>;
 
-pub(super) struct Production {
+pub(crate) struct Production {
     /// The output of `rsc init`.
     directory: PathBuf,
     redis_ports: [u16; 3],
     sentinel_ports: [u16; 3],
     coordinator_ports: [u16; 2],
-    pub(super) redis: Vec<Service>,
+    pub(crate) redis: Vec<Service>,
     sentinels: Vec<Service>,
-    pub(super) coordinators: Vec<Service>,
+    pub(crate) coordinators: Vec<Service>,
 }
 
 /// Removes the variables of `rsc` that the test has inherited.
@@ -57,7 +61,7 @@ fn run(command: &mut Command) -> String {
 
 impl Production {
     /// Starts all servers and creates the stream. Their files and logs go to `root`.
-    pub(super) async fn start(root: &Path) -> Self {
+    pub(crate) async fn start(root: &Path) -> Self {
         let mut production = Production {
             directory: root.join("rsc"),
             redis_ports: [(); 3].map(|()| free_port()),
@@ -116,7 +120,7 @@ impl Production {
     /// Returns a block of the guide with this deployment's addresses and directory.
     ///
     /// The guide's placeholders for passwords serve as the passwords.
-    pub(super) fn block(&self, part: &str) -> String {
+    pub(crate) fn block(&self, part: &str) -> String {
         let mut text = guide::block(part).replace("/etc/rsc", self.directory.to_str().unwrap());
         text = text.replace("THIS_HOST", HOST);
         text = text.replace(&format!("{} 6379", GUIDE_HOSTS[0]), &format!("{HOST} {}", self.redis_ports[0]));
@@ -144,20 +148,19 @@ impl Production {
         assignments.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
     }
 
-    pub(super) fn coordinator_addresses(&self) -> [String; 2] {
+    pub(crate) fn coordinator_addresses(&self) -> [String; 2] {
         self.coordinator_ports.map(|port| format!("{HOST}:{port}"))
     }
 
     /// Gives a consumer the application's variables.
-    pub(super) fn connect(&self, command: &mut Command) {
+    pub(crate) fn connect(&self, command: &mut Command) {
         isolate(command);
         command.envs(self.variables("app.env"));
     }
 
-    /// Starts a producer with the same settings.
-    pub(super) async fn producer(&self) -> Producer {
+    fn redis_settings(&self) -> ConnectionSettings {
         let variables = self.variables("app.env");
-        let redis = ConnectionSettings {
+        ConnectionSettings {
             mode: RedisMode::Sentinel { master: variables["RSC_REDIS_SENTINEL_MASTER"].clone() },
             urls: variables["RSC_REDIS_URL"].split(',').map(str::to_owned).collect(),
             username: Some(variables["RSC_REDIS_USERNAME"].clone()),
@@ -167,9 +170,25 @@ impl Production {
                 ..TlsSettings::default()
             },
             ..ConnectionSettings::new("")
-        };
+        }
+    }
+
+    /// Returns a consumer of the stream with the application's settings.
+    pub(crate) fn consumer(&self) -> ConsumerBuilder {
+        let variables = self.variables("app.env");
+        let builder = Consumer::builder()
+            .redis(self.redis_settings())
+            .coordinator_ca_file(&variables["RSC_COORDINATOR_CA_FILE"])
+            .credentials(Credentials::login(&variables["RSC_USER"], &variables["RSC_PASSWORD"]))
+            .stream(STREAM);
+        variables["RSC_COORDINATOR"].split(',').fold(builder, ConsumerBuilder::coordinator)
+    }
+
+    /// Starts a producer with the application's settings.
+    pub(crate) async fn producer(&self) -> Producer {
+        let variables = self.variables("app.env");
         let mut builder = Producer::builder()
-            .redis(redis)
+            .redis(self.redis_settings())
             .coordinator_ca_file(&variables["RSC_COORDINATOR_CA_FILE"])
             .credentials(Credentials::login(&variables["RSC_USER"], &variables["RSC_PASSWORD"]))
             .stream(STREAM);
@@ -180,11 +199,11 @@ impl Production {
     }
 
     /// Runs a command as the operator, and returns its output.
-    pub(super) fn operate(&self, arguments: &[&str]) -> String {
+    pub(crate) fn operate(&self, arguments: &[&str]) -> String {
         run(rsc().envs(self.variables("operator.env")).args(arguments))
     }
 
-    pub(super) fn is_ready(&self, coordinator: usize) -> bool {
+    pub(crate) fn is_ready(&self, coordinator: usize) -> bool {
         let url = format!("https://{}", self.coordinator_addresses()[coordinator]);
         let mut health = rsc();
         health.envs(self.variables("operator.env")).args(["health", "--coordinator", &url]);
@@ -192,7 +211,7 @@ impl Production {
     }
 
     /// Runs the doctor as the administrator of Redis. Returns its report if it has a complaint.
-    pub(super) fn doctor(&self) -> Result<(), String> {
+    pub(crate) fn doctor(&self) -> Result<(), String> {
         let mut doctor = rsc();
         doctor.env("RSC_REDIS__USERNAME", "admin").env("RSC_REDIS__PASSWORD", self.admin_password());
         let output = doctor.args(["doctor", "--config"]).arg(self.path("rsc.toml")).output().unwrap();
@@ -204,27 +223,39 @@ impl Production {
         self.read("redis-admin.password").trim().to_owned()
     }
 
+    /// Returns the reply to a command, which is empty while the server is down.
+    fn redis_cli(&self, port: u16, user: &str, password: &str, command: &[&str]) -> String {
+        let mut cli = Command::new("redis-cli");
+        cli.args(["--tls", "-h", HOST, "-p", &port.to_string(), "--user", user]);
+        cli.arg("--cacert").arg(self.path("redis-ca.crt")).env("REDISCLI_AUTH", password);
+        String::from_utf8(cli.args(command).output().unwrap().stdout).unwrap()
+    }
+
+    /// Sends `SENTINEL FAILOVER` to a sentinel. Returns its reply if it refuses.
+    pub(crate) fn request_failover(&self, sentinel: usize) -> Result<(), String> {
+        let command = ["SENTINEL", "FAILOVER", "rsc"];
+        let reply = self.redis_cli(self.sentinel_ports[sentinel], "default", "ADMIN_PASSWORD", &command);
+        if reply.trim() == "OK" { Ok(()) } else { Err(reply) }
+    }
+
     /// Returns a Redis server's `INFO`, which has no fields while the server is down.
     fn info(&self, index: usize) -> Variables {
-        let mut cli = Command::new("redis-cli");
-        cli.args(["--tls", "-h", HOST, "-p", &self.redis_ports[index].to_string(), "--user", "admin"]);
-        cli.arg("--cacert").arg(self.path("redis-ca.crt")).env("REDISCLI_AUTH", self.admin_password());
-        let text = String::from_utf8(cli.arg("INFO").output().unwrap().stdout).unwrap();
+        let text = self.redis_cli(self.redis_ports[index], "admin", &self.admin_password(), &["INFO"]);
         let fields = text.lines().filter_map(|line| line.split_once(':'));
         fields.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
     }
 
     /// Returns the index and the `INFO` of the master that has a replica, if there is one.
-    pub(super) fn master(&self) -> Option<(usize, Variables)> {
+    pub(crate) fn master(&self) -> Option<(usize, Variables)> {
         let mut servers = (0..self.redis.len()).map(|index| (index, self.info(index)));
         servers.find(|(_, info)| info.get("role").is_some_and(|role| role == "master") && replicas(info) > 0)
     }
 
-    pub(super) fn has_both_replicas(&self) -> bool {
+    pub(crate) fn has_both_replicas(&self) -> bool {
         self.master().is_some_and(|(_, info)| replicas(&info) == 2)
     }
 
-    pub(super) fn assert_running(&mut self) {
+    pub(crate) fn assert_running(&mut self) {
         let services = self.redis.iter_mut().chain(&mut self.sentinels).chain(&mut self.coordinators);
         services.for_each(Service::assert_running);
     }
@@ -238,7 +269,7 @@ fn start_redis_server(directory: &Path, config: &str, flags: &[&str]) -> Service
     fs::create_dir(directory).unwrap();
     let file = directory.join("server.conf");
     fs::write(&file, config).unwrap();
-    let mut command = Command::new("redis-server");
+    let mut command = RedisServer::program();
     command.arg(file).args(flags).current_dir(directory);
     Service::start(command, directory.with_extension("log"))
 }

@@ -1,4 +1,4 @@
-//! Reads settings from the production guide, so that the soak test cannot differ from it.
+//! Reads settings from the production guide, so that the tests cannot differ from it.
 
 use std::fs;
 use std::sync::LazyLock;
@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 static GUIDE: LazyLock<String> = LazyLock::new(|| fs::read_to_string("docs/production.md").unwrap());
 
 /// Returns the guide's only code block that contains `part`, without its indentation.
-pub(super) fn block(part: &str) -> String {
+pub(crate) fn block(part: &str) -> String {
     let blocks = GUIDE.split("```").skip(1).step_by(2);
     let found: Vec<&str> = blocks.filter(|block| block.contains(part)).collect();
     let [block] = found[..] else { panic!("the guide has {} blocks with {part:?}", found.len()) };
@@ -16,13 +16,13 @@ pub(super) fn block(part: &str) -> String {
 }
 
 /// Returns the number that follows the first occurrence of `prefix`.
-pub(super) fn number_after(prefix: &str) -> u32 {
+pub(crate) fn number_after(prefix: &str) -> u32 {
     let (_, rest) = GUIDE.split_once(prefix).unwrap_or_else(|| panic!("the guide has no {prefix:?}"));
     rest.split(|character: char| !character.is_ascii_digit()).next().unwrap().parse().unwrap()
 }
 
 /// Replaces the line of a configuration file that starts with `prefix`.
-pub(super) fn replace_line(text: &str, prefix: &str, replacement: &str) -> String {
+pub(crate) fn replace_line(text: &str, prefix: &str, replacement: &str) -> String {
     let line = text.lines().find(|line| line.starts_with(prefix));
     let line = line.unwrap_or_else(|| panic!("no line starts with {prefix:?} in:\n{text}"));
     text.replacen(&format!("{line}\n"), &format!("{replacement}\n"), 1)

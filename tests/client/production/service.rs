@@ -8,7 +8,7 @@ use rsc_testkit::ChildGuard;
 use rustix::process::Signal;
 
 /// A server that is killed on drop.
-pub(super) struct Service {
+pub(crate) struct Service {
     command: Command,
     /// The output of all of its processes.
     log: PathBuf,
@@ -16,7 +16,7 @@ pub(super) struct Service {
 }
 
 impl Service {
-    pub(super) fn start(mut command: Command, log: PathBuf) -> Self {
+    pub(crate) fn start(mut command: Command, log: PathBuf) -> Self {
         let file = File::options().create(true).append(true).open(&log).unwrap();
         command.stdin(Stdio::null()).stdout(file.try_clone().unwrap()).stderr(file);
         let mut service = Service { command, log, process: None };
@@ -24,35 +24,35 @@ impl Service {
         service
     }
 
-    pub(super) fn start_again(&mut self) {
+    pub(crate) fn start_again(&mut self) {
         let child = self.command.spawn().unwrap_or_else(|error| panic!("{:?}: {error}", self.command));
         self.process = Some(ChildGuard::new(child));
     }
 
     /// Sends SIGKILL.
-    pub(super) fn kill(&mut self) {
+    pub(crate) fn kill(&mut self) {
         self.process = None;
     }
 
     /// Sends SIGTERM, and waits for a successful exit.
-    pub(super) async fn stop(&mut self) {
+    pub(crate) async fn stop(&mut self) {
         let mut process = self.process.take().unwrap();
         process.signal(Signal::TERM);
         let status = process.wait().await.status;
         assert!(status.success(), "{status}; see {}", self.log.display());
     }
 
-    pub(super) fn pid(&mut self) -> u32 {
+    pub(crate) fn pid(&mut self) -> u32 {
         self.process.as_mut().unwrap().id()
     }
 
     /// Panics if the process has ended by itself.
-    pub(super) fn assert_running(&mut self) {
+    pub(crate) fn assert_running(&mut self) {
         let has_exited = self.process.as_mut().is_some_and(ChildGuard::has_exited);
         assert!(!has_exited, "a server has ended; see {}", self.log.display());
     }
 
-    pub(super) fn log(&self) -> String {
+    pub(crate) fn log(&self) -> String {
         fs::read_to_string(&self.log).unwrap()
     }
 }
