@@ -21,6 +21,8 @@ pub(crate) struct Deployment {
     /// A TOML table that is added to `security.users`, or an empty string.
     extra_user: String,
     wait_replicas: u32,
+    /// Exists only with [`Server::Replicated`].
+    replica: Option<RedisServer>,
     /// The ports that serve heartbeats.
     pub(crate) ports: Vec<u16>,
 }
@@ -32,6 +34,8 @@ pub(crate) enum Server<'a> {
     Coordinators(&'a Path, usize),
     /// Like `Coordinators`, but each group's members are spread over all instances.
     RoundRobin(&'a Path, usize),
+    /// The coordinator binary and `redis.wait-replicas`, for one instance whose Redis has a replica.
+    Replicated(&'a Path, u32),
 }
 
 impl Deployment {
@@ -42,6 +46,7 @@ impl Deployment {
             redis: RedisServer::start(),
             extra_user,
             wait_replicas: 0,
+            replica: None,
             ports: Vec::new(),
         })
     }
@@ -53,18 +58,16 @@ impl Deployment {
         Ok(deployment)
     }
 
-    /// Starts one coordinator with `redis.wait-replicas`. Also returns the replica of its Redis.
-    pub(crate) fn start_replicated(rsc: &Path, wait_replicas: u32) -> Result<(Self, RedisServer)> {
-        let mut deployment = Deployment::new(String::new())?;
-        let replica = deployment.redis.start_replica();
-        deployment.wait_replicas = wait_replicas;
-        deployment.start_coordinator(rsc)?;
-        Ok((deployment, replica))
-    }
-
     pub(crate) fn start(server: Server<'_>) -> Result<Self> {
-        let (Server::Coordinators(rsc, count) | Server::RoundRobin(rsc, count)) = server;
         let mut deployment = Deployment::new(String::new())?;
+        let (rsc, count) = match server {
+            Server::Coordinators(rsc, count) | Server::RoundRobin(rsc, count) => (rsc, count),
+            Server::Replicated(rsc, wait_replicas) => {
+                deployment.replica = Some(deployment.redis.start_replica());
+                deployment.wait_replicas = wait_replicas;
+                (rsc, 1)
+            }
+        };
         for _ in 0..count {
             deployment.start_coordinator(rsc)?;
         }

@@ -42,6 +42,9 @@ enum Command {
         /// Where sizing.svg is written.
         #[arg(long, default_value = "target/bench")]
         out: PathBuf,
+        /// Shapes to run, as GROUPSxMEMBERS, e.g. 1000x10 [default: all]
+        #[arg(long, value_delimiter = ',')]
+        shapes: Vec<String>,
     },
     /// Measure a member joining and leaving a large group.
     Growth(Program),
@@ -110,7 +113,7 @@ enum Command {
         #[arg(long, default_value_t = 300_000, value_parser = clap::value_parser!(u64).range(10_000..=10_000_000))]
         messages: u64,
     },
-    /// Check that `redis.wait-replicas = 1` keeps 60% of the publish and consume rates.
+    /// Check that `redis.wait-replicas = 1` keeps 80% of the publish rate with Sentinel, and 60% of the others.
     Replicas {
         #[command(flatten)]
         program: Program,
@@ -164,7 +167,7 @@ pub(crate) struct Run {
 fn main() -> anyhow::Result<()> {
     match Arguments::parse().command {
         Command::Run(run) => throughput::run(&run),
-        Command::Sizing { program, out } => sizing::run(&program.rsc, &out),
+        Command::Sizing { program, out, shapes } => sizing::run(&program.rsc, &out, &shapes),
         Command::Growth(program) => growth::run(&program),
         Command::Idle { program, groups } => idle::run(&program, groups),
         Command::Reads { program, groups } => reads::run(&program, groups),

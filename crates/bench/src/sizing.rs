@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 
 use crate::deployment::Server;
 use crate::load::Pace;
@@ -24,18 +24,27 @@ struct Bar {
     redis: f64,
 }
 
-/// Prints the sizing table and writes `sizing.svg` to `out`.
-pub(crate) fn run(rsc: &Path, out: &Path) -> Result<()> {
+/// Prints the sizing table and writes `sizing.svg` to `out`. Measures only `shapes`, unless that is empty.
+pub(crate) fn run(rsc: &Path, out: &Path, shapes: &[String]) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let one = ("one coordinator", Server::Coordinators(rsc, 1));
-    let cases = [
+    // With `redis.wait-replicas`, heartbeats cannot take the fast path.
+    let waiting = ("one, wait-replicas", Server::Replicated(rsc, 1));
+    let mut cases = vec![
         (100, 10, one),
         (1_000, 10, one),
         (10, 1_000, one),
         (1_000, 3, one),
         (1_000, 3, ("two, group affinity", Server::Coordinators(rsc, 2))),
         (1_000, 3, ("two, round robin", Server::RoundRobin(rsc, 2))),
+        (100, 10, waiting),
+        (1_000, 10, waiting),
+        (10, 1_000, waiting),
     ];
+    cases.retain(|&(groups, members, _)| {
+        shapes.is_empty() || shapes.contains(&Shape { groups, members }.to_string())
+    });
+    ensure!(!cases.is_empty(), "no case has the shape {}", shapes.join(" or "));
     println!("CPU in cores and in microseconds per heartbeat; peak memory.\n");
     println!("| groups x members | deployment | coordinators | Redis | coordinator MiB | Redis MiB |");
     println!("| --- | --- | ---: | ---: | ---: | ---: |");

@@ -159,7 +159,7 @@ fn members_by_port(server: Server<'_>, shape: Shape, ports: &[u16]) -> BTreeMap<
         let stream = format!("s{}", index / shape.members);
         let port = match server {
             Server::RoundRobin(..) => ports.get(index % ports.len()),
-            Server::Coordinators(..) => {
+            Server::Coordinators(..) | Server::Replicated(..) => {
                 ports.iter().max_by_key(|port| affinity_score("127.0.0.1", **port, &stream, &stream))
             }
         };

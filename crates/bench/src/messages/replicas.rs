@@ -3,17 +3,28 @@
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use rsc_client::ConnectionSettings;
+use rsc_client::{ConnectionSettings, RedisMode};
 use rsc_protocol::keys::shard_key;
-use rsc_testkit::RedisServer;
+use rsc_testkit::{RedisSentinel, RedisServer, SentinelSettings};
 
 use super::{ROUNDS, Target, percentile};
 use crate::Program;
-use crate::deployment::Deployment;
+use crate::deployment::{Deployment, Server};
 
 const SHARDS: u32 = 12;
 /// The lowest acceptable rate with `wait-replicas = 1`, in percent of the rate with 0.
 const TARGET_PERCENT: u64 = 60;
+/// The same for publishing with Sentinel, which waits for every in-sync replica.
+const SENTINEL_PUBLISH_TARGET_PERCENT: u64 = 80;
+
+/// The servers that carry the messages.
+struct Servers<'a> {
+    name: &'static str,
+    master: &'a RedisServer,
+    replicas: usize,
+    settings: ConnectionSettings,
+    publish_target_percent: u64,
+}
 
 /// One setting of `redis.wait-replicas`, and its rates in messages per second.
 struct Variant {
@@ -21,57 +32,87 @@ struct Variant {
     publish_rates: Vec<u64>,
     consume_rates: Vec<u64>,
     _deployment: Deployment,
-    _replica: RedisServer,
 }
 
 pub(crate) fn run(program: &Program, messages: u64) -> Result<()> {
-    let server = RedisServer::start();
-    let _replica = server.start_replica();
+    println!("| Redis | Operation | Per second with 0 | With 1 | Ratio | Target |");
+    println!("| --- | --- | ---: | ---: | ---: | ---: |");
+    let single_meets_targets = compare_on_single(program, messages)?;
+    let sentinel_meets_targets = compare_on_sentinel(program, messages)?;
+    ensure!(single_meets_targets && sentinel_meets_targets, "a ratio is below its target");
+    Ok(())
+}
+
+fn compare_on_single(program: &Program, messages: u64) -> Result<bool> {
+    let master = RedisServer::start();
+    let _replica = master.start_replica();
+    let servers = Servers {
+        name: "One replica",
+        master: &master,
+        replicas: 1,
+        settings: ConnectionSettings::new(master.url()),
+        publish_target_percent: TARGET_PERCENT,
+    };
+    compare(program, &servers, messages)
+}
+
+fn compare_on_sentinel(program: &Program, messages: u64) -> Result<bool> {
+    // The load must not cause a failover.
+    let options = SentinelSettings { replicas: 2, down_after_ms: 60_000, password: None };
+    let replicas = options.replicas;
+    let redis = RedisSentinel::start_with(options);
+    let mode = RedisMode::Sentinel { master: redis.name().to_owned() };
+    let servers = Servers {
+        name: "Sentinel, two replicas",
+        master: redis.server(redis.master()),
+        replicas,
+        settings: ConnectionSettings { mode, urls: redis.sentinel_urls(), ..ConnectionSettings::new("") },
+        publish_target_percent: SENTINEL_PUBLISH_TARGET_PERCENT,
+    };
+    compare(program, &servers, messages)
+}
+
+/// Prints the rows of `servers`, and returns whether they meet their targets.
+fn compare(program: &Program, servers: &Servers<'_>, messages: u64) -> Result<bool> {
     tokio::runtime::Runtime::new()?.block_on(async {
-        let mut plain = Variant::start(program, &server, 0).await?;
-        let mut waiting = Variant::start(program, &server, 1).await?;
+        let mut plain = Variant::start(program, servers, 0).await?;
+        let mut waiting = Variant::start(program, servers, 1).await?;
         for _ in 0..ROUNDS {
-            plain.measure(&server, messages).await?;
-            waiting.measure(&server, messages).await?;
+            plain.measure(servers, messages).await?;
+            waiting.measure(servers, messages).await?;
         }
-        println!("| Operation | Per second with 0 | With 1 | Ratio |\n| --- | ---: | ---: | ---: |");
-        let publish = print_row("Publish", plain.publish_rates, waiting.publish_rates);
-        let consume = print_row("Consume", plain.consume_rates, waiting.consume_rates);
-        ensure!(publish.min(consume) >= TARGET_PERCENT, "a ratio is below {TARGET_PERCENT}%");
-        Ok(())
+        let mut meets_targets = true;
+        for (operation, plain_rates, waiting_rates, target) in [
+            ("Publish", plain.publish_rates, waiting.publish_rates, servers.publish_target_percent),
+            ("Consume", plain.consume_rates, waiting.consume_rates, TARGET_PERCENT),
+        ] {
+            let plain_rate = percentile(plain_rates, 50).max(1);
+            let waiting_rate = percentile(waiting_rates, 50);
+            let percent = waiting_rate * 100 / plain_rate;
+            let name = servers.name;
+            println!("| {name} | {operation} | {plain_rate} | {waiting_rate} | {percent}% | {target}% |");
+            meets_targets &= percent >= target;
+        }
+        Ok(meets_targets)
     })
 }
 
-/// Prints the median rates, and returns their ratio in percent.
-fn print_row(operation: &str, plain_rates: Vec<u64>, waiting_rates: Vec<u64>) -> u64 {
-    let plain = percentile(plain_rates, 50).max(1);
-    let waiting = percentile(waiting_rates, 50);
-    let percent = waiting * 100 / plain;
-    println!("| {operation} | {plain} | {waiting} | {percent}% |");
-    percent
-}
-
 impl Variant {
-    async fn start(program: &Program, server: &RedisServer, wait_replicas: u32) -> Result<Self> {
-        let (deployment, replica) = Deployment::start_replicated(&program.rsc, wait_replicas)?;
+    async fn start(program: &Program, servers: &Servers<'_>, wait_replicas: u32) -> Result<Self> {
+        let deployment = Deployment::start(Server::Replicated(&program.rsc, wait_replicas))?;
         let stream = format!("wait-{wait_replicas}");
         let keys = (0..SHARDS).map(|shard| shard_key(&stream, shard)).collect();
-        let redis = ConnectionSettings::new(server.url());
+        let redis = servers.settings.clone();
         let target =
-            Target::create(deployment.ports[0], stream, SHARDS, redis, vec![(server.url(), keys)]).await?;
-        Ok(Variant {
-            target,
-            publish_rates: Vec::new(),
-            consume_rates: Vec::new(),
-            _deployment: deployment,
-            _replica: replica,
-        })
+            Target::create(deployment.ports[0], stream, SHARDS, redis, vec![(servers.master.url(), keys)])
+                .await?;
+        Ok(Variant { target, publish_rates: Vec::new(), consume_rates: Vec::new(), _deployment: deployment })
     }
 
-    async fn measure(&mut self, server: &RedisServer, messages: u64) -> Result<()> {
+    async fn measure(&mut self, servers: &Servers<'_>, messages: u64) -> Result<()> {
         self.target.reset().await?;
-        // The replica may still be applying the previous run.
-        server.write_replicated(&["INCR", "marker"], 1);
+        // The replicas may still be applying the previous run.
+        servers.master.write_replicated(&["INCR", "marker"], servers.replicas);
         let started = Instant::now();
         self.target.publish(messages).await?;
         self.publish_rates.push((messages as f64 / started.elapsed().as_secs_f64()) as u64);
