@@ -130,22 +130,14 @@ async fn drains_backlog_while_redis_is_full() {
             .unwrap()
     };
     let a = start("a").await;
-    wait_until("only the dead letter is pending", async || {
-        log.numbers().into_iter().collect::<BTreeSet<_>>().len() == 200
-            && pending_entries(&redis, 0).await.is_empty()
-            && pending_entries(&redis, 1).await.len() == 1
-    })
-    .await;
+    wait_until_acked(&redis, 2).await;
+    assert_eq!(log.numbers().into_iter().collect::<BTreeSet<_>>().len(), 200);
+    assert!(redis.exists("orders:g:dlq"));
     let b = start("b").await;
     wait_until("a shard is handed off", async || b.owned_shards().len() == 1).await;
     a.stop().await;
     wait_until("the other shard is handed off", async || b.owned_shards().len() == 2).await;
     assert!(!log.shard_events().iter().any(|shard| shard.starts_with('!')), "{:?}", log.shard_events());
-
-    assert!(!redis.exists("orders:g:dlq"));
-    redis.exec(&["CONFIG", "SET", "maxmemory", "0"]);
-    wait_until_acked(&redis, 2).await;
-    assert!(redis.exists("orders:g:dlq"));
     b.stop().await;
 }
 

@@ -171,10 +171,32 @@ async fn permanent_error_is_dead_lettered_at_once_by_default_however_it_is_wrapp
 }
 
 #[tokio::test]
-async fn success_ends_a_message_whose_dead_letter_does_not_fit() {
+async fn a_full_redis_takes_a_limited_amount_of_dead_letters() {
+    let (redis, daemon, _stream, log) = setup(1).await;
+    let padding = "x".repeat(1 << 20);
+    for key in 0..8 {
+        redis.exec(&["XADD", "orders:0", "*", "rsc-key", &key.to_string(), "padding", &padding]);
+    }
+    redis.exec(&["CONFIG", "SET", "maxmemory", "1"]);
+    let calls = Arc::new(AtomicUsize::new(0));
+    let handler = {
+        let calls = Arc::clone(&calls);
+        move |_: Message| {
+            calls.fetch_add(1, Ordering::Relaxed);
+            std::future::ready(Err::<(), BoxError>(std::io::Error::other("down").into()))
+        }
+    };
+    let builder = consumer_builder(&daemon, &redis, &log, "a").max_retry_delay(ms(20)).max_deliveries(1);
+    let _consumer = builder.start(handler).await.unwrap();
+    wait_until("refused messages are retried", async || calls.load(Ordering::Relaxed) > 20).await;
+    assert_eq!(redis.query::<u64>(&["XLEN", "orders:g:dlq"]), 4);
+}
+
+#[tokio::test]
+async fn success_ends_a_message_whose_dead_letter_is_refused() {
     let (redis, daemon, _stream, log) = setup(1).await;
     add_among_keys(&redis, 100, 10).await;
-    redis.exec(&["CONFIG", "SET", "maxmemory", "1"]);
+    redis.exec(&["SET", "orders:g:dlq", "not a stream"]);
     let database = Database::default();
     let builder = consumer_builder(&daemon, &redis, &log, "a").max_retry_delay(ms(20)).max_deliveries(2);
     let _consumer = builder.start(database.handler()).await.unwrap();

@@ -501,6 +501,7 @@ impl ConsumerBuilder {
             group,
             options: self.options,
             use_xackdel,
+            dead_letter_overdraft: 0.into(),
             wait_replicas: 0.into(),
             keyless_notice: Once::new(),
             background: runtime.handle().clone(),

@@ -1,6 +1,6 @@
 //! The settings and connections that every task of a consumer needs.
 
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
@@ -35,6 +35,8 @@ pub(crate) struct Context {
     pub(crate) lease: Arc<MemberLease>,
     /// Whether to acknowledge with `XACKDEL` rather than `XACK`.
     pub(crate) use_xackdel: AtomicBool,
+    /// The bytes of the dead letters sent past `maxmemory` since Redis last had room for one.
+    pub(crate) dead_letter_overdraft: AtomicUsize,
     /// The coordinator's `redis.wait-replicas`. It is known before any shard is assigned.
     pub(crate) wait_replicas: AtomicU32,
     /// Limits the notice about messages without a key to one.

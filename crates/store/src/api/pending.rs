@@ -42,7 +42,8 @@ pub trait PendingMessages: Send + Sync + 'static {
         expired: &[ExpiredRecord],
     ) -> Result<RetainedKeys, StoreError>;
 
-    /// Appends a dead letter to the stream at `key`, and returns its ID.
+    /// Appends a dead letter to the stream at `key`, and returns its ID. Also works while Redis is at
+    /// `maxmemory`, so the caller must limit how many it adds.
     async fn add_dead_letter(&self, key: &str, fields: NewMessage) -> Result<EntryId, StoreError>;
 
     /// Takes one step in skipping the pending message `id`.

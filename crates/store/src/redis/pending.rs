@@ -80,14 +80,18 @@ impl PendingMessages for RedisStore {
     }
 
     async fn add_dead_letter(&self, key: &str, fields: NewMessage) -> Result<EntryId, StoreError> {
-        let mut command = redis::cmd("XADD");
-        command.arg(key).arg("*");
-        for (name, value) in fields {
-            command.arg(name).arg(value);
-        }
+        let texts: Vec<&[u8]> = fields.iter().flat_map(|(name, value)| [&name[..], &value[..]]).collect();
+        let command = redis::cmd("XADD").arg(key).arg("*").arg(&texts).to_owned();
         let deadline = Instant::now() + self.command_timeout;
         let reply = self.send(ConnectionRole::Bulk, key, &command, deadline).await;
-        parse_id(reply.map_err(|failure| failure.with_key(key).into_error())?)
+        match reply.map_err(|failure| failure.with_key(key).into_error()) {
+            // The script comes second, because Lua limits the number of fields.
+            Err(StoreError::Rejected(error)) if error.is_out_of_memory() => {
+                let arguments = [&[&b"XADD"[..], b"*"], &texts[..]].concat();
+                parse_id(self.run_bulk(&SCRIPTS.write_when_full, &[key], &arguments).await?)
+            }
+            reply => parse_id(reply?),
+        }
     }
 
     async fn skip(
