@@ -46,6 +46,7 @@ pub async fn update(
     let new_groups = changed.groups.difference(&stored.groups);
     changed.groups = new_groups.take(room).cloned().collect();
     changed.shards.retain(|index, shard| stored.shards.get(index) != Some(&*shard));
+    changed.complete_from.take_if(|time| Some(*time) <= stored.complete_from);
     storage.store.add_to_manifest(prefix, &changed).await
 }
 

@@ -15,6 +15,7 @@ use tokio::sync::{Notify, mpsc};
 use crate::admin::task::AdminTasks;
 use crate::data::DataOperations;
 use crate::data::retention_holders::HeldRetention;
+use crate::data::trim_pass::TrimProgress;
 use crate::data::worker::RetentionWorker;
 use crate::groups::GroupAdmin;
 use crate::health::Health;
@@ -116,6 +117,7 @@ impl Coordinator {
             retention_changed: Notify::new(),
             skip_copy: tokio::sync::Mutex::default(),
             held: HeldRetention::default(),
+            trim_progress: TrimProgress::default(),
         });
         let groups = Arc::new(GroupAdmin {
             storage: Arc::clone(storage),

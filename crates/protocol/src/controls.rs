@@ -316,6 +316,10 @@ pub struct SeekImpact {
     pub replayed: u64,
     /// Whether counting ran out of time, so that both numbers are lower bounds.
     pub is_at_least: bool,
+    /// The time from which Redis has every message, if the position lies before it. Some of the
+    /// earlier messages have been removed, and cannot be replayed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub history_complete_from: Option<Timestamp>,
 }
 
 #[cfg(test)]

@@ -154,7 +154,7 @@ pub struct RetentionHolder {
 pub enum RetentionHoldReason {
     /// A coordinated group is missing from the shard, and would start at the message.
     GroupMissing,
-    /// The group has not acknowledged the message.
+    /// A group that the coordinator does not manage has not acknowledged the message.
     Pending,
     /// A seek may move the group's cursor back to the message.
     Seeking,

@@ -26,7 +26,7 @@ pub use api::sample::{
 pub use api::shard_usage::{AcknowledgedRange, ShardSize};
 pub use api::stream_data::{
     AppendError, Appended, DeadLetterAction, DeadLetterChange, MAX_COPIED_BYTES, NewMessage,
-    PendingOperation, PendingWork, StreamData, StreamDeletion, StreamSettings, Trim, TrimHolder,
+    PendingOperation, PendingWork, StreamData, StreamDeletion, StreamSettings,
 };
 pub use api::stream_reads::{
     GroupView, HistoryPage, KeyMatches, MessagePage, MessageRange, ShardView, StreamMessage, StreamReads,
@@ -36,6 +36,7 @@ pub use api::traits::{
     GroupHistory, GroupIndex, GroupStore, HealthCheck, MessageStore, MetadataStore, StreamAdmin,
     StreamMetadata,
 };
+pub use api::trim::{DeliveredMessage, DeliveredPage, Trim, TrimHolder, TrimScope};
 pub use api::types::{
     AccessCheck, Conflict, LockResult, MissingPermissions, MutexToken, MutexTokens, ProvisionError,
     ReadResult, RenewOutcome, ReplicaShortfall, StoreError, WriteOutcome, unavailable_commands,

@@ -2,7 +2,7 @@
 
 import { h, isolated, replace } from "./dom.js";
 import { adminPath, post, remove } from "./api.js";
-import { count, plural } from "./format.js";
+import { count, plural, time } from "./format.js";
 import { Dialog, durationField, positionField, textField } from "./dialog.js";
 import { auditFields } from "./actions.js";
 
@@ -103,6 +103,16 @@ export function seek({ group, session, onDone }) {
           {},
           `Skips ${bound}${plural(impact.skipped, "message")} and replays ${bound}${count(impact.replayed)}.`,
         ),
+        impact.skipped > 0 &&
+          h("p", {}, `The group gives up ${bound}${plural(impact.skipped, "unprocessed message")}.`),
+        impact.historyCompleteFrom &&
+          h(
+            "p",
+            {},
+            "The history is complete only from ",
+            time(impact.historyCompleteFrom),
+            ". Earlier messages have been removed, and are not replayed.",
+          ),
       );
       confirm.hidden = false;
     },

@@ -181,7 +181,10 @@ async fn seek_counts_and_replays_in_order_after_a_coordinator_crash() {
     ] {
         expect(&cli, &format!("seek orders g --to {to} --reason r --dry-run"), 0, effect).await;
     }
-    expect(&cli, "seek orders g --to 21-0 --reason r --no-wait", 0, "replays 2480").await;
+    for to in ["21-0", "30s"] {
+        expect(&cli, &format!("seek orders g --to {to} --reason r"), 2, "add --yes").await;
+    }
+    expect(&cli, "seek orders g --to 21-0 --reason r --no-wait --yes", 0, "replays 2480").await;
     expect(&cli, "explain orders g", 0, "waiting until no member can be reading").await;
     expect(&cli, "scale orders 2 --reason r --dry-run", 4, "SEEK_IN_PROGRESS").await;
     daemon.kill();
@@ -288,7 +291,7 @@ async fn delayed_move_of_another_coordinator_has_no_effect_after_the_grant() {
     publish(&redis, "orders:0", 3);
     // Only a cursor move contains the highest ID.
     let mut delayed = proxy.delay_next(&EntryId::MAX.to_string());
-    expect(&Cli::for_daemon(&slow), "seek orders g --to 2-0 --reason r --no-wait", 0, "skips 1").await;
+    expect(&Cli::for_daemon(&slow), "seek orders g --to 2-0 --reason r --no-wait --yes", 0, "skips 1").await;
     delayed.reached().await;
     let other = Daemon::redis(&redis).long_lease().start();
     let mut member = Member::new(&other.api(), &group, "m");

@@ -167,9 +167,10 @@ async fn keeps_windows_and_unacknowledged_messages_on_a_full_redis() {
         }
         fixture.exec("CONFIG SET maxmemory 1");
         let lengths = |keys: &[&str]| Vec::from_iter(keys.iter().map(|key| fixture.length(key)));
-        wait_until("trimming has started", async || lengths(&["held:0"]) == [7]).await;
+        // The pending message stays, and so does the last delivered one.
+        wait_until("trimming has started", async || lengths(&["held:0"]) == [2]).await;
         wait_until("later messages follow", async || lengths(&["free:0"]) < vec![8]).await;
-        assert_eq!(lengths(&["orders:0", "window:0", "held:0", "deleted:0"]), [10, 10, 7, 10]);
+        assert_eq!(lengths(&["orders:0", "window:0", "held:0", "deleted:0"]), [10, 10, 2, 10]);
         if !hides_info {
             let is_named = async || fixture.rsc("health").await.stdout.contains("\"foreign\" holds back");
             wait_until("health names the unmanaged group", is_named).await;

@@ -46,6 +46,15 @@ async fn a_deleted_shard_stays_until_its_messages_leave_the_window() {
 }
 
 #[tokio::test]
+async fn a_replay_names_the_history_that_went_with_a_deleted_shard() {
+    let fixture = Fixture::new().await;
+    fixture.fill_acknowledged("orders:1", "4999-0");
+    fixture.expect("scale orders 1 --retire delete --reason r --wait", 0, &["completed"]).await;
+    let complete = ["complete only from 1970-01-01T00:00:05"];
+    fixture.expect("seek orders billing --to earliest --reason r --dry-run", 0, &complete).await;
+}
+
+#[tokio::test]
 async fn a_kept_shard_is_trimmed_after_its_groups_are_gone() {
     let fixture = Fixture::new().await;
     let api = fixture.daemon.api();

@@ -6,16 +6,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use rsc_actors::error::{CoordinatorError, Result};
-use rsc_actors::storage::Storage;
 use rsc_actors::storage::catalog::Catalog;
+use rsc_actors::storage::{Storage, seek};
 use rsc_core::{Group, ShardSet};
+use rsc_protocol::controls::Position;
 use rsc_protocol::lag::Backlog;
+use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{GroupKey, shell_quote};
 use rsc_store::{MessageStore, ShardSample};
 
 use crate::stream::groups::load_stream_groups;
-use crate::stream::managed_keys;
 use crate::stream::samples::{backlog, sample_now};
+use crate::stream::{history, managed_keys};
 
 type Samples = BTreeMap<u32, ShardSample>;
 
@@ -82,6 +84,31 @@ pub(crate) async fn of_creation(storage: &Storage, groups: &[Group]) -> Vec<Stri
         };
         names.iter().filter_map(warn).collect()
     }))
+}
+
+/// Warns if new `groups`, which share a stream, ask for messages that have been removed.
+pub(crate) async fn of_missing_history(
+    storage: &Storage,
+    groups: &[Group],
+    start_position: Option<Position>,
+) -> Option<String> {
+    let first = groups.first()?;
+    // A failure to read the shards is among the warnings of `of_creation`.
+    let streams = seek::read_streams(storage, &first.key, &first.read_set().to_set()).await.ok()?;
+    let has_position = |group: &Group| {
+        let cursor = |shard: &u32| seek::cursor_of(&group.key, *shard, &streams).ok();
+        streams.keys().any(|shard| cursor(shard) > Some(EntryId::MIN))
+    };
+    // A group that continues where a deleted one stopped asks for no history.
+    if start_position.is_none() && groups.iter().all(has_position) {
+        return None;
+    }
+    let position = start_position.unwrap_or(Position::Earliest);
+    let complete_from = history::complete_from(storage, first.key.stream_prefix(), &streams, position, true);
+    let time = complete_from.await.ok()??;
+    Some(format!(
+        "the history is complete only from {time}: earlier messages have been removed, and are not delivered"
+    ))
 }
 
 /// Warns about the streams of other applications that a scale-out to `target` would adopt as shards.

@@ -18,6 +18,10 @@ mod selection;
 mod skip;
 mod skip_targets;
 mod stream;
+mod sweep;
+pub(crate) mod trim_pass;
+mod trim_shard;
+mod trim_stages;
 pub(crate) mod worker;
 
 use std::sync::Arc;
@@ -31,6 +35,7 @@ use tokio::sync::{Mutex, Notify};
 pub use self::dead_letter_list::DeadLetterQuery;
 use self::retention_holders::HeldRetention;
 pub use self::skip::SkipResult;
+use self::trim_pass::TrimProgress;
 use crate::admin::task::AdminTasks;
 use crate::query::routing::Routing;
 use crate::stream::stream_lock::StreamLocks;
@@ -50,6 +55,7 @@ pub struct DataOperations {
     /// Wakes the worker that applies retention.
     pub(crate) retention_changed: Notify,
     pub(crate) held: HeldRetention,
+    pub(crate) trim_progress: TrimProgress,
     /// Held while a skip has a whole message in memory.
     pub(crate) skip_copy: Mutex<()>,
 }

@@ -17,7 +17,7 @@ use rsc_store::{MessageStore, NodeMemory, ShardSize};
 use super::pressure_plan::{Candidate, oldest_counts};
 use super::stream::{MAX_IN_FLIGHT, failed};
 use super::worker::report;
-use super::{DataOperations, retention};
+use super::{DataOperations, trim_pass};
 
 /// Trimming goes this far, so that a busy node is not measured again every second.
 const TARGET_PERCENT: u64 = 76;
@@ -52,7 +52,7 @@ async fn try_trim(data: &DataOperations, nodes: &BTreeMap<String, NodeMemory>) -
     }
     let mut candidates = BTreeMap::new();
     for (node, sizes) in shards_on_short_nodes(data, nodes).await? {
-        candidates.insert(node, find_candidates(messages, sizes).await);
+        candidates.insert(node, find_candidates(data, messages, sizes).await);
     }
     if candidates.values().all(Vec::is_empty) {
         return Ok(TrimOutcome::NothingToTrim);
@@ -95,14 +95,23 @@ async fn shards_on_short_nodes(
     Ok(by_node)
 }
 
-/// Returns the largest shards that have acknowledged messages.
-async fn find_candidates(messages: &dyn MessageStore, mut sizes: Vec<ShardSize>) -> Vec<Candidate> {
+/// Returns the largest shards that may have acknowledged messages.
+async fn find_candidates(
+    data: &DataOperations,
+    messages: &dyn MessageStore,
+    mut sizes: Vec<ShardSize>,
+) -> Vec<Candidate> {
     sizes.sort_by_key(|size| Reverse((size.memory_bytes, size.length)));
     let inspections = sizes.into_iter().map(|size| async move {
         let key = shard_key(&size.prefix, size.shard);
         let range = messages.acknowledged_range(&key).await;
         let range = range.inspect_err(|error| tracing::debug!(key, %error, "failed to inspect a shard"));
-        Some(Candidate::new(size, range.ok()??))
+        let mut range = range.ok()??;
+        // An old pending message must not make the acknowledged ones behind it look old.
+        if let Some(swept) = data.trim_progress.swept_until(&size.prefix, size.shard) {
+            range.first_ms = range.first_ms.max(swept.milliseconds.min(range.last_ms));
+        }
+        Some(Candidate::new(size, range))
     });
     let found = stream::iter(inspections).buffered(MAX_IN_FLIGHT).filter_map(std::future::ready);
     found.take(MAX_CANDIDATES).collect().await
@@ -163,7 +172,7 @@ async fn trim_planned(
     streams.sort_by_key(|(_, counts)| Reverse(counts.values().sum::<u64>()));
     let trims = streams.into_iter().map(|(prefix, counts)| async move {
         let groups = index.candidates_of(&prefix);
-        match retention::trim_oldest(data, &prefix, &groups, counts).await {
+        match trim_pass::trim_oldest(data, &prefix, &groups, counts).await {
             Ok(trimmed) => (prefix, trimmed),
             Err(error) => {
                 report(&prefix, "trim", Err(error));

@@ -11,7 +11,7 @@ const SEARCH_STEPS: usize = 64;
 /// The bytes that Redis adds to the fields of a message, for a shard whose memory use is unknown.
 const MESSAGE_OVERHEAD_BYTES: u64 = 16;
 
-/// A shard whose oldest message is acknowledged.
+/// A shard whose oldest message every group has read.
 #[derive(Clone, Debug)]
 pub(super) struct Candidate {
     pub(super) prefix: String,

@@ -12,7 +12,7 @@ use rsc_protocol::ErrorCode;
 use rsc_store::confirmed;
 use tokio::time::Instant;
 
-use super::retention::{self, Visit};
+use super::trim_pass::{self, Visit};
 use super::{DataOperations, deletion, pending};
 use crate::metrics;
 
@@ -65,7 +65,10 @@ async fn pass(data: &Arc<DataOperations>, last_visits: &mut LastVisits) {
             return;
         }
     };
-    data.held.retain(|prefix| streams.get(prefix).is_some_and(|stream| stream.retention_window_ms.is_some()));
+    let has_retention =
+        |prefix: &str| streams.get(prefix).is_some_and(|stream| stream.retention_window_ms.is_some());
+    data.held.retain(has_retention);
+    data.trim_progress.retain(has_retention);
     last_visits.retain(|prefix, _| streams.get(prefix).is_some_and(|stream| stream.is_default_retention));
     let min_gap = data.storage.settings.index_refresh_interval.saturating_mul(MIN_INTERVALS_PER_VISIT);
     let mut held_back = Vec::new();
@@ -99,7 +102,7 @@ async fn pass(data: &Arc<DataOperations>, last_visits: &mut LastVisits) {
             trim_in_turn(data, &index, held_back, last_visits).await;
             trim_in_turn(data, &index, due, last_visits).await;
             for prefix in with_operator_window {
-                let visit = retention::trim(data, &prefix, &index.candidates_of(&prefix)).await;
+                let visit = trim_pass::trim(data, &prefix, &index.candidates_of(&prefix)).await;
                 report(&prefix, "trim", visit.map(drop));
             }
         }
@@ -122,7 +125,7 @@ async fn trim_in_turn(
         if total_reads >= DEFAULT_RETENTION_READS_PER_PASS {
             return;
         }
-        match retention::trim(data, &prefix, &index.candidates_of(&prefix)).await {
+        match trim_pass::trim(data, &prefix, &index.candidates_of(&prefix)).await {
             // The stream keeps its place, and does not use up the turn of the others.
             Ok(Visit::Unfinished) => continue,
             Ok(Visit::Finished { reads }) => total_reads += reads.max(1),

@@ -8,14 +8,15 @@ use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::catalog::Presence;
 use rsc_core::{CommandError, ControlChange, ControlError, ShardSet};
 use rsc_protocol::controls::{
-    CancelSeekRequest, Controls, ControlsResponse, Pause, PauseRequest, ResumeRequest, SeekRequest,
-    SettingsRequest,
+    CancelSeekRequest, Controls, ControlsResponse, Pause, PauseRequest, ResumeRequest, SeekImpact,
+    SeekRequest, SettingsRequest,
 };
 use rsc_protocol::{GroupKey, Timestamp};
 
 use super::{GroupAdmin, seek_plan};
 use crate::admin::validate::{check_reason, check_request};
 use crate::health::blocked;
+use crate::stream::history;
 
 const MAX_PAUSE_MS: u64 = 365 * 24 * 3_600_000;
 
@@ -79,12 +80,17 @@ pub(crate) async fn plan(admin: &GroupAdmin, key: &GroupKey, request: ControlReq
         seekable.extend(seek_plan::kept_shards(&admin.storage, &group).await?.iter());
     }
     let seekable = seekable.minus(group.shards_being_deleted());
-    let mut change = to_change(settings, &group.key, seekable, request, now)?;
+    let mut change = to_change(settings, &group.key, &seekable, request, now)?;
     let mut controls = change.preview(&group, &settings.timing, now)?;
     let mut impact = None;
     if let ControlChange::StartSeek(started) = &mut change {
         let streams = seek_plan::resolve(&admin.storage, key, started).await?;
-        impact = Some(seek_plan::impact(&admin.storage, key, started, &streams).await?);
+        let counted = seek_plan::impact(&admin.storage, key, started, &streams).await?;
+        let prefix = key.stream_prefix();
+        let is_whole_stream = started.shards() == seekable;
+        let history_complete_from =
+            history::complete_from(&admin.storage, prefix, &streams, started.to, is_whole_stream).await?;
+        impact = Some(SeekImpact { history_complete_from, ..counted });
         controls.seek = Some(started.clone());
     }
     if dry_run {
@@ -97,7 +103,7 @@ pub(crate) async fn plan(admin: &GroupAdmin, key: &GroupKey, request: ControlReq
 fn to_change(
     settings: &CoordinatorSettings,
     group: &GroupKey,
-    seekable: ShardSet,
+    seekable: &ShardSet,
     request: ControlRequest,
     now: Timestamp,
 ) -> Result<ControlChange> {
@@ -126,7 +132,7 @@ fn to_change(
         ControlRequest::Seek(SeekRequest { to, shards, requested_by, reason, .. }) => {
             check_reason(&requested_by, &reason.unwrap_or_default(), "the cursors are moved")?;
             let shards = selection(shards)?.unwrap_or_else(|| seekable.clone());
-            let unknown = shards.minus(&seekable);
+            let unknown = shards.minus(seekable);
             if !unknown.is_empty() {
                 let cause = ControlError::UnknownShards(unknown);
                 return Err(CommandError::Control { group: group.clone(), cause }.into());

@@ -61,9 +61,11 @@ impl GroupAdmin {
         request: CreateStreamRequest,
     ) -> Result<CreateStreamResponse> {
         let dry_run = request.dry_run;
+        let start_position = request.start_position;
         let plan = CreatePlan::stream(&self.storage, stream_prefix, request)?;
         let created = create::create(self, plan).await?;
-        let warnings = warnings::of_creation(&self.storage, &created.groups).await;
+        let mut warnings = warnings::of_creation(&self.storage, &created.groups).await;
+        warnings.extend(warnings::of_missing_history(&self.storage, &created.groups, start_position).await);
         Ok(CreateStreamResponse { dry_run, ..create::stream_response(stream_prefix, &created, warnings) })
     }
 
@@ -77,9 +79,11 @@ impl GroupAdmin {
         request: CreateGroupRequest,
     ) -> Result<GroupResponse> {
         let dry_run = request.dry_run;
+        let start_position = request.start_position;
         let plan = CreatePlan::group(&self.storage, group, request)?;
         let created = create::create(self, plan).await?;
-        let warnings = warnings::of_creation(&self.storage, &created.groups).await;
+        let mut warnings = warnings::of_creation(&self.storage, &created.groups).await;
+        warnings.extend(warnings::of_missing_history(&self.storage, &created.groups, start_position).await);
         Ok(GroupResponse { dry_run, ..create::group_response(&created, warnings)? })
     }
 

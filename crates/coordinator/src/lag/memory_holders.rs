@@ -82,8 +82,8 @@ fn shard_cause(
 ) -> Cause {
     let stream = shell_quote(&usage.stream_prefix);
     let setting = setting_cause(&stream, retention);
-    let behind = || backlogs.iter().filter(|(_, backlog)| backlog.lag > 0);
-    let largest = behind().max_by_key(|(_, backlog)| backlog.lag);
+    let behind = backlogs.iter().filter(|(_, backlog)| backlog.lag > 0);
+    let largest = behind.max_by_key(|(_, backlog)| backlog.lag);
     if let Some((key, backlog)) = largest
         && (backlog.lag_is_at_least || backlog.lag >= usage.length / 2)
     {
@@ -113,8 +113,8 @@ fn shard_cause(
     if let Some(setting) = setting {
         return setting;
     }
-    // Trimming stops at the oldest unacknowledged message, however few there are.
-    match behind().max_by_key(|(_, backlog)| backlog.oldest_unacked_age_ms) {
+    // Default retention leaves little but the backlogs.
+    match largest {
         Some((key, backlog)) => backlog_cause(key, backlog),
         None => Cause {
             holder: MemoryHolder::Nothing,
@@ -165,13 +165,13 @@ mod tests {
 
     use super::*;
 
-    /// Explains 1,000 messages, of which `slow` has not acknowledged `lag`, and `fast` one.
+    /// Explains 1,000 messages, of which `slow` has not acknowledged `lag`, and `fast` half as many.
     fn explained(lag: u64, retention: RetentionKind, holders: &[RetentionHolder]) -> LargeStream {
-        let group = |name, lag, oldest_unacked_age_ms| {
-            let backlog = Backlog { lag, oldest_unacked_age_ms, ..Backlog::default() };
+        let group = |name, lag| {
+            let backlog = Backlog { lag, ..Backlog::default() };
             (GroupKey::new("orders", name).unwrap(), backlog)
         };
-        let contents = Contents::Shards(vec![group("slow", lag, 60_000), group("fast", lag.min(1), 5)]);
+        let contents = Contents::Shards(vec![group("slow", lag), group("fast", lag / 2)]);
         let usage = Usage { stream_prefix: "orders".to_owned(), length: 1_000, memory_bytes: None, contents };
         explain(&usage, retention, holders)
     }

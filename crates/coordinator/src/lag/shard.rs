@@ -27,6 +27,7 @@ pub(super) struct ShardState {
     /// The messages published and acknowledged since the previous sample, if the samples show them.
     pub(super) throughput: Option<Throughput>,
     first_id: Option<EntryId>,
+    max_deleted_id: Option<EntryId>,
     /// Whether counting stopped early and nothing else shows the lag, so that its change is unknown.
     is_count_capped: bool,
     /// The last [`GroupSample::passed`].
@@ -155,6 +156,7 @@ impl ShardState {
             throughput,
             is_count_capped,
             first_id: stream.first_id,
+            max_deleted_id: stream.max_deleted_id,
             head: head.map(Box::new),
             trimmed,
             trimmed_pending: group.trimmed_pending,
@@ -192,8 +194,9 @@ impl ShardState {
         is_count_capped: bool,
     ) -> Option<Throughput> {
         let before = self.backlog?;
+        let has_same_start = self.first_id.is_some() && self.first_id == stream.first_id;
         let is_untrimmed =
-            before.length == 0 || (self.first_id.is_some() && self.first_id == stream.first_id);
+            (before.length == 0 || has_same_start) && self.max_deleted_id == stream.max_deleted_id;
         let published = match before.entries_added.zip(now.entries_added) {
             Some((before, now)) => now.saturating_sub(before),
             None if is_untrimmed => now.length.saturating_sub(before.length),
@@ -294,7 +297,9 @@ fn count_trimmed(
         |id: EntryId| (unix_millis(created_at)..=unix_millis(stream.now)).contains(&id.milliseconds);
     // The counters of Redis do not tell trimming from `XDEL`, which is deliberate.
     let deleted = stream.max_deleted_id.unwrap_or(EntryId::MIN);
-    let may_have_deletions = stream.has_large_messages || deleted > EntryId::MIN;
+    // Those of retention are behind the cursor, and remove no unread message.
+    let delivered = previous.map_or(EntryId::MIN, |previous| previous.cursor);
+    let may_have_deletions = stream.has_large_messages || deleted > delivered;
     let has_deletion_in_middle = stream.first_id.is_some_and(|first| deleted > first);
     let has_counters = !(group.is_at_start && has_deletion_in_middle);
     let removed = removed_id(stream, group);

@@ -134,7 +134,7 @@ pub(crate) async fn without_foreign_keys(
     Ok(managed)
 }
 
-/// Deletes a removed shard if it is drained, and then removes it from the manifest.
+/// Deletes a removed shard if it is drained, and then records that in the manifest.
 pub(crate) async fn delete_shard(
     storage: &Storage,
     messages: &dyn MessageStore,
@@ -143,10 +143,17 @@ pub(crate) async fn delete_shard(
     coordinated: &[String],
     not_after: Timestamp,
 ) -> Result<ShardDeletion, StoreError> {
+    let before = view(messages, prefix, shard).await?;
     let outcome = messages.delete_shard(prefix, shard, coordinated, not_after).await?;
     metrics::shard_deleted(outcome == ShardDeletion::Deleted);
     if outcome == ShardDeletion::Deleted {
         tracing::info!(prefix, shard, "deleted drained shard");
+        if let ShardView::Stream(stream) = before {
+            let last_ms = stream.last_id.and_then(|id| i64::try_from(id.milliseconds).ok());
+            let after_last = last_ms.map(|last_ms| Timestamp::from_millis(last_ms).plus(1).min(not_after));
+            let complete_from = after_last.max(stream.complete_from);
+            manifest::update(storage, prefix, |manifest| manifest.complete_from = complete_from).await?;
+        }
     }
     if matches!(outcome, ShardDeletion::Deleted | ShardDeletion::Absent) {
         storage.store.remove_from_manifest(prefix, shard).await?;

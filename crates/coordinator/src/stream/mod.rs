@@ -2,6 +2,7 @@
 
 pub(crate) mod dead_letter;
 pub(crate) mod groups;
+pub(crate) mod history;
 pub(crate) mod layouts;
 pub(crate) mod managed_keys;
 pub(crate) mod samples;

@@ -14,12 +14,13 @@ use rsc_protocol::pending::ShardReport;
 use rsc_protocol::retained::{ExpiredRecord, RetainedKeys};
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{
-    AccessCheck, AcknowledgedRange, Appended, CountRange, CursorMove, Cursors, DrainStatus, Fences,
-    GroupHistory, GroupIndex, GroupStore, HealthCheck, HistoryPage, KeyMatches, LockResult, Manifest,
+    AccessCheck, AcknowledgedRange, Appended, CountRange, CursorMove, Cursors, DeliveredPage, DrainStatus,
+    Fences, GroupHistory, GroupIndex, GroupStore, HealthCheck, HistoryPage, KeyMatches, LockResult, Manifest,
     MessagePage, MessageRange, MessageStore, MetadataStore, MutexToken, NewMessage, NodeMemory,
     PendingMessages, ProvisionError, ReadResult, RedisNodes, RenewOutcome, ReplicaShortfall, SampleOptions,
     ShardCounters, ShardDeletion, ShardPending, ShardSample, ShardSize, ShardView, SkipOutcome, SkipStep,
-    StoreError, StreamAdmin, StreamData, StreamMetadata, StreamReads, StreamSettings, Trim, WriteOutcome,
+    StoreError, StreamAdmin, StreamData, StreamMetadata, StreamReads, StreamSettings, Trim, TrimScope,
+    WriteOutcome,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -391,20 +392,12 @@ intercepted! {
 
 intercepted! {
     StreamData, inner_messages,
-    fn trim(
-        key: &str,
-        window_ms: u64,
-        required: &[String],
-        drained_at: Option<Timestamp>,
-        not_after: Option<Timestamp>
-    ) -> Result<Trim, StoreError>;
-    fn trim_oldest(
-        key: &str,
-        count: u64,
-        required: &[String],
-        drained_at: Option<Timestamp>,
-        not_after: Option<Timestamp>
-    ) -> Result<Trim, StoreError>;
+    fn trim(scope: &TrimScope, limit: u64, not_after: Option<Timestamp>) -> Result<Trim, StoreError>;
+    fn list_delivered(scope: &TrimScope, after: EntryId) -> Result<DeliveredPage, StoreError>;
+    fn still_pending(scope: &TrimScope, ids: &[EntryId]) -> Result<Vec<EntryId>, StoreError>;
+    fn delete_acknowledged(
+        scope: &TrimScope, ids: &[EntryId], not_after: Timestamp
+    ) -> Result<Option<u64>, StoreError>;
     fn acknowledged_range(key: &str) -> Result<Option<AcknowledgedRange>, StoreError>;
     fn shard_sizes(
         prefixes: &[String], nodes: &BTreeSet<String>, max_shard_count: u32

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 const GROUP_FIELD: &str = "group:";
 const SHARD_FIELD: &str = "shard:";
+const COMPLETE_FROM_FIELD: &str = "completeFrom";
 
 /// The groups and shards that a stream has had, which outlive its groups' metadata.
 ///
@@ -18,6 +19,8 @@ pub struct Manifest {
     pub groups: BTreeSet<String>,
     /// The shards by index.
     pub shards: BTreeMap<u32, ManifestShard>,
+    /// The time just after the newest message of any shard that was deleted.
+    pub complete_from: Option<Timestamp>,
 }
 
 /// A shard in a [`Manifest`].
@@ -42,7 +45,9 @@ impl Manifest {
         let shards = self.shards.iter().map(|(index, shard)| {
             [Self::shard_field(*index), serde_json::to_string(shard).unwrap_or_default()]
         });
-        groups.chain(shards).flatten().collect()
+        let complete_from =
+            self.complete_from.map(|time| [COMPLETE_FROM_FIELD.to_owned(), time.as_millis().to_string()]);
+        groups.chain(shards).chain(complete_from).flatten().collect()
     }
 
     /// Adds a stored hash field. Ignores one that is unreadable, so that it removes no data.
@@ -50,6 +55,8 @@ impl Manifest {
         let Ok(name) = std::str::from_utf8(name) else { return };
         if let Some(group) = name.strip_prefix(GROUP_FIELD) {
             self.groups.insert(group.to_owned());
+        } else if name == COMPLETE_FROM_FIELD {
+            self.complete_from = serde_json::from_slice(value).ok().map(Timestamp::from_millis);
         } else if let Some(Ok(index)) = name.strip_prefix(SHARD_FIELD).map(str::parse)
             && let Ok(shard) = serde_json::from_slice(value)
         {

@@ -12,4 +12,5 @@ pub(crate) mod shard_usage;
 pub(crate) mod stream_data;
 pub(crate) mod stream_reads;
 pub(crate) mod traits;
+pub(crate) mod trim;
 pub(crate) mod types;

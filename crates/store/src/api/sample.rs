@@ -40,7 +40,8 @@ pub struct StreamSample {
     pub last_generated_id: Option<EntryId>,
     /// Number of messages ever added. `None` before Redis 7. With large messages, a lower bound or `None`.
     pub entries_added: Option<u64>,
-    /// The highest ID that `XDEL` has removed, or `0-0`. `None` before Redis 7, and with large messages.
+    /// The highest ID that `XDEL` has removed, or `0-0`. `None` with large messages. Before Redis 7,
+    /// an ID above all that retention has removed, if it has removed any.
     pub max_deleted_id: Option<EntryId>,
     /// The samples with which [`GroupSample::skipped`] can be compared.
     pub counter_scope: CounterScope,

@@ -13,7 +13,7 @@ pub struct ShardSize {
     pub memory_bytes: Option<u64>,
 }
 
-/// The messages at the start of a shard that every Redis consumer group has acknowledged.
+/// The messages at the start of a shard that every Redis consumer group has read. Some may be pending.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AcknowledgedRange {
     /// The time in the first one's ID, in milliseconds.

@@ -7,11 +7,12 @@ use rsc_protocol::Timestamp;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::selection::Selection;
-use rsc_protocol::streams::{Retention, RetentionHoldReason};
+use rsc_protocol::streams::Retention;
 use serde::{Deserialize, Serialize};
 
 use crate::api::shard_usage::{AcknowledgedRange, ShardSize};
 use crate::api::stream_reads::{MessagePage, MessageRange};
+use crate::api::trim::{DeliveredPage, Trim, TrimScope};
 use crate::api::types::StoreError;
 
 /// The size of the largest message that the coordinator reads completely, in order to copy it.
@@ -23,32 +24,36 @@ pub const MAX_COPIED_BYTES: usize = 64 << 20;
 /// fails may have been applied. All but [`Self::append`] work while Redis is at `maxmemory`.
 #[async_trait]
 pub trait StreamData: Send + Sync + 'static {
-    /// Atomically trims the messages of the shard at `key` that are older than `window_ms` and that
-    /// every Redis consumer group has acknowledged. Removes about 10,000 at most.
+    /// Atomically trims the start of a shard, up to the first message that a Redis consumer group needs
+    /// or that is outside `scope`. Removes at most `limit`, which must not be 0, and about 10,000.
     ///
-    /// Nothing is trimmed if one of the `required` groups is missing, or after `not_after` on the
-    /// shard server's clock. Without `not_after`, the messages are only counted. A shard without
-    /// consumer groups loses only messages from before `drained_at`.
+    /// Nothing is trimmed after `not_after` on the shard server's clock. Without `not_after`, the
+    /// messages are only counted.
     async fn trim(
         &self,
-        key: &str,
-        window_ms: u64,
-        required: &[String],
-        drained_at: Option<Timestamp>,
+        scope: &TrimScope,
+        limit: u64,
         not_after: Option<Timestamp>,
     ) -> Result<Trim, StoreError>;
 
-    /// Like [`Self::trim`] without a window, but removes at most `count` messages, which must not be 0.
-    async fn trim_oldest(
+    /// Lists the messages of `scope` after an ID that every group has read: up to about 500, or 1 MiB.
+    async fn list_delivered(&self, scope: &TrimScope, after: EntryId) -> Result<DeliveredPage, StoreError>;
+
+    /// Returns those of the ascending `ids` that are pending in any group. Takes a page's worth at most.
+    async fn still_pending(&self, scope: &TrimScope, ids: &[EntryId]) -> Result<Vec<EntryId>, StoreError>;
+
+    /// Deletes up to a page's worth of ascending `ids`, at least one, and returns how many existed.
+    ///
+    /// Returns `None`, and deletes none, after `not_after` on the shard server's clock, or if one of them
+    /// is unread, pending or outside `scope`.
+    async fn delete_acknowledged(
         &self,
-        key: &str,
-        count: u64,
-        required: &[String],
-        drained_at: Option<Timestamp>,
-        not_after: Option<Timestamp>,
-    ) -> Result<Trim, StoreError>;
+        scope: &TrimScope,
+        ids: &[EntryId],
+        not_after: Timestamp,
+    ) -> Result<Option<u64>, StoreError>;
 
-    /// Estimates which messages [`Self::trim_oldest`] could remove. Returns `None` if there are none.
+    /// Estimates where a shard has acknowledged messages. Returns `None` if it has none.
     async fn acknowledged_range(&self, key: &str) -> Result<Option<AcknowledgedRange>, StoreError>;
 
     /// Measures the shards of many streams on `nodes`. Omits empty shards.
@@ -267,28 +272,4 @@ impl StreamSettings {
             .inspect_err(|error| tracing::warn!(prefix, %error, "ignoring unreadable stream settings"))
             .ok()
     }
-}
-
-/// The result of [`StreamData::trim`].
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Trim {
-    /// Messages trimmed or counted.
-    pub count: u64,
-    /// Whether more messages may be trimmable.
-    pub more: bool,
-    /// The group that needs the oldest message outside the window.
-    pub holder: Option<TrimHolder>,
-}
-
-/// A Redis consumer group that keeps a shard from being trimmed up to the window.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TrimHolder {
-    /// The group's name.
-    pub consumer_group: String,
-    /// Why it needs the message.
-    pub reason: RetentionHoldReason,
-    /// The oldest message that it needs.
-    pub oldest_id: EntryId,
-    /// Milliseconds since that message left the window.
-    pub overdue_ms: u64,
 }

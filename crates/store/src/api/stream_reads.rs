@@ -5,8 +5,8 @@ use std::ops::Range;
 
 use async_trait::async_trait;
 use rsc_core::ShardSet;
-use rsc_protocol::GroupKey;
 use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::{GroupKey, Timestamp};
 
 use crate::api::drain::DrainBlocker;
 use crate::api::sample::{SampleOptions, ShardCounters, ShardSample};
@@ -134,6 +134,8 @@ pub struct StreamView {
     pub groups: Vec<GroupView>,
     /// Groups with unconsumed messages, if requested. Includes the queried group if it is missing.
     pub backlog: Vec<DrainBlocker>,
+    /// The time before which messages are known to have been removed.
+    pub complete_from: Option<Timestamp>,
 }
 
 /// One Redis consumer group on a shard's stream.

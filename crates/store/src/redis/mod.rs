@@ -30,6 +30,7 @@ mod stream_data;
 mod stream_metadata;
 mod stream_reads;
 mod tombstones;
+mod trim;
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;

@@ -12,18 +12,19 @@ use crate::api::sample::{CounterScope, GroupSample, ShardSample, StreamSample};
 use crate::api::types::StoreError;
 
 impl RedisStore {
-    /// Samples a shard, calling the script again for the groups that it deferred.
+    /// Samples a shard, whose `keys` are its stream and its fence. Calls the script again for the groups
+    /// that it deferred.
     pub(super) async fn sample(
         &self,
-        key: &str,
+        keys: &[&str],
         groups: &[String],
         until: Option<EntryId>,
     ) -> Result<ShardSample, StoreError> {
-        let (mut sample, mut deferred) = self.sample_once(key, groups, until).await?;
+        let (mut sample, mut deferred) = self.sample_once(keys, groups, until).await?;
         while let ShardSample::Stream(stream) = &mut sample
             && !deferred.is_empty()
         {
-            match self.sample_once(key, &deferred, until).await? {
+            match self.sample_once(keys, &deferred, until).await? {
                 (ShardSample::Stream(more), rest) => {
                     stream.groups.extend(more.groups);
                     stream.cost += more.cost;
@@ -37,13 +38,13 @@ impl RedisStore {
 
     async fn sample_once(
         &self,
-        key: &str,
+        keys: &[&str],
         groups: &[String],
         until: Option<EntryId>,
     ) -> Result<(ShardSample, Vec<String>), StoreError> {
         let until = until.map(|id| id.to_string()).unwrap_or_default();
         let arguments: Vec<&[u8]> = [&until].into_iter().chain(groups).map(String::as_bytes).collect();
-        let reply = self.run_with_cache(ConnectionRole::Bulk, &SCRIPTS.sample, &[key], &arguments).await?;
+        let reply = self.run_with_cache(ConnectionRole::Bulk, &SCRIPTS.sample, keys, &arguments).await?;
         let mut items = list(reply)?.into_iter();
         let mut next = || items.next().ok_or_else(|| unexpected("truncated shard sample"));
         match text(next()?)?.as_str() {

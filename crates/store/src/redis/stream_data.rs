@@ -11,36 +11,44 @@ use rsc_redis::{ConnectionRole, ServerError, SettingNameStyle};
 
 use super::RedisStore;
 use super::fences::{damaged_fence, layout_arguments};
-use super::reply::{list, number, optional, parse_id, row, text, timestamp, unexpected, variant};
+use super::reply::{list, number, optional, parse_id, row, text, timestamp, unexpected};
 use super::scripts::SCRIPTS;
 use super::stream_reads::Oversized;
+use super::trim::{join_ids, parse_delivered, parse_trim};
 use crate::api::shard_usage::{AcknowledgedRange, ShardSize};
-use crate::api::stream_data::{AppendError, Appended, NewMessage, StreamData, Trim, TrimHolder};
+use crate::api::stream_data::{AppendError, Appended, NewMessage, StreamData};
 use crate::api::stream_reads::{MessagePage, MessageRange};
+use crate::api::trim::{DeliveredPage, Trim, TrimScope};
 use crate::api::types::StoreError;
 
 #[async_trait]
 impl StreamData for RedisStore {
     async fn trim(
         &self,
-        key: &str,
-        window_ms: u64,
-        required: &[String],
-        drained_at: Option<Timestamp>,
+        scope: &TrimScope,
+        limit: u64,
         not_after: Option<Timestamp>,
     ) -> Result<Trim, StoreError> {
-        self.run_trim(key, window_ms, u64::MAX, required, drained_at, not_after).await
+        parse_trim(self.run_in_scope(&SCRIPTS.trim, scope, not_after, limit.to_string()).await?)
     }
 
-    async fn trim_oldest(
+    async fn list_delivered(&self, scope: &TrimScope, after: EntryId) -> Result<DeliveredPage, StoreError> {
+        parse_delivered(self.run_in_scope(&SCRIPTS.list_delivered, scope, None, after.to_string()).await?)
+    }
+
+    async fn still_pending(&self, scope: &TrimScope, ids: &[EntryId]) -> Result<Vec<EntryId>, StoreError> {
+        let reply = self.run_in_scope(&SCRIPTS.still_pending, scope, None, join_ids(ids)).await?;
+        list(reply)?.into_iter().map(parse_id).collect()
+    }
+
+    async fn delete_acknowledged(
         &self,
-        key: &str,
-        count: u64,
-        required: &[String],
-        drained_at: Option<Timestamp>,
-        not_after: Option<Timestamp>,
-    ) -> Result<Trim, StoreError> {
-        self.run_trim(key, 0, count, required, drained_at, not_after).await
+        scope: &TrimScope,
+        ids: &[EntryId],
+        not_after: Timestamp,
+    ) -> Result<Option<u64>, StoreError> {
+        let script = &SCRIPTS.delete_acknowledged;
+        optional(self.run_in_scope(script, scope, Some(not_after), join_ids(ids)).await?, number)
     }
 
     async fn acknowledged_range(&self, key: &str) -> Result<Option<AcknowledgedRange>, StoreError> {
@@ -139,35 +147,6 @@ impl StreamData for RedisStore {
     async fn delete_messages(&self, key: &str, ids: &[EntryId]) -> Result<(), StoreError> {
         let ids: Vec<String> = ids.iter().map(EntryId::to_string).collect();
         self.run_command("delete_messages", key, redis::cmd("XDEL").arg(key).arg(ids)).await.map(|_| ())
-    }
-}
-
-impl RedisStore {
-    async fn run_trim(
-        &self,
-        key: &str,
-        window_ms: u64,
-        max_count: u64,
-        required: &[String],
-        drained_at: Option<Timestamp>,
-        not_after: Option<Timestamp>,
-    ) -> Result<Trim, StoreError> {
-        let not_after = not_after.map(|time| time.as_millis().to_string()).unwrap_or_default();
-        let drained_at = drained_at.map_or(0, Timestamp::as_millis).max(0).to_string();
-        let limits = [window_ms.to_string(), not_after, drained_at, max_count.to_string()];
-        let arguments: Vec<&[u8]> = limits.iter().chain(required).map(String::as_bytes).collect();
-        let reply = self.run_with_cache(ConnectionRole::Bulk, &SCRIPTS.trim, &[key], &arguments).await?;
-        let [count, more, holder] = row(reply)?;
-        let holder = optional(holder, |holder| {
-            let [group, reason, id, overdue_ms] = row(holder)?;
-            Ok(TrimHolder {
-                consumer_group: text(group)?,
-                reason: variant(reason)?,
-                oldest_id: parse_id(id)?,
-                overdue_ms: number(overdue_ms)?,
-            })
-        })?;
-        Ok(Trim { count: number(count)?, more: number(more)? != 0, holder })
     }
 }
 

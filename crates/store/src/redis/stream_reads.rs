@@ -7,9 +7,9 @@ use async_trait::async_trait;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use redis::{Cmd, Value};
 use rsc_core::ShardSet;
-use rsc_protocol::GroupKey;
-use rsc_protocol::keys::{dead_letter_key, shard_key};
+use rsc_protocol::keys::{dead_letter_key, fence_key, shard_key};
 use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::{GroupKey, Timestamp};
 use rsc_redis::{CommandError, ConnectionRole, KeyHint, Reply, WrongTypeError};
 use tokio::time::Instant;
 
@@ -60,10 +60,12 @@ impl StreamReads for RedisStore {
         stream::iter(shards.iter())
             .map(|shard| async move {
                 let key = shard_key(stream_prefix, shard);
+                let fence = fence_key(stream_prefix, shard);
                 let with_backlog = if check_backlog.contains(shard) { "1" } else { "0" };
                 let arguments = [consumer_group.as_bytes(), with_backlog.as_bytes()];
-                let reply =
-                    self.run_with_cache(ConnectionRole::Bulk, &SCRIPTS.view, &[&key], &arguments).await?;
+                let reply = self
+                    .run_with_cache(ConnectionRole::Bulk, &SCRIPTS.view, &[&key, &fence], &arguments)
+                    .await?;
                 Ok((shard, parse_shard_view(reply)?))
             })
             .buffer_unordered(MAX_IN_FLIGHT)
@@ -78,7 +80,9 @@ impl StreamReads for RedisStore {
         groups: &[String],
         options: SampleOptions,
     ) -> Result<ShardSample, StoreError> {
-        self.sample(&shard_key(stream_prefix, shard), groups, options.until).await
+        let key = shard_key(stream_prefix, shard);
+        let fence = fence_key(stream_prefix, shard);
+        self.sample(&[&key, &fence], groups, options.until).await
     }
 
     async fn shard_counters(
@@ -312,6 +316,8 @@ fn parse_shard_view(value: Value) -> Result<ShardView, StoreError> {
             memory_bytes: optional(next()?, number)?,
             groups: list(next()?)?.into_iter().map(parse_group_view).collect::<Result<_, _>>()?,
             backlog: list(next()?)?.into_iter().map(parse_blocker).collect::<Result<_, _>>()?,
+            complete_from: optional(next()?, number)?
+                .map(|time_ms| Timestamp::from_millis(i64::try_from(time_ms).unwrap_or(i64::MAX))),
         })),
         other => return Err(unexpected(&format!("unknown shard view status {other:?}"))),
     })

@@ -9,6 +9,7 @@ use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::ShardLayout;
 use rsc_store::{
     Fences, PendingMessages, RedisStore, SampleOptions, StoreError, StreamAdmin, StreamData, StreamReads,
+    TrimScope,
 };
 use rsc_testkit::RedisServer;
 
@@ -87,11 +88,12 @@ async fn rejects_an_oversized_list_of_consumer_groups() {
         setup("redis.call('XGROUP', 'CREATE', KEYS[1], junk, 0) redis.call('XADD', KEYS[1], '1-1', 'n', 1)");
     server.exec(&["XGROUP", "CREATE", "orders:1", "g", "0", "MKSTREAM"]);
     let shards = ShardSet::from(0..2);
+    let scope = TrimScope { prefix: "orders".to_owned(), ..TrimScope::default() };
     for error in [
         store.sample_shard("orders", 0, &[], SampleOptions::default()).await.unwrap_err(),
         store.shard_views("orders", "g", &shards, &shards).await.unwrap_err(),
         store.check_drained("orders", &shards, &[]).await.unwrap_err(),
-        store.trim("orders:0", 0, &[], None, None).await.unwrap_err(),
+        store.trim(&scope, 1, None).await.unwrap_err(),
     ] {
         assert!(error.to_string().contains("too many consumer groups"), "{error}");
     }

@@ -1,8 +1,9 @@
-//! The retention script removes exactly the old, acknowledged messages.
+//! The retention scripts remove exactly the old, acknowledged messages.
 
 use rsc_protocol::Timestamp;
+use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::streams::RetentionHoldReason;
-use rsc_store::{RedisStore, StreamData, Trim};
+use rsc_store::{RedisStore, StreamData, StreamReads, Trim, TrimScope};
 use rsc_testkit::RedisServer;
 
 use crate::support::stores::store;
@@ -19,10 +20,19 @@ fn shard(count: u32) -> (RedisServer, RedisStore) {
     (server, store)
 }
 
+fn scope(window_ms: u64) -> TrimScope {
+    TrimScope { prefix: "orders".to_owned(), window_ms, ..TrimScope::default() }
+}
+
+fn ids(text: &str) -> Vec<EntryId> {
+    text.split(' ').map(|id| id.parse().unwrap()).collect()
+}
+
 async fn trim(store: &RedisStore, window_ms: u64, required: &[&str]) -> (u64, String) {
     let required: Vec<String> = required.iter().map(|name| (*name).to_owned()).collect();
-    let counted = store.trim(KEY, window_ms, &required, None, None).await.unwrap();
-    let trimmed = store.trim(KEY, window_ms, &required, None, Some(Timestamp::MAX)).await.unwrap();
+    let scope = TrimScope { required, ..scope(window_ms) };
+    let counted = store.trim(&scope, u64::MAX, None).await.unwrap();
+    let trimmed = store.trim(&scope, u64::MAX, Some(Timestamp::MAX)).await.unwrap();
     assert_eq!(counted.count, trimmed.count);
     let holder =
         trimmed.holder.map(|held| format!("{} {:?} {}", held.consumer_group, held.reason, held.oldest_id));
@@ -42,6 +52,7 @@ async fn keeps_what_any_group_needs() {
     server.exec(&["XACK", KEY, "foreign", "1-150", "1-152"]);
     server.exec(&["CONFIG", "SET", "maxmemory", "1"]);
     assert_eq!(trim(&store, 0, &["billing"]).await, (141, "foreign Pending 1-151".into()));
+    assert_eq!(trim(&store, 0, &["billing", "foreign"]).await, (0, "foreign Undelivered 1-153".into()));
     server.exec(&["XDEL", KEY, "1-151"]);
     assert_eq!(trim(&store, 0, &["billing"]).await, (1, "foreign Undelivered 1-153".into()));
     server.exec(&["XREADGROUP", "GROUP", "foreign", "c", "NOACK", "STREAMS", KEY, ">"]);
@@ -50,12 +61,72 @@ async fn keeps_what_any_group_needs() {
 }
 
 #[tokio::test]
+async fn deletes_behind_a_pending_message_only_what_no_group_needs_by_then() {
+    let (server, store) = shard(9);
+    server.exec(&["XGROUP", "CREATE", KEY, "billing", "1-8"]);
+    server.exec(&["XGROUP", "CREATE", KEY, "mail", "1-7"]);
+    server.exec(&["XCLAIM", KEY, "billing", "c", "0", "1-1", "FORCE"]);
+    server.exec(&["XCLAIM", KEY, "mail", "c", "0", "1-3", "FORCE"]);
+    let page = store.list_delivered(&scope(0), EntryId::MIN).await.unwrap();
+    let pending = Vec::from_iter(page.messages.iter().map(|message| message.is_pending));
+    assert_eq!((pending, page.more), (vec![true, false, true, false, false, false], false));
+    assert_eq!(store.still_pending(&scope(0), &ids("1-2 1-3")).await.unwrap(), ids("1-3"));
+
+    let delete = async |scope: &TrimScope, text: &str, not_after| {
+        store.delete_acknowledged(scope, &ids(text), not_after).await.unwrap()
+    };
+    let with_new_group = TrimScope { required: vec!["new".to_owned()], ..scope(0) };
+    let older = TrimScope { before_ms: Some(1), ..scope(0) };
+    for (scope, text) in
+        [(&scope(0), "1-2 1-3"), (&scope(0), "1-2 1-7"), (&with_new_group, "1-2"), (&older, "1-2")]
+    {
+        assert_eq!(delete(scope, text, Timestamp::MAX).await, None, "{text}");
+    }
+    assert_eq!(delete(&scope(0), "1-2", Timestamp::MIN).await, None);
+    server.exec(&["XGROUP", "SETID", KEY, "mail", "1-4"]);
+    assert_eq!(delete(&scope(0), "1-2 1-5", Timestamp::MAX).await, None, "a seek has moved back");
+    assert_eq!(server.query::<u64>(&["XLEN", KEY]), 9);
+
+    server.exec(&["CONFIG", "SET", "maxmemory", "1"]);
+    let with_last = TrimScope { includes_last_delivered: true, ..scope(0) };
+    assert_eq!(delete(&with_last, "1-2 1-4", Timestamp::MAX).await, Some(2));
+    assert_eq!(server.query::<u64>(&["HGET", FENCE, "completeFrom"]), 2);
+}
+
+#[tokio::test]
+async fn deleting_leaves_the_lag_that_redis_counts() {
+    let (server, store) = shard(3_000);
+    server.exec(&["XGROUP", "CREATE", KEY, "billing", "0"]);
+    let read = || {
+        server.exec(&["XREADGROUP", "GROUP", "billing", "c", "COUNT", "600", "NOACK", "STREAMS", KEY, ">"])
+    };
+    let lag = async || {
+        let counters = store.shard_counters("orders", &[0].into()).await.unwrap();
+        counters[&0].groups["billing"].unread
+    };
+    read();
+    server.exec(&["XCLAIM", KEY, "billing", "c", "0", "1-1", "FORCE"]);
+    let before = lag().await;
+    let mut position = ids("1-1")[0];
+    for has_more in [true, false] {
+        let page = store.list_delivered(&scope(0), position).await.unwrap();
+        assert_eq!(page.more, has_more);
+        let listed = Vec::from_iter(page.messages.iter().map(|message| message.id));
+        store.delete_acknowledged(&scope(0), &listed, Timestamp::MAX).await.unwrap().unwrap();
+        position = *listed.last().unwrap();
+    }
+    assert_eq!((server.query::<u64>(&["XLEN", KEY]), lag().await), (2_402, before));
+    read();
+    assert_eq!(lag().await, before.map(|lag| lag - 600));
+}
+
+#[tokio::test]
 async fn trims_a_number_of_acknowledged_messages() {
     let (server, store) = shard(1_000);
     server.exec(&["XGROUP", "CREATE", KEY, "billing", "1-500"]);
     for (requested, expected) in [(1, 1), (99, 99), (250, 250), (900, 150)] {
         assert!(store.acknowledged_range(KEY).await.unwrap().is_some());
-        let trim = store.trim_oldest(KEY, requested, &[], None, Some(Timestamp::MAX)).await.unwrap();
+        let trim = store.trim(&scope(0), requested, Some(Timestamp::MAX)).await.unwrap();
         assert_eq!(trim.count, expected);
     }
     assert_eq!(store.acknowledged_range(KEY).await.unwrap(), None);
@@ -81,12 +152,12 @@ async fn keeps_the_replay_window() {
 async fn limits_its_work_and_obeys_the_deadline() {
     let (server, store) = shard(15_000);
     server.exec(&["XGROUP", "CREATE", KEY, "billing", "1-14999"]);
-    let late = store.trim(KEY, 0, &[], None, Some(Timestamp::MIN)).await.unwrap();
+    let late = store.trim(&scope(0), u64::MAX, Some(Timestamp::MIN)).await.unwrap();
     assert_eq!(late, Trim { more: true, ..Trim::default() });
     assert!(!store.destroy_group(KEY, FENCE, "billing", Timestamp::MIN).await.unwrap());
     assert!(!store.delete_stream_key(KEY, None, Timestamp::MIN).await.unwrap());
     for expected in [(10_100, true), (4_899, false)] {
-        let trimmed = store.trim(KEY, 0, &[], None, Some(Timestamp::MAX)).await.unwrap();
+        let trimmed = store.trim(&scope(0), u64::MAX, Some(Timestamp::MAX)).await.unwrap();
         assert_eq!((trimmed.count, trimmed.more), expected);
     }
 }
@@ -101,13 +172,14 @@ async fn does_not_copy_a_large_message_at_rest() {
         server.exec(&["EVAL", append, "1", KEY, id, &SIZE.to_string()]);
     }
     server.exec(&["XGROUP", "CREATE", KEY, "billing", "0"]);
-    let pass = async || store.trim(KEY, 3_600_000, &[], None, Some(Timestamp::MAX)).await.unwrap();
+    let pass = async || store.trim(&scope(3_600_000), u64::MAX, Some(Timestamp::MAX)).await.unwrap();
     pass().await;
     // The commands of a script appear in the slow log, so that their replies can be measured.
     server.exec(&["CONFIG", "SET", "slowlog-log-slower-than", "0"]);
     let pass_without_payloads = async || {
         server.exec(&["SLOWLOG", "RESET"]);
         let trim = pass().await;
+        store.list_delivered(&scope(3_600_000), EntryId::MIN).await.unwrap();
         store.time_and_length(KEY).await.unwrap();
         let log: Vec<Vec<redis::Value>> = server.query(&["SLOWLOG", "GET", "100"]);
         let commands = log.into_iter().map(|entry| redis::from_redis_value(entry[3].clone()).unwrap());

@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use humantime::format_duration;
 use rsc_core::ShardSet;
-use rsc_protocol::keys::shard_key;
 use rsc_protocol::{GroupKey, shell_quote};
-use rsc_store::{StoreError, StreamData, StreamMetadata};
+use rsc_store::{StoreError, StreamData, StreamMetadata, TrimScope};
 
 use super::groups::Inventory;
 use super::query::FailureBudget;
@@ -56,7 +55,8 @@ async fn unmanaged_holders(
     }
     let mut holders = BTreeMap::new();
     for shard in shards.iter() {
-        let counted = redis.store.trim(&shard_key(prefix, shard), window_ms, &[], None, None).await?;
+        let scope = TrimScope { prefix: prefix.to_owned(), shard, window_ms, ..TrimScope::default() };
+        let counted = redis.store.trim(&scope, u64::MAX, None).await?;
         let Some(holder) = counted.holder else { continue };
         if holder.overdue_ms > TOLERATED_MS && !may_be_managed(redis, found, prefix, &holder.consumer_group) {
             let longest = holders.entry(holder.consumer_group).or_default();

@@ -11,6 +11,7 @@ use rsc_protocol::problems::ProblemKind;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
+use super::mutation::print_warnings;
 use crate::admin::api::client::{Client, ResponseBody, monitoring_path};
 use crate::admin::args::{ChangeArguments, CommonArguments, GroupArguments};
 use crate::admin::error::{CommandError, CommandResult};
@@ -91,7 +92,8 @@ pub struct ResumeArguments {
 /// Replay or skip messages while consumers keep running.
 ///
 /// The group continues at the given position, in order. Earlier messages count as processed, even
-/// if they are pending. Use --dry-run to see how many messages are skipped and replayed.
+/// if they are pending. Use --dry-run to see how many messages are skipped and replayed. Without
+/// a terminal, a seek to a time or an ID needs --yes if it skips any.
 #[derive(Args, Clone, Debug)]
 pub struct SeekArguments {
     /// First message to deliver: earliest, latest, an age such as 5m, a time such as
@@ -206,7 +208,7 @@ pub(crate) async fn resume(client: &Client, screen: &Screen, arguments: &ResumeA
 
 fn describe_seek(response: &ControlsResponse) -> String {
     match (&response.controls.seek, response.impact) {
-        (Some(seek), Some(SeekImpact { skipped, replayed, is_at_least })) => {
+        (Some(seek), Some(SeekImpact { skipped, replayed, is_at_least, .. })) => {
             let bound = at_least(is_at_least);
             let shards = seek.shards().describe();
             let skipped = pluralize(skipped, "message");
@@ -217,12 +219,49 @@ fn describe_seek(response: &ControlsResponse) -> String {
     }
 }
 
+/// Returns what the operator of a seek may not expect.
+fn seek_warnings(response: &ControlsResponse) -> Vec<String> {
+    let Some(impact) = response.impact else { return Vec::new() };
+    let mut warnings = Vec::new();
+    if impact.skipped > 0 {
+        let skipped = pluralize(impact.skipped, "unprocessed message");
+        warnings.push(format!("the group gives up {}{skipped}", at_least(impact.is_at_least)));
+    }
+    if let Some(time) = impact.history_complete_from {
+        warnings.push(format!(
+            "the history is complete only from {time}: earlier messages have been removed, and are not \
+             replayed"
+        ));
+    }
+    warnings
+}
+
+/// Asks before a seek. Without a terminal, rejects one that may have been meant as a replay, but skips.
+async fn confirm_seek(client: &Client, arguments: &SeekArguments, dry_run: Value) -> CommandResult {
+    let control = &arguments.control;
+    let can_ask = control.change.needs_confirmation();
+    if !can_ask && !matches!(arguments.to, Some(Position::Time(_) | Position::Id(_))) {
+        return Ok(());
+    }
+    let plan = control.send(client, Method::POST, "seek", dry_run).await?.value;
+    if can_ask {
+        let warnings = seek_warnings(&plan).into_iter().map(|warning| format!("warning: {warning}"));
+        return confirm(&Vec::from_iter([describe_seek(&plan)].into_iter().chain(warnings)));
+    }
+    if plan.impact.is_some_and(|impact| impact.skipped > 0) {
+        let error = CommandError::usage(format!("{}; nothing was changed", describe_seek(&plan)));
+        return Err(
+            error.with_hint("the group has not processed the skipped messages; to give them up, add --yes")
+        );
+    }
+    Ok(())
+}
+
 pub(crate) async fn seek(client: &Client, screen: &Screen, arguments: &SeekArguments) -> CommandResult {
     let SeekArguments { to, only, cancel, no_wait, control } = arguments;
     let body = |dry_run: bool| json!({"to": to, "shards": only.shards, "dryRun": dry_run});
-    if !cancel && !control.change.dry_run && control.change.needs_confirmation() {
-        let plan = control.send(client, Method::POST, "seek", body(true)).await?;
-        confirm(&[describe_seek(&plan.value)])?;
+    if !cancel && !control.change.dry_run && !control.change.yes {
+        confirm_seek(client, arguments, body(true)).await?;
     }
     let response = if *cancel {
         control.send(client, Method::DELETE, "seek", json!({})).await?
@@ -230,6 +269,7 @@ pub(crate) async fn seek(client: &Client, screen: &Screen, arguments: &SeekArgum
         control.send(client, Method::POST, "seek", body(false)).await?
     };
     print(screen, &response, describe_seek)?;
+    print_warnings(&seek_warnings(&response.value));
     if *no_wait || control.change.dry_run {
         return Ok(());
     }

@@ -1,5 +1,5 @@
--- Finds the messages at the start of a shard that every consumer group has acknowledged. The result
--- is only an estimate for a plan: trim.lua decides what may be removed. Follows large.lua.
+-- Finds the range of a shard in which retention may find acknowledged messages. The result is only
+-- an estimate for a plan: the retention scripts decide what may be removed. Follows large.lua.
 -- KEYS: 1 shard stream
 -- Returns { ms of the first ID, ms that the last ID does not exceed, bytes of the first }, or nil.
 
@@ -19,14 +19,11 @@ end
 local first = messages[1][1]
 local last_ms = time_ms()
 for _, info in ipairs(redis.call('XINFO', 'GROUPS', key)) do
-  local group = to_table(info)
-  local cursor = group['last-delivered-id']
-  local entry = group.pending > 0 and redis.call('XPENDING', key, group.name, first, '+', 1)[1]
-  local pending = entry and entry[1]
-  if pending == first or sortable(cursor) < sortable(first) then
+  local cursor = to_table(info)['last-delivered-id']
+  if sortable(cursor) < sortable(first) then
     return with_cache(false)
   end
-  last_ms = math.min(last_ms, milliseconds(cursor), milliseconds(pending or cursor))
+  last_ms = math.min(last_ms, milliseconds(cursor))
 end
 if milliseconds(first) > last_ms then
   return with_cache(false)

@@ -1,6 +1,6 @@
 -- The one measurement of a group's unread messages (protocol: "Lag and message flow"). Follows
 -- entries_read.lua and large.lua, and ends the script with { 'absent' } or { 'wrong_type', type } unless
--- KEYS[1] is a stream.
+-- KEYS[1] is a stream. KEYS[2] is its fence.
 
 -- Once a call has cost this much, the remaining groups are not measured.
 local MAX_COST = 200
@@ -52,6 +52,12 @@ else
     record_if_large(stream['first-entry'])
     record_if_large(stream['last-entry'])
   end
+end
+
+-- Returns the time in ms before which retention has removed messages, or nil.
+local function retention_complete_from()
+  local text = redis.pcall('HMGET', KEYS[2], 'completeFrom')[1]
+  return text and #text <= 15 and string.match(text, '^%d+$') or nil
 end
 
 -- One unit per group measured, and per ten groups listed or messages counted.

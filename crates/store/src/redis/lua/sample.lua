@@ -1,5 +1,5 @@
 -- Samples the backlog of consumer groups in one shard. Follows measure.lua.
--- KEYS: 1 shard stream
+-- KEYS: 1 shard stream, 2 its fence
 -- ARGV: 1 the last ID that counts as unread, or '', then the groups to measure, or none for all
 -- Returns { 'stream', time, length, memory, has large messages, first ID, last generated ID, entries
 -- added, max deleted ID, counter scope, rows, cost, deferred groups }. Each row is: { name, cursor,
@@ -72,6 +72,12 @@ local function counter_scope()
   return type(info) == 'string' and string.match(info, 'master_replid:(%x+)') or false
 end
 
+-- Redis 6.2 does not track deletions, but those of retention are in the fence.
+local function max_deleted_id()
+  local complete_from = first_id and not added and retention_complete_from()
+  return stream['max-deleted-entry-id'] or (complete_from and complete_from .. '-0') or false
+end
+
 local wanted, rows, deferred = {}, {}, {}
 for i = 2, #ARGV do
   wanted[ARGV[i]] = true
@@ -87,4 +93,4 @@ for _, group in ipairs(all_groups) do
 end
 return with_cache({ 'stream', time_ms(), length, shard_memory(), has_large_messages and 1 or 0,
   first_id or false, stream['last-generated-id'] or false, added or false,
-  stream['max-deleted-entry-id'] or false, counter_scope(), rows, math.floor(cost), deferred })
+  max_deleted_id(), counter_scope(), rows, math.floor(cost), deferred })

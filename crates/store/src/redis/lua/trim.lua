@@ -1,49 +1,24 @@
--- Trims the messages that every consumer group has acknowledged and that are older than the replay
--- window (protocol: "Retention").
+-- Trims the start of a shard, up to the first message that a consumer group needs or that is inside
+-- the replay window (protocol: "Retention").
 --
--- It decides from cursors and pending IDs, and reads only the messages that it trims and the one
--- that holds it back. Follows large.lua.
--- KEYS: 1 shard stream
--- ARGV: 1 window in ms, 2 deadline in ms of server time or '' to only count, 3 the time in ms
--- at which a scale-in had drained the shard or 0, 4 the most messages to trim, then the groups
--- that must exist
--- Returns { count, 1 if more may be trimmable, { group, reason, oldest ID, ms beyond the window }
--- or nil }.
+-- It decides from cursors and pending IDs, and reads only the messages that it trims and those that
+-- hold it back. Follows retention.lua, and only counts if there is no deadline.
+-- Argument: the most messages to trim
+-- Returns { count, 1 if more may be trimmable, 1 if a group needs a message that is old enough, the
+-- groups' pending entries, { group, reason, oldest ID, ms beyond the window } or nil }.
 
 -- The number of messages that one call trims or counts.
 local MAX_MESSAGES = 10000
--- The search for the holder skips at most this many runs of dangling pending entries.
+-- The search for a needed message skips at most this many runs of dangling pending entries.
 local MAX_DANGLING_RUNS = 4
 local MAX_LENGTH = '9223372036854775807'
 
-local key = KEYS[1]
-local not_after = tonumber(ARGV[2])
-local now = time_ms()
-if not_after and now > not_after then
-  return with_cache({ 0, 1, false })
-end
-if redis.call('TYPE', key).ok ~= 'stream' then
-  return with_cache({ 0, 0, false })
-end
-if not not_after then
+if is_stream and not not_after then
   -- A no-op that fails if trimming would be rejected.
   redis.call('XTRIM', key, 'MAXLEN', MAX_LENGTH)
 end
-
-local groups = {}
-local exists = {}
-for i, info in ipairs(consumer_groups(key)) do
-  groups[i] = to_table(info)
-  exists[groups[i].name] = true
-end
-local window_start_ms = now - tonumber(ARGV[1])
-if window_start_ms <= 0 then
-  return with_cache({ 0, 0, false })
-end
-local limit_ms = window_start_ms
-if #groups == 0 then
-  -- Without consumer groups, only the drain shows which messages have been read.
-  limit_ms = math.min(limit_ms, tonumber(ARGV[3]))
+if is_late or not is_stream or window_start_ms <= 0 then
+  return with_cache({ 0, is_late and 1 or 0, 0, total_pending, false })
 end
 
 -- Returns a string that sorts like the start of a range, which is exclusive after a `(`.
@@ -51,8 +26,9 @@ local function position(start)
   return sortable(start) .. (string.sub(start, 1, 1) == '(' and '1' or '0')
 end
 
--- Returns the group that needs the earliest range of IDs from `from`, with its reason and start.
-local function earliest_need(from)
+-- Returns the group that needs the earliest range of IDs from `from`, with its reason and start. It
+-- leaves out the pending entries of the groups in `ignored`.
+local function earliest_need(from, ignored)
   local earliest
   local function need(group, reason, start)
     if start and position(start) < position(from) then
@@ -63,51 +39,63 @@ local function earliest_need(from)
     end
   end
   for _, group in ipairs(groups) do
-    local entry = group.pending > 0 and redis.call('XPENDING', key, group.name, from, '+', 1)[1]
+    local has_pending = group.pending > 0 and not ignored[group.name]
+    local entry = has_pending and redis.call('XPENDING', key, group.name, from, '+', 1)[1]
     need(group.name, 'PENDING', entry and entry[1])
     need(group.name, 'UNDELIVERED', after(group['last-delivered-id']))
   end
-  for i = 5, #ARGV do
-    need(ARGV[i], 'GROUP_MISSING', not exists[ARGV[i]] and from)
+  for _, name in ipairs(missing) do
+    need(name, 'GROUP_MISSING', from)
   end
   return earliest
 end
 
--- Advance `oldest` to the first existing message that a group needs. A pending entry whose message
--- was deleted needs nothing, so repeat until a group needs `oldest` itself.
-local oldest, holder = false, false
-for _ = 0, MAX_DANGLING_RUNS + 1 do
-  local need = earliest_need(oldest or '0-0')
-  if need and need.start == oldest then
-    holder = { need.group, need.reason, oldest, window_start_ms - string.match(oldest, '%d+') }
-    break
+-- Returns the first existing message outside the window that a group needs, and that need. A pending
+-- entry whose message was deleted needs nothing, so this repeats until a group needs the message itself.
+local function first_needed(ignored)
+  local id
+  for _ = 0, MAX_DANGLING_RUNS + 1 do
+    local need = earliest_need(id or '0-0', ignored)
+    if need and need.start == id then
+      return id, need
+    end
+    local message = need and read_range(key, need.start, string.format('%.0f', window_start_ms - 1), 1)[1]
+    id = message and message[1]
+    if not id then
+      break
+    end
   end
-  local message = need and read_range(key, need.start, string.format('%.0f', window_start_ms - 1), 1)[1]
-  oldest = message and message[1]
-  if not oldest then
-    break
-  end
+  return id
 end
 
--- `keep` is the lowest ID that must stay.
-local keep = string.format('%.0f-0', math.max(0, limit_ms))
-if oldest and position(oldest) < position(keep) then
-  keep = oldest
+local oldest, need = first_needed({})
+if need and need.reason == 'PENDING' and is_required[need.group] then
+  -- A pending message keeps only itself, and the lag of a coordinated group reports it.
+  need = select(2, first_needed(is_required))
 end
+local overdue_ms = need and window_start_ms - string.match(need.start, '%d+')
+local holder = need and { need.group, need.reason, need.start, overdue_ms }
+local is_blocked = oldest and position(oldest) < position(limit_id)
+-- The lowest ID that must stay.
+local keep = is_blocked and oldest or limit_id
+
+local function reply(count, more)
+  return with_cache({ count, more, is_blocked and 1 or 0, total_pending, holder or false })
+end
+
 if keep == '0-0' then
-  return with_cache({ 0, 0, holder })
+  return reply(0, 0)
 end
 
 -- A cached message may be gone. Counting it would make the trim by length remove one that must stay.
 known_large = {}
 if not not_after then
-  local count, more = count_after(key, '0-0', '(' .. keep, MAX_MESSAGES)
-  return with_cache({ count, more, holder })
+  return reply(count_after(key, '0-0', '(' .. keep, MAX_MESSAGES))
 end
 
 -- `~` removes only whole nodes. The rest is counted and trimmed by length, because an exact MINID
 -- has no LIMIT, and on Redis 6.2 removes newer messages too if a node spans more than 24 days.
-local allowed = tonumber(ARGV[4])
+local allowed = tonumber(argument)
 local trimmed = redis.call('XTRIM', key, 'MINID', '~', keep, 'LIMIT', math.min(allowed, MAX_MESSAGES))
 local rest, more = 0, 1
 if trimmed < allowed then
@@ -116,9 +104,14 @@ end
 if rest > 0 then
   trimmed = trimmed + redis.call('XTRIM', key, 'MAXLEN', redis.call('XLEN', key) - rest)
 end
+if trimmed > 0 then
+  local left = more == 1 and redis.call('XRANGE', key, '-', '(' .. keep, 'COUNT', 1)[1]
+  local ms, sequence = string.match(left and left[1] or keep, '(%d+)-(%d+)')
+  record_removal(tonumber(ms) + (sequence == '0' and 0 or 1))
+end
 for id in pairs(found_large) do
   if position(id) < position(keep) then
     found_large[id] = false
   end
 end
-return with_cache({ trimmed, more, holder })
+return reply(trimmed, more)

@@ -1,8 +1,9 @@
 -- Describes a shard's stream and its consumer groups. Unknown values are nil. Follows measure.lua.
--- KEYS: 1 shard stream
+-- KEYS: 1 shard stream, 2 its fence
 -- ARGV: 1 group that must be measured, 2 '1' to include drain blockers
 -- Returns { 'stream', length, first ID, last ID, last generated ID, entries added, memory, groups,
--- blockers }. Each group is: { name, consumers, pending, cursor, entries read, unread, is lower bound }
+-- blockers, the time in ms from which it has every message }. Each group is:
+-- { name, consumers, pending, cursor, entries read, unread, is lower bound }
 
 -- Returns the ID of the last message, which must exist, without copying a known large one.
 local function read_last_id()
@@ -26,6 +27,20 @@ local function entries_read(group, unread)
   return counted and (counted == added or (has_deletions and counted == length)) and read
 end
 
+-- Returns the time in ms before which messages are known to be missing, or false.
+local function complete_from()
+  local recorded = retention_complete_from()
+  if recorded or not added or added <= length then
+    return recorded and tonumber(recorded) or false
+  end
+  -- Another program has removed them.
+  local function milliseconds(id)
+    return tonumber(string.match(id or '0', '%d+'))
+  end
+  local first_ms = milliseconds(first_id or stream['last-generated-id'])
+  return math.min(math.max(first_ms, milliseconds(stream['max-deleted-entry-id'])), time_ms()) + 1
+end
+
 local groups = {}
 for i, group in ipairs(all_groups) do
   local unread, is_at_least = false, false
@@ -43,4 +58,4 @@ if has_large_messages then
   first_id, last_id = read_range(key, '-', '+', 1)[1][1], read_last_id()
 end
 return with_cache({ 'stream', length, first_id or false, last_id or false,
-  stream['last-generated-id'] or last_id, added or false, shard_memory(), groups, blockers })
+  stream['last-generated-id'] or last_id, added or false, shard_memory(), groups, blockers, complete_from() })

@@ -1,0 +1,231 @@
+//! Deletes the acknowledged messages that follow a pending one (protocol: "Retention").
+//!
+//! `XTRIM` stops at a shard's first pending message. A sweep lists the messages after it, oldest
+//! first, and deletes those that no group needs. It keeps its position between passes, so that a
+//! million pending messages are not listed again for the few acknowledged ones behind them. A second
+//! sweep follows from the start, a little in each pass, and finds those that have been acknowledged
+//! since. It takes the lead once it has caught up.
+//!
+//! A sweep also remembers the keys of the pending messages that it has passed, because a key's older
+//! messages must not outlive its newer ones. When such a key turns up with an acknowledged message,
+//! there are two cases:
+//!
+//! - Its pending message has been acknowledged since. The sweep keeps the key's messages, and goes back
+//!   to that one in the next pass.
+//! - It is still pending, so a consumer has handled the key out of order. Keeping all later messages
+//!   could fill Redis, so the sweep keeps the newest one.
+//!
+//! Each instance has its own sweeps, in memory. A new sweep is always safe, and only repeats work.
+
+use std::collections::{BTreeSet, HashMap};
+use std::hash::{BuildHasher, RandomState};
+
+use rsc_protocol::Timestamp;
+use rsc_protocol::monitoring::EntryId;
+use rsc_store::{DeliveredMessage, MessageStore, StoreError, TrimScope};
+
+/// Limits a sweep to about 10 MiB. Further keys are treated like messages without a key.
+const MAX_KEPT_KEYS: usize = 100_000;
+
+/// The two sweeps of a shard.
+#[derive(Default)]
+pub(super) struct Sweeps {
+    leader: Sweep,
+    follower: Sweep,
+    /// Whether the follower found no further message, so that it starts over in the next pass.
+    is_follower_done: bool,
+    /// The number of pending messages that the follower may still pass in this pass.
+    allowance: u64,
+}
+
+impl Sweeps {
+    /// Returns the last message that has been listed.
+    pub(super) fn position(&self) -> EntryId {
+        self.leader.passed.last_id
+    }
+
+    /// Returns the number of messages that were pending when they were listed.
+    pub(super) fn passed_pending(&self) -> u64 {
+        self.leader.passed.pending
+    }
+
+    /// Lets the follower pass `allowance` pending messages, and one more for each that is certain to
+    /// have been acknowledged behind the leader. The shard's groups now have `pending` entries.
+    pub(super) fn begin_pass(&mut self, pending: u64, allowance: u64) {
+        self.allowance = allowance + self.passed_pending().saturating_sub(pending);
+        if std::mem::take(&mut self.is_follower_done) {
+            self.follower = Sweep::default();
+        }
+        self.leader.rewind();
+        self.follower.rewind();
+    }
+
+    /// Lists the next page, and deletes up to `limit` of its messages. Without the deadline
+    /// `not_after`, it only counts them.
+    pub(super) async fn advance(
+        &mut self,
+        store: &dyn MessageStore,
+        scope: &TrimScope,
+        limit: u64,
+        not_after: Option<Timestamp>,
+    ) -> Result<Swept, StoreError> {
+        // The follower goes first, because its messages are older.
+        if self.allowance > 0 {
+            let pending_before = self.follower.passed.pending;
+            let swept = self.follower.advance(store, scope, limit, not_after).await?;
+            let listed = self.follower.passed.pending.saturating_sub(pending_before);
+            self.allowance = self.allowance.saturating_sub(listed);
+            if self.follower.passed.last_id >= self.position() {
+                self.leader = std::mem::take(&mut self.follower);
+                self.allowance = 0;
+                return Ok(swept);
+            }
+            self.is_follower_done = !swept.more;
+            if swept.more || swept.count > 0 {
+                return Ok(Swept { more: true, ..swept });
+            }
+        }
+        self.leader.advance(store, scope, limit, not_after).await
+    }
+}
+
+/// One walk through a shard.
+#[derive(Default)]
+struct Sweep {
+    passed: Passed,
+    /// By the hash of the key.
+    kept_keys: HashMap<u64, KeptKey>,
+    hasher: RandomState,
+    /// Where the next pass continues instead, because a kept key's message has been acknowledged.
+    rewind_to: Option<Passed>,
+}
+
+/// The start of a shard that a sweep has listed.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Passed {
+    last_id: EntryId,
+    /// The number of its messages that were pending.
+    pending: u64,
+}
+
+/// A key of which a sweep has passed a pending message.
+struct KeptKey {
+    first_pending: EntryId,
+    /// The sweep's progress just before that message.
+    before: Passed,
+    /// The acknowledged message that is kept because it is the key's newest.
+    newest: Option<EntryId>,
+}
+
+/// The result of one page of a sweep.
+pub(super) struct Swept {
+    /// The number of messages deleted or counted.
+    pub(super) count: u64,
+    pub(super) more: bool,
+}
+
+impl Sweep {
+    /// Goes back to the first message that is known to have been acknowledged since it was passed.
+    fn rewind(&mut self) {
+        let Some(earlier) = self.rewind_to.take() else { return };
+        self.passed = earlier;
+        self.kept_keys.retain(|_, key| key.first_pending <= earlier.last_id);
+        for key in self.kept_keys.values_mut() {
+            key.newest.take_if(|newest| *newest > earlier.last_id);
+        }
+    }
+
+    async fn advance(
+        &mut self,
+        store: &dyn MessageStore,
+        scope: &TrimScope,
+        limit: u64,
+        not_after: Option<Timestamp>,
+    ) -> Result<Swept, StoreError> {
+        let page = store.list_delivered(scope, self.passed.last_id).await?;
+        let finished = self.find_finished(store, scope, &page.messages).await?;
+        let ids = self.select(&page.messages, &finished, limit);
+        let is_satisfied = ids.len() as u64 >= limit;
+        let swept = Swept { count: ids.len() as u64, more: page.more || is_satisfied };
+        let Some(not_after) = not_after.filter(|_| !ids.is_empty()) else { return Ok(swept) };
+        let deleted = store.delete_acknowledged(scope, &ids, not_after).await;
+        if let Ok(Some(count)) = deleted {
+            return Ok(Swept { count, ..swept });
+        }
+        // The sweep has passed messages that may still exist, and whose keys it has not kept.
+        *self = Sweep::default();
+        deleted.map(|_| Swept { count: 0, more: true })
+    }
+
+    fn hash_of(&self, message: &DeliveredMessage) -> Option<u64> {
+        message.key.as_ref().map(|key| self.hasher.hash_one(key))
+    }
+
+    /// Returns the first pending messages that are no longer pending, for the kept keys that have an
+    /// acknowledged message among `messages`.
+    async fn find_finished(
+        &self,
+        store: &dyn MessageStore,
+        scope: &TrimScope,
+        messages: &[DeliveredMessage],
+    ) -> Result<BTreeSet<EntryId>, StoreError> {
+        let acknowledged = messages.iter().filter(|message| !message.is_pending);
+        let keys = acknowledged.filter_map(|message| self.kept_keys.get(&self.hash_of(message)?));
+        let mut ids: BTreeSet<EntryId> = keys.map(|key| key.first_pending).collect();
+        if !ids.is_empty() {
+            for id in store.still_pending(scope, &Vec::from_iter(ids.iter().copied())).await? {
+                ids.remove(&id);
+            }
+        }
+        Ok(ids)
+    }
+
+    /// Passes `messages` until `limit` can be deleted, and returns those in ascending order.
+    fn select(
+        &mut self,
+        messages: &[DeliveredMessage],
+        finished: &BTreeSet<EntryId>,
+        limit: u64,
+    ) -> Vec<EntryId> {
+        let mut ids = Vec::new();
+        for message in messages {
+            if ids.len() as u64 >= limit {
+                break;
+            }
+            if message.is_pending {
+                self.keep(message);
+            } else {
+                ids.extend(self.pass_acknowledged(message, finished));
+            }
+            self.passed.last_id = message.id;
+        }
+        ids.sort_unstable();
+        ids
+    }
+
+    fn keep(&mut self, message: &DeliveredMessage) {
+        if let Some(hash) = self.hash_of(message)
+            && self.kept_keys.len() < MAX_KEPT_KEYS
+        {
+            let key = KeptKey { first_pending: message.id, before: self.passed, newest: None };
+            self.kept_keys.entry(hash).or_insert(key);
+        }
+        self.passed.pending += 1;
+    }
+
+    /// Returns the message that can be deleted now that `message` is known to be acknowledged.
+    fn pass_acknowledged(
+        &mut self,
+        message: &DeliveredMessage,
+        finished: &BTreeSet<EntryId>,
+    ) -> Option<EntryId> {
+        let Some(key) = self.hash_of(message).and_then(|hash| self.kept_keys.get_mut(&hash)) else {
+            return Some(message.id);
+        };
+        if finished.contains(&key.first_pending) {
+            self.rewind_to = Some(self.rewind_to.map_or(key.before, |other| other.min(key.before)));
+            return None;
+        }
+        key.newest.replace(message.id)
+    }
+}

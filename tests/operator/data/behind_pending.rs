@@ -1,0 +1,117 @@
+//! Retention of the acknowledged messages that follow a pending one.
+
+use rsc_testkit::{Daemon, RedisServer, Stream, wait_until};
+
+use super::Fixture;
+
+/// Appends one message for each letter of `ARGV[1]`, `ARGV[2]` times, with the letter as its key. Both
+/// groups read them, and `billing` leaves those with a capital letter pending.
+const PUBLISH_AND_HANDLE: &str = "
+    local pending = {}
+    for _ = 1, ARGV[2] do
+        for letter in ARGV[1]:gmatch('.') do
+            local id = redis.call('XADD', KEYS[1], '*', 'rsc-key', letter:lower())
+            if letter:match('%u') then pending[#pending + 1] = id end
+        end
+    end
+    for _, group in ipairs({ 'billing', 'mail' }) do redis.call('XGROUP', 'SETID', KEYS[1], group, '$') end
+    for _, id in ipairs(pending) do redis.call('XCLAIM', KEYS[1], 'billing', 'c', 0, id, 'FORCE', 'JUSTID') end
+    return pending";
+
+impl Fixture {
+    /// Returns the IDs of the pending messages.
+    fn handle(&self, key: &str, letters: &str, times: u32) -> Vec<String> {
+        self.redis.query(&["EVAL", PUBLISH_AND_HANDLE, "1", key, letters, &times.to_string()])
+    }
+
+    /// Returns the keys of a shard's messages.
+    fn letters(&self, key: &str) -> String {
+        let messages: Vec<(String, Vec<String>)> = self.redis.query(&["XRANGE", key, "-", "+"]);
+        messages.iter().map(|(_, fields)| fields[1].as_str()).collect()
+    }
+
+    async fn wait_for_letters(&self, key: &str, expected: &str) {
+        wait_until(&format!("{key} has {expected:?}"), async || self.letters(key) == expected).await;
+    }
+}
+
+#[tokio::test]
+async fn keeps_pending_messages_and_the_newest_of_their_keys() {
+    let fixture = Fixture::new().await;
+    let pending = fixture.handle("orders:0", "xAxBxBaxaxaxz", 1);
+    fixture.handle("orders:0", "xy", 1_000);
+    let earliest = "seek orders mail --to earliest --reason r --dry-run";
+    assert!(!fixture.rsc(earliest).await.stderr.contains("complete"));
+    fixture.expect("retention orders --window 0s --reason r", 0, &["at least"]).await;
+    // The last delivered message stays, so that Redis goes on counting the lag.
+    fixture.wait_for_letters("orders:0", "abbay").await;
+    assert!(!fixture.rsc("retention orders").await.stdout.contains("holds back"));
+
+    let complete = ["the history is complete only from 20"];
+    fixture.expect(earliest, 0, &complete).await;
+    fixture.expect("create orders sms --dry-run", 0, &complete).await;
+    assert!(!fixture.rsc("create orders sms --start latest --dry-run").await.stderr.contains("complete"));
+
+    fixture.exec(&format!("XACK orders:0 billing {} {}", pending[1], pending[2]));
+    fixture.wait_for_letters("orders:0", "aay").await;
+    fixture.exec(&format!("XACK orders:0 billing {}", pending[0]));
+    fixture.wait_for_letters("orders:0", "").await;
+}
+
+#[tokio::test]
+async fn does_not_list_a_long_backlog_in_every_pass_and_keeps_the_order_of_its_keys() {
+    const BACKLOG: u64 = 50_000;
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).set("coordination", "index-refresh-interval", "1h").start();
+    let stream = Stream::create(&daemon.api(), "orders", 1, &["billing", "mail"]).await;
+    let fixture = Fixture { redis, daemon, stream };
+    let run_pass = async |remaining: u64| {
+        fixture.expect("retention orders --window 0s --reason r", 0, &[]).await;
+        wait_until("the pass ends", async || fixture.length("orders:0") == BACKLOG + remaining).await;
+    };
+    let backlog = fixture.handle("orders:0", "A", 50_000);
+    let finished = fixture.handle("orders:0", "Bxz", 1);
+    run_pass(2).await;
+
+    // The sweep has passed the first message of this key, and must not leave it without the next ones.
+    fixture.exec("CONFIG RESETSTAT");
+    fixture.exec(&format!("XACK orders:0 billing {}", finished[0]));
+    fixture.handle("orders:0", "bbbxz", 1);
+    run_pass(5).await;
+    assert!(fixture.letters("orders:0").ends_with("abbbbz"));
+    run_pass(1).await;
+    // One listing of the backlog takes 6,250 reads.
+    let reads = fixture.redis.call_count("xrange");
+    assert!(reads < 4_000, "{reads}");
+
+    fixture.exec(&format!("XACK orders:0 billing {}", backlog[25_000]));
+    fixture.exec(&format!("XACK orders:0 billing {}", backlog[25_001]));
+    run_pass(0).await;
+}
+
+#[tokio::test]
+async fn frees_what_a_busy_key_has_worked_off_while_its_backlog_stays_as_long() {
+    let fixture = Fixture::new().await;
+    fixture.handle("orders:0", "A", 1);
+    let mut backlog = fixture.handle("orders:0", "B", 30_000);
+    fixture.expect("retention orders --window 0s --reason r", 0, &[]).await;
+    for _ in 0..3 {
+        backlog.extend(fixture.handle("orders:0", "B", 15_000));
+        let finished: Vec<String> = backlog.drain(..15_000).collect();
+        let ids = finished.iter().map(String::as_str);
+        fixture.redis.exec(&Vec::from_iter(["XACK", "orders:0", "billing"].into_iter().chain(ids)));
+        wait_until("only the backlog is left", async || fixture.length("orders:0") == 30_001).await;
+    }
+}
+
+#[tokio::test]
+async fn memory_pressure_leaves_no_older_message_in_the_shard_that_a_key_has_left() {
+    let fixture = Fixture::new().await;
+    fixture.handle("orders:1", "Abbb", 1);
+    fixture.expect("scale orders 3 --reason r --wait", 0, &[]).await;
+    fixture.handle("orders:2", "b", 3);
+    fixture.expect("retention orders --default --reason r", 0, &[]).await;
+    fixture.exec("CONFIG SET maxmemory 1");
+    wait_until("the new shard is trimmed", async || fixture.length("orders:2") < 3).await;
+    assert_eq!(fixture.letters("orders:1"), "a");
+}
