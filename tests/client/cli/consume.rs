@@ -392,3 +392,24 @@ async fn warns_when_the_coordinator_keeps_requesting_retries() {
     })
     .await;
 }
+
+mod long {
+    use std::time::{Duration, Instant};
+
+    use super::*;
+
+    const KUBERNETES_GRACE_PERIOD: Duration = Duration::from_secs(30);
+
+    #[tokio::test]
+    async fn default_drain_ends_within_the_grace_period_of_kubernetes() {
+        let fixture = Fixture::new(1).await;
+        add_messages(&fixture.redis, 1, 0..1).await;
+        let mut consumer = fixture.consume(&["--handler-delay", "10m"]);
+        wait_until("a message is being handled", async || fixture.events("delivered").len() == 1).await;
+        let signalled_at = Instant::now();
+        consumer.signal(Signal::TERM);
+        finish(consumer).await;
+        assert!(signalled_at.elapsed() < KUBERNETES_GRACE_PERIOD, "{:?}", signalled_at.elapsed());
+        assert_eq!(fixture.members().await[0]["state"], "EXPIRED");
+    }
+}

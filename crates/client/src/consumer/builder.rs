@@ -69,7 +69,7 @@ impl Consumer {
                 max_connections: 512,
                 handler_timeout: Duration::from_secs(300),
                 retry_delay: Duration::from_millis(250),
-                drain_timeout: Duration::from_secs(30),
+                drain_timeout: Duration::from_secs(20),
                 handoff_wait: None,
                 max_retry_delay: Duration::from_secs(30),
                 retry_for: None,
@@ -241,7 +241,9 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Sets how long a handler may keep running once the consumer is stopping. Default: 30 s.
+    /// Sets how long a handler may keep running once the consumer is stopping. Default: 20 s.
+    ///
+    /// Give the process 10 s more to exit. The default thus fits the grace period of Kubernetes.
     ///
     /// After that the handler is cancelled and its message stays pending. It does not apply when a
     /// shard moves between running consumers; see [`handler_timeout`](Self::handler_timeout).

@@ -34,6 +34,7 @@ use crate::transport::coordinator::CoordinatorClient;
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for the final callbacks when the consumer is stopped or dropped.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
+const STUCK_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) type Callbacks =
     HashMap<RebalanceEvent, Arc<dyn Fn(Shard) -> BoxFuture<'static, ()> + Send + Sync>>;
@@ -114,8 +115,8 @@ pub struct StopReport {
     /// Shards from either list whose callback was still running. If it was `on_revoked`, the shard
     /// is reassigned only after the lease expires.
     pub unfinished: Vec<u32>,
-    /// Whether the coordinator failed to confirm that the member left. If so, its shards are
-    /// reassigned only after its lease expires.
+    /// Whether the coordinator has not confirmed that the member left. If so, its remaining shards may
+    /// be reassigned only after its lease expires.
     pub unconfirmed: bool,
 }
 
@@ -228,6 +229,9 @@ impl Consumer {
     /// Waits up to `drain_timeout` plus about ten seconds, even if handlers or callbacks block their
     /// threads. Concurrent calls wait for the same shutdown.
     ///
+    /// A handler that cannot be cancelled, or an unsettled delivery, keeps its shard after this returns.
+    /// The member leaves when it ends, unless the consumer has been dropped by then.
+    ///
     /// A handler or callback may call this directly, but not through a task that it awaits. The
     /// shutdown does not wait for that caller, and a handler's message stays pending.
     pub async fn stop(&self) -> StopReport {
@@ -293,6 +297,22 @@ impl Inner {
     }
 
     async fn shut_down(&self) -> StopReport {
+        let only_stuck_handlers_remain = async {
+            while !self.member.has_only_stuck_handlers() {
+                sleep(STUCK_CHECK_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            report = self.drain_and_leave() => report,
+            // Aborting the member would let their keys run elsewhere after a lease.
+            () = only_stuck_handlers_remain => {
+                log!(warn, self.member.context.group, "handler is still running after the drain timeout");
+                StopReport { unconfirmed: !self.member.is_terminated(), ..self.report() }
+            }
+        }
+    }
+
+    async fn drain_and_leave(&self) -> StopReport {
         let mut drain_timed_out = false;
         let deadline = async {
             let limit = self.member.context.options.drain_timeout.saturating_add(SHUTDOWN_GRACE);

@@ -2,11 +2,13 @@
 
 use std::future::pending;
 use std::panic::AssertUnwindSafe;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use futures_util::future::FusedFuture;
 use tokio::time::{sleep, timeout};
 
 use super::callbacks::{Interrupted, RebalanceEvent, run_isolated};
@@ -21,6 +23,8 @@ use crate::consumer::shard::{acks, claims, reports};
 const CALLBACK_GRACE: Duration = Duration::from_secs(2);
 /// How long `on_lost` waits for a cancelled handler to yield. It may be blocking its thread.
 const HANDLER_GRACE: Duration = Duration::from_millis(100);
+/// How long a shutdown waits for a cancelled handler to end. After that, the handler is *stuck*.
+const CANCELLATION_GRACE: Duration = Duration::from_secs(2);
 const HANDLER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Runs `session` once the member's `previous` session for the same shard has finished.
@@ -64,10 +68,17 @@ async fn consume(member: &Arc<Member>, session: &Arc<ShardSession>) {
     };
     invoke(member, session, RebalanceEvent::Assigned, grace_expired).await;
 
+    let reading = async {
+        tokio::select! {
+            end = Reader::new(session, &member.arrivals).run() => end,
+            never = claims::remove_idle_consumers(session) => match never {},
+            never = reports::run(session) => match never {},
+        }
+    };
+    let mut reading = pin!(reading.fuse());
     let end = tokio::select! {
-        end = Reader::new(session, &member.arrivals).run() => end,
-        never = claims::remove_idle_consumers(session) => match never {},
-        never = reports::run(session) => match never {},
+        end = &mut reading => end,
+        () = handler_is_stuck(member, session) => End::Finished(Outcome::Abandoned),
     };
     let outcome = match &end {
         End::Finished(outcome) => *outcome,
@@ -75,7 +86,7 @@ async fn consume(member: &Arc<Member>, session: &Arc<ShardSession>) {
     };
     member.record_outcome(session.lease.index, outcome);
     if let End::Retained(handoff) = end {
-        spawn_handoff(member, session.lease.index, handoff);
+        spawn_handoff(member, session, handoff);
     }
     match outcome {
         Outcome::Drained => {
@@ -94,16 +105,39 @@ async fn consume(member: &Arc<Member>, session: &Arc<ShardSession>) {
             invoke(member, session, RebalanceEvent::Lost, pending()).await;
         }
     }
+    if !reading.is_terminated() {
+        member.wait_for_stuck_handler(reading).await;
+    }
+}
+
+/// Waits until the consumer is stopping, and a handler has ignored its cancellation.
+async fn handler_is_stuck(member: &Member, session: &ShardSession) {
+    loop {
+        session.lease.drain_timed_out().await;
+        sleep(CANCELLATION_GRACE).await;
+        if member.is_stopping() && session.lease.has_drain_timed_out() && session.progress().running > 0 {
+            return;
+        }
+    }
 }
 
 /// Looks after retained handlers in a task of its own, which delays neither the release nor the next session.
-fn spawn_handoff(member: &Arc<Member>, shard: u32, handoff: Handoff) {
+fn spawn_handoff(member: &Arc<Member>, session: &Arc<ShardSession>, handoff: Handoff) {
     let running = member.track_handoff();
     let background = member.context.background.clone();
     let member = Arc::clone(member);
+    let session = Arc::clone(session);
     background.spawn(async move {
-        if !handoff.run().await {
-            member.record_outcome(shard, Outcome::Abandoned);
+        let mut retaining = pin!(handoff.run().fuse());
+        let is_complete = tokio::select! {
+            is_complete = &mut retaining => is_complete,
+            () = handler_is_stuck(&member, &session) => false,
+        };
+        if !is_complete {
+            member.record_outcome(session.lease.index, Outcome::Abandoned);
+        }
+        if !retaining.is_terminated() {
+            member.wait_for_stuck_handler(retaining).await;
         }
         drop(running);
     });

@@ -44,6 +44,8 @@ pub(crate) struct Member {
     sessions: Mutex<Vec<Arc<ShardSession>>>,
     /// Has one receiver for each handoff whose retained handlers have not ended.
     handoffs: watch::Sender<()>,
+    /// Has one receiver for each session or handoff that only waits for a stuck handler.
+    stuck: watch::Sender<()>,
     suspension: Mutex<Option<Suspension>>,
     termination: watch::Sender<Option<Termination>>,
     commands: mpsc::UnboundedSender<Command>,
@@ -89,6 +91,7 @@ impl Member {
             arrivals: Arrivals::default(),
             sessions: Mutex::default(),
             handoffs: watch::Sender::new(()),
+            stuck: watch::Sender::new(()),
             suspension: Mutex::new(suspension),
             termination: watch::Sender::new(None),
             commands,
@@ -200,6 +203,20 @@ impl Member {
     /// Waits until no key is retained.
     pub(crate) async fn handoffs_ended(&self) {
         self.handoffs.closed().await;
+    }
+
+    /// Awaits the rest of a session or handoff whose handler has ignored its cancellation at shutdown.
+    ///
+    /// The shutdown does not wait for it, but its key must not run elsewhere beside it.
+    pub(super) async fn wait_for_stuck_handler(&self, remainder: impl Future) {
+        let _stuck = self.stuck.subscribe();
+        remainder.await;
+    }
+
+    /// Returns whether some sessions or handoffs remain, and all of them wait for a stuck handler.
+    pub(crate) fn has_only_stuck_handlers(&self) -> bool {
+        let remaining = self.sessions.lock().len() + self.handoffs.receiver_count();
+        remaining > 0 && remaining == self.stuck.receiver_count()
     }
 
     pub(crate) async fn terminated(&self) -> Termination {
