@@ -50,7 +50,7 @@ class StopReport:
     unfinished: list[int]
     """Shards from either list whose callback was still running."""
     unconfirmed: bool
-    """Whether the coordinator failed to confirm the leave, so that the lease has to expire."""
+    """Whether the member has not left: no coordinator answered, or a handler is still running."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,6 +126,7 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
         max_deliveries: int | None = None,
         ack_mode: Literal["xack", "xackdel", "auto"] = "xack",
         drain_timeout: Duration | None = None,
+        handoff_wait: Duration | None = None,
         read_ahead: int | None = None,
         max_buffer_bytes: int | None = None,
         max_connections: int | None = None,
@@ -157,8 +158,7 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
             on_assigned: Runs before a shard's first message is read.
             on_revoked: Runs after a shard's last message. The next owner waits for it.
             on_lost: Runs instead of `on_revoked` if the lease expired or the drain timed out.
-            handler_timeout: A handler that runs for longer has failed (5 min). Until then, a shard
-                that moves to another consumer waits for it, and so do the shard's other keys.
+            handler_timeout: A handler that runs for longer has failed (5 min).
             retry_delay: The first delay after a failure (0.25 s). It doubles with each attempt.
             max_retry_delay: The longest delay after a failure (30 s).
             failure_mode: Only with `retry-in-place` does a key wait for its failed message.
@@ -166,7 +166,11 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
                 that outlasts an outage of your database, such as an hour. Default: no limit.
             max_deliveries: Dead-letters a message after this many failures. Prefer `retry_for`.
             ack_mode: `xackdel` deletes acknowledged messages, and `auto` does so if Redis can.
-            drain_timeout: How long handlers may run once the consumer is stopping (30 s).
+            drain_timeout: How long handlers may run once the consumer is stopping (20 s).
+                Give the process 10 s more to exit.
+            handoff_wait: How long a shard that moves to another consumer waits for running
+                handlers, 0 or more. After that, only their own keys wait for them, and
+                `on_revoked` does not. Default: the whole shard waits until they end.
             read_ahead: The limit of buffered messages per shard. Default: 128, growing to 10000.
             max_buffer_bytes: The memory limit for messages (64 MiB).
             max_connections: The limit per Redis node (512). A cluster needs one per shard.
@@ -209,6 +213,7 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
                 max_retry_delay=max_retry_delay,
                 retry_for=retry_for,
                 drain_timeout=drain_timeout,
+                handoff_wait=handoff_wait,
                 stalled_after=stalled_after,
             ),
         }

@@ -3,6 +3,7 @@
 import asyncio
 import atexit
 import contextlib
+import sys
 import time
 import weakref
 from collections.abc import Iterator
@@ -77,7 +78,8 @@ def _stop_unless_forked(native: _native.Consumer | _native.Producer) -> None:
 def _stop_all() -> None:
     """Gives consumers a moment to send their acknowledgements and leave.
 
-    Producers keep working, for the exit handlers that run later.
+    Producers keep working, for the exit handlers that run later. A handler that is still running
+    keeps its shard until after those, when its thread can no longer run.
     """
     natives = [client._native for ref in _started.valuerefs() if (client := ref())]
     consumers = [native for native in natives if isinstance(native, _native.Consumer)]
@@ -88,3 +90,5 @@ def _stop_all() -> None:
         with contextlib.suppress(ForkError):
             _bridge.wait(consumer.stopped(), deadline - time.monotonic())
     _bridge.flush_telemetry(is_exiting=True)
+    # The interpreter clears `sys` last, and even if a daemon thread keeps other modules alive.
+    vars(sys)["_rsc_finalizer"] = _native.Finalizer()

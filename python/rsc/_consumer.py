@@ -53,6 +53,9 @@ class Consumer(BaseConsumer[None]):
         takes its place. With more than 10 such handlers, or `concurrency` if that is higher, the
         consumer releases its shards until one of them returns.
 
+        A handler that outlasts `drain_timeout` is still running when this returns. Its shard moves
+        when it returns or the process exits.
+
         As in a `ThreadPoolExecutor`, the threads inherit no context variables from the caller, and
         each keeps its own between calls.
 

@@ -108,6 +108,12 @@ class Call:
     def finish(self) -> None: ...
 
 @final
+class Finalizer:
+    """When it is destroyed, it cancels all deliveries and waits for the consumers to leave."""
+
+    def __new__(cls) -> Self: ...
+
+@final
 class Consumer:
     def __new__(cls, settings: Mapping[str, object]) -> Self:
         """Starts the consumer in the background."""

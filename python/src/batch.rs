@@ -8,11 +8,10 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyString};
-use rsc_client::consumer::{self, BoxError, Declined, Delivery, Interrupted, Permanent};
+use rsc_client::consumer::{self, BoxError, Declined, Delivery, Interrupted, KeyGuard, KeyOwner, Permanent};
 
 use crate::error::Failure;
 use crate::process::{Local, Process};
-use crate::running_keys::{KeyGuard, Owner};
 
 /// A handler that is still running this many leases after losing its shard is overdue. The coordinator
 /// counts a slightly longer lease than the consumer, so one would not be enough.
@@ -152,7 +151,7 @@ pub(crate) struct Received {
     pub(crate) name: Arc<GroupName>,
     pub(crate) deliveries: Vec<Delivery>,
     /// The consumer and its handler timeout, unless the application pulls the messages itself.
-    pub(crate) handler: Option<(Owner, Duration)>,
+    pub(crate) handler: Option<(KeyOwner, Duration)>,
 }
 
 impl Drop for Received {
@@ -172,7 +171,7 @@ impl Received {
         let Some((owner, timeout)) = self.handler else {
             return deliveries.into_iter().map(|delivery| Batch::pulled(&self, delivery)).collect();
         };
-        if let Some(keys) = self.process.running_keys.acquire(owner, &deliveries) {
+        if let Some(keys) = self.process.running_keys.acquire(owner, deliveries.iter().map(Deref::deref)) {
             return vec![Batch::for_handler(&self, deliveries, keys, timeout)];
         }
         // Splitting a batch lets its other keys proceed.
@@ -197,14 +196,14 @@ impl<'py> IntoPyObject<'py> for Received {
 #[pyclass(frozen, module = "rsc._native")]
 pub(crate) struct Batch {
     name: Arc<GroupName>,
-    unsettled: Local<Mutex<Unsettled>>,
+    unsettled: Local<Arc<Mutex<Unsettled>>>,
     validity: Arc<Validity>,
     /// Whether the handler's worker has been replaced.
     is_overdue: AtomicBool,
 }
 
 #[derive(Default)]
-struct Unsettled {
+pub(crate) struct Unsettled {
     /// Set until the handler returns, even if the deliveries are abandoned before that.
     keys: Option<KeyGuard>,
     deliveries: Vec<Delivery>,
@@ -213,6 +212,15 @@ struct Unsettled {
 }
 
 impl Unsettled {
+    /// Gives up the deliveries of a handler that has not returned. Its keys stay blocked in this process.
+    pub(crate) fn abandon(&mut self) {
+        if let Some(keys) = &mut self.keys {
+            keys.block_for_all();
+        }
+        let deliveries = std::mem::take(&mut self.deliveries);
+        Delivery::settle_batch(deliveries, Err(Interrupted::Cancelled.into()));
+    }
+
     /// Returns whether a shard was lost so long ago that the coordinator no longer holds it back.
     ///
     /// Until then, a rejoin would let another consumer start the running handler's key earlier.
@@ -237,9 +245,11 @@ impl Batch {
     }
 
     fn new(source: &Received, unsettled: Unsettled, timer: Option<HandlerTimer>) -> Self {
+        let unsettled = Arc::new(Mutex::new(unsettled));
+        source.process.exit.add_batch(&unsettled);
         Batch {
             name: Arc::clone(&source.name),
-            unsettled: Local::new(source.process, Mutex::new(unsettled)),
+            unsettled: Local::new(source.process, unsettled),
             validity: Arc::new(Validity { timer, ..Validity::default() }),
             is_overdue: AtomicBool::new(false),
         }
@@ -313,15 +323,9 @@ impl Batch {
 
     fn abandon_if_lost(&self) -> Result<(), Failure> {
         let mut unsettled = self.unsettled.get()?.lock();
-        if unsettled.deliveries.iter().all(|delivery| delivery.is_current()) {
-            return Ok(());
+        if !unsettled.deliveries.iter().all(|delivery| delivery.is_current()) {
+            unsettled.abandon();
         }
-        if let Some(keys) = &unsettled.keys {
-            keys.block_for_all();
-        }
-        let deliveries = std::mem::take(&mut unsettled.deliveries);
-        drop(unsettled);
-        Delivery::settle_batch(deliveries, Err(Interrupted::Cancelled.into()));
         Ok(())
     }
 

@@ -79,11 +79,14 @@ impl Calls {
         builder
     }
 
-    /// Waits until Python has run the callback. Python logs its error.
+    /// Waits until Python has run the callback, or has ended. Python logs its error.
     async fn call(&self, name: &'static str, shard: ShardFields) {
         let (sender, receiver) = oneshot::channel();
         let reply = Local::new(self.process, Mutex::new(Some(sender)));
         self.queue.send_modify(|calls| calls.push(Call { name, shard, reply }));
-        let _ = receiver.await;
+        tokio::select! {
+            _ = receiver => {}
+            () = self.process.exit.delay().python_ended() => {}
+        }
     }
 }

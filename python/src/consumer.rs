@@ -1,5 +1,6 @@
 //! The consumer, on the client's pull API.
 
+use std::future::ready;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -7,15 +8,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use pyo3::prelude::*;
-use rsc_client::consumer::{self, AckMode, ConsumerBuilder, FailureMode, Order, Receiver, ShardHealth};
+use rsc_client::consumer::{
+    self, AckMode, ConsumerBuilder, FailureMode, KeyOwner, Order, Receiver, ShardHealth,
+};
 
 use crate::batch::{GroupName, Received};
 use crate::callbacks::{Call, Calls};
 use crate::error::Failure;
+use crate::exit::ExitDelay;
 use crate::lifecycle::{Lifecycle, StopSignal};
 use crate::operation::Operation;
 use crate::process::{Local, Process};
-use crate::running_keys::Owner;
 use crate::settings::{Connection, apply, connect};
 
 static NEXT_CONSUMER: AtomicU64 = AtomicU64::new(0);
@@ -43,16 +46,18 @@ struct Settings {
     retry_delay: Option<Duration>,
     max_retry_delay: Option<Duration>,
     drain_timeout: Option<Duration>,
+    handoff_wait: Option<Duration>,
     stalled_after: Option<Duration>,
 }
 
 impl Settings {
     fn builder(self, calls: &Calls) -> ConsumerBuilder {
+        let order = self.order();
         let mut builder = connect!(consumer::Consumer::builder(), self.connection, "rsc-consumer")
             .group(self.group)
             .concurrency(self.concurrency)
             .handler_timeout(self.handler_timeout)
-            .order(if self.order == "shard" { Order::Shard } else { Order::Key })
+            .order(order)
             .ack_mode(match self.ack_mode.as_str() {
                 "auto" => AckMode::Auto,
                 "xackdel" => AckMode::XackDel,
@@ -65,16 +70,21 @@ impl Settings {
             });
         apply!(builder, self, member_id, state_dir, retry_for, max_deliveries, read_ahead, max_buffer_bytes);
         apply!(builder, self, max_connections, retry_delay, max_retry_delay, drain_timeout, stalled_after);
-        apply!(builder, self, key_field);
+        apply!(builder, self, key_field, handoff_wait);
         calls.rebalances(builder, &self.callbacks)
     }
 
-    fn owner(&self) -> Owner {
+    fn order(&self) -> Order {
+        if self.order == "shard" { Order::Shard } else { Order::Key }
+    }
+
+    fn owner(&self) -> KeyOwner {
         let Connection { stream, redis, .. } = &self.connection;
         let group = (&redis.urls, &redis.sentinel_master, redis.database, stream, &self.group);
-        Owner {
+        KeyOwner {
             group: BuildHasherDefault::<DefaultHasher>::default().hash_one(group),
             consumer: NEXT_CONSUMER.fetch_add(1, Ordering::Relaxed),
+            order: self.order(),
         }
     }
 }
@@ -83,8 +93,13 @@ impl Settings {
 pub(crate) struct Consumer {
     lifecycle: Local<Lifecycle<Receiver>>,
     calls: Local<Calls>,
-    handler: (Owner, Duration),
+    handler: (KeyOwner, Duration),
     name: Arc<GroupName>,
+}
+
+/// Keeps a stopped consumer in its group while a handler has yet to return, or the process to exit.
+async fn stay_until_terminated(consumer: consumer::Consumer, _exit_delay: ExitDelay) {
+    let _ = consumer.terminated().await;
 }
 
 fn closed() -> Failure {
@@ -110,14 +125,19 @@ impl Consumer {
                 () = stop.wait() => Ok(None),
             }
         };
-        let lifecycle = Lifecycle::spawn(process, start, |receiver, stop| async move {
+        let lifecycle = Lifecycle::spawn(process, start, move |receiver, stop| async move {
             let consumer = receiver.consumer();
+            let exit_delay = process.exit.delay();
             tokio::select! {
                 () = stop.wait() => {}
                 _ = consumer.terminated() => {}
             }
             let report = consumer.stop().await;
-            consumer.terminated().await?;
+            tokio::select! {
+                biased;
+                result = consumer.terminated() => result?,
+                () = ready(()) => drop(tokio::spawn(stay_until_terminated(consumer.clone(), exit_delay))),
+            }
             Ok(report)
         });
         Ok(Consumer {

@@ -4,7 +4,7 @@
 //!
 //! - Rust threads never touch Python objects. They store results and wake Python through a socket.
 //! - No function here blocks or releases the GIL. All waiting happens in Python, where signals,
-//!   cancellation and interpreter shutdown already work.
+//!   cancellation and interpreter shutdown already work. Only `exit` waits, once Python has ended.
 //!
 //! Do not create Python objects while holding a lock: the garbage collector may then drop an
 //! object that needs the same lock. `rsc/_native.pyi` documents the interface.
@@ -14,13 +14,13 @@ mod batch;
 mod callbacks;
 mod consumer;
 mod error;
+mod exit;
 mod lifecycle;
 mod logs;
 mod metrics;
 mod operation;
 mod process;
 mod producer;
-mod running_keys;
 mod settings;
 
 #[pyo3::pymodule(gil_used = true)]
@@ -31,6 +31,8 @@ mod _native {
     use crate::callbacks::Call;
     #[pymodule_export]
     use crate::consumer::Consumer;
+    #[pymodule_export]
+    use crate::exit::Finalizer;
     #[pymodule_export]
     use crate::logs::take_logs;
     #[pymodule_export]

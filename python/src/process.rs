@@ -7,11 +7,12 @@ use std::sync::OnceLock;
 
 use parking_lot::Mutex;
 use pyo3::prelude::*;
+use rsc_client::consumer::RunningKeys;
 use tokio::runtime::{Builder, Handle};
 
 use crate::error::Failure;
+use crate::exit::Exit;
 use crate::metrics::Registry;
-use crate::running_keys::RunningKeys;
 
 /// The head of a list with one element per generation of forks. Unlike a mutex, the list cannot be
 /// inherited in a locked state.
@@ -30,6 +31,7 @@ pub(crate) struct Process {
     pub(crate) logs: Mailbox<Logs>,
     pub(crate) metrics: Registry,
     pub(crate) running_keys: RunningKeys,
+    pub(crate) exit: Exit,
     child: OnceLock<Box<Process>>,
 }
 
@@ -58,6 +60,7 @@ impl Process {
             logs: Mailbox::new()?,
             metrics: Registry::default(),
             running_keys: RunningKeys::default(),
+            exit: Exit::default(),
             child: OnceLock::new(),
         });
         let thread = std::thread::Builder::new().name("rsc-python".to_owned());

@@ -3,11 +3,12 @@
 import fcntl
 import signal
 import sys
+import time
 from collections.abc import Callable
 
 import pytest
 from servers import Servers, wait_until
-from support import Program, Stream
+from support import SHORT_LEASE, Program, Stream
 
 # Each handles a message until the file `resume` exists.
 PROGRAMS = {
@@ -87,6 +88,30 @@ def test_signal_drains_and_leaves(servers: Servers, stream: Stream, api: str, nu
 
 
 @pytest.mark.parametrize("api", PROGRAMS)
+def test_shard_moves_at_a_signal_while_a_handler_retains_its_key(
+    servers: Servers, new_stream: Callable[..., Stream], api: str
+) -> None:
+    stream = new_stream(lease=SHORT_LEASE)
+    stream.publish("aab")
+    source = PROGRAMS[api].replace("**URLS", "**URLS, handoff_wait=0, drain_timeout=60")
+    program = Program.start(servers, stream, PRELUDE + source)
+    program.wait_for("started")
+    program.process.terminate()
+
+    with stream.consumer() as successor:
+        [other] = successor.receive(10, timeout=30)
+        assert other.key == "b"
+        other.ack()
+        assert successor.receive(timeout=2 * SHORT_LEASE) == []
+        assert program.process.poll() is None and stream.has_left("m")
+
+        (servers.directory / "resume").touch()
+        assert "Traceback" not in program.finish()
+        [following] = successor.receive(10, timeout=30)
+        assert (following.key, following.data, following.delivery_count) == ("a", 1, 1)
+
+
+@pytest.mark.parametrize("api", PROGRAMS)
 def test_second_ctrl_c_does_not_wait_for_the_handler(
     servers: Servers, stream: Stream, api: str
 ) -> None:
@@ -97,7 +122,64 @@ def test_second_ctrl_c_does_not_wait_for_the_handler(
     program.wait_for(DRAINING)
     program.process.send_signal(signal.SIGINT)
     assert "KeyboardInterrupt" in program.finish(-signal.SIGINT)
-    assert stream.pending() == 1
+    assert stream.pending() == 1 and stream.has_left("m")
+
+
+# Each runs `job` for one message, which outlasts the drain. The program lives on until the file
+# `exit` exists.
+STUCK_PRELUDE = """
+        import atexit
+        OPTIONS = dict(URLS, member_id="m", drain_timeout=0.1, on_lost=lambda _: print("on_lost"))
+
+        def job(message):
+            print("started")
+            while not os.path.exists("resume"):
+                open("running", "w").close()
+                time.sleep(0.001)
+
+        def live_on():
+            print("living on")
+            while not os.path.exists("exit"):
+                time.sleep(0.01)
+"""
+STUCK_PROGRAMS = {
+    "handler": """
+        with rsc.Consumer(*ARGS, **OPTIONS) as consumer:
+            assert consumer.run(job).abandoned == [0]
+        live_on()
+    """,
+    "pull": """
+        with rsc.Consumer(*ARGS, **OPTIONS) as consumer, rsc.stop_on_signals(consumer):
+            threading.Thread(target=lambda: job(consumer.receive()), daemon=True).start()
+            signal.pause()
+        atexit.register(live_on)
+    """,
+}
+
+
+@pytest.mark.parametrize(
+    ("api", "end"), [("handler", "exit"), ("pull", "exit"), ("handler", "resume")]
+)
+def test_shard_moves_as_soon_as_a_thread_that_outlasts_the_drain_has_ended(
+    servers: Servers, new_stream: Callable[..., Stream], api: str, end: str
+) -> None:
+    stream = new_stream(lease=2 * SHORT_LEASE)
+    stream.publish("a")
+    program = Program.start(servers, stream, STUCK_PRELUDE + STUCK_PROGRAMS[api])
+    program.wait_for("started")
+    program.process.terminate()
+    program.wait_for("living on")
+    assert program.output().count("on_lost") == 1
+
+    with stream.consumer() as successor:
+        assert successor.receive(timeout=3 * SHORT_LEASE) == []
+        (servers.directory / end).touch()
+        [delivery] = successor.receive(timeout=SHORT_LEASE)
+        received_at = time.time()
+        assert delivery.delivery_count == 2
+    (servers.directory / "exit").touch()
+    assert program.finish().count("on_lost") == 1
+    assert (servers.directory / "running").stat().st_mtime < received_at
 
 
 @pytest.mark.parametrize("api", ["sync", "async"])

@@ -194,6 +194,7 @@ def test_accepts_huge_limits(stream: Stream) -> None:
     with stream.producer(redis=redis, publish_timeout=10**400, **forever) as producer:
         producer.publish("a", 0)
     forever |= dict.fromkeys(["handler_timeout", "drain_timeout", "max_retry_delay"], math.inf)
+    forever["handoff_wait"] = math.inf
     with stream.consumer(redis=redis, max_buffer_bytes=2**63 - 1, **forever) as consumer:
         assert number(consumer.receive(2**63 - 1, timeout=math.inf)[0]) == 0
 

@@ -6,6 +6,8 @@ import { writeSync } from "node:fs";
 import { createServer } from "node:http";
 import { text } from "node:stream/consumers";
 
+// Longer than the handler timeout of the test that uses it.
+const LATE_MS = 3000;
 const requestsById = new Map();
 const held = [];
 let isDown = false;
@@ -27,11 +29,13 @@ const server = createServer(async (request, response) => {
   if (action === "reset") return socket.resetAndDestroy();
   if (action === "crash") return process.kill(process.pid, "SIGKILL");
   if (action === "hold") return held.push(response);
+  if (action === "late" || action.body === "late") setTimeout(() => response.end(), LATE_MS);
+  if (action === "late") return;
   response.writeHead(action.status, action.headers);
   if (action.body === "endless") return writeForever(response);
   if (action.body === "cut") return response.write("x".repeat(100_000), () => setTimeout(() => socket.destroy(), 400));
   if (action.body === "large") return response.end("x".repeat(200_000));
-  if (action.body === "stalled") return response.flushHeaders();
+  if (action.body === "late") return response.flushHeaders();
   response.end(action.body === "echo" ? headers.authorization : action.body);
 }).listen(process.argv[2], "127.0.0.1");
 

@@ -62,6 +62,18 @@ impl Forwarding {
         lines.map(|line| serde_json::from_str(line).unwrap()).collect()
     }
 
+    /// Checks that other keys go on, and that the key `job` is repeated only after its held request.
+    async fn assert_job_waits_for(&self, application: &mut ChildGuard) {
+        // The delay gives the job's retry time to come due.
+        self.publish("other", json!([{"status": 429, "headers": {"retry-after": "1"}}])).await;
+        let requests = self.requests(3).await;
+        assert_eq!((deliveries(&requests, "job"), deliveries(&requests, "other")), (vec![1], vec![1, 1]));
+
+        application.signal(Signal::USR2);
+        wait_until_acked(&self.fixture.redis, 1).await;
+        assert_eq!(deliveries(&self.requests(4).await, "job"), [1, 2]);
+    }
+
     /// Returns the error of each key's dead letter.
     async fn dead_letters(&self) -> BTreeMap<String, String> {
         let entries: Vec<(String, BTreeMap<String, String>)> =
@@ -149,7 +161,7 @@ async fn response_decides_what_happens_to_the_message() {
     // The key, the responses, the `deliveries` of each request, and the start of the dead letter's error.
     let cases: [(&str, Value, &[u64], Option<&str>); 12] = [
         ("large success", json!([{"status": 200, "body": "large"}]), &[1], None),
-        ("stalled success", twice(json!({"status": 200, "body": "stalled"})), &[1, 2], Some("timed out")),
+        ("stalled success", twice(json!({"status": 200, "body": "late"})), &[1, 2], Some("timed out")),
         ("permanent", json!([{"status": 422, "body": "no amount"}]), &[1], Some("HTTP 422: no amount")),
         ("delayed", json!([delayed(429, "1"), delayed(503, "0")]), &[1, 1, 1], None),
         ("busy", twice(json!({"status": 503})), &[1, 2], Some("HTTP 503")),
@@ -159,7 +171,7 @@ async fn response_decides_what_happens_to_the_message() {
         ("echo", twice(json!({"status": 401, "body": "echo"})), &[1, 2], Some("HTTP 401: Bearer [secret]")),
         ("endless error", twice(json!({"status": 500, "body": "endless"})), &[1, 2], Some(&endless_error)),
         ("reset", twice(json!("reset")), &[1, 2], Some("no response from the application")),
-        ("timeout", twice(json!("hold")), &[1, 2], Some("timed out after 2s")),
+        ("timeout", twice(json!("late")), &[1, 2], Some("timed out after 2s")),
     ];
     for (key, responses, ..) in &cases {
         forwarding.publish(key, responses.clone()).await;
@@ -180,6 +192,32 @@ async fn response_decides_what_happens_to_the_message() {
     let times: Vec<u64> = delayed.map(|request| request["atMs"].as_u64().unwrap()).collect();
     assert!(times[1] - times[0] >= 1_000, "{times:?}");
     assert!(!forwarding.fixture.stderr().contains(SECRET));
+}
+
+#[tokio::test]
+async fn key_waits_for_a_request_that_has_timed_out() {
+    let forwarding = Forwarding::new().await;
+    forwarding.publish("job", json!(["hold"])).await;
+    let mut application = forwarding.start_application();
+    let _sidecar = forwarding.start_sidecar(&["--handler-timeout=1s", "--concurrency=1"]);
+    let has_failed = async || forwarding.fixture.stderr().contains("timed out after 1s");
+    wait_until("the request times out", has_failed).await;
+
+    forwarding.assert_job_waits_for(&mut application).await;
+}
+
+#[tokio::test]
+async fn key_waits_for_a_request_whose_lease_has_expired() {
+    let forwarding = Forwarding { fixture: Fixture::with_lease(1, 3_000).await, port: free_port() };
+    forwarding.publish("job", json!(["hold"])).await;
+    let mut application = forwarding.start_application();
+    let _sidecar = forwarding.start_sidecar(&[]);
+    forwarding.requests(1).await;
+    forwarding.fixture.redis.pause();
+    wait_until("the shard is lost", async || forwarding.fixture.stderr().contains("shard lost")).await;
+    forwarding.fixture.redis.resume();
+
+    forwarding.assert_job_waits_for(&mut application).await;
 }
 
 #[tokio::test]
@@ -368,6 +406,30 @@ async fn sigterm_drains_requests_and_publishes_until_they_end() {
     application.signal(Signal::USR2);
     assert_eq!(finish(sidecar).await.0, Some(0));
     assert_eq!(pending_entries(&forwarding.fixture.redis, 0).await, []);
+}
+
+#[tokio::test]
+async fn shard_moves_at_sigterm_while_a_request_retains_its_key() {
+    let forwarding = Forwarding::new().await;
+    forwarding.publish("job", json!(["hold"])).await;
+    forwarding.publish("job", json!([])).await;
+    let mut application = forwarding.start_application();
+    let mut stopping = forwarding.start_sidecar(&["--handoff-wait=0s", "--drain-timeout=5m"]);
+    forwarding.requests(1).await;
+    stopping.signal(Signal::TERM);
+    forwarding.wait_for_member("EXPIRED").await;
+
+    let _successor = forwarding.start_sidecar(&[]);
+    forwarding.publish("other", json!([])).await;
+    assert_eq!(forwarding.requests(2).await[1]["body"]["key"], "other");
+    assert!(!stopping.has_exited());
+
+    application.signal(Signal::USR2);
+    assert_eq!(finish(stopping).await.0, Some(0));
+    let requests = forwarding.requests(3).await;
+    assert_eq!(deliveries(&requests, "job"), [1, 1]);
+    assert_ne!(requests[0]["body"]["id"], requests[2]["body"]["id"]);
+    wait_until_acked(&forwarding.fixture.redis, 1).await;
 }
 
 #[tokio::test]

@@ -22,12 +22,16 @@ pub(super) struct ConsumerArguments {
     /// [default: such messages keep shard order]
     #[arg(long, value_name = "NAME", help_heading = CONSUMING)]
     key_field: Option<String>,
-    /// Time after which a handler is cancelled and counts as failed; until then, a handoff waits for it
+    /// Time after which a handler is cancelled and counts as failed
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = humantime::parse_duration, help_heading = CONSUMING)]
     handler_timeout: Duration,
-    /// How long a handler may keep running after SIGTERM or SIGINT
-    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = humantime::parse_duration, help_heading = CONSUMING)]
+    /// How long a handler may keep running after SIGTERM or SIGINT; give the process 10 s more to exit
+    #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = humantime::parse_duration, help_heading = CONSUMING)]
     drain_timeout: Duration,
+    /// How long a shard that moves waits for running handlers; after that, only their own keys wait
+    /// [default: until they end]
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration, help_heading = CONSUMING)]
+    handoff_wait: Option<Duration>,
     /// Member ID, unique among running consumers; a stable ID moves fewer shards after a
     /// crash [default: host name plus a random suffix]
     #[arg(long, value_name = "ID", help_heading = CONSUMING)]
@@ -98,6 +102,13 @@ enum FailureModeArg {
 }
 
 impl ConsumerArguments {
+    pub(super) fn order(&self) -> Order {
+        match self.order {
+            OrderArg::Key => Order::Key,
+            OrderArg::Shard => Order::Shard,
+        }
+    }
+
     /// Returns a builder without a stream and group. `client_name` appears in `CLIENT LIST`.
     pub(super) fn builder(
         &self,
@@ -107,10 +118,7 @@ impl ConsumerArguments {
         let mut builder = Consumer::builder()
             .redis(connection.redis(client_name)?)
             .credentials(connection.credentials()?)
-            .order(match self.order {
-                OrderArg::Key => Order::Key,
-                OrderArg::Shard => Order::Shard,
-            })
+            .order(self.order())
             .max_buffer_bytes(usize::try_from(self.max_buffer_bytes.as_u64()).unwrap_or(usize::MAX))
             .max_connections(self.max_connections)
             .handler_timeout(self.handler_timeout)
@@ -143,6 +151,9 @@ impl ConsumerArguments {
         }
         if let Some(messages) = self.read_ahead {
             builder = builder.read_ahead(messages);
+        }
+        if let Some(duration) = self.handoff_wait {
+            builder = builder.handoff_wait(duration);
         }
         if let Some(duration) = self.retry_for {
             builder = builder.retry_for(duration);

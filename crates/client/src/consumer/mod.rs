@@ -51,8 +51,8 @@ macro_rules! log {
 
 // From the bottom up: `options`, `retry`, `entries`, `lease`, `message`, `metrics` and `context` are
 // data; `schedule` decides what runs next; `identity_file` and `incarnation` keep the IDs; `permissions`
-// and `shard` do the Redis I/O; `runtime` runs the tasks; `health`, `handle`, `builder` and
-// `message_builder` are the API.
+// and `shard` do the Redis I/O; `runtime` runs the tasks; `health`, `handle`, `builder`,
+// `message_builder` and `running_keys` are the API.
 mod builder;
 mod context;
 mod entries;
@@ -67,6 +67,7 @@ mod metrics;
 mod options;
 mod permissions;
 mod retry;
+mod running_keys;
 mod runtime;
 mod schedule;
 mod shard;
@@ -77,5 +78,7 @@ pub use self::health::{FailingMessage, Health, MemberHealth, ShardHealth};
 pub use self::message::{BoxError, Declined, DecodeError, Message, Permanent};
 pub use self::message_builder::MessageBuilder;
 pub use self::options::{AckMode, FailureMode, Order};
+#[doc(hidden)]
+pub use self::running_keys::{KeyGuard, KeyOwner, RunningKeys};
 pub use self::runtime::callbacks::Interrupted;
 pub use self::runtime::delivery::{Delivery, ShardLost};

@@ -92,7 +92,9 @@ pub fn run(arguments: &SidecarArguments) -> anyhow::Result<ExitCode> {
 async fn serve(arguments: &SidecarArguments) -> anyhow::Result<ExitCode> {
     let mut signals = Signals::listen_as_service().context("failed to install signal handlers")?;
     let secret = Secret::from_env()?;
-    let forwarder = Forwarder::new(&arguments.forward, arguments.health_url.as_deref(), secret.as_ref())?;
+    let health_url = arguments.health_url.as_deref();
+    let forwarder =
+        Forwarder::new(&arguments.forward, health_url, secret.as_ref(), arguments.consumer.order())?;
     let forwarder = Arc::new(forwarder);
     let readiness = arguments.status.serve()?;
     let log = tokio::select! {

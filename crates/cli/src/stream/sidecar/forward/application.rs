@@ -7,12 +7,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use reqwest::header::CONTENT_TYPE;
-use rsc_client::consumer::{BoxError, Consumer, Declined, Interrupted, Message, Permanent};
+use rsc_client::consumer::{BoxError, Consumer, Declined, Interrupted, Permanent};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use url::Url;
 
+use super::exchange::Exchange;
 use super::health::{Delivery, HealthCheck};
 use super::request::Body;
 use super::response::{self, CutOff};
@@ -78,18 +79,18 @@ impl Application {
         })
     }
 
-    /// Posts `message` to `url`, and returns the result of its handler.
+    /// Posts the message to `url`, and returns the result of its handler.
     ///
     /// # Errors
     /// See [`response::interpret`]. A message that could not be sent, or that failed while the health
     /// check did, is [`struct@Declined`].
-    pub(super) async fn deliver(&self, url: &Url, message: &Message) -> Result<(), BoxError> {
-        let Some(health) = &self.health else { return self.post(url, message, None).await };
+    pub(super) async fn deliver(&self, url: &Url, exchange: Exchange<'_>) -> Result<(), BoxError> {
+        let Some(health) = &self.health else { return self.post(url, exchange, None).await };
         if health.has_hung().await {
             return Err(Declined.into());
         }
         let started_at = Instant::now();
-        match self.post(url, message, Some(health.start_delivery())).await {
+        match self.post(url, exchange, Some(health.start_delivery())).await {
             Ok(()) => Ok(()),
             Err(error) if error.is::<Declined>() || error.is::<Permanent>() || error.is::<Interrupted>() => {
                 Err(error)
@@ -101,10 +102,11 @@ impl Application {
     async fn post(
         &self,
         url: &Url,
-        message: &Message,
+        mut exchange: Exchange<'_>,
         mut delivery: Option<Delivery<'_>>,
     ) -> Result<(), BoxError> {
         let _running = self.running.increment();
+        let message = exchange.message;
         let secret = self.secret.as_ref().map(Secret::expose);
         let mut request = self.client.post(url.clone()).header(CONTENT_TYPE, "application/json");
         if let Some(context) = trace_context::validate(message.traceparent(), message.tracestate()) {
@@ -117,13 +119,15 @@ impl Application {
             request = request.bearer_auth(secret);
         }
         let responses_before = self.responses.load(Ordering::Relaxed);
-        match request.body(serde_json::to_vec(&Body::new(message))?).send().await {
+        match exchange.send(request, serde_json::to_vec(&Body::new(message))?).await {
             Ok(response) => {
                 self.responses.fetch_add(1, Ordering::Relaxed);
                 if let Some(delivery) = &mut delivery {
                     delivery.record_status(response.status());
                 }
-                match response::interpret(response, secret).await {
+                let result = response::interpret(response, secret).await;
+                exchange.finish();
+                match result {
                     Err(error) if error.is::<CutOff>() => Err(self.explain_break(error.to_string()).await),
                     result => result,
                 }

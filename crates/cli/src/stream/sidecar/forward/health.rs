@@ -193,9 +193,9 @@ impl HealthCheck {
         }
         self.has_answered.store(false, Ordering::Relaxed);
         match request.send().await {
-            Ok(response) if response.status().is_success() => {
+            Ok(mut response) if response.status().is_success() => {
                 // Closing early would put an error into the server's log.
-                let _ = super::response::discard_body(response).await;
+                let _ = super::response::discard_body(&mut response).await;
                 Outcome::Up
             }
             Ok(response) => Outcome::Down(format!("HTTP {}", response.status().as_u16())),

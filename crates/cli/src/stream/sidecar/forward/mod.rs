@@ -1,6 +1,7 @@
 //! `--forward`: one consumer per stream, whose handler posts each message to the application.
 
 mod application;
+mod exchange;
 mod health;
 mod request;
 mod response;
@@ -14,7 +15,10 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use rsc_client::consumer::{Consumer, ConsumerBuilder, MemberRejected, Message, StopReport};
+use rsc_client::consumer::{
+    BoxError, Consumer, ConsumerBuilder, Declined, KeyOwner, MemberRejected, Message, Order, RunningKeys,
+    StopReport,
+};
 use rsc_protocol::Status;
 use rsc_protocol::names::check_stream_prefix;
 use tokio::task::JoinSet;
@@ -22,6 +26,7 @@ use tokio::time::sleep;
 use url::Url;
 
 use self::application::{Application, WAITING};
+use self::exchange::{Exchange, OverdueRequests};
 use self::health::HealthCheck;
 use super::secret::{SECRET_ENV, Secret};
 use crate::args::UsageError;
@@ -30,10 +35,12 @@ use crate::stream::start_error;
 
 /// The delay before a stream whose member was rejected gets a new consumer.
 const RESTART_DELAY: Duration = Duration::from_secs(5);
+/// How often a message checks whether the overdue request that it waits for has ended.
+const OVERDUE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The forwarded streams.
 pub(super) struct Forwarder {
-    routes: Vec<Route>,
+    routes: Vec<Arc<Route>>,
     /// One for each host and port, because a crash affects all of its streams.
     applications: Vec<Arc<Application>>,
     health: Option<Arc<HealthCheck>>,
@@ -45,6 +52,9 @@ struct Route {
     url: Url,
     application: Arc<Application>,
     consumer: Mutex<Option<Consumer>>,
+    order: Order,
+    running_keys: RunningKeys,
+    overdue: OverdueRequests,
 }
 
 impl Forwarder {
@@ -53,6 +63,7 @@ impl Forwarder {
         forwards: &[String],
         health_url: Option<&str>,
         secret: Option<&Secret>,
+        order: Order,
     ) -> anyhow::Result<Self> {
         let health_url = health_url.map(|url| parse_url("--health-url", url)).transpose()?;
         let forwards =
@@ -62,7 +73,7 @@ impl Forwarder {
         let checked_origin =
             health_origin.filter(|origin| forwards.iter().any(|(_, url)| url.origin() == *origin));
         let health = health_url.map(|url| HealthCheck::new(url, secret.cloned())).transpose()?.map(Arc::new);
-        let mut routes: Vec<Route> = Vec::new();
+        let mut routes: Vec<Arc<Route>> = Vec::new();
         let mut applications = Vec::new();
         for (stream, url) in forwards {
             if routes.iter().any(|route| route.stream == stream) {
@@ -78,7 +89,15 @@ impl Forwarder {
                     application
                 }
             };
-            routes.push(Route { stream: stream.to_owned(), url, application, consumer: Mutex::default() });
+            routes.push(Arc::new(Route {
+                stream: stream.to_owned(),
+                url,
+                application,
+                consumer: Mutex::default(),
+                order,
+                running_keys: RunningKeys::default(),
+                overdue: OverdueRequests::default(),
+            }));
         }
         Ok(Forwarder { routes, applications, health })
     }
@@ -100,7 +119,7 @@ impl Forwarder {
         if let Some(health) = self.health.clone() {
             monitors.spawn(async move { health.poll().await });
         }
-        let run_route = async |route: &Route| -> anyhow::Result<Infallible> {
+        let run_route = async |route: &Arc<Route>| -> anyhow::Result<Infallible> {
             loop {
                 let Err(error) = route.run(builder()?, log).await;
                 // The consumer has logged the rejection, which concerns only its own group.
@@ -119,14 +138,14 @@ impl Forwarder {
 
     /// Lists the streams that have never been usable, or whose application is unavailable now.
     pub(super) fn not_ready_reason(&self) -> Option<String> {
-        let describe = |route: &Route| Some(format!("{}: {}", route.stream, route.not_ready_reason()?));
+        let describe = |route: &Arc<Route>| Some(format!("{}: {}", route.stream, route.not_ready_reason()?));
         let reasons: Vec<String> = self.routes.iter().filter_map(describe).collect();
         (!reasons.is_empty()).then(|| reasons.join("; "))
     }
 
     /// Finishes the running deliveries and releases all shards.
     pub(super) async fn stop(&self) -> Vec<StopReport> {
-        let consumers: Vec<Consumer> = self.routes.iter().filter_map(Route::consumer).collect();
+        let consumers: Vec<Consumer> = self.routes.iter().filter_map(|route| route.consumer()).collect();
         join_all(consumers.iter().map(Consumer::stop)).await
     }
 }
@@ -136,14 +155,18 @@ fn is_rejected_by_group(error: &anyhow::Error) -> bool {
 }
 
 impl Route {
-    async fn run(&self, builder: ConsumerBuilder, log: &Arc<ConsumerLog>) -> anyhow::Result<Infallible> {
+    async fn run(
+        self: &Arc<Self>,
+        builder: ConsumerBuilder,
+        log: &Arc<ConsumerLog>,
+    ) -> anyhow::Result<Infallible> {
         let builder = log.add_callbacks(builder).stream(&self.stream).suspended(WAITING);
-        let shared = Arc::new((Arc::clone(log), Arc::clone(&self.application), self.url.clone()));
+        let shared = Arc::new((Arc::clone(self), Arc::clone(log)));
         let handler = move |message: Message| {
             let shared = Arc::clone(&shared);
             async move {
-                let (log, application, url) = &*shared;
-                log.handle(&message, application.deliver(url, &message)).await
+                let (route, log) = &*shared;
+                route.handle(&message, log).await
             }
         };
         let consumer = builder.start(handler).await.map_err(start_error)?;
@@ -155,6 +178,16 @@ impl Route {
                 anyhow::bail!("the consumer of {} has stopped", self.stream)
             }
         }
+    }
+
+    async fn handle(&self, message: &Message, log: &ConsumerLog) -> Result<(), BoxError> {
+        // A route has its own keys, and one consumer at a time.
+        let owner = KeyOwner { group: 0, consumer: 0, order: self.order };
+        let Some(keys) = self.running_keys.acquire(owner, [message].into_iter()) else {
+            return Err(Declined::after(OVERDUE_CHECK_INTERVAL).into());
+        };
+        let exchange = Exchange::new(message, keys, &self.overdue);
+        log.handle(message, self.application.deliver(&self.url, exchange)).await
     }
 
     fn consumer(&self) -> Option<Consumer> {

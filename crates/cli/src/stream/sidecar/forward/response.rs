@@ -34,7 +34,7 @@ pub(super) struct CutOff {
 /// Returns [`CutOff`] for an incomplete 2xx, and [`struct@Declined`] for 429 or 503 with a valid
 /// `Retry-After`. Any other error has the status and the start of the body, without `secret`. For 422
 /// it is [`Permanent`].
-pub(super) async fn interpret(response: Response, secret: Option<&str>) -> Result<(), BoxError> {
+pub(super) async fn interpret(response: &mut Response, secret: Option<&str>) -> Result<(), BoxError> {
     let status = response.status();
     if status.is_success() {
         let cut_off = |error| CutOff { code: status.as_u16(), cause: root_cause(error) };
@@ -53,12 +53,12 @@ pub(super) async fn interpret(response: Response, secret: Option<&str>) -> Resul
 }
 
 /// Reads a body to its end. The caller limits the time.
-pub(super) async fn discard_body(mut response: Response) -> reqwest::Result<()> {
+pub(super) async fn discard_body(response: &mut Response) -> reqwest::Result<()> {
     while response.chunk().await?.is_some() {}
     Ok(())
 }
 
-async fn read_start(mut response: Response) -> Vec<u8> {
+async fn read_start(response: &mut Response) -> Vec<u8> {
     let mut body = Vec::new();
     let reading = async {
         while body.len() < MAX_BODY_BYTES
