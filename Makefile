@@ -113,6 +113,7 @@ bench: redis ## Measure message throughput and heartbeat cost (BENCH_SECONDS, BE
 	$(BENCH) added-consumers
 	$(BENCH) blocked-keys
 	$(BENCH) busy-key
+	$(BENCH) handoff
 	$(BENCH) key-search
 	scripts/install-tools bench
 	$(BENCH) sidecar

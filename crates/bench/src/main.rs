@@ -6,6 +6,7 @@ mod blocked_keys;
 mod busy_key;
 mod deployment;
 mod growth;
+mod handoff;
 mod http;
 mod idle;
 mod isolation;
@@ -78,6 +79,8 @@ enum Command {
     BlockedKeys(Program),
     /// Check that keys with a long backlog delay no other key, and keep their own rate.
     BusyKey(Program),
+    /// Check that a handoff with `handoff_wait` makes no key wait for the long job of another.
+    Handoff(Program),
     /// Check that finding an old key takes at most twice the time of a plain XRANGE over its shards.
     KeySearch {
         #[command(flatten)]
@@ -175,6 +178,7 @@ fn main() -> anyhow::Result<()> {
         Command::AddedConsumers(program) => added_consumers::run(&program),
         Command::BlockedKeys(program) => blocked_keys::run(&program),
         Command::BusyKey(program) => busy_key::run(&program),
+        Command::Handoff(program) => handoff::run(&program),
         Command::KeySearch { program, messages } => key_search::run(&program, messages),
         Command::Sidecar { program, messages } => sidecar::run(&program, messages),
         Command::Messages { program, messages } => messages::run(&program, messages),
