@@ -17,6 +17,8 @@ use tempfile::NamedTempFile;
 const LEASE_MS: u64 = 2_000;
 /// The coordinators' `publish-margin`.
 const MARGIN: Duration = Duration::from_millis(300);
+/// The number of retained handler calls that a run with long jobs must have.
+const MIN_RETAINED: usize = 5;
 
 struct Plan {
     seed: u64,
@@ -33,6 +35,8 @@ struct Plan {
     retention: Option<Duration>,
     /// The faults that are added to each round. Killing applications makes the consumers sidecars.
     extra_faults: &'static [Fault],
+    /// Whether the sidecars' applications have long jobs. Some of those must then be retained.
+    has_long_jobs: bool,
     /// The interpreter for Python consumers, if the group is mixed.
     python: Option<String>,
     /// The path of the report, relative to the repository.
@@ -57,6 +61,7 @@ impl Plan {
             (published.stale_handoffs > 0, "a handoff to a producer with stale routing"),
             (published.count(Status::Raw) > 0, "a plain XADD in time"),
             (self.retention.is_none() || counters.trimmed > 0, "trimming"),
+            (!self.has_long_jobs || consumers.retained_calls() >= MIN_RETAINED, "enough retained jobs"),
         ];
         conditions.into_iter().find(|(holds, _)| !holds).map(|(_, missing)| missing)
     }
@@ -87,7 +92,7 @@ async fn run(redis: Servers, plan: &Plan) {
     }
     let journal = plan.extra_faults.contains(&Fault::KillApplication).then(|| NamedTempFile::new().unwrap());
     if let Some(journal) = &journal {
-        deployment.consumers.forward_to_applications(journal.path().to_owned());
+        deployment.consumers.forward_to_applications(journal.path().to_owned(), plan.has_long_jobs);
     }
     if let Some(window) = plan.retention {
         deployment.set_retention(window).await;
@@ -195,6 +200,7 @@ fn short_plan() -> Plan {
         ],
         retention: None,
         extra_faults: &[],
+        has_long_jobs: false,
         python: None,
         report: None,
     }
@@ -213,6 +219,17 @@ mod long {
         let plan = Plan {
             arguments: &["--concurrency", "8", "--retry-delay", "20ms"],
             extra_faults: &[Fault::KillApplication; 4],
+            ..short_plan()
+        };
+        run(Servers::single(), &plan).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn long_jobs_that_retain_their_keys_keep_key_order_and_lose_nothing() {
+        let plan = Plan {
+            arguments: &["--concurrency", "8", "--retry-delay", "20ms", "--handoff-wait", "100ms"],
+            extra_faults: &[Fault::KillApplication],
+            has_long_jobs: true,
             ..short_plan()
         };
         run(Servers::single(), &plan).await;

@@ -8,6 +8,8 @@ use rsc_testkit::{DaemonBuilder, seed};
 
 /// The maximum number of violations of one kind that are printed.
 const MAX_SHOWN: usize = 3;
+/// Every handler that is running at a handoff retains its key.
+const RETAINING: [&str; 2] = ["--handoff-wait", "0s"];
 
 /// The groups have their own short lease. The coordinator's allows timeouts that suit a busy machine.
 fn timing(daemon: DaemonBuilder) -> DaemonBuilder {
@@ -20,11 +22,11 @@ fn timing(daemon: DaemonBuilder) -> DaemonBuilder {
         .set("telemetry", "log-filter", "info")
 }
 
-async fn run(redis: Servers, coordinators: usize, rounds: u64) {
+async fn run(redis: Servers, coordinators: usize, rounds: u64, arguments: &[&str]) {
     let seed = seed();
     let operations: Operations = std::env::var("WITHOUT").unwrap_or_default().parse().unwrap();
     let deployment = Deployment::start_on(redis, coordinators, 4, timing, &[]).await;
-    let mut operator = Operator::start(deployment, &operations, seed).await;
+    let mut operator = Operator::start(deployment, &operations, arguments, seed).await;
     for round in 0..rounds {
         for step in draw_round(seed.wrapping_add(round), &operations) {
             operator.run(&step).await;
@@ -52,7 +54,12 @@ mod long {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn each_key_has_one_handler_at_a_time_and_loses_nothing() {
-        run(Servers::single(), 1, 1).await;
+        run(Servers::single(), 1, 1, &[]).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn retained_key_has_one_handler_at_a_time_and_loses_nothing() {
+        run(Servers::single(), 1, 1, &RETAINING).await;
     }
 }
 
@@ -60,12 +67,19 @@ mod long {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes several minutes: make delivery"]
 async fn long_run_on_one_server() {
-    run(Servers::single(), 2, rounds()).await;
+    run(Servers::single(), 2, rounds(), &[]).await;
 }
 
 /// Configured by `ROUNDS`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes several minutes: make delivery"]
 async fn long_run_on_cluster() {
-    run(Servers::cluster(), 2, rounds()).await;
+    run(Servers::cluster(), 2, rounds(), &[]).await;
+}
+
+/// Configured by `ROUNDS`.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes several minutes: make delivery"]
+async fn long_run_with_retained_keys() {
+    run(Servers::cluster(), 2, rounds(), &RETAINING).await;
 }

@@ -13,13 +13,15 @@ use super::publisher::{Published, Status};
 pub(crate) struct Application {
     port: u16,
     journal: PathBuf,
+    has_long_jobs: bool,
     process: Option<ChildGuard>,
 }
 
 impl Application {
     /// Starts an application that appends each message that it handles to `journal`.
-    pub(crate) fn start(journal: &Path) -> Self {
-        let mut application = Application { port: free_port(), journal: journal.to_owned(), process: None };
+    pub(crate) fn start(journal: &Path, has_long_jobs: bool) -> Self {
+        let mut application =
+            Application { port: free_port(), journal: journal.to_owned(), has_long_jobs, process: None };
         application.start_again();
         application
     }
@@ -37,6 +39,7 @@ impl Application {
         let mut command = Command::new("node");
         command.arg("tests/client/delivery/harness/application.mjs");
         command.arg(self.port.to_string()).arg(&self.journal);
+        command.args(self.has_long_jobs.then_some("--long-jobs"));
         self.process = Some(ChildGuard::new(command.spawn().unwrap()));
     }
 }

@@ -11,18 +11,21 @@
 //!    - failed, or
 //!    - was still pending when its process was killed, or
 //!    - was in a shard that was lost. Their number is at most the unacknowledged count that the
-//!      process logged, plus the handlers that were running.
+//!      process logged, plus the handlers that were running, or
+//!    - could have retained its key, and its process was then killed or paused.
 //! 4. The nth delivery has a delivery count of at least n.
 //! 5. A shard's sessions do not overlap and have increasing fencing tokens. A paused process may
 //!    log one more delivery per handler, and its last callback, after losing the shard;
 //!    [`Tolerated`] counts those. A shard may return to the same member with the same token if the
-//!    coordinator cancelled the revocation.
+//!    coordinator cancelled the revocation. With `handoff_wait`, a call may outlast its session, but
+//!    ends before the key's next call starts.
 //! 6. Across all shards, the confirmed messages of a key are handled in the order of publishing.
 //!    Once the key is handled in another shard, no earlier message is repeated. See
 //!    [`find_overtaking`].
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{BuildHasher, RandomState};
+use std::ops::Range;
 
 use super::history::{
     HandlerCall, Id, MAX_CONCURRENCY, Outcome, ProcessExit, ProcessHistory, Session, SessionEnd,
@@ -131,12 +134,18 @@ impl Ownership<'_> {
         match (self.session.end, &self.history.end) {
             (Some((SessionEnd::Revoked, at_us)), _) if !leases_expire => at_us,
             (Some((SessionEnd::Revoked, _)), _) => {
-                self.session.calls.iter().map(HandlerCall::ended_us).max().unwrap_or(0)
+                let calls = self.session.calls.iter().filter(|call| !call.is_retained);
+                calls.map(HandlerCall::ended_us).max().unwrap_or(0)
             }
             // Ignore each handler's last delivery: the process may have paused between checking its
             // lease and logging it.
             _ => self.session.delivered_us[0],
         }
+    }
+
+    /// Returns whether the process was paused within this time.
+    fn was_paused_in(&self, time_us: Range<u64>) -> bool {
+        self.history.pauses_us.iter().any(|at_us| time_us.contains(at_us))
     }
 
     /// Returns when the process gave up the shard without draining it, if it did.
@@ -150,8 +159,8 @@ impl Ownership<'_> {
 
 #[derive(Default)]
 struct Redeliveries {
-    /// The ownership index and outcome of each message's previous delivery.
-    before: HashMap<u32, (usize, Outcome)>,
+    /// The ownership index and call of each message's previous delivery.
+    before: HashMap<u32, (usize, HandlerCall)>,
     /// Messages redelivered after a shard was lost, by ownership index.
     lost: BTreeMap<usize, BTreeSet<Id>>,
 }
@@ -275,7 +284,7 @@ fn check_exclusive_ownership(ownerships: &[Ownership<'_>], findings: &mut Findin
     }
 }
 
-/// Checks invariant 2. The log parser has already checked that a key's calls do not overlap.
+/// Checks invariant 2. The log parser has already checked that a key's calls in a session do not overlap.
 fn check_key_order(ownerships: &[Ownership<'_>], findings: &mut Findings) {
     let mut by_key: HashMap<(u32, u64), Vec<(usize, &HandlerCall)>> = HashMap::new();
     for (index, ownership) in ownerships.iter().enumerate() {
@@ -299,6 +308,15 @@ fn check_key_order(ownerships: &[Ownership<'_>], findings: &mut Findings) {
                     .push(format!("{call:?} is out of order: {}", ownerships[owner].describe()));
             }
             due = position + usize::from(call.outcome == Outcome::Handled);
+        }
+        for pair in calls.windows(2) {
+            let ((_, retained), (_, next)) = (pair[0], pair[1]);
+            if retained.is_retained
+                && retained.outcome != Outcome::Open
+                && next.started_us < retained.ended_us()
+            {
+                findings.violations.push(format!("{next:?} ran beside the retained {retained:?}"));
+            }
         }
         if due != ids.len() {
             findings.violations.push(format!("the last call of a key is {:?}", calls.last()));
@@ -345,11 +363,9 @@ fn check_deliveries(ownerships: &[Ownership<'_>], counts: &[Count], findings: &m
             if call.deliveries < *nth {
                 findings.violations.push(format!("{call:?} is delivery {nth}: {}", ownership.describe()));
             }
-            if is_redelivered
-                && let Some((before, outcome)) =
-                    redeliveries.before.insert(call.sequence, (index, call.outcome))
+            if is_redelivered && let Some(before) = redeliveries.before.insert(call.sequence, (index, *call))
             {
-                check_redelivery(ownerships, &mut redeliveries, findings, call, (before, outcome), index);
+                check_redelivery(ownerships, &mut redeliveries, findings, call, before, index);
             }
         }
     }
@@ -362,13 +378,14 @@ fn check_redelivery(
     redeliveries: &mut Redeliveries,
     findings: &mut Findings,
     call: &HandlerCall,
-    (before, outcome): (usize, Outcome),
+    (before, previous): (usize, HandlerCall),
     now: usize,
 ) {
     let Ownership { history, session, is_superseded, .. } = ownerships[before];
     let is_elsewhere = before != now;
+    let could_be_retained = is_elsewhere && session.may_have_retained();
     match (&history.end, session.end) {
-        _ if outcome == Outcome::Failed => findings.after_failure += 1,
+        _ if previous.outcome == Outcome::Failed => findings.after_failure += 1,
         (_, Some((SessionEnd::Lost, _))) if is_elsewhere => {
             findings.after_loss += 1;
             redeliveries.lost.entry(before).or_default().insert(call.id());
@@ -378,6 +395,16 @@ fn check_redelivery(
             if is_elsewhere && (is_superseded || in_flight.contains(&(session.shard, call.id()))) =>
         {
             findings.after_kill += 1;
+        }
+        (ProcessExit::Killed { at_us, in_flight }, _)
+            if could_be_retained
+                && *at_us < call.started_us
+                && in_flight.contains(&(session.shard, call.id())) =>
+        {
+            findings.after_kill += 1;
+        }
+        _ if could_be_retained && ownerships[before].was_paused_in(previous.started_us..call.started_us) => {
+            findings.after_loss += 1;
         }
         _ => {
             findings.unexplained += 1;

@@ -30,6 +30,7 @@ pub(crate) struct ConsumerProcess {
     log: Arc<Mutex<ParsedLog>>,
     reading: Option<JoinHandle<()>>,
     stderr: PathBuf,
+    pauses_us: Mutex<Vec<u64>>,
 }
 
 /// Returns a command that takes the arguments of `rsc consume`. `api` is `sync` or `async`.
@@ -47,10 +48,19 @@ impl ConsumerProcess {
         command.stdout(Stdio::piped()).stderr(File::create(&stderr).unwrap());
         let mut child = command.spawn().unwrap();
         let stdout = child.stdout.take().unwrap();
-        let log = Arc::<Mutex<ParsedLog>>::default();
+        let retains_keys = command.get_args().any(|argument| argument == "--handoff-wait");
+        let log = Arc::new(Mutex::new(ParsedLog::new(retains_keys)));
         let parsed = Arc::clone(&log);
         let reading = Some(thread::spawn(move || history::read(stdout, &parsed, &handled)));
-        ConsumerProcess { name: name.to_owned(), application: None, child, log, reading, stderr }
+        ConsumerProcess {
+            name: name.to_owned(),
+            application: None,
+            child,
+            log,
+            reading,
+            stderr,
+            pauses_us: Mutex::default(),
+        }
     }
 
     pub(crate) fn pid(&self) -> u32 {
@@ -59,6 +69,12 @@ impl ConsumerProcess {
 
     pub(super) fn signal(&self, signal: Signal) {
         kill_process(Pid::from_child(&self.child), signal).unwrap();
+    }
+
+    /// Sends SIGSTOP.
+    pub(super) fn pause(&self) {
+        self.signal(Signal::STOP);
+        self.pauses_us.lock().push(now_us());
     }
 
     /// Calls `visit` for every session that has been logged so far.
@@ -101,7 +117,16 @@ impl ConsumerProcess {
         spawn_blocking(move || reading.join().unwrap()).await.unwrap();
         let ParsedLog { sessions, log_errors, .. } = std::mem::take(&mut *self.log.lock());
         let unacknowledged = unacknowledged(&self.read_stderr());
-        ProcessHistory { name: self.name.clone(), end, sessions, unacknowledged, peak_rss_kb, log_errors }
+        let pauses_us = self.pauses_us.lock().clone();
+        ProcessHistory {
+            name: self.name.clone(),
+            end,
+            sessions,
+            unacknowledged,
+            pauses_us,
+            peak_rss_kb,
+            log_errors,
+        }
     }
 
     fn read_stderr(&self) -> String {

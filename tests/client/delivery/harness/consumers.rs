@@ -39,6 +39,8 @@ pub(crate) struct Consumers {
     python: Option<PathBuf>,
     /// The applications' journal, if the consumers are sidecars.
     journal: Option<PathBuf>,
+    /// Whether the applications take longer than a lease for some messages.
+    has_long_jobs: bool,
 }
 
 impl Consumers {
@@ -53,6 +55,7 @@ impl Consumers {
             directory: tempfile::tempdir().unwrap(),
             python: None,
             journal: None,
+            has_long_jobs: false,
         }
     }
 
@@ -67,8 +70,9 @@ impl Consumers {
     }
 
     /// Makes each new consumer the sidecar of a Node application that writes to `journal`.
-    pub(crate) fn forward_to_applications(&mut self, journal: PathBuf) {
+    pub(crate) fn forward_to_applications(&mut self, journal: PathBuf, has_long_jobs: bool) {
         self.journal = Some(journal);
+        self.has_long_jobs = has_long_jobs;
     }
 
     /// Returns the application behind a consumer, if it is a sidecar.
@@ -93,6 +97,13 @@ impl Consumers {
             ProcessExit::Stopped => false,
         };
         has_lost && self.ended.iter().any(left_pending)
+    }
+
+    /// Returns the number of handler calls that went on after their shard was revoked.
+    pub(crate) fn retained_calls(&self) -> usize {
+        let mut retained = 0;
+        self.visit_sessions(|session| retained += session.retained_calls());
+        retained
     }
 
     /// Returns the command for the next process, without the arguments of `rsc`.
@@ -136,7 +147,8 @@ impl Consumers {
         self.started += 1;
         let stderr = self.directory.path().join(format!("{}-{name}", self.started));
         let mut command = self.command();
-        let application = self.journal.as_deref().map(Application::start);
+        let application =
+            self.journal.as_deref().map(|journal| Application::start(journal, self.has_long_jobs));
         if let Some(application) = &application {
             let forward = format!("orders={}", application.url());
             command.args(["sidecar", "--group", &config.group, "--forward", &forward]);
@@ -168,7 +180,7 @@ impl Consumers {
 
     /// Sends SIGSTOP.
     pub(crate) fn pause(&self, index: usize) {
-        self.running[index].signal(Signal::STOP);
+        self.running[index].pause();
     }
 
     /// Sends SIGCONT.

@@ -67,6 +67,8 @@ pub(crate) struct HandlerCall {
     /// The fencing token at the start of the call.
     pub(crate) token: u64,
     pub(crate) outcome: Outcome,
+    /// Whether the call went on after its shard was revoked.
+    pub(crate) is_retained: bool,
     pub(crate) started_us: u64,
     /// The time until the outcome was logged, or 0 without one.
     duration_us: u32,
@@ -100,6 +102,8 @@ pub(crate) struct Session {
     /// The times of the last [`MAX_CONCURRENCY`] deliveries and of the one before them, or 0.
     pub(crate) delivered_us: VecDeque<u64>,
     pub(crate) end: Option<(SessionEnd, u64)>,
+    /// Whether the consumer has a `handoff_wait`, so that calls may go on after a revocation.
+    pub(crate) retains_keys: bool,
     pub(crate) calls: Vec<HandlerCall>,
     /// The index of each key's call that has no outcome yet.
     running: BTreeMap<u64, usize>,
@@ -108,6 +112,15 @@ pub(crate) struct Session {
 impl Session {
     pub(crate) fn is_lost(&self) -> bool {
         self.end.is_some_and(|(end, _)| end == SessionEnd::Lost)
+    }
+
+    pub(crate) fn retained_calls(&self) -> usize {
+        self.calls.iter().filter(|call| call.is_retained).count()
+    }
+
+    /// Returns whether the session has been revoked, and its calls could go on.
+    pub(crate) fn may_have_retained(&self) -> bool {
+        self.retains_keys && self.end.is_some_and(|(end, _)| end == SessionEnd::Revoked)
     }
 }
 
@@ -126,6 +139,8 @@ pub(crate) struct ProcessHistory {
     pub(crate) sessions: Vec<Session>,
     /// Handled messages that the process reported as unacknowledged because of lease expiry.
     pub(crate) unacknowledged: u64,
+    /// When the process was sent SIGSTOP.
+    pub(crate) pauses_us: Vec<u64>,
     pub(crate) peak_rss_kb: u64,
     /// Malformed or out-of-sequence log lines.
     pub(crate) log_errors: Vec<String>,
@@ -135,6 +150,8 @@ pub(crate) struct ProcessHistory {
 pub(crate) struct ParsedLog {
     pub(crate) sessions: Vec<Session>,
     pub(crate) log_errors: Vec<String>,
+    /// See [`Session::retains_keys`].
+    retains_keys: bool,
     /// Indexes of the open sessions, by member and shard.
     open: BTreeMap<(String, u32), usize>,
 }
@@ -163,6 +180,30 @@ pub(crate) fn read(log: impl Read, parsed: &Mutex<ParsedLog>, handled: &AtomicU6
 }
 
 impl ParsedLog {
+    pub(super) fn new(retains_keys: bool) -> Self {
+        ParsedLog { retains_keys, ..ParsedLog::default() }
+    }
+
+    /// Returns the index of the session that `line` belongs to. `key` is the hash of its key.
+    fn find_session(&self, line: &Line<'_>, holder: &(String, u32), key: u64) -> Option<usize> {
+        let open = self.open.get(holder).copied();
+        let find_revoked = |is_wanted: &dyn Fn(&Session) -> bool| {
+            self.sessions.iter().rposition(|session| {
+                let is_of_holder = session.member == line.member && session.shard == line.shard;
+                is_of_holder && session.may_have_retained() && is_wanted(session)
+            })
+        };
+        let is_running = |session: &Session| session.running.contains_key(&key);
+        match line.event {
+            Event::Assigned | Event::Revoked | Event::Lost => open,
+            // A handler can be retained before it has logged its start.
+            Event::Delivered => open.or_else(|| find_revoked(&|_| true)),
+            Event::Handled | Event::Failed | Event::Declined => {
+                open.filter(|index| is_running(&self.sessions[*index])).or_else(|| find_revoked(&is_running))
+            }
+        }
+    }
+
     fn apply(&mut self, line: &Line<'_>) -> Result<(), &'static str> {
         let token = line.fencing_token.ok_or("no fencing token")?;
         let holder = (line.member.to_owned(), line.shard);
@@ -174,6 +215,7 @@ impl ParsedLog {
                 assigned_us: line.at_us,
                 delivered_us: [0; MAX_CONCURRENCY + 1].into(),
                 end: None,
+                retains_keys: self.retains_keys,
                 calls: Vec::new(),
                 running: BTreeMap::new(),
             };
@@ -181,20 +223,24 @@ impl ParsedLog {
             let before = self.open.insert(holder, self.sessions.len() - 1);
             return if before.is_none() { Ok(()) } else { Err("assigned twice") };
         }
-        let index = *self.open.get(&holder).ok_or("not assigned")?;
+        let key = BuildHasherDefault::<DefaultHasher>::default().hash_one(line.key);
+        let index = self.find_session(line, &holder, key).ok_or("not assigned, or never delivered")?;
         let session = &mut self.sessions[index];
         // A running handler keeps its token when the session's rises.
         if token < session.tokens.0 {
             return Err("the fencing token decreased");
         }
         session.tokens.1 = session.tokens.1.max(token);
-        let key = BuildHasherDefault::<DefaultHasher>::default().hash_one(line.key);
         match line.event {
             Event::Assigned => {}
             Event::Revoked | Event::Lost => {
                 let end = if line.event == Event::Lost { SessionEnd::Lost } else { SessionEnd::Revoked };
                 session.end = Some((end, line.at_us));
                 self.open.remove(&holder);
+                let is_retained = session.may_have_retained();
+                for index in session.running.values() {
+                    session.calls[*index].is_retained = is_retained;
+                }
             }
             Event::Declined => {
                 let index = session.running.remove(&key).ok_or("never delivered")?;
@@ -222,6 +268,7 @@ impl ParsedLog {
                         deliveries,
                         token,
                         outcome,
+                        is_retained: session.may_have_retained(),
                         started_us,
                         duration_us,
                     });

@@ -1,8 +1,8 @@
 //! Checks the handler calls of each key in a group, across shards, seeks and stream deletions.
 //!
 //! A call is *current* until a consumer is assigned its shard with a higher fencing token. The rest
-//! of the call belongs to a former owner, which only the token can stop. [`ViolationKind`] lists
-//! the rules.
+//! of the call belongs to a former owner, which only the token can stop. A call that has retained
+//! its key stays current. [`ViolationKind`] lists the rules.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt;
@@ -126,6 +126,7 @@ fn calls_by_key<'a>(
         let successors = group.sessions.iter().filter(is_successor);
         let superseded_us = successors.map(|successor| successor.assigned_us).min().unwrap_or(u64::MAX);
         for call in &session.calls {
+            let superseded_us = if call.is_retained { u64::MAX } else { superseded_us };
             by_key.entry(call.key).or_default().push(Call {
                 member: &session.member,
                 shard: session.shard,

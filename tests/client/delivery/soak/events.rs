@@ -8,6 +8,7 @@ use super::Month;
 use super::prometheus::FIRING;
 use super::traffic::Order;
 use super::workers::KINDS;
+use crate::delivery::harness::now_us;
 use crate::production::STREAM;
 
 /// The only alert that lasts, because a dead letter waits for a person.
@@ -16,6 +17,11 @@ const NOT_FLOWING_ALERT: &str = "RscMessagesNotFlowing";
 
 /// Long enough to page if it were taken for a stall, and well within `handler_timeout`.
 const LONG_JOB: Duration = Duration::from_secs(110);
+/// Longer than a lease.
+const RETAINED_JOB: Duration = Duration::from_secs(20);
+/// The shard of a stopping worker must continue within this time: the guide's `handoff_wait`, and the
+/// wait for the next message.
+const MAX_HANDOFF_US: u64 = 3_000_000;
 /// How long a killed Redis server stays away after it has been replaced.
 const REPAIR_TIME: Duration = Duration::from_secs(15);
 
@@ -27,6 +33,8 @@ pub(super) enum Event {
     BadMessage,
     /// Every worker gets a job that takes much longer than the stall timeout.
     LongJobs,
+    /// A worker of each kind is stopped during a long job.
+    DeployDuringJobs,
     /// One key gets half a minute of work at once.
     BusyKey,
     /// Workers are added under a backlog, and removed afterwards.
@@ -40,10 +48,11 @@ pub(super) enum Event {
 }
 
 /// The events that may page come last, because a page silences other alerts for five minutes.
-pub(super) const ROUND: [Event; 8] = [
+pub(super) const ROUND: [Event; 9] = [
     Event::Deploy,
     Event::BadMessage,
     Event::LongJobs,
+    Event::DeployDuringJobs,
     Event::BusyKey,
     Event::ScaleOut,
     Event::Resize,
@@ -58,6 +67,7 @@ impl Event {
             Event::Deploy
             | Event::BadMessage
             | Event::LongJobs
+            | Event::DeployDuringJobs
             | Event::BusyKey
             | Event::ScaleOut
             | Event::Resize => &[],
@@ -73,6 +83,7 @@ impl Month {
             Event::Deploy => self.deploy().await,
             Event::BadMessage => self.bad_message().await,
             Event::LongJobs => self.long_jobs().await,
+            Event::DeployDuringJobs => self.deploy_during_jobs().await,
             Event::BusyKey => self.busy_key().await,
             Event::ScaleOut => self.scale_out().await,
             Event::Resize => self.resize().await,
@@ -115,6 +126,27 @@ impl Month {
         let jobs: Vec<Order> =
             shards.map(|shard| Order { work: LONG_JOB, ..Order::new(&keys[&shard]) }).collect();
         self.traffic.publish(&jobs).await;
+    }
+
+    /// The verdict checks that no job runs twice or beside its key's next message.
+    async fn deploy_during_jobs(&mut self) {
+        let keys = self.traffic.ledger().keys;
+        for kind in KINDS {
+            self.start_worker(kind);
+            self.until_balanced().await;
+            let newest = self.workers.running.len() - 1;
+            let shard = self.workers.running[newest].shards()[0];
+            let job = Order { work: RETAINED_JOB, ..Order::new(&keys[&shard]) };
+            let sequence = self.traffic.publish(&[job]).await.start;
+            self.until("the job runs", async |month| month.workers.running[newest].has_started(sequence))
+                .await;
+
+            let signalled_us = now_us();
+            self.workers.stop(newest).await;
+            if !self.workers.has_worked_on(shard, &(signalled_us..signalled_us + MAX_HANDOFF_US)) {
+                self.violations.push(format!("other keys have waited for the job of a {kind:?} worker"));
+            }
+        }
     }
 
     async fn busy_key(&mut self) {

@@ -1,6 +1,7 @@
 //! The application's consumers, with the settings of the production guide.
 
 use std::collections::HashMap;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
@@ -38,6 +39,14 @@ impl Worker {
         shards
     }
 
+    pub(super) fn has_started(&self, sequence: u32) -> bool {
+        let mut has_started = false;
+        self.process.visit_sessions(|session| {
+            has_started |= session.calls.iter().any(|call| call.sequence == sequence);
+        });
+        has_started
+    }
+
     pub(super) fn has_handled(&self, is_wanted: impl Fn(u32) -> bool) -> bool {
         let mut has_handled = false;
         self.process.visit_sessions(|session| {
@@ -72,7 +81,7 @@ impl Workers {
             Kind::Python => python("sync"),
             Kind::Asyncio => python("async"),
             Kind::Sidecar => {
-                let url = application.insert(Application::start(&self.root.join("journal"))).url();
+                let url = application.insert(Application::start(&self.root.join("journal"), false)).url();
                 let address = metrics_address.insert(format!("127.0.0.1:{}", free_port()));
                 let mut command = Command::new(rsc_path());
                 command.args(["sidecar", "--group", GROUP, "--forward", &format!("{STREAM}={url}")]);
@@ -80,7 +89,10 @@ impl Workers {
                 command
             }
         };
-        command.args(["--retry-for", &format!("{}ms", guide::number_after("retry_for=") * 1_000)]);
+        for setting in ["retry_for", "handoff_wait", "handler_timeout", "drain_timeout"] {
+            let seconds = guide::number_after(&format!("{setting}="));
+            command.arg(format!("--{}", setting.replace('_', "-"))).arg(format!("{}ms", seconds * 1_000));
+        }
         production.connect(&mut command);
         let log = self.root.join(format!("{name}.log"));
         let mut process = ConsumerProcess::spawn(&name, command, log, Arc::default());
@@ -92,6 +104,18 @@ impl Workers {
     pub(super) async fn stop(&mut self, index: usize) {
         let history = self.running.remove(index).process.stop().await;
         self.ended.push(history);
+    }
+
+    /// Returns whether a running worker started a message of `shard` within this time.
+    pub(super) fn has_worked_on(&self, shard: u32, time_us: &Range<u64>) -> bool {
+        let mut has_worked = false;
+        for worker in &self.running {
+            worker.process.visit_sessions(|session| {
+                has_worked |= session.shard == shard
+                    && session.calls.iter().any(|call| time_us.contains(&call.started_us));
+            });
+        }
+        has_worked
     }
 
     /// Returns when each message was handled, in microseconds, by sequence number.

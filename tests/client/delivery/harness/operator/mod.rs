@@ -19,6 +19,7 @@ use self::disturbances::Disturber;
 use self::traffic::{Position, Traffic};
 use super::deployment::Deployment;
 use super::group::{Group, OnFailure};
+use super::history::Session;
 use super::key_history::{GroupHistory, Violation, ViolationKind, check_groups};
 use super::publisher::Status;
 use super::resizer::{MIN_SHARDS, Resizer};
@@ -65,7 +66,14 @@ pub(crate) struct Operator {
 
 impl Operator {
     /// Replaces the stream with one that has the permanent groups, and starts consumers and producers.
-    pub(crate) async fn start(deployment: Deployment, operations: &Operations, seed: u64) -> Self {
+    ///
+    /// The consumers of those groups also get `arguments`.
+    pub(crate) async fn start(
+        deployment: Deployment,
+        operations: &Operations,
+        arguments: &[&str],
+        seed: u64,
+    ) -> Self {
         let admin = Admin::new(&deployment);
         let [retrying, dead_lettering] = PERMANENT_GROUPS;
         admin.recreate_stream(INITIAL_SHARDS, &PERMANENT_GROUPS).await;
@@ -75,9 +83,10 @@ impl Operator {
         }
         let on_failure =
             if operations.allows(Disturbance::Redrive) { OnFailure::DeadLetter } else { OnFailure::Retry };
+        let arguments = [&SLOW_HANDLERS, arguments].concat();
         let mut groups = vec![
-            Group::start(&deployment, retrying, 2, OnFailure::Retry, &SLOW_HANDLERS).await,
-            Group::start(&deployment, dead_lettering, 2, on_failure, &SLOW_HANDLERS).await,
+            Group::start(&deployment, retrying, 2, OnFailure::Retry, &arguments).await,
+            Group::start(&deployment, dead_lettering, 2, on_failure, &arguments).await,
         ];
         for group in &mut groups {
             group.expect_from(0);
@@ -244,8 +253,10 @@ impl Operator {
         let losses = sessions().filter(|session| session.is_lost()).count();
         let confirmed = published.count(Status::Confirmed);
         let resizes = self.resizer.resizes.len();
+        let retained: usize = sessions().map(Session::retained_calls).sum();
         self.admin.note(format_args!(
-            "{confirmed} confirmed messages, {calls} handler calls, {resizes} resizes, {losses} lost shards"
+            "{confirmed} confirmed messages, {calls} handler calls of which {retained} were retained, \
+             {resizes} resizes, {losses} lost shards"
         ));
 
         let mut violations = check_groups(&histories, &published, self.admin.start_us);
