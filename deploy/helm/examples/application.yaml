@@ -20,9 +20,9 @@ spec:
       labels:
         app.kubernetes.io/name: billing
     spec:
-      # --drain-timeout (30 s), 10 s to leave the group, 20 s for the running publish requests, and
+      # --drain-timeout (5 min), 10 s to leave the group, 20 s for the running publish requests, and
       # 10 s for the application.
-      terminationGracePeriodSeconds: 70
+      terminationGracePeriodSeconds: 340
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext:
@@ -56,6 +56,10 @@ spec:
             - --forward=orders=http://127.0.0.1:3000/orders
             - --listen=127.0.0.1:9000
             - --retry-for=1h
+            # A request of up to 5 min finishes during a rollout, and only its own key waits for it.
+            - --handoff-wait=1s
+            - --handler-timeout=5m
+            - --drain-timeout=5m
             - --status-listen=0.0.0.0:9100
           # The application's .env file from `rsc init`.
           envFrom:

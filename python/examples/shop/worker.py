@@ -49,8 +49,16 @@ async def relay(pool: AsyncConnectionPool, stream: str, stopping: asyncio.Event)
 
 
 async def main() -> None:
-    # Eight handlers and two relays use the pool's ten connections.
-    create_consumer = partial(rsc.AsyncConsumer, group="billing", concurrency=4, handler_timeout=60)
+    create_consumer = partial(
+        rsc.AsyncConsumer,
+        group="billing",
+        # Eight handlers and two relays use the pool's ten connections.
+        concurrency=4,
+        # A slow handler finishes during a deploy, and only its own key waits for it.
+        handoff_wait=1,
+        handler_timeout=60,
+        drain_timeout=60,
+    )
     # An order's next event replaces a dead letter, so it is safe to give up on one.
     orders = create_consumer("orders", retry_for=timedelta(hours=1))
     # A payment is retried without a limit. Once a later one had been applied, a redrive of its
