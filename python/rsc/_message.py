@@ -244,7 +244,8 @@ class Message:
     def is_current(self) -> bool:
         """False once the shard is lost, its drain has timed out or the handler has timed out.
 
-        The message is then delivered again, whatever the handler returns.
+        The message is then delivered again, whatever the handler returns. A handler that retains
+        its key after `handoff_wait` stays current.
         """
         return self._raw.is_current()
 
@@ -308,7 +309,9 @@ class Message:
 
 
 class Delivery(Message):
-    """A message from `receive`. Its key and a handoff of its shard wait until it is settled.
+    """A message from `receive`. Its key waits until it is settled.
+
+    So does a handoff of its shard, for at most `handoff_wait`.
 
     Call `ack`, `fail` or `release` once, from any thread. None of them blocks. Alternatively, use a
     `with` block, which settles the delivery like a handler call. If an unsettled delivery is

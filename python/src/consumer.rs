@@ -97,7 +97,7 @@ pub(crate) struct Consumer {
     name: Arc<GroupName>,
 }
 
-/// Keeps a stopped consumer in its group while a handler has yet to return, or the process to exit.
+/// Keeps a stopped consumer alive until its stuck handlers have returned, or the exit has cancelled them.
 async fn stay_until_terminated(consumer: consumer::Consumer, _exit_delay: ExitDelay) {
     let _ = consumer.terminated().await;
 }

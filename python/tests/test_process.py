@@ -182,6 +182,24 @@ def test_shard_moves_as_soon_as_a_thread_that_outlasts_the_drain_has_ended(
     assert (servers.directory / "running").stat().st_mtime < received_at
 
 
+def test_exit_frees_the_retained_key_of_a_thread_that_outlasts_the_drain(
+    servers: Servers, stream: Stream
+) -> None:
+    stream.publish("a")
+    prelude = STUCK_PRELUDE.replace("drain_timeout=0.1", "drain_timeout=1, handoff_wait=0")
+    program = Program.start(servers, stream, prelude + STUCK_PROGRAMS["handler"])
+    program.wait_for("started")
+    program.process.terminate()
+    program.wait_for("living on")
+
+    with stream.consumer() as successor:
+        wait_until(lambda: successor.owned_shards)
+        assert successor.receive(timeout=0.5) == []
+        (servers.directory / "exit").touch()
+        program.finish()
+        assert successor.receive(timeout=10)[0].delivery_count == 2
+
+
 @pytest.mark.parametrize("api", ["sync", "async"])
 def test_default_ctrl_c_drains_and_leaves(servers: Servers, stream: Stream, api: str) -> None:
     stream.publish("a")

@@ -105,8 +105,10 @@ async fn consume(member: &Arc<Member>, session: &Arc<ShardSession>) {
             invoke(member, session, RebalanceEvent::Lost, pending()).await;
         }
     }
-    if !reading.is_terminated() {
-        member.wait_for_stuck_handler(reading).await;
+    if !reading.is_terminated()
+        && let End::Retained(handoff) = member.wait_for_stuck_handler(reading).await
+    {
+        spawn_handoff(member, session, handoff);
     }
 }
 

@@ -208,9 +208,9 @@ impl Member {
     /// Awaits the rest of a session or handoff whose handler has ignored its cancellation at shutdown.
     ///
     /// The shutdown does not wait for it, but its key must not run elsewhere beside it.
-    pub(super) async fn wait_for_stuck_handler(&self, remainder: impl Future) {
+    pub(super) async fn wait_for_stuck_handler<T>(&self, remainder: impl Future<Output = T>) -> T {
         let _stuck = self.stuck.subscribe();
-        remainder.await;
+        remainder.await
     }
 
     /// Returns whether some sessions or handoffs remain, and all of them wait for a stuck handler.
