@@ -12,7 +12,7 @@
 //!    - was still pending when its process was killed, or
 //!    - was in a shard that was lost. Their number is at most the unacknowledged count that the
 //!      process logged, plus the handlers that were running, or
-//!    - could have retained its key, and its process was then killed or paused.
+//!    - retained its key, and its process was then killed or logged the loss of that key.
 //! 4. The nth delivery has a delivery count of at least n.
 //! 5. A shard's sessions do not overlap and have increasing fencing tokens. A paused process may
 //!    log one more delivery per handler, and its last callback, after losing the shard;
@@ -25,7 +25,6 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{BuildHasher, RandomState};
-use std::ops::Range;
 
 use super::history::{
     HandlerCall, Id, MAX_CONCURRENCY, Outcome, ProcessExit, ProcessHistory, Session, SessionEnd,
@@ -141,11 +140,6 @@ impl Ownership<'_> {
             // lease and logging it.
             _ => self.session.delivered_us[0],
         }
-    }
-
-    /// Returns whether the process was paused within this time.
-    fn was_paused_in(&self, time_us: Range<u64>) -> bool {
-        self.history.pauses_us.iter().any(|at_us| time_us.contains(at_us))
     }
 
     /// Returns when the process gave up the shard without draining it, if it did.
@@ -396,16 +390,14 @@ fn check_redelivery(
         {
             findings.after_kill += 1;
         }
-        (ProcessExit::Killed { at_us, in_flight }, _)
+        // A paused process can be killed before it logs the loss.
+        (ProcessExit::Killed { in_flight, .. }, _)
             if could_be_retained
-                && *at_us < call.started_us
-                && in_flight.contains(&(session.shard, call.id())) =>
+                && (previous.outcome == Outcome::Open || in_flight.contains(&(session.shard, call.id()))) =>
         {
             findings.after_kill += 1;
         }
-        _ if could_be_retained && ownerships[before].was_paused_in(previous.started_us..call.started_us) => {
-            findings.after_loss += 1;
-        }
+        _ if could_be_retained && history.lost_retained.contains(&call.id()) => findings.after_loss += 1,
         _ => {
             findings.unexplained += 1;
             let (before, now) = (ownerships[before].describe(), ownerships[now].describe());

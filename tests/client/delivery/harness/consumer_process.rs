@@ -1,5 +1,6 @@
 //! One consumer process, whose standard output has the format of `rsc consume --log`.
 
+use std::collections::HashSet;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -14,12 +15,13 @@ use tokio::task::spawn_blocking;
 
 use super::application::Application;
 use super::consumers::now_us;
-use super::history::{self, ParsedLog, ProcessExit, ProcessHistory, Session};
+use super::history::{self, Id, ParsedLog, ProcessExit, ProcessHistory, Session};
 use super::process::{handles_sigterm, peak_rss_kb};
 use super::shards::Shards;
 
 /// Identifies the warning for acknowledgements that were skipped or late.
 const UNACKNOWLEDGED_WARNING: &str = "handled messages not acknowledged";
+const LOST_KEY_WARNING: &str = "retained key lost";
 
 /// A running consumer. It is killed on drop.
 pub(crate) struct ConsumerProcess {
@@ -30,7 +32,6 @@ pub(crate) struct ConsumerProcess {
     log: Arc<Mutex<ParsedLog>>,
     reading: Option<JoinHandle<()>>,
     stderr: PathBuf,
-    pauses_us: Mutex<Vec<u64>>,
 }
 
 /// Returns a command that takes the arguments of `rsc consume`. `api` is `sync` or `async`.
@@ -52,15 +53,7 @@ impl ConsumerProcess {
         let log = Arc::new(Mutex::new(ParsedLog::new(retains_keys)));
         let parsed = Arc::clone(&log);
         let reading = Some(thread::spawn(move || history::read(stdout, &parsed, &handled)));
-        ConsumerProcess {
-            name: name.to_owned(),
-            application: None,
-            child,
-            log,
-            reading,
-            stderr,
-            pauses_us: Mutex::default(),
-        }
+        ConsumerProcess { name: name.to_owned(), application: None, child, log, reading, stderr }
     }
 
     pub(crate) fn pid(&self) -> u32 {
@@ -69,12 +62,6 @@ impl ConsumerProcess {
 
     pub(super) fn signal(&self, signal: Signal) {
         kill_process(Pid::from_child(&self.child), signal).unwrap();
-    }
-
-    /// Sends SIGSTOP.
-    pub(super) fn pause(&self) {
-        self.signal(Signal::STOP);
-        self.pauses_us.lock().push(now_us());
     }
 
     /// Calls `visit` for every session that has been logged so far.
@@ -117,13 +104,13 @@ impl ConsumerProcess {
         spawn_blocking(move || reading.join().unwrap()).await.unwrap();
         let ParsedLog { sessions, log_errors, .. } = std::mem::take(&mut *self.log.lock());
         let unacknowledged = unacknowledged(&self.read_stderr());
-        let pauses_us = self.pauses_us.lock().clone();
+        let lost_retained = lost_retained(&self.read_stderr());
         ProcessHistory {
             name: self.name.clone(),
             end,
             sessions,
             unacknowledged,
-            pauses_us,
+            lost_retained,
             peak_rss_kb,
             log_errors,
         }
@@ -154,4 +141,10 @@ fn unacknowledged(stderr: &str) -> u64 {
         number.parse().unwrap()
     };
     stderr.lines().filter(|line| line.contains(UNACKNOWLEDGED_WARNING)).map(messages).sum()
+}
+
+/// Collects the message IDs in the warnings about lost retained keys.
+fn lost_retained(stderr: &str) -> HashSet<Id> {
+    let id = |line: &str| history::id(line.split_once(" id=").unwrap().1.split(' ').next().unwrap());
+    stderr.lines().filter(|line| line.contains(LOST_KEY_WARNING)).map(id).collect()
 }

@@ -180,7 +180,7 @@ impl Consumers {
 
     /// Sends SIGSTOP.
     pub(crate) fn pause(&self, index: usize) {
-        self.running[index].pause();
+        self.running[index].signal(Signal::STOP);
     }
 
     /// Sends SIGCONT.

@@ -139,8 +139,8 @@ pub(crate) struct ProcessHistory {
     pub(crate) sessions: Vec<Session>,
     /// Handled messages that the process reported as unacknowledged because of lease expiry.
     pub(crate) unacknowledged: u64,
-    /// When the process was sent SIGSTOP.
-    pub(crate) pauses_us: Vec<u64>,
+    /// The retained messages whose lease the process reported as lost.
+    pub(crate) lost_retained: HashSet<Id>,
     pub(crate) peak_rss_kb: u64,
     /// Malformed or out-of-sequence log lines.
     pub(crate) log_errors: Vec<String>,
