@@ -103,7 +103,7 @@ impl StoreType {
 pub struct ReplicaShortfall {
     /// The master's address, or its name at the sentinels.
     pub node: String,
-    /// The value of `redis.wait-replicas`.
+    /// The value of `redis.wait-replicas`, or the number of in-sync replicas if that is higher.
     pub required: u32,
     /// The number of replicas that confirmed a probe in time.
     pub confirmed: u32,
