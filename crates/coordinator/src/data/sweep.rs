@@ -10,13 +10,14 @@
 //! messages must not outlive its newer ones. When such a key turns up with an acknowledged message,
 //! there are two cases:
 //!
-//! - Its pending message has been acknowledged since. The sweep keeps the key's messages, and goes back
-//!   to that one in the next pass.
+//! - Its pending message has been acknowledged since. If that was its only one, the sweep deletes it
+//!   too. Otherwise it keeps the key's messages, and goes back to the first in the next pass.
 //! - It is still pending, so a consumer has handled the key out of order. Keeping all later messages
 //!   could fill Redis, so the sweep keeps the newest one.
 //!
 //! Each instance has its own sweeps, in memory. A new sweep is always safe, and only repeats work.
 
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
 use std::hash::{BuildHasher, RandomState};
 
@@ -98,6 +99,8 @@ struct Sweep {
     hasher: RandomState,
     /// Where the next pass continues instead, because a kept key's message has been acknowledged.
     rewind_to: Option<Passed>,
+    /// The messages that it has passed, but whose deletion has failed.
+    undeleted: Vec<EntryId>,
 }
 
 /// The start of a shard that a sweep has listed.
@@ -111,6 +114,8 @@ struct Passed {
 /// A key of which a sweep has passed a pending message.
 struct KeptKey {
     first_pending: EntryId,
+    /// Whether the sweep has passed further pending messages of the key.
+    has_more_pending: bool,
     /// The sweep's progress just before that message.
     before: Passed,
     /// The acknowledged message that is kept because it is the key's newest.
@@ -142,19 +147,29 @@ impl Sweep {
         limit: u64,
         not_after: Option<Timestamp>,
     ) -> Result<Swept, StoreError> {
-        let page = store.list_delivered(scope, self.passed.last_id).await?;
-        let finished = self.find_finished(store, scope, &page.messages).await?;
-        let ids = self.select(&page.messages, &finished, limit);
-        let is_satisfied = ids.len() as u64 >= limit;
-        let swept = Swept { count: ids.len() as u64, more: page.more || is_satisfied };
-        let Some(not_after) = not_after.filter(|_| !ids.is_empty()) else { return Ok(swept) };
-        let deleted = store.delete_acknowledged(scope, &ids, not_after).await;
-        if let Ok(Some(count)) = deleted {
-            return Ok(Swept { count, ..swept });
+        let mut more = true;
+        let mut ids = std::mem::take(&mut self.undeleted);
+        if ids.is_empty() {
+            let page = store.list_delivered(scope, self.passed.last_id).await?;
+            let finished = self.find_finished(store, scope, &page.messages).await?;
+            ids = self.select(&page.messages, &finished, limit);
+            more = page.more || ids.len() as u64 >= limit;
         }
-        // The sweep has passed messages that may still exist, and whose keys it has not kept.
-        *self = Sweep::default();
-        deleted.map(|_| Swept { count: 0, more: true })
+        let Some(not_after) = not_after.filter(|_| !ids.is_empty()) else {
+            return Ok(Swept { count: ids.len() as u64, more });
+        };
+        match store.delete_acknowledged(scope, &ids, not_after).await {
+            Ok(Some(count)) => Ok(Swept { count, more }),
+            Ok(None) => {
+                // The sweep has passed messages that still exist, and whose keys it has not kept.
+                *self = Sweep::default();
+                Ok(Swept { count: 0, more: true })
+            }
+            Err(error) => {
+                self.undeleted = ids;
+                Err(error)
+            }
+        }
     }
 
     fn hash_of(&self, message: &DeliveredMessage) -> Option<u64> {
@@ -195,7 +210,7 @@ impl Sweep {
             if message.is_pending {
                 self.keep(message);
             } else {
-                ids.extend(self.pass_acknowledged(message, finished));
+                self.pass_acknowledged(message, finished, &mut ids);
             }
             self.passed.last_id = message.id;
         }
@@ -204,28 +219,41 @@ impl Sweep {
     }
 
     fn keep(&mut self, message: &DeliveredMessage) {
-        if let Some(hash) = self.hash_of(message)
-            && self.kept_keys.len() < MAX_KEPT_KEYS
-        {
-            let key = KeptKey { first_pending: message.id, before: self.passed, newest: None };
-            self.kept_keys.entry(hash).or_insert(key);
+        if let Some(hash) = self.hash_of(message) {
+            if let Some(key) = self.kept_keys.get_mut(&hash) {
+                key.has_more_pending = true;
+            } else if self.kept_keys.len() < MAX_KEPT_KEYS {
+                let key = KeptKey {
+                    first_pending: message.id,
+                    has_more_pending: false,
+                    before: self.passed,
+                    newest: None,
+                };
+                self.kept_keys.insert(hash, key);
+            }
         }
         self.passed.pending += 1;
     }
 
-    /// Returns the message that can be deleted now that `message` is known to be acknowledged.
+    /// Adds the messages to `deletable` that can go now that `message` is known to be acknowledged.
     fn pass_acknowledged(
         &mut self,
         message: &DeliveredMessage,
         finished: &BTreeSet<EntryId>,
-    ) -> Option<EntryId> {
-        let Some(key) = self.hash_of(message).and_then(|hash| self.kept_keys.get_mut(&hash)) else {
-            return Some(message.id);
+        deletable: &mut Vec<EntryId>,
+    ) {
+        let Some(Entry::Occupied(mut kept)) = self.hash_of(message).map(|hash| self.kept_keys.entry(hash))
+        else {
+            return deletable.push(message.id);
         };
-        if finished.contains(&key.first_pending) {
+        let key = kept.get_mut();
+        if !finished.contains(&key.first_pending) {
+            deletable.extend(key.newest.replace(message.id));
+        } else if key.has_more_pending {
             self.rewind_to = Some(self.rewind_to.map_or(key.before, |other| other.min(key.before)));
-            return None;
+        } else {
+            deletable.extend([key.first_pending, message.id].into_iter().chain(key.newest));
+            kept.remove();
         }
-        key.newest.replace(message.id)
     }
 }

@@ -65,26 +65,27 @@ pub(crate) async fn impact(
     seek: &Seek,
     streams: &Streams,
 ) -> Result<SeekImpact> {
-    let mut impact = SeekImpact::default();
-    let deadline = Instant::now() + COUNT_BUDGET;
+    let mut skipped = Vec::new();
+    let mut replayed = Vec::new();
     for (&shard, &new) in &seek.cursors {
         let old = seek::cursor_of(group, shard, streams)?;
         let Some(stream) = streams.get(&shard) else { continue };
-        let has_pending = stream.groups.iter().any(|view| view.pending > 0);
         let between = CountRange { after: old.min(new), until: old.max(new), pending: false };
-        let pending = CountRange { after: EntryId::MIN, until: new, pending: true };
-        let (entries, is_complete) = seek::count(storage, group, shard, stream, between, deadline).await?;
-        if new < old {
-            impact.replayed += entries;
-        } else {
-            impact.skipped += entries;
-        }
-        impact.is_at_least |= !is_complete;
-        if has_pending {
+        let ranges = if new < old { &mut replayed } else { &mut skipped };
+        ranges.push((shard, stream, between));
+        if stream.groups.iter().any(|view| view.pending > 0) {
             // The seek drops the pending messages before the new cursor.
-            let (entries, is_complete) =
-                seek::count(storage, group, shard, stream, pending, deadline).await?;
-            impact.skipped += entries;
+            skipped.push((shard, stream, CountRange { after: EntryId::MIN, until: new, pending: true }));
+        }
+    }
+
+    // A long replay must not use up the time and so hide a skip, about which the operator is asked.
+    let mut impact = SeekImpact::default();
+    let deadline = Instant::now() + COUNT_BUDGET;
+    for (total, ranges) in [(&mut impact.skipped, skipped), (&mut impact.replayed, replayed)] {
+        for (shard, stream, range) in ranges {
+            let (entries, is_complete) = seek::count(storage, group, shard, stream, range, deadline).await?;
+            *total += entries;
             impact.is_at_least |= !is_complete;
         }
     }

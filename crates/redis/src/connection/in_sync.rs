@@ -7,7 +7,7 @@
 //!
 //! This module does no I/O and reads no clock.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use redis::Cmd;
@@ -19,11 +19,15 @@ const FAILOVER_TIME: Duration = Duration::from_secs(3);
 /// A replica acknowledges every second. One that is silent for longer than this may be cut off.
 const MAX_LAG_SECONDS: u64 = 2;
 
+/// The master's offset is remembered at most this often.
+const OFFSET_INTERVAL: Duration = Duration::from_millis(250);
+
 /// A master's reply to `INFO replication`.
 #[derive(Debug)]
 pub(crate) struct MasterInfo<'a> {
     /// Changes whenever a server becomes the master, by a promotion or a restart.
     replication_id: &'a str,
+    offset: u64,
     online_replicas: Vec<Replica<'a>>,
 }
 
@@ -45,11 +49,12 @@ impl<'a> MasterInfo<'a> {
     /// Returns `None` unless the server is a master.
     pub(crate) fn parse(text: &'a str) -> Option<Self> {
         let mut is_master = false;
-        let mut info = MasterInfo { replication_id: "", online_replicas: Vec::new() };
+        let mut info = MasterInfo { replication_id: "", offset: 0, online_replicas: Vec::new() };
         for (name, value) in text.lines().filter_map(|line| line.split_once(':')) {
             match name {
                 "role" => is_master = value == "master",
                 "master_replid" => info.replication_id = value,
+                "master_repl_offset" => info.offset = value.parse().unwrap_or(0),
                 _ if name.starts_with("slave") => info.online_replicas.extend(Replica::parse_online(value)),
                 _ => {}
             }
@@ -87,6 +92,8 @@ impl<'a> Replica<'a> {
 #[derive(Clone, Copy, Debug, Default)]
 struct Listed {
     in_sync: usize,
+    /// They respond, but lack writes that are older than [`MAX_LAG_SECONDS`].
+    behind: usize,
     lagging: usize,
 }
 
@@ -99,7 +106,11 @@ struct Members {
 }
 
 impl Members {
-    fn update(&mut self, listed: Listed, leave_time: Instant) {
+    fn update(&mut self, mut listed: Listed, leave_time: Instant) {
+        // A replica that is catching up after a restart would delay every write, so it does not join yet.
+        // A member that has fallen behind stays, because it may still be promoted.
+        listed.in_sync += listed.behind.min(self.listed.in_sync.saturating_sub(listed.in_sync));
+
         let returned = listed.in_sync.saturating_sub(self.listed.in_sync);
         self.leave_times.drain(..returned.min(self.leave_times.len()));
 
@@ -121,6 +132,8 @@ pub(super) struct InSyncReplicas {
     /// Identifies the master. `None` before its first reply.
     replication_id: Option<String>,
     by_address: BTreeMap<String, Members>,
+    /// The master's recent offsets and when they were received, oldest first.
+    offsets: VecDeque<(Instant, u64)>,
     /// The replicas that the sentinels knew at the start. One of them may have been promoted already.
     initial_count: usize,
     /// When `initial_count` ends. `None` before the first reply.
@@ -150,11 +163,14 @@ impl InSyncReplicas {
             self.initial_count = 0;
         }
 
+        let required_offset = self.track_offset(info.offset, sent_at, received_at);
         let mut listed = BTreeMap::<String, Listed>::new();
         for replica in &info.online_replicas {
             let at_address = listed.entry(format!("{}:{}", replica.host, replica.port)).or_default();
             if replica.is_lagging() {
                 at_address.lagging += 1;
+            } else if replica.offset > 0 && replica.offset < required_offset {
+                at_address.behind += 1;
             } else if replica.offset > 0 {
                 at_address.in_sync += 1;
             }
@@ -167,6 +183,18 @@ impl InSyncReplicas {
             self.by_address.insert(address, Members { listed, leave_times: Vec::new() });
         }
         self.by_address.retain(|_, members| !members.is_empty());
+    }
+
+    /// Notes the master's offset, and returns the one that it had [`MAX_LAG_SECONDS`] ago, or else 0.
+    fn track_offset(&mut self, offset: u64, sent_at: Instant, received_at: Instant) -> u64 {
+        if self.offsets.back().is_none_or(|(at, _)| *at + OFFSET_INTERVAL <= received_at) {
+            self.offsets.push_back((received_at, offset));
+        }
+        let is_old = |(at, _): &(Instant, u64)| *at + Duration::from_secs(MAX_LAG_SECONDS) <= sent_at;
+        while self.offsets.get(1).is_some_and(is_old) {
+            self.offsets.pop_front();
+        }
+        self.offsets.front().filter(|oldest| is_old(oldest)).map_or(0, |(_, offset)| *offset)
     }
 
     /// Returns how many replicas must confirm a write, as of the latest reply.
@@ -204,6 +232,7 @@ mod tests {
     const A: &str = "ip=::1,port=1,state=online,offset=42,lag=2";
     const A_LAGGING: &str = "ip=::1,port=1,state=online,offset=42,lag=3";
     const A_LOADING: &str = "ip=::1,port=1,state=online,offset=0,lag=0";
+    const A_BEHIND: &str = "ip=::1,port=1,state=online,offset=41,lag=0";
     const A_WAITING: &str = "ip=::1,port=1,state=wait_bgsave,offset=42,lag=0";
     const B: &str = "ip=::1,port=2,state=online,offset=42,lag=0,type=replica";
 
@@ -230,6 +259,7 @@ mod tests {
         fn required_after_slow_reply(&mut self, sent: u64, received: u64, replicas: &[&str]) -> usize {
             let mut lines = vec!["role:master".to_owned(), format!("master_replid:{}", self.replication_id)];
             lines.extend(replicas.iter().enumerate().map(|(index, value)| format!("slave{index}:{value}")));
+            lines.push("master_repl_offset:42".to_owned());
             let text = lines.join("\r\n");
             self.set.observe(&MasterInfo::parse(&text).unwrap(), self.at(sent), self.at(received));
             self.set.required()
@@ -243,6 +273,16 @@ mod tests {
             assert_eq!(timeline.required_after(0, &[not_in_sync, B]), 1, "{not_in_sync}");
         }
         assert_eq!(timeline.required_after(0, &[A, B]), 2);
+    }
+
+    #[test]
+    fn replica_joins_only_once_it_has_caught_up_but_then_stays() {
+        let mut timeline = Timeline::new(0);
+        timeline.required_after(0, &[B]);
+        assert_eq!(timeline.required_after(2_000, &[A_BEHIND, B]), 1);
+        assert_eq!(timeline.required_after(2_001, &[A, B]), 2);
+        assert_eq!(timeline.required_after(2_002, &[A_BEHIND, B]), 2);
+        assert_eq!(timeline.required_after(9_000, &[A_BEHIND, B]), 2);
     }
 
     #[test]

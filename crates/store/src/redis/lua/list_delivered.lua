@@ -21,14 +21,19 @@ local function partition_key(fields)
   return false
 end
 
+local stop = delivered_end()
+local start = stop and after(argument)
+
+-- A busy group's pending messages are mostly beyond the range, and must not make the page small.
 local pending_lists = 0
 for _, group in ipairs(groups) do
+  if start and group.pending > 0 and not redis.call('XPENDING', key, group.name, start, stop, 1)[1] then
+    group.pending = 0
+  end
   pending_lists = pending_lists + math.min(group.pending, 1)
 end
 local max_messages = math.min(MAX_MESSAGES, math.ceil(MAX_LOOKUPS / math.max(pending_lists, 1)))
 
-local stop = delivered_end()
-local start = stop and after(argument)
 local messages, ids = {}, {}
 local bytes = 0
 local batch_size = 1

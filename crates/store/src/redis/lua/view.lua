@@ -29,16 +29,19 @@ end
 
 -- Returns the time in ms before which messages are known to be missing, or false.
 local function complete_from()
-  local recorded = retention_complete_from()
-  if recorded or not added or added <= length then
-    return recorded and tonumber(recorded) or false
-  end
-  -- Another program has removed them.
   local function milliseconds(id)
     return tonumber(string.match(id or '0', '%d+'))
   end
+  local recorded = tonumber(retention_complete_from() or '')
+  local deleted_ms = milliseconds(stream['max-deleted-entry-id'])
+  -- What retention has not removed, another program has.
+  if recorded then
+    return math.max(recorded, math.min(deleted_ms, time_ms()) + 1)
+  elseif not added or added <= length then
+    return false
+  end
   local first_ms = milliseconds(first_id or stream['last-generated-id'])
-  return math.min(math.max(first_ms, milliseconds(stream['max-deleted-entry-id'])), time_ms()) + 1
+  return math.min(math.max(first_ms, deleted_ms), time_ms()) + 1
 end
 
 local groups = {}
