@@ -17,7 +17,7 @@ use crate::process::Process;
 /// How long the exit waits for the consumers to leave their groups.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What the exit of a process has to end.
+/// The batches and consumers that the exit of a process has to end.
 #[derive(Default)]
 pub(crate) struct Exit {
     /// All batches that may be unsettled.

@@ -43,7 +43,7 @@ const CASES: [Case; 3] = [
     Case { name: "unset", handoff_wait: None, target: None },
 ];
 
-/// What the handlers of both consumers have seen.
+/// The measurements of both consumers' handlers.
 struct Observed {
     /// The origin of the publishing times in the messages.
     origin: Instant,

@@ -119,7 +119,7 @@ impl Drop for Exchange<'_> {
     }
 }
 
-/// A request body that goes to whoever takes it first: the connection, or a cancellation.
+/// A request body that a cancellation can take back until the connection has read it.
 #[derive(Clone)]
 struct WithdrawableBody(Arc<Mutex<Option<Bytes>>>);
 
