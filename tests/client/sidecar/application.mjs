@@ -23,7 +23,7 @@ const server = createServer(async (request, response) => {
   const action = JSON.parse(body.fields.responses ?? "[]")[earlier] ?? { status: 204 };
   // Acts as if its keep-alive timeout always expired just when the next request is under way.
   if (Date.now() - socket.lastUsed > 1000) return socket.destroy();
-  socket.lastUsed = Date.now();
+  response.on("finish", () => (socket.lastUsed = Date.now()));
   isDown ||= action === "down";
   if (isDown) return response.writeHead(502).end();
   if (action === "reset") return socket.resetAndDestroy();
