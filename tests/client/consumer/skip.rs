@@ -113,6 +113,18 @@ async fn operator_finds_skips_and_redrives_a_failing_message() {
     assert_eq!(log.numbers()[4..], [2, 0]);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn consumer_that_starts_on_a_full_redis_reports_and_follows_a_skip() {
+    let (redis, daemon, _stream, log) = setup(1).await;
+    let ids = add_keyed(&redis, ["a"]).await;
+    abandon_messages(&redis);
+    redis.exec(&["CONFIG", "SET", "maxmemory", "1"]);
+    let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(HOUR).max_retry_delay(HOUR);
+    let _consumer = builder.start(failing_handler(&log, 0)).await.unwrap();
+    wait_for_row(&daemon, |row| row.state == KeyState::Failing).await;
+    assert!(skipped(&skip(&daemon, &ids[0]).await).is_acknowledged);
+}
+
 /// The 30 oldest failures fill the shard's report, and the 200 others exceed its list of skips.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn skips_all_messages_with_one_error_and_no_others() {

@@ -31,9 +31,9 @@ pub(crate) struct Attempts {
     pub(crate) interrupted: u8,
     /// How many of the latest ones in a row ended with a crash.
     pub(crate) crashes: u8,
-    /// Whether another message has succeeded since the first of those. Until then, the process may be
+    /// Whether other messages were last seen to succeed between those. Otherwise the process may be
     /// crashing on every message, for example because its database is down.
-    pub(crate) have_others_succeeded: bool,
+    pub(crate) others_succeed: bool,
     /// The time on the consumer's clock before which the next attempt must not start.
     pub(crate) retry_at: Duration,
 }
@@ -46,7 +46,7 @@ impl Attempts {
     pub(crate) fn add_failure(&mut self) {
         self.count = self.count.saturating_add(1);
         self.crashes = 0;
-        self.have_others_succeeded = false;
+        self.others_succeed = false;
     }
 
     /// Counts an attempt that ended with neither a failure nor a crash.
@@ -57,18 +57,19 @@ impl Attempts {
 
     pub(crate) fn add_crash(&mut self) {
         self.count = self.count.saturating_add(1);
-        // While no other message has succeeded, the crashes stop one short of a dead letter. Further ones
+        // Unless other messages succeed, the crashes stop one short of a dead letter. Further ones
         // count as failures, so that `retry_for` still ends them.
-        if self.crashes >= MAX_CRASHES - 1 && !self.have_others_succeeded {
+        if self.crashes >= MAX_CRASHES - 1 && !self.others_succeed {
             return;
         }
         self.interrupted = (self.interrupted + 1).min(MAX_INTERRUPTED);
         self.crashes = (self.crashes + 1).min(MAX_CRASHES);
     }
 
-    /// Notes that another message has succeeded. This one can be blamed after two more crashes on its own.
-    pub(crate) fn add_success_of_other(&mut self) {
-        if !std::mem::replace(&mut self.have_others_succeeded, true) {
+    /// Notes how other messages fare. Once they succeed, this one can be blamed after two more crashes.
+    pub(crate) fn set_others_succeed(&mut self, others_succeed: bool) {
+        let did_succeed = std::mem::replace(&mut self.others_succeed, others_succeed);
+        if others_succeed && !did_succeed {
             self.crashes = self.crashes.min(CRASHES_UNTIL_ALONE);
         }
     }
@@ -216,7 +217,7 @@ mod tests {
             let mut attempts = Attempts { count: earlier_failures, ..Attempts::default() };
             let crashes = (1..200).find(|_| {
                 let ran_alone = policy.must_run_alone(&attempts);
-                attempts.have_others_succeeded = attempts.crashes > 0;
+                attempts.others_succeed = attempts.crashes > 0;
                 attempts.add_crash();
                 let gives_up = policy.gives_up_after_crash(&attempts);
                 assert!(ran_alone || !gives_up, "{policy:?}: {attempts:?}");
@@ -247,7 +248,7 @@ mod tests {
         let mut attempts = Attempts::default();
         (0..10).for_each(|_| attempts.add_crash());
         let gives_up = [(); 2].map(|()| {
-            attempts.add_success_of_other();
+            attempts.set_others_succeed(true);
             attempts.add_crash();
             policy.gives_up_after_crash(&attempts)
         });

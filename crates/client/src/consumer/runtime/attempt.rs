@@ -61,6 +61,7 @@ impl Attempt {
     pub(super) async fn prepare_suspect(&mut self) {
         let session = &self.session;
         let dispatcher = &session.messages.dispatcher;
+        let id = self.taken.slot.entry.position;
         let attempts = &mut self.taken.slot.attempts;
         if attempts.crashes == 0 {
             return;
@@ -69,10 +70,9 @@ impl Attempt {
         if !limit.is_zero() {
             self.turn = dispatcher.wait_for_turn(limit).await;
         }
-        // A call from before the crash may have succeeded only because an outage had not begun.
         let crashed_at = attempts.retry_at.saturating_sub(session.context.retries().delay_after(attempts));
-        if dispatcher.last_success().is_some_and(|start| start >= crashed_at) {
-            attempts.add_success_of_other();
+        if let Some(are_succeeding) = dispatcher.evidence().are_others_succeeding(id, crashed_at) {
+            attempts.set_others_succeed(are_succeeding);
         }
     }
 
@@ -227,6 +227,7 @@ impl Attempt {
         let now = self.context().clock.now();
         let failing_for = self.failing_for(now);
         let slot = &mut self.taken.slot;
+        self.session.messages.dispatcher.add_crash(slot.entry.position);
         slot.attempts.add_crash();
         slot.blame_for_crash(error_chain(error).into(), failing_for, &retries);
         if slot.is_final() {

@@ -11,6 +11,7 @@
 //! | [`calls`], [`batch`] | How many retries may run, and which messages may run together |
 //! | [`shard`] | How much a shard reads, and which of its tasks must wake up |
 //! | [`buffer`], [`key_queue`] | Which keys are ready, and which messages are parked |
+//! | [`evidence`] | Whether a crash can be blamed on its message |
 //! | [`gate`] | Which keys wait for another shard, or for a former owner |
 //! | [`retained_call`] | What becomes of a call that outlives its shard's handoff |
 //! | [`slot`], [`ledger`] | What is kept of a message, and how much memory that takes |
@@ -34,6 +35,7 @@ macro_rules! mutant {
 mod batch;
 mod buffer;
 mod calls;
+mod evidence;
 mod fair_queue;
 mod gate;
 mod key_queue;
@@ -52,6 +54,7 @@ mod slot;
 pub(crate) use self::batch::BatchLimits;
 pub(crate) use self::buffer::{FetchPlan, FetchRequest, QueueId};
 pub(crate) use self::calls::Call;
+pub(crate) use self::evidence::Evidence;
 pub(crate) use self::gate::RetainedMessages;
 pub(crate) use self::key_queue::Disposition;
 pub(crate) use self::retained_call::{CallResult, RetainedCall};

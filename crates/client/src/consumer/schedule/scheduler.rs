@@ -8,6 +8,7 @@ use std::time::Duration;
 use super::batch::{Batch, BatchLimits, SLOW_CALL};
 use super::buffer::{LaneChange, QueueId};
 use super::calls::{Call, Calls};
+use super::evidence::Evidence;
 use super::fair_queue::{FairQueue, Start};
 use super::key_queue::{Disposition, Settlement};
 use super::lane::{Debts, Lane, PerLane};
@@ -113,8 +114,7 @@ pub(crate) struct Scheduler {
     /// The size that every batch of retries may have. Each one that is handled doubles it, so that a
     /// backlog recovers from an outage in full batches.
     retry_batch_size: usize,
-    /// The latest start of a call that has handled a message.
-    last_success: Option<Duration>,
+    pub(crate) evidence: Evidence,
 }
 
 impl Scheduler {
@@ -131,7 +131,7 @@ impl Scheduler {
             last_call_of: PerLane::default(),
             awaits_lone_call: false,
             retry_batch_size: 1,
-            last_success: None,
+            evidence: Evidence::default(),
         }
     }
 
@@ -356,7 +356,7 @@ impl Scheduler {
         // crash of any other message.
         self.awaits_lone_call |= call.is_alone && slot.stored_count == StoredCount::Started;
         if disposition == Disposition::Ack && !slot.is_final() {
-            self.last_success = self.last_success.max(Some(call.started_at));
+            self.evidence.add_success(call.started_at);
         }
         let handler_time = call.time_per_message(now).min(self.settings.handler_timeout);
         let settlement = Settlement { slot, disposition, handler_time };
@@ -373,11 +373,6 @@ impl Scheduler {
         let elapsed = call.elapsed(now);
         self.last_call_of[call.lane] = elapsed;
         self.debts.end_call(call.lane, call.expected_time, elapsed);
-    }
-
-    /// Returns the latest start of a call that has handled a message.
-    pub(crate) fn last_success(&self) -> Option<Duration> {
-        self.last_success
     }
 
     pub(crate) fn occupancy(&self, now: Duration) -> Occupancy {

@@ -196,6 +196,9 @@ pub(super) async fn claim(session: &ShardSession, rows: &[PendingEntry]) -> Resu
     let messages: Vec<(EntryId, Attempts)> = rows.iter().map(|row| (row.id, attempts_of(row))).collect();
     let mut slots = claim_with_attempts(session, &messages).await?;
     slots.iter_mut().for_each(|slot| inherit_failure(context, slot));
+    for suspect in slots.iter().filter(|slot| slot.attempts.crashes > 0) {
+        session.messages.dispatcher.add_crash(suspect.entry.position);
+    }
     // Both lists are in ID order.
     let is_foreign = |slot: &&Slot| {
         let index = rows.binary_search_by_key(&slot.entry.position, |row| row.id);

@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use foldhash::HashMap;
 use parking_lot::Mutex;
+use rsc_protocol::monitoring::EntryId;
 use tokio::sync::Notify;
 
 use super::budget::Budget;
 use super::process::{Registration, Turn};
 use crate::consumer::lease::MemberLease;
 use crate::consumer::schedule::{
-    BatchLimits, Call, Disposition, ReadPlan, Scheduler, Settings, Shard, ShardId, Taken, Wakeups,
+    BatchLimits, Call, Disposition, Evidence, ReadPlan, Scheduler, Settings, Shard, ShardId, Taken, Wakeups,
 };
 use crate::state::Watermarks;
 
@@ -110,9 +111,13 @@ impl<S> Dispatcher<S> {
         self.state.lock().scheduler.started_calls()
     }
 
-    /// See [`Scheduler::last_success`].
-    pub(crate) fn last_success(&self) -> Option<Duration> {
-        self.state.lock().scheduler.last_success()
+    pub(crate) fn evidence(&self) -> Evidence {
+        self.state.lock().scheduler.evidence
+    }
+
+    /// Notes that a message's last attempt has ended with a crash.
+    pub(crate) fn add_crash(&self, id: EntryId) {
+        self.state.lock().scheduler.evidence.add_crash(id);
     }
 
     /// See [`Registration::wait_for_turn`].

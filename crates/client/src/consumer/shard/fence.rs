@@ -47,10 +47,8 @@ if count < tonumber(ARGV[5]) then
 end
 local reply = 1
 ";
-const TAKE_OVER: &str = "\
-redis.pcall('XACK', KEYS[1], ARGV[1], '0-0')
-reply = {redis.call('HGET', KEYS[2], 'retained:' .. ARGV[1])}
-";
+const ALLOW_WHEN_FULL: &str = "redis.pcall('XACK', KEYS[1], ARGV[1], '0-0')\n";
+const TAKE_OVER: &str = "reply = {redis.call('HGET', KEYS[2], 'retained:' .. ARGV[1])}\n";
 const RUN_COMMAND: &str = "redis.call(unpack(ARGV, 7))\n";
 const STORE_RETAINED: &str = "\
 local records = read_records(KEYS[1], KEYS[2], ARGV[1])
@@ -130,6 +128,9 @@ fn parse_retained(reply: &Value) -> RetainedKeys {
 }
 
 /// Sends a command that Redis runs only while no other session has taken over the shard.
+///
+/// It also runs at `maxmemory`, where an operator needs the reports for a skip. It must therefore only
+/// replace a value of limited size.
 pub(super) async fn send(session: &ShardSession, command: &Cmd) -> Result<(), CommandError> {
     run_as_owner(session, session.owner(), Action::Run(command)).await.map(drop)
 }
@@ -240,8 +241,9 @@ async fn run_as_owner(
 
 fn script(session: &ShardSession, expected: &[u8], owner: Owner, new_count: u64, action: Action<'_>) -> Cmd {
     let source = match action {
-        Action::TakeOver => [CHECK_OWNER, TAKE_OVER, RAISE_COUNT].concat(),
-        Action::Run(_) | Action::Acknowledge(_) => [CHECK_OWNER, RUN_COMMAND, RAISE_COUNT].concat(),
+        Action::TakeOver => [CHECK_OWNER, ALLOW_WHEN_FULL, TAKE_OVER, RAISE_COUNT].concat(),
+        Action::Run(_) => [CHECK_OWNER, ALLOW_WHEN_FULL, RUN_COMMAND, RAISE_COUNT].concat(),
+        Action::Acknowledge(_) => [CHECK_OWNER, RUN_COMMAND, RAISE_COUNT].concat(),
         Action::StoreRetained(_) => [RETAINED_LUA, CHECK_OWNER, STORE_RETAINED, RAISE_COUNT].concat(),
         Action::PollRetained(_) => {
             [CHECK_OWNER, START_POLL, POLL_RETAINED_LUA, END_POLL, RAISE_COUNT].concat()

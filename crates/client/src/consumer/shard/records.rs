@@ -31,13 +31,13 @@ pub(crate) struct Record {
 }
 
 /// The end of a consumer name, such as `:waiting` or `:running-2-1`. A further `-1` stands for
-/// [`Attempts::have_others_succeeded`].
+/// [`Attempts::others_succeed`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Suffix {
     is_running: bool,
     interrupted: u8,
     crashes: u8,
-    have_others_succeeded: bool,
+    others_succeed: bool,
 }
 
 impl Record {
@@ -68,13 +68,13 @@ impl Record {
 
     /// Returns the name under which the consumer `own_name` stores the record.
     pub(super) fn consumer_name(&self, own_name: &str) -> String {
-        let Some(Suffix { is_running, interrupted, crashes, have_others_succeeded }) = self.suffix else {
+        let Some(Suffix { is_running, interrupted, crashes, others_succeed }) = self.suffix else {
             return own_name.to_owned();
         };
         let state = if is_running { RUNNING } else { WAITING };
         if interrupted == 0 {
             format!("{own_name}:{state}")
-        } else if have_others_succeeded {
+        } else if others_succeed {
             format!("{own_name}:{state}-{interrupted}-{crashes}-1")
         } else {
             format!("{own_name}:{state}-{interrupted}-{crashes}")
@@ -84,8 +84,8 @@ impl Record {
 
 impl Suffix {
     fn new(attempts: &Attempts, is_running: bool) -> Self {
-        let Attempts { interrupted, crashes, have_others_succeeded, .. } = *attempts;
-        Suffix { is_running, interrupted, crashes, have_others_succeeded }
+        let Attempts { interrupted, crashes, others_succeed, .. } = *attempts;
+        Suffix { is_running, interrupted, crashes, others_succeed }
     }
 
     fn parse(consumer_name: &str) -> Option<Self> {
@@ -97,7 +97,7 @@ impl Suffix {
             is_running: state == RUNNING,
             interrupted: interrupted.parse::<u8>().ok()?.min(MAX_INTERRUPTED),
             crashes: crashes.parse::<u8>().ok()?.min(MAX_CRASHES),
-            have_others_succeeded: successes == "1",
+            others_succeed: successes == "1",
         })
     }
 }
@@ -124,7 +124,7 @@ pub(super) fn attempts_of(
         count: count - u64::from(suffix.is_running),
         interrupted: suffix.interrupted,
         crashes: suffix.crashes,
-        have_others_succeeded: suffix.have_others_succeeded,
+        others_succeed: suffix.others_succeed,
         retry_at: Duration::ZERO,
     };
     if !suffix.is_running {
@@ -196,13 +196,8 @@ mod tests {
 
     #[test]
     fn second_crash_starts_a_wait_of_one_lease_that_the_next_owner_continues() {
-        let once = Attempts {
-            count: 1,
-            interrupted: 1,
-            crashes: 1,
-            have_others_succeeded: true,
-            ..Attempts::default()
-        };
+        let once =
+            Attempts { count: 1, interrupted: 1, crashes: 1, others_succeed: true, ..Attempts::default() };
         let twice = read_back(Record::running(&once), "b:2", &POLICY);
         assert_eq!(twice, Attempts { count: 2, interrupted: 2, crashes: 2, retry_at: POLICY.lease, ..once });
         let handed_off = read_back(Record::waiting(&twice, &POLICY, Duration::from_secs(3)), "c:3", &POLICY);

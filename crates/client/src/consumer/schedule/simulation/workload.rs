@@ -240,5 +240,5 @@ fn random_attempts(rng: &mut StdRng, setup: &Setup) -> Attempts {
     let crashes = if setup.has_crashes { pick(rng, &[0, 0, 1, 3, 5]) } else { 0 };
     let count = u64::from(crashes) + rng.random_range(0..3_u64);
     let retry_at = if count == 0 { Duration::ZERO } else { millis(rng.random_range(0..2_000)) };
-    Attempts { count, interrupted: crashes, crashes, have_others_succeeded: crashes > 0, retry_at }
+    Attempts { count, interrupted: crashes, crashes, others_succeed: crashes > 0, retry_at }
 }
