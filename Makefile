@@ -110,6 +110,7 @@ bench: redis ## Measure message throughput and heartbeat cost (BENCH_SECONDS, BE
 	$(BENCH) idle
 	$(BENCH) reads
 	$(BENCH) isolation
+	$(BENCH) takeover
 	$(BENCH) added-consumers
 	$(BENCH) blocked-keys
 	$(BENCH) busy-key

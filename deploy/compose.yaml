@@ -32,10 +32,11 @@ x-coordinator: &coordinator
 x-client: &client
   <<: *rsc
   depends_on:
-    proxy: { condition: service_started }
+    coordinator-b: { condition: service_started }
     stream: { condition: service_completed_successfully }
   environment: &client-environment
-    RSC_COORDINATOR: http://proxy:8080
+    # Behind the proxy, a crashed consumer's shards would wait for its lease.
+    RSC_COORDINATOR: http://coordinator-a:8080,http://coordinator-b:8080
     RSC_PASSWORD: change-me-too
   healthcheck: { disable: true }
 
@@ -61,7 +62,7 @@ services:
     build: { context: .., dockerfile: deploy/Dockerfile }
   coordinator-b: *coordinator
 
-  # Sends the requests of each group to one of the ready coordinators.
+  # Sends the requests of the console and the command line to one of the ready coordinators.
   proxy:
     image: ${PROXY_IMAGE:-docker.io/library/haproxy:3.2}
     command: [haproxy, -W, -db, -f, /etc/rsc/haproxy.cfg]
@@ -121,7 +122,7 @@ services:
     ports: ["127.0.0.1:9000:9000"]
     depends_on:
       app: { condition: service_started }
-      proxy: { condition: service_started }
+      coordinator-b: { condition: service_started }
       billing: { condition: service_completed_successfully }
       invoices: { condition: service_completed_successfully }
     # --drain-timeout, 10 s to leave the group, and the running publish requests.

@@ -99,6 +99,8 @@ pub(crate) fn decided(counts: &DecisionStats) {
         ("rsc_rebalance_timeout_total", counts.rebalance_timeouts),
         ("rsc_eviction_total", counts.evictions),
         ("rsc_lease_expired_total", counts.leases_expired),
+        ("rsc_will_executed_total", counts.wills_executed),
+        ("rsc_false_will_total", u64::try_from(counts.false_wills.len()).unwrap_or(u64::MAX)),
         ("rsc_superseded_total", counts.superseded),
         ("rsc_grant_total", counts.grants),
         ("rsc_release_total", counts.releases),
@@ -114,6 +116,14 @@ pub(crate) fn decided(counts: &DecisionStats) {
     if fenced > 0 {
         counter!("rsc_fenced_total").increment(fenced);
     }
+}
+
+pub(crate) fn will_registered() {
+    gauge!("rsc_wills").increment(1.0);
+}
+
+pub(crate) fn will_ended() {
+    gauge!("rsc_wills").decrement(1.0);
 }
 
 pub(crate) fn invariant_violated(violation: &Violation) {

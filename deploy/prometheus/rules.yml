@@ -372,13 +372,15 @@ groups:
           description: The log may have the only copy of an audit entry. Save it before it is rotated.
           runbook_url: docs/runbooks/other.md#records-are-missing
 
-      # A violated invariant pages, because its state is committed. A panic only fails a request.
+      # A violated invariant or a false will pages, because it is committed. A panic only fails a request.
       - alert: RscInternalErrors
         expr: |
           label_replace(
             count (
               increase(rsc_invariant_violation_total[10m]) > 0
               or max_over_time((rsc_invariant_violation_total unless rsc_invariant_violation_total offset 1m)[10m:30s]) > 0
+              or increase(rsc_false_will_total[10m]) > 0
+              or max_over_time((rsc_false_will_total unless rsc_false_will_total offset 1m)[10m:30s]) > 0
             ),
             "severity", "critical", "", ""
           )

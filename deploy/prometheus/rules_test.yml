@@ -570,6 +570,16 @@ tests:
         eval_time: 5m
         exp_samples:
           - { labels: '{severity="critical"}', value: 1 }
+  # A live member lost its shards to a false will.
+  - interval: 15s
+    input_series:
+      - *up
+      - { series: 'rsc_false_will_total{instance="a"}', values: '_x8 1x200' }
+    promql_expr_test:
+      - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - { labels: '{alertname="RscInternalErrors",severity="critical"}', value: 1 }
   # A panic restarts an actor and fails a request.
   - interval: 15s
     input_series:

@@ -111,7 +111,6 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
         credentials: Credentials | None = None,
         coordinator_ca_file: Path | None = None,
         member_id: str | None = None,
-        state_dir: Path | None = None,
         concurrency: int = 1,
         order: Literal["key", "shard"] = "key",
         key_field: str | None = None,
@@ -149,8 +148,6 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
             credentials: Credentials for the coordinator.
             coordinator_ca_file: PEM file of CAs trusted for `https://`. Default: the system roots.
             member_id: Unique among running consumers. Default: the host name and a random suffix.
-            state_dir: A local directory through which a restarted process takes over its shards
-                without waiting for the lease. Linux only.
             concurrency: How many handler calls run at once, up to 1000.
             order: Whether the messages of a key or of a whole shard are handled one at a time.
             key_field: The field with the key of messages that other producers, such as Debezium,
@@ -196,7 +193,6 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
             ),
             "group": check.text("group", group),
             "member_id": check.optional_text("member_id", member_id),
-            "state_dir": check.optional_path("state_dir", state_dir),
             "concurrency": check.count("concurrency", concurrency, high=1000),
             "order": check.choice("order", order, "key", "shard"),
             "key_field": check.optional_text("key_field", key_field),

@@ -2,7 +2,6 @@
 
 use std::future::ready;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -37,7 +36,6 @@ struct Settings {
     callbacks: Vec<String>,
     member_id: Option<String>,
     key_field: Option<String>,
-    state_dir: Option<PathBuf>,
     retry_for: Option<Duration>,
     max_deliveries: Option<u64>,
     read_ahead: Option<usize>,
@@ -68,7 +66,7 @@ impl Settings {
                 "xnack" => FailureMode::Xnack,
                 _ => FailureMode::RetryInPlace,
             });
-        apply!(builder, self, member_id, state_dir, retry_for, max_deliveries, read_ahead, max_buffer_bytes);
+        apply!(builder, self, member_id, retry_for, max_deliveries, read_ahead, max_buffer_bytes);
         apply!(builder, self, max_connections, retry_delay, max_retry_delay, drain_timeout, stalled_after);
         apply!(builder, self, key_field, handoff_wait);
         calls.rebalances(builder, &self.callbacks)

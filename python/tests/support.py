@@ -76,16 +76,18 @@ class Stream:
     def dead_letters(self) -> list[dict[bytes, bytes]]:
         return [fields for _, fields in self.redis.xrange(f"{self.name}:{self.group}:dlq")]
 
-    def members(self) -> dict[str, str]:
-        """Returns the state of each member."""
+    def member_rows(self) -> dict[str, Any]:
         url = (
             self.api.replace("/streams/", "/monitoring/streams/") + f"/groups/{self.group}/members"
         )
-        return {member["memberId"]: member["state"] for member in http(url)["members"]}
+        return {member["memberId"]: member for member in http(url)["members"]}
+
+    def members(self) -> dict[str, str]:
+        """Returns the state of each member."""
+        return {member_id: row["state"] for member_id, row in self.member_rows().items()}
 
     def has_left(self, member_id: str) -> bool:
-        """A member that left is shown as expired. With the long lease, nothing else causes that."""
-        return self.members()[member_id] == "EXPIRED"
+        return bool(self.member_rows()[member_id]["termination"] == "LEFT")
 
     def evict(self, member_id: str | None) -> None:
         http(f"{self.api}/groups/{self.group}/members/{member_id}", AUDIT, "DELETE")

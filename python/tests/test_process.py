@@ -1,6 +1,5 @@
 """Signals, fork and the interpreter's exit, in real processes."""
 
-import fcntl
 import signal
 import sys
 import time
@@ -323,36 +322,46 @@ def test_child_of_a_c_fork_does_not_handle_signals_for_the_parent(
     assert output == "status -15\nstatus 0\n"
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="state_dir needs Linux")
-def test_state_dir_is_resumed_only_after_forked_children_exit(
+@pytest.mark.skipif(sys.platform != "linux", reason="wills need Linux")
+def test_will_outlives_one_forked_child_and_waits_for_another(
     servers: Servers, stream: Stream
 ) -> None:
     stream.publish("a")
     source = """
+        def await_file(name):
+            for _ in range(3000):
+                if not os.path.exists(name):
+                    time.sleep(0.01)
+
         def handle(message):
-            if not os.fork():
-                for _ in range(3000):
-                    if not os.path.exists("resume"):
-                        time.sleep(0.01)
+            await_file("fork")
+            if not (pid := os.fork()):
                 os._exit(0)
-            print(f"handling as {message.member_id}.")
+            os.waitpid(pid, 0)
+            if not os.fork():
+                await_file("resume")
+                os._exit(0)
+            print("forked")
             time.sleep(60)
 
-        rsc.Consumer(*ARGS, **URLS, state_dir="state").run(handle)
+        rsc.Consumer(*ARGS, **URLS, member_id="m").run(handle)
     """
-    state = servers.directory / "state"
+
+    def has_will(member_id: str) -> bool:
+        return bool(stream.member_rows().get(member_id, {}).get("hasWill"))
+
     program = Program.start(servers, stream, source)
-    program.wait_for("handling as")
-    [file] = state.iterdir()
+    wait_until(lambda: has_will("m"))
+    (servers.directory / "fork").touch()
+    program.wait_for("forked")
     program.process.kill()
     program.process.wait()
-    with stream.consumer(state_dir=state) as consumer:
-        assert f"handling as {consumer.member_id}." not in program.output()
-    (servers.directory / "resume").touch()
-    with file.open() as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-    with stream.consumer(state_dir=state) as consumer:
-        assert f"handling as {consumer.member_id}." in program.output()
+    with stream.consumer(member_id="next"):
+        wait_until(lambda: has_will("next"))
+        assert stream.members()["m"] == "ACTIVE"
+        (servers.directory / "resume").touch()
+        wait_until(lambda: stream.members()["m"] == "EXPIRED")
+    assert stream.member_rows()["m"]["termination"] == "PROCESS_ENDED"
 
 
 def test_forked_child_of_a_handler_can_be_terminated(servers: Servers, stream: Stream) -> None:

@@ -106,7 +106,7 @@ mod tests {
 
     #[test]
     fn matches_specified_keys() {
-        let expected = "server.listen server.workers server.max-connections \
+        let expected = "server.listen server.workers server.max-connections server.wills \
              server.shutdown-drain-delay \
              server.shutdown-timeout server.tls.certificate-file server.tls.key-file store.type store.key-prefix redis.mode redis.urls \
              redis.sentinel-master redis.username redis.password redis.password-file redis.tls.ca-file redis.tls.certificate-file redis.tls.key-file \

@@ -28,6 +28,8 @@ pub(crate) struct ServerConfig {
     pub(crate) workers: Option<u16>,
     /// Maximum open connections, 1 to 1000000. The open file limit can lower it.
     pub(crate) max_connections: u32,
+    /// Whether members may leave a last will (protocol: "Last will").
+    pub(crate) wills: bool,
     /// How long reads are still served after a stop signal; less than `shutdown-timeout`.
     #[serde(with = "humantime_serde")]
     pub(crate) shutdown_drain_delay: Duration,
@@ -53,7 +55,8 @@ impl Default for ServerConfig {
         ServerConfig {
             listen: SocketAddr::from(([127, 0, 0, 1], 8080)),
             workers: None,
-            max_connections: 20_000,
+            max_connections: 40_000,
+            wills: true,
             shutdown_drain_delay: Duration::ZERO,
             shutdown_timeout: Duration::from_secs(25),
             tls: ServerTlsConfig::default(),

@@ -50,6 +50,7 @@ fn member_row(snapshot: &GroupSnapshot, id: &str, member: &Member) -> MemberRow 
         runtime_max_concurrency: lease.runtime_max_concurrency,
         active_consumer_workers: lease.active_consumer_workers,
         instance_id: member.instance_id.clone(),
+        has_will: member.is_live() && member.has_will,
         pending_shards: target.minus(&assigned),
         assigned_shards: assigned,
         target_shards: target,

@@ -33,6 +33,7 @@ fn join(group: &mut Group, id: &str, target: &[u32]) {
         join_metadata_version: MetadataVersion(1),
         has_heartbeat: true,
         keeps_order: false,
+        has_will: false,
         reported_ownership: true,
         current: ShardSet::new(),
         granted: Default::default(),

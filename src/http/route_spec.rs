@@ -8,6 +8,7 @@ use crate::auth::Permission;
 /// The name reported for requests that match no route.
 pub(crate) const UNKNOWN: &str = "unknown";
 pub(crate) const HEARTBEAT: &str = "heartbeat";
+pub(crate) const WILL: &str = "will";
 /// Errors on this route never echo the request, which may contain a password.
 pub(crate) const LOGIN: &str = "login";
 pub(crate) const AUDIT: &str = "audit";

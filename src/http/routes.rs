@@ -9,11 +9,11 @@ use rsc_protocol::controls::{CancelSeekRequest, PauseRequest, ResumeRequest, See
 use super::error::ApiError;
 use super::handlers::{
     audit, console, controls, events, groups, heartbeat, lag, login, monitoring, probes, producer_routing,
-    resizes, stream_reads, streams,
+    resizes, stream_reads, streams, will,
 };
 use super::middleware::guard::guard;
 use super::openapi::{self, ApiDocs};
-use super::route_spec::{AUDIT, Access, HEARTBEAT, HISTORY, LOGIN, REDRIVE, RouteSpec, SEARCH, Scope};
+use super::route_spec::{AUDIT, Access, HEARTBEAT, HISTORY, LOGIN, REDRIVE, RouteSpec, SEARCH, Scope, WILL};
 
 const STREAM: &str = "/coord/v1/streams/{p}";
 const GROUP: &str = "/coord/v1/streams/{p}/groups/{g}";
@@ -77,6 +77,7 @@ pub(super) fn table() -> Vec<Route> {
             .get(producer_routing::of_stream),
         Route::new("producer_routing", &group("/producer-routing"), Access::Routing)
             .get(producer_routing::read),
+        Route::new(WILL, &group("/members/{m}/will"), Access::Member).post(will::will),
         data("evict_member", &group("/members/{m}")).delete(groups::evict),
         monitoring("health", "/health").filtered().get(monitoring::health),
         monitoring("session", "/session").filtered().get(login::session),

@@ -26,6 +26,7 @@ pub(crate) struct AppState {
     pub(crate) audit: AuditLog,
     pub(crate) events: Arc<EventHub>,
     pub(crate) is_https: bool,
+    pub(crate) accepts_wills: bool,
     pub(crate) group_metrics: GroupMetrics,
     pub(crate) metrics: PrometheusHandle,
 }

@@ -22,7 +22,7 @@ use super::{bootstrap, tls};
 use crate::auth::Connection;
 use crate::config::Config;
 use crate::http::{self, AppState};
-use crate::services::connections::ConnectionTable;
+use crate::services::connections::{ConnectionTable, WatchedSocket};
 
 /// File descriptors that are kept for Redis connections and files, up to a quarter of the limit.
 const RESERVED_DESCRIPTORS: u64 = 512;
@@ -118,6 +118,9 @@ impl Worker {
             .on_connect_ext(|stream: &MeteredStream, data| {
                 data.insert(Connection::default());
                 data.insert(Arc::clone(&stream.connection));
+                if let Some(watch) = &stream.fin_watch {
+                    data.insert(Rc::clone(watch));
+                }
             })
             .h1(application);
         let shared = Rc::new((self, factory.new_service(()).await?));
@@ -138,11 +141,14 @@ impl Worker {
         let Ok(peer) = socket.peer_addr() else { return };
         let registration = self.connections.admit(self.tls.is_some());
         let connection = &registration.connection;
+        let socket = WatchedSocket::new(socket);
+        let fin_watch = socket.watch();
         let serving = async {
             // Boxed because every connection would otherwise reserve space for a handshake.
             let Some(transport) = Box::pin(self.handshake(socket)).await else { return };
+            let stream = MeteredStream::new(transport, Arc::clone(connection), fin_watch);
             // An error is the client's fault, and actix has already responded to it.
-            let _ended = http.call((MeteredStream::new(transport, Arc::clone(connection)), Some(peer))).await;
+            let _ended = http.call((stream, Some(peer))).await;
         };
         tokio::select! {
             biased;
@@ -152,7 +158,7 @@ impl Worker {
     }
 
     /// Negotiates TLS if it is configured. Returns `None` if that fails or the server stops.
-    async fn handshake(&self, socket: TcpStream) -> Option<Box<dyn Transport>> {
+    async fn handshake(&self, socket: WatchedSocket) -> Option<Box<dyn Transport>> {
         let Some(tls) = &self.tls else { return Some(Box::new(socket)) };
         tokio::select! {
             stream = tls.accept(socket) => Some(Box::new(stream.ok()?)),

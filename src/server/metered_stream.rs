@@ -2,12 +2,13 @@
 
 use std::io;
 use std::pin::Pin;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::services::connections::{OpenConnection, READ_SIZE};
+use crate::services::connections::{FinWatch, OpenConnection, READ_SIZE};
 
 /// A TCP or TLS stream.
 pub(super) trait Transport: AsyncRead + AsyncWrite + Unpin {}
@@ -18,13 +19,19 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Transport for T {}
 pub(super) struct MeteredStream {
     transport: Box<dyn Transport>,
     pub(super) connection: Arc<OpenConnection>,
+    /// `None` unless the connection can carry a will.
+    pub(super) fin_watch: Option<Rc<FinWatch>>,
     /// Bytes read since the reader last had to wait.
     unparsed: usize,
 }
 
 impl MeteredStream {
-    pub(super) fn new(transport: Box<dyn Transport>, connection: Arc<OpenConnection>) -> Self {
-        MeteredStream { transport, connection, unparsed: 0 }
+    pub(super) fn new(
+        transport: Box<dyn Transport>,
+        connection: Arc<OpenConnection>,
+        fin_watch: Option<Rc<FinWatch>>,
+    ) -> Self {
+        MeteredStream { transport, connection, fin_watch, unparsed: 0 }
     }
 
     fn poll_read_paced(

@@ -127,6 +127,7 @@ impl RunningServer {
             audit: AuditLog::new(stores.audit),
             events: Arc::clone(&events),
             is_https: certificate.is_some(),
+            accepts_wills: config.server.wills,
             group_metrics: GroupMetrics::new(&config.telemetry),
             metrics: metrics.clone(),
         });

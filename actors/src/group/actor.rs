@@ -248,7 +248,14 @@ impl GroupActor {
             return;
         }
         let settings = &self.shared.storage.settings;
-        if state.long_polls.is_empty() || !state.has_active_peer(settings, Instant::now()) {
+        // A peer that serves no heartbeats may still hold a member's will.
+        let is_will_elsewhere = || {
+            let reported = self.handle.status.stats().members_with_will;
+            reported > 0 && reported > self.shared.wills.count(&self.group)
+        };
+        if state.long_polls.is_empty()
+            || !(state.has_active_peer(settings, Instant::now()) || is_will_elsewhere())
+        {
             return;
         }
         let interval = Duration::from_millis(state.timing(settings).heartbeat_interval_ms);

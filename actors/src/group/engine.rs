@@ -163,6 +163,15 @@ pub(crate) fn log_transitions(decision: &Decision) {
             }
         }
     }
+    for member_id in &decision.stats.false_wills {
+        tracing::error!(
+            %group,
+            version,
+            member_id,
+            hint = "a proxy may be copying the TCP segment size; set server.wills to false",
+            "false will; the shards of a live member were reassigned"
+        );
+    }
     if decision.stats.evidence_of_loss > 0 {
         tracing::debug!(
             %group,

@@ -4,3 +4,4 @@ pub(crate) mod inbox;
 pub(crate) mod message;
 pub(crate) mod registry;
 pub(crate) mod status;
+pub(crate) mod wills;

@@ -23,6 +23,7 @@ use crate::group::state::ActorState;
 use crate::handle::inbox::{CloseReason, PushError, enable_wake_coalescing};
 use crate::handle::message::{Reply, Request, WatchStream, count_reply};
 use crate::handle::registry::{GroupHandle, Registry};
+use crate::handle::wills::HeldWill;
 use crate::metrics;
 use crate::runtime::timeout::report_progress;
 use crate::runtime::watchdog::monitor_request_thread;
@@ -75,6 +76,7 @@ impl Actors {
             registry,
             runtime,
             supervisor: OnceLock::new(),
+            wills: Arc::default(),
             watch_requests,
             hooks,
         });
@@ -171,6 +173,11 @@ impl Actors {
         }
         let message = format!("group {group} is being created or deleted");
         reject(CoordinatorError::new(ErrorCode::GroupNotReady, message).with_retry_hint())
+    }
+
+    /// Notes that this instance holds a will of `group`, until the result is dropped.
+    pub fn hold_will(&self, group: GroupKey) -> HeldWill {
+        self.shared.wills.add(group)
     }
 
     /// Registers the current thread as one that submits heartbeats. Call once per thread.

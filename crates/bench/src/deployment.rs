@@ -23,6 +23,8 @@ pub(crate) struct Deployment {
     wait_replicas: u32,
     /// Exists only with [`Server::Replicated`].
     replica: Option<RedisServer>,
+    /// The certificate of coordinators that use TLS. It is its own CA.
+    pub(crate) certificate: Option<PathBuf>,
     /// The ports that serve heartbeats.
     pub(crate) ports: Vec<u16>,
 }
@@ -47,6 +49,7 @@ impl Deployment {
             extra_user,
             wait_replicas: 0,
             replica: None,
+            certificate: None,
             ports: Vec::new(),
         })
     }
@@ -55,6 +58,20 @@ impl Deployment {
     pub(crate) fn start_with_user(rsc: &Path, user: String) -> Result<Self> {
         let mut deployment = Deployment::new(user)?;
         deployment.start_coordinator(rsc)?;
+        Ok(deployment)
+    }
+
+    /// Starts coordinators that serve HTTPS for the name `localhost`.
+    pub(crate) fn start_with_tls(rsc: &Path, count: usize) -> Result<Self> {
+        let mut deployment = Deployment::new(String::new())?;
+        let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
+        let certificate = deployment.directory.path().join("server.crt");
+        fs::write(&certificate, generated.cert.pem())?;
+        fs::write(certificate.with_extension("key"), generated.signing_key.serialize_pem())?;
+        deployment.certificate = Some(certificate);
+        for _ in 0..count {
+            deployment.start_coordinator(rsc)?;
+        }
         Ok(deployment)
     }
 
@@ -79,6 +96,10 @@ impl Deployment {
         let mut command = Command::new(rsc);
         command.args(["serve", "--listen", &format!("127.0.0.1:{port}"), "--config"]);
         command.arg(self.configuration()?);
+        if let Some(certificate) = &self.certificate {
+            command.env("RSC_SERVER__TLS__CERTIFICATE_FILE", certificate);
+            command.env("RSC_SERVER__TLS__KEY_FILE", certificate.with_extension("key"));
+        }
         self.spawn(command, port)?;
         self.ports.push(port);
         Ok(())

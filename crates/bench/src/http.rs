@@ -1,17 +1,20 @@
 //! One HTTP connection to a coordinator.
 
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use http_body_util::{BodyExt, Full};
-use hyper::body::Bytes;
+use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, IF_NONE_MATCH};
 use hyper::http::request::Builder;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use rsc_protocol::will::{SEGMENT_SIZE, WillRequest};
 use serde::de::DeserializeOwned;
-use tokio::net::TcpStream;
+use socket2::SockRef;
+use tokio::net::{TcpSocket, TcpStream};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -23,7 +26,25 @@ pub(crate) struct Connection {
 impl Connection {
     /// Connects to a loopback port. Every request carries the `authorization` header, if given.
     pub(crate) async fn open(port: u16, authorization: Option<&str>) -> Result<Self> {
-        let stream = TcpStream::connect(("127.0.0.1", port)).await?;
+        Self::over(TcpStream::connect(("127.0.0.1", port)).await?, authorization).await
+    }
+
+    /// Leaves a will at `path`, which lasts as long as the returned body. It names no real incarnation.
+    pub(crate) async fn leave_will(port: u16, authorization: Option<&str>, path: &str) -> Result<Incoming> {
+        let socket = TcpSocket::new_v4()?;
+        SockRef::from(&socket).set_tcp_mss(SEGMENT_SIZE)?;
+        let stream = socket.connect((Ipv4Addr::LOCALHOST, port).into()).await?;
+        let segment_size = SockRef::from(&stream).tcp_mss()?;
+        let mut connection = Self::over(stream, authorization).await?;
+        let will = serde_json::to_vec(&WillRequest::new(path.to_owned(), segment_size))?;
+        let request =
+            connection.complete(Request::post(path).header(CONTENT_TYPE, "application/json"), will)?;
+        let response = connection.sender.send_request(request).await?;
+        ensure!(response.status().is_success(), "{path}: {}", response.status());
+        Ok(response.into_body())
+    }
+
+    async fn over(stream: TcpStream, authorization: Option<&str>) -> Result<Self> {
         stream.set_nodelay(true)?;
         let (sender, connection) = handshake(TokioIo::new(stream)).await?;
         tokio::spawn(connection);
@@ -43,11 +64,15 @@ impl Connection {
         self.send(request, Vec::new()).await
     }
 
-    async fn send(&mut self, mut request: Builder, body: Vec<u8>) -> Result<Response<Bytes>> {
+    fn complete(&self, mut request: Builder, body: Vec<u8>) -> Result<Request<Full<Bytes>>> {
         if let Some(authorization) = &self.authorization {
             request = request.header(AUTHORIZATION, authorization);
         }
-        let request = request.header(HOST, "127.0.0.1").body(Full::new(Bytes::from(body)))?;
+        Ok(request.header(HOST, "127.0.0.1").body(Full::new(Bytes::from(body)))?)
+    }
+
+    async fn send(&mut self, request: Builder, body: Vec<u8>) -> Result<Response<Bytes>> {
+        let request = self.complete(request, body)?;
         let uri = request.uri().clone();
         let result = async {
             self.sender.ready().await?;

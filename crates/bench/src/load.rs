@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use hdrhistogram::Histogram;
+use hyper::body::Incoming;
 use rsc_protocol::HeartbeatResponse;
 use tokio::task::JoinSet;
 
@@ -69,6 +70,16 @@ impl LoadConnection {
             connections.push(connection);
         }
         Ok(connections)
+    }
+
+    /// Leaves a will for each member. It lasts as long as the returned value.
+    pub(crate) async fn leave_wills(&self) -> Result<Vec<Incoming>> {
+        let mut wills = Vec::new();
+        for member in &self.members {
+            let path = member.path.replace("/heartbeat", "/will");
+            wills.push(Connection::leave_will(self.port, self.authorization.as_deref(), &path).await?);
+        }
+        Ok(wills)
     }
 
     /// Sends the next member's heartbeat and applies the response.

@@ -18,6 +18,7 @@ mod process;
 mod reads;
 mod sidecar;
 mod sizing;
+mod takeover;
 mod throughput;
 
 use std::path::PathBuf;
@@ -73,6 +74,8 @@ enum Command {
         #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(2..=120))]
         seconds: u64,
     },
+    /// Check how long messages wait after their consumer is killed.
+    Takeover(Program),
     /// Check that consumers which join after a resize share the backlog from before it.
     AddedConsumers(Program),
     /// Check that blocked keys leave the other keys their rate, before and after a resize.
@@ -175,6 +178,7 @@ fn main() -> anyhow::Result<()> {
         Command::Idle { program, groups } => idle::run(&program, groups),
         Command::Reads { program, groups } => reads::run(&program, groups),
         Command::Isolation { program, seconds } => isolation::run(&program, Duration::from_secs(seconds)),
+        Command::Takeover(program) => takeover::run(&program),
         Command::AddedConsumers(program) => added_consumers::run(&program),
         Command::BlockedKeys(program) => blocked_keys::run(&program),
         Command::BusyKey(program) => busy_key::run(&program),

@@ -32,6 +32,7 @@ impl Member {
             metadata_token: None,
             sequence: None,
             wait_ms: None,
+            has_will: None,
             watermark: None,
             rebalance_timeout_ms: None,
         };

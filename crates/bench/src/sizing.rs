@@ -16,6 +16,8 @@ use crate::throughput::{Shape, Testbed};
 
 const INTERVAL: Duration = Duration::from_secs(3);
 const DURATION: Duration = Duration::from_secs(15);
+/// The case whose members also have wills. The largest cases would need too many descriptors.
+const WITH_WILLS: &str = "one, with wills";
 
 /// One bar of the chart, in CPU microseconds per heartbeat.
 struct Bar {
@@ -35,6 +37,7 @@ pub(crate) fn run(rsc: &Path, out: &Path, shapes: &[String]) -> Result<()> {
         (1_000, 10, one),
         (10, 1_000, one),
         (1_000, 3, one),
+        (1_000, 3, (WITH_WILLS, Server::Coordinators(rsc, 1))),
         (1_000, 3, ("two, group affinity", Server::Coordinators(rsc, 2))),
         (1_000, 3, ("two, round robin", Server::RoundRobin(rsc, 2))),
         (100, 10, waiting),
@@ -52,13 +55,17 @@ pub(crate) fn run(rsc: &Path, out: &Path, shapes: &[String]) -> Result<()> {
     for (groups, members, (name, server)) in cases {
         let shape = Shape { groups, members };
         let rate = (groups * members) as f64 / INTERVAL.as_secs_f64();
-        let (measurement, deployment) = runtime.block_on(async {
+        let (measurement, deployment, _wills) = runtime.block_on(async {
             let mut testbed = Testbed::open(server, shape, members).await?;
+            let mut wills = Vec::new();
             for shared in std::mem::take(&mut testbed.connections) {
+                if name == WITH_WILLS {
+                    wills.extend(shared.leave_wills().await?);
+                }
                 testbed.connections.extend(shared.into_long_polls(INTERVAL).await?);
             }
             let measurement = testbed.send(DURATION, Pace::PerSecond(rate), 0.0).await?;
-            anyhow::Ok((measurement, testbed.deployment))
+            anyhow::Ok((measurement, testbed.deployment, wills))
         })?;
         let cpu = |micros: f64| format!("{:.2}, {micros:.0} µs", micros * rate / 1e6);
         let coordinator = measurement.coordinator_us;

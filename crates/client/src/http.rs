@@ -66,10 +66,18 @@ pub fn client_builder(
     urls: &[Url],
     ca_file: Option<&std::path::Path>,
 ) -> Result<ClientBuilder, rsc_redis::TlsError> {
+    Ok(base_builder().tls_backend_preconfigured(tls_config(urls, ca_file)?))
+}
+
+#[cfg(feature = "https")]
+pub(crate) fn tls_config(
+    urls: &[Url],
+    ca_file: Option<&std::path::Path>,
+) -> Result<rustls::ClientConfig, rsc_redis::TlsError> {
     use rsc_redis::Trust;
 
     let trust = if uses_tls(urls) { ca_file.map_or(Trust::System, Trust::File) } else { Trust::None };
-    Ok(base_builder().tls_backend_preconfigured(rsc_redis::client_config(trust)?))
+    rsc_redis::client_config(trust)
 }
 
 /// Installs ring as the process-wide rustls crypto provider, unless one is already installed.

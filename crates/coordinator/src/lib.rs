@@ -40,6 +40,7 @@ mod metrics;
 mod query;
 mod resize;
 mod stream;
+mod will;
 
 #[cfg(test)]
 mod tests;
@@ -66,3 +67,4 @@ pub use rsc_actors::error::{CoordinatorError, InDoubt};
 pub use rsc_actors::runtime::Threads;
 pub use rsc_actors::{ActorStatus, CoordinatorSettings, LagSettings};
 pub use rsc_store::{DeadLetterAction, NodeMemory, TRACE_TARGET};
+pub use will::Will;

@@ -39,6 +39,10 @@ define_mutants! {
     ViolatorNotHeld,
     /// An eviction sets no holds.
     EvictedNotHeld,
+    /// A former incarnation's will ends its successor's membership.
+    AnyIncarnationsWill,
+    /// A will lifts the holds of the member's other incarnations.
+    WillLiftsOthersHolds,
     /// Revoking a grant removes it without waiting for the release.
     ResponseOverwritesGranted,
     /// A report releases grants newer than its version.

@@ -332,6 +332,9 @@ pub struct MemberRow {
     /// Identifies the client process.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub instance_id: Option<String>,
+    /// Whether it last reported a will, so that a crash frees its shards without waiting for the lease.
+    #[serde(default)]
+    pub has_will: bool,
     /// Shards that it should own.
     pub target_shards: ShardSet,
     /// Target shards that it may read now.
@@ -413,6 +416,8 @@ pub enum Termination {
     Left,
     /// Its lease expired.
     LeaseExpired,
+    /// Its last will reported the end of its process.
+    ProcessEnded,
     /// It did not release shards within its rebalance timeout.
     RebalanceTimeout,
     /// It did not resynchronise in time during a metadata correction.

@@ -67,6 +67,9 @@ pub struct HeartbeatRequest {
     /// that applies (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rebalance_timeout_ms: Option<u64>,
+    /// Whether some coordinator holds the member's last will. No ownership rule reads it (extension).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub has_will: Option<bool>,
 }
 
 fn null_is_empty<'de, D, T>(deserializer: D) -> Result<Vec<T>, D::Error>

@@ -36,6 +36,7 @@ pub mod selection;
 mod shard_set;
 pub mod streams;
 pub mod time;
+pub mod will;
 
 pub use counters::{Epoch, FencingToken, HeartbeatEpoch, LiveRevision, MetadataVersion, StoreRevision};
 pub use error::{ClientAction, ErrorBody, ErrorCode};

@@ -191,6 +191,7 @@ export class Members {
       { class: "lease", title: `the lease ends at ${new Date(member.leaseEndsAt).toISOString()}` },
       leaseBar,
       countdown(member.leaseEndsAt, "expired"),
+      member.hasWill ? h("small", { title: "a crash frees its shards at once" }, "has a will") : null,
     );
   }
 

@@ -20,6 +20,7 @@ export function problemLabel(kind) {
 export const CAUSES = {
   LEFT: "left the group",
   LEASE_EXPIRED: "lease expired",
+  PROCESS_ENDED: "process ended",
   REBALANCE_TIMEOUT: "did not release shards in time",
   NOT_SYNCHRONISED: "did not resynchronise in time",
   OWNERSHIP_VIOLATION: "reported shards that it was not granted",
@@ -161,5 +162,6 @@ function memberModel(row, assignments) {
     silentSince: millis(draining[0]?.silentSince),
     lastHeartbeatAt: millis(row.lastHeartbeatAt),
     leaseEndsAt: millis(row.memberLeaseExpiresAt),
+    hasWill: row.hasWill,
   };
 }

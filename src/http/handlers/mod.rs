@@ -14,3 +14,4 @@ pub(crate) mod producer_routing;
 pub(crate) mod resizes;
 pub(crate) mod stream_reads;
 pub(crate) mod streams;
+pub(crate) mod will;

@@ -21,7 +21,7 @@ use super::{active_request, security_headers};
 use crate::http::error::{ApiError, ErrorInfo};
 use crate::http::extract::names::canonical_path;
 use crate::http::extract::source::connection;
-use crate::http::route_spec::{HEARTBEAT, RouteSpec, UNKNOWN};
+use crate::http::route_spec::{HEARTBEAT, RouteSpec, UNKNOWN, WILL};
 use crate::http::state::AppState;
 use crate::services::connections::OpenConnection;
 use crate::telemetry::traces;
@@ -181,7 +181,7 @@ impl RequestObserver {
     fn log(&self, route: &'static str, status: StatusCode, elapsed: Duration, error: Option<&ErrorInfo>) {
         let level = if status == StatusCode::INTERNAL_SERVER_ERROR {
             Level::ERROR
-        } else if route != HEARTBEAT && is_mutation(&self.method) {
+        } else if ![HEARTBEAT, WILL].contains(&route) && is_mutation(&self.method) {
             Level::INFO
         } else {
             Level::DEBUG

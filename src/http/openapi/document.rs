@@ -28,6 +28,7 @@ use rsc_protocol::streams::{
     DeadLetterList, DeadLetterRequest, DeadLetterResponse, DeleteStreamRequest, DeleteStreamResponse,
     RetentionRequest, RetentionResponse, StreamList,
 };
+use rsc_protocol::will::WillRequest;
 use rsc_protocol::{ErrorBody, HeartbeatRequest, HeartbeatResponse};
 use serde_json::{Value, json};
 use utoipa::ToSchema;
@@ -267,6 +268,13 @@ fn operation_doc(id: &str) -> Option<OperationDoc> {
         "heartbeat" => {
             mutation("Send a member heartbeat", schema::<HeartbeatRequest>, 200, schema::<HeartbeatResponse>)
         }
+        "will" => OperationDoc {
+            request: Some(schema::<WillRequest>),
+            ..text_response(
+                "Leave a will, which frees a member's shards when its process ends",
+                &["text/plain"],
+            )
+        },
         "evict_member" => mutation(
             "Evict a member: fence it now, and set shard holds until its lease ends",
             schema::<EvictRequest>,

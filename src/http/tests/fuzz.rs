@@ -57,6 +57,7 @@ const PATHS: &[&str] = &[
     "/coord/v1/streams/@/groups/@/migrations/@",
     "/coord/v1/streams/@/groups/@/migrations/@/rollback",
     "/coord/v1/streams/@/groups/@/members/@/heartbeat",
+    "/coord/v1/streams/@/groups/@/members/@/will",
     "/coord/v1/streams/@/groups/@/members/@",
     "/coord/v1/monitoring/streams/@/groups/@",
     "/coord/v1/monitoring/streams/@/groups/@/members",

@@ -35,6 +35,7 @@ fn state(insecure: bool) -> Data<AppState> {
         audit: AuditLog::new(None),
         events: Arc::default(),
         is_https: false,
+        accepts_wills: true,
         group_metrics: GroupMetrics::new(&Default::default()),
         metrics: PrometheusBuilder::new().build_recorder().handle(),
     })

@@ -118,6 +118,7 @@ async fn rejects_unsupported_methods() {
         (format!("{root}/streams/p/producer-routing"), "GET, HEAD"),
         (format!("{root}/streams/p/groups/g/producer-routing"), "GET, HEAD"),
         (format!("{root}/streams/p/groups/g/members/m/heartbeat"), "POST"),
+        (format!("{root}/streams/p/groups/g/members/m/will"), "POST"),
         (format!("{root}/monitoring/health"), "GET, HEAD"),
         (format!("{root}/monitoring/groups"), "GET, HEAD"),
         (format!("{root}/monitoring/streams/p/groups/g"), "GET, HEAD"),

@@ -57,6 +57,7 @@ struct State {
     /// When the socket first refused output that is still unsent.
     write_blocked_since: Option<Instant>,
     pool: Pool,
+    is_will: bool,
     base_bytes: usize,
     /// The cost of the traffic since the connection was last idle.
     traffic_bytes: usize,
@@ -96,6 +97,7 @@ impl State {
 /// The memory of a connection, and the time that it has spent in its stage.
 pub(super) struct Usage {
     pub(super) pool: Pool,
+    pub(super) is_will: bool,
     pub(super) bytes: usize,
     pub(super) age: Duration,
 }
@@ -114,6 +116,7 @@ impl OpenConnection {
             since: Instant::now(),
             write_blocked_since: None,
             pool: Pool::General,
+            is_will: false,
             base_bytes: if is_tls { BASE_BYTES + TLS_BYTES } else { BASE_BYTES },
             traffic_bytes: 0,
             retained_bytes: 0,
@@ -134,6 +137,14 @@ impl OpenConnection {
     /// Marks the connection as a member's or an event subscriber's, which others cannot displace.
     pub(crate) fn protect(&self) {
         self.update(|state| state.pool = Pool::Protected);
+    }
+
+    /// Marks the connection as a will's, which is closed before a member's other connection.
+    pub(crate) fn hold_will(&self) {
+        self.update(|state| {
+            state.pool = Pool::Protected;
+            state.is_will = true;
+        });
     }
 
     /// Records that a request head has arrived.
@@ -202,7 +213,8 @@ impl OpenConnection {
     pub(super) fn usage(&self, now: Instant) -> Usage {
         let state = self.state.lock();
         let since = state.write_blocked_since.map_or(state.since, |blocked| blocked.min(state.since));
-        Usage { pool: state.pool, bytes: state.charge(), age: now.saturating_duration_since(since) }
+        let age = now.saturating_duration_since(since);
+        Usage { pool: state.pool, is_will: state.is_will, bytes: state.charge(), age }
     }
 
     /// Returns the time limit that has expired at `now`, if any.

@@ -7,6 +7,7 @@
 mod connection;
 #[cfg(test)]
 mod tests;
+mod will;
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -17,6 +18,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 pub(crate) use connection::{ActiveRequest, OpenConnection, READ_SIZE};
+pub(crate) use will::{FinWatch, WatchedSocket};
 
 /// The bytes that the connections of one [`Pool`] may hold.
 const POOL_BYTES: usize = 96 << 20;
@@ -31,7 +33,7 @@ const DEADLINE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 enum Pool {
     /// Every new connection.
     General,
-    /// Connections that have carried an authorized heartbeat or event subscription.
+    /// Connections that have carried an authorized heartbeat, will or event subscription.
     Protected,
 }
 
@@ -137,8 +139,9 @@ impl ConnectionTable {
         let mut candidates: Vec<_> =
             open.iter().map(|(id, connection)| (*id, connection.usage(now))).collect();
         candidates.sort_unstable_by_key(|(_, usage)| match usage.pool {
-            Pool::General => Reverse(usage.age),
-            Pool::Protected => Reverse(usage.age / PROTECTED_AGE_DIVISOR),
+            // Without its will a member is only replaced more slowly. Without heartbeats it stops.
+            Pool::Protected if !usage.is_will => Reverse(usage.age / PROTECTED_AGE_DIVISOR),
+            Pool::Protected | Pool::General => Reverse(usage.age),
         });
         for (id, _) in candidates.into_iter().take(self.max_connections.div_ceil(EVICTED_FRACTION)) {
             evict(open, id, CloseReason::MaxConnections);

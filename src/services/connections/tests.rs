@@ -43,3 +43,15 @@ fn flood_displaces_only_its_own_pool() {
         assert_eq!(table.budget(pool).evictions_pending.load(Ordering::Relaxed), 0, "{pool:?}");
     }
 }
+
+#[test]
+fn wills_are_closed_before_heartbeat_connections() {
+    let table = ConnectionTable::new(2);
+    let member = table.admit(false);
+    member.connection.protect();
+    let will = table.admit(false);
+    will.connection.hold_will();
+    std::thread::sleep(Duration::from_millis(50));
+    let _newcomer = table.admit(false);
+    assert!(is_closed(&will) && !is_closed(&member));
+}

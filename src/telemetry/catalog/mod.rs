@@ -89,6 +89,9 @@ const COORDINATION: &[Metric] = define! {
     Counter rsc_heartbeat_total(status) "Heartbeats by response status.";
     Counter rsc_request_errors_total(code) "Requests to group actors that failed, by error code.";
     Counter rsc_lease_expired_total() "Members whose lease expired.";
+    Gauge rsc_wills() "Last wills that this instance holds.";
+    Counter rsc_will_executed_total() "Members whose will reported the end of their process.";
+    Counter rsc_false_will_total() "Members that rejoined after their will was executed. Must stay at 0.";
     Counter rsc_fenced_total()
         "Members fenced for an ownership violation, a rebalance timeout or an eviction.";
     Counter rsc_ownership_violation_total() "Members that reported shards they were not granted.";

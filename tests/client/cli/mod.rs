@@ -11,4 +11,4 @@ pub(crate) mod fixture;
 mod produce;
 mod redis_login;
 #[cfg(target_os = "linux")]
-mod restart;
+mod will;

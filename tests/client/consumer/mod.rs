@@ -23,8 +23,8 @@ mod retries;
 #[cfg(target_os = "linux")]
 mod sigterm;
 mod skip;
-#[cfg(target_os = "linux")]
-mod state_dir;
 mod stop;
 mod suspension;
 mod topologies;
+#[cfg(target_os = "linux")]
+mod will;

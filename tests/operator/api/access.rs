@@ -165,6 +165,15 @@ async fn enforces_roles() {
         let heartbeat = format!("{path}/members/m/heartbeat");
         let status = as_user(&api, Method::POST, &heartbeat, user, Some(&beat)).await.status;
         assert_eq!(status, if can_heartbeat { StatusCode::OK } else { StatusCode::FORBIDDEN }, "{user}");
+        // This connection is not a will's, which the coordinator checks after the role.
+        let will = json!(rsc_protocol::will::WillRequest::new("secret".to_owned(), 1_460));
+        let status =
+            as_user(&api, Method::POST, &format!("{path}/members/m/will"), user, Some(&will)).await.status;
+        assert_eq!(
+            status,
+            if can_heartbeat { StatusCode::CONFLICT } else { StatusCode::FORBIDDEN },
+            "{user}"
+        );
         let routing = as_user(&api, Method::GET, &format!("{path}/producer-routing"), user, None).await;
         assert_eq!(routing.status, StatusCode::OK, "{user}");
     }

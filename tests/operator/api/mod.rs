@@ -27,3 +27,5 @@ pub(crate) mod tls;
 pub(crate) mod traces;
 mod user_reload;
 mod web_pages;
+#[cfg(target_os = "linux")]
+mod wills;

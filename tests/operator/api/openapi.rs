@@ -6,6 +6,7 @@ use reqwest::{Method, StatusCode};
 use rsc_protocol::audit::AuditOutcome;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::resize::MigrationState;
+use rsc_protocol::will::WillRequest;
 use rsc_protocol::{ErrorBody, ErrorCode, GroupKey, HeartbeatEpoch, HeartbeatRequest};
 use rsc_testkit::{
     Api, Daemon, Member, RedisServer, Response, Stream, heartbeat_until_stable, scale_body, wait_until,
@@ -181,6 +182,8 @@ async fn responses_match_schemas() {
     let unknown_member = Member::new(&api, &group, "x").request();
     let unknown_member = HeartbeatRequest { member_epoch: HeartbeatEpoch(9), ..unknown_member };
     contract.check_as("heartbeat", 200, &api.try_heartbeat(&group, &unknown_member).await);
+    let will = json!(WillRequest::new("secret".to_owned(), 1_460));
+    contract.check_as("will", 409, &api.post(&format!("{root}/p/groups/g/members/x/will"), &will).await);
     let mut scale = scale_body(2);
     scale["dryRun"] = json!(true);
     contract.check_as("scale_stream", 200, &api.post(&format!("{root}/p/scale"), &scale).await);
@@ -339,6 +342,8 @@ async fn responses_match_schemas() {
         })
         // `/livez` never fails.
         .filter(|(id, status)| id != "livez" || status != "default")
+        // The response to an accepted will does not end.
+        .filter(|(id, status)| id != "will" || status != "200")
         .collect();
     let unseen: Vec<_> = documented.difference(&contract.seen).collect();
     assert!(unseen.is_empty(), "documented responses not covered: {unseen:?}");

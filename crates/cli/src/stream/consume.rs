@@ -1,6 +1,5 @@
 //! `rsc consume`: a consumer with a simulated handler.
 
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -58,10 +57,6 @@ pub struct ConsumeArguments {
     /// Number of messages handled at the same time
     #[arg(long, value_name = "N", default_value_t = 1, help_heading = CONSUMING)]
     concurrency: u32,
-    /// Local directory through which a restarted consumer takes over its shards without waiting for
-    /// the lease [default: none]
-    #[arg(long, value_name = "DIRECTORY", help_heading = CONSUMING)]
-    state_dir: Option<PathBuf>,
     #[command(flatten)]
     consumer: ConsumerArguments,
     #[command(flatten, next_help_heading = MONITORING)]
@@ -195,9 +190,6 @@ impl Handler {
 }
 
 fn builder(arguments: &ConsumeArguments) -> Result<ConsumerBuilder, UsageError> {
-    let mut builder = arguments.consumer.builder(&arguments.connection, "rsc-consume")?;
-    if let Some(path) = &arguments.state_dir {
-        builder = builder.state_dir(path);
-    }
+    let builder = arguments.consumer.builder(&arguments.connection, "rsc-consume")?;
     Ok(builder.stream(&arguments.stream).group(&arguments.group).concurrency(arguments.concurrency))
 }

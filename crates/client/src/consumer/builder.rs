@@ -14,8 +14,6 @@ use tokio::runtime::Handle;
 
 use super::context::{Context, RedisActivity};
 use super::handle::{Callbacks, Consumer, Receiver, Shard};
-use super::identity_file::Role;
-use super::incarnation::Incarnation;
 use super::lease::MemberLease;
 use super::message::{BoxError, DecodeError, Handler, Message};
 use super::metrics::Metrics;
@@ -28,6 +26,7 @@ use crate::credentials::Credentials;
 use crate::error::StartError;
 use crate::transport::coordinator::{CoordinatorClient, CoordinatorSettings};
 use crate::transport::redis::Redis;
+use crate::transport::will::WillConnector;
 
 const MAX_CONCURRENCY: u32 = 1_000;
 const MAX_READ_AHEAD: usize = 10_000;
@@ -44,9 +43,7 @@ pub struct ConsumerBuilder {
     stream: String,
     group: String,
     options: Options,
-    /// Whether the application chose the member ID.
-    has_member_id: bool,
-    state_dir: Option<PathBuf>,
+    has_will: bool,
     callbacks: Callbacks,
 }
 
@@ -80,8 +77,7 @@ impl Consumer {
                 command_timeout: Duration::from_secs(2),
                 suspended_because: None,
             },
-            has_member_id: false,
-            state_dir: None,
+            has_will: true,
             callbacks: Callbacks::default(),
         }
     }
@@ -152,21 +148,13 @@ impl ConsumerBuilder {
     /// shards after a crash.
     pub fn member_id(mut self, id: impl Into<String>) -> Self {
         self.options.member_id = id.into();
-        self.has_member_id = true;
         self
     }
 
-    /// Sets a local directory through which a restarted consumer takes over a dead one's shards
-    /// without waiting for the lease (protocol: "Restarts"). Default: none.
-    ///
-    /// The directory is created if necessary. Any consumers can share it, up to 256 per group. Each
-    /// locks a file until it has left its group or its process has ended. If the directory is unusable,
-    /// or the system is not Linux, the consumer logs a warning and starts without it.
-    ///
-    /// It does not help if the host is lost. A write that the dead process had already sent can still
-    /// arrive, and only the [fencing token](Message::fencing_token) can reject it.
-    pub fn state_dir(mut self, path: impl Into<PathBuf>) -> Self {
-        self.state_dir = Some(path.into());
+    /// Leaves no will, because the handlers' work runs in another process and outlives this one.
+    #[doc(hidden)]
+    pub fn without_will(mut self) -> Self {
+        self.has_will = false;
         self
     }
 
@@ -478,6 +466,7 @@ impl ConsumerBuilder {
         let group = GroupKey::new(self.stream.clone(), self.group.clone())?;
         self.validate()?;
         let coordinator = CoordinatorClient::new(&self.coordinator, &self.stream, Some(&self.group))?;
+        let will = self.has_will.then(|| WillConnector::new(&self.coordinator)).transpose()?;
         let Some(mut settings) = self.redis.take() else {
             return Err(StartError::invalid_setting("redis", "a Redis URL is required"));
         };
@@ -490,8 +479,6 @@ impl ConsumerBuilder {
         let (redis, runtime) = Redis::with_runtime(&settings, self.options.command_timeout)?;
         let is_connected = self.connect(&redis, &group).await?;
         let use_xackdel = (self.options.ack_mode != AckMode::Xack).into();
-        let incarnation = self.incarnation(&group, runtime.handle()).await?;
-        self.options.member_id.clone_from(&incarnation.member_id);
         let clock = Clock::new();
         let context = Context {
             clock,
@@ -517,20 +504,7 @@ impl ConsumerBuilder {
         if !context.redis_activity.has_used_stream.load(Ordering::Relaxed) {
             context.redis_activity.set_outage(Some(startup::unchecked()));
         }
-        Ok(Receiver(Consumer::spawn(runtime, context, coordinator, incarnation, self.callbacks)))
-    }
-
-    /// Uses a new thread, because files can block and a forked thread would repeat random IDs.
-    async fn incarnation(&self, group: &GroupKey, background: &Handle) -> Result<Incarnation, StartError> {
-        let member_id = self.options.member_id.clone();
-        let group = group.clone();
-        let role = Role::new(&group, self.has_member_id.then(|| member_id.clone()));
-        let state_dir = self.state_dir.clone();
-        let task = background.spawn_blocking(move || match state_dir {
-            Some(directory) => Incarnation::with_state_dir(group, member_id, &directory, role),
-            None => Incarnation::new(group, member_id),
-        });
-        task.await.map_err(|error| StartError::Thread(error.into()))
+        Ok(Receiver(Consumer::spawn(runtime, context, coordinator, will, self.callbacks)))
     }
 
     fn validate(&self) -> Result<(), StartError> {
@@ -556,9 +530,6 @@ impl ConsumerBuilder {
             return Err(StartError::invalid_setting("member_id", "must not be empty"));
         }
         check_member_id(&options.member_id)?;
-        if self.state_dir.as_ref().is_some_and(|path| path.as_os_str().is_empty()) {
-            return Err(StartError::invalid_setting("state_dir", "must not be empty"));
-        }
         if options.max_deliveries == Some(0) {
             return Err(StartError::invalid_setting("max_deliveries", "must be at least 1"));
         }

@@ -17,7 +17,6 @@ use tokio::time::{sleep, timeout};
 
 use super::context::Context;
 use super::health::{self, Health, MemberHealth};
-use super::incarnation::Incarnation;
 use super::lease::Phase;
 use super::runtime::callbacks::{self, RebalanceEvent, RebalanceListener};
 use super::runtime::delivery::{self, Delivery};
@@ -29,6 +28,7 @@ use super::shard::session::ShardSession;
 use crate::error::RequestError;
 use crate::state::Termination;
 use crate::transport::coordinator::CoordinatorClient;
+use crate::transport::will::WillConnector;
 
 /// How long to wait, after draining, for the coordinator to confirm that the member has left.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -41,8 +41,8 @@ pub(super) type Callbacks =
 
 /// A running consumer. Clones refer to the same consumer.
 ///
-/// Call [`stop`](Self::stop) to shut down gracefully. Dropping the last clone acts like a crash:
-/// the shards are lost, and are reassigned only after the lease expires.
+/// Call [`stop`](Self::stop) to shut down gracefully. Dropping the last clone loses the shards.
+/// They are reassigned only when the process ends or the lease expires.
 #[derive(Clone)]
 pub struct Consumer(Arc<Inner>);
 
@@ -150,7 +150,7 @@ impl Consumer {
         runtime: IoRuntime,
         context: Context,
         coordinator: CoordinatorClient,
-        incarnation: Incarnation,
+        will: Option<WillConnector>,
         callbacks: Callbacks,
     ) -> Self {
         let (sender, commands) = mpsc::unbounded_channel();
@@ -159,7 +159,7 @@ impl Consumer {
             Inner { member: Arc::new(member), runtime: Some(runtime) }
         }));
         let member = consumer.member();
-        member.context.background.spawn(heartbeat::run(Arc::clone(member), incarnation, commands));
+        member.context.background.spawn(heartbeat::run(Arc::clone(member), will, commands));
         member.context.background.spawn(watchdog::run(Arc::clone(member)));
         consumer
     }

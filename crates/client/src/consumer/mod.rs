@@ -50,7 +50,7 @@ macro_rules! log {
 }
 
 // From the bottom up: `options`, `retry`, `entries`, `lease`, `message`, `metrics` and `context` are
-// data; `schedule` decides what runs next; `identity_file` and `incarnation` keep the IDs; `permissions`
+// data; `schedule` decides what runs next; `incarnation` identifies this run; `permissions`
 // and `shard` do the Redis I/O; `runtime` runs the tasks; `health`, `handle`, `builder`,
 // `message_builder` and `running_keys` are the API.
 mod builder;
@@ -58,7 +58,6 @@ mod context;
 mod entries;
 mod handle;
 mod health;
-mod identity_file;
 mod incarnation;
 mod lease;
 mod message;

@@ -138,6 +138,30 @@ impl CoordinatorClient {
         self.parse(instance, response).await
     }
 
+    /// Returns the rank of the instance in use.
+    pub(crate) fn instance(&self) -> usize {
+        self.affinity.current()
+    }
+
+    /// Starts the request that leaves a will with the instance in use, with the heartbeats' credentials.
+    pub(crate) async fn will_request(
+        &self,
+        member_id: &str,
+        timeout: Duration,
+    ) -> Result<RequestBuilder, RequestError> {
+        let (_, url) = self.url(&["members", member_id, "will"]);
+        let request = self.client.post(url);
+        Ok(match &self.credentials.0 {
+            Kind::Anonymous => request,
+            Kind::Bearer(token) => request.bearer_auth(token),
+            Kind::Basic(LoginRequest { username, password }) => request.basic_auth(username, Some(password)),
+            Kind::Login(_) | Kind::File(_) | Kind::Provider(_) => {
+                let token = self.tokens.get(|previous| self.clone().renew(previous, timeout)).await?;
+                with_token(request, token.as_deref())
+            }
+        })
+    }
+
     /// Fetches routing, unless it still matches `etag`.
     ///
     /// Tries each instance while `timeout` lasts, because an error fails the waiting messages.

@@ -5,3 +5,5 @@ pub(crate) mod coordinator;
 pub(crate) mod permissions;
 pub(crate) mod redis;
 mod tokens;
+pub(crate) mod will;
+mod will_socket;

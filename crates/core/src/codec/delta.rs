@@ -156,6 +156,7 @@ fn differs_only_in_lease(before: &Member, after: &Member) -> bool {
         has_heartbeat,
         reported_ownership,
         keeps_order,
+        has_will,
         current,
         granted,
         revoking,
@@ -192,6 +193,7 @@ fn differs_only_in_lease(before: &Member, after: &Member) -> bool {
         && *has_heartbeat == after.has_heartbeat
         && *reported_ownership == after.reported_ownership
         && *keeps_order == after.keeps_order
+        && *has_will == after.has_will
         && *rebalance_timeout_ms == after.rebalance_timeout_ms
         && *requested_rebalance_timeout_ms == after.requested_rebalance_timeout_ms
         && *terminated_at == after.terminated_at

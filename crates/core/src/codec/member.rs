@@ -65,6 +65,8 @@ pub(crate) struct StoredMember {
     reported_ownership: Option<bool>,
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "std::ops::Not::not")]
     keeps_order: bool,
+    #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "std::ops::Not::not")]
+    has_will: bool,
     #[serde(default, deserialize_with = "unknown_is_none", skip_serializing_if = "Option::is_none")]
     unconfirmed_grants: Option<UnconfirmedGrants>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -144,6 +146,7 @@ impl StoredMember {
             has_heartbeat,
             reported_ownership: self.reported_ownership.unwrap_or(has_heartbeat),
             keeps_order: self.keeps_order,
+            has_will: self.has_will,
             granted: granted.collect(),
             revoking: revoking
                 .filter_map(|row| {
@@ -231,6 +234,7 @@ impl StoredMember {
             has_heartbeat: Some(member.has_heartbeat),
             reported_ownership: Some(member.reported_ownership),
             keeps_order: member.keeps_order,
+            has_will: member.has_will,
             unconfirmed_grants: member.unconfirmed,
             terminated_at: member.terminated_at,
             termination: member.termination,

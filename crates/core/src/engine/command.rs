@@ -43,6 +43,13 @@ pub enum Command {
         /// The member.
         member_id: String,
     },
+    /// An incarnation's last will has reported the end of its process.
+    ProcessEnded {
+        /// The member.
+        member_id: String,
+        /// The incarnation, which need not be the accepted one.
+        instance_id: String,
+    },
     /// Changes the group's timing, pauses or seek.
     Control(Box<ControlChange>),
     /// Lets the group process the messages of later layouts.

@@ -33,6 +33,10 @@ pub struct DecisionStats {
     pub evictions: u64,
     /// Members whose lease expired.
     pub leases_expired: u64,
+    /// Members whose last will reported the end of their process.
+    pub wills_executed: u64,
+    /// The members that rejoined after such a report, which was therefore false.
+    pub false_wills: Vec<String>,
     /// Incarnations superseded.
     pub superseded: u64,
     /// Shards granted.

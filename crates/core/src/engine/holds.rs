@@ -99,6 +99,18 @@ pub(crate) fn lift_if_stopped(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest
     }
 }
 
+/// Lifts every hold of an incarnation whose process has ended.
+pub(crate) fn lift_all(txn: &mut GroupTxn<'_>, id: &str, instance_id: &str) {
+    let before = txn.group.holds.len();
+    txn.group.holds.retain(|hold| {
+        let is_same = hold.instance_id.as_deref() == Some(instance_id) || mutant!(WillLiftsOthersHolds);
+        !(hold.member_id == id && is_same)
+    });
+    let lifted = before - txn.group.holds.len();
+    txn.metadata_changed |= lifted > 0;
+    txn.stats.holds_lifted += u64::try_from(lifted).unwrap_or(u64::MAX);
+}
+
 /// Removes the holds that are no longer in force.
 pub(crate) fn remove_expired(txn: &mut GroupTxn<'_>) {
     let active = txn.group.holds.iter().filter(|hold| txn.group.is_hold_active(hold, txn.now));

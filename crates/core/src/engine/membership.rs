@@ -12,7 +12,7 @@ use super::correction::divergence;
 use super::error::CommandError;
 use super::event::Transition;
 use super::txn::GroupTxn;
-use super::{anomalies, correction, holds, longest_lease, ownership};
+use super::{anomalies, correction, holds, longest_lease, ownership, will};
 use crate::config::millis;
 use crate::model::group::HoldCause;
 use crate::model::member::{LeaseState, Member, Superseded, Termination};
@@ -22,8 +22,6 @@ use crate::model::warning::WarningKind;
 /// Superseded incarnations beyond this count are kept for one lease, up to the maximum below.
 const MIN_SUPERSEDED_KEPT: usize = 8;
 const MAX_SUPERSEDED_KEPT: usize = 64;
-/// A sequence that rises by this much comes from a new process (protocol: "Restarts").
-const RESTART_SEQUENCE_GAP: u64 = 1 << 32;
 
 /// Rejects out-of-order requests, and responds to duplicates without applying them again.
 pub(crate) fn check_sequence(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> Option<Outcome> {
@@ -112,6 +110,7 @@ pub(crate) fn handle_terminated(txn: &mut GroupTxn<'_>, request: &HeartbeatReque
             if let Some(rejection) = check_member_limit(txn).or_else(|| reserve_join(txn, request)) {
                 return rejection;
             }
+            will::check_rejoin(txn, request);
             admit(txn, request);
             txn.emit(Transition::MemberRejoined { member_id: request.member_id.clone() });
             Outcome::Assignment
@@ -128,6 +127,7 @@ fn termination_reason(cause: Option<Termination>) -> &'static str {
     match cause {
         Some(Termination::Left) => "the member has left",
         Some(Termination::LeaseExpired) => "the member's lease expired",
+        Some(Termination::ProcessEnded) => "the member's will reported that its process had ended",
         Some(Termination::RebalanceTimeout) => "the member was fenced for not releasing its shards in time",
         Some(Termination::NotSynchronised) => {
             "the member was fenced for not synchronising its metadata in time"
@@ -163,17 +163,13 @@ pub(crate) fn handle_live_member_join(txn: &mut GroupTxn<'_>, request: &Heartbea
         && member.instance_id.is_none()
         && (request.request_id == member.join_request_id || mutant!(AnyJoinIsDuplicate));
     let leaving = member.state == MemberState::Leaving;
-    // Ordering requires a sequence on both requests.
-    let gap = match (request.sequence, member.lease.sequence) {
-        (Some(sequence), Some(applied)) => sequence.saturating_sub(applied),
-        _ => 0,
-    };
-    // A dead process may have used its fencing tokens without reporting the shards.
-    let may_repeat = !leaving && !member.reported_ownership && gap < RESTART_SEQUENCE_GAP;
+    let may_repeat = !leaving && !member.reported_ownership;
     if may_repeat && (same_instance || same_request) {
         return handle_duplicate_join(txn, request);
     }
-    let is_restart = same_instance && gap > 0;
+    // Ordering requires a sequence on both requests.
+    let is_newer = request.sequence.zip(member.lease.sequence).is_some_and(|(sent, applied)| sent > applied);
+    let is_restart = same_instance && is_newer;
     let late_copy_of_instance =
         same_instance && member.has_heartbeat && request.metadata_version < member.join_metadata_version;
     if !is_restart && (late_copy_of_instance || same_request) {
@@ -287,6 +283,7 @@ fn admit(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
         has_heartbeat: false,
         reported_ownership: false,
         keeps_order: request.watermark.is_some(),
+        has_will: request.has_will == Some(true),
         current: ShardSet::new(),
         granted: BTreeMap::new(),
         revoking: BTreeMap::new(),
@@ -395,12 +392,14 @@ pub(crate) fn record_heartbeat(txn: &mut GroupTxn<'_>, request: &HeartbeatReques
     renew_lease(txn, &request.member_id);
     record_requested_timeout(txn, request);
     let keeps_order = request.watermark.is_some();
-    let is_unchanged = txn
-        .member(&request.member_id)
-        .is_some_and(|member| member.has_heartbeat && member.keeps_order == keeps_order);
+    let has_will = request.has_will == Some(true);
+    let is_unchanged = txn.member(&request.member_id).is_some_and(|member| {
+        member.has_heartbeat && member.keeps_order == keeps_order && member.has_will == has_will
+    });
     if let Some(member) = txn.touch(&request.member_id) {
         member.has_heartbeat = true;
         member.keeps_order = keeps_order;
+        member.has_will = has_will;
         let lease = &mut member.lease;
         lease.sequence = lease.sequence.max(effective_sequence(request));
         lease.metadata_version = request.metadata_version;

@@ -28,6 +28,7 @@ mod ownership;
 mod reconcile;
 pub(crate) mod response;
 mod txn;
+mod will;
 
 use rsc_protocol::{HeartbeatResponse, Status};
 
@@ -85,6 +86,7 @@ fn apply(txn: &mut GroupTxn<'_>, command: &Command) -> Outcome {
                 eviction::evict(txn, member_id).map_or_else(Reply::Rejected, Reply::Evicted),
             );
         }
+        Command::ProcessEnded { member_id, instance_id } => will::execute(txn, member_id, instance_id),
         Command::Migrate { resharding_id, step } => {
             if let Err(error) = migration::apply(txn, resharding_id, step) {
                 return Outcome::Ready(Reply::Rejected(error));

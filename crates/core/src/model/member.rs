@@ -33,6 +33,8 @@ pub struct Member {
     pub reported_ownership: bool,
     /// Whether this incarnation's heartbeats have `watermark`, so that it keeps key order.
     pub keeps_order: bool,
+    /// Whether this incarnation last reported that a coordinator holds its will.
+    pub has_will: bool,
     /// The shards the member last reported reading.
     pub current: ShardSet,
     /// The shards granted to the member and not yet released.

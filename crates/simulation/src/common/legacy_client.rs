@@ -132,6 +132,7 @@ impl LegacyClient {
             metadata_token: None,
             sequence: None,
             wait_ms: None,
+            has_will: None,
             watermark: None,
             rebalance_timeout_ms: None,
         })

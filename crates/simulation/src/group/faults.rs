@@ -166,6 +166,7 @@ impl World {
             Disruption::MemberCrashes | Disruption::MemberRestarts => {
                 self.log(|_| format!("process {index} crashes"));
                 self.processes[index].alive = false;
+                self.send_will(index);
                 if matches!(disruption, Disruption::MemberRestarts) {
                     let id = self.processes[index].member;
                     let member = MEMBERS.iter().position(|one| *one == id).unwrap_or(0);

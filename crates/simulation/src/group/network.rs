@@ -10,6 +10,9 @@ use super::world::{Event, World};
 use crate::common::actor::ActorWorld;
 use crate::common::host::Decided;
 
+/// Processes have wills in the runs whose seed has this remainder modulo 4.
+const WILL_SEEDS: u64 = 2;
+
 impl World {
     fn network_delay(&mut self) -> i64 {
         if !self.faults_enabled || !self.plan.faults.network() {
@@ -67,6 +70,30 @@ impl World {
         }
         let command = Command::Heartbeat { path_member_id: request.member_id.clone(), request };
         self.submit(self.actor_id(coordinator), Some(heartbeat), command);
+    }
+
+    /// Reports a crash, unless the process has no will. The report may be lost, delayed or repeated.
+    pub(crate) fn send_will(&mut self, process: usize) {
+        // The other seeds keep exercising the lease.
+        let has_will = self.plan.seed % 4 == WILL_SEEDS && self.processes[process].kind.has_instance();
+        if !has_will || self.is_lost(process) {
+            return;
+        }
+        let coordinator = self.pick_coordinator(process);
+        let arrives = self.now + self.network_delay();
+        self.schedule(arrives, Event::Will { coordinator, process });
+        // A coordinator retries for one lease if it cannot tell whether its commit succeeded.
+        if self.rng.chance(0.5) {
+            let retry = arrives + self.rng.between(1, self.timing.lease);
+            self.schedule(retry, Event::Will { coordinator, process });
+        }
+    }
+
+    pub(crate) fn receive_will(&mut self, coordinator: usize, process: usize) {
+        let member_id = self.processes[process].member.to_owned();
+        let instance_id = self.processes[process].instance.clone();
+        self.log(|_| format!("the will of {member_id} ({instance_id}) reaches coordinator {coordinator}"));
+        self.submit(self.actor_id(coordinator), None, Command::ProcessEnded { member_id, instance_id });
     }
 
     /// Sends a response. `None` stands for an HTTP or connection error.

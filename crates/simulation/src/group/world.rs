@@ -26,6 +26,8 @@ pub(crate) enum Event {
     Request { coordinator: usize, heartbeat: Heartbeat },
     /// A response reaches a process. `None` means that the request failed.
     Response { process: usize, request_id: String, response: Option<Box<HeartbeatResponse>>, decided_at: i64 },
+    /// A coordinator notices that the connection with a crashed process's will has ended.
+    Will { coordinator: usize, process: usize },
     /// A process's timer fires.
     Wake { process: usize, timer: u64 },
     /// A process finishes its in-flight work on a shard.
@@ -200,7 +202,9 @@ impl World {
             Event::Response { process, .. }
             | Event::Wake { process, .. }
             | Event::Drained { process, .. } => self.processes[*process].paused_until,
-            Event::Request { coordinator, .. } => self.coordinators[*coordinator].paused_until,
+            Event::Request { coordinator, .. } | Event::Will { coordinator, .. } => {
+                self.coordinators[*coordinator].paused_until
+            }
             Event::Actor(id, event) if event.is_local() => self.coordinators[id.coordinator].paused_until,
             _ => 0,
         };
@@ -217,6 +221,7 @@ impl World {
                     self.apply_effects_decided_at(process, effects, decided_at);
                 }
             }
+            Event::Will { coordinator, process } => self.receive_will(coordinator, process),
             Event::Wake { process, timer } => {
                 if self.processes[process].timer == timer && !self.processes[process].is_stopped() {
                     let effects = self.processes[process].on_timer(self.now);

@@ -24,6 +24,7 @@ pub fn join_request(member_id: &str) -> HeartbeatRequest {
         metadata_token: None,
         sequence: None,
         wait_ms: None,
+        has_will: None,
         watermark: None,
         rebalance_timeout_ms: None,
     }

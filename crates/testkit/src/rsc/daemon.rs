@@ -20,12 +20,19 @@ pub struct DaemonBuilder {
     /// Contents of the configuration file. Without one, the daemon runs with `--insecure`.
     file: Option<String>,
     own_redis: Option<RedisServer>,
+    port: u16,
 }
 
 impl DaemonBuilder {
     /// Enables authentication and uses `file` as the contents of the configuration file.
     pub fn secure(mut self, file: &str) -> Self {
         self.file = Some(file.to_owned());
+        self
+    }
+
+    /// Listens on this port instead of a free one.
+    pub fn listen(mut self, port: u16) -> Self {
+        self.port = port;
         self
     }
 
@@ -95,7 +102,7 @@ impl DaemonBuilder {
         let directory = tempfile::tempdir().unwrap();
         let log = directory.path().join("log");
         let mut command = isolated(&rsc_path());
-        command.args(["serve", "--listen", "127.0.0.1:0"]);
+        command.args(["serve", "--listen", &format!("127.0.0.1:{}", self.port)]);
         match &self.file {
             None => command.arg("--insecure"),
             Some(text) => {
@@ -133,7 +140,7 @@ impl Daemon {
     /// Configures a daemon with the given `rsc serve` arguments.
     pub fn builder(arguments: &[&str]) -> DaemonBuilder {
         let arguments = arguments.iter().map(|&argument| argument.to_owned()).collect();
-        DaemonBuilder { arguments, environment: Vec::new(), file: None, own_redis: None }
+        DaemonBuilder { arguments, environment: Vec::new(), file: None, own_redis: None, port: 0 }
     }
 
     /// Configures a daemon with the in-memory store, which has no messages.

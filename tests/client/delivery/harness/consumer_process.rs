@@ -77,10 +77,12 @@ impl ConsumerProcess {
     /// Sends SIGKILL, and looks up in `shards` what the process has left pending.
     pub(super) async fn kill(mut self, shards: &Shards) -> ProcessHistory {
         let peak_rss_kb = peak_rss_kb(self.pid());
+        // Look first, because after the kill a successor claims the messages within milliseconds.
+        self.signal(Signal::STOP);
+        let in_flight = shards.pending_of(&self.name).await;
+        let at_us = now_us();
         self.child.kill().unwrap();
         self.child.wait().unwrap();
-        let at_us = now_us();
-        let in_flight = shards.pending_of(&self.name).await;
         self.into_history(ProcessExit::Killed { at_us, in_flight }, peak_rss_kb).await
     }
 

@@ -213,6 +213,7 @@ fn member_table(screen: &Screen, members: &Members) -> CommandResult {
         "PENDING",
         "REVOKING",
         "LEASE LEFT",
+        "WILL",
         "LAST HEARTBEAT",
         "NAME",
     ];
@@ -226,6 +227,7 @@ fn member_table(screen: &Screen, members: &Members) -> CommandResult {
         let mut assigned = member.assigned_shards.minus(&member.unconfirmed_shards);
         assigned.extend(member.current_shards.iter());
         let is_live = member.state.is_live();
+        let will = if member.has_will { "yes" } else { "no" };
         table.row([
             field(&member.member_id),
             member_state_field(member),
@@ -234,6 +236,7 @@ fn member_table(screen: &Screen, members: &Members) -> CommandResult {
             plain(ranges(&member.pending_shards)),
             plain(if is_live { ranges(&revoking) } else { NONE.to_owned() }),
             plain(if is_live { duration(member.lease_remaining_ms) } else { NONE.to_owned() }),
+            plain(if is_live { will } else { NONE }),
             plain(ago(member.last_heartbeat_at, members.read_at)),
             or_none(member.member_name.as_ref()),
         ]);

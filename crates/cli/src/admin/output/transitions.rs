@@ -90,6 +90,7 @@ pub(crate) fn describe_termination(cause: Option<Termination>) -> &'static str {
     match cause {
         Some(Termination::Left) => "left",
         Some(Termination::LeaseExpired) => "expired: it sent no heartbeat within its lease",
+        Some(Termination::ProcessEnded) => "expired: its process ended without leaving",
         Some(Termination::RebalanceTimeout) => "was fenced: it did not release shards in time",
         Some(Termination::NotSynchronised) => "was fenced: it did not resynchronise in time",
         Some(Termination::OwnershipViolation) => "was fenced: it reported shards that it was not granted",

@@ -14,8 +14,8 @@ use rsc_protocol::{
 };
 use tokio::sync::mpsc::UnboundedReceiver;
 
-use super::lifecycle;
 use super::member::{Command, Member};
+use super::{lifecycle, will};
 use crate::clock::wall_millis;
 use crate::consumer::context::Context;
 use crate::consumer::incarnation::Incarnation;
@@ -23,6 +23,7 @@ use crate::consumer::lease::{Phase, ShardLease};
 use crate::consumer::shard::session::ShardSession;
 use crate::error::RequestError;
 use crate::state::{Action, ConsumerState, Event, Identity, Settings, ShardState, Termination};
+use crate::transport::will::WillConnector;
 
 /// Timers stop while the machine is suspended but the lease does not, so wake up regularly.
 const MAX_SLEEP: Duration = Duration::from_secs(1);
@@ -38,9 +39,18 @@ const RETRIES_BETWEEN_WARNINGS: u64 = 30;
 /// The member requests a rebalance timeout that exceeds its longest drain by this much.
 const REBALANCE_TIMEOUT_MARGIN: Duration = Duration::from_secs(60);
 
-/// Sends heartbeats until the member terminates.
-pub(crate) async fn run(member: Arc<Member>, incarnation: Incarnation, commands: UnboundedReceiver<Command>) {
-    match AssertUnwindSafe(stay_in_group(&member, incarnation, commands)).catch_unwind().await {
+/// Sends heartbeats until the member terminates. Keeps a will beside them if there is a `connector`.
+pub(crate) async fn run(
+    member: Arc<Member>,
+    connector: Option<WillConnector>,
+    commands: UnboundedReceiver<Command>,
+) {
+    let incarnation = Arc::new(Incarnation::new());
+    *member.lease.instance_id.lock() = Some(incarnation.instance_id.clone());
+    if let Some(connector) = connector {
+        will::spawn(&member, &incarnation, connector);
+    }
+    match AssertUnwindSafe(stay_in_group(&member, &incarnation, commands)).catch_unwind().await {
         Ok(termination) => member.terminate(termination),
         Err(_) => {
             log!(
@@ -57,13 +67,14 @@ pub(crate) async fn run(member: Arc<Member>, incarnation: Incarnation, commands:
 /// Joins the group, and joins again whenever the member has left only for a while.
 async fn stay_in_group(
     member: &Arc<Member>,
-    mut incarnation: Incarnation,
+    incarnation: &Incarnation,
     mut commands: UnboundedReceiver<Command>,
 ) -> Termination {
+    let mut sequence = wall_millis();
     while !member.is_stopping() {
         member.context.metrics.command_missing(member.context.redis_activity.denial().is_some());
         if member.reason_to_stay_out().is_none() {
-            let termination = HeartbeatLoop::new(member, &mut incarnation).run(&mut commands).await;
+            let termination = HeartbeatLoop::new(member, incarnation, &mut sequence).run(&mut commands).await;
             if termination != Termination::Left {
                 return termination;
             }
@@ -88,7 +99,9 @@ struct Completed {
 struct HeartbeatLoop<'a> {
     member: &'a Arc<Member>,
     context: &'a Arc<Context>,
-    incarnation: &'a mut Incarnation,
+    incarnation: &'a Incarnation,
+    /// The sequence of the last heartbeat, or the one to start from.
+    sequence: &'a mut u64,
     state: ConsumerState,
     termination: Option<Termination>,
     /// The current request. Never resolves if there is none.
@@ -104,12 +117,13 @@ struct HeartbeatLoop<'a> {
 }
 
 impl<'a> HeartbeatLoop<'a> {
-    fn new(member: &'a Arc<Member>, incarnation: &'a mut Incarnation) -> Self {
+    fn new(member: &'a Arc<Member>, incarnation: &'a Incarnation, sequence: &'a mut u64) -> Self {
         HeartbeatLoop {
             member,
             context: &member.context,
-            state: initial_state(member, incarnation),
+            state: initial_state(member, incarnation, *sequence),
             incarnation,
+            sequence,
             termination: None,
             in_flight: Fuse::terminated(),
             logged_error: None,
@@ -189,12 +203,6 @@ impl<'a> HeartbeatLoop<'a> {
             log!(info, self.context.group, member = self.member.id(), "heartbeats recovered");
         }
         self.incarnation.on_response(request, &response);
-        if self.incarnation.replace_if_refused(response.status, self.retries) {
-            self.state = initial_state(self.member, self.incarnation);
-            // A request to leave was lost with the old state, so repeat it. `on_command` turns it into
-            // a tick unless the member is stopping or has a reason to stay out of the group.
-            return self.on_command(Command::Leave);
-        }
         Event::Response(Box::new(response))
     }
 
@@ -397,7 +405,8 @@ impl<'a> HeartbeatLoop<'a> {
     fn send(&mut self, mut request: HeartbeatRequest) {
         let member = self.member;
         let sent_at = self.context.clock.now();
-        self.incarnation.on_request(&request);
+        *self.sequence = request.sequence.unwrap_or(*self.sequence);
+        self.incarnation.on_request(&mut request);
         request.shard_progress =
             member.all_sessions().iter().filter_map(|session| shard_progress(session)).collect();
         // Time out before the state machine does, so that the client fails over to another instance.
@@ -442,14 +451,12 @@ impl<'a> HeartbeatLoop<'a> {
     }
 }
 
-/// Returns the state in which an incarnation starts, and records its ID for the shards' reports.
-fn initial_state(member: &Member, incarnation: &Incarnation) -> ConsumerState {
-    *member.lease.instance_id.lock() = Some(incarnation.instance_id.clone());
+fn initial_state(member: &Member, incarnation: &Incarnation, first_sequence: u64) -> ConsumerState {
     let identity = Identity {
         member_id: member.id().to_owned(),
         member_name: None,
         instance_id: incarnation.instance_id.clone(),
-        first_sequence: incarnation.sequence,
+        first_sequence,
     };
     let rebalance_timeout = member.context.options.longest_drain() + REBALANCE_TIMEOUT_MARGIN;
     let settings = Settings { rebalance_timeout: Some(rebalance_timeout), ..Settings::default() };

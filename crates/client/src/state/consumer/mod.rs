@@ -538,6 +538,7 @@ impl ConsumerState {
             metadata_token: (!self.token.is_empty()).then(|| self.token.clone()),
             sequence: Some(self.sequence),
             wait_ms: long_poll.then(|| u64::try_from(wait.as_millis()).unwrap_or_default()),
+            has_will: None,
             watermark: Some(self.watermark().unwrap_or(0)),
             rebalance_timeout_ms: self
                 .settings

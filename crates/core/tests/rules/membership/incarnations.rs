@@ -53,19 +53,6 @@ fn duplicate_join_is_idempotent() {
 }
 
 #[test]
-fn restart_before_the_first_report_raises_the_fencing_token() {
-    let mut fixture = Fixture::new(2);
-    let [dead, restarted] = [1, 1 + (1 << 32)].map(|sequence| {
-        let join = fixture.request("p").instance("p-1", sequence);
-        fixture.send(join)
-    });
-    assert_eq!(assigned(&restarted), [0, 1]);
-    let [before, after] =
-        [dead, restarted].map(|response| response.assignment.assigned_shards[0].fencing_token);
-    assert!(after > before, "{before:?}, then {after:?}");
-}
-
-#[test]
 fn detects_duplicate_join_by_request_id() {
     let mut fixture = Fixture::new(2);
     let join = fixture.request("p");

@@ -7,3 +7,4 @@ mod join_and_leave;
 mod mixed_leases;
 mod size_limits;
 mod timers;
+mod wills;

@@ -252,6 +252,7 @@ impl Fixture {
             metadata_token: None,
             sequence: None,
             wait_ms: None,
+            has_will: None,
             watermark: None,
             rebalance_timeout_ms: None,
         }

@@ -32,6 +32,9 @@ fn fault_mix_for(mutant: Mutant) -> Vec<(ClientMix, FaultMix)> {
             vec![(ClientMix::Modern, FaultMix::Rollback)]
         }
         Core(CoreMutant::EvictedNotHeld) => MIXES.map(|mix| (mix, FaultMix::Evictions)).to_vec(),
+        Core(CoreMutant::AnyIncarnationsWill | CoreMutant::WillLiftsOthersHolds) => {
+            vec![(ClientMix::Modern, FaultMix::Crash)]
+        }
         Model(ModelMutant::LeaseFromReceipt) => vec![(ClientMix::Old, FaultMix::Network)],
         Core(CoreMutant::OldReportReleasesNewGrant) => {
             vec![(ClientMix::Mixed, FaultMix::All), (ClientMix::Mixed, FaultMix::Network)]
@@ -48,10 +51,12 @@ fn known_run(mutant: Mutant) -> Option<(ClientMix, FaultMix, u64)> {
         Core(CoreMutant::LongestLeaseIgnored) => (ClientMix::Modern, FaultMix::Rollback, 35),
         Core(CoreMutant::GrantIgnoresGranted) => (ClientMix::Modern, FaultMix::Rollback, 4),
         Core(CoreMutant::HoldsSkipped) => (ClientMix::Modern, FaultMix::None, 0),
-        Core(CoreMutant::HoldOnlyRevokedShards) => (ClientMix::Modern, FaultMix::Crash, 26),
+        Core(CoreMutant::HoldOnlyRevokedShards) => (ClientMix::Modern, FaultMix::Crash, 1),
         Core(CoreMutant::SupersededNotHeld) => (ClientMix::Modern, FaultMix::Crash, 2),
         Core(CoreMutant::ViolatorNotHeld) => (ClientMix::Mixed, FaultMix::Network, 17),
         Core(CoreMutant::EvictedNotHeld) => (ClientMix::Mixed, FaultMix::Evictions, 2),
+        Core(CoreMutant::AnyIncarnationsWill) => (ClientMix::Modern, FaultMix::Crash, 6),
+        Core(CoreMutant::WillLiftsOthersHolds) => (ClientMix::Modern, FaultMix::Crash, 330),
         Core(CoreMutant::ResponseOverwritesGranted) => (ClientMix::Modern, FaultMix::None, 0),
         Core(CoreMutant::OldReportReleasesNewGrant) => (ClientMix::Mixed, FaultMix::Network, 137),
         Core(CoreMutant::OnlyTheNewestEpoch) => (ClientMix::Modern, FaultMix::Network, 0),

@@ -160,7 +160,8 @@ impl Route {
         builder: ConsumerBuilder,
         log: &Arc<ConsumerLog>,
     ) -> anyhow::Result<Infallible> {
-        let builder = log.add_callbacks(builder).stream(&self.stream).suspended(WAITING);
+        // The application may still be handling a request after the sidecar has crashed.
+        let builder = log.add_callbacks(builder).stream(&self.stream).suspended(WAITING).without_will();
         let shared = Arc::new((Arc::clone(self), Arc::clone(log)));
         let handler = move |message: Message| {
             let shared = Arc::clone(&shared);

@@ -1,0 +1,111 @@
+//! A TCP connection on which only the end of the process sends FIN (ADR 0059).
+//!
+//! The coordinator reassigns a member's shards when it reads that FIN. Every way of closing the
+//! connection from within the process must therefore send a reset instead.
+
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use rsc_protocol::will::KEEPALIVE;
+use socket2::{SockRef, Socket, TcpKeepalive};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::{TcpSocket, TcpStream};
+
+/// Keeps the connection open, and resets it when dropped. It needs no runtime.
+///
+/// It owns a second descriptor of the socket, so closing the stream's descriptor first sends nothing.
+pub(super) struct ResetGuard(Option<Socket>);
+
+impl Drop for ResetGuard {
+    fn drop(&mut self) {
+        // A linger time of zero turns the close into a reset. It cannot be set in advance, because
+        // it would also apply to the kernel's close at the end of the process.
+        if let Some(socket) = self.0.take()
+            && socket.set_linger(Some(Duration::ZERO)).is_err()
+        {
+            std::mem::forget(socket);
+        }
+    }
+}
+
+/// The stream of a will's connection.
+pub(super) struct WillSocket {
+    stream: TcpStream,
+    guard: Arc<ResetGuard>,
+}
+
+impl WillSocket {
+    /// Connects with the segment size by which the coordinator tells a member from a proxy.
+    ///
+    /// # Errors
+    /// `Unsupported` if the system cannot set that size.
+    pub(super) async fn connect(address: SocketAddr) -> io::Result<Self> {
+        let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+        let options = SockRef::from(&socket);
+        set_segment_size(&options).map_err(|error| io::Error::new(io::ErrorKind::Unsupported, error))?;
+        // This also keeps NAT tables from forgetting the idle connection.
+        options.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE))?;
+        options.set_tcp_nodelay(true)?;
+        let guard = Arc::new(ResetGuard(Some(options.try_clone()?)));
+        Ok(WillSocket { stream: socket.connect(address).await?, guard })
+    }
+
+    /// Returns the segment size that is in effect. The other end of a direct connection has the same.
+    #[cfg(unix)]
+    pub(super) fn segment_size(&self) -> io::Result<u32> {
+        SockRef::from(&self.stream).tcp_mss()
+    }
+
+    #[cfg(not(unix))]
+    pub(super) fn segment_size(&self) -> io::Result<u32> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// Returns a guard that keeps the connection open even after this stream is dropped.
+    pub(super) fn guard(&self) -> Arc<ResetGuard> {
+        Arc::clone(&self.guard)
+    }
+}
+
+#[cfg(unix)]
+fn set_segment_size(socket: &Socket) -> io::Result<()> {
+    socket.set_tcp_mss(rsc_protocol::will::SEGMENT_SIZE)
+}
+
+#[cfg(not(unix))]
+fn set_segment_size(_: &Socket) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
+impl AsyncRead for WillSocket {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(context, buffer)
+    }
+}
+
+impl AsyncWrite for WillSocket {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    /// Does nothing, because a shutdown would send FIN.
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+}
