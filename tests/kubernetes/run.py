@@ -20,6 +20,7 @@ from pathlib import Path
 from shlex import quote
 
 from cluster import ROOT, Failure, guide, require, temporary_namespace, wait_until
+from crashes import CASES, crash_consumers
 
 MAX_WAIT_MS = 2000
 # A coordinator reloads its users and its certificate within 5 s.
@@ -55,6 +56,7 @@ def install(namespace, image, binary):
     start_redis(namespace)
     # The traffic has an account of its own, so that it need not restart with the application.
     namespace.run("rsc init $DIR --app traffic --stream orders --stream invoices")
+    namespace.run("rsc init $DIR --app crashes " + " ".join(f"--stream {case}" for case in CASES))
     namespace.run(create_secrets)
     namespace.run(helm)
     namespace.run(*guide("Run an application"))
@@ -304,6 +306,7 @@ def main():
         install(namespace, image, str(Path(shutil.which(binary)).resolve()))
         start_traffic(namespace)
         run_phases(namespace)
+        crash_consumers(namespace)
         explain_without_redis(namespace)
     print("passed: no message was lost, reordered or late")
 
