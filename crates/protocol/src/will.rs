@@ -10,6 +10,8 @@ use serde::{Deserialize, Serialize};
 pub const SEGMENT_SIZE: u32 = 613;
 /// The idle time after which either side of a will's connection sends a TCP keepalive.
 pub const KEEPALIVE: Duration = Duration::from_secs(15);
+/// The number of unanswered keepalives after which either side gives up the connection.
+pub const KEEPALIVE_PROBES: u32 = 2;
 
 /// How much of the secret's hash makes up an `instanceId`.
 const INSTANCE_ID_BYTES: usize = 16;

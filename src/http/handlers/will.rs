@@ -30,7 +30,8 @@ pub(crate) async fn will(
     if !state.accepts_wills {
         return Err(ApiError::new(ErrorCode::NotFound, "wills are turned off (server.wills)"));
     }
-    let watch = http.conn_data::<Rc<FinWatch>>().filter(|watch| watch.has_peer(request.segment_size));
+    let watch =
+        http.conn_data::<Rc<FinWatch>>().filter(|watch| watch.matches_segment_size(request.segment_size));
     let will = state.coordinator.accept_will(path.group, path.member_id, request)?;
     let Some((connection, watch)) = connection(&http).zip(watch) else {
         let message =

@@ -11,7 +11,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
-use rsc_protocol::will::{KEEPALIVE, SEGMENT_SIZE};
+use rsc_protocol::will::{KEEPALIVE, KEEPALIVE_PROBES, SEGMENT_SIZE};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -34,7 +34,7 @@ impl FinWatch {
     }
 
     /// Returns whether a socket with this segment size can be the connection's other end.
-    pub(crate) fn has_peer(&self, segment_size: u32) -> bool {
+    pub(crate) fn matches_segment_size(&self, segment_size: u32) -> bool {
         self.segment_size == segment_size
     }
 
@@ -73,10 +73,11 @@ impl WatchedSocket {
     /// Wraps a socket that was just accepted. Later, the kernel may report another segment size.
     pub(crate) fn new(socket: TcpStream) -> Self {
         let options = SockRef::from(&socket);
-        let will_sizes = [SEGMENT_SIZE, SEGMENT_SIZE - TIMESTAMP_OPTION_BYTES];
-        let will_size = options.tcp_mss().ok().filter(|size| will_sizes.contains(size));
+        // Without timestamps, the sizes on both sides of such a relay would be the same.
+        let will_size = options.tcp_mss().ok().filter(|size| *size == SEGMENT_SIZE - TIMESTAMP_OPTION_BYTES);
         // Nothing else would close the will of a host that has vanished.
-        let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE);
+        let keepalive =
+            TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE).with_retries(KEEPALIVE_PROBES);
         let watch = will_size.filter(|_| options.set_tcp_keepalive(&keepalive).is_ok()).map(FinWatch::new);
         WatchedSocket { socket, watch: watch.map(Rc::new) }
     }

@@ -43,7 +43,7 @@ pub struct ConsumerBuilder {
     stream: String,
     group: String,
     options: Options,
-    has_will: bool,
+    wants_will: bool,
     callbacks: Callbacks,
 }
 
@@ -77,7 +77,7 @@ impl Consumer {
                 command_timeout: Duration::from_secs(2),
                 suspended_because: None,
             },
-            has_will: true,
+            wants_will: true,
             callbacks: Callbacks::default(),
         }
     }
@@ -151,10 +151,11 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Leaves no will, because the handlers' work runs in another process and outlives this one.
-    #[doc(hidden)]
+    /// Registers no will, so that the shards wait for the lease after a crash (protocol: "Last will").
+    ///
+    /// Use it if the handlers' work runs in another process, which can outlive this one.
     pub fn without_will(mut self) -> Self {
-        self.has_will = false;
+        self.wants_will = false;
         self
     }
 
@@ -466,7 +467,7 @@ impl ConsumerBuilder {
         let group = GroupKey::new(self.stream.clone(), self.group.clone())?;
         self.validate()?;
         let coordinator = CoordinatorClient::new(&self.coordinator, &self.stream, Some(&self.group))?;
-        let will = self.has_will.then(|| WillConnector::new(&self.coordinator)).transpose()?;
+        let will = self.wants_will.then(|| WillConnector::new(&self.coordinator)).transpose()?;
         let Some(mut settings) = self.redis.take() else {
             return Err(StartError::invalid_setting("redis", "a Redis URL is required"));
         };

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use rsc_protocol::will::KEEPALIVE;
+use rsc_protocol::will::{KEEPALIVE, KEEPALIVE_PROBES};
 use socket2::{SockRef, Socket, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpSocket, TcpStream};
@@ -48,7 +48,8 @@ impl WillSocket {
         let options = SockRef::from(&socket);
         set_segment_size(&options).map_err(|error| io::Error::new(io::ErrorKind::Unsupported, error))?;
         // This also keeps NAT tables from forgetting the idle connection.
-        options.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE))?;
+        let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE);
+        options.set_tcp_keepalive(&keepalive.with_retries(KEEPALIVE_PROBES))?;
         options.set_tcp_nodelay(true)?;
         let guard = Arc::new(ResetGuard(Some(options.try_clone()?)));
         Ok(WillSocket { stream: socket.connect(address).await?, guard })

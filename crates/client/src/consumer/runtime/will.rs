@@ -82,7 +82,8 @@ impl WillKeeper {
         }
     }
 
-    /// Keeps `will` until it ends or the heartbeats move to another instance. This one may be hanging.
+    /// Keeps `will` until it ends or the heartbeats move to another instance, because the one that has
+    /// it may then be hanging.
     async fn hold(&mut self, will: OpenWill, instance: usize) {
         let member = &self.member;
         if std::mem::take(&mut self.has_warned) {
