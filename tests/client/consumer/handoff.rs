@@ -122,7 +122,8 @@ async fn job_outlasts_its_member_and_two_more_handoffs() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_owner_continues_from_the_result() {
     type Settle = fn(Delivery);
-    let cases: [(FailureMode, Settle, &[(u64, u64)], u64); 4] = [
+    type Deliveries = &'static [(u64, u64)];
+    let cases: [(FailureMode, Settle, Deliveries, u64); 4] = [
         (FailureMode::RetryInPlace, |job| job.fail("out of stock"), &[(0, 2), (1, 1)], 0),
         (FailureMode::RetryInPlace, |job| job.release(), &[(0, 1), (1, 1)], 0),
         (FailureMode::RetryInPlace, |job| job.fail(Permanent::new("invalid")), &[(1, 1)], 1),

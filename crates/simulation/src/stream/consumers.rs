@@ -94,7 +94,8 @@ impl StreamWorld {
             }
             Event::Poll { process } if self.is_running(process) => self.poll(process),
             Event::Processed { process, shard, id } => {
-                if !self.finish_job(process, shard, id) && self.is_running(process) {
+                let was_job = self.finish_job(process, shard, id);
+                if !was_job && self.is_running(process) {
                     self.process(process, shard, id);
                 }
             }
