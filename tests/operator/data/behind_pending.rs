@@ -70,13 +70,13 @@ async fn does_not_list_a_long_backlog_in_every_pass_and_keeps_the_order_of_its_k
         wait_until("the pass ends", async || fixture.length("orders:0") == BACKLOG + remaining).await;
     };
     let backlog = fixture.handle("orders:0", "A", 50_000);
-    let finished = fixture.handle("orders:0", "Bxz", 1);
-    run_pass(2).await;
+    let finished = fixture.handle("orders:0", "BBxz", 1);
+    run_pass(3).await;
 
-    // The sweep has passed the first message of this key, and must not leave it without the next ones.
+    // The sweep has passed the first messages of this key, and must not leave them without the next ones.
     fixture.exec("CONFIG RESETSTAT");
-    fixture.exec(&format!("XACK orders:0 billing {}", finished[0]));
-    fixture.handle("orders:0", "bbbxz", 1);
+    fixture.exec(&format!("XACK orders:0 billing {}", finished.join(" ")));
+    fixture.handle("orders:0", "bbxz", 1);
     run_pass(5).await;
     assert!(fixture.letters("orders:0").ends_with("abbbbz"));
     run_pass(1).await;
@@ -86,6 +86,13 @@ async fn does_not_list_a_long_backlog_in_every_pass_and_keeps_the_order_of_its_k
 
     fixture.exec(&format!("XACK orders:0 billing {}", backlog[25_000]));
     fixture.exec(&format!("XACK orders:0 billing {}", backlog[25_001]));
+    run_pass(0).await;
+
+    // For a key that had only one pending message, the sweep need not go back.
+    let only = fixture.handle("orders:0", "Cxz", 1);
+    run_pass(1).await;
+    fixture.exec(&format!("XACK orders:0 billing {}", only[0]));
+    fixture.handle("orders:0", "ccxz", 1);
     run_pass(0).await;
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use rsc_protocol::monitoring::EntryId;
 
-/// What has most recently become of a consumer's messages.
+/// The latest successes and crashes among a consumer's messages.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Evidence {
     /// The latest start of a call that has handled a message.
@@ -49,7 +49,8 @@ mod tests {
 
     #[test]
     fn success_counts_only_after_the_crash_and_until_another_message_crashes() {
-        let (suspect, other) = (EntryId::MIN, EntryId::MAX);
+        let suspect = EntryId::MIN;
+        let other = EntryId::MAX;
         let crashed_at = Duration::from_secs(10);
         let mut evidence = Evidence::default();
         evidence.add_success(crashed_at / 2);

@@ -23,7 +23,7 @@ pub(crate) struct RetainedCall {
     pub(super) discards_results: bool,
 }
 
-/// What to store in Redis when a [`RetainedCall`] has ended.
+/// The results to store in Redis when a [`RetainedCall`] has ended.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct CallResult {
     pub(crate) succeeded: Vec<EntryId>,

@@ -66,7 +66,7 @@ pub(crate) struct ReadPlan {
     pub(crate) only_redelivers: bool,
 }
 
-/// What the other consumers of the process must know, so that a message can run alone in it.
+/// A consumer's calls as the others in its process see them, so that a message can run alone there.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Occupancy {
     /// If calls are running, when the last of them stops counting.

@@ -63,7 +63,7 @@ const RAISE_COUNT: &str = "\
 redis.call('HSET', KEYS[2], ARGV[2], count > tonumber(ARGV[6]) and value or ARGV[4] .. ':' .. ARGV[6])
 return reply";
 
-/// What the script does as the shard's owner.
+/// The step that the script takes as the shard's owner.
 #[derive(Clone, Copy)]
 enum Action<'a> {
     /// Reads the retained keys. After this, no former owner can add any.
