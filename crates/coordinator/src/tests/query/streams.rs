@@ -33,19 +33,21 @@ fn limits_concurrent_queries() {
         for group in &groups {
             create(&coordinator, group, 1).await;
         }
+        let by_creations = store.calls("shard_views");
+        let views = || store.calls("shard_views") - by_creations;
         store.block("shard_views");
         let queries = join_all(groups.iter().map(|group| coordinator.reader().offsets(group)));
         let release = async {
-            eventually("four queries are running", || async { store.calls("shard_views") >= 4 }).await;
+            eventually("four queries are running", || async { views() >= 4 }).await;
             for _ in 0..100 {
                 tokio::task::yield_now().await;
             }
-            assert_eq!(store.calls("shard_views"), 4);
+            assert_eq!(views(), 4);
             store.unblock("shard_views");
         };
         let (responses, ()) = tokio::join!(queries, release);
         assert!(responses.iter().all(Result::is_ok));
-        assert_eq!(store.calls("shard_views"), 9);
+        assert_eq!(views(), 9);
     });
 }
 
