@@ -10,6 +10,7 @@ __all__ = [
     "Batch",
     "Call",
     "Consumer",
+    "Finalizer",
     "Message",
     "Operation",
     "Producer",
