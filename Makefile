@@ -87,38 +87,15 @@ parking: redis ## Simulate the scheduler on many more schedules, and park a mill
 	$(CARGO) test --locked --release --workspace --test client -- --ignored consumer::parking
 
 SOAK_MINUTES ?= 30
-soak: redis ## Live through an ordinary month with the production settings (SOAK_MINUTES)
+soak: redis ## Run the production setup through deploys, faults and failovers (SOAK_MINUTES)
 	SOAK_MINUTES=$(SOAK_MINUTES) scripts/python soak
 
 FUZZ ?= 3400000
 fuzz: ## Fuzz metadata and HTTP requests with libFuzzer (FUZZ inputs per test)
 	scripts/fuzz $(FUZZ)
 
-BENCH_SECONDS ?= 5
-# The published figures are those of the shipped build. `release` builds in about half the time.
-BENCH_PROFILE ?= dist
-BENCH = target/$(BENCH_PROFILE)/rsc-bench
 bench: redis ## Measure message throughput and heartbeat cost (BENCH_SECONDS, BENCH_PROFILE, BASELINE)
-	$(CARGO) build --locked --profile $(BENCH_PROFILE) -p redis-stream-coordinator -p rsc-bench
-	$(BENCH) run --seconds $(BENCH_SECONDS)
-	ulimit -n 16384 && $(BENCH) sizing
-	$(BENCH) messages
-	$(BENCH) publish
-	$(BENCH) drain $(if $(BASELINE),--baseline $(BASELINE))
-	$(BENCH) replicas
-	$(BENCH) growth
-	$(BENCH) idle
-	$(BENCH) reads
-	$(BENCH) isolation
-	$(BENCH) takeover
-	$(BENCH) added-consumers
-	$(BENCH) blocked-keys
-	$(BENCH) busy-key
-	$(BENCH) handoff
-	$(BENCH) key-search
-	scripts/install-tools bench
-	$(BENCH) sidecar
-	BENCH_PROFILE=$(BENCH_PROFILE) scripts/python bench
+	scripts/bench
 
 container-test: ## Build and test the container image; needs podman and root
 	scripts/container-test

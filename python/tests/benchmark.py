@@ -3,14 +3,13 @@
 Run it with `scripts/python bench`. Every consumer reads the same backlog in its own group, and
 parses each message's data. The clock runs from the first message to the last acknowledgement.
 A publisher waits for each message before it sends the next.
-Exits with code 1 if a contender misses its target.
+A missed target is printed for `scripts/bench`, and is not an error.
 """
 
 import argparse
 import asyncio
 import json
 import statistics
-import sys
 import time
 from collections.abc import Callable
 from functools import partial
@@ -131,20 +130,18 @@ def measure_publishers(stream: Stream, messages: int) -> dict[str, float]:
     return {BASELINE: statistics.median(plain_rates), PUBLISH: statistics.median(rates)}
 
 
-def report(title: str, rates: dict[str, float]) -> list[str]:
-    """Prints a table, and returns the contenders that missed their target."""
+def report(title: str, rates: dict[str, float]) -> None:
+    """Prints a table, and the contenders that missed their target."""
     targets = {name: target for name, _, target in CONTENDERS} | {PUBLISH: PUBLISH_TARGET}
     print(f"\n| {title} | Messages per second | Of the loop | Target |")
     print("| --- | ---: | ---: | ---: |")
-    missed = []
     for name, rate in rates.items():
         ratio = rate / rates[BASELINE]
         target = targets[name]
-        verdict = f"{target:.0%}, {'met' if ratio >= target else 'MISSED'}" if target else ""
-        print(f"| {name} | {rate:,.0f} | {ratio:.0%} | {verdict} |")
+        target_text = f"{target:.0%}" if target else ""
+        print(f"| {name} | {rate:,.0f} | {ratio:.0%} | {target_text} |")
         if target and ratio < target:
-            missed.append(name)
-    return missed
+            print(f"missed target: Python {name} | {ratio:.1%} | at least {target_text}")
 
 
 def main() -> None:
@@ -155,16 +152,13 @@ def main() -> None:
     arguments = parser.parse_args()
     parser_name = "hiredis" if redis.utils.HIREDIS_AVAILABLE else "its Python parser"
     print(f"redis-py {redis.__version__} with {parser_name}")
-    missed = []
     with Deployment(rsc=RSC, redis_server=REDIS_SERVER) as deployment:
         rates = measure_publishers(Stream(deployment, shards=SHARDS), arguments.publishes)
-        missed += report("Publisher", rates)
+        report("Publisher", rates)
         if arguments.rounds:
             stream = Stream(deployment, shards=SHARDS)
             rates = measure_consumers(stream, arguments.messages, arguments.rounds)
-            missed += report("Consumer", rates)
-    if missed:
-        sys.exit(f"error: missed the target: {', '.join(missed)}")
+            report("Consumer", rates)
 
 
 if __name__ == "__main__":

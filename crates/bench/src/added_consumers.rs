@@ -7,17 +7,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use rsc_client::Credentials;
 use rsc_client::consumer::{BoxError, Consumer};
 use rsc_client::producer::{self, Producer};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use crate::Program;
 use crate::deployment::{Deployment, Server};
 use crate::http::Connection;
 use crate::throughput::prepare;
+use crate::{Program, targets};
 
 const GROUP: &str = "bench";
 const SHARDS_BEFORE: u32 = 4;
@@ -42,7 +42,7 @@ pub(crate) fn run(program: &Program) -> Result<()> {
         "| | {SHARDS_BEFORE} shards | Resized to {SHARDS_AFTER} | Ratio |\n| --- | ---: | ---: | ---: |"
     );
     println!("| Two consumers added to two | {baseline:.0}/s | {resized:.0}/s | {ratio:.2} |");
-    ensure!(ratio >= MIN_RATIO, "the resize left the group less than {MIN_RATIO} of its rate");
+    targets::at_least("Rate of consumers added after a resize", ratio, MIN_RATIO);
     Ok(())
 }
 

@@ -14,10 +14,10 @@ use rsc_client::producer::{self, Producer};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use crate::Program;
 use crate::deployment::{Deployment, Server};
 use crate::http::Connection;
 use crate::throughput::prepare;
+use crate::{Program, targets};
 
 const GROUP: &str = "bench";
 const SHARDS_BEFORE: u32 = 12;
@@ -59,17 +59,15 @@ pub(crate) fn run(program: &Program) -> Result<()> {
     let blocked = runtime.block_on(measure(&deployment, true))?;
     println!("| Other keys | No key blocked | {BLOCKED_KEYS} keys blocked | Ratio |");
     println!("| --- | ---: | ---: | ---: |");
-    let mut lowest_ratio = f64::MAX;
     for (name, baseline, blocked) in [
         ("Before the resize", baseline.before_resize, blocked.before_resize),
         ("After the resize", baseline.after_resize, blocked.after_resize),
     ] {
         let ratio = blocked / baseline;
         println!("| {name} | {baseline:.0}/s | {blocked:.0}/s | {ratio:.2} |");
-        lowest_ratio = lowest_ratio.min(ratio);
+        targets::at_least(&format!("Rate beside blocked keys: {name}"), ratio, MIN_RATIO);
     }
     println!("| Wait at the resize | {:.1?} | {:.1?} | |", baseline.resumed_after, blocked.resumed_after);
-    ensure!(lowest_ratio >= MIN_RATIO, "the other keys kept less than {MIN_RATIO} of their rate");
     Ok(())
 }
 

@@ -13,11 +13,11 @@ use rsc_client::producer::{self, Producer};
 use serde_json::{Value, json};
 use tokio::time::{interval, sleep};
 
-use crate::Program;
 use crate::deployment::{Deployment, Server};
 use crate::http::Connection;
 use crate::messages::percentile;
 use crate::throughput::prepare;
+use crate::{Program, targets};
 
 const GROUP: &str = "bench";
 const SHARDS: u32 = 4;
@@ -82,18 +82,15 @@ pub(crate) fn run(program: &Program) -> Result<()> {
             "| {} | {:.1?} | {:.1?} | {:.0}/s | {:.0}/s |",
             backlog.keys, both.tail_latency, both.longest_wait, busy.busy_rate, both.busy_rate
         );
-        ensure!(both.longest_wait <= WARM_UP, "another key waited for more than {WARM_UP:?}");
-        ensure!(
-            both.tail_latency <= others.tail_latency + MAX_ADDED_LATENCY,
-            "the busy keys added more than {MAX_ADDED_LATENCY:?} to the others' latency"
-        );
+        let beside = format!("beside {} busy keys", backlog.keys);
+        targets::within(&format!("Longest wait {beside}"), both.longest_wait, WARM_UP);
+        let max_latency = others.tail_latency + MAX_ADDED_LATENCY;
+        targets::within(&format!("99th percentile {beside}"), both.tail_latency, max_latency);
         // If the busy keys can use every handler, they have to leave the others their messages' worth.
         let others_rate =
             if backlog.keys < CONCURRENCY as usize { 0.0 } else { 1.0 / INTERVAL.as_secs_f64() };
-        ensure!(
-            both.busy_rate >= (busy.busy_rate - others_rate) * MIN_RATIO,
-            "the busy keys kept less than {MIN_RATIO} of their rate"
-        );
+        let ratio = both.busy_rate / (busy.busy_rate - others_rate);
+        targets::at_least(&format!("Rate of {} busy keys", backlog.keys), ratio, MIN_RATIO);
     }
     Ok(())
 }

@@ -13,10 +13,10 @@ use rsc_client::producer::{self, Producer};
 use serde_json::{Value, json};
 use tokio::time::{interval, sleep};
 
-use crate::Program;
 use crate::deployment::{Deployment, Server};
 use crate::http::Connection;
 use crate::throughput::prepare;
+use crate::{Program, targets};
 
 const GROUP: &str = "bench";
 const SHARDS: u32 = 12;
@@ -56,18 +56,20 @@ pub(crate) fn run(program: &Program) -> Result<()> {
     let deployment = Deployment::start(Server::Coordinators(&program.rsc, 1))?;
     let runtime = tokio::runtime::Runtime::new()?;
     println!("| `handoff_wait` | Longest wait of the other keys | Target |\n| --- | ---: | ---: |");
-    let mut missed = Vec::new();
     for case in &CASES {
         let longest_wait = runtime.block_on(measure(&deployment, case))?;
         let target = case.target.map(|target| format!("{} s", target.as_secs_f64())).unwrap_or_default();
         println!("| {} | {:.2} s | {target} |", case.name, longest_wait.as_secs_f64());
-        if case.target.is_some_and(|target| longest_wait >= target) {
-            missed.push(case.name);
+        if let Some(target) = case.target {
+            targets::within(
+                &format!("Longest wait with a `handoff_wait` of {}", case.name),
+                longest_wait,
+                target,
+            );
         }
         let has_waited_for_a_job = longest_wait > (JOB_TIME - JOIN_AFTER) / 2;
         ensure!(case.handoff_wait.is_some() || has_waited_for_a_job, "no shard with a job has moved");
     }
-    ensure!(missed.is_empty(), "other keys waited too long with a handoff_wait of {missed:?}");
     Ok(())
 }
 

@@ -7,11 +7,11 @@ use anyhow::{Context, Result, ensure};
 use rsc_protocol::lag::{GroupLag, LagList};
 use rsc_protocol::problems::Problem;
 
-use crate::Program;
 use crate::deployment::{Deployment, Server};
 use crate::http::Connection;
 use crate::process::{cpu, memory};
 use crate::throughput::prepare;
+use crate::{Program, targets};
 
 /// The time in which every idle stream is checked once.
 const MEASUREMENT_PERIOD: Duration = Duration::from_secs(20);
@@ -58,8 +58,8 @@ pub(crate) fn run(program: &Program, groups: usize) -> Result<()> {
     println!("| memory per group | {each:.1} KB |");
     println!("| Redis commands per second | {commands:.0} |");
     println!("| time until a stall is reported | {:.0} s |", delay.as_secs_f64());
-    ensure!(commands <= MAX_COMMANDS_PER_SECOND, "more than {MAX_COMMANDS_PER_SECOND} commands per second");
-    ensure!(delay <= MAX_STALL_DELAY, "a stall was not reported within {MAX_STALL_DELAY:?}");
+    targets::at_most("Redis commands for idle groups", commands, MAX_COMMANDS_PER_SECOND, "per second");
+    targets::within("Report of a stall among idle groups", delay, MAX_STALL_DELAY);
     Ok(())
 }
 

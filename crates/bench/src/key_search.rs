@@ -14,10 +14,10 @@ use rsc_protocol::keys::shard_key;
 use rsc_protocol::search::SearchResponse;
 use serde_json::{Value, json};
 
-use crate::Program;
 use crate::deployment::{Deployment, Server};
 use crate::http::Connection;
 use crate::throughput::prepare;
+use crate::{Program, targets};
 
 const STREAM: &str = "orders";
 const SHARDS_BEFORE: u32 = 3;
@@ -57,10 +57,7 @@ pub(crate) fn run(program: &Program, messages: u64) -> Result<()> {
     println!("| `XRANGE` | {plain:.0?} |");
     println!("| `rsc tail --key --group` | {search:.0?} |");
     println!("| Ratio (limit: {MAX_RATIO}) | {ratio:.2} |");
-    ensure!(
-        ratio <= MAX_RATIO,
-        "the search took {ratio:.2} times as long as XRANGE; the limit is {MAX_RATIO}"
-    );
+    targets::at_most("Key search", ratio, MAX_RATIO, "times `XRANGE`");
     Ok(())
 }
 

@@ -19,6 +19,7 @@ mod reads;
 mod sidecar;
 mod sizing;
 mod takeover;
+mod targets;
 mod throughput;
 
 use std::path::PathBuf;

@@ -7,13 +7,13 @@ use anyhow::{Context, Result, anyhow, ensure};
 use serde_json::{Value, json};
 use tokio::runtime::{Builder, Runtime};
 
-use crate::Program;
 use crate::deployment::{Deployment, Server};
 use crate::http::Connection;
 use crate::load::{self, LoadConnection, Pace};
 use crate::member::Member;
 use crate::process::peak_memory;
 use crate::throughput::prepare;
+use crate::{Program, targets};
 
 const MAX_DELAY: Duration = Duration::from_millis(100);
 const MAX_MEMORY_MIB: u64 = 256;
@@ -126,8 +126,8 @@ pub(crate) fn run(program: &Program, groups: usize) -> Result<()> {
         runtime.block_on(report_routing(target, &deployment, members))?;
     }
     ensure!(reads[0].0 < SCRAPE_TIMEOUT, "a scrape timed out and had no group series");
-    ensure!(delay <= MAX_DELAY, "a heartbeat took {delay:.1?}; the limit is {MAX_DELAY:?}");
-    ensure!(memory < MAX_MEMORY_MIB, "the coordinator used {memory} MiB; the limit is {MAX_MEMORY_MIB} MiB");
+    targets::within("Slowest heartbeat beside monitoring", delay, MAX_DELAY);
+    targets::at_most("Memory beside monitoring", memory as f64, MAX_MEMORY_MIB as f64, "MiB");
     Ok(())
 }
 

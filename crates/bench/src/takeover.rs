@@ -16,8 +16,8 @@ use rsc_protocol::monitoring::EntryId;
 use rsc_testkit::{ChildGuard, wait_until_blocking};
 use serde::Deserialize;
 
-use crate::Program;
 use crate::deployment::{Deployment, Server};
+use crate::{Program, targets};
 
 const SHARDS: usize = 4;
 const KILLS: usize = 5;
@@ -45,17 +45,14 @@ struct Event {
 pub(crate) fn run(program: &Program) -> Result<()> {
     let rsc = &program.rsc;
     let plain = |count| Deployment::start(Server::Coordinators(rsc, count));
-    let mut too_slow = Vec::new();
     println!(
         "| Coordinators | Longest wait after kill -9, median of {KILLS} | Worst |\n| --- | ---: | ---: |"
     );
-    let mut check = |name: &'static str, deployment: Deployment, addresses, limit| {
+    let check = |name: &str, deployment: Deployment, addresses, limit| {
         let waits = measure(rsc, &deployment, addresses)?;
         let worst = waits[KILLS - 1];
         println!("| {name} | {} ms | {} ms |", waits[KILLS / 2].as_millis(), worst.as_millis());
-        if worst >= limit {
-            too_slow.push(name);
-        }
+        targets::within(&format!("Takeover, by coordinators: {name}"), worst, limit);
         anyhow::Ok(())
     };
     check("One", plain(1)?, Addresses::All, LIMIT_WITH_ONE)?;
@@ -67,7 +64,6 @@ pub(crate) fn run(program: &Program) -> Result<()> {
         Addresses::OneEach,
         LIMIT_WITH_TWO,
     )?;
-    ensure!(too_slow.is_empty(), "messages waited too long with these coordinators: {too_slow:?}");
     Ok(())
 }
 

@@ -19,10 +19,10 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use self::attacks::Target;
-use crate::Program;
 use crate::deployment::Deployment;
 use crate::http::Connection;
 use crate::process::peak_memory;
+use crate::{Program, targets};
 
 /// The memory limit in the Kubernetes manifests.
 const MAX_MEMORY_MIB: u64 = 512;
@@ -106,7 +106,7 @@ async fn measure(deployment: &Deployment, duration: Duration) -> Result<()> {
     println!("| shards lost by the healthy group | {lost} |");
     println!("| peak resident memory | {peak_mib} MiB |");
     ensure!(lost == 0 && is_balanced(), "the healthy group lost a lease");
-    ensure!(peak_mib < MAX_MEMORY_MIB, "the coordinator's memory reached {MAX_MEMORY_MIB} MiB");
+    targets::at_most("Memory under abuse", peak_mib as f64, MAX_MEMORY_MIB as f64, "MiB");
     ensure!(has_drained, "a consumer did not drain its backlog from a full Redis");
     Ok(())
 }

@@ -15,8 +15,8 @@ use rsc_protocol::keys::shard_key;
 use rsc_testkit::RedisServer;
 
 use super::{KEYS, PUBLISH_BATCH, ROUNDS, Target, connect, percentile};
-use crate::Program;
 use crate::deployment::{Deployment, Server};
+use crate::{Program, targets};
 
 /// A JSON string of 100 bytes, as `rsc produce --count` generates it.
 const VALUE: [u8; 100] = {
@@ -27,6 +27,8 @@ const VALUE: [u8; 100] = {
 };
 /// As long as a time in Unix microseconds.
 const SENT_AT: &str = "1800000000000000";
+/// The lowest acceptable rate, as a part of the rate of pipelined `XADD`.
+const MIN_RATIO: f64 = 0.35;
 
 #[derive(Clone, Copy, PartialEq)]
 enum Publisher {
@@ -94,6 +96,7 @@ async fn measure(rsc: &Path, server: &RedisServer, target: &Target, messages: u6
         let (shards, rate) = (target.layout.shard_count, percentile(rates, 50));
         let per_call = messages.checked_div(script_calls).map(|count| count.to_string()).unwrap_or_default();
         println!("| {shards} | {name} | {rate} | {}% | {per_call} |", rate * 100 / baseline);
+        targets::at_least(&format!("{name}, {shards} shards"), rate as f64 / baseline as f64, MIN_RATIO);
     }
     Ok(())
 }

@@ -13,8 +13,8 @@ use rsc_testkit::{ChildGuard, RedisServer};
 
 use super::publishing::publish_batches;
 use super::{GROUP, KEYS, Recorder, TIMEOUT, Target, connect, percentile};
-use crate::Program;
 use crate::deployment::{Deployment, Server};
+use crate::{Program, targets};
 
 const STREAM: &str = "drain";
 const SHARDS: u32 = 12;
@@ -27,6 +27,8 @@ const SLOW_HANDLER: Duration = Duration::from_millis(20);
 const SLOW_CONCURRENCY: u32 = 16;
 /// Enough for the few keys to become busy early in the run.
 const SLOW_MESSAGES: u64 = 8_000;
+/// The lowest acceptable rate with an empty handler, as a part of the plain loop's.
+const MIN_RATIO: f64 = 0.7;
 
 /// A backlog and the handler that drains it.
 #[derive(Clone, Copy)]
@@ -90,6 +92,10 @@ impl Drain<'_> {
             }
         }
         let rate = percentile(rates, 50);
+        if case.handler_time.is_zero() {
+            let ratio = rate as f64 / percentile(plain_rates.clone(), 50) as f64;
+            targets::at_least(&format!("`rsc consume` on a backlog of {} keys", case.keys), ratio, MIN_RATIO);
+        }
         let compare = |other_rates: Vec<u64>| match percentile(other_rates, 50) {
             0 => String::new(),
             other => format!("{}% of {other}", rate * 100 / other),

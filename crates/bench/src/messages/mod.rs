@@ -25,10 +25,10 @@ use rsc_protocol::routing::ProducerRouting;
 use rsc_testkit::{RedisCluster, RedisServer};
 use tokio::task::JoinSet;
 
-use crate::Program;
 use crate::deployment::{Deployment, Server};
 use crate::http::Connection;
 use crate::throughput::prepare;
+use crate::{Program, targets};
 
 const GROUP: &str = "bench";
 /// The consumer's default read size.
@@ -40,6 +40,8 @@ const ROUNDS: usize = 3;
 /// Latency is measured over this many messages, published at 500 per second.
 const LATENCY_SAMPLES: u64 = 2_000;
 const LATENCY_INTERVAL: Duration = Duration::from_millis(2);
+/// The longest acceptable median latency, as a multiple of the plain loop's.
+const MAX_LATENCY_RATIO: f64 = 3.0;
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 type Entries = Vec<(String, Vec<(Vec<u8>, Vec<u8>)>)>;
@@ -156,6 +158,8 @@ impl Target {
         }
         let ratio = percentile(client, 50) as f64 / percentile(plain, 50).max(1) as f64;
         cells.push(format!("{ratio:.1}"));
+        let scenario = format!("Median latency of {}", self.stream);
+        targets::at_most(&scenario, ratio, MAX_LATENCY_RATIO, "times the loop");
         Ok(cells.join(" | "))
     }
 

@@ -15,12 +15,15 @@ use rsc_protocol::keys::{fence_key, shard_key};
 use rsc_protocol::ordering::{PUBLISH_LUA, ShardLayout};
 
 use super::{KEYS, PUBLISH_BATCH, ROUNDS, Target, connect, percentile};
+use crate::targets;
 
 pub(super) const HEADER: &str = "| Redis | Shards | Calls | Client/s | Script/s | Of the script | XADD/s | Of XADD |\n\
                                  | --- | ---: | --- | ---: | ---: | ---: | ---: | ---: |";
 const VALUE: [u8; 100] = [b'x'; 100];
 /// A lone publisher is much slower, so it sends this fraction of the messages.
 const SEQUENTIAL_DIVISOR: u64 = 20;
+/// The lowest acceptable rate, as a part of the rate of the loop that calls the script.
+const MIN_RATIO: f64 = 0.6;
 
 /// How the application calls the producer.
 #[derive(Clone, Copy)]
@@ -70,6 +73,7 @@ pub(super) async fn measure(target: &Target, messages: u64) -> Result<Vec<String
         }
         let [client, script, xadd] = rates.map(|rates| percentile(rates, 50));
         let [of_script, of_xadd] = [script, xadd].map(|rate| client * 100 / rate.max(1));
+        targets::at_least(&format!("{name} to {}", target.stream), client as f64 / script as f64, MIN_RATIO);
         rows.push(format!("{name} | {client} | {script} | {of_script}% | {xadd} | {of_xadd}%"));
     }
     Ok(rows)

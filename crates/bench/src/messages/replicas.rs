@@ -2,20 +2,20 @@
 
 use std::time::Instant;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use rsc_client::{ConnectionSettings, RedisMode};
 use rsc_protocol::keys::shard_key;
 use rsc_testkit::{RedisSentinel, RedisServer, SentinelSettings};
 
 use super::{ROUNDS, Target, percentile};
-use crate::Program;
 use crate::deployment::{Deployment, Server};
+use crate::{Program, targets};
 
 const SHARDS: u32 = 12;
-/// The lowest acceptable rate with `wait-replicas = 1`, in percent of the rate with 0.
-const TARGET_PERCENT: u64 = 60;
+/// The lowest acceptable rate with `wait-replicas = 1`, as a part of the rate with 0.
+const MIN_RATIO: f64 = 0.6;
 /// The same for publishing with Sentinel, which waits for every in-sync replica.
-const SENTINEL_PUBLISH_TARGET_PERCENT: u64 = 80;
+const MIN_SENTINEL_PUBLISH_RATIO: f64 = 0.8;
 
 /// The servers that carry the messages.
 struct Servers<'a> {
@@ -23,7 +23,7 @@ struct Servers<'a> {
     master: &'a RedisServer,
     replicas: usize,
     settings: ConnectionSettings,
-    publish_target_percent: u64,
+    min_publish_ratio: f64,
 }
 
 /// One setting of `redis.wait-replicas`, and its rates in messages per second.
@@ -37,13 +37,11 @@ struct Variant {
 pub(crate) fn run(program: &Program, messages: u64) -> Result<()> {
     println!("| Redis | Operation | Per second with 0 | With 1 | Ratio | Target |");
     println!("| --- | --- | ---: | ---: | ---: | ---: |");
-    let single_meets_targets = compare_on_single(program, messages)?;
-    let sentinel_meets_targets = compare_on_sentinel(program, messages)?;
-    ensure!(single_meets_targets && sentinel_meets_targets, "a ratio is below its target");
-    Ok(())
+    compare_on_single(program, messages)?;
+    compare_on_sentinel(program, messages)
 }
 
-fn compare_on_single(program: &Program, messages: u64) -> Result<bool> {
+fn compare_on_single(program: &Program, messages: u64) -> Result<()> {
     let master = RedisServer::start();
     let _replica = master.start_replica();
     let servers = Servers {
@@ -51,12 +49,12 @@ fn compare_on_single(program: &Program, messages: u64) -> Result<bool> {
         master: &master,
         replicas: 1,
         settings: ConnectionSettings::new(master.url()),
-        publish_target_percent: TARGET_PERCENT,
+        min_publish_ratio: MIN_RATIO,
     };
     compare(program, &servers, messages)
 }
 
-fn compare_on_sentinel(program: &Program, messages: u64) -> Result<bool> {
+fn compare_on_sentinel(program: &Program, messages: u64) -> Result<()> {
     // The load must not cause a failover.
     let options = SentinelSettings { replicas: 2, down_after_ms: 60_000, password: None };
     let replicas = options.replicas;
@@ -67,13 +65,13 @@ fn compare_on_sentinel(program: &Program, messages: u64) -> Result<bool> {
         master: redis.server(redis.master()),
         replicas,
         settings: ConnectionSettings { mode, urls: redis.sentinel_urls(), ..ConnectionSettings::new("") },
-        publish_target_percent: SENTINEL_PUBLISH_TARGET_PERCENT,
+        min_publish_ratio: MIN_SENTINEL_PUBLISH_RATIO,
     };
     compare(program, &servers, messages)
 }
 
-/// Prints the rows of `servers`, and returns whether they meet their targets.
-fn compare(program: &Program, servers: &Servers<'_>, messages: u64) -> Result<bool> {
+/// Prints the rows of `servers`.
+fn compare(program: &Program, servers: &Servers<'_>, messages: u64) -> Result<()> {
     tokio::runtime::Runtime::new()?.block_on(async {
         let mut plain = Variant::start(program, servers, 0).await?;
         let mut waiting = Variant::start(program, servers, 1).await?;
@@ -81,19 +79,18 @@ fn compare(program: &Program, servers: &Servers<'_>, messages: u64) -> Result<bo
             plain.measure(servers, messages).await?;
             waiting.measure(servers, messages).await?;
         }
-        let mut meets_targets = true;
         for (operation, plain_rates, waiting_rates, target) in [
-            ("Publish", plain.publish_rates, waiting.publish_rates, servers.publish_target_percent),
-            ("Consume", plain.consume_rates, waiting.consume_rates, TARGET_PERCENT),
+            ("Publish", plain.publish_rates, waiting.publish_rates, servers.min_publish_ratio),
+            ("Consume", plain.consume_rates, waiting.consume_rates, MIN_RATIO),
         ] {
             let plain_rate = percentile(plain_rates, 50).max(1);
             let waiting_rate = percentile(waiting_rates, 50);
-            let percent = waiting_rate * 100 / plain_rate;
+            let ratio = waiting_rate as f64 / plain_rate as f64;
             let name = servers.name;
-            println!("| {name} | {operation} | {plain_rate} | {waiting_rate} | {percent}% | {target}% |");
-            meets_targets &= percent >= target;
+            println!("| {name} | {operation} | {plain_rate} | {waiting_rate} | {ratio:.2} | {target} |");
+            targets::at_least(&format!("{operation} with `wait-replicas`: {name}"), ratio, target);
         }
-        Ok(meets_targets)
+        Ok(())
     })
 }
 
