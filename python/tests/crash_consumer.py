@@ -57,20 +57,23 @@ def log_message(event: str, message: rsc.Message) -> None:
         log(event, message.shard, message.fencing_token, **fields)
 
 
-def begin(message: rsc.Message) -> float:
-    """Fails if the message's fields say so, and otherwise returns the seconds that it takes."""
+def is_in_outage(message: rsc.Message) -> bool:
+    return "outageFile" in message.fields and os.path.exists(message.fields["outageFile"])
+
+
+def begin(message: rsc.Message, will_fail: bool) -> float:
+    """Rejects an invalid message, and otherwise returns the seconds that the call takes."""
     log_message("delivered", message)
-    fields = message.fields
-    if "invalid" in fields:
+    if "invalid" in message.fields:
         log_message("failed", message)
         raise rsc.Permanent("the order is invalid")
-    if "outageFile" in fields and os.path.exists(fields["outageFile"]):
+    return int(message.fields.get("failAfterMs" if will_fail else "workMs", b"0")) / 1000
+
+
+def finish(message: rsc.Message, will_fail: bool) -> None:
+    if will_fail:
         log_message("failed", message)
-        raise ConnectionError("the database is down")
-    return int(fields.get("workMs", b"0")) / 1000
-
-
-def finish(message: rsc.Message) -> None:
+        raise ConnectionError("a dependency is down")
     if next(attempts) % arguments.fail_every == 0 and message.delivery_count == 1:
         log_message("failed", message)
         raise RuntimeError("--fail-every")
@@ -78,13 +81,15 @@ def finish(message: rsc.Message) -> None:
 
 
 def handle(message: rsc.Message) -> None:
-    time.sleep(begin(message))
-    finish(message)
+    will_fail = is_in_outage(message)
+    time.sleep(begin(message, will_fail))
+    finish(message, will_fail)
 
 
 async def handle_async(message: rsc.Message) -> None:
-    await asyncio.sleep(begin(message))
-    finish(message)
+    will_fail = is_in_outage(message)
+    await asyncio.sleep(begin(message, will_fail))
+    finish(message, will_fail)
 
 
 options: dict[str, Any] = {

@@ -13,6 +13,7 @@ use std::process::Command;
 use rsc_client::consumer::{Consumer, ConsumerBuilder};
 use rsc_client::producer::Producer;
 use rsc_client::{ConnectionSettings, Credentials, RedisMode, TlsSettings};
+use rsc_protocol::keys::shard_key;
 use rsc_testkit::{RedisServer, free_port, rsc_path, wait_until};
 
 use self::guide::replace_line;
@@ -249,6 +250,18 @@ impl Production {
     pub(crate) fn master(&self) -> Option<(usize, Variables)> {
         let mut servers = (0..self.redis.len()).map(|index| (index, self.info(index)));
         servers.find(|(_, info)| info.get("role").is_some_and(|role| role == "master") && replicas(info) > 0)
+    }
+
+    /// Returns the IDs that are pending for a member in one shard.
+    pub(crate) fn pending_of(&self, member_id: &str, shard: u32) -> Vec<String> {
+        let port = self.redis_ports[self.master().unwrap().0];
+        let command = ["XPENDING", &shard_key(STREAM, shard), GROUP, "-", "+", "1000000"];
+        let reply = self.redis_cli(port, "admin", &self.admin_password(), &command);
+        // Each message has four lines: its ID, its consumer, its idle time and its deliveries.
+        let lines: Vec<&str> = reply.lines().collect();
+        let consumer_prefix = format!("{member_id}:");
+        let own = lines.chunks_exact(4).filter(|message| message[1].starts_with(&consumer_prefix));
+        own.map(|message| message[0].to_owned()).collect()
     }
 
     pub(crate) fn has_both_replicas(&self) -> bool {

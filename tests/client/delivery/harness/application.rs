@@ -31,7 +31,7 @@ impl Application {
     }
 
     /// Sends SIGKILL.
-    pub(super) fn kill(&mut self) {
+    pub(crate) fn kill(&mut self) {
         self.process = None;
     }
 

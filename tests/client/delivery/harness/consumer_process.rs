@@ -17,7 +17,6 @@ use super::application::Application;
 use super::consumers::now_us;
 use super::history::{self, Id, ParsedLog, ProcessExit, ProcessHistory, Session};
 use super::process::{handles_sigterm, peak_rss_kb};
-use super::shards::Shards;
 
 /// Identifies the warning for acknowledgements that were skipped or late.
 const UNACKNOWLEDGED_WARNING: &str = "handled messages not acknowledged";
@@ -74,12 +73,15 @@ impl ConsumerProcess {
         assert!(ended.is_none(), "{} ended with {ended:?}\n{}", self.name, self.read_stderr());
     }
 
-    /// Sends SIGKILL, and looks up in `shards` what the process has left pending.
-    pub(super) async fn kill(mut self, shards: &Shards) -> ProcessHistory {
+    /// Sends SIGKILL, and asks `pending_of` which messages the member has left pending.
+    pub(crate) async fn kill(
+        mut self,
+        pending_of: impl AsyncFnOnce(&str) -> HashSet<(u32, Id)>,
+    ) -> ProcessHistory {
         let peak_rss_kb = peak_rss_kb(self.pid());
         // Look first, because after the kill a successor claims the messages within milliseconds.
         self.signal(Signal::STOP);
-        let in_flight = shards.pending_of(&self.name).await;
+        let in_flight = pending_of(&self.name).await;
         let at_us = now_us();
         self.child.kill().unwrap();
         self.child.wait().unwrap();

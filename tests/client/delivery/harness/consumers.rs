@@ -168,7 +168,8 @@ impl Consumers {
 
     /// Sends SIGKILL and returns the member ID.
     pub(crate) async fn kill(&mut self, index: usize) -> String {
-        let history = self.running.remove(index).kill(&self.shards).await;
+        let pending_of = async |member_id: &str| self.shards.pending_of(member_id).await;
+        let history = self.running.remove(index).kill(pending_of).await;
         self.record_exit(history)
     }
 

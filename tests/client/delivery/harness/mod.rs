@@ -33,7 +33,7 @@ pub(crate) use check::{Findings, MAX_SHOWN, check};
 pub(crate) use consumer_process::{ConsumerProcess, python_consumer};
 pub(crate) use consumers::{Consumers, count, now_us};
 pub(crate) use coordinators::{Counters, find_bug};
-pub(crate) use history::{HandlerCall, Outcome, ProcessExit, ProcessHistory};
+pub(crate) use history::{HandlerCall, Outcome, ProcessExit, ProcessHistory, id};
 pub(crate) use process::{descriptors, rss_kb};
 pub(crate) use publisher::{Load, Published, Status};
 pub(crate) use report::{Report, unfinished_report};

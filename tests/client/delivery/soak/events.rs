@@ -1,27 +1,33 @@
-//! The events of an ordinary month, and the alerts that each justifies.
+//! The events of the soak test, and the alerts that each justifies.
 
-use std::fs;
 use std::ops::Range;
 use std::time::Duration;
 
-use super::Month;
-use super::prometheus::FIRING;
-use super::traffic::Order;
+use rsc_testkit::wait_for;
+
+use super::Soak;
+use super::traffic::{Dependency, Order};
 use super::workers::KINDS;
 use crate::delivery::harness::now_us;
 use crate::production::STREAM;
 
-/// The only alert that lasts, because a dead letter waits for a person.
 pub(super) const DEAD_LETTER_ALERT: &str = "RscGroupNeedsAttention DEAD_LETTERS";
-const NOT_FLOWING_ALERT: &str = "RscMessagesNotFlowing";
+pub(super) const NOT_FLOWING_ALERT: &str = "RscMessagesNotFlowing";
+/// A dead letter waits for a person, and so does the message that fails throughout the run.
+pub(super) const LASTING_ALERTS: [&str; 3] = [DEAD_LETTER_ALERT, NOT_FLOWING_ALERT, "MESSAGE_STUCK"];
 
 /// Long enough to page if it were taken for a stall, and well within `handler_timeout`.
 const LONG_JOB: Duration = Duration::from_secs(110);
 /// Longer than a lease.
 const RETAINED_JOB: Duration = Duration::from_secs(20);
-/// The shard of a stopping worker must continue within this time: the guide's `handoff_wait`, and the
-/// wait for the next message.
-const MAX_HANDOFF_US: u64 = 3_000_000;
+const BUSY_KEYS: usize = 50;
+/// The keys whose calls time out, and for how long they do.
+const TIMING_OUT_KEYS: usize = 40;
+const UPSTREAM_OUTAGE: Duration = Duration::from_secs(45);
+/// Longer than the stall timeout, and than the longest delay of a retry.
+const DATABASE_OUTAGE: Duration = Duration::from_secs(60);
+/// The time between two crashes.
+const CRASH_INTERVAL: Duration = Duration::from_secs(4);
 /// How long a killed Redis server stays away after it has been replaced.
 const REPAIR_TIME: Duration = Duration::from_secs(15);
 
@@ -35,61 +41,94 @@ pub(super) enum Event {
     LongJobs,
     /// A worker of each kind is stopped during a long job.
     DeployDuringJobs,
-    /// One key gets half a minute of work at once.
-    BusyKey,
+    /// Many keys get half a minute of work each.
+    BusyKeys,
+    /// Beside those busy keys, the application of a worker of each kind is killed.
+    Crashes,
+    /// The calls of many keys time out.
+    Timeouts,
     /// Workers are added under a backlog, and removed afterwards.
     ScaleOut,
     /// Shards and workers are added under a backlog, and the shards are removed under another one.
     Resize,
+    /// A sentinel gets a plain `SENTINEL FAILOVER`.
+    PlannedFailover,
     /// The Redis master is killed, and returns later.
     Failover,
-    /// Every handler fails, until that has paged.
+    /// Every handler fails.
     DatabaseOutage,
 }
 
-/// The events that may page come last, because a page silences other alerts for five minutes.
-pub(super) const ROUND: [Event; 9] = [
+/// The failovers come last, because an outage of Redis silences other alerts for five minutes.
+pub(super) const ROUND: [Event; 12] = [
     Event::Deploy,
     Event::BadMessage,
     Event::LongJobs,
     Event::DeployDuringJobs,
-    Event::BusyKey,
+    Event::BusyKeys,
+    Event::Crashes,
+    Event::Timeouts,
+    Event::DatabaseOutage,
     Event::ScaleOut,
     Event::Resize,
+    Event::PlannedFailover,
     Event::Failover,
-    Event::DatabaseOutage,
 ];
 
 impl Event {
-    /// Returns the alerts and the errors of groups that are true during the event.
-    pub(super) fn justifies(self) -> &'static [&'static str] {
+    /// Returns the name in the report and its chart.
+    pub(super) fn name(self) -> String {
         match self {
-            Event::Deploy
-            | Event::BadMessage
-            | Event::LongJobs
-            | Event::DeployDuringJobs
-            | Event::BusyKey
-            | Event::ScaleOut
-            | Event::Resize => &[],
-            Event::Failover => &["RscRedisUnreachable"],
-            Event::DatabaseOutage => &[NOT_FLOWING_ALERT, "STALLED", "MESSAGE_STUCK"],
+            Event::Deploy => "Deploy".to_owned(),
+            Event::BadMessage => "Dead letter".to_owned(),
+            Event::LongJobs => format!("Jobs of {} s", LONG_JOB.as_secs()),
+            Event::DeployDuringJobs => "Deploy during jobs".to_owned(),
+            Event::BusyKeys => format!("{BUSY_KEYS} busy keys"),
+            Event::Crashes => "kill -9 of consumers".to_owned(),
+            Event::Timeouts => format!("{TIMING_OUT_KEYS} keys time out"),
+            Event::DatabaseOutage => "Database outage".to_owned(),
+            Event::ScaleOut => "Consumers added".to_owned(),
+            Event::Resize => "Two resizes".to_owned(),
+            Event::PlannedFailover => "Planned failover".to_owned(),
+            Event::Failover => "Redis master killed".to_owned(),
         }
+    }
+
+    pub(super) fn is_failover(self) -> bool {
+        matches!(self, Event::PlannedFailover | Event::Failover)
+    }
+
+    /// Returns whether an alert or an error of the group is true during the event. The
+    /// [`LASTING_ALERTS`] always are.
+    pub(super) fn justifies(self, alert: &str) -> bool {
+        self.is_failover() && alert == "RscRedisUnreachable"
     }
 }
 
-impl Month {
+impl Soak {
     pub(super) async fn cause(&mut self, event: Event) {
         match event {
             Event::Deploy => self.deploy().await,
             Event::BadMessage => self.bad_message().await,
             Event::LongJobs => self.long_jobs().await,
             Event::DeployDuringJobs => self.deploy_during_jobs().await,
-            Event::BusyKey => self.busy_key().await,
+            Event::BusyKeys => self.publish_busy_keys().await,
+            Event::Crashes => self.crashes().await,
+            Event::Timeouts => self.timeouts().await,
             Event::ScaleOut => self.scale_out().await,
             Event::Resize => self.resize().await,
+            Event::PlannedFailover => self.planned_failover().await,
             Event::Failover => self.failover().await,
             Event::DatabaseOutage => self.database_outage().await,
         }
+    }
+
+    /// Publishes a message that fails until the end of the run, and two more with its key.
+    pub(super) async fn start_failing_message(&mut self) {
+        self.begin_outage(Dependency::Code);
+        let follower = Order::new("failing");
+        let failing = Order { dependency: Dependency::Code, ..follower.clone() };
+        self.blocked_messages = self.traffic.publish(&[failing, follower.clone(), follower]).await;
     }
 
     /// The first deploy replaces every process. Only a long-lived one shows a leak, so later deploys
@@ -99,13 +138,13 @@ impl Month {
         for index in spared..self.production.coordinators.len() {
             self.production.coordinators[index].stop().await;
             self.production.coordinators[index].start_again();
-            self.until("the coordinator is ready", async |month| month.production.is_ready(index)).await;
+            self.until("the coordinator is ready", async |soak| soak.production.is_ready(index)).await;
         }
         for kind in KINDS {
             self.start_worker(kind);
             let newest = self.workers.running.len() - 1;
-            self.until("the new worker works", async |month| {
-                month.workers.running[newest].has_handled(|_| true)
+            self.until("the new worker works", async |soak| {
+                soak.workers.running[newest].has_handled(|_| true)
             })
             .await;
             self.workers.stop(if self.has_survivors() { newest } else { 0 }).await;
@@ -138,45 +177,74 @@ impl Month {
             let shard = self.workers.running[newest].shards()[0];
             let job = Order { work: RETAINED_JOB, ..Order::new(&keys[&shard]) };
             let sequence = self.traffic.publish(&[job]).await.start;
-            self.until("the job runs", async |month| month.workers.running[newest].has_started(sequence))
-                .await;
-
-            let signalled_us = now_us();
+            self.until("the job runs", async |soak| soak.workers.running[newest].has_started(sequence)).await;
             self.workers.stop(newest).await;
-            if !self.workers.has_worked_on(shard, &(signalled_us..signalled_us + MAX_HANDOFF_US)) {
-                self.violations.push(format!("other keys have waited for the job of a {kind:?} worker"));
+        }
+    }
+
+    async fn publish_busy_keys(&self) {
+        let order = |key| Order { work: Duration::from_millis(100), ..Order::new(&format!("busy-{key}")) };
+        let one_each: Vec<Order> = (0..BUSY_KEYS).map(order).collect();
+        // In small parts, so that the steady traffic goes on meanwhile.
+        for _ in 0..300 {
+            self.traffic.publish(&one_each).await;
+        }
+    }
+
+    async fn crashes(&mut self) {
+        self.publish_busy_keys().await;
+        for kind in KINDS {
+            self.start_worker(kind);
+            let newest = self.workers.running.len() - 1;
+            self.until("the new worker works", async |soak| {
+                soak.workers.running[newest].has_handled(|_| true)
+            })
+            .await;
+            self.workers.crash(newest, &self.production).await;
+            self.pass(CRASH_INTERVAL).await;
+            // A sidecar outlives its application.
+            if self.workers.running.len() > newest {
+                self.workers.stop(newest).await;
             }
         }
     }
 
-    async fn busy_key(&mut self) {
-        let order = Order { work: Duration::from_millis(30), ..Order::new("busy") };
-        let burst = self.traffic.publish(&vec![order; 1_000]).await;
-        let others: Vec<Order> = self.traffic.ledger().keys.values().map(|key| Order::new(key)).collect();
-        let others = self.traffic.publish(&others).await;
-        self.catch_up().await;
-        let handled = self.workers.handled();
-        let burst_ended_us = handled[&(burst.end - 1)];
-        if others.into_iter().any(|sequence| handled[&sequence] > burst_ended_us) {
-            self.violations.push("another key has waited for the busy key".to_owned());
-        }
+    async fn timeouts(&mut self) {
+        self.begin_outage(Dependency::Upstream);
+        let order =
+            |key| Order { dependency: Dependency::Upstream, ..Order::new(&format!("upstream-{key}")) };
+        self.traffic.publish(&(0..TIMING_OUT_KEYS).map(order).collect::<Vec<_>>()).await;
+        self.pass(UPSTREAM_OUTAGE).await;
+        self.end_outage(Dependency::Upstream);
     }
 
     async fn scale_out(&mut self) {
         let backlog = self.publish_backlog().await;
-        self.add_workers_for(backlog).await;
+        let usual = self.add_workers();
+        self.remove_workers_after(backlog, usual).await;
     }
 
     async fn resize(&mut self) {
         let shard_count = self.traffic.ledger().keys.len();
         let wait = ["--wait", "--timeout", "5m"];
         let backlog = self.publish_backlog().await;
+        let started_us = now_us();
         self.scale(shard_count * 2, &[]);
-        self.add_workers_for(backlog).await;
+        let usual = self.add_workers();
         // Repeating the request only waits for the resize to end.
         self.scale(shard_count * 2, &wait);
+        self.exclude_since(started_us);
+        self.remove_workers_after(backlog, usual).await;
+
         self.publish_backlog().await;
+        let started_us = now_us();
         self.scale(shard_count, &wait);
+        self.exclude_since(started_us);
+    }
+
+    /// Leaves the time since `started_us` out of the waits of healthy keys.
+    fn exclude_since(&mut self, started_us: u64) {
+        self.excluded_us.push(started_us..now_us());
     }
 
     fn scale(&self, shard_count: usize, flags: &[&str]) {
@@ -192,8 +260,8 @@ impl Month {
         self.traffic.publish(&orders).await
     }
 
-    /// Adds workers until `backlog` has been handled. Each of them must get a part of it.
-    async fn add_workers_for(&mut self, backlog: Range<u32>) {
+    /// Adds workers, and returns their former number.
+    fn add_workers(&mut self) -> usize {
         // A worker beyond the number of shards would be a spare.
         let usual = self.workers.running.len();
         let shard_count = self.traffic.ledger().keys.len();
@@ -201,6 +269,11 @@ impl Month {
         for kind in KINDS.into_iter().take(shard_count - usual) {
             self.start_worker(kind);
         }
+        usual
+    }
+
+    /// Stops all but the `usual` workers once `backlog` has been handled. Each must have had a part of it.
+    async fn remove_workers_after(&mut self, backlog: Range<u32>, usual: usize) {
         self.catch_up().await;
         while self.workers.running.len() > usual {
             let added = &self.workers.running[usual];
@@ -211,22 +284,41 @@ impl Month {
         }
     }
 
+    async fn planned_failover(&mut self) {
+        let (master, _) = self.production.master().unwrap();
+        let started_us = now_us();
+        wait_for("the sentinel starts a failover", || self.production.request_failover(0));
+        self.until_replaced(master).await;
+        self.exclude_since(started_us);
+        self.until_replicated().await;
+    }
+
     async fn failover(&mut self) {
         let (master, _) = self.production.master().unwrap();
+        let started_us = now_us();
         self.production.redis[master].kill();
-        self.until("a replica is promoted", async |month| month.production.master().is_some()).await;
+        self.until_replaced(master).await;
+        self.exclude_since(started_us);
         self.pass(REPAIR_TIME).await;
         self.production.redis[master].start_again();
-        self.until("the former master is a replica", async |month| month.production.has_both_replicas())
-            .await;
+        self.until_replicated().await;
+    }
+
+    /// Waits until another server is the master, and has a replica.
+    async fn until_replaced(&mut self, former: usize) {
+        self.until("a replica is promoted", async |soak| {
+            soak.production.master().is_some_and(|(master, _)| master != former)
+        })
+        .await;
+    }
+
+    async fn until_replicated(&mut self) {
+        self.until("the former master is a replica", async |soak| soak.production.has_both_replicas()).await;
     }
 
     async fn database_outage(&mut self) {
-        fs::write(&self.outage_file, "").unwrap();
-        self.until("the outage pages", async |month| {
-            month.prometheus.current(FIRING).await.iter().any(|alert| alert == NOT_FLOWING_ALERT)
-        })
-        .await;
-        fs::remove_file(&self.outage_file).unwrap();
+        self.begin_outage(Dependency::Database);
+        self.pass(DATABASE_OUTAGE).await;
+        self.end_outage(Dependency::Database);
     }
 }

@@ -1,38 +1,44 @@
-//! An ordinary month with the settings of the production guide, without an operator.
+//! Runs the deployment of the production guide through deploys and faults, without an operator.
 //!
 //! The `events` happen one after another under steady `traffic`. The `verdict` then compares the
-//! workers' logs with what was published, and the alerts of a real Prometheus with the events.
+//! workers' logs with what was published, measures the `waits` of healthy keys, and compares the
+//! alerts of a real Prometheus with the events.
 
 mod events;
 mod prometheus;
 mod traffic;
 mod usage;
 mod verdict;
+mod waits;
 mod workers;
 
 use std::fs;
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use rsc_testkit::wait_for;
 use tokio::time::sleep;
 
-use self::events::{DEAD_LETTER_ALERT, Event, ROUND};
+use self::events::{Event, LASTING_ALERTS, ROUND};
 use self::prometheus::{FIRING, GROUP_ERRORS, Prometheus};
-use self::traffic::Traffic;
+use self::traffic::{Dependency, Traffic};
 use self::usage::{Gauge, Timeline};
 use self::workers::{KINDS, Kind, Workers};
 use crate::delivery::harness::{Status, now_us};
 use crate::production::Production;
 
 const REPORT: &str = "target/soak-report.md";
+/// The input of `scripts/draw-soak`.
+const WAITS: &str = "target/soak-waits.json";
 /// About the time that all events take once.
-const ROUND_MINUTES: u64 = 10;
-/// The longest wait for anything. After a page, another alert can take over seven minutes to fire.
+const ROUND_MINUTES: u64 = 15;
+/// A longer run would outlast the guide's `retry_for`, which dead-letters the failing message.
+const MAX_MINUTES: u64 = 45;
+/// The longest wait for anything. An outage of Redis silences other alerts for five minutes.
 const TIMEOUT: Duration = Duration::from_secs(9 * 60);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The uneventful end of the month, in which an alert that is late can still fire.
+/// The uneventful end of the run, in which an alert that is late can still fire.
 const QUIET_END: Duration = Duration::from_secs(60);
 
 /// Returns the seconds since the Unix epoch, which are Prometheus's unit.
@@ -40,45 +46,61 @@ fn now() -> u64 {
     now_us() / 1_000_000
 }
 
-struct Month {
+struct Soak {
     started: u64,
     production: Production,
     prometheus: Prometheus,
     workers: Workers,
     traffic: Traffic,
-    /// The application's database is down while this file exists.
-    outage_file: PathBuf,
+    /// The directory of all logs and outage files.
+    root: PathBuf,
     /// Each finished event, and the time from its start until the deployment had recovered.
     events: Vec<(Event, RangeInclusive<u64>)>,
     /// The sequence numbers of the messages that fail permanently.
     bad_messages: Vec<u32>,
+    /// The sequence numbers of the message that fails until the end, and of those behind it.
+    blocked_messages: Range<u32>,
+    /// The times at which Redis failed over or the stream was resized.
+    excluded_us: Vec<Range<u64>>,
     timeline: Timeline,
     violations: Vec<String>,
 }
 
-impl Month {
+impl Soak {
     async fn start(root: &Path) -> Self {
         let production = Production::start(root).await;
         wait_for("the doctor has no complaint", || production.doctor());
         let prometheus = Prometheus::start(root, &production).await;
-        let outage_file = root.join("outage");
-        let mut month = Month {
+        let mut soak = Soak {
             started: now(),
-            traffic: Traffic::start(production.producer().await, &outage_file),
+            traffic: Traffic::new(production.producer().await, root),
             workers: Workers::new(root),
             production,
             prometheus,
-            outage_file,
+            root: root.to_owned(),
             events: Vec::new(),
             bad_messages: Vec::new(),
+            blocked_messages: 0..0,
+            excluded_us: Vec::new(),
             timeline: Timeline::default(),
             violations: Vec::new(),
         };
         for kind in KINDS {
-            month.start_worker(kind);
+            soak.start_worker(kind);
         }
-        month.until_balanced().await;
-        month
+        soak.until_balanced().await;
+        soak.traffic.start_steady();
+        soak.until("every steady key has a message", async |soak| soak.traffic.knows_all_keys()).await;
+        soak.start_failing_message().await;
+        soak
+    }
+
+    fn begin_outage(&self, dependency: Dependency) {
+        fs::write(dependency.outage_file(&self.root), "").unwrap();
+    }
+
+    fn end_outage(&self, dependency: Dependency) {
+        fs::remove_file(dependency.outage_file(&self.root)).unwrap();
     }
 
     fn start_worker(&mut self, kind: Kind) {
@@ -93,16 +115,16 @@ impl Month {
         println!("second {}: {event:?}", start - self.started);
         self.cause(event).await;
         self.catch_up().await;
-        self.until("the alerts and errors clear", async |month| {
-            let alerts = month.prometheus.current(&format!("{FIRING} or {GROUP_ERRORS}")).await;
-            alerts.iter().all(|alert| alert == DEAD_LETTER_ALERT)
+        self.until("the alerts and errors clear", async |soak| {
+            let alerts = soak.prometheus.current(&format!("{FIRING} or {GROUP_ERRORS}")).await;
+            alerts.iter().all(|alert| LASTING_ALERTS.contains(&alert.as_str()))
         })
         .await;
         self.events.push((event, start..=now()));
     }
 
     /// Polls `condition`, and meanwhile watches the processes.
-    async fn until(&mut self, description: &str, condition: impl AsyncFn(&Month) -> bool) {
+    async fn until(&mut self, description: &str, condition: impl AsyncFn(&Soak) -> bool) {
         let started = Instant::now();
         while !condition(self).await {
             assert!(started.elapsed() < TIMEOUT, "timed out waiting until {description}");
@@ -116,10 +138,10 @@ impl Month {
         }
     }
 
-    /// Waits until the last page silences no alert, so that a false one can fire in the next round.
+    /// Waits until the last outage silences no alert, so that a false one can fire in the next round.
     async fn until_no_alert_is_silenced(&mut self) {
-        self.until("no alert is silenced", async |month| {
-            month.prometheus.current("rsc:paged_group or rsc:outage").await.is_empty()
+        self.until("no alert is silenced", async |soak| {
+            soak.prometheus.current("rsc:outage").await.is_empty()
         })
         .await;
     }
@@ -129,22 +151,24 @@ impl Month {
         self.until("the time has passed", async |_| started.elapsed() >= duration).await;
     }
 
-    /// Waits until all good messages that were published before the call have been handled.
+    /// Waits until the messages that were published before the call have been handled, if they can be.
     async fn catch_up(&mut self) {
         let statuses = self.traffic.ledger().published.statuses;
         let confirmed = (0..).zip(statuses).filter(|(_, status)| *status == Status::Confirmed);
         let mut expected: Vec<u32> = confirmed.map(|(sequence, _)| sequence).collect();
-        expected.retain(|sequence| !self.bad_messages.contains(sequence));
-        self.until("the workers have caught up", async |month| {
-            let handled = month.workers.handled();
+        expected.retain(|sequence| {
+            !self.bad_messages.contains(sequence) && !self.blocked_messages.contains(sequence)
+        });
+        self.until("the workers have caught up", async |soak| {
+            let handled = soak.workers.handled();
             expected.iter().all(|sequence| handled.contains_key(sequence))
         })
         .await;
     }
 
     async fn until_balanced(&mut self) {
-        self.until("every worker has a shard", async |month| {
-            month.workers.running.iter().all(|worker| !worker.shards().is_empty())
+        self.until("every worker has a shard", async |soak| {
+            soak.workers.running.iter().all(|worker| !worker.shards().is_empty())
         })
         .await;
     }
@@ -169,28 +193,30 @@ impl Month {
     }
 }
 
-/// Runs one round of events for every ten of `SOAK_MINUTES`. Writes `target/soak-report.md`.
+/// Runs one round of events for every 15 of `SOAK_MINUTES`. Writes [`REPORT`] and [`WAITS`].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes half an hour: make soak"]
-async fn ordinary_month_needs_no_operator() {
+async fn healthy_keys_keep_flowing_without_an_operator() {
     let minutes: u64 = std::env::var("SOAK_MINUTES").map_or(30, |text| text.parse().unwrap());
+    assert!(minutes <= MAX_MINUTES, "SOAK_MINUTES is above {MAX_MINUTES}");
     let root = tempfile::tempdir().unwrap().keep();
     println!("if the test fails, the logs remain in {}", root.display());
     fs::create_dir_all(Path::new(REPORT).parent().unwrap()).unwrap();
     fs::write(REPORT, "# Soak test\n\nResult: **unfinished**. See the test's output.\n").unwrap();
 
-    let mut month = Month::start(&root).await;
+    let mut soak = Soak::start(&root).await;
     for _ in 0..(minutes / ROUND_MINUTES).max(1) {
-        month.until_no_alert_is_silenced().await;
+        soak.until_no_alert_is_silenced().await;
         for event in ROUND {
-            month.live_through(event).await;
+            soak.live_through(event).await;
         }
     }
-    month.pass(QUIET_END).await;
+    soak.pass(QUIET_END).await;
 
-    let verdict = month.judge().await;
+    let verdict = soak.judge().await;
     println!("{}", verdict.report);
     fs::write(REPORT, &verdict.report).unwrap();
+    fs::write(WAITS, verdict.chart.to_string()).unwrap();
     verdict.findings.assert_no_violations();
     fs::remove_dir_all(root).unwrap();
 }

@@ -1,10 +1,10 @@
 //! Publishes steady traffic, and the special messages of the events.
 //!
-//! A message's fields tell the handlers of `crash_consumer.py` and `application.mjs` what to do.
+//! A message's fields tell the handlers of `crash_consumer.py` and `handler.mjs` what to do.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -14,7 +14,7 @@ use rsc_client::producer::{Message, Producer};
 use tokio::task::JoinHandle;
 
 use super::now;
-use crate::delivery::harness::{Published, Status};
+use crate::delivery::harness::{Published, Status, now_us};
 
 const KEYS: u32 = 61;
 /// Together, 30 messages and 237 kB a second.
@@ -22,6 +22,32 @@ const INTERVAL: Duration = Duration::from_millis(200);
 const BATCH: usize = 6;
 const PAYLOAD_BYTES: usize = 7_900;
 const USUAL_WORK: Duration = Duration::from_millis(5);
+const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What a handler needs to succeed.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Dependency {
+    /// Calls fail at once while it is broken.
+    Database,
+    /// Calls time out while it is broken.
+    Upstream,
+    /// A part of the handler's own code.
+    Code,
+}
+
+impl Dependency {
+    /// Returns the file that exists while the dependency is broken.
+    pub(super) fn outage_file(self, root: &Path) -> PathBuf {
+        root.join(format!("outage-of-{self:?}"))
+    }
+
+    fn time_to_fail(self) -> Duration {
+        match self {
+            Dependency::Upstream => UPSTREAM_TIMEOUT,
+            Dependency::Database | Dependency::Code => Duration::ZERO,
+        }
+    }
+}
 
 /// A message to publish.
 #[derive(Clone)]
@@ -31,20 +57,42 @@ pub(super) struct Order {
     pub(super) work: Duration,
     /// Whether its handler fails permanently.
     pub(super) is_invalid: bool,
-    pub(super) payload_bytes: usize,
+    pub(super) dependency: Dependency,
+    /// Whether it belongs to the steady traffic, whose messages have a payload.
+    pub(super) is_steady: bool,
 }
 
 impl Order {
     /// Returns a small, valid order.
     pub(super) fn new(key: &str) -> Self {
-        Order { key: key.to_owned(), work: USUAL_WORK, is_invalid: false, payload_bytes: 0 }
+        Order {
+            key: key.to_owned(),
+            work: USUAL_WORK,
+            is_invalid: false,
+            dependency: Dependency::Database,
+            is_steady: false,
+        }
     }
+
+    fn payload_bytes(&self) -> usize {
+        if self.is_steady { PAYLOAD_BYTES } else { 0 }
+    }
+}
+
+/// One call of `publish`.
+#[derive(Clone)]
+pub(super) struct Publication {
+    pub(super) key: String,
+    pub(super) at_us: u64,
+    pub(super) is_steady: bool,
 }
 
 /// The record of all publishes so far.
 #[derive(Clone, Default)]
 pub(super) struct Ledger {
     pub(super) published: Published,
+    /// By sequence number.
+    pub(super) publications: Vec<Publication>,
     pub(super) payload_bytes: u64,
     /// The time and the error of each publish that failed.
     pub(super) failures: Vec<(u64, String)>,
@@ -56,7 +104,8 @@ struct Shared {
     /// Locked during a publish, so that the messages of a key are numbered in order.
     producer: tokio::sync::Mutex<Producer>,
     ledger: Mutex<Ledger>,
-    outage_file: String,
+    /// The directory of the outage files.
+    root: PathBuf,
     is_stopping: AtomicBool,
 }
 
@@ -66,15 +115,24 @@ pub(super) struct Traffic {
 }
 
 impl Traffic {
-    /// Starts the steady traffic. Handlers fail while `outage_file` exists.
-    pub(super) fn start(producer: Producer, outage_file: &Path) -> Self {
+    /// The handlers look for outage files in `root`.
+    pub(super) fn new(producer: Producer, root: &Path) -> Self {
         let shared = Arc::new(Shared {
             producer: producer.into(),
             ledger: Mutex::default(),
-            outage_file: outage_file.to_str().unwrap().to_owned(),
+            root: root.to_owned(),
             is_stopping: AtomicBool::new(false),
         });
-        Traffic { steady: Some(tokio::spawn(publish_steadily(Arc::clone(&shared)))), shared }
+        Traffic { shared, steady: None }
+    }
+
+    pub(super) fn start_steady(&mut self) {
+        self.steady = Some(tokio::spawn(publish_steadily(Arc::clone(&self.shared))));
+    }
+
+    /// Returns whether [`Ledger::keys`] is complete.
+    pub(super) fn knows_all_keys(&self) -> bool {
+        self.shared.ledger.lock().publications.len() >= KEYS as usize
     }
 
     /// Publishes `orders` and returns their sequence numbers.
@@ -94,7 +152,7 @@ impl Traffic {
 }
 
 async fn publish_steadily(shared: Arc<Shared>) {
-    let order = |key| Order { payload_bytes: PAYLOAD_BYTES, ..Order::new(&format!("customer-{key}")) };
+    let order = |key| Order { is_steady: true, ..Order::new(&format!("customer-{key}")) };
     let mut orders = (0..KEYS).cycle().map(order);
     let mut interval = tokio::time::interval(INTERVAL);
     while !shared.is_stopping.load(Ordering::Relaxed) {
@@ -109,12 +167,13 @@ impl Shared {
         let producer = self.producer.lock().await;
         let first = u32::try_from(self.ledger.lock().published.statuses.len()).unwrap();
         let messages = orders.iter().zip(first..).map(|(order, sequence)| self.message(order, sequence));
+        let at_us = now_us();
         let results = producer.publish_batch(messages.collect()).await;
         let mut ledger = self.ledger.lock();
         for (order, result) in orders.iter().zip(results) {
             let status = match result {
                 Ok(published) => {
-                    ledger.payload_bytes += order.payload_bytes as u64;
+                    ledger.payload_bytes += order.payload_bytes() as u64;
                     // The first message of each key is published before any resize.
                     if first < KEYS {
                         ledger.keys.entry(published.shard).or_insert_with(|| order.key.clone());
@@ -127,6 +186,11 @@ impl Shared {
                 }
             };
             ledger.published.statuses.push(status);
+            ledger.publications.push(Publication {
+                key: order.key.clone(),
+                at_us,
+                is_steady: order.is_steady,
+            });
         }
         first..u32::try_from(ledger.published.statuses.len()).unwrap()
     }
@@ -135,8 +199,9 @@ impl Shared {
         let message = Message::new(&order.key)
             .field("sequence", sequence.to_string())
             .field("workMs", order.work.as_millis().to_string())
-            .field("outageFile", &self.outage_file)
-            .field("payload", "x".repeat(order.payload_bytes));
+            .field("outageFile", order.dependency.outage_file(&self.root).to_str().unwrap())
+            .field("failAfterMs", order.dependency.time_to_fail().as_millis().to_string())
+            .field("payload", "x".repeat(order.payload_bytes()));
         if order.is_invalid { message.field("invalid", "true") } else { message }
     }
 }

@@ -1,29 +1,35 @@
-//! Checks a finished month, and writes its report.
+//! Checks a finished run, and writes its report.
 
 use rsc_protocol::streams::DeadLetterList;
+use serde_json::{Value, json};
 
-use super::events::{DEAD_LETTER_ALERT, Event};
+use super::events::{DEAD_LETTER_ALERT, Event, LASTING_ALERTS, NOT_FLOWING_ALERT};
 use super::prometheus::{Episode, FIRING, GROUP_ERRORS};
-use super::traffic::Ledger;
-use super::{Month, now};
+use super::traffic::{Dependency, Ledger};
+use super::waits::{MAX_WAIT, Waits};
+use super::{Soak, now};
 use crate::delivery::harness::{Findings, HandlerCall, MAX_SHOWN, Outcome, Status, check, find_bug};
 use crate::production::{GROUP, MAXMEMORY, STREAM};
 
 /// Prometheus can show a condition this many seconds late: it scrapes, and then evaluates the rules.
 const PROMETHEUS_DELAY: u64 = 20;
-/// Publishing must work again this many seconds after the Redis master has been killed.
+/// Publishing must work again this many seconds after the start of a failover.
 const MAX_FAILOVER_SECONDS: u64 = 20;
 
 pub(super) struct Verdict {
     pub(super) findings: Findings,
     /// Markdown.
     pub(super) report: String,
+    /// The input of `scripts/draw-soak`. All times are in seconds, from the start of the run.
+    pub(super) chart: Value,
 }
 
-impl Month {
+impl Soak {
     /// Ends the traffic, checks everything, and stops the deployment.
     pub(super) async fn judge(mut self) -> Verdict {
         self.traffic.stop().await;
+        let ended = now();
+        self.fix_failing_message();
         self.catch_up().await;
         self.violations.extend(self.timeline.leaks());
         let ledger = self.traffic.ledger();
@@ -38,11 +44,34 @@ impl Month {
         while !self.workers.running.is_empty() {
             self.workers.stop(0).await;
         }
+        let waits = self.check_waits(&ledger);
         self.finish_bad_messages();
         let mut findings = check(&self.workers.ended, &ledger.published);
         self.violations.append(&mut findings.violations);
         findings.violations = std::mem::take(&mut self.violations);
-        Verdict { report: self.report(&findings, &ledger, &episodes), findings }
+        let report = self.report(&findings, &ledger, &waits, &episodes);
+        Verdict { findings, report, chart: self.chart(&waits, ended) }
+    }
+
+    /// Lets the failing message succeed, so that its key must turn out to be complete and in order.
+    fn fix_failing_message(&mut self) {
+        let handled = self.workers.handled();
+        if self.blocked_messages.clone().any(|sequence| handled.contains_key(&sequence)) {
+            self.violations.push("the key of the failing message has continued".to_owned());
+        }
+        self.blocked_messages = 0..0;
+        self.end_outage(Dependency::Code);
+    }
+
+    fn check_waits(&mut self, ledger: &Ledger) -> Waits {
+        let sessions = self.workers.ended.iter().flat_map(|history| &history.sessions);
+        let calls = sessions.flat_map(|session| &session.calls);
+        let waits = Waits::measure(&ledger.publications, calls, &self.excluded_us);
+        let percentile = waits.percentile(999);
+        if percentile >= MAX_WAIT {
+            self.violations.push(format!("the 99.9th percentile of healthy keys' waits is {percentile:.2?}"));
+        }
+        waits
     }
 
     /// Returns the events that were going on at `time`, or at most `delay` seconds before.
@@ -57,16 +86,16 @@ impl Month {
     }
 
     fn check_publishing(&mut self, ledger: &Ledger) {
-        let is_in_failover = |time| self.events_at(time, 0).any(|event| event == Event::Failover);
+        let is_in_failover = |time| self.events_at(time, 0).any(Event::is_failover);
         if let Some((time, error)) = ledger.failures.iter().find(|(time, _)| !is_in_failover(*time)) {
             self.violations.push(format!("a publish failed in second {}: {error}", time - self.started));
         }
-        for (_, span) in self.events.iter().filter(|(event, _)| *event == Event::Failover) {
+        for (_, span) in self.events.iter().filter(|(event, _)| event.is_failover()) {
             let times = ledger.failures.iter().map(|(time, _)| *time);
             let last_failure = times.filter(|time| span.contains(time)).max();
             let seconds = last_failure.map_or(0, |time| time - span.start());
             if seconds > MAX_FAILOVER_SECONDS {
-                self.violations.push(format!("a publish failed {seconds} s after the master was killed"));
+                self.violations.push(format!("a publish failed {seconds} s after the start of a failover"));
             }
         }
         if ledger.payload_bytes <= MAXMEMORY {
@@ -86,7 +115,7 @@ impl Month {
         }
     }
 
-    /// Does the only work that the month has left for a person, after which no alert may remain.
+    /// Does the work that the run has left for a person, after which no alert may remain.
     async fn clear_dead_letters(&mut self) {
         self.production.operate(&[
             "dlq",
@@ -97,9 +126,9 @@ impl Month {
             "--reason",
             "the orders are invalid",
         ]);
-        self.until("all alerts clear", async |month| {
+        self.until("all alerts clear", async |soak| {
             let remaining = format!(r#"{FIRING} or rsc_group_problem{{kind="DEAD_LETTERS"}}"#);
-            month.prometheus.current(&remaining).await.is_empty()
+            soak.prometheus.current(&remaining).await.is_empty()
         })
         .await;
     }
@@ -109,12 +138,15 @@ impl Month {
         let query = format!("{FIRING} or {GROUP_ERRORS}");
         let mut episodes = self.prometheus.episodes(&query, self.started, now()).await;
         episodes.sort_by_key(|episode| episode.first);
-        for episode in episodes.iter().filter(|episode| episode.name != DEAD_LETTER_ALERT) {
-            let justifies = |event: Event| event.justifies().contains(&episode.name.as_str());
+        for episode in episodes.iter().filter(|episode| !LASTING_ALERTS.contains(&episode.name.as_str())) {
+            let justifies = |event: Event| event.justifies(&episode.name);
             let is_true = |time| self.events_at(time, PROMETHEUS_DELAY).any(justifies);
             if !(episode.first..=episode.last).all(is_true) {
                 self.violations.push(format!("no event justifies {}", self.describe(episode)));
             }
+        }
+        if !episodes.iter().any(|episode| episode.name == NOT_FLOWING_ALERT) {
+            self.violations.push("no alert has reported the failing message".to_owned());
         }
         match episodes.iter().find(|episode| episode.name == DEAD_LETTER_ALERT) {
             None => self.violations.push("no alert has reported the dead letter".to_owned()),
@@ -144,20 +176,48 @@ impl Month {
         format!("{name} from second {} to {}", first - self.started, last - self.started)
     }
 
-    fn report(&self, findings: &Findings, ledger: &Ledger, episodes: &[Episode]) -> String {
+    fn chart(&self, waits: &Waits, ended: u64) -> Value {
+        let second_of = |time_us: u64| time_us as f64 / 1e6 - self.started as f64;
+        let mut longest_by_second = vec![0.0_f64; usize::try_from(ended - self.started).unwrap() + 1];
+        for wait in &waits.0 {
+            let longest = &mut longest_by_second[second_of(wait.published_us) as usize];
+            *longest = longest.max(wait.duration.as_secs_f64());
+        }
+        let events = self.events.iter().map(|(event, span)| {
+            json!({"name": event.name(), "start": span.start() - self.started, "end": span.end() - self.started})
+        });
+        let excluded = self.excluded_us.iter().map(|span| [second_of(span.start), second_of(span.end)]);
+        json!({
+            "messages": waits.0.len(),
+            "percentile": waits.percentile(999).as_secs_f64(),
+            "target": MAX_WAIT.as_secs_f64(),
+            "longestWaitBySecond": longest_by_second,
+            "events": events.collect::<Vec<_>>(),
+            "excluded": excluded.collect::<Vec<_>>(),
+        })
+    }
+
+    fn report(&self, findings: &Findings, ledger: &Ledger, waits: &Waits, episodes: &[Episode]) -> String {
         let mut text = format!("# Soak test\n\nResult: {} violations.\n\n", findings.violations.len());
         for violation in findings.violations.iter().take(MAX_SHOWN) {
             text += &format!("- `{violation}`\n");
         }
         let published = &ledger.published;
+        let percentiles =
+            [500, 990, 999, 1_000].map(|per_mille| format!("{:.2?}", waits.percentile(per_mille)));
+        let excluded_us: u64 = self.excluded_us.iter().map(|span| span.end - span.start).sum();
         let figures = [
             ("seconds", (now() - self.started).to_string()),
             ("messages", findings.messages.to_string()),
             ("MiB published, maxmemory", format!("{}, {}", ledger.payload_bytes >> 20, MAXMEMORY >> 20)),
+            ("measured waits of healthy keys", waits.0.len().to_string()),
+            ("median, 99th and 99.9th percentile, longest", percentiles.join(", ")),
+            ("seconds of failovers and resizes", (excluded_us / 1_000_000).to_string()),
             ("lost", findings.lost.to_string()),
             ("out of key order", (findings.reordered + findings.overtaking).to_string()),
             ("bad messages", self.bad_messages.len().to_string()),
             ("redelivered after a handler failure", findings.after_failure.to_string()),
+            ("redelivered after a crash", findings.after_kill.to_string()),
             ("handled twice", findings.handled_again.to_string()),
             ("shard sessions, lost sessions", format!("{}, {}", findings.sessions, findings.losses)),
             (
@@ -172,7 +232,9 @@ impl Month {
         text += "\n## Events\n\n";
         for (event, span) in &self.events {
             let (start, end) = (span.start() - self.started, span.end() - self.started);
-            text += &format!("- {event:?} from second {start} to {end}\n");
+            let during = waits.0.iter().filter(|wait| span.contains(&(wait.published_us / 1_000_000)));
+            let longest = during.map(|wait| wait.duration).max().unwrap_or_default();
+            text += &format!("- {} from second {start} to {end}; longest wait {longest:.2?}\n", event.name());
         }
         text += "\n## Alerts, and errors of the group\n\n";
         for episode in episodes {

@@ -1,7 +1,6 @@
 //! The application's consumers, with the settings of the production guide.
 
 use std::collections::HashMap;
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
@@ -9,7 +8,7 @@ use std::sync::Arc;
 use rsc_testkit::{free_port, rsc_path};
 
 use crate::delivery::harness::{
-    Application, ConsumerProcess, HandlerCall, Outcome, ProcessHistory, python_consumer,
+    Application, ConsumerProcess, HandlerCall, Outcome, ProcessHistory, id, python_consumer,
 };
 use crate::production::guide;
 use crate::production::{GROUP, Production, STREAM};
@@ -18,11 +17,13 @@ use crate::production::{GROUP, Production, STREAM};
 pub(super) enum Kind {
     Python,
     Asyncio,
+    /// The Node package.
+    Node,
     /// `rsc sidecar` with a Node application.
     Sidecar,
 }
 
-pub(super) const KINDS: [Kind; 3] = [Kind::Python, Kind::Asyncio, Kind::Sidecar];
+pub(super) const KINDS: [Kind; 4] = [Kind::Python, Kind::Asyncio, Kind::Node, Kind::Sidecar];
 
 pub(super) struct Worker {
     pub(super) kind: Kind,
@@ -80,6 +81,7 @@ impl Workers {
         let mut command = match kind {
             Kind::Python => python("sync"),
             Kind::Asyncio => python("async"),
+            Kind::Node => node(),
             Kind::Sidecar => {
                 let url = application.insert(Application::start(&self.root.join("journal"), false)).url();
                 let address = metrics_address.insert(format!("127.0.0.1:{}", free_port()));
@@ -93,6 +95,7 @@ impl Workers {
             let seconds = guide::number_after(&format!("{setting}="));
             command.arg(format!("--{}", setting.replace('_', "-"))).arg(format!("{}ms", seconds * 1_000));
         }
+        command.arg("--concurrency").arg(guide::number_after("concurrency=").to_string());
         production.connect(&mut command);
         let log = self.root.join(format!("{name}.log"));
         let mut process = ConsumerProcess::spawn(&name, command, log, Arc::default());
@@ -106,16 +109,22 @@ impl Workers {
         self.ended.push(history);
     }
 
-    /// Returns whether a running worker started a message of `shard` within this time.
-    pub(super) fn has_worked_on(&self, shard: u32, time_us: &Range<u64>) -> bool {
-        let mut has_worked = false;
-        for worker in &self.running {
-            worker.process.visit_sessions(|session| {
-                has_worked |= session.shard == shard
-                    && session.calls.iter().any(|call| time_us.contains(&call.started_us));
-            });
+    /// Sends SIGKILL to the process that runs a worker's handlers. A sidecar itself keeps running.
+    pub(super) async fn crash(&mut self, index: usize, production: &Production) {
+        if let Some(application) = &mut self.running[index].process.application {
+            application.kill();
+            return;
         }
-        has_worked
+        let worker = self.running.remove(index);
+        let shards = worker.shards();
+        let pending_of = async |member_id: &str| {
+            let pending_in = |shard: u32| {
+                let ids = production.pending_of(member_id, shard);
+                ids.into_iter().map(move |text| (shard, id(&text)))
+            };
+            shards.into_iter().flat_map(pending_in).collect()
+        };
+        self.ended.push(worker.process.kill(pending_of).await);
     }
 
     /// Returns when each message was handled, in microseconds, by sequence number.
@@ -130,6 +139,12 @@ impl Workers {
         }
         handled
     }
+}
+
+fn node() -> Command {
+    let mut command = Command::new("node");
+    command.args(["tests/client/delivery/harness/consumer.mjs", STREAM, GROUP]).arg("--rsc").arg(rsc_path());
+    command
 }
 
 fn python(api: &str) -> Command {
