@@ -24,11 +24,20 @@ pub(crate) enum GraceCause {
     /// Redis time jumped forward, or an instance reset the group's times after a backward jump.
     ClockJumped,
     /// The stored metadata is older than a version this actor has seen.
-    VersionRegressed,
+    VersionRegressed(Loss),
     /// The metadata key reappeared after being missing.
     KeyRestored,
     /// A metadata correction started less than one lease ago.
     MetadataCorrection,
+}
+
+/// What Redis has lost of a group's hash.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Loss {
+    /// Only lease state, whose commits never wait for replicas.
+    Renewals,
+    /// A change of the metadata.
+    Changes,
 }
 
 impl GraceCause {
@@ -37,7 +46,7 @@ impl GraceCause {
             GraceCause::ProcessPaused => "process_paused",
             GraceCause::NoProgress => "no_progress",
             GraceCause::ClockJumped => "clock_jumped",
-            GraceCause::VersionRegressed => "version_regressed",
+            GraceCause::VersionRegressed(_) => "version_regressed",
             GraceCause::KeyRestored => "key_restored",
             GraceCause::MetadataCorrection => "metadata_correction",
         }
@@ -95,7 +104,7 @@ impl ExpiryGrace {
     fn suspend_expiry(&mut self, from: Instant, cause: GraceCause) -> GraceCause {
         use GraceCause::{KeyRestored, MetadataCorrection, VersionRegressed};
         if mutant!(NoGracePeriodAfterLoss)
-            && matches!(cause, VersionRegressed | KeyRestored | MetadataCorrection)
+            && matches!(cause, VersionRegressed(_) | KeyRestored | MetadataCorrection)
         {
             return cause;
         }
@@ -174,10 +183,12 @@ impl ExpiryGrace {
     /// Handles a loaded version. If it does not follow the last seen version, Redis lost writes.
     pub(crate) fn on_loaded(&mut self, now: Instant, version: &StoreVersion) -> Option<GraceCause> {
         let was_restored = std::mem::take(&mut self.key_was_missing);
-        if self.last_seen.as_ref().is_some_and(|last_seen| !is_successor(version, last_seen)) {
+        if let Some(last_seen) = self.last_seen.as_ref().filter(|last_seen| !is_successor(version, last_seen))
+        {
+            let loss = if version.revision == last_seen.revision { Loss::Renewals } else { Loss::Changes };
             self.own_commit = None;
             self.last_seen = Some(version.clone());
-            return Some(self.suspend_expiry(now, GraceCause::VersionRegressed));
+            return Some(self.suspend_expiry(now, GraceCause::VersionRegressed(loss)));
         }
         self.observe_version(now, version);
         was_restored.then(|| self.suspend_expiry(now, GraceCause::KeyRestored))

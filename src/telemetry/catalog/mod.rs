@@ -205,7 +205,8 @@ const FAULTS: &[Metric] = define! {
     Counter rsc_correction_started_total() "Metadata corrections started.";
     Counter rsc_correction_restarted_total() "Metadata corrections restarted after further loss.";
     Counter rsc_metadata_version_regression_total()
-        "Loads of metadata older than this instance's last commit.";
+        "Loads of metadata older than this instance's last commit. With `redis.wait-replicas`, lost \
+         lease renewals alone do not count.";
     Counter rsc_metadata_missing_total() "Transactions that found no metadata.";
     Counter rsc_metadata_corrupt_total()
         "Transactions that found corrupt metadata or an unsupported format version.";

@@ -245,3 +245,29 @@ async fn changes_wait_for_the_replicas_of_every_node() {
     wait_until("the redrive is finished", async || length(&dead_letters) == 0).await;
     assert_eq!(length(&stream.key(0)), 1);
 }
+
+/// Renewals never wait for replicas, so a planned failover can lose them. That must not page.
+#[tokio::test]
+async fn lost_renewals_start_a_correction_without_an_alert() {
+    let redis = RedisSentinel::start_with(SentinelSettings {
+        replicas: 1,
+        down_after_ms: 60_000,
+        ..Default::default()
+    });
+    let daemon = daemon(&redis).start();
+    let api = daemon.api();
+    wait_for_replicas(&api).await;
+    let group = api.create_stream("orders", 2).await;
+    let mut members = vec![Member::new(&api, &group, "a")];
+    heartbeat_until_stable(&api, &group, &mut members).await;
+    let master = redis.server(redis.master());
+    let key = Keys::default().metadata(&group);
+    let before_renewal = master.dump(&key).await.unwrap();
+    members[0].heartbeat().await;
+
+    master.restore(&key, &before_renewal).await;
+    members[0].heartbeat().await;
+    assert_eq!(api.metric("rsc_correction_started_total").await, 1.0);
+    assert_eq!(api.metric("rsc_metadata_version_regression_total").await, 0.0);
+    assert_eq!(api.metric("rsc_metadata_loss_detected_total").await, 0.0);
+}

@@ -133,21 +133,21 @@ fn other_causes_do_not_suspend_grants() {
 
 #[test]
 fn detects_regression_from_own_commit() {
-    for (found, older) in [
-        (version(4, 99, "x"), true),
-        (version(5, 8, "x"), true),
-        (version(5, 9, "x"), true),
-        (version(5, 9, "own"), false),
-        (version(5, 10, "neighbour"), false),
-        (version(6, 9, "x"), false),
-        (version(6, 3, "x"), false),
+    for (found, loss) in [
+        (version(4, 99, "x"), Some(Loss::Changes)),
+        (version(5, 8, "x"), Some(Loss::Renewals)),
+        (version(5, 9, "x"), Some(Loss::Renewals)),
+        (version(5, 9, "own"), None),
+        (version(5, 10, "neighbour"), None),
+        (version(6, 9, "x"), None),
+        (version(6, 3, "x"), None),
     ] {
         let mut fixture = past_startup_grace();
         let now = fixture.at(0);
         fixture.grace.on_committed(now, &version(5, 9, "own"));
-        let expected = older.then_some(GraceCause::VersionRegressed);
+        let expected = loss.map(GraceCause::VersionRegressed);
         assert_eq!(fixture.grace.on_loaded(now, &found), expected, "{found:?}");
-        assert_eq!(fixture.grace.may_expire(now), !older, "{found:?}");
+        assert_eq!(fixture.grace.may_expire(now), loss.is_none(), "{found:?}");
         assert_eq!(fixture.grace.on_loaded(now, &found), None, "counted once: {found:?}");
     }
 }
@@ -169,7 +169,10 @@ fn detects_loss_of_peer_commit() {
             false => assert_eq!(fixture.grace.on_loaded(now, &version(5, 12, "other")), None),
         }
         assert!(fixture.grace.may_expire(now));
-        assert_eq!(fixture.grace.on_loaded(now, &version(5, 9, "own")), Some(GraceCause::VersionRegressed));
+        assert_eq!(
+            fixture.grace.on_loaded(now, &version(5, 9, "own")),
+            Some(GraceCause::VersionRegressed(Loss::Renewals))
+        );
         assert!(!fixture.grace.may_expire(now));
     }
 }

@@ -11,7 +11,7 @@ use super::batch::{Batch, Committed, Proposal};
 use crate::config::{MAX_CONFLICT_RETRIES, MAX_UNKNOWN_OUTCOME_RETRIES};
 use crate::error::{Absence, TxnError};
 use crate::group::env::Env;
-use crate::group::grace::GraceCause;
+use crate::group::grace::{GraceCause, Loss};
 use crate::group::state::ActorState;
 use crate::handle::message::{Envelope, Replies};
 use crate::metrics;
@@ -220,7 +220,7 @@ impl<'a> Txn<'a> {
             cache.version().and_then(|version| grace.on_loaded(received, version)),
             group.and_then(|group| grace.on_clock_resets(received, group.clock_resets)),
         ];
-        let has_regressed = causes.contains(&Some(GraceCause::VersionRegressed));
+        let has_regressed = causes.iter().any(|cause| matches!(cause, Some(GraceCause::VersionRegressed(_))));
         if let Some(group) = group {
             let lease_ms = group.longest_lease_ms(&self.env.settings.timing);
             grace.on_longest_lease(lease_ms, has_regressed || lost_version.is_some());
@@ -239,7 +239,14 @@ impl<'a> Txn<'a> {
         let cause = grace_cause.label();
         let grace_period_ms = self.state.grace.longest_lease_ms();
         metrics::grace_period_started(cause);
-        if grace_cause == GraceCause::VersionRegressed {
+        let is_data_at_risk = match grace_cause {
+            // Any failover can lose renewals. Only without replicas to wait for does that suggest that
+            // acknowledged messages were lost with them.
+            GraceCause::VersionRegressed(Loss::Renewals) => self.env.settings.wait_replicas == 0,
+            GraceCause::VersionRegressed(Loss::Changes) => true,
+            _ => false,
+        };
+        if is_data_at_risk {
             metrics::version_regressed();
             tracing::error!(%group, cause, grace_period_ms, "Redis lost writes; suspending member expiry");
         } else {
