@@ -143,7 +143,10 @@ impl Workers {
 
 fn node() -> Command {
     let mut command = Command::new("node");
-    command.args(["tests/client/delivery/harness/consumer.mjs", STREAM, GROUP]).arg("--rsc").arg(rsc_path());
+    command.args(["tests/client/delivery/harness/consumer.mjs", STREAM, GROUP]);
+    // An unpacked package finds `rsc` on the path.
+    let directory = rsc_path().parent().unwrap().display().to_string();
+    command.env("PATH", format!("{directory}:{}", std::env::var("PATH").unwrap()));
     command
 }
 
