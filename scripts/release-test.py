@@ -53,7 +53,7 @@ def test_environment_has_no_compiler():
 
 def test_checksums_match():
     files = [path for path in RELEASE.iterdir() if path.suffix != ".sha256"]
-    assert len(files) == 3
+    assert len(files) == 4
     for file in files:
         digest = hashlib.sha256(file.read_bytes()).hexdigest()
         assert Path(f"{file}.sha256").read_text().split() == [digest, file.name]

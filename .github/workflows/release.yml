@@ -32,6 +32,9 @@ jobs:
       - uses: actions/setup-python@v5.6.0
         with:
           python-version: "3.11"
+      - uses: actions/setup-node@v4.4.0
+        with:
+          node-version: "20"
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - if: runner.os == 'Linux'
         run: sudo scripts/install-tools redis

@@ -1,4 +1,5 @@
-// Handles orders and publishes an invoice for each. See docs/guides/other-languages.md.
+// Handles orders behind the HTTP sidecar, and publishes an invoice for each. The deployment examples
+// run it, because it needs no installation. For your own application, see docs/guides/node.md.
 import { createServer } from "node:http";
 import { json } from "node:stream/consumers";
 

@@ -93,7 +93,7 @@ enum Command {
         #[arg(long, default_value_t = 300_000, value_parser = clap::value_parser!(u64).range(10_000..=10_000_000))]
         messages: u64,
     },
-    /// Check the sidecar's rate with a Node application, and the takeover after its crash. Needs wrk.
+    /// Check the rate of the sidecar and the Node package, and the takeover after a crash. Needs wrk.
     Sidecar {
         #[command(flatten)]
         program: Program,

@@ -1,4 +1,5 @@
-//! Checks the rate of `rsc sidecar` with a Node application, and the takeover after its crash.
+//! Checks the rate of a Node application, and the takeover after its crash: behind `rsc sidecar`, and with
+//! the Node package.
 
 use std::io::Write;
 use std::path::Path;
@@ -22,6 +23,9 @@ use crate::http::Connection;
 use crate::throughput::prepare;
 
 const APPLICATION: &str = include_str!("application.mjs");
+const PACKAGE_APPLICATION: &str = include_str!("package.mjs");
+/// `scripts/node build` writes it.
+const PACKAGE_FILE: &str = "node/dist/index.js";
 const GROUP: &str = "bench";
 const SHARDS: usize = 12;
 const CONCURRENCY: u32 = 64;
@@ -35,6 +39,8 @@ const TAKEOVER_KEYS: u64 = 100;
 const TAKEOVERS: u32 = 5;
 const MIN_SHARE_OF_POSSIBLE: f64 = 0.85;
 const MIN_SHARE_OF_WRK: f64 = 0.5;
+const MIN_PACKAGE_SHARE_OF_POSSIBLE: f64 = 0.9;
+const MIN_PACKAGE_SHARE_OF_HTTP: f64 = 0.8;
 const MAX_TAKEOVER: Duration = Duration::from_millis(500);
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// Each poll is a request that competes with those being measured.
@@ -61,44 +67,81 @@ struct Benchmark<'a> {
     redis: String,
 }
 
+/// The way an application gets its messages.
+#[derive(Clone, Copy)]
+enum Delivery {
+    Http,
+    Package,
+}
+
 impl Benchmark<'_> {
     async fn run(&self, messages: u64) -> Result<()> {
         let possible = f64::from(CONCURRENCY) / SLOW_HANDLER.as_secs_f64();
-        let slow = self.measure_rate("slow", &Application::start(SLOW_HANDLER).await?, SLOW_MESSAGES).await?;
-        let application = Application::start(Duration::ZERO).await?;
-        let empty = self.measure_rate("empty", &application, messages).await?;
-        let plain = application.measure_with_wrk()?;
+        let slow = self.measure_rate("slow", Delivery::Http, SLOW_HANDLER, SLOW_MESSAGES).await?;
+        let empty = self.measure_rate("empty", Delivery::Http, Duration::ZERO, messages).await?;
+        let plain = Application::start(Duration::ZERO).await?.measure_with_wrk()?;
+        let package_slow =
+            self.measure_rate("package-slow", Delivery::Package, SLOW_HANDLER, SLOW_MESSAGES).await?;
+        let package_empty =
+            self.measure_rate("package-empty", Delivery::Package, Duration::ZERO, messages).await?;
+        let mut package_takeover = Duration::ZERO;
         let mut idle_takeover = Duration::ZERO;
         let mut busy_takeover = Duration::ZERO;
         for round in 0..TAKEOVERS {
             idle_takeover = idle_takeover.max(self.measure_idle_takeover(&format!("idle{round}")).await?);
-            busy_takeover = busy_takeover.max(self.measure_busy_takeover(&format!("busy{round}")).await?);
+            let busy = self.measure_busy_takeover(&format!("busy{round}"), Delivery::Http).await?;
+            busy_takeover = busy_takeover.max(busy);
+            let package = self.measure_busy_takeover(&format!("package{round}"), Delivery::Package).await?;
+            package_takeover = package_takeover.max(package);
         }
         println!("| Handler | Sidecar | Compared with | Ratio |");
         println!("| --- | ---: | ---: | ---: |");
         println!("| {SLOW_HANDLER:?} | {slow:.0}/s | {possible:.0}/s possible | {:.2} |", slow / possible);
         println!("| Empty | {empty:.0}/s | {plain:.0}/s from wrk | {:.2} |", empty / plain);
+        println!("\n| Handler | Node package | Compared with | Ratio |");
+        println!("| --- | ---: | ---: | ---: |");
+        let share_of_possible = package_slow / possible;
+        let share_of_http = package_empty / empty;
+        println!(
+            "| {SLOW_HANDLER:?} | {package_slow:.0}/s | {possible:.0}/s possible | {share_of_possible:.2} |"
+        );
+        println!("| Empty | {package_empty:.0}/s | {empty:.0}/s over HTTP | {share_of_http:.2} |");
         println!("\n| Application | Slowest of {TAKEOVERS} takeovers after kill -9 |");
         println!("| --- | ---: |");
         println!("| Idle | {idle_takeover:.0?} |");
         println!("| Under load | {busy_takeover:.0?} |");
+        println!("| Node package under load | {package_takeover:.0?} |");
         ensure!(
             slow / possible >= MIN_SHARE_OF_POSSIBLE,
             "below {MIN_SHARE_OF_POSSIBLE} of the possible rate"
         );
         ensure!(empty / plain >= MIN_SHARE_OF_WRK, "below {MIN_SHARE_OF_WRK} of the rate of wrk");
         ensure!(
-            idle_takeover.max(busy_takeover) <= MAX_TAKEOVER,
+            share_of_possible >= MIN_PACKAGE_SHARE_OF_POSSIBLE,
+            "the package is below {MIN_PACKAGE_SHARE_OF_POSSIBLE} of the possible rate"
+        );
+        ensure!(
+            share_of_http >= MIN_PACKAGE_SHARE_OF_HTTP,
+            "the package is below {MIN_PACKAGE_SHARE_OF_HTTP} of the rate over HTTP"
+        );
+        ensure!(
+            idle_takeover.max(busy_takeover).max(package_takeover) <= MAX_TAKEOVER,
             "a takeover took longer than {MAX_TAKEOVER:?}"
         );
         Ok(())
     }
 
-    /// Returns the messages per second at which a new `application` works through a backlog.
-    async fn measure_rate(&self, stream: &str, application: &Application, messages: u64) -> Result<f64> {
+    /// Returns the messages per second at which a new application works through a backlog.
+    async fn measure_rate(
+        &self,
+        stream: &str,
+        delivery: Delivery,
+        handler_time: Duration,
+        messages: u64,
+    ) -> Result<f64> {
         let producer = self.create(stream).await?;
         publish(&producer, (0..messages).map(|number| number % KEYS)).await?;
-        let _sidecar = self.start_sidecar(stream, application)?;
+        let (application, _sidecar) = self.start_consumer(stream, delivery, handler_time).await?;
         // Leave out the warm-up, and the end, when some shards are already empty.
         let first = application.wait_for(|progress| progress.handled >= messages / 10).await?;
         let started = Instant::now();
@@ -126,11 +169,10 @@ impl Benchmark<'_> {
     }
 
     /// Like [`Self::measure_idle_takeover`], but both applications are working through a backlog.
-    async fn measure_busy_takeover(&self, stream: &str) -> Result<Duration> {
+    async fn measure_busy_takeover(&self, stream: &str, delivery: Delivery) -> Result<Duration> {
         let producer = self.create(stream).await?;
-        let victim = Application::start(SLOW_HANDLER).await?;
-        let survivor = Application::start(SLOW_HANDLER).await?;
-        let _sidecars = [self.start_sidecar(stream, &victim)?, self.start_sidecar(stream, &survivor)?];
+        let (victim, _victim_sidecar) = self.start_consumer(stream, delivery, SLOW_HANDLER).await?;
+        let (survivor, _survivor_sidecar) = self.start_consumer(stream, delivery, SLOW_HANDLER).await?;
         wait_for_owners(&mut self.admin().await?, stream, 2).await?;
         publish(&producer, (0..SLOW_MESSAGES).map(|number| number % TAKEOVER_KEYS)).await?;
         victim.wait_for(|progress| progress.handled >= TAKEOVER_KEYS).await?;
@@ -158,6 +200,31 @@ impl Benchmark<'_> {
             .coordinator(self.coordinator())
             .credentials(Credentials::basic("bench", "bench"));
         Ok(producer.redis(&self.redis).stream(stream).start().await?)
+    }
+
+    /// Returns an application that consumes `stream`, and its sidecar unless it starts one itself.
+    async fn start_consumer(
+        &self,
+        stream: &str,
+        delivery: Delivery,
+        handler_time: Duration,
+    ) -> Result<(Application, Option<ChildGuard>)> {
+        if let Delivery::Http = delivery {
+            let application = Application::start(handler_time).await?;
+            let sidecar = self.start_sidecar(stream, &application)?;
+            return Ok((application, Some(sidecar)));
+        }
+        let package = Path::new(PACKAGE_FILE).canonicalize().context("run `scripts/node build` first")?;
+        // The package looks for `rsc` on the path.
+        let rsc = self.rsc.canonicalize()?;
+        let directory = rsc.parent().context("rsc has no directory")?;
+        let path = format!("{}:{}", directory.display(), std::env::var("PATH")?);
+        let configure = |command: &mut Command| {
+            command.arg(package).args([stream, GROUP, &CONCURRENCY.to_string()]).env("PATH", path);
+            command.env("RSC_COORDINATOR", self.coordinator()).env("RSC_REDIS_URL", &self.redis);
+            command.env("RSC_USER", "bench").env("RSC_PASSWORD", "bench");
+        };
+        Ok((Application::start_script(PACKAGE_APPLICATION, handler_time, configure).await?, None))
     }
 
     fn start_sidecar(&self, stream: &str, application: &Application) -> Result<ChildGuard> {
@@ -213,12 +280,21 @@ struct Progress {
 
 impl Application {
     async fn start(handler_time: Duration) -> Result<Self> {
+        Self::start_script(APPLICATION, handler_time, |_| {}).await
+    }
+
+    async fn start_script(
+        script: &str,
+        handler_time: Duration,
+        configure: impl FnOnce(&mut Command),
+    ) -> Result<Self> {
         let port = free_port();
         let mut command = Command::new("node");
         command.args(["--input-type=module", "-", &port.to_string(), &handler_time.as_millis().to_string()]);
+        configure(&mut command);
         let mut process =
             ChildGuard::new(command.stdin(Stdio::piped()).spawn().context("failed to start node")?);
-        process.stdin().write_all(APPLICATION.as_bytes())?;
+        process.stdin().write_all(script.as_bytes())?;
         while Connection::open(port, None).await.is_err() {
             ensure!(!process.has_exited(), "the application exited");
             sleep(POLL_INTERVAL).await;

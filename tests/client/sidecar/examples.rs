@@ -86,14 +86,15 @@ async fn check(application: &mut Command) {
 
 #[tokio::test]
 async fn node_example_consumes_and_publishes() {
-    let guide = fs::read_to_string("docs/guides/other-languages.md").unwrap();
-    let program = fs::read_to_string("examples/node/app.mjs").unwrap();
-    assert!(guide.contains(program.split_once('\n').unwrap().1), "the guide shows another program");
     check(Command::new("node").arg("examples/node/app.mjs")).await;
 }
 
 #[tokio::test]
 async fn go_example_consumes_and_publishes() {
+    let guide = fs::read_to_string("docs/guides/other-languages.md").unwrap();
+    let excerpt = guide.split("```").find_map(|block| block.strip_prefix("go\n")).unwrap();
+    let source = fs::read_to_string("examples/go/main.go").unwrap();
+    assert!(source.contains(excerpt), "the guide shows another handler");
     // Killing `go run` would leave the program running.
     let directory = tempfile::tempdir().unwrap();
     let program = directory.path().join("app");

@@ -24,7 +24,7 @@ pub(super) struct ConsumerArguments {
     key_field: Option<String>,
     /// Time after which a handler is cancelled and counts as failed
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = humantime::parse_duration, help_heading = CONSUMING)]
-    handler_timeout: Duration,
+    pub(super) handler_timeout: Duration,
     /// How long a handler may keep running after SIGTERM or SIGINT; give the process 10 s more to exit
     #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = humantime::parse_duration, help_heading = CONSUMING)]
     drain_timeout: Duration,

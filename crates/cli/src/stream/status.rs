@@ -75,7 +75,7 @@ impl StatusArguments {
     }
 }
 
-fn install_recorder() -> anyhow::Result<PrometheusHandle> {
+pub(super) fn install_recorder() -> anyhow::Result<PrometheusHandle> {
     let builder = PrometheusBuilder::new().set_buckets(rsc_client::HISTOGRAM_BUCKETS)?;
     let recorder = builder.install_recorder().context("failed to install the metrics recorder")?;
     let upkeep = recorder.clone();

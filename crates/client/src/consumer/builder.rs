@@ -27,6 +27,7 @@ use crate::error::StartError;
 use crate::transport::coordinator::{CoordinatorClient, CoordinatorSettings};
 use crate::transport::redis::Redis;
 use crate::transport::will::WillConnector;
+use crate::transport::will_socket::ShareSocket;
 
 const MAX_CONCURRENCY: u32 = 1_000;
 const MAX_READ_AHEAD: usize = 10_000;
@@ -44,6 +45,7 @@ pub struct ConsumerBuilder {
     group: String,
     options: Options,
     wants_will: bool,
+    share_will: Option<Arc<ShareSocket>>,
     callbacks: Callbacks,
 }
 
@@ -78,6 +80,7 @@ impl Consumer {
                 suspended_because: None,
             },
             wants_will: true,
+            share_will: None,
             callbacks: Callbacks::default(),
         }
     }
@@ -156,6 +159,19 @@ impl ConsumerBuilder {
     /// Use it if the handlers' work runs in another process, which can outlive this one.
     pub fn without_will(mut self) -> Self {
         self.wants_will = false;
+        self
+    }
+
+    /// Makes the will wait for a second process, in which the handlers run (ADR 0060).
+    ///
+    /// `share` gets a descriptor of each will's socket before it connects. That process must keep it open
+    /// until its handlers have ended, or until the result is dropped.
+    #[doc(hidden)]
+    pub fn share_will<F>(mut self, share: F) -> Self
+    where
+        F: Fn(std::net::TcpStream) -> std::io::Result<Box<dyn Send + Sync>> + Send + Sync + 'static,
+    {
+        self.share_will = Some(Arc::new(share));
         self
     }
 
@@ -467,7 +483,10 @@ impl ConsumerBuilder {
         let group = GroupKey::new(self.stream.clone(), self.group.clone())?;
         self.validate()?;
         let coordinator = CoordinatorClient::new(&self.coordinator, &self.stream, Some(&self.group))?;
-        let will = self.wants_will.then(|| WillConnector::new(&self.coordinator)).transpose()?;
+        let will = self
+            .wants_will
+            .then(|| WillConnector::new(&self.coordinator, self.share_will.take()))
+            .transpose()?;
         let Some(mut settings) = self.redis.take() else {
             return Err(StartError::invalid_setting("redis", "a Redis URL is required"));
         };

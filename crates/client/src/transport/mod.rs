@@ -6,4 +6,4 @@ pub(crate) mod permissions;
 pub(crate) mod redis;
 mod tokens;
 pub(crate) mod will;
-mod will_socket;
+pub(crate) mod will_socket;

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use url::{Host, Position, Url};
 
 use super::coordinator::CoordinatorSettings;
-use super::will_socket::{ResetGuard, WillSocket};
+use super::will_socket::{ResetGuard, ShareSocket, WillSocket};
 use crate::error::StartError;
 use crate::http::{self, Decoded, NoSuccess};
 
@@ -47,6 +47,7 @@ pub(crate) struct WillConnector {
     /// `None` if no coordinator URL uses TLS.
     #[cfg(feature = "https")]
     tls: Option<tokio_rustls::TlsConnector>,
+    share: Option<Arc<ShareSocket>>,
 }
 
 /// A will that a coordinator holds. Dropping it cancels the will.
@@ -59,16 +60,19 @@ pub(crate) struct OpenWill {
 
 impl WillConnector {
     #[cfg(feature = "https")]
-    pub(crate) fn new(settings: &CoordinatorSettings) -> Result<Self, StartError> {
+    pub(crate) fn new(
+        settings: &CoordinatorSettings,
+        share: Option<Arc<ShareSocket>>,
+    ) -> Result<Self, StartError> {
         let urls: Vec<Url> = settings.urls.iter().filter_map(|url| url.parse().ok()).collect();
         let config = http::uses_tls(&urls).then(|| http::tls_config(&urls, settings.ca_file.as_deref()));
         let config = config.transpose().map_err(StartError::CoordinatorTls)?;
-        Ok(WillConnector { tls: config.map(|config| Arc::new(config).into()) })
+        Ok(WillConnector { tls: config.map(|config| Arc::new(config).into()), share })
     }
 
     #[cfg(not(feature = "https"))]
-    pub(crate) fn new(_: &CoordinatorSettings) -> Result<Self, StartError> {
-        Ok(WillConnector {})
+    pub(crate) fn new(_: &CoordinatorSettings, share: Option<Arc<ShareSocket>>) -> Result<Self, StartError> {
+        Ok(WillConnector { share })
     }
 
     /// Completes `request` with a will, and sends it straight to its host, whatever proxy the
@@ -81,7 +85,8 @@ impl WillConnector {
             Some(Host::Ipv6(address)) => address.to_string(),
             _ => url.host_str().unwrap_or_default().to_owned(),
         };
-        let socket = connect(&host, url.port_or_known_default().unwrap_or_default()).await?;
+        let port = url.port_or_known_default().unwrap_or_default();
+        let socket = connect(&host, port, self.share.as_deref()).await?;
         let guard = socket.guard();
         let will = WillRequest::new(secret.to_owned(), socket.segment_size().map_err(WillError::failed)?);
         request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
@@ -118,10 +123,10 @@ impl OpenWill {
 }
 
 /// Tries each of the host's addresses in turn.
-async fn connect(host: &str, port: u16) -> Result<WillSocket, WillError> {
+async fn connect(host: &str, port: u16, share: Option<&ShareSocket>) -> Result<WillSocket, WillError> {
     let mut last_error = io::Error::from(io::ErrorKind::AddrNotAvailable);
     for address in tokio::net::lookup_host((host, port)).await.map_err(WillError::failed)? {
-        match timeout(CONNECT_TIMEOUT, WillSocket::connect(address)).await {
+        match timeout(CONNECT_TIMEOUT, WillSocket::connect(address, share)).await {
             Ok(Ok(socket)) => return Ok(socket),
             Ok(Err(error)) => last_error = error,
             Err(elapsed) => last_error = elapsed.into(),

@@ -15,19 +15,26 @@ use socket2::{SockRef, Socket, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpSocket, TcpStream};
 
+/// Has another process keep a descriptor of a will's socket, until the result is dropped.
+pub(crate) type ShareSocket = dyn Fn(std::net::TcpStream) -> io::Result<Box<dyn Send + Sync>> + Send + Sync;
+
 /// Keeps the connection open, and resets it when dropped. It needs no runtime.
 ///
 /// It owns a second descriptor of the socket, so closing the stream's descriptor first sends nothing.
-pub(super) struct ResetGuard(Option<Socket>);
+pub(super) struct ResetGuard {
+    socket: Option<Socket>,
+    /// The result of [`ShareSocket`]. It is dropped once the last close is sure to be a reset.
+    shared: Option<Box<dyn Send + Sync>>,
+}
 
 impl Drop for ResetGuard {
     fn drop(&mut self) {
         // A linger time of zero turns the close into a reset. It cannot be set in advance, because
         // it would also apply to the kernel's close at the end of the process.
-        if let Some(socket) = self.0.take()
+        if let Some(socket) = self.socket.take()
             && socket.set_linger(Some(Duration::ZERO)).is_err()
         {
-            std::mem::forget(socket);
+            std::mem::forget((socket, self.shared.take()));
         }
     }
 }
@@ -43,7 +50,7 @@ impl WillSocket {
     ///
     /// # Errors
     /// `Unsupported` if the system cannot set that size.
-    pub(super) async fn connect(address: SocketAddr) -> io::Result<Self> {
+    pub(super) async fn connect(address: SocketAddr, share: Option<&ShareSocket>) -> io::Result<Self> {
         let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
         let options = SockRef::from(&socket);
         set_segment_size(&options).map_err(|error| io::Error::new(io::ErrorKind::Unsupported, error))?;
@@ -51,7 +58,8 @@ impl WillSocket {
         let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE);
         options.set_tcp_keepalive(&keepalive.with_retries(KEEPALIVE_PROBES))?;
         options.set_tcp_nodelay(true)?;
-        let guard = Arc::new(ResetGuard(Some(options.try_clone()?)));
+        let shared = share.map(|share| share(options.try_clone()?.into())).transpose()?;
+        let guard = Arc::new(ResetGuard { socket: Some(options.try_clone()?), shared });
         Ok(WillSocket { stream: socket.connect(address).await?, guard })
     }
 

@@ -28,6 +28,7 @@ use url::Url;
 use self::application::{Application, WAITING};
 use self::exchange::{Exchange, OverdueRequests};
 use self::health::HealthCheck;
+pub(super) use self::request::Body;
 use super::secret::{SECRET_ENV, Secret};
 use crate::args::UsageError;
 use crate::stream::consumer_log::ConsumerLog;
@@ -36,7 +37,7 @@ use crate::stream::start_error;
 /// The delay before a stream whose member was rejected gets a new consumer.
 const RESTART_DELAY: Duration = Duration::from_secs(5);
 /// How often a message checks whether the overdue request that it waits for has ended.
-const OVERDUE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const OVERDUE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The forwarded streams.
 pub(super) struct Forwarder {

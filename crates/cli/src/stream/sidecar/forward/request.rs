@@ -12,7 +12,7 @@ use serde_json::value::RawValue;
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Body<'a> {
+pub(crate) struct Body<'a> {
     id: &'a str,
     /// `None` if the message has no key, or the key is not UTF-8.
     key: Option<&'a str>,
@@ -31,6 +31,16 @@ pub(super) struct Body<'a> {
 
 impl<'a> Body<'a> {
     pub(super) fn new(message: &'a Message) -> Self {
+        let mut body = Body::with_raw_data(message);
+        body.data = body.fields.get(envelope::DATA).copied().and_then(|text| serde_json::from_str(text).ok());
+        if body.data.is_some() {
+            body.fields.remove(envelope::DATA);
+        }
+        body
+    }
+
+    /// Like [`Self::new`], but `data` is a field like any other.
+    pub(crate) fn with_raw_data(message: &'a Message) -> Self {
         let key = message.key_text();
         let mut body = Body {
             id: message.id(),
@@ -45,10 +55,6 @@ impl<'a> Body<'a> {
         };
         for (name, value) in message.fields() {
             body.set_field(name, value);
-        }
-        body.data = body.fields.get(envelope::DATA).copied().and_then(|text| serde_json::from_str(text).ok());
-        if body.data.is_some() {
-            body.fields.remove(envelope::DATA);
         }
         body
     }

@@ -44,6 +44,11 @@ impl Messages {
     }
 }
 
+/// Parses one element of a request's list.
+pub(crate) fn parse_message(json: &str) -> Result<Message, String> {
+    serde_json::from_str(json).map(|Checked { message, .. }| message).map_err(shortened)
+}
+
 fn shortened(error: impl fmt::Display) -> String {
     error.to_string().chars().take(MAX_ERROR_CHARACTERS).collect()
 }

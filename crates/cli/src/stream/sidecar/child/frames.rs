@@ -1,0 +1,164 @@
+//! The JSON lines that the child and its parent exchange. `node/src/sidecar.ts` is the other side.
+
+use std::time::Duration;
+
+use rsc_client::consumer::{BoxError, Declined, MemberRejected, Permanent};
+use rsc_client::producer::PublishError;
+use rsc_client::{ErrorCode, StartError};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use serde_json::value::RawValue;
+
+use super::settings::Settings;
+use crate::args::UsageError;
+use crate::stream::sidecar::forward::Body;
+use crate::stream::start_error;
+
+/// A line from the parent. One with an `id` gets exactly one [`Event::Reply`].
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) enum Request<'a> {
+    /// Runs a consumer. The reply comes when it has stopped.
+    Consume { id: u64, group: String, settings: Settings },
+    /// Starts a producer.
+    Produce { id: u64, settings: Settings },
+    #[serde(borrow)]
+    Publish(Publish<'a>),
+    /// Starts a consumer's shutdown, or drops a producer whose publishes have ended.
+    Stop { client: u64 },
+    /// Asks why a client is not ready.
+    Health { id: u64, client: u64 },
+    /// Asks for the metrics of all clients, in the text format of Prometheus.
+    Metrics { id: u64 },
+    /// The handler's signal has aborted, so its outcome no longer counts.
+    Aborted { call: u64 },
+    /// The handler has returned.
+    Ended { call: u64, outcome: Outcome },
+}
+
+#[derive(Deserialize)]
+pub(super) struct Publish<'a> {
+    pub(super) id: u64,
+    pub(super) client: u64,
+    /// One element of the body of `POST /publish/{stream}`.
+    #[serde(borrow)]
+    pub(super) message: &'a RawValue,
+    pub(super) traceparent: Option<String>,
+    pub(super) tracestate: Option<String>,
+}
+
+/// The way a handler has ended.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) enum Outcome {
+    Done,
+    Failed(String),
+    Permanent(String),
+    /// With the delay in milliseconds.
+    Declined(u64),
+}
+
+impl Outcome {
+    pub(super) fn into_result(self) -> Result<(), BoxError> {
+        match self {
+            Outcome::Done => Ok(()),
+            Outcome::Failed(error) => Err(error.into()),
+            Outcome::Permanent(error) => Err(Permanent::new(error).into()),
+            Outcome::Declined(delay) => Err(Declined::after(Duration::from_millis(delay)).into()),
+        }
+    }
+}
+
+/// A line to the parent.
+#[derive(Serialize)]
+#[serde(tag = "type", rename_all = "camelCase", rename_all_fields = "camelCase")]
+pub(super) enum Event<'a> {
+    Reply {
+        id: u64,
+        value: Option<&'a Value>,
+        failure: Option<&'a Failure>,
+    },
+    /// Asks for a call of the consumer's handler, which [`Request::Ended`] answers.
+    Call {
+        call: u64,
+        client: u64,
+        message: Body<'a>,
+        last_error: Option<&'a str>,
+        traceparent: Option<&'a str>,
+        tracestate: Option<&'a str>,
+    },
+    /// Aborts a call's signal. Unless the call has ended, [`Request::Aborted`] answers.
+    Abort {
+        call: u64,
+        is_timeout: bool,
+        reason: String,
+    },
+}
+
+/// The description of an error for the parent to throw.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Failure {
+    /// The name of a class in `node/src/errors.ts`.
+    class: &'static str,
+    message: String,
+    is_retryable: bool,
+}
+
+impl Failure {
+    pub(super) fn new(class: &'static str, message: impl ToString) -> Self {
+        Failure { class, message: message.to_string(), is_retryable: false }
+    }
+}
+
+impl From<UsageError> for Failure {
+    fn from(error: UsageError) -> Self {
+        Failure::new("ConfigError", error)
+    }
+}
+
+impl From<StartError> for Failure {
+    fn from(error: StartError) -> Self {
+        let error = start_error(error);
+        let class = match error.downcast_ref() {
+            None | Some(StartError::InvalidName(_) | StartError::RedisSettings(_)) => "ConfigError",
+            Some(StartError::Rejected(cause)) => match cause.code() {
+                Some(ErrorCode::Unauthorized | ErrorCode::Forbidden) => "AuthenticationError",
+                _ => "RejectedError",
+            },
+            Some(_) => "StartError",
+        };
+        Failure::new(class, error)
+    }
+}
+
+impl From<MemberRejected> for Failure {
+    fn from(error: MemberRejected) -> Self {
+        match error {
+            MemberRejected::Credentials { .. } => Failure::new("AuthenticationError", error),
+            _ => Failure::new("RejectedError", error),
+        }
+    }
+}
+
+impl From<PublishError> for Failure {
+    fn from(error: PublishError) -> Self {
+        use PublishError::{
+            Closed, Indeterminate, NoShards, OutOfMemory, RoutingExpired, RoutingRejected, StaleRoute,
+            TooLarge, Unavailable,
+        };
+        let class = match error {
+            Indeterminate { .. } => "IndeterminateError",
+            Unavailable { .. } => "UnavailableError",
+            RoutingExpired { .. } | RoutingRejected { .. } | NoShards { .. } | StaleRoute { .. } => {
+                "RoutingError"
+            }
+            OutOfMemory { .. } => "OutOfMemoryError",
+            // The other invalid messages do not get past the parser.
+            TooLarge { .. } => "InvalidMessageError",
+            Closed => "ProducerClosedError",
+            _ => "PublishError",
+        };
+        Failure { is_retryable: error.is_retryable(), ..Failure::new(class, error) }
+    }
+}

@@ -1,0 +1,216 @@
+//! `--child`: the sidecar of the Node package, which serves the process that started it (ADR 0060).
+//!
+//! Standard output is a Unix socket that carries lines in both directions: a [`Request`] from the parent,
+//! or an [`Event`] to it. Its end means that none of the parent's handlers is running any more. Standard
+//! input only holds the [`wills`].
+
+mod consumer;
+mod frames;
+mod parent;
+mod settings;
+mod wills;
+
+use std::collections::HashMap;
+use std::io;
+use std::os::fd::AsFd;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use futures_util::FutureExt;
+use metrics_exporter_prometheus::PrometheusHandle;
+use parking_lot::Mutex;
+use rsc_client::consumer::RunningKeys;
+use rsc_client::producer::{Producer, PublishError};
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::net::UnixStream;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use self::consumer::Control;
+#[cfg(doc)]
+use self::frames::Event;
+use self::frames::{Failure, Publish, Request};
+use self::parent::Parent;
+use self::settings::Settings;
+use self::wills::SharedWills;
+use super::publish::parse_message;
+use crate::stream::status::install_recorder;
+
+/// A terminal, nodemon and systemd send these to the parent too, which decides what they mean.
+const IGNORED_SIGNALS: [Signal; 6] =
+    [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2];
+/// How long the consumers may take to leave their groups once the parent has gone. After that, their
+/// wills or leases apply.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+const READ_BUFFER_BYTES: usize = 64 << 10;
+
+/// The parent's clients, each under the ID of the request that opened it.
+type Clients = Arc<Mutex<HashMap<u64, Client>>>;
+
+#[derive(Clone)]
+enum Client {
+    Consumer(Arc<Control>),
+    Producer(Producer),
+}
+
+struct Child {
+    parent: Arc<Parent>,
+    clients: Clients,
+    running_keys: RunningKeys,
+    wills: Option<Arc<SharedWills>>,
+    metrics: PrometheusHandle,
+    consumers: JoinSet<()>,
+    producer_requests: JoinSet<()>,
+}
+
+/// Serves the parent until it closes the socket.
+pub(super) async fn serve() -> anyhow::Result<ExitCode> {
+    for ignored in IGNORED_SIGNALS {
+        // The handler stays installed when the listener is dropped.
+        drop(signal(SignalKind::from_raw(ignored.as_raw())).context("failed to install signal handlers")?);
+    }
+    let (input, output) = open_socket().context("standard output is not a Unix socket")?.into_split();
+    let wills = SharedWills::new(io::stdin()).inspect_err(|error| {
+        tracing::info!(%error, "cannot share wills with the parent; registering none");
+    });
+    let mut child = Child {
+        parent: Arc::new(Parent::new(output)),
+        clients: Clients::default(),
+        running_keys: RunningKeys::default(),
+        wills: wills.ok().map(Arc::new),
+        metrics: install_recorder()?,
+        consumers: JoinSet::new(),
+        producer_requests: JoinSet::new(),
+    };
+    let mut lines = BufReader::with_capacity(READ_BUFFER_BYTES, input).lines();
+    // A parent that dies can also reset the socket, or leave half a line.
+    while let Ok(Some(line)) = lines.next_line().await {
+        match serde_json::from_str(&line) {
+            Ok(request) => child.dispatch(request),
+            Err(error) if error.is_eof() => break,
+            // The parent's handlers are still running, so the consumers must not leave their groups.
+            Err(error) => anyhow::bail!("invalid request from the parent at column {}", error.column()),
+        }
+    }
+    child.finish().await;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn open_socket() -> io::Result<UnixStream> {
+    let socket = std::os::unix::net::UnixStream::from(io::stdout().as_fd().try_clone_to_owned()?);
+    socket.peer_addr()?;
+    socket.set_nonblocking(true)?;
+    UnixStream::from_std(socket)
+}
+
+impl Child {
+    /// Never waits, so that a slow request cannot delay the result of a handler.
+    fn dispatch(&mut self, request: Request<'_>) {
+        while self.producer_requests.try_join_next().or_else(|| self.consumers.try_join_next()).is_some() {}
+        match request {
+            Request::Consume { id, group, settings } => self.consume(id, group, settings),
+            Request::Produce { id, settings } => self.produce(id, settings),
+            Request::Publish(publish) => self.publish(publish),
+            Request::Stop { client } => self.stop(client),
+            Request::Health { id, client } => self.parent.reply(id, Ok(json!(self.not_ready_reason(client)))),
+            Request::Metrics { id } => self.parent.reply(id, Ok(self.metrics.render().into())),
+            Request::Aborted { call } => self.parent.confirm_abort(call),
+            Request::Ended { call, outcome } => self.parent.end_call(call, outcome),
+        }
+    }
+
+    fn consume(&mut self, id: u64, group: String, settings: Settings) {
+        let settings = match settings.into_consumer(group, id) {
+            Ok(settings) => settings.with_wills(self.wills.clone()),
+            Err(failure) => return self.parent.reply(id, Err(failure)),
+        };
+        let control = Arc::new(Control::default());
+        self.clients.lock().insert(id, Client::Consumer(Arc::clone(&control)));
+        let running = consumer::run(settings, control, Arc::clone(&self.parent), self.running_keys.clone());
+        let clients = Arc::clone(&self.clients);
+        self.consumers.spawn(async move {
+            running.await;
+            clients.lock().remove(&id);
+        });
+    }
+
+    fn produce(&mut self, id: u64, settings: Settings) {
+        let clients = Arc::clone(&self.clients);
+        self.reply_later(id, async move {
+            let producer = settings.into_producer()?.start().await?;
+            clients.lock().insert(id, Client::Producer(producer));
+            Ok(Value::Null)
+        });
+    }
+
+    fn publish(&mut self, Publish { id, client, message, traceparent, tracestate }: Publish<'_>) {
+        let Some(Client::Producer(producer)) = self.client(client) else {
+            return self.parent.reply(id, Err(PublishError::Closed.into()));
+        };
+        let mut message = match parse_message(message.get()) {
+            Ok(message) => message,
+            Err(error) => return self.parent.reply(id, Err(Failure::new("InvalidMessageError", error))),
+        };
+        if let Some(traceparent) = traceparent {
+            message = message.trace_context(traceparent, tracestate);
+        }
+        self.reply_later(id, async move {
+            let outcome = producer.publish_batch(vec![message]).await.pop();
+            let published = outcome.unwrap_or(Err(PublishError::Closed))?;
+            Ok(json!({ "shard": published.shard, "streamKey": published.stream_key, "id": published.id }))
+        });
+    }
+
+    /// Polls `result` once before it returns, because a producer writes in the order of the first polls.
+    fn reply_later(
+        &mut self,
+        id: u64,
+        result: impl Future<Output = Result<Value, Failure>> + Send + 'static,
+    ) {
+        let parent = Arc::clone(&self.parent);
+        let mut replying = Box::pin(async move { parent.reply(id, result.await) });
+        if replying.as_mut().now_or_never().is_none() {
+            self.producer_requests.spawn(replying);
+        }
+    }
+
+    fn stop(&self, client: u64) {
+        match self.client(client) {
+            Some(Client::Consumer(control)) => control.stop(),
+            Some(Client::Producer(_)) => drop(self.clients.lock().remove(&client)),
+            None => {}
+        }
+    }
+
+    fn not_ready_reason(&self, client: u64) -> Option<String> {
+        match self.client(client) {
+            Some(Client::Consumer(control)) => control.not_ready_reason(),
+            Some(Client::Producer(producer)) => producer.health().not_ready_reason(),
+            None => Some("the client is not running".to_owned()),
+        }
+    }
+
+    fn client(&self, id: u64) -> Option<Client> {
+        self.clients.lock().get(&id).cloned()
+    }
+
+    /// Counts the running calls as crashed, and releases all shards.
+    async fn finish(mut self) {
+        // A dead handler's message should not be written after those of its key's next owner.
+        self.producer_requests.shutdown().await;
+        for client in self.clients.lock().values() {
+            if let Client::Consumer(control) = client {
+                control.stop();
+            }
+        }
+        self.parent.end_all_calls();
+        if timeout(EXIT_TIMEOUT, self.consumers.join_all()).await.is_err() {
+            tracing::warn!("the parent has ended; exiting without a confirmed leave");
+        }
+    }
+}

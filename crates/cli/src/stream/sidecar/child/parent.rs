@@ -1,0 +1,132 @@
+//! Writes to the parent, and keeps track of its running handlers.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+use rsc_client::consumer::{BoxError, Declined, Interrupted, Message};
+use serde_json::Value;
+use tokio::io::{AsyncWriteExt, BufWriter};
+use tokio::net::unix::OwnedWriteHalf;
+use tokio::sync::{mpsc, oneshot};
+
+use super::frames::{Event, Failure, Outcome};
+use crate::stream::sidecar::forward::Body;
+use crate::stream::sidecar::trace_context;
+
+/// Node cannot decode a line of 512 MiB.
+const MAX_LINE_BYTES: usize = 500 << 20;
+const WRITE_BUFFER_BYTES: usize = 64 << 10;
+
+pub(super) struct Parent {
+    /// It holds at most two lines for each running call and one for each open request. The consumers
+    /// limit the former, and the parent the latter.
+    lines: mpsc::UnboundedSender<Vec<u8>>,
+    /// `None` once the parent has ended.
+    calls: Mutex<Option<HashMap<u64, CallSenders>>>,
+    next_call: AtomicU64,
+}
+
+struct CallSenders {
+    aborted: Option<oneshot::Sender<()>>,
+    ended: oneshot::Sender<Outcome>,
+}
+
+/// A handler that runs in the parent.
+pub(super) struct Call {
+    id: u64,
+    /// Fails if the handler or the parent ends before the signal has aborted.
+    pub(super) aborted: oneshot::Receiver<()>,
+    /// Fails if the parent ends first.
+    pub(super) ended: oneshot::Receiver<Outcome>,
+}
+
+impl Parent {
+    pub(super) fn new(output: OwnedWriteHalf) -> Self {
+        let (lines, queue) = mpsc::unbounded_channel();
+        // A write fails only when the parent has ended, which the reader notices too.
+        tokio::spawn(write_lines(output, queue));
+        Parent { lines, calls: Mutex::new(Some(HashMap::new())), next_call: AtomicU64::new(0) }
+    }
+
+    pub(super) fn reply(&self, id: u64, result: Result<Value, Failure>) {
+        self.send(&Event::Reply { id, value: result.as_ref().ok(), failure: result.as_ref().err() });
+    }
+
+    /// Starts the handler of the consumer `client`.
+    ///
+    /// # Errors
+    /// Fails if the message is too large, and returns [`struct@Declined`] if the parent has ended.
+    pub(super) fn call(&self, client: u64, message: &Message) -> Result<Call, BoxError> {
+        let id = self.next_call.fetch_add(1, Ordering::Relaxed);
+        let trace = trace_context::validate(message.traceparent(), message.tracestate());
+        let line = serde_json::to_vec(&Event::Call {
+            call: id,
+            client,
+            message: Body::with_raw_data(message),
+            last_error: message.last_error(),
+            traceparent: trace.as_ref().map(|trace| trace.parent),
+            tracestate: trace.and_then(|trace| trace.state),
+        })?;
+        if line.len() > MAX_LINE_BYTES {
+            return Err(
+                format!("the message has {} bytes as JSON, which is too large for Node", line.len()).into()
+            );
+        }
+        let (aborted_sender, aborted) = oneshot::channel();
+        let (ended_sender, ended) = oneshot::channel();
+        let senders = CallSenders { aborted: Some(aborted_sender), ended: ended_sender };
+        self.calls.lock().as_mut().ok_or(Declined)?.insert(id, senders);
+        let _ = self.lines.send(line);
+        Ok(Call { id, aborted, ended })
+    }
+
+    pub(super) fn abort(&self, call: &Call, reason: &Interrupted) {
+        let is_timeout = matches!(reason, Interrupted::TimedOut(_));
+        self.send(&Event::Abort { call: call.id, is_timeout, reason: reason.to_string() });
+    }
+
+    pub(super) fn confirm_abort(&self, id: u64) {
+        let sender = self.calls.lock().as_mut().and_then(|calls| calls.get_mut(&id)?.aborted.take());
+        if let Some(sender) = sender {
+            let _ = sender.send(());
+        }
+    }
+
+    pub(super) fn end_call(&self, id: u64, outcome: Outcome) {
+        let senders = self.calls.lock().as_mut().and_then(|calls| calls.remove(&id));
+        if let Some(senders) = senders {
+            let _ = senders.ended.send(outcome);
+        }
+    }
+
+    /// Notes that the parent has ended.
+    pub(super) fn end_all_calls(&self) {
+        self.calls.lock().take();
+    }
+
+    fn send(&self, event: &Event<'_>) {
+        if let Ok(line) = serde_json::to_vec(event) {
+            let _ = self.lines.send(line);
+        }
+    }
+}
+
+async fn write_lines(
+    output: OwnedWriteHalf,
+    mut queue: mpsc::UnboundedReceiver<Vec<u8>>,
+) -> std::io::Result<()> {
+    let mut output = BufWriter::with_capacity(WRITE_BUFFER_BYTES, output);
+    while let Some(line) = queue.recv().await {
+        output.write_all(&line).await?;
+        output.write_all(b"\n").await?;
+        if queue.is_empty() {
+            // The workers that are ready add their lines meanwhile, so that they share one write.
+            tokio::task::yield_now().await;
+        }
+        if queue.is_empty() {
+            output.flush().await?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,116 @@
+//! Turns the options of a Node client into a builder. They arrive as the sidecar's flags.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::Parser;
+use rsc_client::Credentials;
+use rsc_client::consumer::{ConsumerBuilder, KeyOwner};
+use rsc_client::producer::ProducerBuilder;
+use serde::Deserialize;
+
+use super::frames::Failure;
+use super::wills::SharedWills;
+use crate::connection::ConnectionArguments;
+use crate::stream::consumer_arguments::ConsumerArguments;
+use crate::stream::producer_arguments::ProducerArguments;
+
+/// The name of the child's connections in `CLIENT LIST`.
+const CLIENT_NAME: &str = "rsc-node";
+
+#[derive(Deserialize)]
+pub(super) struct Settings {
+    stream: String,
+    flags: Vec<String>,
+    /// It has no flag, because a command line must not contain a password.
+    login: Option<Login>,
+}
+
+#[derive(Deserialize)]
+struct Login {
+    username: String,
+    password: String,
+}
+
+#[derive(Parser)]
+#[command(no_binary_name = true)]
+struct ConsumerFlags {
+    #[arg(long, default_value_t = 1)]
+    concurrency: u32,
+    #[command(flatten)]
+    consumer: ConsumerArguments,
+    #[command(flatten)]
+    connection: ConnectionArguments,
+}
+
+#[derive(Parser)]
+#[command(no_binary_name = true)]
+struct ProducerFlags {
+    #[arg(long, value_parser = humantime::parse_duration)]
+    command_timeout: Option<Duration>,
+    #[command(flatten)]
+    producer: ProducerArguments,
+    #[command(flatten)]
+    connection: ConnectionArguments,
+}
+
+pub(super) struct ConsumerSettings {
+    pub(super) builder: ConsumerBuilder,
+    pub(super) concurrency: u32,
+    pub(super) handler_timeout: Duration,
+    /// Its `consumer` is the client's ID.
+    pub(super) owner: KeyOwner,
+}
+
+impl Settings {
+    pub(super) fn into_consumer(self, group: String, id: u64) -> Result<ConsumerSettings, Failure> {
+        let ConsumerFlags { concurrency, consumer, connection } = self.parse_flags()?;
+        connection.check().map_err(|error| Failure::new("ConfigError", error))?;
+        let mut group_hash = DefaultHasher::new();
+        (connection.redis(CLIENT_NAME)?.urls, &self.stream, &group).hash(&mut group_hash);
+        let mut builder = consumer.builder(&connection, CLIENT_NAME)?;
+        if let Some(Login { username, password }) = self.login {
+            builder = builder.credentials(Credentials::login(username, password));
+        }
+        Ok(ConsumerSettings {
+            builder: builder.stream(self.stream).group(group).concurrency(concurrency),
+            concurrency,
+            handler_timeout: consumer.handler_timeout,
+            owner: KeyOwner { group: group_hash.finish(), consumer: id, order: consumer.order() },
+        })
+    }
+
+    pub(super) fn into_producer(self) -> Result<ProducerBuilder, Failure> {
+        let ProducerFlags { command_timeout, producer, connection } = self.parse_flags()?;
+        connection.check().map_err(|error| Failure::new("ConfigError", error))?;
+        let mut builder = producer.builder(&connection, CLIENT_NAME)?.stream(self.stream);
+        if let Some(Login { username, password }) = self.login {
+            builder = builder.credentials(Credentials::login(username, password));
+        }
+        if let Some(timeout) = command_timeout {
+            builder = builder.command_timeout(timeout);
+        }
+        Ok(builder)
+    }
+
+    fn parse_flags<T: Parser>(&self) -> Result<T, Failure> {
+        T::try_parse_from(&self.flags).map_err(|error| {
+            // The later paragraphs are advice for a command line.
+            let text = error.to_string();
+            let problem = text.trim_start_matches("error: ").split("\n\n").next().unwrap_or_default();
+            Failure::new("ConfigError", problem.split_whitespace().collect::<Vec<_>>().join(" "))
+        })
+    }
+}
+
+impl ConsumerSettings {
+    /// Allows a will only if it can be shared, because the parent's handlers can outlive this process.
+    pub(super) fn with_wills(self, wills: Option<Arc<SharedWills>>) -> Self {
+        let builder = match wills {
+            Some(wills) => self.builder.share_will(move |socket| Ok(Box::new(wills.share(socket.into())?))),
+            None => self.builder.without_will(),
+        };
+        ConsumerSettings { builder, ..self }
+    }
+}

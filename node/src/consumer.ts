@@ -1,0 +1,164 @@
+/// <reference lib="esnext.disposable" preserve="true" />
+
+import { AsyncResource } from "node:async_hooks";
+import { inspect } from "node:util";
+
+import { ClosedError, Declined, Permanent, SidecarError } from "./errors.js";
+import { decode, type Delivery, type Message } from "./message.js";
+import { checkText, CONSUMER_OPTIONS, type ConsumerOptions, Settings } from "./settings.js";
+import { type Outcome, Sidecar } from "./sidecar.js";
+import { stopOnSignals } from "./signals.js";
+import type { Health } from "./types.js";
+
+/** An error's causes are followed this far, in case they have a cycle. */
+const MAX_CAUSES = 16;
+const MAX_ERROR_LENGTH = 4_096;
+const ORPHAN_CHECK_MS = 500;
+
+/** The keys whose handlers have outlived their sidecar. A new sidecar knows nothing of them. */
+const orphanedKeys = new Set<string>();
+
+/** Returning acknowledges the message. Throwing is a failure; see also `Permanent` and `Declined`. */
+export type Handler<T = unknown> = (message: Message<T>) => unknown;
+
+export interface RunOptions {
+  /** Whether SIGINT and SIGTERM stop the consumer, and a second one exits the process. Default: `true`. */
+  handleSignals?: boolean;
+}
+
+/** The result of stopping a consumer. */
+export interface StopReport {
+  /** Shards whose running handlers finished. */
+  drained: number[];
+  /** Shards that were lost or whose drain timed out. Their running messages stay pending. */
+  abandoned: number[];
+  /** Whether the member has not left: no coordinator answered, or a handler is still running. */
+  unconfirmed: boolean;
+}
+
+/** A member of a consumer group. Different keys run concurrently, and each key in order. */
+export class Consumer<T = unknown> implements AsyncDisposable {
+  readonly stream: string;
+  readonly group: string;
+  readonly #options: ConsumerOptions;
+  #client: { sidecar: Sidecar; id: number } | undefined;
+  #running: Promise<StopReport> | undefined;
+  #isStopping = false;
+
+  /** Does not connect. {@link run} checks the arguments, and reads the environment. */
+  constructor(stream: string, group: string, options: ConsumerOptions = {}) {
+    this.stream = stream;
+    this.group = group;
+    this.#options = { ...options };
+  }
+
+  /**
+   * Joins the group, and calls `handler` for each message until SIGINT, SIGTERM or {@link stop}.
+   *
+   * Once the consumer has joined, it outlasts outages of Redis and of the coordinators.
+   *
+   * @throws `ConfigError` for an invalid option, `StartError` if the consumer has not joined after 10 s,
+   * `RejectedError` if the coordinator rejects it, and `SidecarError` if the child process dies.
+   */
+  async run(handler: Handler<T>, { handleSignals = true }: RunOptions = {}): Promise<StopReport> {
+    if (typeof handler !== "function") throw new TypeError("handler must be a function");
+    if (this.#running) throw new ClosedError("a consumer can run only once");
+    const restoreSignals = handleSignals ? stopOnSignals(() => this.stop()) : undefined;
+    // Otherwise the handler would get the `AsyncLocalStorage` of the first client in the process.
+    this.#running = this.#consume(AsyncResource.bind(handler)).finally(restoreSignals);
+    return this.#running;
+  }
+
+  /** Starts a graceful shutdown, which ends {@link run}. A handler may call it. */
+  stop(): void {
+    this.#isStopping = true;
+    this.#client?.sidecar.send("stop", { client: this.#client.id });
+  }
+
+  /** Stops the consumer, and waits until it has finished its handlers and released its shards. */
+  async close(): Promise<void> {
+    this.stop();
+    // `run` reports the error.
+    await this.#running?.catch(() => {});
+  }
+
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.close();
+  }
+
+  async health(): Promise<Health> {
+    const notRunning = { isReady: false, notReadyReason: "the consumer is not running" };
+    return this.#client?.sidecar.health(this.#client.id) ?? notRunning;
+  }
+
+  /** Returns the metrics of all clients in this process for Prometheus, or nothing unless it is running. */
+  async metrics(): Promise<string> {
+    return this.#client?.sidecar.metrics() ?? "";
+  }
+
+  async #consume(handler: Handler<T>): Promise<StopReport> {
+    const settings = new Settings(this.stream, this.#options, CONSUMER_OPTIONS);
+    const group = checkText("group", this.group);
+    const noShards = { drained: [], abandoned: [], unconfirmed: false };
+    if (this.#isStopping) return noShards;
+    const sidecar = Sidecar.acquire();
+    const id = sidecar.nextId();
+    this.#client = { sidecar, id };
+    const receiver = (delivery: Delivery, signal: AbortSignal) => this.#handle(handler, delivery, signal);
+    const stopped = sidecar.request<StopReport | null>("consume", { id, group, settings }, receiver);
+    try {
+      await Promise.race([stopped, sidecar.waitUntilReady(id, () => this.#isStopping)]);
+      return (await stopped) ?? noShards;
+    } catch (error) {
+      this.stop();
+      await stopped.catch(() => {});
+      throw settings.translate(error);
+    } finally {
+      this.#client = undefined;
+      await sidecar.release();
+    }
+  }
+
+  async #handle(handler: Handler<T>, delivery: Delivery, signal: AbortSignal): Promise<Outcome> {
+    const message = decode<T>(delivery, signal);
+    const isOrderedByShard = this.#options.order === "shard" || message.keyBytes === null;
+    const scope = JSON.stringify([this.stream, this.group, isOrderedByShard ? message.shard : message.key]);
+    if (orphanedKeys.has(scope)) return { declined: ORPHAN_CHECK_MS };
+    const onAbort = () => signal.reason instanceof SidecarError && orphanedKeys.add(scope);
+    signal.addEventListener("abort", onAbort);
+    try {
+      await handler(message);
+      return "done";
+    } catch (error) {
+      const outcome = outcomeOf(error);
+      // The sidecar logs every failure, but has no stack trace.
+      if (!("declined" in outcome) && !signal.aborted && message.lastError === null) {
+        const { id, shard } = message;
+        console.error("rsc: handler failed", { stream: this.stream, group: this.group, shard, id }, error);
+      }
+      return outcome;
+    } finally {
+      orphanedKeys.delete(scope);
+    }
+  }
+}
+
+function outcomeOf(error: unknown): Exclude<Outcome, "done"> {
+  const chain = [error];
+  while (chain.length < MAX_CAUSES) {
+    const cause = (chain.at(-1) as { cause?: unknown } | null | undefined)?.cause;
+    if (cause === undefined) break;
+    chain.push(cause);
+  }
+  const text = chain.map(describe).join(": ").slice(0, MAX_ERROR_LENGTH).toWellFormed();
+  if (chain.some((link) => link instanceof Permanent)) return { permanent: text };
+  const declined = chain.find((link) => link instanceof Declined);
+  return declined ? { declined: declined.delayMs } : { failed: text };
+}
+
+function describe(error: unknown): string {
+  // `instanceof` would miss the errors of another realm, such as those of Node's modules under Jest.
+  const { name, message } = Object(error) as Partial<Error>;
+  if (typeof name === "string" && typeof message === "string") return message ? `${name}: ${message}` : name;
+  return typeof error === "string" ? error : inspect(error, { breakLength: Infinity });
+}

@@ -1,0 +1,6 @@
+export { Consumer, type Handler, type RunOptions, type StopReport } from "./consumer.js";
+export * from "./errors.js";
+export type { Content, Fields, Key, Message } from "./message.js";
+export { Producer, type Published, type PublishOptions } from "./producer.js";
+export type { ConsumerOptions, Credentials, ProducerOptions, RedisSettings } from "./settings.js";
+export type { Duration, Health } from "./types.js";

@@ -1,0 +1,140 @@
+// Converts messages to and from the JSON of docs/reference/sidecar.openapi.json.
+
+import { DecodeError, InvalidMessageError } from "./errors.js";
+import * as json from "./json.js";
+
+/** Messages with the same key stay in order. An integer stands for its digits. */
+export type Key = string | number | bigint | Uint8Array;
+
+/** The raw fields of a message. Strings are stored as UTF-8. */
+export type Fields = Readonly<Record<string, string | Uint8Array>>;
+
+/** A message to publish. It needs `data`, `fields` or both. */
+export interface Content<T = unknown> {
+  key: Key;
+  /** Is stored as JSON in the field `data`. A `bigint` becomes an exact number. */
+  data?: T;
+  fields?: Fields;
+}
+
+/** A message that a handler receives. */
+export interface Message<T = unknown> {
+  /** The key as UTF-8 text. It is empty if the message has none. */
+  readonly key: string;
+  /** The exact key, or `null` if the message has none. */
+  readonly keyBytes: Uint8Array | null;
+  /**
+   * The JSON in the field `data`, which is not checked against `T`. An integer beyond
+   * `Number.MAX_SAFE_INTEGER` is a `bigint`. Reading this throws `DecodeError` if there is no valid JSON.
+   */
+  readonly data: T;
+  /** Aborts at `handlerTimeout`, and when the shard is lost. The handler's result then no longer counts. */
+  readonly signal: AbortSignal;
+  /** The entry ID, which is unique only within its shard. */
+  readonly id: string;
+  readonly shard: number;
+  /** The number of deliveries, including this one. */
+  readonly deliveryCount: number;
+  /** A former owner of the key always has a lower one. */
+  readonly fencingToken: number | null;
+  /** The error of the previous attempt. */
+  readonly lastError: string | null;
+  /** The W3C trace context of the publish. */
+  readonly traceparent: string | null;
+  readonly tracestate: string | null;
+  /** All raw fields, including `data`. */
+  readonly fields: Readonly<Record<string, Uint8Array>>;
+  /** Returns a field as text. Throws `DecodeError` if it is missing or is not UTF-8. */
+  text(name: string): string;
+}
+
+/** A message as the sidecar sends it. */
+export interface Delivery {
+  message: {
+    id: string;
+    key: string | null;
+    keyBase64?: string;
+    shard: number;
+    deliveries: number;
+    fencingToken: number | null;
+    fields: Record<string, string>;
+    binaryFields: Record<string, string>;
+  };
+  lastError: string | null;
+  traceparent: string | null;
+  tracestate: string | null;
+}
+
+export function decode<T>(delivery: Delivery, signal: AbortSignal): Message<T> {
+  const { id, key, keyBase64, shard, deliveries, fencingToken, fields, binaryFields } = delivery.message;
+  const textKeyBytes = key === null ? null : Buffer.from(key);
+  const keyBytes = keyBase64 === undefined ? textKeyBytes : Buffer.from(keyBase64, "base64");
+  const text = (name: string) => {
+    if (Object.hasOwn(fields, name)) return fields[name]!;
+    const problem = Object.hasOwn(binaryFields, name) ? "is not UTF-8" : "is missing";
+    throw new DecodeError(`the field "${name}" of message ${id} ${problem}`);
+  };
+  const message = {
+    key: key ?? keyBytes?.toString() ?? "",
+    keyBytes,
+    data: undefined as T,
+    signal,
+    id,
+    shard,
+    deliveryCount: deliveries,
+    fencingToken,
+    lastError: delivery.lastError,
+    traceparent: delivery.traceparent,
+    tracestate: delivery.tracestate,
+    get fields() {
+      return Object.fromEntries([...toBytes(fields, "utf8"), ...toBytes(binaryFields, "base64")]);
+    },
+    text,
+  };
+  try {
+    message.data = json.parse(text("data")) as T;
+  } catch (error) {
+    // The parser's error quotes the data, which must not reach the log.
+    const invalid = `the field "data" of message ${id} is not valid JSON`;
+    const get = () => {
+      throw new DecodeError(error instanceof DecodeError ? error.message : invalid);
+    };
+    Object.defineProperty(message, "data", { get, enumerable: false });
+  }
+  return message;
+}
+
+function toBytes(fields: Record<string, string>, encoding: "utf8" | "base64") {
+  return Object.entries(fields).map(([name, value]) => [name, Buffer.from(value, encoding)] as const);
+}
+
+/** Returns a message as the sidecar expects it. Throws `TypeError` for a value of the wrong type. */
+export function encode({ key, data, fields = {} }: Content) {
+  const text: Record<string, string> = Object.create(null);
+  const binaryFields: Record<string, string> = Object.create(null);
+  if (data !== undefined) {
+    const document = ArrayBuffer.isView(data) ? undefined : json.stringify(data);
+    if (document === undefined) throw new TypeError("data must be a JSON value; pass bytes in fields");
+    if (Object.hasOwn(fields, "data")) {
+      throw new InvalidMessageError('pass either data or a field named "data", not both');
+    }
+    text.data = document;
+  }
+  for (const [name, value] of Object.entries(fields)) {
+    if (typeof value === "string") text[name] = value;
+    else if (ArrayBuffer.isView(value)) binaryFields[name] = toBase64(value);
+    else throw new TypeError(`the field "${name}" must be a string or bytes`);
+  }
+  return { ...encodeKey(key), fields: text, binaryFields };
+}
+
+function encodeKey(key: Key): { key: string | null; keyBase64?: string } {
+  if (typeof key === "string" || typeof key === "bigint" || Number.isSafeInteger(key))
+    return { key: `${key}` };
+  if (ArrayBuffer.isView(key)) return { key: null, keyBase64: toBase64(key) };
+  throw new TypeError("key must be a string, an integer or bytes");
+}
+
+function toBase64(bytes: Uint8Array): string {
+  return Buffer.from(bytes.buffer, bytes.byteOffset, bytes.byteLength).toString("base64");
+}

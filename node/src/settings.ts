@@ -1,0 +1,249 @@
+// Turns options and environment variables into the sidecar's flags. The sidecar checks their values.
+
+import { ConfigError } from "./errors.js";
+import { type Duration, parseDuration } from "./types.js";
+
+/** Credentials for the coordinator. A login is renewed, and a token file read again, as needed. */
+export type Credentials = { username: string; password: string } | { token: string } | { tokenFile: string };
+
+/** Redis settings for Cluster, Sentinel, a password file or custom TLS. */
+export interface RedisSettings {
+  /** One server, some cluster nodes or all sentinels. Use `rediss://` for TLS. */
+  urls: string | readonly string[];
+  mode?: "standalone" | "cluster" | "sentinel";
+  sentinelMaster?: string;
+  username?: string;
+  password?: string;
+  /** It is read again for every new connection. */
+  passwordFile?: string;
+  /** PEM file of trusted CAs. Default: the system roots. */
+  caFile?: string;
+  /** PEM files for mutual TLS. */
+  certificateFile?: string;
+  keyFile?: string;
+  /** Accepts any server certificate, which lets an attacker pose as the server. */
+  tlsInsecure?: boolean;
+}
+
+export interface ConnectionOptions {
+  /**
+   * The URL of each coordinator instance. Default: `RSC_COORDINATOR`, with `RSC_COORDINATOR_CA_FILE`, and
+   * `RSC_TOKEN` or `RSC_USER` and `RSC_PASSWORD`.
+   */
+  coordinator?: string | readonly string[];
+  /** A URL, or further settings. Default: `RSC_REDIS_URL`, with the other `RSC_REDIS_*` variables. */
+  redis?: string | RedisSettings;
+  credentials?: Credentials;
+  /** PEM file of CAs trusted for `https://`. Default: the system roots. */
+  coordinatorCaFile?: string;
+  /** The timeout of a Redis command (2 s). */
+  commandTimeout?: Duration;
+}
+
+export interface ProducerOptions extends ConnectionOptions {
+  /** How long to wait for routing and for Redis to be available (5 s). */
+  publishTimeout?: Duration;
+  /** The limit for a message's field names and values, in bytes (512 MiB). */
+  maxMessageSize?: number;
+}
+
+export interface ConsumerOptions extends ConnectionOptions {
+  /** How many handler calls run at once (1), up to 1000. */
+  concurrency?: number;
+  /** Dead-letters a message once it has been failing for this long, such as `"1h"`. Default: no limit. */
+  retryFor?: Duration;
+  /** Dead-letters a message after this many failures. Prefer `retryFor`. */
+  maxDeliveries?: number;
+  /** A handler that runs for longer has failed, and its `signal` aborts (5 min). */
+  handlerTimeout?: Duration;
+  /** The first delay after a failure (250 ms). It doubles with each attempt. */
+  retryDelay?: Duration;
+  /** The longest delay after a failure (30 s). */
+  maxRetryDelay?: Duration;
+  /** Only with the default, `retry-in-place`, does a key wait for its failed message. */
+  failureMode?: "retry-in-place" | "leave-pending" | "xnack";
+  /** How long handlers may run once the consumer is stopping (20 s). Give the process 10 s more to exit. */
+  drainTimeout?: Duration;
+  /** How long a shard that moves waits for running handlers. After that, only their own keys wait. */
+  handoffWait?: Duration;
+  /** Whether the messages of a key (the default) or of a whole shard are handled one at a time. */
+  order?: "key" | "shard";
+  /** The field with the key of messages that other producers, such as Debezium, have written. */
+  keyField?: string;
+  /** Unique among running consumers. Default: the host name and a random suffix. */
+  memberId?: string;
+  /** `xackdel` deletes acknowledged messages, and `auto` does so if Redis can. Default: `xack`. */
+  ackMode?: "xack" | "xackdel" | "auto";
+  /** The limit of buffered messages per shard. Default: 128, growing to 10000. */
+  readAhead?: number;
+  /** The sidecar's memory limit for messages (64 MiB). */
+  maxBufferBytes?: number;
+  /** The limit per Redis node (512). A cluster needs one per shard. */
+  maxConnections?: number;
+  /** The time after which slow or failing work is reported (30 s). */
+  stalledAfter?: Duration;
+}
+
+type Kind = "string" | "number" | "duration";
+type Kinds<Options> = Record<Exclude<keyof Options, keyof ConnectionOptions>, Kind>;
+
+export const PRODUCER_OPTIONS: Kinds<ProducerOptions> = {
+  publishTimeout: "duration",
+  maxMessageSize: "number",
+};
+
+export const CONSUMER_OPTIONS: Kinds<ConsumerOptions> = {
+  concurrency: "number",
+  retryFor: "duration",
+  maxDeliveries: "number",
+  handlerTimeout: "duration",
+  retryDelay: "duration",
+  maxRetryDelay: "duration",
+  failureMode: "string",
+  drainTimeout: "duration",
+  handoffWait: "duration",
+  order: "string",
+  keyField: "string",
+  memberId: "string",
+  ackMode: "string",
+  readAhead: "number",
+  maxBufferBytes: "number",
+  maxConnections: "number",
+  stalledAfter: "duration",
+};
+
+/** The flag of each Redis setting, and its environment variable. */
+const REDIS_SETTINGS: Record<keyof RedisSettings, [flag: string, variable?: string]> = {
+  urls: ["--redis-url", "RSC_REDIS_URL"],
+  mode: ["--redis-mode", "RSC_REDIS_MODE"],
+  sentinelMaster: ["--sentinel-master", "RSC_REDIS_SENTINEL_MASTER"],
+  username: ["--redis-username", "RSC_REDIS_USERNAME"],
+  password: ["--redis-password", "RSC_REDIS_PASSWORD"],
+  passwordFile: ["--redis-password-file", "RSC_REDIS_PASSWORD_FILE"],
+  caFile: ["--redis-ca-file", "RSC_REDIS_CA_FILE"],
+  certificateFile: ["--redis-certificate-file"],
+  keyFile: ["--redis-key-file"],
+  tlsInsecure: ["--redis-tls-insecure"],
+};
+
+/**
+ * The settings of one client.
+ *
+ * Secrets are read from the environment only together with the address that they belong to, so that
+ * they are never sent to a server that the caller named.
+ */
+export class Settings {
+  readonly stream: string;
+  readonly flags: string[] = [];
+  login?: { username: string; password: string };
+  /** The option or variable that each flag stands for. */
+  readonly #names = new Map<string, string>();
+
+  constructor(stream: string, options: ConnectionOptions, kinds: Record<string, Kind>) {
+    this.stream = checkText("stream", stream);
+    const { coordinator, redis, credentials, coordinatorCaFile, ...others } = options;
+    const allKinds: Record<string, Kind> = { ...kinds, commandTimeout: "duration" };
+    for (const [name, value] of Object.entries(others)) {
+      if (!Object.hasOwn(allKinds, name)) throw new ConfigError(`unknown option ${name}`);
+      const flag = `--${name.replace(/[A-Z]/g, (letter) => `-${letter.toLowerCase()}`)}`;
+      this.#set(flag, name, value, allKinds[name]);
+    }
+    if (coordinator === undefined) {
+      this.#setEach("--coordinator", "RSC_COORDINATOR", requireVariable("RSC_COORDINATOR", "coordinator"));
+      this.#setCredentials(credentials ?? credentialsFromEnvironment());
+    } else {
+      this.#setEach("--coordinator", "coordinator", coordinator);
+      this.#setCredentials(credentials);
+    }
+    if (coordinator === undefined && coordinatorCaFile === undefined) {
+      this.#set("--coordinator-ca-file", "RSC_COORDINATOR_CA_FILE", variable("RSC_COORDINATOR_CA_FILE"));
+    } else {
+      this.#set("--coordinator-ca-file", "coordinatorCaFile", coordinatorCaFile);
+    }
+    this.#setRedis(redis);
+  }
+
+  /** Replaces the flags in an error of the sidecar with the names that the application has used. */
+  translate(error: unknown): unknown {
+    if (!(error instanceof ConfigError)) return error;
+    const rename = (text: string, flag: string) => this.#names.get(flag) ?? text;
+    return new ConfigError(error.message.replace(/(--[a-z-]+)(?: <\w+>)?/g, rename));
+  }
+
+  #setCredentials(credentials: Credentials | undefined): void {
+    if (credentials === undefined) return;
+    if ("token" in credentials) return this.#set("--token", "token", credentials.token);
+    if ("tokenFile" in credentials) return this.#set("--token-file", "tokenFile", credentials.tokenFile);
+    this.login = {
+      username: checkText("credentials.username", credentials.username),
+      password: checkText("credentials.password", credentials.password),
+    };
+  }
+
+  #setRedis(redis: string | RedisSettings | undefined): void {
+    if (redis === undefined) requireVariable("RSC_REDIS_URL", "redis");
+    const settings: Partial<RedisSettings> = typeof redis === "string" ? { urls: redis } : (redis ?? {});
+    const unknown = Object.keys(settings).find((name) => !Object.hasOwn(REDIS_SETTINGS, name));
+    if (unknown !== undefined) throw new ConfigError(`unknown option redis.${unknown}`);
+    for (const [setting, [flag, variableName]] of Object.entries(REDIS_SETTINGS)) {
+      const value = settings[setting as keyof RedisSettings];
+      const name = setting === "urls" && typeof redis === "string" ? "redis" : `redis.${setting}`;
+      this.#names.set(flag, name);
+      if (redis === undefined && variableName) this.#set(flag, variableName, variable(variableName));
+      else if (setting === "urls") this.#setEach(flag, name, value);
+      else if (setting !== "tlsInsecure") this.#set(flag, name, value);
+      else if (value === true) this.flags.push(flag);
+    }
+  }
+
+  /** Sets a required flag to one string, or to each of a list. */
+  #setEach(flag: string, name: string, values: unknown): void {
+    const list: unknown[] = [values].flat();
+    if (list.length === 0 || values === "") throw new ConfigError(`${name}: a URL is required`);
+    for (const value of list) this.#set(flag, name, checkText(name, value));
+  }
+
+  #set(flag: string, name: string, value: unknown, kind: Kind = "string"): void {
+    this.#names.set(flag, name);
+    if (value !== undefined) this.flags.push(`${flag}=${format(name, value, kind)}`);
+  }
+}
+
+function format(name: string, value: unknown, kind: Kind): string {
+  if (kind === "string") return checkText(name, value);
+  if (kind === "duration") return `${checkDuration(name, value)}ms`;
+  if (typeof value !== "number") throw new TypeError(`${name} must be a number`);
+  if (!Number.isSafeInteger(value) || value < 0) throw new ConfigError(`${name}: ${value} is not a count`);
+  return String(value);
+}
+
+/** Returns the milliseconds of a {@link Duration}. */
+export function checkDuration(name: string, value: unknown): number {
+  const milliseconds = parseDuration(value);
+  if (milliseconds !== undefined) return milliseconds;
+  throw new ConfigError(`${name}: expected a duration with a unit, such as "30s" or "1h", not ${value}`);
+}
+
+export function checkText(name: string, value: unknown): string {
+  if (typeof value !== "string") throw new TypeError(`${name} must be a string`);
+  if (!value.isWellFormed()) throw new ConfigError(`${name} is not valid Unicode`);
+  return value;
+}
+
+function variable(name: string): string | undefined {
+  return process.env[name] || undefined;
+}
+
+function requireVariable(name: string, option: string): string {
+  const value = variable(name);
+  if (value === undefined) throw new ConfigError(`pass ${option}, or set ${name}`);
+  return value;
+}
+
+function credentialsFromEnvironment(): Credentials | undefined {
+  const token = variable("RSC_TOKEN");
+  if (token !== undefined) return { token };
+  const username = variable("RSC_USER");
+  if (username === undefined) return undefined;
+  return { username, password: requireVariable("RSC_PASSWORD", "credentials") };
+}

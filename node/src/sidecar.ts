@@ -1,0 +1,234 @@
+// Runs `rsc sidecar --child`, which all clients of this process share (ADR 0060).
+// crates/cli/src/stream/sidecar/child/frames.rs describes the lines in both directions.
+
+import { type ChildProcess, spawn } from "node:child_process";
+import { existsSync } from "node:fs";
+import type { Socket } from "node:net";
+import { join } from "node:path";
+import { setImmediate } from "node:timers";
+import { setTimeout as sleep } from "node:timers/promises";
+
+import * as errors from "./errors.js";
+import type { Delivery } from "./message.js";
+import type { Health } from "./types.js";
+
+/** How long a new client may take to reach its servers and to find its stream. */
+const READY_TIMEOUT_MS = 10_000;
+const READY_POLL_MS = 50;
+/** The child gets these settings with each client instead. */
+const CONNECTION_VARIABLE = /^RSC_(COORDINATOR|REDIS_|TOKEN|USER|PASSWORD)/;
+const NEWLINE = 10;
+
+export type Outcome = "done" | { failed: string } | { permanent: string } | { declined: number };
+
+/** Handles a delivery. It never rejects. */
+export type Receiver = (delivery: Delivery, signal: AbortSignal) => Promise<Outcome>;
+
+interface Failure {
+  class: string;
+  message: string;
+  isRetryable: boolean;
+}
+
+type Event =
+  | { type: "reply"; id: number; value: unknown; failure: Failure | null }
+  | ({ type: "call"; call: number; client: number } & Delivery)
+  | { type: "abort"; call: number; isTimeout: boolean; reason: string };
+
+interface Request {
+  resolve(value: unknown): void;
+  reject(error: Error): void;
+  /** Set for the request that runs a consumer. */
+  receiver?: Receiver;
+}
+
+/** Returns the `rsc` program of a released package, or else the name to look for on `PATH`. */
+export function findProgram(): string {
+  // A bundle in the ES module format has no `__dirname`.
+  const packed = typeof __dirname === "string" && join(__dirname, "..", "bin", "rsc");
+  return packed && existsSync(packed) ? packed : "rsc";
+}
+
+export class Sidecar {
+  static #shared: Sidecar | undefined;
+
+  /** Returns the running sidecar, or starts one. Each call needs a {@link release}. */
+  static acquire(): Sidecar {
+    const sidecar = (Sidecar.#shared ??= new Sidecar());
+    sidecar.#clients += 1;
+    return sidecar;
+  }
+
+  /** Set once the child has ended. */
+  error: errors.SidecarError | undefined;
+  readonly #child: ChildProcess;
+  readonly #socket: Socket | undefined;
+  /** Closing it executes the wills of a dead child. Reading it would too, and so would a failed write. */
+  readonly #wills: Socket | undefined;
+  readonly #closed: Promise<void>;
+  readonly #requests = new Map<number, Request>();
+  readonly #calls = new Map<number, AbortController>();
+  #partialLine: Buffer[] = [];
+  #clients = 0;
+  #lastId = 0;
+
+  private constructor() {
+    const program = findProgram();
+    const variables = Object.entries(process.env).filter(([name]) => !CONNECTION_VARIABLE.test(name));
+    const child = spawn(program, ["sidecar", "--child", "--log-filter", "warn"], {
+      env: Object.fromEntries(variables),
+      stdio: ["pipe", "pipe", "inherit"],
+    });
+    this.#child = child;
+    // Neither exists if the process has run out of files.
+    this.#socket = child.stdout as Socket | undefined;
+    this.#wills = child.stdin as Socket | undefined;
+    // Node would close `stdin` as soon as the child exits, while handlers may still be running.
+    this.#child.stdin = null;
+    this.#wills?.unref();
+    this.#socket?.on("data", (chunk: Buffer) => this.#read(chunk));
+    // The child's exit reports the cause.
+    this.#socket?.on("error", () => {});
+    this.#closed = new Promise<errors.SidecarError>((resolve) => {
+      child.on("error", (cause) => {
+        resolve(new errors.SidecarError(`failed to start ${program}: ${cause.message}`, { cause }));
+      });
+      child.on("close", (code, signal) => {
+        resolve(new errors.SidecarError(`the rsc child process ended with ${signal ?? `exit code ${code}`}`));
+      });
+    }).then((error) => this.#fail(error));
+  }
+
+  /** Returns the ID for a request. A client has that of the request that opens it. */
+  nextId(): number {
+    return ++this.#lastId;
+  }
+
+  /** Sends a request, which keeps the process alive until its reply. */
+  request<T>(type: string, body: { id: number } & Record<string, unknown>, receiver?: Receiver): Promise<T> {
+    return new Promise<unknown>((resolve, reject) => {
+      if (this.error) return reject(this.error);
+      this.send(type, body);
+      this.#requests.set(body.id, { resolve, reject, receiver });
+      if (this.#requests.size === 1) this.#keepAlive(true);
+    }) as Promise<T>;
+  }
+
+  /** Sends a line, together with the others of this tick. The callers limit how many are unanswered. */
+  send(type: string, body: object): void {
+    const socket = this.#socket;
+    if (!socket?.writable) return;
+    if (!socket.writableCorked) {
+      socket.cork();
+      process.nextTick(() => socket.uncork());
+    }
+    socket.write(`${JSON.stringify({ [type]: body })}\n`);
+  }
+
+  async health(client: number): Promise<Health> {
+    const reason = await this.request<string | null>("health", { id: this.nextId(), client }).catch(String);
+    return { isReady: reason === null, notReadyReason: reason };
+  }
+
+  metrics(): Promise<string> {
+    return this.request("metrics", { id: this.nextId() });
+  }
+
+  /** Waits until a new client is ready or `isCancelled`. Otherwise it rejects with the reason. */
+  async waitUntilReady(client: number, isCancelled: () => boolean): Promise<void> {
+    // Counting the polls leaves out the time for which the event loop is blocked.
+    for (let waited = 0; ; waited += READY_POLL_MS) {
+      const { notReadyReason } = await this.health(client);
+      if (notReadyReason === null || isCancelled()) return;
+      if (this.error) throw this.error;
+      if (waited >= READY_TIMEOUT_MS) throw new errors.StartError(`failed to start: ${notReadyReason}`);
+      await sleep(READY_POLL_MS);
+    }
+  }
+
+  /** Gives up one {@link acquire}. After the last one, it waits for the child to exit. */
+  async release(): Promise<void> {
+    this.#clients -= 1;
+    if (this.#closeIfUnused()) await this.#closed;
+  }
+
+  /** The child takes the end of its socket for the end of all handlers, so this waits for them. */
+  #closeIfUnused(): boolean {
+    if (this.#calls.size > 0) return false;
+    if (this.error) this.#wills?.destroy();
+    if (this.#clients > 0) return false;
+    if (Sidecar.#shared === this) Sidecar.#shared = undefined;
+    this.#keepAlive(true);
+    this.#socket?.end();
+    return true;
+  }
+
+  #keepAlive(isNeeded: boolean): void {
+    for (const handle of [this.#child, this.#socket]) {
+      if (isNeeded) handle?.ref();
+      else handle?.unref();
+    }
+  }
+
+  #fail(error: errors.SidecarError): void {
+    this.error = error;
+    if (Sidecar.#shared === this) Sidecar.#shared = undefined;
+    for (const controller of this.#calls.values()) controller.abort(error);
+    for (const request of this.#requests.values()) request.reject(error);
+    this.#requests.clear();
+    this.#closeIfUnused();
+  }
+
+  #read(chunk: Buffer): void {
+    let start = 0;
+    for (let end = chunk.indexOf(NEWLINE); end !== -1; end = chunk.indexOf(NEWLINE, start)) {
+      const line = Buffer.concat([...this.#partialLine, chunk.subarray(start, end)]);
+      this.#partialLine = [];
+      start = end + 1;
+      this.#dispatch(JSON.parse(line.toString()) as Event);
+    }
+    if (start < chunk.length) this.#partialLine.push(chunk.subarray(start));
+  }
+
+  #dispatch(event: Event): void {
+    switch (event.type) {
+      case "reply": {
+        const request = this.#requests.get(event.id);
+        this.#requests.delete(event.id);
+        if (this.#requests.size === 0 && this.#clients > 0) this.#keepAlive(false);
+        return event.failure ? request?.reject(toError(event.failure)) : request?.resolve(event.value);
+      }
+      case "call":
+        return this.#call(event.call, event, this.#requests.get(event.client)?.receiver);
+      case "abort": {
+        const controller = this.#calls.get(event.call);
+        if (!controller) return;
+        this.send("aborted", { call: event.call });
+        const { isTimeout, reason } = event;
+        controller.abort(
+          isTimeout ? new DOMException(reason, "TimeoutError") : new errors.ShardLostError(reason),
+        );
+      }
+    }
+  }
+
+  #call(call: number, delivery: Delivery, receiver: Receiver | undefined): void {
+    const controller = new AbortController();
+    const { signal } = controller;
+    this.#calls.set(call, controller);
+    // After a blocked event loop, the call's abort may be among the lines that have yet to be read.
+    setImmediate(async () => {
+      const outcome = receiver && !signal.aborted ? await receiver(delivery, signal) : { declined: 0 };
+      this.#calls.delete(call);
+      this.send("ended", { call, outcome });
+      this.#closeIfUnused();
+    });
+  }
+}
+
+function toError({ class: name, message, isRetryable }: Failure): Error {
+  const classes = errors as unknown as Record<string, typeof errors.RscError | undefined>;
+  const error = new (classes[name] ?? errors.RscError)(message);
+  if (error instanceof errors.PublishError) error.isRetryable = isRetryable;
+  return error;
+}

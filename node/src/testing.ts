@@ -1,0 +1,252 @@
+/// <reference lib="esnext.disposable" preserve="true" />
+
+// Test helpers for any test runner: a message for unit tests, and a private Redis and coordinator.
+
+import { isUtf8 } from "node:buffer";
+import { setTimeout as sleep } from "node:timers/promises";
+
+import { Consumer, type Handler } from "./consumer.js";
+import { Declined, RejectedError, RscError } from "./errors.js";
+import { type Content, decode, encode, type Key, type Message } from "./message.js";
+import { Producer, type Published, type PublishOptions } from "./producer.js";
+import { callRedis, type Server, startCoordinator, startRedis } from "./servers.js";
+import { checkDuration, type ConsumerOptions, type ProducerOptions } from "./settings.js";
+import type { Duration } from "./types.js";
+
+const POLL_MS = 10;
+/** The fields of a dead letter that the application has not published. */
+const METADATA =
+  /^rsc-(key|traceparent|tracestate|only-group|original|epoch|stream|id|deliveries|group|error)$/;
+/** One script, because a handler may publish to a shard that has already been checked. */
+const IS_CONSUMED = `
+local function get(list, name)
+  for i = 1, #list, 2 do if list[i] == name then return list[i + 1] end end
+end
+for _, key in ipairs(redis.call('KEYS', '*')) do
+  if key:match('^(.*):%d+$') == ARGV[1] and redis.call('TYPE', key).ok == 'stream' then
+    local consumed = '0-0'
+    for _, group in ipairs(redis.call('XINFO', 'GROUPS', key)) do
+      if get(group, 'name') == ARGV[2] then
+        consumed = get(group, 'pending') == 0 and get(group, 'last-delivered-id')
+      end
+    end
+    if consumed ~= get(redis.call('XINFO', 'STREAM', key), 'last-generated-id') then return 0 end
+  end
+end
+return 1`;
+
+type Properties = Pick<Message, "signal" | "id" | "shard" | "deliveryCount" | "fencingToken" | "lastError">;
+
+/** Creates the message that a handler would get for this content. It needs no server. */
+export function createMessage<T>(content: Content<T> & Partial<Properties>): Message<T> {
+  const { id = "1-0", shard = 0, deliveryCount = 1, fencingToken = 1, lastError = null } = content;
+  const message = { ...encode(content), id, shard, deliveries: deliveryCount, fencingToken };
+  const signal = content.signal ?? new AbortController().signal;
+  return decode({ message, lastError, traceparent: null, tracestate: null }, signal);
+}
+
+export interface DeploymentOptions {
+  /** The coordinator's configuration, as TOML. */
+  config?: string;
+  /** The Redis program. Default: `redis-server` or `valkey-server` on `PATH`. */
+  redisServer?: string;
+}
+
+/** The open deployments, of which the environment names the latest, and the variables before the first. */
+const deployments: Deployment[] = [];
+let ownVariables: NodeJS.ProcessEnv = {};
+
+/**
+ * An empty Redis and a coordinator without authentication, on free loopback ports.
+ *
+ * They end with {@link close}, or once this process has ended for any reason. Until then,
+ * `RSC_COORDINATOR` and `RSC_REDIS_URL` name them, and the other `RSC_*` variables except `RSC_TEST_*`
+ * are unset. Clients default to these variables, which could otherwise lead them to production.
+ */
+export class Deployment implements AsyncDisposable {
+  /** The options `coordinator` and `redis` of a consumer or producer. */
+  readonly urls: { readonly coordinator: string; readonly redis: string };
+  readonly #redis: Server;
+  readonly #coordinator: Server;
+  readonly #clients: Closeable[] = [];
+
+  /** Starts both servers. Throws `StartError` with the output of one that is missing or has failed. */
+  static async start({ config = "", redisServer }: DeploymentOptions = {}): Promise<Deployment> {
+    const redis = await startRedis(redisServer);
+    try {
+      return new Deployment(redis, await startCoordinator(`redis://127.0.0.1:${redis.port}`, config));
+    } catch (error) {
+      await redis.stop();
+      throw error;
+    }
+  }
+
+  private constructor(redis: Server, coordinator: Server) {
+    this.#redis = redis;
+    this.#coordinator = coordinator;
+    this.urls = {
+      coordinator: `http://127.0.0.1:${coordinator.port}`,
+      redis: `redis://127.0.0.1:${redis.port}`,
+    };
+    if (deployments.push(this) === 1) ownVariables = { ...process.env };
+    updateEnvironment();
+  }
+
+  /** Creates a stream with one group, which by default is named after the stream. */
+  async createStream<T = unknown>(name: string, group = name, { shards = 4 } = {}): Promise<Stream<T>> {
+    const body = { initialShardCount: shards, consumerGroups: [group], requestedBy: "test", reason: "test" };
+    const response = await fetch(`${this.urls.coordinator}/coord/v1/streams/${encodeURIComponent(name)}`, {
+      method: "POST",
+      headers: { "content-type": "application/json" },
+      body: JSON.stringify(body),
+    });
+    const text = await response.text();
+    if (!response.ok) throw new RejectedError(`failed to create ${name}: ${text}`);
+    return new Stream<T>(name, group, {
+      urls: this.urls,
+      redisPort: this.#redis.port,
+      clients: this.#clients,
+    });
+  }
+
+  /** Closes the clients that its streams have created, then stops the servers. All data is lost. */
+  async close(): Promise<void> {
+    if (!deployments.includes(this)) return;
+    deployments.splice(deployments.indexOf(this), 1);
+    await Promise.all(this.#clients.map((client) => client.close()));
+    await Promise.all([this.#coordinator.stop(), this.#redis.stop()]);
+    updateEnvironment();
+  }
+
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.close();
+  }
+}
+
+function updateEnvironment(): void {
+  const urls = deployments.at(-1)?.urls;
+  const variables = urls ? { RSC_COORDINATOR: urls.coordinator, RSC_REDIS_URL: urls.redis } : ownVariables;
+  const isSetting = (name: string) => name.startsWith("RSC_") && !name.startsWith("RSC_TEST_");
+  for (const name of Object.keys(process.env).filter(isSetting)) delete process.env[name];
+  for (const [name, value] of Object.entries(variables)) if (isSetting(name)) process.env[name] = value;
+}
+
+interface Closeable {
+  close(): Promise<void>;
+}
+
+interface Servers {
+  urls: Deployment["urls"];
+  redisPort: number;
+  clients: Closeable[];
+}
+
+/** A stream and its group, from {@link Deployment.createStream}. Its clients close with the deployment. */
+class Stream<T = unknown> {
+  readonly name: string;
+  readonly group: string;
+  readonly #servers: Servers;
+  readonly #producer: Producer<T>;
+
+  constructor(name: string, group: string, servers: Servers) {
+    this.name = name;
+    this.group = group;
+    this.#servers = servers;
+    this.#producer = this.producer();
+  }
+
+  producer(options: ProducerOptions = {}): Producer<T> {
+    const producer = new Producer<T>(this.name, { ...this.#servers.urls, ...options });
+    this.#servers.clients.push(producer);
+    return producer;
+  }
+
+  /** Returns a new consumer. Its first retry follows after only 10 ms, and its drain ends after 2 s. */
+  consumer(options: ConsumerOptions = {}): Consumer<T> {
+    const defaults = { ...this.#servers.urls, retryDelay: "10ms", drainTimeout: "2s" };
+    const consumer = new Consumer<T>(this.name, this.group, { ...defaults, ...options });
+    this.#servers.clients.push(consumer);
+    return consumer;
+  }
+
+  publish(key: Key, data: T, options?: PublishOptions): Promise<Published> {
+    return this.#producer.publish(key, data, options);
+  }
+
+  /** Runs a new consumer until {@link isConsumed}. At the `timeout` (10 s), it throws the last failure. */
+  async consume(handler: Handler<T>, options: ConsumerOptions & { timeout?: Duration } = {}): Promise<void> {
+    const { timeout = "10s", ...consumerOptions } = options;
+    let failure: unknown;
+    const recordFailure: Handler<T> = async (message) => {
+      try {
+        await handler(message);
+      } catch (error) {
+        if (!(error instanceof Declined)) failure = error;
+        throw error;
+      }
+    };
+    const consumer = this.consumer(consumerOptions);
+    let isRunning = true;
+    const running = consumer.run(recordFailure, { handleSignals: false }).finally(() => (isRunning = false));
+    const consumed = this.#wait(timeout, () => !isRunning).finally(() => consumer.close());
+    const [, isConsumed] = await Promise.all([running, consumed]);
+    if (!isConsumed) throw this.#timeoutError(timeout, failure);
+  }
+
+  /** Returns whether the group has acknowledged or dead-lettered every message. */
+  async isConsumed(): Promise<boolean> {
+    return (await callRedis(this.#servers.redisPort, "EVAL", IS_CONSUMED, "0", this.name, this.group)) === 1;
+  }
+
+  /** Waits until {@link isConsumed}, for a consumer that the application runs. Throws at the `timeout`. */
+  async waitUntilConsumed(timeout: Duration = "10s"): Promise<void> {
+    if (!(await this.#wait(timeout, () => false))) throw this.#timeoutError(timeout, undefined);
+  }
+
+  /** Returns the group's dead letters, oldest first, with their `deliveryCount` and `lastError`. */
+  async deadLetters(): Promise<Message<T>[]> {
+    const entries = await callRedis(
+      this.#servers.redisPort,
+      "XRANGE",
+      `${this.name}:${this.group}:dlq`,
+      "-",
+      "+",
+    );
+    return (entries as [unknown, Buffer[]][]).map(([, entry]) => decodeDeadLetter<T>(entry));
+  }
+
+  async #wait(timeout: Duration, isCancelled: () => boolean): Promise<boolean> {
+    const deadline = performance.now() + checkDuration("timeout", timeout);
+    while (!isCancelled() && performance.now() < deadline) {
+      if (await this.isConsumed()) return true;
+      await sleep(POLL_MS);
+    }
+    return false;
+  }
+
+  #timeoutError(timeout: Duration, cause: unknown): RscError {
+    const summary = `group ${this.group} has not consumed stream ${this.name} after ${timeout}`;
+    if (cause === undefined) return new RscError(summary);
+    return new RscError(`${summary}; its handler failed with ${String(cause)}`, { cause });
+  }
+}
+
+export type { Stream };
+
+/** Decodes the format under "Message envelope" in the protocol. */
+function decodeDeadLetter<T>(entry: Buffer[]): Message<T> {
+  const fields = new Map<string, string | Buffer>();
+  for (let index = 0; index < entry.length; index += 2) {
+    const value = entry[index + 1]!;
+    fields.set(String(entry[index]), isUtf8(value) ? value.toString() : value);
+  }
+  return createMessage<T>({
+    key: fields.get("rsc-key") ?? "",
+    fields: Object.fromEntries([...fields].filter(([name]) => !METADATA.test(name))),
+    id: String(fields.get("rsc-id")),
+    shard: Number(String(fields.get("rsc-stream")).split(":").at(-1)),
+    deliveryCount: Number(fields.get("rsc-deliveries")),
+    fencingToken: null,
+    lastError: fields.get("rsc-error")?.toString() ?? null,
+  });
+}
