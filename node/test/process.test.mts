@@ -91,10 +91,7 @@ for (const [signal, prefix] of [
       await sleep(QUIET_MS / 4);
       first.release();
       assert.equal(await first.exitCode(), 0);
-      assert.deepEqual(first.lines, [
-        "started a 1",
-        'stopped {"drained":[0],"abandoned":[],"unconfirmed":false}',
-      ]);
+      assert.deepEqual(first.lines, ["started a 1", "stopped drained=0 abandoned= unconfirmed=false"]);
       assert.ok(hasEnded(sidecar));
       assert.ok(await orders.isConsumed());
       assert.ok(!(await invoices.isConsumed()), "the handler has published during the drain");
@@ -115,7 +112,7 @@ test("a second signal exits at once", async (context) => {
 test("a handler that outlasts the drain keeps its key until it returns", async (context) => {
   const { first, second } = await startPair(context, { options: { drainTimeout: "100ms" } });
   first.signalGroup("SIGTERM");
-  assert.match(await first.printed("stopped"), /"abandoned":\[0\],"unconfirmed":true/);
+  assert.equal(await first.printed("stopped"), "stopped drained= abandoned=0 unconfirmed=true");
   assert.ok(first.lines.includes("aborted ShardLostError"));
   assert.deepEqual(second.lines, []);
   first.release();
@@ -174,7 +171,7 @@ test("a message that kills Node is dead-lettered, and no other", async (context)
   const { orders } = await deploy(context, SHORT_LEASE);
   await orders.publish("bad", "poison");
   let isDone = false;
-  const restarting = (async () => {
+  void (async () => {
     while (!isDone) await startWorker(context, "restarted", { retryFor: "1h" }).exitCode();
   })();
   context.after(() => (isDone = true));
@@ -186,7 +183,6 @@ test("a message that kills Node is dead-lettered, and no other", async (context)
     return deadLetters.length > 0 ? deadLetters : undefined;
   });
   isDone = true;
-  void restarting;
   assert.deepEqual([deadLetter?.key, others], ["bad", []]);
   assert.match(deadLetter!.lastError!, /crashed/);
   await orders.waitUntilConsumed();

@@ -4,9 +4,10 @@ import { setTimeout as sleep } from "node:timers/promises";
 
 const TIMEOUT_MS = 30_000;
 
+const FAST_HEARTBEATS = '[coordination]\nheartbeat-interval = "200ms"';
 /** The lease is so long that only a leave or a will can move a shard within a test. */
-export const LONG_LEASE = '[coordination]\nmember-lease-ttl = "2m"';
-export const SHORT_LEASE = '[coordination]\nheartbeat-interval = "200ms"\nmember-lease-ttl = "2s"';
+export const LONG_LEASE = `${FAST_HEARTBEATS}\nmember-lease-ttl = "1m"`;
+export const SHORT_LEASE = `${FAST_HEARTBEATS}\nmember-lease-ttl = "2s"\nmutex-ttl = "1s"`;
 
 /** Returns the first result of `condition` that is truthy. */
 export async function waitFor<T>(condition: () => T | Promise<T>): Promise<NonNullable<T>> {
@@ -39,6 +40,6 @@ export function hasEnded(pid: number): boolean {
 }
 
 export async function readGroup(coordinator: string) {
-  const response = await fetch(`${coordinator}/coord/v1/streams/orders/groups/billing/members`);
+  const response = await fetch(`${coordinator}/coord/v1/monitoring/streams/orders/groups/billing/members`);
   return (await response.json()) as { members: { memberId: string; state: string; hasWill?: boolean }[] };
 }

@@ -34,13 +34,13 @@ const consumer = new Consumer<string>("orders", "billing", {
   ...JSON.parse(options),
 });
 try {
-  const report = await consumer.run(async (message) => {
+  const { drained, abandoned, unconfirmed } = await consumer.run(async (message) => {
     console.log(`started ${message.key} ${message.deliveryCount}`);
     if (message.data === "poison") process.kill(process.pid, "SIGKILL");
     if (memberId === "first") await misbehave(message);
     if (!message.signal.aborted) await producer.publish(message.key, "invoice");
   });
-  console.log(`stopped ${JSON.stringify(report)}`);
+  console.log(`stopped drained=${drained} abandoned=${abandoned} unconfirmed=${unconfirmed}`);
 } catch (error) {
   console.log(`rejected ${error}`);
   // The process goes on, as a web server would.
