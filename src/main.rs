@@ -30,6 +30,9 @@ const BAD_CONFIGURATION: u8 = 2;
 
 fn main() -> ExitCode {
     let _flushing = FlushGuard;
+    if rsc_cli::stream::sidecar::child::is_requested() {
+        return finish(rsc_cli::stream::sidecar::child::run());
+    }
     match cli::parse().command {
         Command::Serve(arguments) => with_configuration(arguments.sources(), |loaded| {
             let _traces = telemetry::logging::init_logging_and_traces(&loaded.config.telemetry)?;

@@ -140,6 +140,7 @@ class Session {
   readonly sidecar = Sidecar.acquire();
   readonly id = this.sidecar.nextId();
   readonly started: Promise<void>;
+  readonly #settings: Settings;
   /** Settles when the latest message has been sent. Each one waits for its predecessor. */
   #lastSent: Promise<unknown>;
   #bytesInFlight = 0;
@@ -148,6 +149,7 @@ class Session {
   #closed: Promise<void> | undefined;
 
   constructor(settings: Settings) {
+    this.#settings = settings;
     this.started = this.sidecar
       .request<void>("produce", { id: this.id, settings })
       .catch((error: unknown) => {
@@ -185,7 +187,7 @@ class Session {
     this.#bytesInFlight += bytes;
     const request = { id: sidecar.nextId(), client: this.id, message, ...trace };
     const reply = sidecar.request<Published>("publish", request).catch((cause: unknown) => {
-      if (!(cause instanceof SidecarError)) throw cause;
+      if (!(cause instanceof SidecarError)) throw this.#settings.translate(cause);
       throw new IndeterminateError(`message may have been published: ${cause.message}`, { cause });
     });
     const free = () => {

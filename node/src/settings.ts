@@ -1,6 +1,6 @@
 // Turns options and environment variables into the sidecar's flags. The sidecar checks their values.
 
-import { ConfigError } from "./errors.js";
+import { ConfigError, RscError } from "./errors.js";
 import { type Duration, parseDuration } from "./types.js";
 
 /** Credentials for the coordinator. A login is renewed, and a token file read again, as needed. */
@@ -165,9 +165,12 @@ export class Settings {
 
   /** Replaces the flags in an error of the sidecar with the names that the application has used. */
   translate(error: unknown): unknown {
-    if (!(error instanceof ConfigError)) return error;
+    if (!(error instanceof RscError)) return error;
     const rename = (text: string, flag: string) => this.#names.get(flag) ?? text;
-    return new ConfigError(error.message.replace(/(--[a-z-]+)(?: <\w+>)?/g, rename));
+    const message = error.message.replace(/(--[a-z-]+)(?: <\w+>)?/g, rename);
+    if (message === error.message) return error;
+    // A new error, because the stack trace repeats the message.
+    return Object.assign(new (error.constructor as typeof RscError)(message), error);
   }
 
   #setCredentials(credentials: Credentials | undefined): void {

@@ -75,7 +75,7 @@ export class Sidecar {
   private constructor() {
     const program = findProgram();
     const variables = Object.entries(process.env).filter(([name]) => !CONNECTION_VARIABLE.test(name));
-    const child = spawn(program, ["sidecar", "--child", "--log-filter", "warn"], {
+    const child = spawn(program, ["sidecar", "--child"], {
       env: Object.fromEntries(variables),
       stdio: ["pipe", "pipe", "inherit"],
     });

@@ -21,10 +21,11 @@ test("keys run concurrently and each in order, through one child process", async
   await using deployment = await Deployment.start();
   const stream = await deployment.createStream<number>("orders");
   const storage = new AsyncLocalStorage();
-  // More than the producer's window.
-  const numbers = Array.from({ length: 10_000 }, (_, number) => number);
+  // Together they exceed the producer's window.
+  const fields = { padding: "x".repeat(20_000) };
+  const numbers = Array.from({ length: 1_000 }, (_, number) => number);
   await storage.run("publisher", () =>
-    Promise.all(numbers.map((number) => stream.publish(number % 50, number))),
+    Promise.all(numbers.map((number) => stream.publish(number % 50, number, { fields }))),
   );
   const received = new Map<string, number[]>();
   const running = new Set<string>();
@@ -147,9 +148,10 @@ test("a consumer leaves its group while too many handlers ignore their signal", 
   let calls = 0;
   const consumer = stream.consumer({ concurrency: 8, handlerTimeout: "50ms" });
   void consumer.run(() => (calls++, hung.opened), NO_SIGNALS);
-  const members = `${deployment.urls.coordinator}/coord/v1/streams/orders/groups/orders`;
+  const group = `${deployment.urls.coordinator}/coord/v1/streams/orders/groups/orders`;
   const hasOwner = async () =>
-    /"currentAssignmentSummary":{[^}]*:[1-9]/.test(await (await fetch(members)).text());
+    /"currentAssignmentSummary":{[^}]*:[1-9]/.test(await (await fetch(group)).text());
+  await waitFor(hasOwner);
   await waitFor(async () => calls > 10 && !(await hasOwner()));
   assert.ok(calls < 40);
   hung.open();
@@ -256,5 +258,8 @@ test("a secret of the environment goes only to the address of the environment", 
   const stream = await deployment.createStream("orders");
   Object.assign(process.env, { RSC_REDIS_USERNAME: "app", RSC_REDIS_PASSWORD: "wrong" });
   await stream.publish("a", 1);
-  await assert.rejects(new rsc.Producer("orders").start(), { name: "StartError", message: /password/i });
+  await assert.rejects(new rsc.Producer("orders").start(), {
+    name: "StartError",
+    message: /check RSC_REDIS_USERNAME and RSC_REDIS_PASSWORD/,
+  });
 });

@@ -2,7 +2,7 @@
 //!
 //! `docs/reference/sidecar.openapi.json` describes the requests and responses.
 
-mod child;
+pub mod child;
 mod forward;
 mod publish;
 mod secret;
@@ -44,7 +44,7 @@ const CLIENT_NAME: &str = "rsc-sidecar";
 ///
 /// Exit codes: 0 clean shutdown; 1 error; 2 invalid arguments; 3 unclean shutdown, as for rsc consume.
 #[derive(Args, Clone, Debug)]
-#[command(group = ArgGroup::new("work").args(["forward", "listen", "child"]).multiple(true).required(true))]
+#[command(group = ArgGroup::new("work").args(["forward", "listen"]).multiple(true).required(true))]
 #[command(
     override_usage = "rsc sidecar [OPTIONS] [--group <GROUP> --forward <STREAM=URL>...] [--listen <ADDRESS>]"
 )]
@@ -69,9 +69,6 @@ pub struct SidecarArguments {
     /// Number of requests at the same time, per stream
     #[arg(long, value_name = "N", default_value_t = 16, help_heading = CONSUMING)]
     concurrency: u32,
-    /// Serve the Node package, which has started this process
-    #[arg(long, hide = true, conflicts_with_all = ["forward", "listen"])]
-    child: bool,
     #[command(flatten)]
     consumer: ConsumerArguments,
     #[command(flatten, next_help_heading = "Publishing")]
@@ -94,9 +91,6 @@ pub fn run(arguments: &SidecarArguments) -> anyhow::Result<ExitCode> {
 }
 
 async fn serve(arguments: &SidecarArguments) -> anyhow::Result<ExitCode> {
-    if arguments.child {
-        return child::serve().await;
-    }
     let mut signals = Signals::listen_as_service().context("failed to install signal handlers")?;
     let secret = Secret::from_env()?;
     let health_url = arguments.health_url.as_deref();

@@ -1,8 +1,8 @@
-//! `--child`: the sidecar of the Node package, which serves the process that started it (ADR 0060).
+//! `rsc sidecar --child`, which the Node package starts as its child process (ADR 0060).
 //!
-//! Standard output is a Unix socket that carries lines in both directions: a [`Request`] from the parent,
-//! or an [`Event`] to it. Its end means that none of the parent's handlers is running any more. Standard
-//! input only holds the [`wills`].
+//! Standard output is a Unix socket that carries lines in both directions: a `Request` from the parent,
+//! or an `Event` to it. Its end means that none of the parent's handlers is running any more. Standard
+//! input only holds the wills.
 
 mod consumer;
 mod frames;
@@ -32,8 +32,6 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use self::consumer::Control;
-#[cfg(doc)]
-use self::frames::Event;
 use self::frames::{Failure, Publish, Request};
 use self::parent::Parent;
 use self::settings::Settings;
@@ -47,6 +45,8 @@ const IGNORED_SIGNALS: [Signal; 6] =
 /// How long the consumers may take to leave their groups once the parent has gone. After that, their
 /// wills or leases apply.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The log shares standard error with the application, so it has only what needs attention.
+const LOG_FILTER: &str = "warn";
 const READ_BUFFER_BYTES: usize = 64 << 10;
 
 /// The parent's clients, each under the ID of the request that opened it.
@@ -68,15 +68,31 @@ struct Child {
     producer_requests: JoinSet<()>,
 }
 
-/// Serves the parent until it closes the socket.
-pub(super) async fn serve() -> anyhow::Result<ExitCode> {
+/// Returns whether this is the process's command line.
+///
+/// It is not one of clap's commands, because usage errors and completions would offer it.
+pub fn is_requested() -> bool {
+    std::env::args_os().skip(1).eq(["sidecar", "--child"])
+}
+
+/// Serves the parent until it closes the socket, and returns the exit code.
+///
+/// # Errors
+/// Fails if standard output is not a Unix socket, or if the parent sends an invalid line.
+pub fn run() -> anyhow::Result<ExitCode> {
+    crate::stream::block_on(LOG_FILTER, serve())
+}
+
+async fn serve() -> anyhow::Result<ExitCode> {
     for ignored in IGNORED_SIGNALS {
         // The handler stays installed when the listener is dropped.
         drop(signal(SignalKind::from_raw(ignored.as_raw())).context("failed to install signal handlers")?);
     }
     let (input, output) = open_socket().context("standard output is not a Unix socket")?.into_split();
     let wills = SharedWills::new(io::stdin()).inspect_err(|error| {
-        tracing::info!(%error, "cannot share wills with the parent; registering none");
+        if error.kind() != io::ErrorKind::Unsupported {
+            tracing::warn!(%error, "failed to share wills with the parent; registering none");
+        }
     });
     let mut child = Child {
         parent: Arc::new(Parent::new(output)),
