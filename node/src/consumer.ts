@@ -14,6 +14,8 @@ import type { Health } from "./types.js";
 const MAX_CAUSES = 16;
 const MAX_ERROR_LENGTH = 4_096;
 const ORPHAN_CHECK_MS = 500;
+/** An outage fails every key, and must not flood the log. */
+const TRACES_PER_MINUTE = 20;
 
 /** The keys whose handlers have outlived their sidecar. A new sidecar knows nothing of them. */
 const orphanedKeys = new Set<string>();
@@ -44,6 +46,7 @@ export class Consumer<T = unknown> implements AsyncDisposable {
   #client: { sidecar: Sidecar; id: number } | undefined;
   #running: Promise<StopReport> | undefined;
   #isStopping = false;
+  #tracedAt: number[] = [];
 
   /** Does not connect. {@link run} checks the arguments, and reads the environment. */
   constructor(stream: string, group: string, options: ConsumerOptions = {}) {
@@ -131,15 +134,25 @@ export class Consumer<T = unknown> implements AsyncDisposable {
       return "done";
     } catch (error) {
       const outcome = outcomeOf(error);
-      // The sidecar logs every failure, but has no stack trace.
-      if (!("declined" in outcome) && !signal.aborted && message.lastError === null) {
-        const { id, shard } = message;
-        console.error("rsc: handler failed", { stream: this.stream, group: this.group, shard, id }, error);
-      }
+      const isFirstFailure = !("declined" in outcome) && !signal.aborted && message.lastError === null;
+      if (isFirstFailure) this.#logStackTrace(message, error);
       return outcome;
     } finally {
       orphanedKeys.delete(scope);
     }
+  }
+
+  /** The sidecar logs the failure too, but has no stack trace. */
+  #logStackTrace({ shard, id }: Message<T>, error: unknown): void {
+    const now = performance.now();
+    this.#tracedAt = this.#tracedAt.filter((time) => now - time < 60_000);
+    if (this.#tracedAt.length >= TRACES_PER_MINUTE) return;
+    this.#tracedAt.push(now);
+    console.error(
+      "rsc: handler failed:",
+      `stream=${this.stream} group=${this.group} shard=${shard} id=${id}`,
+      error,
+    );
   }
 }
 
