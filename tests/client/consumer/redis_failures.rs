@@ -172,3 +172,25 @@ async fn releases_shards_while_only_it_cannot_use_redis() {
     }
     assert_eq!(a.stop().await.drained.len(), 1);
 }
+
+/// After a move to another server, a consumer with the old address still reaches the coordinator.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stop_waits_at_most_a_lease_for_an_acknowledgement() {
+    const LEASE_MS: u64 = 3_000;
+    let (redis, daemon, _stream, log) = setup_with(1, |daemon| daemon.lease(LEASE_MS, 600_000)).await;
+    let proxy = Proxy::start(redis.port());
+    let builder = consumer_builder(&daemon, &redis, &log, "a").redis(proxy.redis_url());
+    let a = builder.drain_timeout(ms(300_000)).start(recording_handler(&log)).await.unwrap();
+    add_message(&redis, 0, 1).await;
+    log.wait_for_messages(1).await;
+    wait_until_acked(&redis, 1).await;
+    let mut acknowledgement = proxy.delay_next("XACK");
+    add_message(&redis, 0, 2).await;
+    acknowledgement.reached().await;
+    proxy.set_partitioned(true);
+
+    let b = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
+    tokio::time::timeout(ms(4 * LEASE_MS), a.stop()).await.expect("a still waits for Redis");
+    wait_until_acked(&redis, 1).await;
+    b.stop().await;
+}

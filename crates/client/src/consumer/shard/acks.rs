@@ -52,10 +52,12 @@ async fn acknowledge(session: &ShardSession) {
         let batch = session.messages.inspect(|shard| shard.unacknowledged(MAX_ACK_BATCH));
         let succeeded = ids_with(&batch, Disposition::Ack);
         let failed = ids_with(&batch, Disposition::LeavePending);
+        session.activity.lock().acknowledging_since = Some(session.context.clock.now());
         let is_acknowledged = send_with_retry(session, owner_id, Disposition::Ack, &succeeded).await;
         if session.context.options.failure_mode == FailureMode::Xnack {
             send_with_retry(session, owner_id, Disposition::LeavePending, &failed).await;
         }
+        session.activity.lock().acknowledging_since = None;
         let last = succeeded.into_iter().max().filter(|_| is_acknowledged);
         session.acknowledged(owner_id, batch.len(), last);
     }

@@ -27,6 +27,8 @@ pub(crate) struct Activity {
     /// The time of the last successful read, including empty reads.
     pub(crate) read_at: Duration,
     draining_since: Duration,
+    /// When the acknowledgement was first sent that Redis has not accepted yet.
+    pub(super) acknowledging_since: Option<Duration>,
     /// Whether the reader may have a read in progress.
     pub(crate) is_reading: bool,
 }
@@ -165,22 +167,31 @@ impl ShardSession {
     pub(super) fn drain_deadline(&self) -> Duration {
         let options = &self.context.options;
         let member = &self.lease.member;
-        let draining_since = self.activity.lock().draining_since;
+        let Activity { draining_since, acknowledging_since, .. } = *self.activity.lock();
         let (handled_at, running_since) =
             self.messages.inspect(|shard| (shard.progress.handled_at, shard.newest_running_since()));
         let last_progress = draining_since.max(handled_at);
-        let deadline = if let Some(stop_deadline) = self.stop_deadline() {
+        let is_waiting_for_replicas = self.unconfirmed.lock().is_some();
+        let mut deadline = if let Some(stop_deadline) = self.stop_deadline() {
             stop_deadline
         } else if let Some(running_since) = running_since {
             // The extra time covers recording the attempt before the handler starts, and acknowledging
             // the messages that finish beside an overdue one.
             last_progress.max(running_since + options.handler_timeout) + options.command_timeout
-        } else if self.unconfirmed.lock().is_some() {
+        } else if is_waiting_for_replicas {
             // The next owner could not work either, and after a failover it would repeat these messages.
             Duration::MAX
         } else {
             last_progress + HANDOFF_ACK_TIMEOUT
         };
+        // Heartbeats go on if only this process has lost Redis, as after a move to another server. To
+        // avoid repeating a message, the shard's other keys must not wait longer than after a crash.
+        if let Some(since) = acknowledging_since
+            && running_since.is_none()
+            && !is_waiting_for_replicas
+        {
+            deadline = deadline.min(since + member.duration());
+        }
         deadline.min(draining_since.saturating_add(member.max_drain_time()))
     }
 
