@@ -254,6 +254,25 @@ async fn deleting_an_unread_message_in_the_middle_is_not_trimming() {
 }
 
 #[tokio::test]
+async fn deleting_the_last_unread_message_is_not_trimming_once_the_shard_is_empty() {
+    let redis = RedisServer::start();
+    let daemon = daemon(&redis).start();
+    let api = daemon.api();
+    let stream = consumed_stream(&api, &["billing"]).await;
+    let script = "redis.call('XADD', KEYS[1], '*', 'n', 1)
+                  redis.call('XDEL', KEYS[1], redis.call('XADD', KEYS[1], '*', 'n', 2))";
+    redis.exec(&["EVAL", script, "1", "orders:0"]);
+    sample(&api, stream.group(), |lag| lag.total.is_some_and(|total| total.lag == 1)).await;
+    run(&redis, "XREADGROUP GROUP billing a NOACK STREAMS orders:0 >").await;
+    run(&redis, "XTRIM orders:0 MAXLEN 0").await;
+    let lag = sample(&api, stream.group(), |lag| lag.total.is_some_and(|total| total.length == 0)).await;
+    // Redis 6.2 does not record deletions.
+    let records_deletions = !redis.info("server").unwrap()["redis_version"].starts_with("6.");
+    let is_reported = lag.problems.iter().any(|problem| problem.kind == Kind::Trimmed);
+    assert!(!(records_deletions && is_reported), "{lag:?}");
+}
+
+#[tokio::test]
 async fn reports_trimming_of_pending_messages() {
     let redis = RedisServer::start();
     let daemon = daemon(&redis).start();

@@ -301,9 +301,12 @@ fn count_trimmed(
     let delivered = previous.map_or(EntryId::MIN, |previous| previous.cursor);
     let may_have_deletions = stream.has_large_messages || deleted > delivered;
     let has_deletion_in_middle = stream.first_id.is_some_and(|first| deleted > first);
-    let has_counters = !(group.is_at_start && has_deletion_in_middle);
     let removed = removed_id(stream, group);
+    // Such a deletion ends up at the start once retention has trimmed the messages before it.
+    let is_gap_deleted = removed == deleted && deleted > group.cursor;
+    let has_counters = !(group.is_at_start && (has_deletion_in_middle || is_gap_deleted));
     let has_new_gap = removed > group.cursor
+        && !is_gap_deleted
         && is_in_lifetime(removed)
         && previous.is_none_or(|previous| previous.removed_id < removed);
     let Some(previous) = previous else {
