@@ -109,6 +109,7 @@ mod tests {
         let expected = "server.listen server.workers server.max-connections server.wills \
              server.shutdown-drain-delay \
              server.shutdown-timeout server.tls.certificate-file server.tls.key-file store.type store.key-prefix redis.mode redis.urls \
+             store.deployment-id \
              redis.sentinel-master redis.username redis.password redis.password-file redis.tls.ca-file redis.tls.certificate-file redis.tls.key-file \
              redis.tls.server-name redis.tls.insecure redis.connect-timeout \
              redis.command-timeout redis.node-mappings redis.wait-replicas coordination.heartbeat-interval \
@@ -154,8 +155,8 @@ mod tests {
 
     #[test]
     fn lists_siblings_of_unknown_key() {
-        assert_eq!(describe_siblings("store.kind"), "[store] has key-prefix, type");
-        assert_eq!(describe_siblings("store.kind.deep"), "[store] has key-prefix, type");
+        assert_eq!(describe_siblings("store.kind"), "[store] has deployment-id, key-prefix, type");
+        assert_eq!(describe_siblings("store.kind.deep"), "[store] has deployment-id, key-prefix, type");
         assert!(
             describe_siblings("stores").starts_with("the sections are audit, coordination, lag, producer")
         );

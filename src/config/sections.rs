@@ -73,11 +73,18 @@ pub(crate) struct StoreConfig {
     /// Prefix of the coordinator's keys: 1 to 512 bytes without braces or control characters
     /// (protocol: "Redis storage").
     pub(crate) key_prefix: String,
+    /// Tells this deployment from others on the same Redis: 1 to 64 ASCII letters, digits and `-_.`
+    /// (protocol: "Deployments").
+    pub(crate) deployment_id: Option<String>,
 }
 
 impl Default for StoreConfig {
     fn default() -> Self {
-        StoreConfig { store_type: StoreType::Redis, key_prefix: DEFAULT_KEY_PREFIX.to_owned() }
+        StoreConfig {
+            store_type: StoreType::Redis,
+            key_prefix: DEFAULT_KEY_PREFIX.to_owned(),
+            deployment_id: None,
+        }
     }
 }
 
@@ -132,6 +139,11 @@ impl Default for RedisConfig {
 }
 
 impl RedisConfig {
+    /// Returns the number of the database that the URLs select.
+    pub(crate) fn database(&self) -> u32 {
+        self.urls.iter().find_map(|url| url.database()).unwrap_or(0)
+    }
+
     /// Returns the ACL username for data nodes, or `None` for Redis's `default` user.
     pub(crate) fn user(&self) -> Option<&str> {
         let url_user = || self.urls.first().and_then(|url| url.username());

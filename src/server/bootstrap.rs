@@ -15,6 +15,7 @@ use rsc_store::{
 };
 
 use crate::config::{Config, RedisMode};
+use crate::server::deployment::Claim;
 use crate::server::tls;
 
 /// The shard count of a stream that is created without one.
@@ -25,6 +26,8 @@ pub(crate) struct Stores {
     pub(crate) groups: Arc<dyn GroupStore>,
     /// `None` when `audit.sink` is `log`.
     pub(crate) audit: Option<Arc<dyn AuditTrail>>,
+    /// `None` for the memory store.
+    pub(crate) claim: Option<Claim>,
 }
 
 /// Creates the configured stores without connecting to Redis.
@@ -37,12 +40,14 @@ pub(crate) fn stores(config: &Config, instance_id: &str) -> anyhow::Result<Store
         StoreType::Memory => Ok(Stores {
             groups: Arc::new(MemoryStore::new(keys, config.coordination.mutex_ttl)),
             audit: None,
+            claim: None,
         }),
         StoreType::Redis => {
             let store = Arc::new(RedisStore::new(&redis_settings(config, keys, instance_id))?);
             let audit =
                 (config.audit.sink == AuditSink::Redis).then(|| Arc::clone(&store) as Arc<dyn AuditTrail>);
-            Ok(Stores { groups: store, audit })
+            let claim = Some(Claim::new(Arc::clone(&store), config));
+            Ok(Stores { groups: store, audit, claim })
         }
     }
 }

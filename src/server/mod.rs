@@ -1,6 +1,7 @@
 //! Startup and graceful shutdown of `rsc serve` (protocol: "Shutdown").
 
 pub(crate) mod bootstrap;
+pub(crate) mod deployment;
 mod listener;
 mod metered_stream;
 mod reload;
@@ -23,6 +24,7 @@ use rsc_store::StoreError;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinHandle;
 
+use self::deployment::Claim;
 use self::listener::{Listener, listen};
 use self::users::ConfiguredUsers;
 use crate::auth::{Authenticator, GeneratedCredentials};
@@ -55,7 +57,14 @@ async fn serve(config: Config, sources: &Sources, metrics: PrometheusHandle) -> 
     // SIGHUP must not end the process, even if there is nothing to reload.
     let _hangups = reload::hangups()?;
     let mut running = RunningServer::start(&config, sources, metrics).await?;
+    let claim_lost = async {
+        match &running.claim {
+            Some(claim) => claim.lost().await,
+            None => std::future::pending().await,
+        }
+    };
     let signal = tokio::select! {
+        error = claim_lost => return Err(error),
         signal = stop.next() => signal,
         ended = &mut running.serving => bail!("the HTTP server stopped unexpectedly: {ended:?}"),
     };
@@ -71,6 +80,7 @@ pub(crate) struct RunningServer {
     pub(crate) coordinator: Coordinator,
     /// The bound address, with the actual port.
     pub(crate) address: SocketAddr,
+    claim: Option<Claim>,
     server: ServerHandle,
     serving: JoinHandle<std::io::Result<()>>,
     upkeep: JoinHandle<()>,
@@ -100,6 +110,9 @@ impl RunningServer {
                 false
             }
         };
+        if let Some(claim) = stores.claim.as_ref().filter(|_| is_usable) {
+            claim.check().await?;
+        }
         let settings = bootstrap::coordinator_settings(config, &instance_id);
         if stores.groups.message_store().is_none() {
             tracing::warn!(
@@ -149,6 +162,7 @@ impl RunningServer {
         let running = RunningServer {
             coordinator,
             address,
+            claim: stores.claim,
             server: server.handle(),
             serving: rt::spawn(server),
             upkeep: rt::spawn(run_upkeep(metrics)),

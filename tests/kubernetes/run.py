@@ -189,7 +189,7 @@ def rotate_password(namespace):
     time.sleep(RELOAD_SECONDS)
     require(request_status(namespace, routing, old_login) == 401, "the old password still works")
     users = namespace.run("redis_admin acl users").split()
-    require("rsc-billing" not in users, f"Redis still has the old user: {users}")
+    require(not any(user.endswith("-billing") for user in users), f"the old user remains: {users}")
 
 
 def rotate_coordinator_ca(namespace):

@@ -80,6 +80,12 @@ impl Keys {
         format!("{}:streams", self.prefix)
     }
 
+    /// The string with the ID of the deployment that the database belongs to (ADR 0050).
+    #[must_use]
+    pub fn deployment(&self) -> String {
+        format!("{}:deployment", self.prefix)
+    }
+
     /// The capped audit stream, used when `audit.sink` is `redis`.
     #[must_use]
     pub fn audit(&self) -> String {

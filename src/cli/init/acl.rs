@@ -38,10 +38,14 @@ impl Permissions {
 
     /// Returns the rules of a user who has these permissions on `streams`.
     ///
-    /// The rules contain only a hash of the password.
-    pub(super) fn user_rules(&self, streams: &[String], password: &str) -> String {
+    /// The rules contain only a hash of the password. They allow selecting only `database`. No rule
+    /// can deny database 0, in which every connection starts.
+    pub(super) fn user_rules(&self, streams: &[String], database: u32, password: &str) -> String {
         let hash = hex(digest(&SHA256, password.as_bytes()).as_ref());
         let mut rules = vec![format!("on #{hash}")];
+        if database != 0 {
+            rules.push(format!("+select|{database}"));
+        }
         for rule in &self.0 {
             if rule.contains(EXAMPLE_STREAM) {
                 rules.extend(streams.iter().map(|stream| apply_to_stream(rule, stream)));
@@ -112,7 +116,7 @@ mod tests {
 
     #[test]
     fn repeats_patterns_and_selectors_for_each_stream() {
-        let rules = example().user_rules(&["a".to_owned(), "b-*".to_owned()], "secret");
+        let rules = example().user_rules(&["a".to_owned(), "b-*".to_owned()], 0, "secret");
         let expected =
             " %R~a:* %R~b-*:* +xread (+xadd ~a:*:dlq ~a:x:{a:*}) (+xadd ~b-*:*:dlq ~b-*:x:{b-*:*})";
         assert!(rules.ends_with(expected) && !rules.contains("secret"), "{rules}");
@@ -121,7 +125,7 @@ mod tests {
     #[test]
     fn extends_a_user_only_to_new_streams() {
         let streams = ["a".to_owned(), "b".to_owned()];
-        let current = example().user_rules(&streams[..1], "secret");
+        let current = example().user_rules(&streams[..1], 0, "secret");
         assert_eq!(example().missing_rules(&streams, &current), ["%R~b:*", "(+xadd ~b:*:dlq ~b:x:{b:*})"]);
     }
 

@@ -16,6 +16,8 @@ use crate::config::{self, Config, Role, Sources};
 
 /// Names the administrator of Redis, instead of `redis-admin.password`.
 const ADMIN_VARIABLE: &str = "RSC_REDIS__USERNAME";
+/// Stands for the coordinators' Redis user if `rsc.toml` has no `redis.username`.
+const FALLBACK_REDIS_USER: &str = "rsc";
 
 /// The configuration in a directory that `rsc init` has written, with the operator's edits.
 pub(super) struct ExistingDeployment {
@@ -55,10 +57,12 @@ impl ExistingDeployment {
 
         let password = files::secret();
         let redis_password = files::secret();
+        let coordinator = self.coordinator_redis_user();
+        let redis_user = inputs::redis_user(&coordinator, name);
         let environment = [
             self.coordinator_variables(arguments)?,
             files::login_variables(name, &password),
-            files::redis_variables(&self.config.redis, &application, &redis_password),
+            files::redis_variables(&self.config.redis, &redis_user, &redis_password),
         ];
         let environment_file =
             files::private(&format!("{name}.env"), files::APP_PURPOSE, environment.concat());
@@ -71,13 +75,12 @@ impl ExistingDeployment {
             }
         }
 
-        // The loaded configuration may name the administrator instead.
-        let coordinator = self.document.get("redis").and_then(|redis| redis.get("username")?.as_str());
+        let database = self.config.redis.database();
         let change = UserChange::Add(NewUser {
-            name: inputs::redis_user(name),
-            rules: Permissions::application()?.user_rules(&application.streams, &redis_password),
+            name: redis_user,
+            rules: Permissions::application()?.user_rules(&application.streams, database, &redis_password),
             streams: application.streams.clone(),
-            coordinator: coordinator.unwrap_or(files::COORDINATOR_REDIS_USER).to_owned(),
+            coordinator,
             coordinator_permissions: Permissions::coordinator()?,
         });
         let heading = format!("added the application {name}:");
@@ -110,7 +113,14 @@ impl ExistingDeployment {
         let deletion =
             environment_file.map(|name| FileChange { name, purpose: "deleted", action: Action::Delete });
         let heading = format!("removed the application {name}, but not its streams:");
-        self.commit(heading, deletion, &UserChange::Remove { user: inputs::redis_user(name) })
+        let user = inputs::redis_user(&self.coordinator_redis_user(), name);
+        self.commit(heading, deletion, &UserChange::Remove { user })
+    }
+
+    /// Reads the file, because the loaded configuration may name the administrator instead.
+    fn coordinator_redis_user(&self) -> String {
+        let user = self.document.get("redis").and_then(|redis| redis.get("username")?.as_str());
+        user.unwrap_or(FALLBACK_REDIS_USER).to_owned()
     }
 
     fn users(&mut self) -> anyhow::Result<&mut Item> {

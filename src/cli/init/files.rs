@@ -22,7 +22,6 @@ pub(super) const REDIS_ADMIN_FILE: &str = "redis-admin.password";
 pub(super) const OPERATOR_FILE: &str = "operator.env";
 pub(super) const FIRST_APP_FILE: &str = "app.env";
 pub(super) const APP_PURPOSE: &str = "environment for producers and consumers";
-pub(super) const COORDINATOR_REDIS_USER: &str = "rsc";
 
 pub(super) fn private(name: &str, purpose: &'static str, text: String) -> FileChange {
     FileChange { name: name.to_owned(), purpose, action: Action::Create { text, mode: 0o600 } }
@@ -61,9 +60,10 @@ impl Secrets {
     }
 }
 
-/// The ACL rules of each Redis user.
+/// The names and ACL rules of the Redis users.
 struct RedisUsers {
     admin: String,
+    rsc_name: String,
     rsc: String,
     app_name: String,
     app: String,
@@ -77,45 +77,55 @@ pub(super) fn generate(
 ) -> anyhow::Result<Vec<FileChange>> {
     let secrets = Secrets::generate();
     let streams = &application.streams;
+    let deployment_id = acl::hex(&rand::random::<[u8; 4]>());
+    // A server has one set of users for all databases, so each deployment needs its own names.
+    let rsc_name = format!("rsc-{deployment_id}");
+    let database = addresses.database();
     let users = RedisUsers {
-        admin: Permissions::admin()?.user_rules(streams, &secrets.redis_admin),
-        rsc: Permissions::coordinator()?.user_rules(streams, &secrets.redis_rsc),
-        app_name: inputs::redis_user(&application.name),
-        app: Permissions::application()?.user_rules(streams, &secrets.redis_app),
+        admin: Permissions::admin()?.user_rules(streams, 0, &secrets.redis_admin),
+        rsc: Permissions::coordinator()?.user_rules(streams, database, &secrets.redis_rsc),
+        app_name: inputs::redis_user(&rsc_name, &application.name),
+        app: Permissions::application()?.user_rules(streams, database, &secrets.redis_app),
+        rsc_name,
     };
     let hosts = |servers: &[Endpoint]| servers.iter().map(Endpoint::server_name).collect();
     let coordinator = certificates::generate("coordinator", hosts(&addresses.coordinators))
         .context("failed to generate the coordinators' certificate")?;
-    let redis = certificates::generate("Redis", hosts(&addresses.redis))
-        .context("failed to generate the certificate for Redis")?;
 
-    let config = coordinator_config(addresses, application, &secrets)?;
+    let config = coordinator_config(&deployment_id, &users.rsc_name, addresses, application, &secrets)?;
     let mut redis_section = toml::from_str::<Config>(&config).context("rsc.toml would be invalid")?.redis;
-    redis_section.tls.ca_file = Some(Path::new(directory).join("redis-ca.crt"));
+    redis_section.tls.ca_file = redis_section.tls.ca_file.map(|name| Path::new(directory).join(name));
     let coordinators =
         coordinator_variables(&addresses.coordinators, &Path::new(directory).join(COORDINATOR_CA_FILE));
     let operator_environment = [coordinators.clone(), login_variables("operator", &secrets.operator)];
     let app_environment = [
         coordinators,
         login_variables(&application.name, &secrets.app),
-        redis_variables(&redis_section, application, &secrets.redis_app),
+        redis_variables(&redis_section, &users.app_name, &secrets.redis_app),
     ];
     let redis_config = redis_config(directory, addresses, &users)?;
-    Ok(vec![
+    let mut files = vec![
         private(CONFIG_FILE, "configuration of every coordinator", config),
         public("coordinator.crt", "certificate of the coordinators", coordinator.certificate),
         private("coordinator.key", "its private key", coordinator.key),
         public(COORDINATOR_CA_FILE, "its CA, for all clients", coordinator.ca),
         private(REDIS_CONFIG_FILE, "configuration of a new Redis server", redis_config),
         private(REDIS_USERS_FILE, "commands that add the users to an existing one", user_commands(&users)),
-        public("redis.crt", "certificate of Redis", redis.certificate),
-        private("redis.key", "its private key", redis.key),
-        public("redis-ca.crt", "its CA, for coordinators and applications", redis.ca),
         private(OPERATOR_FILE, "environment for admin commands", operator_environment.concat()),
         private(FIRST_APP_FILE, APP_PURPOSE, app_environment.concat()),
         private(REDIS_ADMIN_FILE, "password of the user admin in redis.conf", secrets.redis_admin),
         private("prometheus.password", "password of the user prometheus", secrets.prometheus),
-    ])
+    ];
+    if addresses.has_redis_tls() {
+        let redis = certificates::generate("Redis", hosts(&addresses.redis))
+            .context("failed to generate the certificate for Redis")?;
+        files.extend([
+            public("redis.crt", "certificate of Redis", redis.certificate),
+            private("redis.key", "its private key", redis.key),
+            public("redis-ca.crt", "its CA, for coordinators and applications", redis.ca),
+        ]);
+    }
+    Ok(files)
 }
 
 fn hash(password: &str) -> anyhow::Result<String> {
@@ -133,6 +143,8 @@ pub(super) fn member(application: &Application, password: &str) -> anyhow::Resul
 }
 
 fn coordinator_config(
+    deployment_id: &str,
+    redis_user: &str,
     addresses: &Addresses,
     application: &Application,
     secrets: &Secrets,
@@ -146,6 +158,8 @@ fn coordinator_config(
     let master =
         sentinel_master.as_ref().map(|name| format!("sentinel-master = \"{name}\"\n")).unwrap_or_default();
     let urls: Vec<String> = redis.iter().map(Endpoint::to_string).collect();
+    let redis_tls =
+        if addresses.has_redis_tls() { "\n[redis.tls]\nca-file = \"redis-ca.crt\"\n" } else { "" };
     let operator = hash(&secrets.operator)?;
     let prometheus = hash(&secrets.prometheus)?;
     let member = member(application, &secrets.app)?;
@@ -160,15 +174,15 @@ listen = "{listen}"
 certificate-file = "coordinator.crt"
 key-file = "coordinator.key"
 
+[store]
+deployment-id = "{deployment_id}"
+
 [redis]
 mode = "{mode}"
 {master}urls = {urls:?}
-username = "{COORDINATOR_REDIS_USER}"
+username = "{redis_user}"
 password = "{redis_rsc}"
-
-[redis.tls]
-ca-file = "redis-ca.crt"
-
+{redis_tls}
 [audit]
 sink = "redis"
 
@@ -196,30 +210,30 @@ fn redis_config(directory: &str, addresses: &Addresses, users: &RedisUsers) -> a
     // Sentinels have their own ports.
     let port = if addresses.redis_mode == RedisMode::Sentinel { inputs::REDIS_PORT } else { first.port };
     let bind = if addresses.redis.iter().all(Endpoint::is_loopback) { "127.0.0.1 -::1" } else { "* -::*" };
-    let cluster = if addresses.redis_mode == RedisMode::Cluster {
-        "tls-cluster yes\ncluster-enabled yes\n"
+    let is_cluster = addresses.redis_mode == RedisMode::Cluster;
+    let listener = if addresses.has_redis_tls() {
+        tls_listener(directory, port, is_cluster)
     } else {
-        ""
+        format!("port {port}\n")
     };
-    let RedisUsers { admin, rsc, app_name, app } = users;
+    let cluster = if is_cluster { "cluster-enabled yes\n" } else { "" };
+    // Redis has 16 databases by default.
+    let databases = match addresses.database() {
+        0..16 => String::new(),
+        database => format!("databases {}\n", u64::from(database) + 1),
+    };
+    let RedisUsers { admin, rsc_name, rsc, app_name, app } = users;
     // The other modes have replicas, and so need masterauth.
     let coordinator = if addresses.redis_mode == RedisMode::Standalone {
         let advice =
             "Only rsc doctor uses +config|get. Remove it if you set masterauth, which it would reveal.";
-        format!("# {advice}\nuser {COORDINATOR_REDIS_USER} +config|get {rsc}")
+        format!("# {advice}\nuser {rsc_name} +config|get {rsc}")
     } else {
-        format!("user {COORDINATOR_REDIS_USER} {rsc}")
+        format!("user {rsc_name} {rsc}")
     };
     Ok(format!(
         "bind {bind}
-port 0
-tls-port {port}
-tls-cert-file {directory}/redis.crt
-tls-key-file {directory}/redis.key
-tls-ca-cert-file {directory}/redis-ca.crt
-tls-auth-clients no
-tls-replication yes
-{cluster}
+{listener}{cluster}{databases}
 appendonly yes
 # Leave room for a second copy of the data, which Redis can need while it saves.
 maxmemory 1gb
@@ -234,13 +248,24 @@ user {app_name} {app}
     ))
 }
 
+fn tls_listener(directory: &str, port: u16, is_cluster: bool) -> String {
+    let cluster = if is_cluster { "tls-cluster yes\n" } else { "" };
+    format!(
+        "port 0
+tls-port {port}
+tls-cert-file {directory}/redis.crt
+tls-key-file {directory}/redis.key
+tls-ca-cert-file {directory}/redis-ca.crt
+tls-auth-clients no
+tls-replication yes
+{cluster}"
+    )
+}
+
 /// Omits `CONFIG GET`, which can reveal the passwords of the server's other users.
-///
-/// The commands only add to a user, so the coordinators of another directory keep their password
-/// and their streams.
 fn user_commands(users: &RedisUsers) -> String {
-    let RedisUsers { rsc, app_name, app, .. } = users;
-    format!("ACL SETUSER {COORDINATOR_REDIS_USER} {rsc}\nACL SETUSER {app_name} {app}\n")
+    let RedisUsers { rsc_name, rsc, app_name, app, .. } = users;
+    format!("ACL SETUSER {rsc_name} {rsc}\nACL SETUSER {app_name} {app}\n")
 }
 
 /// Values are unquoted, which shells, systemd, Docker and kubectl all read alike.
@@ -258,8 +283,8 @@ pub(super) fn login_variables(user: &str, password: &str) -> String {
     [variable("RSC_USER", user), variable("RSC_PASSWORD", password)].concat()
 }
 
-/// Returns the variables with which `application` reaches the Redis of the coordinators.
-pub(super) fn redis_variables(redis: &RedisConfig, application: &Application, password: &str) -> String {
+/// Returns the variables with which an application's Redis `user` reaches the Redis of the coordinators.
+pub(super) fn redis_variables(redis: &RedisConfig, user: &str, password: &str) -> String {
     let urls: Vec<String> = redis.urls.iter().map(|url| client_url(url, redis.mode)).collect();
     let mut variables = vec![variable("RSC_REDIS_URL", urls.join(","))];
     if redis.mode != RedisMode::Standalone {
@@ -267,7 +292,7 @@ pub(super) fn redis_variables(redis: &RedisConfig, application: &Application, pa
     }
     variables.extend(redis.sentinel_master.iter().map(|name| variable("RSC_REDIS_SENTINEL_MASTER", name)));
     variables.extend(redis.tls.ca_file.iter().map(|path| variable("RSC_REDIS_CA_FILE", path.display())));
-    variables.push(variable("RSC_REDIS_USERNAME", inputs::redis_user(&application.name)));
+    variables.push(variable("RSC_REDIS_USERNAME", user));
     variables.push(variable("RSC_REDIS_PASSWORD", password));
     variables.concat()
 }

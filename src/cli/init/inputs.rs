@@ -16,6 +16,7 @@ use crate::config::{RedisConfig, RedisMode};
 const HTTPS_PORT: u16 = 443;
 pub(super) const REDIS_PORT: u16 = 6379;
 const SENTINEL_PORT: u16 = 26379;
+const REDIS_TLS_SCHEME: &str = "rediss";
 const MAX_NAME_LENGTH: usize = 64;
 /// The coordinator users that are not applications.
 const RESERVED_NAMES: [&str; 2] = ["operator", "prometheus"];
@@ -48,9 +49,9 @@ impl Application {
     }
 }
 
-/// Returns the name of an application's Redis user.
-pub(super) fn redis_user(application: &str) -> String {
-    format!("rsc-{application}")
+/// Returns the name of an application's Redis user, which extends that of the `coordinator`'s.
+pub(super) fn redis_user(coordinator: &str, application: &str) -> String {
+    format!("{coordinator}-{application}")
 }
 
 /// Turns `shop-*` into `shop`, and `orders:eu` into `orders-eu`.
@@ -93,10 +94,22 @@ impl Addresses {
             "--redis-mode sentinel and --sentinel-master require each other"
         } else if sentinel_master.as_ref().is_some_and(|master| !is_literal(master, "-_.")) {
             "--sentinel-master may contain only ASCII letters, digits and -_."
+        } else if redis.windows(2).any(|pair| !pair[0].has_same_scheme_and_database(&pair[1])) {
+            "every --redis-url must have the same scheme and database"
+        } else if redis_mode == RedisMode::Cluster && redis.iter().any(|node| node.database != 0) {
+            "a Redis Cluster only has database 0; give each deployment its own cluster"
         } else {
             return Ok(Addresses { coordinators, redis, redis_mode, sentinel_master });
         };
         Err(UsageError::new(problem.to_owned()))
+    }
+
+    pub(super) fn has_redis_tls(&self) -> bool {
+        self.redis.iter().all(|server| server.scheme == REDIS_TLS_SCHEME)
+    }
+
+    pub(super) fn database(&self) -> u32 {
+        self.redis.first().map_or(0, |server| server.database)
     }
 }
 
@@ -118,23 +131,20 @@ fn requested_mode(arguments: &InitArguments) -> Result<Option<RedisMode>, UsageE
 }
 
 pub(super) fn coordinators(arguments: &InitArguments) -> Result<Vec<Endpoint>, UsageError> {
-    let parse = |url: &String| Endpoint::parse("--coordinator", url, "https", HTTPS_PORT);
-    arguments.coordinators.iter().map(parse).collect()
+    arguments.coordinators.iter().map(|url| Endpoint::parse_coordinator(url)).collect()
 }
 
 fn redis_servers(arguments: &InitArguments, mode: RedisMode) -> Result<Vec<Endpoint>, UsageError> {
-    let parse = |url: &String| match mode {
-        RedisMode::Sentinel => Endpoint::parse_sentinel(url),
-        RedisMode::Standalone | RedisMode::Cluster => {
-            Endpoint::parse("--redis-url", url, "rediss", REDIS_PORT)
-        }
-    };
-    arguments.redis_urls.iter().map(parse).collect()
+    arguments.redis_urls.iter().map(|url| Endpoint::parse_redis(url, mode)).collect()
 }
 
 /// Rejects Redis flags that disagree with an existing deployment.
 pub(super) fn check_same_redis(arguments: &InitArguments, redis: &RedisConfig) -> Result<(), UsageError> {
-    let is_configured = |server: &Endpoint| redis.urls.iter().any(|url| url.address() == server.address());
+    let is_configured = |server: &Endpoint| {
+        let is_tls = server.scheme == REDIS_TLS_SCHEME;
+        server.database == redis.database()
+            && redis.urls.iter().any(|url| url.address() == server.address() && url.is_tls() == is_tls)
+    };
     let flag = if requested_mode(arguments)?.is_some_and(|mode| mode != redis.mode) {
         "--redis-mode"
     } else if arguments.sentinel_master.is_some() && arguments.sentinel_master != redis.sentinel_master {
@@ -154,42 +164,61 @@ pub(super) fn differs(flag: &str, file: &str) -> UsageError {
 
 /// A server's address. Displays as a URL.
 pub(super) struct Endpoint {
-    scheme: &'static str,
+    scheme: String,
     /// A sentinel's `USER:PASSWORD@`, or empty.
     login: String,
     /// An IPv6 address is in brackets.
     host: String,
     pub(super) port: u16,
+    /// 0 for a coordinator.
+    database: u32,
 }
 
 impl Endpoint {
-    fn parse(flag: &str, text: &str, scheme: &'static str, default_port: u16) -> Result<Self, UsageError> {
-        // The message omits the URL, which may contain a password.
-        let invalid = || UsageError::new(format!("{flag} must have the form {scheme}://HOST[:PORT]"));
-        let url = Url::parse(text).map_err(|_| invalid())?;
-        let host = url.host_str().filter(|host| is_literal(host, "-_.[:]")).ok_or_else(invalid)?;
+    /// Parses `SCHEME://[USER:PASSWORD@]HOST[:PORT][/DATABASE]`.
+    fn parse(text: &str, default_port: u16) -> Option<Self> {
+        let url = Url::parse(text).ok()?;
+        let host = url.host_str().filter(|host| is_literal(host, "-_.[:]"))?;
         let port = url.port().unwrap_or(default_port);
-        let has_credentials = !url.username().is_empty() || url.password().is_some();
-        let has_suffix = !matches!(url.path(), "" | "/") || url.query().is_some() || url.fragment().is_some();
-        if url.scheme() != scheme || port == 0 || has_credentials || has_suffix {
-            return Err(invalid());
-        }
-        Ok(Endpoint { scheme, login: String::new(), host: host.to_owned(), port })
+        let login = &url[Position::BeforeUsername..Position::BeforeHost];
+        let is_valid_login = login.is_empty() || (url.password().is_some() && is_literal(login, "-_.%:@"));
+        let database = match url.path().trim_matches('/') {
+            "" => 0,
+            number => number.parse().ok()?,
+        };
+        let has_suffix = url.query().is_some() || url.fragment().is_some();
+        (port != 0 && is_valid_login && !has_suffix).then(|| Endpoint {
+            scheme: url.scheme().to_owned(),
+            login: login.to_owned(),
+            host: host.to_owned(),
+            port,
+            database,
+        })
     }
 
-    /// Parses the URL of a sentinel, which has its own users.
-    fn parse_sentinel(text: &str) -> Result<Self, UsageError> {
-        let form = "rediss://[USER:PASSWORD@]HOST[:PORT], with special characters percent-encoded";
-        let invalid = || UsageError::new(format!("--redis-url must have the form {form}"));
-        let url = Url::parse(text).map_err(|_| invalid())?;
-        let login = &url[Position::BeforeUsername..Position::BeforeHost];
-        if !login.is_empty() && (url.password().is_none() || !is_literal(login, "-_.%:@")) {
-            return Err(invalid());
-        }
-        let anonymous = url.as_str().replacen(login, "", 1);
-        let endpoint =
-            Self::parse("--redis-url", &anonymous, "rediss", SENTINEL_PORT).map_err(|_| invalid())?;
-        Ok(Endpoint { login: login.to_owned(), ..endpoint })
+    // The errors omit the URL, which may contain a password.
+    fn parse_coordinator(text: &str) -> Result<Self, UsageError> {
+        Self::parse(text, HTTPS_PORT)
+            .filter(|url| url.scheme == "https" && url.login.is_empty() && url.database == 0)
+            .ok_or_else(|| UsageError::new("--coordinator must have the form https://HOST[:PORT]".to_owned()))
+    }
+
+    /// Only a sentinel has a login, because it has its own users.
+    fn parse_redis(text: &str, mode: RedisMode) -> Result<Self, UsageError> {
+        let is_sentinel = mode == RedisMode::Sentinel;
+        let (default_port, form) = if is_sentinel {
+            (SENTINEL_PORT, "[USER:PASSWORD@]HOST[:PORT][/DATABASE], with special characters percent-encoded")
+        } else {
+            (REDIS_PORT, "HOST[:PORT][/DATABASE], without a login, because rsc init generates the users")
+        };
+        Self::parse(text, default_port)
+            .filter(|url| ["redis", REDIS_TLS_SCHEME].contains(&url.scheme.as_str()))
+            .filter(|url| is_sentinel || url.login.is_empty())
+            .ok_or_else(|| UsageError::new(format!("--redis-url must have the form redis[s]://{form}")))
+    }
+
+    fn has_same_scheme_and_database(&self, other: &Endpoint) -> bool {
+        self.scheme == other.scheme && self.database == other.database
     }
 
     fn address(&self) -> String {
@@ -220,7 +249,11 @@ impl Endpoint {
 
 impl fmt::Display for Endpoint {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}://{}{}", self.scheme, self.login, self.address())
+        write!(formatter, "{}://{}{}", self.scheme, self.login, self.address())?;
+        if self.database != 0 {
+            write!(formatter, "/{}", self.database)?;
+        }
+        Ok(())
     }
 }
 
@@ -272,17 +305,18 @@ mod tests {
 
     #[test]
     fn only_sentinels_have_a_login() {
-        let parse = |url| Endpoint::parse_sentinel(url).map(|endpoint| endpoint.to_string());
+        let parse =
+            |url| Endpoint::parse_redis(url, RedisMode::Sentinel).map(|endpoint| endpoint.to_string());
         assert_eq!(parse("rediss://rsc:p%24@a").unwrap(), "rediss://rsc:p%24@a:26379");
-        assert_eq!(parse("rediss://a:1").unwrap(), "rediss://a:1");
-        for url in ["rediss://rsc:$(p)@a", "rediss://rsc@a", "redis://rsc:p@a", "mailto:a@b"] {
+        assert_eq!(parse("redis://a:1/2").unwrap(), "redis://a:1/2");
+        for url in ["rediss://rsc:$(p)@a", "rediss://rsc@a", "http://rsc:p@a", "mailto:a@b"] {
             assert!(parse(url).is_err(), "{url}");
         }
     }
 
     #[test]
     fn listens_on_every_interface_only_for_remote_clients() {
-        let listen = |url| Endpoint::parse("--coordinator", url, "https", 8443).unwrap().listen_address();
+        let listen = |url| Endpoint::parse(url, 8443).unwrap().listen_address();
         assert_eq!(listen("https://localhost"), "127.0.0.1:8443");
         assert_eq!(listen("https://[::1]"), "[::1]:8443");
         assert_eq!(listen("https://rsc-a"), "0.0.0.0:8443");
@@ -290,12 +324,12 @@ mod tests {
     }
 
     #[test]
-    fn accepts_only_tls_urls_with_a_host_and_port() {
-        let parse = |url| Endpoint::parse("--redis-url", url, "rediss", REDIS_PORT);
-        for url in ["redis://a", "a:1", "rediss://:secret@a", "rediss://a/2", "rediss://a:0", "rediss://$(a)"]
+    fn accepts_only_redis_urls_with_a_host_port_and_database() {
+        let parse = |url| Endpoint::parse_redis(url, RedisMode::Standalone);
+        for url in ["http://a", "a:1", "rediss://:secret@a", "rediss://a/x", "rediss://a:0", "rediss://$(a)"]
         {
             let error = parse(url).err().unwrap();
-            assert_eq!(error.to_string(), "--redis-url must have the form rediss://HOST[:PORT]");
+            assert!(error.to_string().starts_with("--redis-url must have the form redis[s]://HOST"), "{url}");
         }
         let endpoint = parse("rediss://[::1]").unwrap();
         assert_eq!(endpoint.to_string(), "rediss://[::1]:6379");

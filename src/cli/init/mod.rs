@@ -50,8 +50,8 @@ pub(crate) struct InitArguments {
     /// separate with commas for several instances
     #[arg(long = "coordinator", value_name = "URL", value_delimiter = ',')]
     coordinators: Vec<String>,
-    /// URL at which coordinators and clients reach Redis, such as rediss://redis:6380; list every
-    /// cluster node or sentinel in the same way [default: RSC_REDIS_URL]
+    /// URL at which coordinators and clients reach Redis, such as rediss://redis:6380/1 for database 1,
+    /// or redis:// without TLS; list every cluster node or sentinel in the same way [default: RSC_REDIS_URL]
     #[arg(long = "redis-url", value_name = "URL", value_delimiter = ',')]
     redis_urls: Vec<String>,
     /// Kind of Redis deployment: standalone, cluster or sentinel [default: standalone]
@@ -105,14 +105,20 @@ impl InitArguments {
 /// Writes a new deployment, and returns a report.
 fn create(directory: &str, arguments: &InitArguments) -> anyhow::Result<Vec<String>> {
     let application = Application::parse(arguments, DEFAULT_KEY_PREFIX)?;
-    let files = files::generate(directory, &Addresses::parse(arguments)?, &application)?;
+    let addresses = Addresses::parse(arguments)?;
+    let files = files::generate(directory, &addresses, &application)?;
     Directory::create(Path::new(directory))?.apply(&files)?;
 
     let mut lines = vec![format!("wrote to {directory}, for the application {}:", application.name)];
     lines.extend(describe(&files));
+    if !addresses.has_redis_tls() {
+        let exposure = "anyone on its network can read the messages and Redis passwords";
+        lines.push(format!("\nnote: the connection to Redis is not encrypted; {exposure}"));
+    }
     lines.push(format!(
         "\nnext:\n  \
-         redis-server {directory}/redis.conf --dir DATA_DIRECTORY\n  \
+         redis-server {directory}/redis.conf --dir DATA_DIRECTORY\n    \
+         or, as the administrator of an existing Redis: redis-cli < {directory}/redis-users.txt\n  \
          rsc serve --config {directory}/rsc.toml\n  \
          set -a; . {directory}/operator.env; rsc health"
     ));

@@ -161,6 +161,13 @@ impl Servers {
         let mut is_complete = true;
         for (node, users) in &self.users {
             let address = &node.address;
+            if let (UserChange::Remove { user }, Ok(users)) = (change, users)
+                && find_rules(users, CONFIG_KEYWORD, user).is_none()
+            {
+                lines
+                    .push(format!("Redis at {address} has no user {user}; check ACL USERS for another name"));
+                continue;
+            }
             let result = match users {
                 Ok(users) => self.run(node, &change.commands(users)).await,
                 Err(error) => Err(error.clone()),

@@ -23,6 +23,7 @@ use rsc_store::{RedisAdmin, RedisStore};
 
 use crate::config::{Config, LoadedConfig};
 use crate::server::bootstrap;
+use crate::server::deployment::OtherDeployment;
 
 /// The instance name in mutex tokens and `CLIENT LIST`.
 const INSTANCE: &str = "operator";
@@ -85,8 +86,22 @@ impl RedisContext {
     }
 }
 
-/// Runs a command against the configured Redis.
+/// Runs a command against the configured Redis, unless its database is another deployment's.
 fn run(
+    loaded: LoadedConfig,
+    tool: impl AsyncFnOnce(&RedisContext) -> anyhow::Result<ExitCode>,
+) -> anyhow::Result<ExitCode> {
+    run_on_any_database(loaded, async |redis| {
+        if let Some(id) = redis.config.store.deployment_id.as_deref()
+            && let Some(other) = OtherDeployment::find(Some(id), redis.store.deployment().await?.as_deref())
+        {
+            return Err(other.with_hint());
+        }
+        tool(redis).await
+    })
+}
+
+fn run_on_any_database(
     loaded: LoadedConfig,
     tool: impl AsyncFnOnce(&RedisContext) -> anyhow::Result<ExitCode>,
 ) -> anyhow::Result<ExitCode> {

@@ -204,7 +204,7 @@ fn ignores_unrelated_variables() {
 fn rejects_unknown_variables() {
     assert_eq!(
         load_error(&[("RSC_STORE__KIND", "memory")]),
-        "store.kind (environment variable RSC_STORE__KIND): unknown key; [store] has key-prefix, type"
+        "store.kind (environment variable RSC_STORE__KIND): unknown key; [store] has deployment-id, key-prefix, type"
     );
     assert!(load_error(&[("RSC_STORES__TYPE", "memory")]).contains("the sections are audit, "));
     for name in

@@ -56,6 +56,12 @@ impl Validator<'_> {
     }
 
     fn store(&self) -> ValidationResult {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+        if let Some(id) = &self.config.store.deployment_id
+            && !((1..=64).contains(&id.len()) && id.bytes().all(is_allowed))
+        {
+            return self.reject("store.deployment-id", "must have 1 to 64 ASCII letters, digits and -_.");
+        }
         match Keys::new(self.config.store.key_prefix.as_str()) {
             Ok(_) => Ok(()),
             Err(error) => self.reject("store.key-prefix", error),

@@ -143,7 +143,7 @@ fn reports_origin_of_unknown_key() {
 
     assert_eq!(
         config_error(&[], &[("RSC_STORE__KIND", "memory")]),
-        "store.kind (environment variable RSC_STORE__KIND): unknown key; [store] has key-prefix, type"
+        "store.kind (environment variable RSC_STORE__KIND): unknown key; [store] has deployment-id, key-prefix, type"
     );
     assert!(rsc(&["config", "check"], &[("RSC_FOO", "1"), ("RSC_STORE", "x")]).status.success());
 }

@@ -39,6 +39,13 @@ impl Deployment {
             .collect()
     }
 
+    /// Returns the name of an application's Redis user.
+    fn redis_user(&self, application: &str) -> String {
+        let config = &self.files()["rsc.toml"];
+        let id = config.lines().find_map(|line| line.strip_prefix("deployment-id = ")).unwrap();
+        format!("rsc-{}-{application}", id.trim_matches('"'))
+    }
+
     fn edit_config(&self, from: &str, to: &str) {
         let config = &self.files()["rsc.toml"];
         assert!(config.contains(from), "{config}");
@@ -54,11 +61,15 @@ fn adding_and_removing_an_application_keeps_the_operators_edits() {
     fs::set_permissions(&config, Permissions::from_mode(0o640)).unwrap();
     let before = deployment.files();
 
+    let user = deployment.redis_user("mail");
     let report = deployment.init(0, &format!("--stream mail {ADDRESSES}"));
-    assert!(report.contains("NOT updated") && report.contains("ACL SETUSER rsc-mail on #"), "{report}");
+    assert!(
+        report.contains("NOT updated") && report.contains(&format!("ACL SETUSER {user} on #")),
+        "{report}"
+    );
     let added = deployment.files();
     assert!(added["rsc.toml"].starts_with(&before["rsc.toml"]), "{}", added["rsc.toml"]);
-    assert!(added["mail.env"].contains("RSC_REDIS_USERNAME=rsc-mail\n"));
+    assert!(added["mail.env"].contains(&format!("RSC_REDIS_USERNAME={user}\n")));
     for name in ["redis.conf", "redis-users.txt"] {
         let users_with = |pattern| added[name].lines().filter(|line| line.contains(pattern)).count();
         assert_eq!((users_with("~orders:"), users_with("~mail:")), (2, 2), "{}", added[name]);
@@ -66,11 +77,11 @@ fn adding_and_removing_an_application_keeps_the_operators_edits() {
 
     // The application could still log in to Redis.
     let report = deployment.init(1, "--app mail --remove");
-    assert!(report.contains("ACL DELUSER rsc-mail"), "{report}");
+    assert!(report.contains(&format!("ACL DELUSER {user}")), "{report}");
     let removed = deployment.files();
     assert_eq!(removed["rsc.toml"], before["rsc.toml"]);
     assert!(removed.keys().eq(before.keys()));
-    assert!(removed.values().all(|text| !text.contains("rsc-mail")));
+    assert!(removed.values().all(|text| !text.contains(&user)));
     assert_eq!(config.metadata().unwrap().permissions().mode() & 0o777, 0o640);
 }
 
@@ -86,6 +97,7 @@ fn a_refused_change_leaves_every_file_alone() {
         ("--stream app", "app.env already exists"),
         ("--stream mail --app ../mail", "must start with"),
         ("--stream mail --redis-url rediss://elsewhere", "--redis-url differs"),
+        ("--stream mail --redis-url rediss://127.0.0.1:1/1", "--redis-url differs"),
         ("--stream mail --coordinator https://elsewhere", "--coordinator differs"),
         ("--app operator --remove", "is reserved"),
         ("--app mail --remove", "no application mail"),
@@ -99,7 +111,10 @@ fn a_refused_change_leaves_every_file_alone() {
 #[test]
 fn a_successor_replaces_the_first_application() {
     let deployment = Deployment::new(ADDRESSES);
-    deployment.edit_config("rediss://127.0.0.1:1", "rediss://rsc@127.0.0.1:1/2");
+    deployment.edit_config(
+        "rediss://127.0.0.1:1",
+        &format!("rediss://{}@127.0.0.1:1/2", deployment.redis_user("").trim_end_matches('-')),
+    );
     deployment.init(0, "--stream orders --app orders-2");
     deployment.init(1, "--app orders --remove");
     let files = deployment.files();
@@ -110,7 +125,7 @@ fn a_successor_replaces_the_first_application() {
 
 #[test]
 fn every_application_gets_the_sentinels() {
-    let urls = "rediss://rsc:lookup@127.0.0.1:1,rediss://rsc:lookup@127.0.0.1:2";
+    let urls = "rediss://rsc:lookup@127.0.0.1:1/3,rediss://rsc:lookup@127.0.0.1:2/3";
     let redis = format!("--redis-mode sentinel --sentinel-master main --redis-url {urls}");
     let deployment = Deployment::new(&format!("--coordinator https://localhost {redis}"));
     deployment.init(0, "--stream mail");
@@ -130,4 +145,32 @@ fn a_new_deployment_takes_redis_from_the_environment() {
     assert!(output.status.success(), "{output:?}");
     let variables = &deployment.files()["app.env"];
     assert!(variables.contains("=rediss://a:1,rediss://b:2\nRSC_REDIS_MODE=cluster\n"), "{variables}");
+}
+
+#[test]
+fn redis_without_tls_gets_one_note_and_no_certificate() {
+    let deployment = Deployment(tempfile::tempdir().unwrap());
+    let addresses = "--coordinator https://localhost --redis-mode cluster --redis-url redis://127.0.0.1:1";
+    let reports = [format!("--stream orders {addresses}"), "--stream mail".to_owned()]
+        .map(|arguments| deployment.init(0, &arguments).matches("not encrypted").count());
+    assert_eq!(reports, [1, 0]);
+    for (name, text) in deployment.files() {
+        assert!(
+            !name.starts_with("redis-ca") && !text.contains("redis-ca") && !text.contains("tls-"),
+            "{name}"
+        );
+    }
+}
+
+#[test]
+fn rejects_databases_that_cannot_work() {
+    for (redis, reason) in [
+        ("cluster --redis-url rediss://a/1", "only has database 0"),
+        ("cluster --redis-url rediss://a,redis://b", "same scheme and database"),
+        ("sentinel --sentinel-master m --redis-url redis://a/1,redis://b", "same scheme and database"),
+    ] {
+        let deployment = Deployment(tempfile::tempdir().unwrap());
+        let error = deployment.init(2, &format!("--stream a --coordinator https://a --redis-mode {redis}"));
+        assert!(error.contains(reason) && deployment.files().is_empty(), "{redis}: {error}");
+    }
 }

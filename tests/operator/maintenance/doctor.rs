@@ -34,7 +34,7 @@ async fn healthy_deployment_has_no_problems() {
         .filter(|finding| finding.level == "ok")
         .map(|finding| finding.id.as_str())
         .collect();
-    let areas = "connection nodes mode role commands eviction persistence server-timeouts timeouts clock acl index records mutexes shards";
+    let areas = "connection nodes mode role commands eviction persistence server-timeouts timeouts clock deployment acl index records mutexes shards";
     assert_eq!(ok, areas.split(' ').collect::<Vec<_>>());
     report.expect("version", "info", &redis.port().to_string());
     report.expect("commands.ack", "info", "XACKDEL");
@@ -42,7 +42,7 @@ async fn healthy_deployment_has_no_problems() {
 
     let document = &report.document;
     assert_eq!((&document["version"], &document["level"]), (&1.into(), &"info".into()));
-    assert_eq!(document["counts"]["ok"], 15, "{}", document["counts"]);
+    assert_eq!(document["counts"]["ok"], 16, "{}", document["counts"]);
     assert!(document["checkedAt"].as_str().unwrap().ends_with('Z'));
     assert_eq!(
         (&document["mode"], &document["keyPrefix"]),
@@ -51,7 +51,7 @@ async fn healthy_deployment_has_no_problems() {
 
     let text = default_tool(&redis).run(&["doctor"]).await.expect_success().stdout;
     assert_eq!(text.lines().count(), report.findings.len() + 1, "{text}");
-    assert_eq!(text.lines().last(), Some("error: 0, warning: 0, unknown: 0, info: 2, ok: 15"));
+    assert_eq!(text.lines().last(), Some("error: 0, warning: 0, unknown: 0, info: 2, ok: 16"));
 }
 
 #[tokio::test]

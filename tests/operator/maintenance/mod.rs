@@ -2,6 +2,7 @@
 
 pub(crate) mod backup_gaps;
 pub(crate) mod backup_restore;
+pub(crate) mod deployments;
 pub(crate) mod doctor;
 pub(crate) mod doctor_dead_servers;
 pub(crate) mod doctor_groups;

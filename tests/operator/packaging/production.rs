@@ -1,4 +1,4 @@
-//! Follows docs/production.md.
+//! Follows docs/production.md, and the runbooks that use `redis-cli`.
 
 use std::path::Path;
 use std::process::Command;
@@ -7,14 +7,15 @@ use rsc_testkit::{free_port, rsc_path};
 
 use super::root;
 
-#[test]
-fn production_page_leads_to_a_secured_deployment() {
+/// Runs a script of this directory in an empty home, with `arguments` and then four free ports.
+fn follow(script: &str, arguments: &[&str]) {
     let home = tempfile::tempdir().unwrap();
     let binary = rsc_path();
     let directory = Path::new(&binary).parent().unwrap();
     let output = Command::new("bash")
-        .arg("tests/operator/packaging/production.sh")
-        .args([free_port(), free_port(), free_port()].map(|port| port.to_string()))
+        .arg(format!("tests/operator/packaging/{script}"))
+        .args(arguments)
+        .args([(); 4].map(|()| free_port().to_string()))
         .current_dir(root())
         .env_clear()
         .env("HOME", home.path())
@@ -24,4 +25,19 @@ fn production_page_leads_to_a_secured_deployment() {
     let stdout = String::from_utf8_lossy(&output.stdout);
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{stdout}\n{stderr}");
+}
+
+#[test]
+fn production_page_leads_to_a_secured_deployment() {
+    follow("production.sh", &[]);
+}
+
+#[test]
+fn moving_to_a_new_server_loses_nothing() {
+    follow("runbooks.sh", &["move"]);
+}
+
+#[test]
+fn erasing_a_key_leaves_no_trace_and_no_problem() {
+    follow("runbooks.sh", &["erase_customer"]);
 }

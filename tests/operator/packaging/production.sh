@@ -1,46 +1,22 @@
 #!/usr/bin/env bash
 # Runs the steps of docs/production.md on free ports, and checks the deployment that they leave.
-# Usage: HOME=EMPTY_DIRECTORY production.sh REDIS_PORT FIRST_PORT SECOND_PORT
+# Usage: HOME=EMPTY_DIRECTORY production.sh REDIS_PORT FIRST_PORT SECOND_PORT STAGING_PORT
 set -eu
 redis_port=$1
 first_port=$2
 second_port=$3
+staging_port=$4
 
-trap 'kill -9 $(jobs -p) 2>/dev/null || true' EXIT
+. tests/operator/packaging/support.sh
 
-fail() {
-  echo "FAILED: $*" >&2
-  exit 1
-}
-
-# Runs the shell blocks under the heading of step $1.
+# Runs the shell blocks under the heading that starts with $1.
 step() {
   local commands
-  commands=$(sed -n "/^## $1\. /,/^## /p" docs/production.md | sed -n '/^```sh$/,/^```$/p' |
+  commands=$(sed -n "/^## $1[. ]/,/^## /p" docs/production.md | sed -n '/^```sh$/,/^```$/p' |
     sed -e '/^```/d' -e "s/:6380/:$redis_port/" \
-      -e "s/:8443/:$first_port/" -e "s/:8444/:$second_port/")
+      -e "s/:8443/:$first_port/" -e "s/:8444/:$second_port/" -e "s/:9443/:$staging_port/")
   [ -n "$commands" ] || fail "step $1 has no commands"
   eval "$commands"
-}
-
-# Succeeds if the output of a command matches the pattern $1, whatever its exit code.
-prints() {
-  local pattern=$1
-  shift
-  output=$("$@" 2>&1) || true
-  grep -Eq -- "$pattern" <<<"$output"
-}
-
-expect() {
-  prints "$@" || fail "$*: $output"
-}
-
-eventually() {
-  local deadline=$((SECONDS + 30))
-  until prints "$@"; do
-    [ $SECONDS -lt $deadline ] || fail "$*: $output"
-    sleep 0.1
-  done
 }
 
 # Runs a command with the environment file of $1.
@@ -161,14 +137,30 @@ expect_new_grants
 
 [ -z "$(admin ACL LOG)" ] || fail "Redis denied a command: $(admin ACL LOG)"
 
-# Applications stay apart, also if one comes from another directory.
-rsc init ~/other --stream sms --coordinator https://localhost --redis-url "rediss://localhost:$redis_port"
-expect '^OK' admin <~/other/redis-users.txt
-expect '^0$' redis_as ~/other/app.env XACK sms:0 group 1-1
-expect NOPERM redis_as ~/other/app.env XADD orders:0 MAXLEN 0 '*' a b
 expect NOPERM redis_as ~/rsc/mail.env XADD orders:0 MAXLEN 0 '*' a b
-expect NOPERM redis_as ~/rsc/app.env XADD sms:0 MAXLEN 0 '*' a b
-expect 'rsc-sms already exists' rsc init ~/rsc --stream sms
+
+# A second deployment has the same stream in another database, and users of its own.
+step Staging
+eventually 'status 200' curl -sS --cacert ~/staging/coordinator-ca.crt -w ' status %{http_code}' \
+  "https://localhost:$staging_port/readyz"
+as ../staging/operator rsc create orders staging --shards 1
+as ../staging/app rsc produce orders --count 3
+as ../staging/app rsc consume orders staging --discard --count 3
+expect '^3$' admin -n 1 XLEN orders:0
+expect '^0$' count_messages
+expect 'error: 0, warning: 0' rsc doctor --config ~/staging/rsc.toml
+expect 'keys in database 1' rsc doctor --config ~/rsc/rsc.toml
+expect NOPERM redis_as ~/rsc/app.env SELECT 1
+expect NOPERM redis_as ~/staging/app.env SELECT 2
+expect 'updated and saved' rsc init ~/staging --stream mail
+expect '^OK' redis_as ~/staging/mail.env SELECT 1
+expect 'updated and saved' rsc init ~/staging --app mail --remove
+as ../staging/operator rsc delete-stream orders --delete-data --force --reason test --yes
+publish_and_drain 10
+# It does not run on the first one's database.
+expect 'another deployment' timeout 30 rsc serve --config ~/staging/rsc.toml --listen 127.0.0.1:0 \
+  --redis-url "rediss://localhost:$redis_port"
+
 expect 'updated and saved' rsc init ~/rsc --stream orders --app orders-2
 cp ~/rsc/app.env ~/removed.env
 expect 'updated and saved' rsc init ~/rsc --app orders --remove
@@ -186,3 +178,4 @@ eventually '^60$' count_messages
 eventually '^[1-9][0-9]*$' admin HLEN 'redis-stream:coord:{orders:trial}:metadata'
 expect '^0$' redis_as ~/rsc/mail.env XACK mail:0 send 1-1
 eventually 'status 200' get "$second_port/readyz"
+expect '^OK' redis_as ~/staging/app.env SELECT 1

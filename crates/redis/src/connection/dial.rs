@@ -426,6 +426,9 @@ impl Dialer {
         let hint = match &reply {
             _ if self.kind == ServerKind::Sentinel => Hint::SentinelCredentials,
             Some(reply) if reply.message.contains("DB index") => Hint::Check(&[Setting::Database]),
+            Some(reply) if reply.message.contains("'select'") => {
+                Hint::Text("check the database number, or allow the user to SELECT it")
+            }
             _ if matches!(self.login.password, Some(Password::File(_))) => {
                 Hint::Check(&[Setting::Username, Setting::PasswordFile])
             }

@@ -11,6 +11,7 @@ mod admin;
 mod audit;
 mod commit;
 mod cursors;
+mod deployment;
 mod fences;
 mod idle;
 mod large;

@@ -5,6 +5,7 @@
 mod acl;
 mod auxiliary_keys;
 mod clock;
+mod deployment;
 mod durability;
 mod format;
 mod groups;
@@ -48,7 +49,7 @@ pub(crate) struct DoctorArguments {
 /// # Errors
 /// Fails if the report cannot be printed. Redis failures are reported as findings.
 pub(crate) fn run(loaded: LoadedConfig, arguments: &DoctorArguments) -> anyhow::Result<ExitCode> {
-    super::run(loaded, async |redis| {
+    super::run_on_any_database(loaded, async |redis| {
         let report = run_checks(redis).await;
         match arguments.output {
             Output::Text => stdio::print(&report.text())?,
@@ -121,6 +122,7 @@ async fn check_servers(redis: &RedisContext, nodes: &[RedisNode], report: &mut R
         }
         return;
     }
+    deployment::check(redis, &servers, report).await;
     let acl = acl::check(redis, &servers, report).await;
     report_if_aborted("acl", acl, redis, report);
     let mut budget = FailureBudget::new();

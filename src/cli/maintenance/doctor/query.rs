@@ -118,6 +118,11 @@ impl Info {
         self.get(name)?.parse().ok()
     }
 
+    /// Returns the numbers of the databases that have keys.
+    pub(super) fn used_databases(&self) -> impl Iterator<Item = u32> {
+        self.0.keys().filter_map(|name| name.strip_prefix("db")?.parse().ok())
+    }
+
     /// Returns the product and version. Valkey always reports `redis_version:7.2.4`, so that is
     /// tried last.
     pub(super) fn version(&self) -> Option<String> {

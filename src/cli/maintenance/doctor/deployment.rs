@@ -1,0 +1,36 @@
+//! Checks that the database is this deployment's, and names the databases that share its server.
+
+use super::query::ServerInfo;
+use super::report::Report;
+use crate::cli::maintenance::RedisContext;
+use crate::server::deployment::OtherDeployment;
+
+pub(super) async fn check(redis: &RedisContext, servers: &[ServerInfo], report: &mut Report) {
+    let database = redis.config.redis.database();
+    let subject = format!("database {database}");
+    let id = redis.config.store.deployment_id.as_deref();
+    // The `acl` check reports a denied read.
+    if let Ok(claim) = redis.store.deployment().await {
+        match OtherDeployment::find(id, claim.as_deref()) {
+            Some(other) if id.is_some() => {
+                report.error("deployment", &subject, other.to_string(), OtherDeployment::HINT);
+            }
+            Some(_) => {
+                let message = "is claimed by a deployment, but this configuration has no store.deployment-id";
+                report.info("deployment", &subject, message);
+            }
+            None => report.ok("deployment", &subject, "no other deployment has claimed it"),
+        }
+    }
+
+    let Some(info) = servers.iter().find_map(|server| server.info.as_ref().ok()) else { return };
+    let others: Vec<String> =
+        info.used_databases().filter(|used| *used != database).map(|used| used.to_string()).collect();
+    if !others.is_empty() {
+        let message = format!(
+            "shares the server's memory with the keys in database {}; run redis-cli with -n {database}",
+            others.join(", ")
+        );
+        report.info("deployment", subject, message);
+    }
+}
