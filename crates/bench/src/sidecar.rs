@@ -17,10 +17,10 @@ use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 use tokio::time::sleep;
 
-use crate::Program;
 use crate::deployment::{Deployment, Server};
 use crate::http::Connection;
 use crate::throughput::prepare;
+use crate::{Program, targets};
 
 const APPLICATION: &str = include_str!("application.mjs");
 const PACKAGE_APPLICATION: &str = include_str!("package.mjs");
@@ -111,23 +111,12 @@ impl Benchmark<'_> {
         println!("| Idle | {idle_takeover:.0?} |");
         println!("| Under load | {busy_takeover:.0?} |");
         println!("| Node package under load | {package_takeover:.0?} |");
-        ensure!(
-            slow / possible >= MIN_SHARE_OF_POSSIBLE,
-            "below {MIN_SHARE_OF_POSSIBLE} of the possible rate"
-        );
-        ensure!(empty / plain >= MIN_SHARE_OF_WRK, "below {MIN_SHARE_OF_WRK} of the rate of wrk");
-        ensure!(
-            share_of_possible >= MIN_PACKAGE_SHARE_OF_POSSIBLE,
-            "the package is below {MIN_PACKAGE_SHARE_OF_POSSIBLE} of the possible rate"
-        );
-        ensure!(
-            share_of_http >= MIN_PACKAGE_SHARE_OF_HTTP,
-            "the package is below {MIN_PACKAGE_SHARE_OF_HTTP} of the rate over HTTP"
-        );
-        ensure!(
-            idle_takeover.max(busy_takeover).max(package_takeover) <= MAX_TAKEOVER,
-            "a takeover took longer than {MAX_TAKEOVER:?}"
-        );
+        targets::at_least("Sidecar with a slow handler", slow / possible, MIN_SHARE_OF_POSSIBLE);
+        targets::at_least("Sidecar with an empty handler", empty / plain, MIN_SHARE_OF_WRK);
+        targets::at_least("Node with a slow handler", share_of_possible, MIN_PACKAGE_SHARE_OF_POSSIBLE);
+        targets::at_least("Node with an empty handler", share_of_http, MIN_PACKAGE_SHARE_OF_HTTP);
+        targets::within("Takeover from a sidecar", idle_takeover.max(busy_takeover), MAX_TAKEOVER);
+        targets::within("Takeover from Node", package_takeover, MAX_TAKEOVER);
         Ok(())
     }
 
