@@ -3,22 +3,22 @@
 import { AsyncResource } from "node:async_hooks";
 import { inspect } from "node:util";
 
-import { ClosedError, Declined, Permanent, SidecarError } from "./errors.js";
-import { decode, type Delivery, type Message } from "./message.js";
+import { ClosedError, Declined, Permanent } from "./errors.js";
+import { decode, type Message } from "./message.js";
+import { beginCall } from "./running.js";
 import { checkText, CONSUMER_OPTIONS, type ConsumerOptions, Settings } from "./settings.js";
-import { type Outcome, Sidecar } from "./sidecar.js";
+import { type Outcome, type Receiver, Sidecar } from "./sidecar.js";
 import { stopOnSignals } from "./signals.js";
 import type { Health } from "./types.js";
 
 /** An error's causes are followed this far, in case they have a cycle. */
 const MAX_CAUSES = 16;
 const MAX_ERROR_LENGTH = 4_096;
+const MAX_LOGGED_KEY_LENGTH = 128;
+/** How often a key looks whether a handler of a former sidecar has returned. */
 const ORPHAN_CHECK_MS = 500;
 /** An outage fails every key, and must not flood the log. */
 const TRACES_PER_MINUTE = 20;
-
-/** The keys whose handlers have outlived their sidecar. A new sidecar knows nothing of them. */
-const orphanedKeys = new Set<string>();
 
 /** Returning acknowledges the message. Throwing is a failure; see also `Permanent` and `Declined`. */
 export type Handler<T = unknown> = (message: Message<T>) => unknown;
@@ -107,7 +107,7 @@ export class Consumer<T = unknown> implements AsyncDisposable {
     const sidecar = Sidecar.acquire();
     const id = sidecar.nextId();
     this.#client = { sidecar, id };
-    const receiver = (delivery: Delivery, signal: AbortSignal) => this.#handle(handler, delivery, signal);
+    const receiver: Receiver = (delivery, signal) => this.#handle(sidecar, handler, decode(delivery, signal));
     const stopped = sidecar.request<StopReport | null>("consume", { id, group, settings }, receiver);
     try {
       await Promise.race([stopped, sidecar.waitUntilReady(id, () => this.#isStopping)]);
@@ -122,13 +122,12 @@ export class Consumer<T = unknown> implements AsyncDisposable {
     }
   }
 
-  async #handle(handler: Handler<T>, delivery: Delivery, signal: AbortSignal): Promise<Outcome> {
-    const message = decode<T>(delivery, signal);
+  async #handle(sidecar: Sidecar, handler: Handler<T>, message: Message<T>): Promise<Outcome> {
+    const { shard, signal } = message;
     const isOrderedByShard = this.#options.order === "shard" || message.keyBytes === null;
-    const scope = JSON.stringify([this.stream, this.group, isOrderedByShard ? message.shard : message.key]);
-    if (orphanedKeys.has(scope)) return { declined: ORPHAN_CHECK_MS };
-    const onAbort = () => signal.reason instanceof SidecarError && orphanedKeys.add(scope);
-    signal.addEventListener("abort", onAbort);
+    const key = isOrderedByShard ? null : message.key;
+    const endCall = beginCall(sidecar, { stream: this.stream, group: this.group, shard, key });
+    if (!endCall) return { declined: ORPHAN_CHECK_MS };
     try {
       await handler(message);
       return "done";
@@ -138,31 +137,37 @@ export class Consumer<T = unknown> implements AsyncDisposable {
       if (isFirstFailure) this.#logStackTrace(message, error);
       return outcome;
     } finally {
-      orphanedKeys.delete(scope);
+      endCall();
     }
   }
 
   /** The sidecar logs the failure too, but has no stack trace. */
-  #logStackTrace({ shard, id }: Message<T>, error: unknown): void {
+  #logStackTrace({ key, shard, id }: Message<T>, error: unknown): void {
     const now = performance.now();
     this.#tracedAt = this.#tracedAt.filter((time) => now - time < 60_000);
     if (this.#tracedAt.length >= TRACES_PER_MINUTE) return;
     this.#tracedAt.push(now);
-    console.error(
-      "rsc: handler failed:",
-      `stream=${this.stream} group=${this.group} shard=${shard} id=${id}`,
-      error,
-    );
+    const shownKey = JSON.stringify(key.slice(0, MAX_LOGGED_KEY_LENGTH));
+    const fields = `stream=${this.stream} group=${this.group} shard=${shard} id=${id} key=${shownKey}`;
+    // An error's other properties can hold a request with its credentials.
+    const stacks = causesOf(error).map((link) => (Object(link) as Partial<Error>).stack ?? describe(link));
+    console.error("rsc: handler failed:", `${fields}\n${stacks.join("\nCaused by: ")}`);
   }
 }
 
-function outcomeOf(error: unknown): Exclude<Outcome, "done"> {
+/** Returns the error, followed by its causes. */
+function causesOf(error: unknown): unknown[] {
   const chain = [error];
   while (chain.length < MAX_CAUSES) {
     const cause = (chain.at(-1) as { cause?: unknown } | null | undefined)?.cause;
     if (cause === undefined) break;
     chain.push(cause);
   }
+  return chain;
+}
+
+function outcomeOf(error: unknown): Exclude<Outcome, "done"> {
+  const chain = causesOf(error);
   const text = chain.map(describe).join(": ").slice(0, MAX_ERROR_LENGTH).toWellFormed();
   if (chain.some((link) => link instanceof Permanent)) return { permanent: text };
   const declined = chain.find((link) => link instanceof Declined);

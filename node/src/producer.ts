@@ -180,7 +180,10 @@ class Session {
 
   async #send(message: Encoded, trace: TraceContext): Promise<{ reply: Promise<Published> }> {
     const { sidecar } = this;
-    await this.started;
+    await this.started.catch((error: unknown) => {
+      // The end of the sidecar is reported below, as a failure that can be retried.
+      if (error !== sidecar.error) throw error;
+    });
     await this.#waitUntilAtMost(WINDOW_BYTES);
     if (sidecar.error) throw new UnavailableError(`message not published: ${sidecar.error.message}`);
     const bytes = sizeOf(message);

@@ -156,7 +156,10 @@ export class Settings {
       this.#setCredentials(credentials);
     }
     if (coordinator === undefined && coordinatorCaFile === undefined) {
-      this.#set("--coordinator-ca-file", "RSC_COORDINATOR_CA_FILE", variable("RSC_COORDINATOR_CA_FILE"));
+      // Unlike the option, an inherited variable is no mistake beside `http://`.
+      const usesTls = /https:\/\//i.test(variable("RSC_COORDINATOR") ?? "");
+      const caFile = usesTls ? variable("RSC_COORDINATOR_CA_FILE") : undefined;
+      this.#set("--coordinator-ca-file", "RSC_COORDINATOR_CA_FILE", caFile);
     } else {
       this.#set("--coordinator-ca-file", "coordinatorCaFile", coordinatorCaFile);
     }

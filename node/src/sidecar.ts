@@ -18,6 +18,8 @@ const READY_POLL_MS = 50;
 /** The child gets these settings with each client instead. */
 const CONNECTION_VARIABLE = /^RSC_(COORDINATOR|REDIS_|TOKEN|USER|PASSWORD)/;
 const NEWLINE = 10;
+/** A test runner's fake timers replace the one in `process`. */
+const { nextTick } = process;
 
 export type Outcome = "done" | { failed: string } | { permanent: string } | { declined: number };
 
@@ -34,6 +36,11 @@ type Event =
   | { type: "reply"; id: number; value: unknown; failure: Failure | null }
   | ({ type: "call"; call: number; client: number } & Delivery)
   | { type: "abort"; call: number; isTimeout: boolean; reason: string };
+
+interface Call {
+  controller: AbortController;
+  hasStarted: boolean;
+}
 
 interface Request {
   resolve(value: unknown): void;
@@ -67,7 +74,7 @@ export class Sidecar {
   readonly #wills: Socket | undefined;
   readonly #closed: Promise<void>;
   readonly #requests = new Map<number, Request>();
-  readonly #calls = new Map<number, AbortController>();
+  readonly #calls = new Map<number, Call>();
   #partialLine: Buffer[] = [];
   #clients = 0;
   #lastId = 0;
@@ -120,7 +127,7 @@ export class Sidecar {
     if (!socket?.writable) return;
     if (!socket.writableCorked) {
       socket.cork();
-      process.nextTick(() => socket.uncork());
+      nextTick(() => socket.uncork());
     }
     socket.write(`${JSON.stringify({ [type]: body })}\n`);
   }
@@ -173,7 +180,7 @@ export class Sidecar {
   #fail(error: errors.SidecarError): void {
     this.error = error;
     if (Sidecar.#shared === this) Sidecar.#shared = undefined;
-    for (const controller of this.#calls.values()) controller.abort(error);
+    for (const { controller } of this.#calls.values()) controller.abort(error);
     for (const request of this.#requests.values()) request.reject(error);
     this.#requests.clear();
     this.#closeIfUnused();
@@ -201,26 +208,28 @@ export class Sidecar {
       case "call":
         return this.#call(event.call, event, this.#requests.get(event.client)?.receiver);
       case "abort": {
-        const controller = this.#calls.get(event.call);
-        if (!controller) return;
-        this.send("aborted", { call: event.call });
+        const call = this.#calls.get(event.call);
+        if (!call) return;
+        // A call that has not started is declined instead, so that it does not count as a failure.
+        if (call.hasStarted) this.send("aborted", { call: event.call });
         const { isTimeout, reason } = event;
-        controller.abort(
+        call.controller.abort(
           isTimeout ? new DOMException(reason, "TimeoutError") : new errors.ShardLostError(reason),
         );
       }
     }
   }
 
-  #call(call: number, delivery: Delivery, receiver: Receiver | undefined): void {
-    const controller = new AbortController();
-    const { signal } = controller;
-    this.#calls.set(call, controller);
+  #call(id: number, delivery: Delivery, receiver: Receiver | undefined): void {
+    const call = { controller: new AbortController(), hasStarted: false };
+    const { signal } = call.controller;
+    this.#calls.set(id, call);
     // After a blocked event loop, the call's abort may be among the lines that have yet to be read.
     setImmediate(async () => {
+      call.hasStarted = true;
       const outcome = receiver && !signal.aborted ? await receiver(delivery, signal) : { declined: 0 };
-      this.#calls.delete(call);
-      this.send("ended", { call, outcome });
+      this.#calls.delete(id);
+      this.send("ended", { call: id, outcome });
       this.#closeIfUnused();
     });
   }

@@ -103,6 +103,7 @@ test("a handler's error decides what happens to its message", async (context) =>
   assert.equal(declined[1]!.deliveryCount, 1);
   assert.ok(declined[1]!.at - declined[0]!.at >= 300);
   assert.equal(log.mock.callCount(), 2, "one stack trace for each message");
+  assert.ok(log.mock.calls.every((call) => call.arguments.every((part) => typeof part === "string")));
 
   await stream.publish("failing", {});
   await assert.rejects(
@@ -161,8 +162,9 @@ test("a consumer leaves its group while too many handlers ignore their signal", 
 for (const [signalName, reason] of [
   ["SIGSTOP", "ShardLostError"],
   ["SIGKILL", "SidecarError"],
+  ["SIGKILL", "TimeoutError"],
 ] as const) {
-  test(`a key does not run twice after ${signalName} of the child`, async () => {
+  test(`a key does not run twice after ${reason} and ${signalName} of the child`, async () => {
     await using deployment = await Deployment.start({ config: SHORT_LEASE });
     const stream = await deployment.createStream("orders", "billing", { shards: 1 });
     await stream.publish("slow", 1);
@@ -175,9 +177,11 @@ for (const [signalName, reason] of [
       await slow.opened;
       events.push("returned");
     };
-    const run = () => stream.consumer({ concurrency: 4 }).run(handler, NO_SIGNALS);
+    const timesOutFirst = reason === "TimeoutError";
+    const options = { concurrency: 4, handlerTimeout: timesOutFirst ? "1s" : undefined };
+    const run = () => stream.consumer(options).run(handler, NO_SIGNALS);
     void run().catch(run);
-    await waitFor(() => events.length > 0);
+    await waitFor(() => events.length > (timesOutFirst ? 1 : 0));
     const sidecar = sidecarsOf(process.pid)[0]!;
     process.kill(sidecar, signalName);
     if (signalName === "SIGSTOP") await sleep(2_500).then(() => process.kill(sidecar, "SIGCONT"));

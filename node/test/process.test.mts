@@ -164,7 +164,9 @@ test("a blocked event loop keeps its key beyond the handler's timeout", async (c
   assert.deepEqual(await orders.deadLetters(), []);
   first.release();
   await orders.waitUntilConsumed();
-  assert.ok(![...first.lines, ...second.lines].includes("started b 2"));
+  // The call of the other key has timed out before it could start, which is not its failure.
+  const calls = [...first.lines, ...second.lines].filter((line) => line.startsWith("started b"));
+  assert.deepEqual(calls, ["started b 1"]);
 });
 
 test("a message that kills Node is dead-lettered, and no other", async (context) => {
