@@ -161,7 +161,7 @@ impl Soak {
     async fn long_jobs(&mut self) {
         self.until_balanced().await;
         let keys = self.traffic.ledger().keys;
-        let shards = self.workers.running.iter().map(|worker| worker.shards()[0]);
+        let shards = self.workers.running.iter().filter_map(|worker| worker.shards().pop());
         let jobs: Vec<Order> =
             shards.map(|shard| Order { work: LONG_JOB, ..Order::new(&keys[&shard]) }).collect();
         self.traffic.publish(&jobs).await;

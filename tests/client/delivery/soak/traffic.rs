@@ -79,7 +79,7 @@ impl Order {
     }
 }
 
-/// One call of `publish`.
+/// A message, and the time at which it was due to be published.
 #[derive(Clone)]
 pub(super) struct Publication {
     pub(super) key: String,
@@ -137,7 +137,7 @@ impl Traffic {
 
     /// Publishes `orders` and returns their sequence numbers.
     pub(super) async fn publish(&self, orders: &[Order]) -> Range<u32> {
-        self.shared.publish(orders).await
+        self.shared.publish(orders, now_us()).await
     }
 
     pub(super) fn ledger(&self) -> Ledger {
@@ -156,18 +156,19 @@ async fn publish_steadily(shared: Arc<Shared>) {
     let mut orders = (0..KEYS).cycle().map(order);
     let mut interval = tokio::time::interval(INTERVAL);
     while !shared.is_stopping.load(Ordering::Relaxed) {
-        interval.tick().await;
+        // A publish that stalls delays the following ones, whose waits must include that.
+        let late = interval.tick().await.elapsed();
+        let due_us = now_us() - u64::try_from(late.as_micros()).unwrap();
         let batch: Vec<Order> = orders.by_ref().take(BATCH).collect();
-        shared.publish(&batch).await;
+        shared.publish(&batch, due_us).await;
     }
 }
 
 impl Shared {
-    async fn publish(&self, orders: &[Order]) -> Range<u32> {
+    async fn publish(&self, orders: &[Order], at_us: u64) -> Range<u32> {
         let producer = self.producer.lock().await;
         let first = u32::try_from(self.ledger.lock().published.statuses.len()).unwrap();
         let messages = orders.iter().zip(first..).map(|(order, sequence)| self.message(order, sequence));
-        let at_us = now_us();
         let results = producer.publish_batch(messages.collect()).await;
         let mut ledger = self.ledger.lock();
         for (order, result) in orders.iter().zip(results) {

@@ -1,4 +1,4 @@
-//! Measures how long healthy keys wait, from the call of `publish` to the start of the handler.
+//! Measures how long healthy keys wait, from when a message is due to the start of its handler.
 //!
 //! Only the steady traffic is measured. A key is not healthy from a failure or a special message of
 //! its own until it has caught up, because it then waits for itself.
