@@ -110,11 +110,22 @@ impl ExistingDeployment {
         }
 
         let environment_file = self.environment_file_of(name)?;
+        let user = self.redis_user_of(name, environment_file.as_deref())?;
         let deletion =
             environment_file.map(|name| FileChange { name, purpose: "deleted", action: Action::Delete });
         let heading = format!("removed the application {name}, but not its streams:");
-        let user = inputs::redis_user(&self.coordinator_redis_user(), name);
         self.commit(heading, deletion, &UserChange::Remove { user })
+    }
+
+    /// Prefers the name in the application's file, because the coordinator's user may have been renamed.
+    fn redis_user_of(&self, application: &str, environment_file: Option<&str>) -> anyhow::Result<String> {
+        let variables = match environment_file {
+            Some(name) => self.directory.read(name)?.unwrap_or_default(),
+            None => String::new(),
+        };
+        let recorded = variables.lines().find_map(|line| line.strip_prefix("RSC_REDIS_USERNAME="));
+        let derived = || inputs::redis_user(&self.coordinator_redis_user(), application);
+        Ok(recorded.map_or_else(derived, str::to_owned))
     }
 
     /// Reads the file, because the loaded configuration may name the administrator instead.
