@@ -174,7 +174,8 @@ fn error_code(message: &str) -> &str {
 
 impl fmt::Display for ServerError {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(&self.message)?;
+        // Some replies end with a full stop, but the sentence goes on.
+        formatter.write_str(self.message.trim_end_matches('.'))?;
         if let Some(key) = &self.key {
             write!(formatter, " (key {key})")?;
         }
