@@ -89,6 +89,25 @@ async fn filling_node_shows_in_every_view() {
 }
 
 #[tokio::test]
+async fn small_stream_is_not_blamed_for_other_keys() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).set("lag", "sample-interval", "100ms").start();
+    let api = daemon.api();
+    Stream::create(&api, "orders", 1, &["billing"]).await;
+    redis.exec(&["XADD", "orders:0", "*", "a", "b"]);
+    redis.exec(&["SETRANGE", "cache", "20000000", "x"]);
+    let lag = "/coord/v1/monitoring/streams/orders/groups/billing/lag";
+    let mut text = String::new();
+    wait_until("the group's node is filling", async || {
+        fill(&redis);
+        text = api.get(lag).await.success().to_string();
+        text.contains("REDIS_FILLING_UP")
+    })
+    .await;
+    assert!(text.contains("look for other keys") && !text.contains("catch up"), "{text}");
+}
+
+#[tokio::test]
 async fn filling_node_lists_only_the_callers_streams() {
     let users = "[security]\nusers = [\n\
         { username = 'root', password = 'pw', roles = ['ADMIN'] },\n\

@@ -127,7 +127,14 @@ impl Sampler {
             }
             let mut usages = self.usages_on(messages, node).await;
             let streams = usages.iter().map(|usage| usage.stream_prefix.clone()).collect();
+            let other_bytes = other_bytes(used_bytes, &usages);
             usages.retain(|usage| usage.length > 0);
+            if other_bytes.is_some() {
+                // Emptying a stream that rounds to 0% would not help.
+                usages.retain(|usage| {
+                    usage.memory_bytes.is_none_or(|bytes| percent_used(bytes, used_bytes) > 0)
+                });
+            }
             usages.sort_by_key(|usage| Reverse((usage.memory_bytes, usage.length)));
             let mut largest_streams = Vec::new();
             for usage in usages.into_iter().take(MAX_STREAMS) {
@@ -140,12 +147,18 @@ impl Sampler {
                     &data.memory_holders(&usage.stream_prefix).await,
                 ));
             }
-            let message = format!(
+            let mut message = format!(
                 "Redis node {node} uses {percent}% of maxmemory ({} of {}), and rejects new messages when it \
                  is full",
                 format_bytes(used_bytes),
                 format_bytes(max_bytes)
             );
+            if let Some(bytes) = other_bytes {
+                message += &format!(
+                    "; {} of that is not in any coordinated stream, so look for other keys with redis-cli --memkeys",
+                    format_bytes(bytes)
+                );
+            }
             let report = FillingNode { node: node.clone(), used_bytes, max_bytes, message, largest_streams };
             filling.push(Filling { report, streams });
         }
@@ -193,6 +206,13 @@ impl Sampler {
 
 fn percent_used(used_bytes: u64, max_bytes: u64) -> u128 {
     u128::from(used_bytes) * 100 / u128::from(max_bytes.max(1))
+}
+
+/// Returns the memory that `usages` do not account for, if that is known to be most of it.
+fn other_bytes(used_bytes: u64, usages: &[Usage]) -> Option<u64> {
+    let in_streams =
+        usages.iter().try_fold(0_u64, |sum, usage| Some(sum.saturating_add(usage.memory_bytes?)))?;
+    Some(used_bytes.saturating_sub(in_streams)).filter(|other| *other > in_streams)
 }
 
 /// Adds up a stream's shards on one node. Returns `None` if it has none there.
