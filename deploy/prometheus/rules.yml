@@ -141,18 +141,25 @@ groups:
           description: A shard was trimmed or deleted, or written to after its removal. Run rsc lag to see the shards and the remedy.
           runbook_url: docs/runbooks/messages-not-flowing.md
 
-      # Problems of one group or stream.
+      # Problems of one group or stream. The value names the cause, because a label would restart the
+      # alert whenever the cause changes.
       - alert: RscMessagesNotFlowing
         expr: |
-          max by (stream, group) (rsc:group_problem{kind=~"STALLED|MESSAGE_STUCK|NO_CONSUMER", severity="ERROR"})
+          max by (stream, group) (
+            3 * rsc:group_problem{kind="FAILING", severity="ERROR"}
+            or 2 * rsc:group_problem{kind="STALLED", severity="ERROR"}
+            or rsc:group_problem{kind="NO_CONSUMER", severity="ERROR"}
+          )
           unless on (stream, group) rsc_group_healthy == 0
           unless on () rsc:outage
         for: 1m
         labels:
           severity: critical
         annotations:
-          summary: Messages of {{ $labels.stream }}/{{ $labels.group }} are not flowing
-          description: The group has no consumer, or a handler fails or hangs. Run rsc explain to see the shard, member and remedy.
+          summary: >-
+            Messages of {{ $labels.stream }}/{{ $labels.group }} are not flowing, because
+            {{ if eq $value 3.0 }}the handler fails{{ else if eq $value 2.0 }}a shard is stalled{{ else }}there is no consumer{{ end }}
+          description: Run rsc describe to see the error, the shards and the remedy.
           runbook_url: docs/runbooks/messages-not-flowing.md
 
       # The groups for which someone has been paged.
@@ -187,7 +194,7 @@ groups:
           severity: critical
         annotations:
           summary: '{{ $labels.stream }}/{{ $labels.group }} is {{ $value | humanizeDuration }} behind'
-          description: Consumers make progress, but too slowly. Set the threshold to the delay that your application tolerates.
+          description: Run rsc lag to see whether the cause is a long job, a busy key or the load. Set the threshold to the delay that your application tolerates.
           runbook_url: docs/runbooks/messages-not-flowing.md#lag-is-high
       - alert: RscGroupNeedsAttention
         expr: |

@@ -13,7 +13,7 @@ tests:
   - interval: 15s
     input_series:
       - &up { series: 'up{job="rsc",instance="a"}', values: '1x240' }
-      - { series: 'rsc_group_problem{instance="a",stream="orders",group="billing",kind="MESSAGE_STUCK",severity="ERROR"}', values: '_x10 1x20 stale' }
+      - { series: 'rsc_group_problem{instance="a",stream="orders",group="billing",kind="FAILING",severity="ERROR"}', values: '_x10 1x20 stale' }
       - { series: 'rsc_group_problem{instance="a",stream="orders",group="billing",kind="STALLED",severity="ERROR"}', values: '_x31 1x89 stale' }
       - { series: 'rsc_group_problem{instance="b",stream="orders",group="billing",kind="STALLED",severity="ERROR"}', values: '_x33 1x87 stale' }
       - { series: 'rsc_group_problem{instance="a",stream="orders",group="billing",kind="RESIZE_BLOCKED",severity="ERROR"}', values: '_x40 1x80 stale' }
@@ -25,6 +25,14 @@ tests:
       - { series: 'rsc_degraded{instance="a"}', values: '0x240' }
     alert_rule_test:
       - { alertname: RscMessagesNotFlowing, eval_time: 3m, exp_alerts: [] }
+      - alertname: RscMessagesNotFlowing
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { stream: orders, group: billing, severity: critical }
+            exp_annotations:
+              summary: Messages of orders/billing are not flowing, because the handler fails
+              description: Run rsc describe to see the error, the shards and the remedy.
+              runbook_url: docs/runbooks/messages-not-flowing.md
     promql_expr_test:
       - expr: &fired count by (alertname) (max_over_time(ALERTS{alertstate="firing"}[1h]))
         eval_time: 45m
@@ -47,6 +55,14 @@ tests:
       - { series: 'rsc_degraded{instance="a"}', values: '0x240' }
     alert_rule_test:
       - { alertname: RscMessagesNotFlowing, eval_time: 3m, exp_alerts: [] }
+      - alertname: RscMessagesNotFlowing
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { stream: orders, group: billing, severity: critical }
+            exp_annotations:
+              summary: Messages of orders/billing are not flowing, because there is no consumer
+              description: Run rsc describe to see the error, the shards and the remedy.
+              runbook_url: docs/runbooks/messages-not-flowing.md
     promql_expr_test:
       - expr: *fired
         eval_time: 45m

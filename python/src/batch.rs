@@ -176,7 +176,7 @@ impl Received {
         }
         // Splitting a batch lets its other keys proceed.
         let reason = "another handler in this process is running the same key";
-        let error = if deliveries.len() > 1 { reason.into() } else { Declined.into() };
+        let error = if deliveries.len() > 1 { reason.into() } else { Declined.while_key_is_running().into() };
         Delivery::settle_batch(deliveries, Err(error));
         Vec::new()
     }

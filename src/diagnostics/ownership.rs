@@ -20,12 +20,14 @@ const IDLE_HINT: &str = "the consumer sends heartbeats but has not started readi
     and stop its process";
 
 /// Lists misbehaving and silent members, and everything that a rebalance is waiting for.
-pub(super) fn problems(snapshot: &GroupSnapshot) -> Vec<Problem> {
+///
+/// `jobs` are the sample's problems about the jobs that keep members from releasing shards.
+pub(super) fn problems(snapshot: &GroupSnapshot, jobs: &[Problem]) -> Vec<Problem> {
     let group = &snapshot.group;
     let shards = shard_rows(snapshot);
     let mut problems = Vec::new();
     problems.extend(delayed_grants(snapshot));
-    problems.extend(draining(snapshot));
+    problems.extend(draining(snapshot, jobs));
     problems.extend(holds(snapshot, &shards));
     problems.extend(pending_grants(&shards));
     problems.extend(group.live_members().filter_map(|(id, member)| unconfirmed(snapshot, id, member)));
@@ -110,7 +112,7 @@ fn delayed_grants(snapshot: &GroupSnapshot) -> Option<Problem> {
     Some(Problem { until: Some(until), ..problem })
 }
 
-fn draining(snapshot: &GroupSnapshot) -> impl Iterator<Item = Problem> {
+fn draining(snapshot: &GroupSnapshot, jobs: &[Problem]) -> impl Iterator<Item = Problem> {
     let group = &snapshot.group;
     let read_set = group.read_set();
     let mut by_member = BTreeMap::new();
@@ -141,7 +143,15 @@ fn draining(snapshot: &GroupSnapshot) -> impl Iterator<Item = Problem> {
                 due(free, snapshot.read_at)
             );
         }
-        let problem = Problem { until: deadlines.free_at, ..rebalancing(&id, shards, message) };
+        let job = jobs
+            .iter()
+            .find(|job| job.is_about(&id) && job.shards.iter().any(|shard| shards.contains(shard)));
+        let mut problem = Problem { until: deadlines.free_at, ..rebalancing(&id, shards, message) };
+        if let Some(job) = job.filter(|_| deadlines.silent_since.is_none()) {
+            problem.message = format!("{}, so {}", job.message, problem.message);
+            problem.severity = job.severity;
+            problem.hint.clone_from(&job.hint);
+        }
         if deadlines.is_drain_overdue { overdue(problem, group, &id, SLOW_DRAIN_HINT) } else { problem }
     })
 }

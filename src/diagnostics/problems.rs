@@ -13,7 +13,9 @@ use super::ownership;
 
 /// Lists a group's problems, most serious first. `lag` has those that the sampler found.
 pub(crate) fn problems(snapshot: Result<&GroupSnapshot, &CoordinatorError>, lag: &GroupLag) -> Vec<Problem> {
-    let mut problems = lag.problems.clone();
+    // The sample names the jobs that delay a handoff, but only the metadata shows whether it still lasts.
+    let (jobs, mut problems): (Vec<Problem>, Vec<Problem>) =
+        lag.problems.iter().cloned().partition(|problem| problem.kind == ProblemKind::Rebalancing);
     match snapshot {
         Err(error) | Ok(GroupSnapshot { blocked: Some(error), .. }) => {
             // A stale sample has the same cause.
@@ -29,7 +31,7 @@ pub(crate) fn problems(snapshot: Result<&GroupSnapshot, &CoordinatorError>, lag:
             problems.extend(seek(snapshot));
             problems.extend(resize(group));
             problems.extend(key_order_wait(group, lag));
-            problems.extend(ownership::problems(snapshot));
+            problems.extend(ownership::problems(snapshot, &jobs));
         }
     }
     problems.sort_by_key(|problem| (problem.severity, problem.kind));

@@ -5,6 +5,7 @@ use rsc_coordinator::{Coordinator, CoordinatorError, GroupList, GroupQuery, List
 use rsc_protocol::GroupKey;
 use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::lag::LagList;
+use rsc_protocol::problems::{Problem, ProblemKind};
 
 use super::problems;
 
@@ -49,4 +50,18 @@ pub(crate) async fn add_problems(coordinator: &Coordinator, list: &mut LagList) 
             lag.problems.truncate(MAX_LISTED_PROBLEMS);
         })
         .await;
+}
+
+/// Adds the commonest error to a group's `FAILING` problem. The caller must have the `MESSAGES` role.
+pub(crate) fn add_common_error(
+    coordinator: &Coordinator,
+    stream: &str,
+    group: &str,
+    problems: &mut [Problem],
+) {
+    if let Some(failing) = problems.iter_mut().find(|problem| problem.kind == ProblemKind::Failing)
+        && let Ok(key) = GroupKey::new(stream, group)
+    {
+        failing.common_error = coordinator.lag().common_error(&key);
+    }
 }

@@ -32,6 +32,8 @@ pub const MAX_SKIPS: usize = 100;
 pub const MAX_KEY_BYTES: usize = 256;
 /// The length in bytes to which a reported error is cut.
 pub const MAX_ERROR_BYTES: usize = 512;
+/// The error that an owner reports for a message that has only failed in a former owner.
+pub const EARLIER_ERROR: &str = "an attempt failed before the shard's last handoff";
 
 /// A shard's blocked and busiest keys, as its owner reports them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,12 +48,28 @@ pub struct ShardReport {
     /// The number of keys that are not merely [busy](KeyState::Busy), including unlisted ones.
     #[serde(default)]
     pub blocked_keys: u64,
+    /// The keys whose last attempt has failed, including unlisted ones. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failing: Option<FailingKeys>,
+    /// Whether the owner has a handler without work, so that `keys` do not wait for capacity.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_idle_handlers: bool,
     /// The most important keys, in that order.
     #[serde(default)]
     pub keys: Vec<KeyReport>,
     /// The shard's oldest message, if it has been waiting for nothing but its turn.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queued: Option<QueuedMessage>,
+}
+
+/// The failing keys of one shard (protocol: "Reports").
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct FailingKeys {
+    /// Their number.
+    pub count: u64,
+    /// The longest time for which one of them has been failing, in milliseconds.
+    pub longest_ms: u64,
 }
 
 /// A message that waits while its consumer handles other keys (protocol: "Reports").
@@ -83,6 +101,9 @@ pub struct KeyReport {
     pub last_error: Option<String>,
     /// The message, and those that the owner has read and that wait for it.
     pub queue_length: u64,
+    /// Milliseconds since its handler started, if it is `RUNNING` in a call that the owner waits for.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub running_ms: Option<u64>,
 }
 
 /// Why a key's first message is not finished. The states are in order of importance.
@@ -94,7 +115,7 @@ pub enum KeyState {
     Failing,
     /// Its handler has been running for at least two seconds.
     Running,
-    /// It waits for another attempt, although none has failed in this consumer.
+    /// It waits for another attempt, because its last one was declined or interrupted.
     Delayed,
     /// It waits for the key's older messages in another shard, after a resize.
     Held,
@@ -353,6 +374,7 @@ mod tests {
             attempts: 1,
             last_error: Some("\u{1}".repeat(100_000)),
             queue_length: 1,
+            running_ms: None,
         };
         let report = ShardReport { keys: vec![row; 1_000], ..ShardReport::default() };
         assert!(report.clone().encode_failures().len() <= MAX_FAILURES_BYTES);

@@ -23,6 +23,10 @@ pub struct Problem {
     /// The remedy. Absent if there is nothing to do but wait.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
+    /// The commonest error of a `FAILING` problem's keys: up to 512 bytes of untrusted text. It needs the
+    /// `MESSAGES` role, and health never has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub common_error: Option<String>,
     /// When it started, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since: Option<Timestamp>,
@@ -35,7 +39,17 @@ impl Problem {
     /// Creates a problem that has no member, hint or times.
     #[must_use]
     pub fn new(kind: ProblemKind, severity: Severity, shards: ShardSet, message: String) -> Self {
-        Problem { kind, severity, shards, member_id: None, message, hint: None, since: None, until: None }
+        Problem {
+            kind,
+            severity,
+            shards,
+            member_id: None,
+            message,
+            hint: None,
+            common_error: None,
+            since: None,
+            until: None,
+        }
     }
 
     /// Adds the remedy.
@@ -85,10 +99,10 @@ pub enum ProblemKind {
     Trimmed,
     /// A removed shard has messages that no member will read.
     Stranded,
-    /// Shards have a backlog, and nothing is acknowledged.
+    /// Consumers report keys whose handler keeps failing.
+    Failing,
+    /// A shard's oldest message is not acknowledged, and its owner reports no reason.
     Stalled,
-    /// One message stays pending while later ones are acknowledged.
-    MessageStuck,
     /// A Redis node with keys of the stream is close to `maxmemory`.
     RedisFillingUp,
     /// A consumer breaks the protocol, which waiting will not fix.
@@ -105,7 +119,7 @@ pub enum ProblemKind {
     NoConsumer,
     /// A consumer group is not draining a shard that is being removed.
     ResizeBlocked,
-    /// Consumers make progress, but a message is older than the stall timeout.
+    /// A message is older than the stall timeout, for example because of a long job or too much load.
     Behind,
     /// The dead-letter stream has messages.
     DeadLetters,

@@ -286,6 +286,12 @@ export class OverviewPage {
         one: "lost messages to trimming",
         many: "lost messages to trimming",
       },
+      {
+        items: having("FAILING").filter((group) => !isDegraded(group)),
+        kind: "busy",
+        one: "has failing keys",
+        many: "have failing keys",
+      },
       { items: having("BEHIND"), kind: "busy", one: "is behind", many: "are behind" },
       {
         items: having("DEAD_LETTERS"),

@@ -1,6 +1,6 @@
 // Renders the coordinator's list of a group's problems.
 
-import { h, badge, button, fact, replace } from "./dom.js";
+import { h, badge, button, fact, isolated, replace } from "./dom.js";
 import { countdown, elapsed, millis, tick } from "./format.js";
 import { chip } from "./map.js";
 import { problemLabel } from "./model.js";
@@ -23,9 +23,20 @@ function detailsOf({ kind, shards, memberId }) {
 }
 
 /** Renders a problem as one paragraph, after an optional `subject` such as its group. */
-export function problemLine({ severity, message, hint }, subject = null) {
-  const text = hint ? `${message}. Hint: ${hint}.` : `${message}.`;
-  return h("p", { class: severity === "ERROR" ? "error" : "message" }, subject, text);
+export function problemLine({ severity, message, commonError, hint }, subject = null) {
+  return h(
+    "p",
+    { class: severity === "ERROR" ? "error" : "message" },
+    subject,
+    `${message}.`,
+    commonError ? [" ", errorText(commonError)] : null,
+    hint ? ` Hint: ${hint}.` : null,
+  );
+}
+
+/** Renders a handler's error, which is untrusted text. */
+function errorText(error) {
+  return ["Commonest error: ", h("code", {}, isolated(error)), "."];
 }
 
 export class Problems {
@@ -54,7 +65,7 @@ export class Problems {
   }
 
   row(problem) {
-    const { kind, severity, memberId, message, hint, since, until, shards } = problem;
+    const { kind, severity, memberId, message, commonError, hint, since, until, shards } = problem;
     const times = [
       since ? fact("for", elapsed(millis(since))) : null,
       until ? fact("ends in at most", countdown(millis(until), "any moment")) : null,
@@ -71,6 +82,7 @@ export class Problems {
         this.detailsLink(problem),
       ),
       h("p", { class: "message" }, message),
+      commonError ? h("p", { class: "message" }, errorText(commonError)) : null,
       hint ? h("p", { class: "message" }, `Hint: ${hint}.`) : null,
       this.onRepair && kind === "SHARD_MISSING"
         ? button("Repair shards", this.onRepair, { "data-key": `repair-${shards[0].shardIndex}` })

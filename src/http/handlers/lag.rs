@@ -5,12 +5,14 @@ use actix_web::{HttpRequest, HttpResponse};
 use rsc_protocol::ErrorCode;
 use rsc_protocol::lag::RepairRequest;
 
+use super::monitoring::add_error_if_allowed;
 use crate::auth::Streams;
 use crate::diagnostics;
 use crate::http::error::ApiError;
 use crate::http::extract::body::JsonBody;
 use crate::http::extract::names::{GroupPath, StreamPath};
 use crate::http::extract::query::Query;
+use crate::http::middleware::access::may_see_messages;
 use crate::http::middleware::audit::record_change;
 use crate::http::response::{background_json, json_response};
 use crate::http::state::AppState;
@@ -26,9 +28,20 @@ pub(crate) async fn list(
     let limit = query.limit()?;
     let includes =
         move |stream: &str| streams.allows(stream) && wanted.as_ref().is_none_or(|wanted| wanted == stream);
+    let shows_errors = may_see_messages(&request, &state);
     background_json(&state.coordinator, move |coordinator| async move {
         let mut list = coordinator.lag().list(includes, limit);
         diagnostics::add_problems(&coordinator, &mut list).await;
+        if shows_errors {
+            for lag in &mut list.groups {
+                diagnostics::add_common_error(
+                    &coordinator,
+                    &lag.stream_prefix,
+                    &lag.consumer_group,
+                    &mut lag.problems,
+                );
+            }
+        }
         Ok(list)
     })
     .await
@@ -36,6 +49,7 @@ pub(crate) async fn list(
 
 /// `GET …/lag`.
 pub(crate) async fn group(
+    request: HttpRequest,
     GroupPath(group): GroupPath,
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
@@ -47,6 +61,7 @@ pub(crate) async fn group(
         Err(error) => return Err(error.into()),
     };
     lag.problems = diagnostics::problems(snapshot.as_ref(), &lag);
+    add_error_if_allowed(&request, &state, &group, &mut lag.problems);
     Ok(json_response(HttpResponse::Ok(), &lag))
 }
 

@@ -3,7 +3,9 @@
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
 use rsc_coordinator::{CoordinatorSettings, GroupQuery};
+use rsc_protocol::GroupKey;
 use rsc_protocol::instance::Compatibility;
+use rsc_protocol::problems::Problem;
 
 use crate::auth::Streams;
 use crate::diagnostics;
@@ -11,6 +13,7 @@ use crate::http::error::ApiError;
 use crate::http::extract::names::GroupPath;
 use crate::http::extract::query::Query;
 use crate::http::health::check_health;
+use crate::http::middleware::access::may_see_messages;
 use crate::http::response::{background_json, json_response};
 use crate::http::state::AppState;
 
@@ -47,39 +50,78 @@ pub(crate) async fn groups(
     let parameter = |name| query.get(name).map(str::to_owned);
     let query =
         GroupQuery { stream: parameter("stream"), after: parameter("after"), limit: query.optional_limit()? };
+    let shows_errors = may_see_messages(&request, &state);
     background_json(&state.coordinator, move |coordinator| async move {
-        Ok(diagnostics::group_list(&coordinator, &query, &|stream| streams.allows(stream)).await?)
+        let mut list =
+            diagnostics::group_list(&coordinator, &query, &|stream| streams.allows(stream)).await?;
+        if shows_errors {
+            for group in &mut list.groups {
+                diagnostics::add_common_error(
+                    &coordinator,
+                    &group.stream_prefix,
+                    &group.consumer_group,
+                    &mut group.problems,
+                );
+            }
+        }
+        Ok(list)
     })
     .await
 }
 
 /// `GET /monitoring/streams/{p}/groups/{g}`.
 pub(crate) async fn summary(
+    request: HttpRequest,
     GroupPath(group): GroupPath,
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
     let listed = state.coordinator.queries().listed(&group).await?;
-    Ok(json_response(HttpResponse::Ok(), &diagnostics::summary(&state.coordinator, listed)))
+    let mut summary = diagnostics::summary(&state.coordinator, listed);
+    add_error_if_allowed(&request, &state, &group, &mut summary.problems);
+    Ok(json_response(HttpResponse::Ok(), &summary))
 }
 
 /// `GET …/members`.
 pub(crate) async fn members(
+    request: HttpRequest,
     GroupPath(group): GroupPath,
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
     let snapshot = state.coordinator.queries().snapshot(&group).await?;
     let lag = state.coordinator.lag().summary(&group);
-    Ok(json_response(HttpResponse::Ok(), &diagnostics::members(&snapshot, &lag)))
+    let mut members = diagnostics::members(&snapshot, &lag);
+    add_error_if_allowed(&request, &state, &group, &mut members.problems);
+    Ok(json_response(HttpResponse::Ok(), &members))
 }
 
 /// `GET …/assignments`.
 pub(crate) async fn assignments(
+    request: HttpRequest,
     GroupPath(group): GroupPath,
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
     let snapshot = state.coordinator.queries().verified_snapshot(&group).await?;
     let lag = state.coordinator.lag().summary(&group);
-    Ok(json_response(HttpResponse::Ok(), &diagnostics::assignments(&snapshot, &lag)))
+    let mut assignments = diagnostics::assignments(&snapshot, &lag);
+    add_error_if_allowed(&request, &state, &group, &mut assignments.problems);
+    Ok(json_response(HttpResponse::Ok(), &assignments))
+}
+
+/// Adds the commonest error of the group's failing keys, if the caller may see it.
+pub(super) fn add_error_if_allowed(
+    request: &HttpRequest,
+    state: &AppState,
+    group: &GroupKey,
+    problems: &mut [Problem],
+) {
+    if may_see_messages(request, state) {
+        diagnostics::add_common_error(
+            &state.coordinator,
+            group.stream_prefix(),
+            group.consumer_group(),
+            problems,
+        );
+    }
 }
 
 /// `GET …/actor`.

@@ -91,6 +91,11 @@ pub(crate) fn check_messages_role(request: &HttpRequest, state: &AppState) -> Re
     Ok(())
 }
 
+/// Returns whether a response may show keys and errors to its caller.
+pub(crate) fn may_see_messages(request: &HttpRequest, state: &AppState) -> bool {
+    check_messages_role(request, state).is_ok()
+}
+
 /// A request rejected by [`authorize`].
 pub(crate) struct Denied {
     /// Anonymous if authentication failed.

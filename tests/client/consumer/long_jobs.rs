@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use rsc_client::consumer::{BoxError, Message};
 use rsc_protocol::lag::GroupLag;
-use rsc_protocol::problems::{Problem, ProblemKind};
+use rsc_protocol::problems::ProblemKind;
 use rsc_testkit::{monitoring_path, wait_until};
 use tokio::sync::Semaphore;
 
@@ -28,16 +28,19 @@ async fn long_job_is_no_stall_until_it_fails() {
     add_message(&redis, 1, 2).await;
     let path = format!("{}/lag", monitoring_path(stream.group()));
     let lag = async || daemon.api().get(&path).await.parse::<GroupLag>();
-    wait_until("the job is long, and the group has no error", async || {
-        let GroupLag { total, problems, .. } = lag().await;
-        let is_long = total.is_some_and(|total| total.oldest_unacked_age_ms > 2_000);
-        is_long && !problems.iter().any(Problem::is_error)
+    wait_until("a warning names the job, and the group has no error", async || {
+        let problems = lag().await.problems;
+        problems.first().is_some_and(|first| !first.is_error() && first.message.contains("has been running"))
     })
     .await;
 
     job.close();
-    wait_until("the group is stalled", async || {
-        lag().await.problems.iter().any(|problem| problem.kind == ProblemKind::Stalled)
+    wait_until("the first problem counts the failing keys, and has their error", async || {
+        lag().await.problems.first().is_some_and(|first| {
+            first.kind == ProblemKind::Failing
+                && first.message.starts_with("2 keys are failing")
+                && first.common_error.as_deref() == Some("semaphore closed")
+        })
     })
     .await;
 }

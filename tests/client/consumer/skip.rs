@@ -209,6 +209,10 @@ async fn skipped_message_stays_pending_while_its_handler_runs() {
     let states = rsc(&daemon, "tail orders --key a --group g").await;
     let waiting = format!("PENDING (waits for {})", ids[0]);
     assert!(states.contains("PENDING (attempt 1 is running)") && states.contains(&waiting), "{states}");
+    let listed = rsc(&daemon, "pending orders g").await;
+    assert!(!listed.contains("dead-letter"), "{listed}");
+    let by_key = Cli::for_daemon(&daemon).run(&["skip", "orders", "g", "--key", "a", "--reason", "r"]).await;
+    assert!(by_key.stderr.contains(&format!("--shard 0 --id {}", ids[0])), "{}", by_key.stderr);
 
     // Of two concurrent requests, either one is refused or both name the same dead letter.
     let (first, second) = tokio::join!(skip(&daemon, &ids[0]), skip(&daemon, &ids[0]));

@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use reqwest::Method;
 use rsc_protocol::lag::{GroupLag, LagHistory};
 use rsc_protocol::problems::{Problem, ProblemKind as Kind};
 use rsc_protocol::resize::MigrationState;
@@ -83,6 +84,41 @@ async fn every_instance_keeps_a_history_until_the_group_is_deleted() {
     let audit_fields = json!({"requestedBy": "test", "reason": "test"});
     api.delete(&group_path(stream.group()), &audit_fields).await.success();
     api.get(&path).await.expect_error(ErrorCode::GroupNotFound);
+}
+
+#[tokio::test]
+async fn error_of_failing_keys_needs_the_messages_role() {
+    let users = "[security]\nusers = [\n\
+        { username = 'root', password = 'pw', roles = ['ADMIN'] },\n\
+        { username = 'viewer', password = 'pw', roles = ['READ'] },\n]\n";
+    let redis = RedisServer::start();
+    let open = daemon(&redis).start();
+    let stream = Stream::create(&open.api(), "orders", 3, &["billing"]).await;
+    let member = Member::without_instance_id(&open.api(), stream.group(), "m1");
+    heartbeat_until_stable(&open.api(), stream.group(), &mut [member]).await;
+    let secure = daemon(&redis).secure(users).start();
+    run(&redis, "XADD orders:1 5-0 a b").await;
+    run(&redis, "XREADGROUP GROUP billing m1 STREAMS orders:1 >").await;
+    let row =
+        json!({"id": "5-0", "state": "FAILING", "attempts": 1, "lastError": "s3cret", "queueLength": 1});
+    let report = json!({"memberId": "m1", "keys": [row]});
+    run(&redis, &format!("HSET orders:fence:{{orders:1}} report:billing {report}")).await;
+
+    let api = secure.api();
+    let get = async |user: &str, path: &str| {
+        let request = api.request(Method::GET, &format!("/coord/v1/monitoring/{path}"));
+        api.send(request.basic_auth(user, Some("pw"))).await.success().to_string()
+    };
+    wait_until("health has the problem", async || get("root", "health").await.contains("FAILING")).await;
+    let group =
+        ["", "/lag", "/members", "/assignments"].map(|view| format!("streams/orders/groups/billing{view}"));
+    for path in group.iter().map(String::as_str).chain(["groups", "lag"]) {
+        assert!(get("root", path).await.contains(r#""commonError":"s3cret""#), "{path}");
+        let text = get("viewer", path).await;
+        assert!(text.contains("1 key is failing") && !text.contains("s3cret"), "{path}: {text}");
+    }
+    assert!(!get("root", "health").await.contains("s3cret"));
+    assert!(secure.log().contains("1 key is failing") && !secure.log().contains("s3cret"));
 }
 
 #[tokio::test]

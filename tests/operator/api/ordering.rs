@@ -121,8 +121,7 @@ async fn shows_the_wait_and_gives_up_one_resize_at_a_time() {
             .filter(|it| it.is_error())
             .map(|it| (it.kind, it.shards.to_string()))
             .collect();
-        kinds == [(ProblemKind::MessageStuck, "0".to_owned())]
-            || kinds == [(ProblemKind::Stalled, "0".to_owned())]
+        kinds == [(ProblemKind::Stalled, "0".to_owned())]
     })
     .await;
     expect(&cli, "lag orders g", 0, &["waiting", "newer messages wait for this", "rsc give-up-order"]).await;

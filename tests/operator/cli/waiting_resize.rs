@@ -49,11 +49,8 @@ async fn says_which_groups_will_wait_and_why() {
     publish(&redis, 1, 3);
     publish(&redis, 2, 1);
     deliver(&redis, "busy", 2);
-    let expected = [
-        (ProblemKind::Stalled, vec![1]),
-        (ProblemKind::MessageStuck, vec![2]),
-        (ProblemKind::Paused, vec![0]),
-    ];
+    let expected =
+        [(ProblemKind::Stalled, vec![1]), (ProblemKind::Stalled, vec![2]), (ProblemKind::Paused, vec![0])];
     wait_until("the stuck shards are recognized", async || {
         // Later messages overtake the first one of shard 2.
         let id = publish(&redis, 2, 1);

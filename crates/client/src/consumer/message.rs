@@ -69,11 +69,21 @@ pub struct Declined {
 #[error("the handler declined the message")]
 struct DeclinedMark {
     delay: Duration,
+    cause: Decline,
+}
+
+/// Why a message was declined.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Decline {
+    ByHandler,
+    /// A handler that has outlived its delivery is still running for the key.
+    KeyIsRunning,
 }
 
 /// Declines a message for 100 ms.
 #[expect(non_upper_case_globals, reason = "it is used like a unit struct")]
-pub const Declined: Declined = Declined { mark: DeclinedMark { delay: Duration::from_millis(100) } };
+pub const Declined: Declined =
+    Declined { mark: DeclinedMark { delay: Duration::from_millis(100), cause: Decline::ByHandler } };
 
 impl Declined {
     /// Declines a message for `delay`, which is limited to between 1 ms and ten years.
@@ -82,7 +92,19 @@ impl Declined {
     /// next owner delivers the message immediately.
     #[must_use]
     pub fn after(delay: Duration) -> Self {
-        Declined { mark: DeclinedMark { delay: delay.clamp(Duration::from_millis(1), MAX_DURATION) } }
+        let delay = delay.clamp(Duration::from_millis(1), MAX_DURATION);
+        Declined { mark: DeclinedMark { delay, cause: Decline::ByHandler } }
+    }
+
+    /// Marks a decline for a key that `RunningKeys` has refused, so that it is reported as running.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn while_key_is_running(self) -> Self {
+        Declined { mark: DeclinedMark { cause: Decline::KeyIsRunning, ..self.mark } }
+    }
+
+    pub(super) fn cause(&self) -> Decline {
+        self.mark.cause
     }
 
     /// Returns the time until the message is delivered again.

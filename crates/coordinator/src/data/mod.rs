@@ -14,7 +14,7 @@ mod repair;
 mod retention;
 pub(crate) mod retention_holders;
 mod scan;
-mod selection;
+pub(crate) mod selection;
 mod skip;
 mod skip_targets;
 mod stream;

@@ -37,7 +37,7 @@ pub(super) fn matches_error(selection: &Selection, error: Option<&str>) -> bool 
 }
 
 /// Replaces each word that has a digit, such as `17`, `-1,200.50`, `order_7` or a UUID.
-fn pattern(error: &str) -> String {
+pub(crate) fn pattern(error: &str) -> String {
     let is_in_word = |character: char| character.is_ascii_alphanumeric() || "-_.".contains(character);
     let mut pattern = String::new();
     let mut rest = shorten_error(error);
@@ -60,12 +60,12 @@ fn pattern(error: &str) -> String {
 
 /// Counts errors by their pattern.
 #[derive(Default)]
-pub(super) struct ErrorCounts {
+pub(crate) struct ErrorCounts {
     by_pattern: HashMap<String, ErrorCount>,
 }
 
 impl ErrorCounts {
-    pub(super) fn add(&mut self, error: Option<&str>) {
+    pub(crate) fn add(&mut self, error: Option<&str>) {
         let error = shorten_error(error.unwrap_or_default());
         let pattern = pattern(error);
         if let Some(counted) = self.by_pattern.get_mut(&pattern) {
@@ -79,7 +79,7 @@ impl ErrorCounts {
     }
 
     /// Returns the most frequent errors, in that order.
-    pub(super) fn most_frequent(self) -> Vec<ErrorCount> {
+    pub(crate) fn most_frequent(self) -> Vec<ErrorCount> {
         let mut counts: Vec<ErrorCount> = self.by_pattern.into_values().collect();
         counts.sort_by_cached_key(|counted| (Reverse(counted.count), counted.error.clone()));
         counts.truncate(MAX_LISTED_ERRORS);

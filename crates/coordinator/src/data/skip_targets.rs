@@ -8,7 +8,7 @@ use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::runtime::timeout::report_progress;
 use rsc_actors::storage::retained;
 use rsc_core::{Group, ShardSet};
-use rsc_protocol::hash::shard_of;
+use rsc_protocol::hash::{key_hash, shard_of};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::{EntryId, FieldText};
 use rsc_protocol::pending::{KeyReport, KeyState, MAX_KEY_BYTES, MAX_SKIPS, SkippedMessage, shorten_key};
@@ -45,11 +45,19 @@ pub(super) struct Targets {
     unexamined_keys: u64,
     /// The shards with pending messages for which no report was compared with the selection.
     unexamined_shards: ShardSet,
+    /// A message of the selected key that is left out, because it is running and has not failed.
+    running: Option<MessageRef>,
 }
 
 impl Targets {
     pub(super) fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
+        if let Some(MessageRef { id, shard_index }) = self.running {
+            warnings.push(format!(
+                "the key's message is still running and has not failed, so it is not selected; to skip it \
+                 anyway, name it with --shard {shard_index} --id {id}"
+            ));
+        }
         if self.unexamined_keys > 0 {
             let keys = pluralize(self.unexamined_keys, "blocked key");
             warnings.push(format!(
@@ -164,13 +172,17 @@ impl Search<'_> {
             return Ok(());
         };
         self.targets.unexamined_keys += unlisted.min(found.count);
+        let retained = read_retained(self.data, &group.key, shard).await?;
+        if let Some(id) = self.selection.key.as_ref().and_then(|key| first_attempt_of(key, &rows, &retained))
+        {
+            self.targets.running = Some(MessageRef { id, shard_index: shard });
+        }
         rows.retain(|&id, row| {
             is_blocking(row)
                 && matches_error(self.selection, row.last_error.as_deref())
                 && self.only.is_none_or(|only| only.contains(&MessageRef { id, shard_index: shard }))
         });
         let owner = group.owners().get(&shard).copied();
-        let retained = read_retained(self.data, &group.key, shard).await?;
         let ids: Vec<EntryId> = rows.keys().copied().collect();
         for ids in ids.chunks(MAX_SKIPS) {
             for (id, entry) in read_pending(self.data, &group.key, shard, ids).await?.entries {
@@ -211,6 +223,23 @@ impl Search<'_> {
         }
         Ok(())
     }
+}
+
+/// Returns the message of `key` that is running and has not failed, if there is one.
+fn first_attempt_of(
+    key: &str,
+    rows: &BTreeMap<EntryId, KeyReport>,
+    retained: &RetainedKeys,
+) -> Option<EntryId> {
+    let reported_key = shorten_key(key.as_bytes());
+    let hash = key_hash(key.as_bytes());
+    // The report of a retained message has no key.
+    let has_key = |row: &&KeyReport| {
+        row.key.as_ref() == Some(&reported_key)
+            || retained.find(row.id).is_some_and(|record| record.key_hash == hash)
+    };
+    let mut running = rows.values().filter(|row| row.state == KeyState::Running && !is_blocking(row));
+    running.find(has_key).map(|row| row.id)
 }
 
 /// Returns whether a reported message is the reason why its key waits.

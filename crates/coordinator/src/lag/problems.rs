@@ -1,6 +1,6 @@
 //! Finds the errors that samples show, and describes each with a hint. Performs no I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use rsc_core::ShardSet;
@@ -11,52 +11,84 @@ use rsc_protocol::{GroupKey, pluralize, shell_quote};
 use tokio::time::Instant;
 
 use super::drains::StalledDrain;
+use super::reports::Activity;
 use super::sampler::Sample;
 use super::shard::{Advances, Fault, Head, ShardState};
 use crate::stream::shell_arguments;
 
-/// Lists a group's errors, most serious first, with one row per kind and owner.
-pub(super) fn find(key: &GroupKey, sample: &Sample, timeout: Duration) -> Vec<Problem> {
-    let Sample { group, shards, at, wait, drains, .. } = sample;
-    let advances = advances_by_member(sample);
-    let mut rows: BTreeMap<_, Vec<(u32, &ShardState)>> = BTreeMap::new();
-    for (index, state) in shards {
-        let owner = group.owner(*index);
-        let fault = if group.read_set.contains(*index) { state.fault } else { None };
-        let missing = fault.map(|_| Kind::ShardMissing);
-        let trimmed = state.trimmed.is_some().then_some(Kind::Trimmed);
-        let stall =
-            state.head.as_deref().and_then(|head| stall_kind(sample, *index, head, &advances, timeout));
-        // A pause that only holds up a scale-in is reported with that.
-        let stall = stall.filter(|_| !group.paused.contains(*index) || wait.blocking.contains(*index));
-        for kind in [missing, trimmed, stall].into_iter().flatten() {
-            let blocks = kind != Kind::Trimmed && wait.blocking.contains(*index);
-            rows.entry((kind, fault, owner, blocks)).or_default().push((*index, state));
+/// The shards that share one row have the same value of this.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Row<'s> {
+    kind: Kind,
+    fault: Option<Fault>,
+    stall: Option<Stall>,
+    /// `None` for stalled shards, so that those of all members share a row.
+    owner: Option<&'s str>,
+    /// Whether newer messages wait for the shards, to keep key order.
+    blocks: bool,
+}
+
+/// Why a shard's oldest message has not been finished in time.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Stall {
+    Stranded,
+    Paused,
+    NoConsumer,
+    /// The group's [`Failures`](super::failing::Failures) describe it.
+    Failing,
+    /// A handler has run for longer than any job should.
+    Hung,
+    NoProgress,
+    /// Later messages are acknowledged.
+    Overtaken,
+}
+
+impl Stall {
+    fn kind(self) -> Kind {
+        match self {
+            Stall::Stranded => Kind::Stranded,
+            Stall::NoConsumer => Kind::NoConsumer,
+            Stall::Failing => Kind::Failing,
+            Stall::Paused | Stall::Hung | Stall::NoProgress | Stall::Overtaken => Kind::Stalled,
         }
     }
-    let mut problems = Vec::new();
-    for ((kind, fault, owner, blocks), shards) in rows {
-        let (mut message, mut hint) = match fault {
-            Some(fault) => describe_fault(key, fault, &shards),
-            None => describe(key, kind, owner, &shards, *at),
-        };
-        if kind == Kind::NoConsumer && group.has_members {
-            hint = "the group has members, so its other problems say why none reads these shards".to_owned();
+}
+
+/// Lists a group's errors and its failing keys, in the order of their kinds.
+pub(super) fn find(key: &GroupKey, sample: &Sample, timeout: Duration) -> Vec<Problem> {
+    let Sample { group, shards, wait, drains, .. } = sample;
+    let advances = advances_by_member(sample);
+    let mut rows: BTreeMap<Row<'_>, Vec<(u32, &ShardState)>> = BTreeMap::new();
+    for (index, state) in shards {
+        let owner = group.owner(*index);
+        let blocks = wait.blocking.contains(*index);
+        let fault = if group.read_set.contains(*index) { state.fault } else { None };
+        let missing = fault.map(|_| Row { kind: Kind::ShardMissing, fault, stall: None, owner, blocks });
+        let trimmed = state.trimmed.is_some().then_some(Row {
+            kind: Kind::Trimmed,
+            fault: None,
+            stall: None,
+            owner,
+            blocks: false,
+        });
+        let stalled = state
+            .head
+            .as_deref()
+            .and_then(|head| stall_of(sample, *index, head, &advances, timeout))
+            .filter(|stall| *stall != Stall::Failing)
+            // A pause that only holds up a scale-in is reported with that.
+            .filter(|_| !group.paused.contains(*index) || blocks)
+            .map(|stall| Row { kind: stall.kind(), fault: None, stall: Some(stall), owner: None, blocks });
+        for row in [missing, trimmed, stalled].into_iter().flatten() {
+            rows.entry(row).or_default().push((*index, state));
         }
-        if blocks {
-            message += "; newer messages wait for this to keep key order";
-            hint += &format!(
-                "; to give up that order, run rsc give-up-order {} --reason TEXT",
-                shell_arguments(key)
-            );
-        }
-        let shards: ShardSet = shards.iter().map(|(index, _)| *index).collect();
-        let place = match owner {
-            Some(id) => format!("{} of member {id:?}", shards.describe()),
-            None => shards.describe(),
-        };
-        let problem = Problem::new(kind, Severity::Error, shards, format!("{place}: {message}"));
-        problems.push(Problem { member_id: owner.map(str::to_owned), ..problem.with_hint(hint) });
+    }
+    let mut problems: Vec<Problem> =
+        rows.iter().map(|(row, states)| describe(key, sample, row, states)).collect();
+    if let Some(failures) = &sample.failures {
+        let problem = failures.describe(key, sample);
+        let blocks = problem.shards.iter().any(|shard| wait.blocking.contains(shard));
+        problems.push(if blocks { with_order_wait(key, problem) } else { problem });
     }
     problems.extend(drains.iter().map(|drain| stalled_scale_in(sample, drain)));
     problems.extend(stalled_seek(key, sample, timeout));
@@ -64,16 +96,48 @@ pub(super) fn find(key: &GroupKey, sample: &Sample, timeout: Duration) -> Vec<Pr
     problems
 }
 
+fn describe(key: &GroupKey, sample: &Sample, row: &Row<'_>, states: &[(u32, &ShardState)]) -> Problem {
+    let shards: ShardSet = states.iter().map(|(index, _)| *index).collect();
+    let owners: BTreeSet<&str> = shards.iter().filter_map(|shard| sample.group.owner(shard)).collect();
+    let (message, hint) = match (row.fault, row.stall) {
+        (Some(fault), _) => describe_fault(key, fault, states),
+        (None, Some(stall)) => describe_stall(key, sample, stall, owners.len(), states),
+        (None, None) => (
+            format!("trimming removed at least {}", describe_trimmed(states)),
+            "publish the messages again, and raise or remove the MAXLEN or MINID limit".to_owned(),
+        ),
+    };
+    let only_owner = owners.first().filter(|_| owners.len() == 1);
+    let place = match only_owner {
+        Some(id) => format!("{} of member {id:?}", shards.describe()),
+        None if owners.is_empty() => shards.describe(),
+        None => format!("{} of {} members", shards.describe(), owners.len()),
+    };
+    let problem = Problem::new(row.kind, Severity::Error, shards, format!("{place}: {message}"));
+    let problem = Problem { member_id: only_owner.map(|id| (*id).to_owned()), ..problem.with_hint(hint) };
+    if row.blocks { with_order_wait(key, problem) } else { problem }
+}
+
+/// Adds that other shards wait for the problem's shards, and the override.
+fn with_order_wait(key: &GroupKey, mut problem: Problem) -> Problem {
+    problem.message += "; newer messages wait for this to keep key order";
+    let hint = problem.hint.take().unwrap_or_default();
+    problem.with_hint(format!(
+        "{hint}; to give up that order, run rsc give-up-order {} --reason TEXT",
+        shell_arguments(key)
+    ))
+}
+
 /// Returns the shards without progress for `timeout`, and since when they have had none.
 pub(super) fn stuck_shards(sample: &Sample, timeout: Duration) -> Vec<(u32, Instant)> {
     let advances = advances_by_member(sample);
     let heads = sample.shards.iter().filter_map(|(index, state)| Some((*index, state.head.as_deref()?)));
-    let stuck = heads.filter(|(index, head)| stall_kind(sample, *index, head, &advances, timeout).is_some());
+    let stuck = heads.filter(|(index, head)| stall_of(sample, *index, head, &advances, timeout).is_some());
     stuck.map(|(index, head)| (index, head.since)).collect()
 }
 
 /// Returns each member's latest advances among its shards with a backlog.
-fn advances_by_member(sample: &Sample) -> BTreeMap<&str, Advances> {
+pub(super) fn advances_by_member(sample: &Sample) -> BTreeMap<&str, Advances> {
     let mut advances: BTreeMap<&str, Advances> = BTreeMap::new();
     for (index, state) in &sample.shards {
         if let (Some(owner), Some(head)) = (sample.group.owner(*index), &state.head) {
@@ -85,45 +149,40 @@ fn advances_by_member(sample: &Sample) -> BTreeMap<&str, Advances> {
     advances
 }
 
-/// Returns the problem of a shard whose oldest message has not been finished within `timeout`.
-fn stall_kind(
+/// Returns the stall of a shard whose oldest message has waited for `timeout` without a harmless reason.
+fn stall_of(
     sample: &Sample,
     shard: u32,
     head: &Head,
     advances: &BTreeMap<&str, Advances>,
     timeout: Duration,
-) -> Option<Kind> {
+) -> Option<Stall> {
     let group = &sample.group;
+    let activity = sample.activity.get(&shard);
+    if activity.is_some_and(Activity::is_hung) {
+        return Some(Stall::Hung);
+    }
     if sample.at - head.since < timeout {
         return None;
     }
     if !group.read_set.contains(shard) {
-        return Some(Kind::Stranded);
+        return Some(Stall::Stranded);
     }
     if group.paused.contains(shard) {
-        return Some(Kind::Stalled);
+        return Some(Stall::Paused);
     }
-    let Some(owner) = group.owner(shard) else { return Some(Kind::NoConsumer) };
-    if head.queued.is_some_and(|queued| sample.at - queued.seen_at < timeout) {
-        return None;
-    }
-    let member = advances.get(owner).copied().unwrap_or_default();
-    let was_passed_over = member.second_last.is_some_and(|second_last| second_last > head.since);
-    // A long job does not explain why a member that finishes other jobs has not even read this shard.
-    let is_neglected = was_passed_over && head.pending_id.is_none();
-    let waits_for_long_job = head.waits_for_long_job && !is_neglected;
-    // A member requests a rebalance timeout that its longest job fits into.
-    let timeout = if waits_for_long_job { timeout.max(group.rebalance_timeout) } else { timeout };
-    if sample.at - head.since < timeout {
-        return None;
+    let Some(owner) = group.owner(shard) else { return Some(Stall::NoConsumer) };
+    if sample.failures.as_ref().is_some_and(|failures| failures.shards.contains(shard)) {
+        return Some(Stall::Failing);
     }
     if head.is_overtaken {
-        return Some(Kind::MessageStuck);
+        return Some(Stall::Overtaken);
     }
     // Reports are optional. A slow member may serve its shards one after another without saying so, and
     // this shard is then waiting in line until the member stops, or has served another shard twice.
+    let member = advances.get(owner).copied().unwrap_or_default();
     let is_working = member.last.is_some_and(|last| sample.at - last < timeout);
-    if is_working && !was_passed_over { None } else { Some(Kind::Stalled) }
+    if is_working && !member.has_advanced_twice_since(head.since) { None } else { Some(Stall::NoProgress) }
 }
 
 /// Describes the messages that trimming has removed, as in "3 unread messages and 1 pending message".
@@ -163,17 +222,17 @@ fn describe_fault(key: &GroupKey, fault: Fault, states: &[(u32, &ShardState)]) -
     }
 }
 
-/// Returns the message and the hint for shards that lost messages or make no progress.
-fn describe(
+/// Returns the message and the hint for shards that make no progress. They have `owners` members.
+fn describe_stall(
     key: &GroupKey,
-    kind: Kind,
-    owner: Option<&str>,
+    sample: &Sample,
+    stall: Stall,
+    owners: usize,
     states: &[(u32, &ShardState)],
-    now: Instant,
 ) -> (String, String) {
     let backlog = describe_backlog(states);
     let heads = || states.iter().filter_map(|(index, state)| Some((*index, state.head.as_deref()?)));
-    let seconds = heads().map(|(_, head)| (now - head.since).as_secs()).min().unwrap_or(0);
+    let seconds = heads().map(|(_, head)| (sample.at - head.since).as_secs()).min().unwrap_or(0);
     let oldest = heads().filter_map(|(index, head)| Some((head.pending_id?, index))).min();
     let oldest = match oldest {
         Some((id, index)) => {
@@ -181,42 +240,44 @@ fn describe(
         }
         None => String::new(),
     };
-    let stream = shell_quote(key.stream_prefix());
-    match kind {
-        Kind::Trimmed => {
-            let count = describe_trimmed(states);
-            let hint = "publish the messages again, and raise or remove the MAXLEN or MINID limit";
-            (format!("trimming removed at least {count}"), hint.to_owned())
-        }
-        Kind::Stranded => (
+    let names = shell_arguments(key);
+    let check_logs = match owners {
+        1 => "look for a failing handler in the member's log; if the member hangs, restart it",
+        _ => "several members are affected, so look in their logs for a service that they all need",
+    };
+    match stall {
+        Stall::Stranded => (
             format!("{backlog} arrived after the scale-in and will not be read"),
             format!(
-                "stop the producer that uses the old shard count, then run rsc scale {stream} {} --reason TEXT",
+                "stop the producer that uses the old shard count, then run rsc scale {} {} --reason TEXT",
+                shell_quote(key.stream_prefix()),
                 states.last().map_or(0, |(index, _)| *index).saturating_add(1)
             ),
         ),
-        Kind::NoConsumer => (
+        Stall::NoConsumer => (
             format!("no consumer, and no progress for {seconds}s with {backlog}"),
-            "start a consumer, or delete the group if it is no longer needed".to_owned(),
+            if sample.group.has_members {
+                "the group has members, so its other problems say why none reads these shards".to_owned()
+            } else {
+                "start a consumer, or delete the group if it is no longer needed".to_owned()
+            },
         ),
-        Kind::MessageStuck => (
+        Stall::Paused => (format!("paused for {seconds}s with {backlog}"), format!("run rsc resume {names}")),
+        Stall::Hung => {
+            let jobs = states.iter().filter_map(|(index, _)| sample.activity.get(index)?.job.as_ref());
+            let job = jobs.min_by_key(|job| job.since).map(|job| job.describe(sample.at)).unwrap_or_default();
+            (
+                format!("{job}, which is longer than the rebalance timeout"),
+                format!("restart the member that runs it; to see its key: rsc pending {names}"),
+            )
+        }
+        Stall::Overtaken => (
             format!("a message has been pending for {seconds}s while later ones are acknowledged{oldest}"),
-            format!(
-                "run rsc pending {} to see its key and error, then fix the handler or skip it",
-                shell_arguments(key)
-            ),
+            format!("look for that message in its member's log; to see its key: rsc pending {names}"),
         ),
-        _ if owner.is_none() => (
-            format!("paused for {seconds}s with {backlog}"),
-            format!("run rsc resume {}", shell_arguments(key)),
-        ),
-        _ => (
-            format!("no progress for {seconds}s with {backlog}{oldest}"),
-            format!(
-                "run rsc pending {} to see a failing message; if the member hangs, restart it",
-                shell_arguments(key)
-            ),
-        ),
+        Stall::NoProgress | Stall::Failing => {
+            (format!("no progress for {seconds}s with {backlog}{oldest}"), check_logs.to_owned())
+        }
     }
 }
 

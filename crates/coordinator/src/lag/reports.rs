@@ -1,79 +1,227 @@
-//! Tells a long job or a wait for other keys from a stall (protocol: "Lag and message flow").
+//! Finds out from the owners' reports why messages wait (protocol: "Lag and message flow").
 //!
-//! Samples show only that a shard's oldest message is not being finished. The owner's reports show
-//! whether a handler is at work. That handler may occupy the member's only worker, so it explains a
-//! wait in any of the member's shards. They also show whether the message merely waits for its turn.
+//! Samples show only that a shard's oldest message is not being finished. A report shows whether it is
+//! failing, running, declined or waiting for its turn. A running handler may occupy its member's only
+//! worker, so it explains a wait in any of the member's shards. Performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use rsc_core::ShardSet;
+use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::{KeyReport, KeyState, ShardReport};
+use tokio::time::Instant;
 
+use super::problems::advances_by_member;
 use super::sampler::Sample;
-use super::shard::Queued;
+use super::shard::{Head, ShardState};
 
-/// Returns all shards of the members that have a shard without progress for `timeout`.
+/// A summary of one shard's report, without any message data.
+pub(super) struct Activity {
+    /// The call that has been running for the longest time, of those whose message has not failed.
+    pub(super) job: Option<Job>,
+    pub(super) failing: Option<Failing>,
+    /// The state of the shard's oldest message, if it is listed. A running retry counts as failing.
+    pub(super) head_state: Option<KeyState>,
+    /// The most messages that one key has.
+    pub(super) longest_queue: u64,
+    pub(super) has_idle_handlers: bool,
+    /// Whether a handler is running for a message that has failed.
+    has_running_retry: bool,
+}
+
+/// A handler call that has been running for a while.
+pub(super) struct Job {
+    pub(super) shard: u32,
+    pub(super) id: EntryId,
+    pub(super) member_id: String,
+    pub(super) since: Instant,
+    /// The message, and those that wait for it.
+    pub(super) queue_length: u64,
+    /// Whether the shard cannot be released before the call ends.
+    pub(super) holds_shard: bool,
+    attempts: u64,
+    /// Whether it has outlasted the rebalance timeout, which a member requests to fit its longest job.
+    is_overdue: bool,
+}
+
+/// The failing keys of one shard.
+pub(super) struct Failing {
+    pub(super) keys: u64,
+    /// When the first of them began to fail.
+    pub(super) since: Instant,
+    oldest_id: EntryId,
+}
+
+impl Activity {
+    fn of(
+        sample: &Sample,
+        shard: u32,
+        state: &ShardState,
+        report: &ShardReport,
+        previous: Option<&Activity>,
+        timeout: Duration,
+    ) -> Option<Self> {
+        let head_id = state.head.as_ref()?.pending_id?;
+        let pending = state.backlog?.pending;
+        // The report is up to a second old, and everything before the head has been finished since.
+        let rows = || report.keys.iter().filter(|row| row.id >= head_id);
+        let known_job = previous.and_then(|previous| previous.job.as_ref());
+        let jobs = rows()
+            .filter(|row| row.state == KeyState::Running && !is_failing(row))
+            .map(|row| Job::of(sample, shard, &report.member_id, row, known_job, timeout));
+        let failing = rows().filter(|row| is_failing(row)).map(|row| row.id).min().map(|oldest_id| {
+            let listed = rows().filter(|row| is_failing(row)).count() as u64;
+            let keys = report.failing.map_or(0, |failing| failing.count).max(listed).min(pending);
+            let reported = time_before(sample.at, report.failing.map_or(0, |failing| failing.longest_ms));
+            // An owner does not count the time between crashes, and a new one only estimates.
+            let known = previous.and_then(|previous| previous.failing.as_ref());
+            let known = known.filter(|known| known.oldest_id == oldest_id);
+            Failing { keys, since: known.map_or(reported, |known| known.since.min(reported)), oldest_id }
+        });
+        let head = rows().find(|row| row.id == head_id);
+        Some(Activity {
+            job: jobs.min_by_key(|job| job.since),
+            failing,
+            head_state: head.map(|row| if is_failing(row) { KeyState::Failing } else { row.state }),
+            longest_queue: report.keys.iter().map(|row| row.queue_length).max().unwrap_or(0),
+            has_idle_handlers: report.has_idle_handlers,
+            has_running_retry: rows().any(|row| row.state == KeyState::Running && is_failing(row)),
+        })
+    }
+
+    /// Returns whether a handler has run for longer than any job should.
+    pub(super) fn is_hung(&self) -> bool {
+        self.job.as_ref().is_some_and(|job| job.is_overdue)
+    }
+}
+
+impl Job {
+    /// `known` is the shard's job in the previous sample.
+    fn of(
+        sample: &Sample,
+        shard: u32,
+        owner: &str,
+        row: &KeyReport,
+        known: Option<&Job>,
+        timeout: Duration,
+    ) -> Self {
+        let retained_by = sample.retained.member_of(shard, row.id);
+        let holds_shard = row.running_ms.is_some();
+        // The job goes on ageing if its report stops changing, or passes to the shard's next owner.
+        let known =
+            known.filter(|known| known.id == row.id && (known.attempts == row.attempts || !holds_shard));
+        let reported = time_before(sample.at, row.running_ms.unwrap_or(0));
+        let since = known.map_or(reported, |known| known.since.min(reported));
+        let limit = sample.group.rebalance_timeout.max(timeout);
+        Job {
+            shard,
+            id: row.id,
+            member_id: retained_by.unwrap_or(owner).to_owned(),
+            since,
+            queue_length: row.queue_length,
+            holds_shard,
+            attempts: row.attempts,
+            is_overdue: retained_by.is_none() && sample.at - since >= limit,
+        }
+    }
+
+    /// Returns `message 17-0 in shard 3 has been running for 45s`.
+    pub(super) fn describe(&self, now: Instant) -> String {
+        let seconds = (now - self.since).as_secs();
+        format!("message {} in shard {} has been running for {seconds}s", self.id, self.shard)
+    }
+}
+
+/// Returns whether the last attempt that has ended was a failure.
+pub(super) fn is_failing(row: &KeyReport) -> bool {
+    row.state == KeyState::Failing || (row.state == KeyState::Running && row.last_error.is_some())
+}
+
+/// Subtracts a reported duration. Any client can report any number, so it is limited to a year.
+fn time_before(now: Instant, milliseconds: u64) -> Instant {
+    const MAX_DURATION: Duration = Duration::from_secs(365 * 24 * 3_600);
+    now.checked_sub(Duration::from_millis(milliseconds).min(MAX_DURATION)).unwrap_or(now)
+}
+
+/// Returns the shards with pending messages of each member that has a shard whose oldest message has
+/// not changed since the previous sample, or is older than `timeout`.
 pub(super) fn shards_to_examine(sample: &Sample, timeout: Duration) -> ShardSet {
     let group = &sample.group;
-    let overdue = sample
-        .shards
-        .iter()
-        .filter(|(_, state)| state.head.as_ref().is_some_and(|head| sample.at - head.since >= timeout));
-    let members: BTreeSet<&str> = overdue.filter_map(|(shard, _)| group.owner(*shard)).collect();
-    let is_examined = |shard: &u32| group.owner(*shard).is_some_and(|owner| members.contains(owner));
-    group.read_set.iter().filter(is_examined).collect()
+    let is_slow = |state: &ShardState| {
+        state.head.as_ref().is_some_and(|head| head.seen_at < sample.at)
+            || state
+                .backlog
+                .is_some_and(|backlog| Duration::from_millis(backlog.oldest_unacked_age_ms) > timeout)
+    };
+    let slow = sample.shards.iter().filter(|(_, state)| is_slow(state));
+    let members: BTreeSet<&str> = slow.filter_map(|(shard, _)| group.owner(*shard)).collect();
+    let examined = sample.shards.iter().filter(|(shard, state)| {
+        state.backlog.is_some_and(|backlog| backlog.pending > 0)
+            && group.owner(*shard).is_some_and(|owner| members.contains(owner))
+    });
+    examined.map(|(shard, _)| *shard).collect()
 }
 
-/// Records what the owners' reports say about each shard's oldest message.
-pub(super) fn apply(sample: &mut Sample, reports: &BTreeMap<u32, ShardReport>) {
-    mark_long_jobs(sample, reports);
-    mark_queued(sample, reports);
-}
+/// Records what the owners report, and restarts the stall timeouts of the waits that this explains.
+pub(super) fn apply(
+    sample: &mut Sample,
+    previous: Option<&Sample>,
+    reports: &BTreeMap<u32, ShardReport>,
+    timeout: Duration,
+) {
+    let group = Arc::clone(&sample.group);
+    let report_of = |shard: u32| reports.get(&shard).filter(|report| group.is_from_owner(shard, report));
+    let activity_of = |(shard, state): &(u32, ShardState)| {
+        let known = previous.and_then(|previous| previous.activity.get(shard));
+        Some((*shard, Activity::of(sample, *shard, state, report_of(*shard)?, known, timeout)?))
+    };
+    sample.activity = sample.shards.iter().filter_map(activity_of).collect();
 
-/// Notes when the owner was last seen starting other calls while the oldest message waited for its turn.
-fn mark_queued(sample: &mut Sample, reports: &BTreeMap<u32, ShardReport>) {
+    let behind_jobs = shards_behind_jobs(sample);
     for (shard, state) in &mut sample.shards {
         let Some(head) = &mut state.head else { continue };
-        let owner = sample.group.owner(*shard);
-        let report = reports.get(shard).filter(|report| owner == Some(&report.member_id));
-        let Some(reported) = report.and_then(|report| report.queued) else { continue };
-        let has_started_calls = head.queued.is_none_or(|known| known.started_calls != reported.started_calls);
-        if head.pending_id == Some(reported.id) && has_started_calls {
-            head.queued = Some(Queued { started_calls: reported.started_calls, seen_at: sample.at });
+        let queued = report_of(*shard).and_then(|report| report.queued);
+        let started_calls =
+            queued.filter(|queued| head.pending_id == Some(queued.id)).map(|queued| queued.started_calls);
+        let has_started_calls = started_calls.is_some() && started_calls != head.started_calls;
+        head.started_calls = started_calls.or(head.started_calls);
+        let activity = sample.activity.get(shard);
+        let is_explained = match activity.and_then(|activity| activity.head_state) {
+            Some(KeyState::Failing) => false,
+            Some(KeyState::Running) => !activity.is_some_and(Activity::is_hung),
+            Some(KeyState::Delayed | KeyState::Held) => true,
+            Some(KeyState::Busy | KeyState::Unknown) | None => {
+                // Jobs can follow each other for ever, so they excuse a message that the owner may have
+                // lost only for as long as one may take.
+                let may_wait = started_calls.is_some() || sample.at - head.seen_at < group.rebalance_timeout;
+                has_started_calls || (may_wait && behind_jobs.contains(*shard))
+            }
+        };
+        if is_explained {
+            head.restart_timeout(sample.at);
         }
     }
 }
 
-/// Marks the oldest messages that wait for a long job, and unmarks those that have a fault.
-///
-/// A mark outlasts its job, because the member's next job is reported only after two seconds.
-fn mark_long_jobs(sample: &mut Sample, reports: &BTreeMap<u32, ShardReport>) {
-    let group = &sample.group;
+/// Returns the shards whose oldest message may be waiting for a handler that their owner is running.
+fn shards_behind_jobs(sample: &Sample) -> ShardSet {
     // A retained job occupies a worker of the former owner, although the new one reports it.
     let mut working: BTreeSet<&str> = sample.retained.members().collect();
-    let mut faulty = BTreeSet::new();
-    for (shard, report) in reports {
-        let Some(owner) = group.owner(*shard).filter(|owner| *owner == report.member_id) else { continue };
-        for row in &report.keys {
-            if has_fault(row) {
-                faulty.insert((*shard, row.id));
-            } else if row.state == KeyState::Running && !sample.retained.contains(*shard, row.id) {
-                working.insert(owner);
-            }
-        }
+    for (shard, activity) in &sample.activity {
+        working.extend(activity.job.iter().filter(|job| !job.is_overdue).map(|job| job.member_id.as_str()));
+        working.extend(sample.group.owner(*shard).filter(|_| activity.has_running_retry));
     }
-    for (shard, state) in &mut sample.shards {
-        let Some(head) = &mut state.head else { continue };
-        if head.pending_id.is_some_and(|id| faulty.contains(&(*shard, id))) {
-            head.waits_for_long_job = false;
-        } else if group.owner(*shard).is_some_and(|owner| working.contains(owner)) {
-            head.waits_for_long_job = true;
-        }
-    }
-}
-
-/// Returns whether the message has failed, or waits for something other than a handler.
-fn has_fault(row: &KeyReport) -> bool {
-    row.last_error.is_some() || !matches!(row.state, KeyState::Running | KeyState::Busy)
+    let advances = advances_by_member(sample);
+    // A job does not explain why a member that finishes other jobs has not even read a shard.
+    let is_neglected = |owner: &str, head: &Head| {
+        head.pending_id.is_none()
+            && advances.get(owner).is_some_and(|member| member.has_advanced_twice_since(head.seen_at))
+    };
+    let waiting = sample.shards.iter().filter(|(shard, state)| {
+        let owner_and_head = sample.group.owner(*shard).zip(state.head.as_deref());
+        owner_and_head.is_some_and(|(owner, head)| working.contains(owner) && !is_neglected(owner, head))
+    });
+    waiting.map(|(shard, _)| *shard).collect()
 }

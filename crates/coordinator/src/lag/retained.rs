@@ -41,8 +41,9 @@ impl RetainedJobs {
         jobs
     }
 
-    pub(super) fn contains(&self, shard: u32, id: EntryId) -> bool {
-        self.running.contains_key(&(shard, id))
+    /// Returns the member that runs a retained message.
+    pub(super) fn member_of(&self, shard: u32, id: EntryId) -> Option<&str> {
+        self.running.get(&(shard, id)).map(String::as_str)
     }
 
     /// Returns the members that run a retained job.
@@ -51,7 +52,8 @@ impl RetainedJobs {
     }
 
     fn has_head_of(&self, shard: u32, state: &ShardState) -> bool {
-        state.head.as_ref().and_then(|head| head.pending_id).is_some_and(|id| self.contains(shard, id))
+        let id = state.head.as_ref().and_then(|head| head.pending_id);
+        id.is_some_and(|id| self.member_of(shard, id).is_some())
     }
 }
 
@@ -76,8 +78,7 @@ pub(super) fn restart_timeouts(sample: &mut Sample) {
             && !lacks_consumer
             && let Some(head) = &mut state.head
         {
-            head.since = *at;
-            head.is_overtaken = false;
+            head.restart_timeout(*at);
         }
     }
     if let Some((_, seeking)) = &group.seek

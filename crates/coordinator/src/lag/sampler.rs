@@ -22,13 +22,15 @@ use rsc_store::{MessageStore, SampleOptions, ShardSample};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use super::delays;
 use super::drains::{self, StalledDrain, Unmanaged};
+use super::failing::Failures;
 use super::filling::MemoryReport;
 use super::history::{Figures, History};
 use super::ordering::Wait;
 use super::problems;
 use super::rates::{Interval, Rates};
-use super::reports;
+use super::reports::{self, Activity};
 use super::retained::{self, RetainedJobs};
 use super::shard::{ShardState, Throughput};
 use crate::stream::groups::load_group;
@@ -127,6 +129,11 @@ pub(super) struct Sample {
     pub(super) total: Backlog,
     pub(super) oldest_unpaused_age_ms: u64,
     pub(super) retained: RetainedJobs,
+    /// The reported activity of each shard that was examined.
+    pub(super) activity: BTreeMap<u32, Activity>,
+    pub(super) failures: Option<Failures>,
+    /// When a sample last showed an outage, an error, failing keys, a long job or other owners.
+    pub(super) disrupted_at: Option<Instant>,
     /// When a sample first showed the running seek.
     pub(super) seeking_since: Instant,
     pub(super) wait: Wait,
@@ -143,6 +150,8 @@ pub(super) struct Sample {
     pub(super) drains: Vec<StalledDrain>,
     /// The errors that the samples show.
     pub(super) problems: Vec<Problem>,
+    /// Their other problems.
+    pub(super) notices: Vec<Problem>,
 }
 
 /// The part of a group's metadata that the sampler needs. Reloaded when the revision changes.
@@ -162,6 +171,10 @@ pub(super) struct SampledGroup {
     pub(super) longest_job: Duration,
     pub(super) has_members: bool,
     owners: BTreeMap<u32, Box<str>>,
+    /// The `instanceId` of each live member that has one.
+    instances: BTreeMap<Box<str>, Box<str>>,
+    /// The shards that their owners have to release.
+    pub(super) revoked: ShardSet,
     /// The shards that the running migration removes.
     pub(super) removed: ShardSet,
     ordering: KeyOrder,
@@ -172,6 +185,13 @@ impl SampledGroup {
         let member_timeouts = group.live_members().map(|(_, member)| member.rebalance_timeout_ms);
         let longest_timeout_ms =
             member_timeouts.fold(group.settings(defaults).rebalance_timeout_ms, u64::max);
+        let instances = group
+            .live_members()
+            .filter_map(|(id, _)| Some((id.as_str().into(), group.instance_id_of(id)?.into())));
+        let mut revoked = ShardSet::new();
+        for (id, member) in group.live_members() {
+            revoked.extend(member.ownership().minus(&group.target(id)).iter());
+        }
         SampledGroup {
             revision: group.store_revision,
             created_at: group.created_at,
@@ -183,6 +203,8 @@ impl SampledGroup {
             longest_job: Duration::from_millis(defaults.max_rebalance_timeout_ms),
             has_members: group.live_members().next().is_some(),
             owners: group.owners().into_iter().map(|(shard, id)| (shard, id.into())).collect(),
+            instances: instances.collect(),
+            revoked,
             removed: group.active_migration().map(|migration| migration.removed()).unwrap_or_default(),
             ordering: group.ordering.clone(),
         }
@@ -202,9 +224,17 @@ impl SampledGroup {
             longest_job: Duration::from_secs(300),
             has_members: true,
             owners: (0..shard_count).map(|shard| (shard, member.into())).collect(),
+            instances: BTreeMap::new(),
+            revoked: ShardSet::new(),
             removed: ShardSet::new(),
             ordering: KeyOrder::starting_at(rsc_protocol::ordering::ShardLayout::initial(shard_count)),
         }
+    }
+
+    /// Makes `member` the owner of `shard`.
+    #[cfg(test)]
+    pub(super) fn assign(&mut self, shard: u32, member: &str) {
+        self.owners.insert(shard, member.into());
     }
 
     /// Returns whether a seek, a scale-in or a wait for key order is in progress.
@@ -214,6 +244,12 @@ impl SampledGroup {
 
     pub(super) fn owner(&self, shard: u32) -> Option<&str> {
         self.owners.get(&shard).map(AsRef::as_ref)
+    }
+
+    /// Returns whether the shard's current owner wrote `report`.
+    pub(super) fn is_from_owner(&self, shard: u32, report: &ShardReport) -> bool {
+        self.owner(shard)
+            .is_some_and(|owner| report.is_from(owner, self.instances.get(owner).map(AsRef::as_ref)))
     }
 }
 
@@ -301,6 +337,11 @@ impl Sampler {
             let previous = previous.filter(|previous| previous.group.created_at == group.created_at);
             let readings = Readings { at, shards: &samples, coordinated: &coordinated, wait, dead_letters };
             let mut sample = Sample::next(previous.as_deref(), key, group, readings, &self.settings);
+            if let Some(previous) = &previous
+                && self.groups.get(key).is_some_and(|entry| entry.error.is_some())
+            {
+                sample.forgive_outage(previous);
+            }
             let retained = self.read_retained(key, &sample).await;
             sample.add_retained(previous.as_deref(), &retained);
             let reports = self.read_reports(messages, key, &sample).await;
@@ -416,12 +457,19 @@ impl Sample {
                 state.backdate(before, at - previous.at);
             }
             state.trimmed.take_if(|trimmed| at - trimmed.at > report_period);
-            if exempt.contains(*index)
-                && let Some(head) = &mut state.head
-            {
+            if let Some(head) = &mut state.head {
                 // The stall timeout starts when the pause or the wait ends. A seek has its own timeout.
-                head.since = at;
-                head.is_overtaken = false;
+                if exempt.contains(*index) {
+                    head.restart_timeout(at);
+                }
+                // A new owner gets the full timeout. Only one does, so that a crash loop still stalls.
+                let owner = group.owner(*index);
+                let is_new =
+                    owner.is_some() && previous.is_some_and(|previous| previous.group.owner(*index) != owner);
+                if is_new && !head.has_changed_owner {
+                    head.has_changed_owner = true;
+                    head.restart_timeout(at);
+                }
             }
             shards.push((*index, state));
         }
@@ -434,7 +482,10 @@ impl Sample {
         let assigned = shards.iter().filter(|(index, _)| group.read_set.contains(*index));
         let mut seeking_since = at;
         let mut waiting_since = at;
+        let mut disrupted_at = None;
         if let Some(previous) = previous {
+            let has_same_owners = previous.group.owners == group.owners;
+            disrupted_at = if has_same_owners { previous.disrupted_at } else { Some(at) };
             if previous.group.seek == group.seek {
                 seeking_since = previous.seeking_since;
             }
@@ -455,6 +506,9 @@ impl Sample {
             total,
             oldest_unpaused_age_ms: 0,
             retained: RetainedJobs::default(),
+            activity: BTreeMap::new(),
+            failures: None,
+            disrupted_at,
             seeking_since,
             wait,
             waiting_since,
@@ -466,6 +520,7 @@ impl Sample {
             unmanaged,
             drains: Vec::new(),
             problems: Vec::new(),
+            notices: Vec::new(),
         };
         if let Some(previous) = previous {
             sample.rates = previous.rates.followed_by(sample.interval_since(previous));
@@ -474,13 +529,26 @@ impl Sample {
         sample
     }
 
+    /// Restarts the stall timeouts after Redis could not be read, which has stopped the consumers too.
+    ///
+    /// An error that began before the outage remains.
+    pub(super) fn forgive_outage(&mut self, previous: &Sample) {
+        self.disrupted_at = Some(self.at);
+        for (index, state) in &mut self.shards {
+            let had_error = previous.problems.iter().any(|problem| problem.shards.contains(*index));
+            if !had_error && let Some(head) = &mut state.head {
+                head.restart_timeout(self.at);
+            }
+        }
+    }
+
     /// Exempts what waits for a retained job from the stall timeout.
     pub(super) fn add_retained(&mut self, previous: Option<&Sample>, records: &RetainedShards) {
         self.retained = RetainedJobs::next(previous, self, records);
         retained::restart_timeouts(self);
     }
 
-    /// Derives the errors from the figures and from the `reports` of the shards' owners.
+    /// Derives the problems from the figures and from the `reports` of the shards' owners.
     pub(super) fn find_problems(
         &mut self,
         previous: Option<&Sample>,
@@ -495,9 +563,16 @@ impl Sample {
             .filter(|(index, _)| group.read_set.contains(*index) && !group.paused.contains(*index));
         let ages = unpaused.map(|(index, state)| retained::waiting_age_ms(self, *index, state));
         self.oldest_unpaused_age_ms = ages.max().unwrap_or(0);
-        reports::apply(self, reports);
+        reports::apply(self, previous, reports, settings.stall_timeout);
+        self.failures = Failures::find(self, previous, reports, settings);
         self.drains = drains::find(key, self, previous, settings.stall_timeout);
-        self.problems = problems::find(key, self, settings.stall_timeout);
+        let mut found = problems::find(key, self, settings.stall_timeout);
+        let delays = delays::find(key, self, previous, &found, settings.stall_timeout);
+        if delays.has_long_job || !found.is_empty() {
+            self.disrupted_at = Some(self.at);
+        }
+        found.extend(delays.problems);
+        (self.problems, self.notices) = found.into_iter().partition(Problem::is_error);
     }
 
     fn interval_since(&self, previous: &Sample) -> Interval {

@@ -63,23 +63,17 @@ pub(super) struct Head {
     pub(super) pending_id: Option<EntryId>,
     pub(super) next_id: Option<EntryId>,
     /// When a sample first showed this message as the oldest.
+    pub(super) seen_at: Instant,
+    /// The start of its stall timeout: `seen_at`, or the last sample that showed a reason for its wait.
     pub(super) since: Instant,
     /// Whether later messages were acknowledged since then.
     pub(super) is_overtaken: bool,
-    /// Whether its owner has reported a long job since then, and no fault of this message.
-    pub(super) waits_for_long_job: bool,
-    /// Set once its owner has reported that it waits only for its turn.
-    pub(super) queued: Option<Queued>,
+    /// Whether the shard has had a new owner since `seen_at`.
+    pub(super) has_changed_owner: bool,
+    /// The owner's [`started_calls`](rsc_protocol::pending::QueuedMessage::started_calls) when it last
+    /// reported that the message waits only for its turn.
+    pub(super) started_calls: Option<u64>,
     pub(super) advances: Advances,
-}
-
-/// The latest sign that a member is handling other keys while a message waits for its turn.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Queued {
-    /// See [`QueuedMessage::started_calls`](rsc_protocol::pending::QueuedMessage::started_calls).
-    pub(super) started_calls: u64,
-    /// When a sample first showed that number.
-    pub(super) seen_at: Instant,
 }
 
 /// The last two times at which a group finished its oldest message.
@@ -87,6 +81,12 @@ pub(super) struct Queued {
 pub(super) struct Advances {
     pub(super) last: Option<Instant>,
     pub(super) second_last: Option<Instant>,
+}
+
+impl Advances {
+    pub(super) fn has_advanced_twice_since(&self, time: Instant) -> bool {
+        self.second_last.is_some_and(|second_last| second_last > time)
+    }
 }
 
 /// Messages that were removed before they were acknowledged.
@@ -137,7 +137,7 @@ impl ShardState {
         let head = Head::next(previous, group, at);
         if let Some(head) = head.as_ref().filter(|head| head.pending_id.or(head.next_id).is_none()) {
             // The oldest message was not read, because it may be large.
-            backlog.oldest_unacked_age_ms = millis(at - head.since).unsigned_abs();
+            backlog.oldest_unacked_age_ms = millis(at - head.seen_at).unsigned_abs();
         }
         let skipped = group.skipped.or(previous.and_then(|previous| previous.comparable_skipped(stream)));
         let from_counters = unread_from_counters(stream, group, skipped);
@@ -220,11 +220,18 @@ impl ShardState {
         {
             let age = Duration::from_millis(backlog.oldest_unacked_age_ms).min(gap);
             head.since = head.since.checked_sub(age).unwrap_or(head.since);
+            head.seen_at = head.since;
         }
     }
 }
 
 impl Head {
+    /// Restarts the stall timeout, because the wait until `at` has a known reason.
+    pub(super) fn restart_timeout(&mut self, at: Instant) {
+        self.since = at;
+        self.is_overtaken = false;
+    }
+
     fn next(previous: Option<&ShardState>, group: &GroupSample, at: Instant) -> Option<Head> {
         let pending_id = group.oldest_pending_id;
         let next_id = group.next_id;
@@ -234,10 +241,11 @@ impl Head {
         let new = Head {
             pending_id,
             next_id,
+            seen_at: at,
             since: at,
             is_overtaken: false,
-            waits_for_long_job: false,
-            queued: None,
+            has_changed_owner: false,
+            started_calls: None,
             advances: Advances::default(),
         };
         let Some(ShardState { head: Some(head), backlog: Some(backlog), cursor, .. }) = previous else {

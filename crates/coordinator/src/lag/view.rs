@@ -2,7 +2,6 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use rsc_actors::runtime::time::millis;
 use rsc_core::ShardSet;
@@ -13,7 +12,6 @@ use rsc_protocol::{GroupKey, pluralize};
 use tokio::time::Instant;
 
 use super::history::History;
-use super::retained::waiting_age_ms;
 use super::sampler::{Entry, Sample, Sampler};
 use crate::stream::shell_arguments;
 
@@ -35,6 +33,14 @@ impl Sampler {
         self.view(group, false)
     }
 
+    /// Returns the commonest error of a group's failing keys.
+    ///
+    /// It is message data, which only a caller with the `MESSAGES` role may see. No other view has it.
+    #[must_use]
+    pub fn common_error(&self, group: &GroupKey) -> Option<String> {
+        self.groups.get(group)?.sample.as_ref()?.failures.as_ref()?.common_error.clone()
+    }
+
     /// Returns a group's lag and rates of the last 15 minutes, as this instance has sampled them.
     #[must_use]
     pub fn history(&self, group: &GroupKey) -> LagHistory {
@@ -53,8 +59,8 @@ impl Sampler {
         let mut problems = Vec::from_iter(stale.map(stale_problem));
         if let Some(sample) = sample {
             problems.extend(sample.problems.iter().cloned());
-            if problems.is_empty() {
-                problems.extend(behind(sample, self.settings.stall_timeout));
+            if stale.is_none() {
+                problems.extend(sample.notices.iter().cloned());
             }
             problems.extend(dead_letters(key, sample));
         }
@@ -118,7 +124,7 @@ impl Sampler {
         }
     }
 
-    /// Ranks a group by its sample: `ERROR` if it is degraded, and `WARNING` if it is behind.
+    /// Ranks a group by its sample: `ERROR` if it is degraded, and `WARNING` if it is behind or keys fail.
     pub fn severity(&self, key: &GroupKey) -> Severity {
         self.groups.get(key).map_or(Severity::Info, |entry| self.severity_of(&entry))
     }
@@ -127,7 +133,7 @@ impl Sampler {
         match &entry.sample {
             _ if self.is_stale(entry) => Severity::Error,
             Some(sample) if !sample.problems.is_empty() => Severity::Error,
-            Some(sample) if is_late(sample.oldest_unpaused_age_ms, self.settings.stall_timeout) => {
+            Some(sample) if sample.notices.iter().any(|notice| notice.severity == Severity::Warning) => {
                 Severity::Warning
             }
             _ => Severity::Info,
@@ -137,28 +143,6 @@ impl Sampler {
     fn is_stale(&self, entry: &Entry) -> bool {
         entry.age() > self.stale_after()
     }
-}
-
-fn is_late(age_ms: u64, timeout: Duration) -> bool {
-    Duration::from_millis(age_ms) > timeout
-}
-
-/// Reports the unpaused shards whose oldest message is older than `timeout`.
-fn behind(sample: &Sample, timeout: Duration) -> Option<Problem> {
-    let Sample { group, oldest_unpaused_age_ms, .. } = sample;
-    let late = sample.shards.iter().filter(|(index, state)| {
-        group.read_set.contains(*index)
-            && !group.paused.contains(*index)
-            && is_late(waiting_age_ms(sample, *index, state), timeout)
-    });
-    let shards: ShardSet = late.map(|(index, _)| *index).collect();
-    if shards.is_empty() {
-        return None;
-    }
-    let seconds = oldest_unpaused_age_ms / 1_000;
-    let message = format!("{} up to {seconds}s behind", shards.describe_with_verb());
-    let problem = Problem::new(ProblemKind::Behind, Severity::Warning, shards, message);
-    Some(problem.with_hint("if the lag keeps growing, add consumers or concurrency, or speed up the handler"))
 }
 
 fn dead_letters(key: &GroupKey, sample: &Sample) -> Option<Problem> {

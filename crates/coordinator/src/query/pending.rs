@@ -150,7 +150,12 @@ async fn list_shard(
     };
     let mut keys: Vec<PendingKey> = if is_current {
         // A busy key has usually moved on to another message since the report.
-        let is_valid = |row: &&KeyReport| row.state == KeyState::Busy || entries.contains_key(&row.id);
+        let is_valid = |row: &&KeyReport| match row.state {
+            KeyState::Busy => true,
+            // Without a resize, an owner holds a key only for a retained job, which has its own row.
+            KeyState::Held if !group.ordering.is_waiting() => false,
+            _ => entries.contains_key(&row.id),
+        };
         let from_report = |row: &KeyReport| PendingKey {
             state: row.state,
             queue_length: Some(row.queue_length),

@@ -61,28 +61,40 @@ pub(crate) async fn pending(client: &Client, screen: &Screen, arguments: &Pendin
     if keys.iter().any(|row| row.state == KeyState::Unknown) {
         summary += "; UNKNOWN marks the oldest messages of shards that no consumer reports on";
     }
-    if keys.iter().any(|row| row.retained_by.is_some()) {
+    if keys.iter().any(|row| former_owner(row).is_some()) {
         summary += "; a retained job finishes in its shard's former owner";
     }
     screen.print(&summary)?;
-    let flags = format!("--shard {} --id {}", first.shard_index, first.id);
+    let flags = |row: &PendingKey| format!("--shard {} --id {}", row.shard_index, row.id);
     screen.print(&format!(
         "to see the first message: {}",
-        shell_command("pending", &[stream, group], &flags)
+        shell_command("pending", &[stream, group], &flags(first))
     ))?;
-    if first.is_skipped
-        || first.retained_by.is_some()
-        || matches!(first.state, KeyState::Busy | KeyState::Held)
-    {
-        return Ok(());
-    }
-    let skip = shell_command("skip", &[stream, group], &format!("{flags} --reason TEXT"));
-    screen.print(&format!("to dead-letter it: {skip}"))?;
-    if blocked_keys < 2 || first.last_error.is_none() {
+    let mut failing = keys.iter().filter(|row| is_failing(row));
+    let Some(row) = failing.next() else { return Ok(()) };
+    let subject = if row == first { "it" } else { "the first failing one" };
+    let skip = shell_command("skip", &[stream, group], &format!("{} --reason TEXT", flags(row)));
+    screen.print(&format!("to dead-letter {subject}: {skip}"))?;
+    if failing.next().is_none() {
         return Ok(());
     }
     let skip = shell_command("skip", &[stream, group], "--error TEXT --reason TEXT --dry-run");
     screen.print(&format!("to dead-letter all with one error: {skip}"))
+}
+
+/// Returns whether a message has failed and is still being retried, so that skipping it could help.
+fn is_failing(row: &PendingKey) -> bool {
+    let has_failed = match row.state {
+        KeyState::Failing => true,
+        KeyState::Running | KeyState::Unknown => row.last_error.is_some(),
+        KeyState::Delayed | KeyState::Held | KeyState::Busy => false,
+    };
+    has_failed && !row.is_skipped && row.retained_by.is_none()
+}
+
+/// Returns the member that retains the message, unless the shard has returned to it.
+fn former_owner(row: &PendingKey) -> Option<&String> {
+    row.retained_by.as_ref().filter(|member| row.owner.as_ref() != Some(member))
 }
 
 /// Returns a row's key as text, with escape sequences if it is not UTF-8.
@@ -105,7 +117,7 @@ fn fields_of(row: &PendingKey) -> [Field; 9] {
 }
 
 fn owner_field(row: &PendingKey) -> Field {
-    match (&row.owner, &row.retained_by) {
+    match (&row.owner, former_owner(row)) {
         (Some(owner), Some(former)) => field(format!("{owner}, retained by {former}")),
         (None, Some(former)) => field(format!("retained by {former}")),
         (owner, None) => or_none(owner.as_ref()),

@@ -19,12 +19,13 @@ pub(super) fn status(problems: &[Problem]) -> Field {
     toned(wire_name(problem.kind), tone)
 }
 
-/// Returns an escaped line for each problem, which starts with `prefix`, and one for its hint.
+/// Returns an escaped line for each problem, which starts with `prefix`, and others for its error and its hint.
 fn lines<'p>(prefix: &str, problems: impl IntoIterator<Item = &'p Problem>) -> Vec<String> {
     let mut lines = Vec::new();
-    for Problem { kind, severity, message, hint, .. } in problems {
+    for Problem { kind, severity, message, hint, common_error, .. } in problems {
         let severity = wire_name(severity).to_lowercase();
         lines.push(escaped(&format!("{severity}: {prefix}{}: {message}", wire_name(kind))));
+        lines.extend(common_error.iter().map(|error| escaped(&format!("  commonest error: \"{error}\""))));
         lines.extend(hint.iter().map(|hint| escaped(&format!("  hint: {hint}"))));
     }
     lines

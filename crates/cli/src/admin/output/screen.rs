@@ -61,9 +61,21 @@ impl Screen {
 
 /// Wraps `text`, but keeps suggested commands on one line so that they can be copied.
 fn wrap_except_commands(text: &str, width: usize) -> String {
-    let is_command = |line: &str| line.trim_start().starts_with("rsc ");
-    let shown = |line| if is_command(line) { line.to_owned() } else { wrapped(line, width, "  ") };
-    text.split('\n').map(shown).collect::<Vec<_>>().join("\n")
+    text.split('\n').map(|line| wrap_line(line, width)).collect::<Vec<_>>().join("\n")
+}
+
+/// A command is a whole line, or the end of one after a colon. That moves to its own line if it must.
+fn wrap_line(line: &str, width: usize) -> String {
+    if line.trim_start().starts_with("rsc ") {
+        return line.to_owned();
+    }
+    let shown = wrapped(line, width, "  ");
+    match line.rsplit_once(": rsc ") {
+        Some((text, arguments)) if shown.contains('\n') && !arguments.contains("; ") => {
+            format!("{}\n  rsc {arguments}", wrapped(&format!("{text}:"), width, "  "))
+        }
+        _ => shown,
+    }
 }
 
 #[cfg(test)]
@@ -75,5 +87,9 @@ mod tests {
         let command = "  rsc evict orders billing application-server-7f9c6d5b8-xk2lq --reason TEXT";
         let shown = wrap_except_commands(&format!("to evict the stalled member:\n{command}"), 20);
         assert_eq!(shown, format!("to evict the stalled\n  member:\n{command}"));
+        assert_eq!(
+            wrap_except_commands(&format!("to evict it: {}", command.trim()), 20),
+            format!("to evict it:\n{command}")
+        );
     }
 }

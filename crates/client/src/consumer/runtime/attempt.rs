@@ -83,6 +83,7 @@ impl Attempt {
             self.context().metrics.redelivered();
         }
         self.taken.slot.stored_count = StoredCount::Unknown;
+        self.taken.slot.decline = None;
         self.started_at = self.context().clock.now();
         self.message(earlier_attempts.saturating_add(1))
     }
@@ -154,7 +155,7 @@ impl Attempt {
     pub(super) fn fail(mut self, error: &BoxError) {
         let is_permanent = Permanent::is_in(error);
         if !is_permanent && let Some(declined) = Declined::find_in(error) {
-            return self.decline(declined.delay());
+            return self.decline(declined);
         }
         self.limit_next_batch(1);
         let outcome = match error.downcast_ref::<Interrupted>() {
@@ -187,7 +188,8 @@ impl Attempt {
         self.retry_after(delay);
     }
 
-    fn decline(mut self, delay: Duration) {
+    fn decline(mut self, declined: Declined) {
+        self.taken.slot.decline = Some(declined.cause());
         self.record_outcome(HandlerOutcome::Cancelled);
         if self.call.has_retries {
             self.session.messages.dispatcher.reset_retry_batches();
@@ -207,7 +209,7 @@ impl Attempt {
             id = self.taken.slot.entry.id,
             "message declined; it stays pending"
         );
-        self.settle(Disposition::Retry(delay));
+        self.settle(Disposition::Retry(declined.delay()));
     }
 
     /// Counts the attempt, because the handler may have done part of its work.

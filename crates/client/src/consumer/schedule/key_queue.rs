@@ -12,6 +12,7 @@ use super::lane::Lane;
 use super::ledger::Ledger;
 use super::retained_call::RetainedCall;
 use super::slot::{FailedMessage, Parked, Pool, Slot, StoredCount};
+use crate::consumer::message::Decline;
 use crate::state::Admission;
 
 /// A key is *busy* once its unbroken backlog has used this much handler time.
@@ -99,6 +100,8 @@ pub(super) struct KeyQueue {
     pub(super) is_fresh: bool,
     /// Whether no message has finished since the key was last blocked or held.
     pub(super) has_just_waited: bool,
+    /// Set if the first message's last attempt was declined.
+    pub(super) decline: Option<Decline>,
     /// The handler time of the key's unbroken backlog, without that of retries.
     pub(super) backlog_time: Duration,
     /// The key's part of its last call, or of the running one as far as that has been settled.
@@ -127,6 +130,7 @@ impl KeyQueue {
             is_in_fetch_list: false,
             is_fresh: true,
             has_just_waited: false,
+            decline: None,
             backlog_time,
             last_call: Duration::ZERO,
             last_message_time: Duration::ZERO,
@@ -398,6 +402,7 @@ impl KeyQueue {
         let first_result = self.taken.drain(..).next().flatten();
         match first_result {
             Some(Disposition::Retry(delay)) if !delay.is_zero() => {
+                self.decline = self.slots.front().and_then(|slot| slot.decline);
                 self.start_waiting(Status::Blocked, ledger);
                 Some(delay)
             }
@@ -424,6 +429,7 @@ impl KeyQueue {
     fn record_progress(&mut self) {
         self.window = self.window.saturating_add(1);
         self.has_just_waited = false;
+        self.decline = None;
     }
 
     /// Returns the parked messages that should be fetched now.

@@ -40,6 +40,7 @@ impl LeftPending {
                     attempts: slot.attempts.count,
                     last_error: Some(shorten_error(&failure.error).to_owned()),
                     queue_length: 1,
+                    running_ms: None,
                 };
                 self.rows.insert(id, report);
                 if self.rows.len() > MAX_LISTED_FAILURES {
@@ -67,6 +68,11 @@ impl LeftPending {
 
     pub(crate) fn failing_time(&self, id: EntryId) -> Option<FailingTime> {
         self.failing_times.get(&id).copied()
+    }
+
+    /// Returns for how long each message has been failing.
+    pub(super) fn failing_times(&self, now: Duration) -> impl Iterator<Item = Duration> {
+        self.failing_times.values().map(move |failing_time| failing_time.at(now))
     }
 
     /// Returns the rows that can be in a report.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use foldhash::{HashMap, HashSet};
 use rsc_protocol::envelope;
 use rsc_protocol::monitoring::EntryId;
-use rsc_protocol::pending::{KeyReport, MAX_REPORTED_KEYS};
+use rsc_protocol::pending::{FailingKeys, KeyReport, MAX_REPORTED_KEYS};
 
 use super::batch::Batch;
 use super::buffer::{Buffer, FetchPlan, QueueId, Removal};
@@ -483,6 +483,14 @@ impl Shard {
             || !self.skips.is_empty()
             || !self.left_pending.is_empty()
             || self.redeliver_at.values().any(|until| now < *until)
+    }
+
+    /// Counts the failing keys, if there are any. Each message that was left pending counts as one.
+    pub(crate) fn failing_keys(&self, now: Duration) -> Option<FailingKeys> {
+        let times: Vec<Duration> =
+            self.buffer.failing_times(now).chain(self.left_pending.failing_times(now)).collect();
+        let longest_ms = u64::try_from(times.iter().max()?.as_millis()).unwrap_or(u64::MAX);
+        Some(FailingKeys { count: times.len() as u64, longest_ms })
     }
 
     /// Returns the number of blocked keys, and rows for the most urgent and the busiest keys.

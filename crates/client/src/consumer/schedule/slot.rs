@@ -9,6 +9,7 @@ use rsc_protocol::pending::shorten_key;
 
 use super::gate::Gate;
 use crate::consumer::entries::Entry;
+use crate::consumer::message::Decline;
 use crate::consumer::retry::{Attempts, RetryPolicy};
 use crate::state::Admission;
 
@@ -26,6 +27,8 @@ pub(crate) struct Slot {
     pub(crate) is_early: bool,
     pub(crate) stored_count: StoredCount,
     pub(crate) failure: Option<Arc<Failure>>,
+    /// Set if the attempt that has just ended was declined.
+    pub(crate) decline: Option<Decline>,
     pub(crate) isolation: Isolation,
     pub(super) pool: Pool,
 }
@@ -141,6 +144,7 @@ impl Slot {
             is_early: false,
             stored_count,
             failure: None,
+            decline: None,
             isolation: Isolation::None,
             pool: Pool::ReadAhead,
         }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use ::redis::{Cmd, Value};
 use rsc_protocol::backoff::Backoff;
 use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::pending::EARLIER_ERROR;
 use rsc_redis::{CommandError, ConnectionRole};
 
 use super::records::{self, Record};
@@ -23,9 +24,8 @@ use crate::consumer::schedule::{FailingTime, Failure, FetchRequest, Isolation, S
 
 /// The number of rows per `XPENDING` call.
 const PAGE_SIZE: usize = 128;
-/// The errors of attempts that ended in another session.
+/// The error of an attempt that ended with a crash of another process.
 const CRASH_ERROR: &str = "the process crashed while handling the message";
-const EARLIER_ERROR: &str = "an attempt failed before the shard's last handoff";
 /// The most records that one round trip corrects.
 const MAX_RECORDS_PER_CALL: usize = 1_024;
 /// The delay between two removals of idle consumer names grows within this range.
@@ -258,7 +258,8 @@ async fn claim_with_attempts(
 
 /// Acknowledges pending entries whose messages were deleted. Redis 7 does this itself.
 ///
-/// Each deletion is confirmed with `XRANGE`, because `XCLAIM` can omit a message for other reasons.
+/// Each deletion is confirmed with `XRANGE`, because `XCLAIM` can omit a message for other reasons. A
+/// message that was read from a master which has since lost its last writes looks the same.
 pub(super) async fn ack_deleted(session: &ShardSession, missing: &[EntryId]) -> Result<(), CommandError> {
     let query = |id: &EntryId| ::redis::cmd("XRANGE").arg(session.key()).arg(id).arg(id).clone();
     let queries: Vec<Cmd> = missing.iter().map(query).collect();
@@ -272,7 +273,7 @@ pub(super) async fn ack_deleted(session: &ShardSession, missing: &[EntryId]) -> 
     let messages = deleted.len();
     session.context.metrics.deleted(messages);
     session.deletion_warning.call_once(|| {
-        log!(warn, session.context.group, shard, first_id = %id, "pending messages were trimmed or deleted before they were handled");
+        log!(warn, session.context.group, shard, first_id = %id, "unhandled messages no longer exist: lost in a Redis failover, trimmed or deleted");
     });
     send(session, command("XACK", &session.context, shard).arg(&deleted)).await.map(|_| ())
 }

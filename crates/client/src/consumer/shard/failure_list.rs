@@ -59,6 +59,7 @@ pub(super) fn rows(shard: &Shard) -> Vec<KeyReport> {
         attempts: message.attempts,
         last_error: Some(shorten_error(&message.failure.error).to_owned()),
         queue_length: queue_length as u64,
+        running_ms: None,
     };
     let mut rows: Vec<KeyReport> = retried.into_iter().take(MAX_LISTED_FAILURES).map(to_row).collect();
     rows.extend(shard.left_pending.all_rows().cloned());

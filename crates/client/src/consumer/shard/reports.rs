@@ -119,7 +119,14 @@ fn report(session: &ShardSession, last_queued: &mut Option<EntryId>) -> ShardRep
     let has_waited = std::mem::replace(last_queued, oldest) == oldest;
     let started_calls = session.messages.dispatcher.started_calls();
     let queued = oldest.filter(|_| has_waited).map(|id| QueuedMessage { id, started_calls });
-    ShardReport { blocked_keys: blocked_keys as u64, keys, queued, ..empty_report(session) }
+    ShardReport {
+        blocked_keys: blocked_keys as u64,
+        failing: session.messages.inspect(|shard| shard.failing_keys(now)),
+        has_idle_handlers: !keys.is_empty() && session.messages.dispatcher.has_idle_receivers(),
+        keys,
+        queued,
+        ..empty_report(session)
+    }
 }
 
 fn list_failures(session: &ShardSession) -> ShardReport {

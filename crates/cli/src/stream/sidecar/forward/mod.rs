@@ -186,7 +186,7 @@ impl Route {
         // A route has its own keys, and one consumer at a time.
         let owner = KeyOwner { group: 0, consumer: 0, order: self.order };
         let Some(keys) = self.running_keys.acquire(owner, [message].into_iter()) else {
-            return Err(Declined::after(OVERDUE_CHECK_INTERVAL).into());
+            return Err(Declined::after(OVERDUE_CHECK_INTERVAL).while_key_is_running().into());
         };
         let exchange = Exchange::new(message, keys, &self.overdue);
         log.handle(message, self.application.deliver(&self.url, exchange)).await

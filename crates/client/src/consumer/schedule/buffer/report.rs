@@ -8,6 +8,7 @@ use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::{KeyReport, KeyState, MAX_REPORTED_KEYS, shorten_error, shorten_key};
 
 use super::{Buffer, QueueId};
+use crate::consumer::message::Decline;
 use crate::consumer::schedule::key_queue::{KeyQueue, Status};
 use crate::consumer::schedule::slot::{FailedMessage, StoredCount};
 
@@ -58,7 +59,7 @@ impl Buffer {
         let is_untouched = matches!(first.stored_count, StoredCount::Exact | StoredCount::Ahead);
         let is_queued = matches!(oldest.status, Status::Ready(_))
             && is_untouched
-            && !oldest.has_just_waited
+            && oldest.decline.is_none()
             && first.failure.is_none();
         is_queued.then_some(first.entry.position)
     }
@@ -66,6 +67,14 @@ impl Buffer {
     /// Returns each key's first message if it has failed, with the length of its queue.
     pub(crate) fn failures(&self) -> impl Iterator<Item = (FailedMessage, usize)> {
         self.queues.values().filter_map(|queue| Some((queue.failed()?, queue.len())))
+    }
+
+    /// Returns for how long each key has been failing, if its last attempt has failed.
+    pub(in crate::consumer::schedule) fn failing_times(
+        &self,
+        now: Duration,
+    ) -> impl Iterator<Item = Duration> {
+        self.queues.values().filter_map(last_failure).map(move |failed| failed.failure.failing_time.at(now))
     }
 
     /// Returns the first message of each key that has failed or waits for another attempt.
@@ -111,22 +120,33 @@ impl Buffer {
                 candidates.push(Candidate::left_pending(row));
             }
         }
-        select(candidates)
+        select(candidates, now)
     }
 }
 
 /// Returns why a queue's first message is not finished.
 fn state_of(queue: &KeyQueue, now: Duration) -> KeyState {
     match queue.status {
-        Status::Running { since, .. } if now.saturating_sub(since) >= REPORT_RUNNING_AFTER => {
-            KeyState::Running
-        }
-        _ if queue.failed().is_some() => KeyState::Failing,
+        _ if running_ms(queue, now).is_some() => KeyState::Running,
+        _ if last_failure(queue).is_some() => KeyState::Failing,
         Status::Held => KeyState::Held,
-        _ if queue.has_just_waited => KeyState::Delayed,
+        _ if queue.decline == Some(Decline::KeyIsRunning) => KeyState::Running,
+        _ if queue.decline == Some(Decline::ByHandler) => KeyState::Delayed,
         Status::Blocked => KeyState::Delayed,
         Status::Unscheduled | Status::Fetching | Status::Ready(_) | Status::Running { .. } => KeyState::Busy,
     }
+}
+
+/// Returns a queue's first message if it has failed, and the handler has not declined it since.
+fn last_failure(queue: &KeyQueue) -> Option<FailedMessage> {
+    queue.failed().filter(|_| queue.decline != Some(Decline::ByHandler))
+}
+
+/// Returns the milliseconds for which a queue's first message has been in a long call.
+fn running_ms(queue: &KeyQueue, now: Duration) -> Option<u64> {
+    let Status::Running { since, .. } = queue.status else { return None };
+    let elapsed = now.saturating_sub(since);
+    (elapsed >= REPORT_RUNNING_AFTER).then(|| u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX))
 }
 
 /// A key that could be reported. Its texts are copied only if it is selected.
@@ -161,7 +181,7 @@ impl<'a> Candidate<'a> {
         Candidate { id, state: KeyState::Running, attempts: 1, queue_length: 0, source: Source::Retained }
     }
 
-    fn to_row(&self) -> KeyReport {
+    fn to_row(&self, now: Duration) -> KeyReport {
         let queue = match self.source {
             Source::Queue(queue) => Some(queue),
             Source::LeftPending(row) => return row.clone(),
@@ -176,12 +196,13 @@ impl<'a> Candidate<'a> {
             attempts: self.attempts,
             last_error: failed.map(|failed| shorten_error(&failed.failure.error).to_owned()),
             queue_length: self.queue_length,
+            running_ms: queue.and_then(|queue| running_ms(queue, now)),
         }
     }
 }
 
 /// Returns the number of blocked candidates, and the rows to report, the most urgent first.
-fn select(mut candidates: Vec<Candidate<'_>>) -> (usize, Vec<KeyReport>) {
+fn select(mut candidates: Vec<Candidate<'_>>, now: Duration) -> (usize, Vec<KeyReport>) {
     candidates.sort_unstable_by_key(|candidate| (candidate.state, candidate.id));
     let failing = candidates.partition_point(|candidate| candidate.state == KeyState::Failing);
     let running = candidates[failing..].partition_point(|candidate| candidate.state == KeyState::Running);
@@ -191,5 +212,5 @@ fn select(mut candidates: Vec<Candidate<'_>>) -> (usize, Vec<KeyReport>) {
     candidates[..failing + reserved].rotate_right(reserved);
     let urgent = blocked.min(MAX_REPORTED_KEYS - ROWS_BY_QUEUE_LENGTH);
     candidates[urgent..].sort_by_key(|candidate| Reverse(candidate.queue_length));
-    (blocked, candidates.iter().take(MAX_REPORTED_KEYS).map(Candidate::to_row).collect())
+    (blocked, candidates.iter().take(MAX_REPORTED_KEYS).map(|candidate| candidate.to_row(now)).collect())
 }

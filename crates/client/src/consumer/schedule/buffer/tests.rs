@@ -5,6 +5,7 @@ use rsc_protocol::pending::{KeyReport, KeyState, MAX_REPORTED_KEYS};
 
 use super::*;
 use crate::consumer::entries;
+use crate::consumer::message::Decline;
 use crate::consumer::schedule::{BatchLimits, StoredCount};
 
 const DELAY: Duration = Duration::from_secs(1);
@@ -123,6 +124,21 @@ fn reports_the_longest_queue_among_many_blocked_keys() {
 }
 
 #[test]
+fn reports_a_key_as_delayed_only_while_it_is_put_off() {
+    let mut shard = Shard::new("abc", Watermarks::default());
+    let declines = [Some(Decline::ByHandler), Some(Decline::KeyIsRunning), None];
+    for (mut message, decline) in shard.take(1, &[0, 1, 2]).into_iter().zip(declines) {
+        message.1.decline = decline;
+        shard.settle(&message, Disposition::Retry(DELAY));
+    }
+    // The third key's wait is over, and it only needs its turn.
+    shard.buffer.start_retries(DELAY);
+    let (_, rows) = shard.buffer.report([], DELAY);
+    let states: Vec<_> = rows.iter().map(|row| (row.id.milliseconds, row.state)).collect();
+    assert_eq!(states, [(1, KeyState::Running), (0, KeyState::Delayed)]);
+}
+
+#[test]
 fn failures_do_not_hide_a_running_handler_or_a_long_queue() {
     let mut shard = Shard::new("a", Watermarks::default());
     shard.take(1, &[0]);
@@ -135,6 +151,7 @@ fn failures_do_not_hide_a_running_handler_or_a_long_queue() {
         attempts: 1,
         last_error: None,
         queue_length: 1,
+        running_ms: None,
     };
     let left_pending: Vec<KeyReport> = (100..120).map(failure).collect();
     let (blocked, rows) = shard.buffer.report(&left_pending, Duration::from_secs(2));

@@ -8,7 +8,7 @@ use rsc_actors::storage::retained::RetainedShards;
 use rsc_protocol::lag::Rate;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::{KeyReport, KeyState, QueuedMessage, ShardReport};
-use rsc_protocol::problems::ProblemKind::{self, MessageStuck, Stalled, Trimmed};
+use rsc_protocol::problems::ProblemKind::{self, Failing, Stalled, Trimmed};
 use rsc_protocol::retained::RetainedKeys;
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{CounterScope, GroupSample, ShardSample, StreamSample};
@@ -18,6 +18,8 @@ use super::ordering::Wait;
 use super::sampler::{Readings, Sample, SampledGroup};
 use super::shard::ShardState;
 use crate::LagSettings;
+
+mod causes;
 
 fn id(milliseconds: u64) -> EntryId {
     EntryId { milliseconds, sequence: 0 }
@@ -82,41 +84,49 @@ fn sample_retaining<const N: usize>(
     retained: impl Fn(u64) -> RetainedShards,
     script: impl Fn(u64) -> [GroupSample; N],
 ) -> Sample {
-    let settings = LagSettings::default();
-    let key = GroupKey::new("orders", "g").unwrap();
-    let started = Instant::now();
     let group = Arc::new(group);
     let mut sample = None;
     for round in 0..rounds {
-        let stream = |group| {
-            ShardSample::Stream(StreamSample {
-                now: Timestamp::from_millis(5_000),
-                length: 1_000,
-                memory_bytes: None,
-                has_large_messages: false,
-                first_id: Some(id(1)),
-                last_generated_id: Some(id(1_000)),
-                entries_added: None,
-                max_deleted_id: None,
-                counter_scope: CounterScope::Persistent,
-                groups: [("g".to_owned(), group)].into(),
-                cost: 1,
-            })
-        };
-        let samples = (0..).zip(script(round).map(stream)).collect();
-        let now = started + Duration::from_secs(5 * round);
-        let mut next = Sample::next(
-            sample.as_ref(),
-            &key,
-            Arc::clone(&group),
-            Readings { at: now, shards: &samples, coordinated: &[], wait: wait(round), dead_letters: None },
-            &settings,
-        );
+        let mut next = next_sample(sample.as_ref(), &group, wait(round), script(round));
         next.add_retained(sample.as_ref(), &retained(round));
-        next.find_problems(sample.as_ref(), &key, &reports(round), &settings);
+        next.find_problems(sample.as_ref(), &group_key(), &reports(round), &LagSettings::default());
         sample = Some(next);
     }
     sample.unwrap()
+}
+
+fn group_key() -> GroupKey {
+    GroupKey::new("orders", "g").unwrap()
+}
+
+/// Returns the sample that is taken five seconds after `previous`, without its problems.
+fn next_sample<const N: usize>(
+    previous: Option<&Sample>,
+    group: &Arc<SampledGroup>,
+    wait: Wait,
+    shards: [GroupSample; N],
+) -> Sample {
+    let elapsed_ms =
+        previous.and_then(|previous| previous.redis_time).map_or(0, |time| time.since(Timestamp::default()));
+    let stream = |group| {
+        ShardSample::Stream(StreamSample {
+            now: Timestamp::from_millis(elapsed_ms + 5_000),
+            length: 1_000,
+            memory_bytes: None,
+            has_large_messages: false,
+            first_id: Some(id(1)),
+            last_generated_id: Some(id(1_000)),
+            entries_added: None,
+            max_deleted_id: None,
+            counter_scope: CounterScope::Persistent,
+            groups: [("g".to_owned(), group)].into(),
+            cost: 1,
+        })
+    };
+    let samples = (0..).zip(shards.map(stream)).collect();
+    let at = previous.map_or_else(Instant::now, |previous| previous.at + Duration::from_secs(5));
+    let readings = Readings { at, shards: &samples, coordinated: &[], wait, dead_letters: None };
+    Sample::next(previous, &group_key(), Arc::clone(group), readings, &LagSettings::default())
 }
 
 fn on(kind: ProblemKind, shards: &str) -> Vec<(ProblemKind, String)> {
@@ -145,6 +155,18 @@ fn accepts_slow_consumers() {
     }
 }
 
+fn key_row(message: u64, state: KeyState) -> KeyReport {
+    KeyReport {
+        id: id(message),
+        state,
+        key: None,
+        attempts: 1,
+        last_error: None,
+        queue_length: 1,
+        running_ms: None,
+    }
+}
+
 /// Returns the problems of two shards without progress. `member` reports the first one's oldest message.
 fn problems_with_report(
     rounds: u64,
@@ -153,8 +175,7 @@ fn problems_with_report(
 ) -> Vec<(ProblemKind, String)> {
     let reports = |round| {
         let (state, error) = row(round);
-        let last_error = error.map(str::to_owned);
-        let keys = vec![KeyReport { id: id(5), state, key: None, attempts: 1, last_error, queue_length: 1 }];
+        let keys = vec![KeyReport { last_error: error.map(str::to_owned), ..key_row(5, state) }];
         [(0, ShardReport { member_id: member.to_owned(), keys, ..ShardReport::default() })].into()
     };
     let group = SampledGroup::owned_by("m", 2);
@@ -165,24 +186,22 @@ fn problems_with_report(
 fn accepts_a_long_job_until_it_fails_or_exceeds_the_rebalance_timeout() {
     let running = |_| (KeyState::Running, None);
     assert_eq!(problems_with_report(12, "m", running), []);
-    assert_eq!(problems_with_report(13, "m", running), on(Stalled, "0-1"));
+    assert_eq!(problems_with_report(13, "m", running), on(Stalled, "0"));
     assert_eq!(problems_with_report(7, "former owner", running), on(Stalled, "0-1"));
     let retrying = |_| (KeyState::Running, Some("timed out"));
-    assert_eq!(problems_with_report(7, "m", retrying), on(Stalled, "0-1"));
+    assert_eq!(problems_with_report(7, "m", retrying), on(Failing, "0"));
     let fails_late = |round| if round < 8 { running(round) } else { (KeyState::Failing, Some("timed out")) };
-    assert_eq!(problems_with_report(9, "m", fails_late), on(Stalled, "0"));
+    assert_eq!(problems_with_report(10, "m", fails_late), on(Failing, "0"));
 }
 
 #[test]
 fn long_jobs_do_not_excuse_a_shard_that_a_busy_member_never_reads() {
     let reports = |round| {
-        let state = KeyState::Running;
-        let row =
-            KeyReport { id: id(1 + round), state, key: None, attempts: 1, last_error: None, queue_length: 1 };
+        let row = key_row(1 + round, KeyState::Running);
         [(0, ShardReport { member_id: "m".to_owned(), keys: vec![row], ..ShardReport::default() })].into()
     };
     let script = |round| [at(1 + round, &[1 + round]), at(5, &[])];
-    let sample = sample_reporting(SampledGroup::owned_by("m", 2), 7, |_| Wait::default(), reports, script);
+    let sample = sample_reporting(SampledGroup::owned_by("m", 2), 8, |_| Wait::default(), reports, script);
     assert_eq!(kinds(&sample), on(Stalled, "1"));
 }
 
@@ -199,7 +218,7 @@ fn accepts_a_message_that_waits_for_its_turn_while_its_owner_starts_other_calls(
         let script = |round| [at(1 + round, &[1 + round]), at(5, &[5]), at(10 + round, &[5])];
         kinds(&sample_reporting(SampledGroup::owned_by("m", 3), rounds, |_| Wait::default(), reports, script))
     };
-    let both = [on(Stalled, "1"), on(MessageStuck, "2")].concat();
+    let both = [on(Stalled, "1"), on(Stalled, "2")].concat();
     assert_eq!(run(40, 5, 40), []);
     assert_eq!(run(16, 5, 10), []);
     assert_eq!(run(17, 5, 10), both, "the report has not changed for 30 s");
@@ -215,7 +234,7 @@ fn reports_stalled_shard_of_busy_member() {
 fn reports_message_that_stays_pending_while_cursor_advances() {
     let script = |round: u64| [at(10 + round, &[3])];
     assert_eq!(problems(6, script), []);
-    assert_eq!(problems(7, script), on(MessageStuck, "0"));
+    assert_eq!(problems(7, script), on(Stalled, "0"));
     assert_eq!(problems(8, |round| [at(10 + round, if round < 7 { &[3] } else { &[] })]), []);
 }
 
