@@ -11,10 +11,10 @@ use super::workers::KINDS;
 use crate::delivery::harness::now_us;
 use crate::production::STREAM;
 
-pub(super) const DEAD_LETTER_ALERT: &str = "RscGroupNeedsAttention DEAD_LETTERS";
 pub(super) const NOT_FLOWING_ALERT: &str = "RscMessagesNotFlowing";
-/// A dead letter waits for a person, and so does the message that fails throughout the run.
-pub(super) const LASTING_ALERTS: [&str; 3] = [DEAD_LETTER_ALERT, NOT_FLOWING_ALERT, "MESSAGE_STUCK"];
+/// These wait for a person: the message that fails throughout the run, and the dead letters.
+pub(super) const LASTING_ALERTS: [&str; 3] =
+    ["FAILING", NOT_FLOWING_ALERT, "RscGroupNeedsAttention DEAD_LETTERS"];
 
 /// Long enough to page if it were taken for a stall, and well within `handler_timeout`.
 const LONG_JOB: Duration = Duration::from_secs(110);

@@ -3,7 +3,7 @@
 use rsc_protocol::streams::DeadLetterList;
 use serde_json::{Value, json};
 
-use super::events::{DEAD_LETTER_ALERT, Event, LASTING_ALERTS, NOT_FLOWING_ALERT};
+use super::events::{Event, LASTING_ALERTS, NOT_FLOWING_ALERT};
 use super::prometheus::{Episode, FIRING, GROUP_ERRORS};
 use super::traffic::{Dependency, Ledger};
 use super::waits::{MAX_WAIT, Waits};
@@ -15,6 +15,8 @@ use crate::production::{GROUP, MAXMEMORY, STREAM};
 const PROMETHEUS_DELAY: u64 = 20;
 /// Publishing must work again this many seconds after the start of a failover.
 const MAX_FAILOVER_SECONDS: u64 = 20;
+/// The page for the failing message silences the alert that this problem would fire.
+const DEAD_LETTERS: &str = r#"max by (kind) (rsc_group_problem{kind="DEAD_LETTERS"})"#;
 
 pub(super) struct Verdict {
     pub(super) findings: Findings,
@@ -127,7 +129,7 @@ impl Soak {
             "the orders are invalid",
         ]);
         self.until("all alerts clear", async |soak| {
-            let remaining = format!(r#"{FIRING} or rsc_group_problem{{kind="DEAD_LETTERS"}}"#);
+            let remaining = format!("{FIRING} or {DEAD_LETTERS}");
             soak.prometheus.current(&remaining).await.is_empty()
         })
         .await;
@@ -148,8 +150,8 @@ impl Soak {
         if !episodes.iter().any(|episode| episode.name == NOT_FLOWING_ALERT) {
             self.violations.push("no alert has reported the failing message".to_owned());
         }
-        match episodes.iter().find(|episode| episode.name == DEAD_LETTER_ALERT) {
-            None => self.violations.push("no alert has reported the dead letter".to_owned()),
+        match self.prometheus.episodes(DEAD_LETTERS, self.started, now()).await.first() {
+            None => self.violations.push("no problem has reported the dead letter".to_owned()),
             Some(episode) if !self.has_started(Event::BadMessage, episode.first) => {
                 self.violations.push(format!("no message had failed before {}", self.describe(episode)));
             }
