@@ -90,12 +90,12 @@ services:
   billing:
     <<: *create
     profiles: [sidecar]
-    command: [create, orders, --group, billing, --shards, "4", --if-not-exists, --user, ops]
+    command: [create, orders, billing, --shards, "4", --if-not-exists, --user, ops]
 
   invoices:
     <<: *create
     profiles: [sidecar]
-    command: [create, invoices, --group, accounting, --shards, "4", --if-not-exists, --user, ops]
+    command: [create, invoices, accounting, --shards, "4", --if-not-exists, --user, ops]
 
   app:
     image: ${NODE_IMAGE:-docker.io/library/node:22-slim}

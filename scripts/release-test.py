@@ -93,7 +93,7 @@ def test_serves_a_producer_and_a_consumer():
     ):
         wait_until_healthy(coordinator)
         run(
-            "rsc", "create", "orders", "--group", "g", "--shards", "2", "--coordinator", coordinator
+            "rsc", "create", "orders", "g", "--shards", "2", "--coordinator", coordinator
         )
         with rsc.Producer("orders", coordinator=coordinator, redis=redis) as producer:
             producer.publish("customer-7", {"amount": 12})

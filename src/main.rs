@@ -52,7 +52,9 @@ fn main() -> ExitCode {
         Command::Config { command: ConfigCommand::Probe(arguments) } => {
             with_configuration(arguments.sources(), |loaded| cli::probe::run(&loaded.config.server))
         }
-        Command::HashPassword => finish(cli::maintenance::hash_password::run()),
+        Command::Config { command: ConfigCommand::HashPassword } => {
+            finish(cli::maintenance::hash_password::run())
+        }
         Command::Sidecar(arguments) => finish(rsc_cli::stream::sidecar::run(&arguments)),
         Command::Consume(arguments) => finish(rsc_cli::stream::consume::run(&arguments)),
         Command::Doctor(arguments) => with_configuration(arguments.config.sources(), |loaded| {

@@ -214,7 +214,7 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $labels.stream }}/{{ $labels.group }} needs attention ({{ $labels.kind }})'
-          description: Run rsc explain to see the problem and its remedy.
+          description: Run rsc describe to see the problem and its remedy.
           runbook_url: docs/runbooks/messages-not-flowing.md#other-problems
       # A drain of more than a minute means that the member has requested the time for a long handler.
       - alert: RscRebalanceStuck
@@ -234,7 +234,7 @@ groups:
           severity: warning
         annotations:
           summary: The rebalance of {{ $labels.stream }}/{{ $labels.group }} is not finishing
-          description: A member is about to be fenced for not releasing its shards, or shards have been moving for three minutes. Run rsc explain.
+          description: A member is about to be fenced for not releasing its shards, or shards have been moving for three minutes. Run rsc describe.
           runbook_url: docs/runbooks/drain-not-progressing.md
       - alert: RscHeartbeatsLate
         expr: |

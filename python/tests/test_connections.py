@@ -23,7 +23,6 @@ def create_stream(coordinator: str, *arguments: str) -> None:
         RSC,
         "create",
         "orders",
-        "--group",
         "g",
         "--shards",
         "6",

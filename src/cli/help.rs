@@ -1,25 +1,10 @@
-//! Groups the commands by task in `rsc --help` and in the generated reference.
+//! Groups the commands by task, and keeps every `-h` within one screen.
 
-use clap::Command;
+use clap::{Arg, Command};
 
-const SECTIONS: [(&str, &[&str]); 7] = [
-    ("Run a coordinator", &["dev", "init", "serve", "config"]),
-    (
-        "Inspect groups",
-        &[
-            "groups",
-            "group",
-            "lag",
-            "pending",
-            "members",
-            "assignments",
-            "explain",
-            "migrations",
-            "watch",
-            "history",
-            "audit",
-        ],
-    ),
+const SECTIONS: [(&str, &[&str]); 6] = [
+    ("Set up", &["dev", "init", "serve", "config", "login"]),
+    ("Inspect groups", &["groups", "describe", "lag", "pending", "events", "migrations", "audit"]),
     (
         "Change streams and groups",
         &[
@@ -39,39 +24,151 @@ const SECTIONS: [(&str, &[&str]); 7] = [
     ("Produce and consume messages", &["sidecar", "produce", "consume"]),
     ("Manage stream data", &["streams", "tail", "dlq", "retention", "delete-stream"]),
     ("Diagnose and recover", &["health", "doctor", "repair", "backup", "restore"]),
-    ("Authentication and shell setup", &["login", "logout", "hash-password", "completions", "man-pages"]),
 ];
 
+/// The options that only `--help` lists, because few uses need them.
+const ADVANCED_OPTIONS: &[&str] = &[
+    // Connections and credentials, which usually come from the environment.
+    "coordinator-ca-file",
+    "token",
+    "token-file",
+    "user",
+    "redis-username",
+    "redis-password",
+    "redis-password-file",
+    "redis-tls-insecure",
+    "redis-ca-file",
+    "redis-certificate-file",
+    "redis-key-file",
+    "redis-mode",
+    "sentinel-master",
+    // Admin commands.
+    "requested-by",
+    "output",
+    // Consumers.
+    "order",
+    "key-field",
+    "drain-timeout",
+    "handoff-wait",
+    "member-id",
+    "max-deliveries",
+    "retry-delay",
+    "max-retry-delay",
+    "failure-mode",
+    "read-ahead",
+    "max-buffer-bytes",
+    "max-connections",
+    "ack-mode",
+    "stalled-after",
+    "command-timeout",
+    "handler-timeout",
+    "fail-every",
+    "fail-key",
+    "log-filter",
+    "status-listen",
+    // Producers.
+    "max-message-size",
+    "publish-timeout",
+    "first-sequence",
+    "batch",
+];
+
+/// Returns `root` with a short `-h` and a complete `--help` for every command.
+pub(super) fn for_terminal(root: Command) -> Command {
+    group_by_task(root.mut_subcommands(shorten))
+}
+
+fn shorten(command: Command) -> Command {
+    command.mut_args(shorten_option).mut_subcommands(shorten)
+}
+
+/// Leaves an advanced option out of `-h`, and ends any other description there at its semicolon.
+fn shorten_option(option: Arg) -> Arg {
+    if option.get_long().is_some_and(|name| ADVANCED_OPTIONS.contains(&name)) {
+        return option.hide_short_help(true);
+    }
+    let help = option.get_help().map(ToString::to_string).unwrap_or_default();
+    match help.split_once("; ") {
+        Some((summary, _)) if option.get_long_help().is_none() => {
+            option.help(summary.to_owned()).long_help(help)
+        }
+        _ => option,
+    }
+}
+
 /// Replaces the flat command list, because clap has no headings for subcommands.
-pub(super) fn group_by_task(root: Command) -> Command {
+fn group_by_task(root: Command) -> Command {
     let header = root.get_styles().get_header();
     let literal = root.get_styles().get_literal();
-    let mut lines = vec!["{about}\n\n{usage-heading} {usage}".to_owned()];
+    let mut short = Vec::new();
+    let mut long = Vec::new();
     for (title, names) in SECTIONS {
-        lines.push(format!("\n{header}{title}:{header:#}"));
+        short.push(format!("{header}{title}:{header:#}\n  {literal}{}{literal:#}", names.join(" ")));
+        long.push(format!("{header}{title}:{header:#}"));
         for name in names {
             let about = root.find_subcommand(name).and_then(Command::get_about).unwrap_or_default();
-            lines.push(format!("  {literal}{name:<15}{literal:#}{about}"));
+            long.push(format!("  {literal}{name:<15}{literal:#}{about}"));
         }
+        long.push(String::new());
     }
-    lines.push(format!("\n{header}Options:{header:#}\n{{options}}"));
-    root.help_template(lines.join("\n"))
+    short.push("\nrsc --help describes the commands, and rsc COMMAND -h shows how to use one.".to_owned());
+    long.push("Name a group as STREAM GROUP or STREAM/GROUP. rsc --version prints the version.".to_owned());
+    root.help_template("{about}\n\n{usage-heading} {usage}{after-help}")
+        .after_help(short.join("\n"))
+        .after_long_help(long.join("\n"))
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::collections::BTreeSet;
     use std::path::Path;
 
-    use clap::{Arg, CommandFactory};
+    use clap::CommandFactory;
 
     use super::*;
-    use crate::cli::Cli;
+    use crate::cli::{Cli, built_command, try_get_matches};
+
+    /// Returns the commands below `command` that have no subcommands.
+    pub(in crate::cli) fn runnable_commands(command: &Command) -> Vec<Command> {
+        if !command.has_subcommands() {
+            return vec![command.clone()];
+        }
+        let children = command.get_subcommands().filter(|child| child.get_name() != "help");
+        children.flat_map(runnable_commands).collect()
+    }
+
+    #[test]
+    fn short_help_fits_on_one_screen() {
+        let root = built_command();
+        let mut too_long = Vec::new();
+        for command in runnable_commands(&root).into_iter().chain([root]) {
+            let max_lines = if ["sidecar", "consume"].contains(&command.get_name()) { 40 } else { 30 };
+            let help = command.term_width(80).render_help().to_string();
+            let lines: usize = help.lines().map(|line| line.chars().count().div_ceil(80).max(1)).sum();
+            if lines > max_lines {
+                too_long.push(format!("{lines} lines:\n{help}"));
+            }
+        }
+        assert!(too_long.is_empty(), "{}", too_long.join("\n"));
+    }
+
+    #[test]
+    fn advanced_options_exist() {
+        let commands = runnable_commands(&built_command());
+        let options: Vec<_> =
+            commands.iter().flat_map(Command::get_arguments).filter_map(Arg::get_long).collect();
+        for name in ADVANCED_OPTIONS {
+            assert!(options.contains(name), "--{name}");
+        }
+    }
 
     #[test]
     fn sections_list_every_command() {
         let listed: BTreeSet<&str> = SECTIONS.iter().flat_map(|(_, names)| *names).copied().collect();
-        assert_eq!(listed, Cli::command().get_subcommands().map(Command::get_name).collect());
+        let root = Cli::command();
+        let visible = root.get_subcommands().filter(|command| !command.is_hide_set());
+        assert_eq!(listed, visible.map(Command::get_name).collect());
+        assert!(listed.len() <= 36, "fold a new command into an existing one");
     }
 
     #[test]
@@ -98,7 +195,7 @@ mod tests {
             let unquoted = command.split('"').step_by(2).collect::<Vec<_>>().join("text");
             let words =
                 unquoted.split_whitespace().take_while(|word| !word.starts_with(['#', '|', '<', '>']));
-            if let Err(error) = Cli::command().try_get_matches_from(words) {
+            if let Err(error) = try_get_matches(words.map(Into::into).collect()) {
                 panic!("{command}: {error}");
             }
         }

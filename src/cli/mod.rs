@@ -1,21 +1,23 @@
 //! The `rsc` command line (protocol: "Configuration").
 //!
-//! Each module imports only from those before it: `args`, `help`, `dev`, `init`, `maintenance`,
-//! `probe`. The commands that need none of the server's code are in [`rsc_cli`].
+//! Each module imports only from those before it: `args`, `help`, `names`, `dev`, `init`,
+//! `maintenance`, `probe`. The commands that need none of the server's code are in [`rsc_cli`].
 
 pub(crate) mod args;
 pub(crate) mod dev;
 mod help;
 pub(crate) mod init;
 pub(crate) mod maintenance;
+mod names;
 pub(crate) mod probe;
 
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::error::{ContextKind, ContextValue};
-use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use rsc_cli::admin::{self, AdminCommand, RepairShardsArguments};
 use rsc_cli::stream::consume::ConsumeArguments;
 use rsc_cli::stream::produce::ProduceArguments;
@@ -46,13 +48,11 @@ pub(crate) enum Command {
     Serve(ConfigArguments),
     /// Run a local demo with a stream and three consumers
     Dev(DevArguments),
-    /// Check or print the configuration
+    /// Check or print the configuration, or hash a password for it
     Config {
         #[command(subcommand)]
         command: ConfigCommand,
     },
-    /// Hash a password from standard input for security.users
-    HashPassword,
     // Variants without a doc comment take their help text from the argument struct.
     Init(InitArguments),
     Sidecar(Box<SidecarArguments>),
@@ -72,12 +72,14 @@ pub(crate) enum Command {
     #[command(flatten)]
     Admin(AdminCommand),
     /// Print a shell completion script
+    #[command(hide = true)]
     Completions {
         /// Shell to generate the script for
         #[arg(value_enum)]
         shell: clap_complete::Shell,
     },
     /// Write manual pages to a directory
+    #[command(hide = true)]
     ManPages {
         /// Output directory, such as /usr/local/share/man/man1; created if missing
         #[arg(value_name = "DIRECTORY")]
@@ -90,7 +92,7 @@ pub(crate) enum Command {
 /// Errors show the subcommand's plain usage line, because clap's default would list options set
 /// through the environment as if they were required.
 pub(crate) fn parse() -> Cli {
-    let matches = help::group_by_task(hide_env_values(Cli::command())).try_get_matches();
+    let matches = try_get_matches(std::env::args_os().collect());
     matches.and_then(|matches| Cli::from_arg_matches(&matches)).and_then(check_tls_flags).unwrap_or_else(
         |mut error| {
             if error.get(ContextKind::Usage).is_some() {
@@ -99,6 +101,19 @@ pub(crate) fn parse() -> Cli {
             error.exit()
         },
     )
+}
+
+fn try_get_matches(arguments: Vec<OsString>) -> Result<ArgMatches, clap::Error> {
+    let command = built_command();
+    let arguments = names::split_group_name(&command, arguments);
+    command.try_get_matches_from(arguments)
+}
+
+/// Returns the commands with the help that a terminal shows.
+fn built_command() -> clap::Command {
+    let mut command = help::for_terminal(hide_env_values(Cli::command()));
+    command.build();
+    command
 }
 
 /// Keeps `--help` from printing the values of environment variables. Even a URL can hold a password.
@@ -122,13 +137,8 @@ fn check_tls_flags(cli: Cli) -> Result<Cli, clap::Error> {
 
 /// Returns the innermost subcommand named on the command line.
 fn invoked_command() -> clap::Command {
-    let mut command = Cli::command();
-    command.build();
-    for argument in std::env::args_os().skip(1) {
-        let Some(next) = command.find_subcommand(&argument).cloned() else { break };
-        command = next;
-    }
-    command
+    let arguments: Vec<OsString> = std::env::args_os().collect();
+    names::invoked_command(&built_command(), &arguments).0.clone()
 }
 
 /// Generates the completion script for `shell`.
@@ -152,8 +162,10 @@ pub(crate) enum ConfigCommand {
     Check(ConfigArguments),
     /// Print the merged configuration as TOML, secrets masked
     Show(ConfigArguments),
-    /// Check that the local coordinator with this configuration is ready
+    /// Check that the local coordinator is ready
     Probe(ConfigArguments),
+    /// Hash a password from standard input for security.users
+    HashPassword,
 }
 
 /// Subcommands of `rsc repair`.

@@ -18,8 +18,8 @@ use serde::{Deserialize, Serialize};
 pub(crate) use error::{ConfigError, one_line};
 pub(crate) use layers::{Flag, LoadedConfig, Sources, load};
 pub(crate) use sections::{
-    AuditConfig, CoordinationConfig, LagConfig, LogFormat, ProducerConfig, RedisConfig, RedisMode,
-    SecurityConfig, ServerConfig, ServerTlsConfig, StoreConfig, StreamsConfig, TelemetryConfig, UserConfig,
+    AuditConfig, CoordinationConfig, LagConfig, ProducerConfig, RedisConfig, RedisMode, SecurityConfig,
+    ServerConfig, ServerTlsConfig, StoreConfig, StreamsConfig, TelemetryConfig, UserConfig,
 };
 pub(crate) use users::{Role, is_hash};
 pub(crate) use values::{MASK, Network, RedisUrl};

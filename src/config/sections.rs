@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use rsc_cli::process::logging::LogFormat;
 use rsc_coordinator::LagSettings;
 use rsc_protocol::audit::AuditSink;
 use rsc_protocol::instance::StoreType;
@@ -336,7 +337,7 @@ impl Default for SecurityConfig {
 pub(crate) struct UserConfig {
     /// Login name: 1 to 128 bytes, no colon, no control characters.
     pub(crate) username: String,
-    /// Password, or its Argon2 hash as `rsc hash-password` prints it; not blank.
+    /// Password, or its Argon2 hash as `rsc config hash-password` prints it; not blank.
     pub(crate) password: Secret,
     /// At least one role.
     #[serde(deserialize_with = "roles")]
@@ -404,14 +405,4 @@ impl Default for TelemetryConfig {
             max_detail_series: 20_000,
         }
     }
-}
-
-/// How log lines are written.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub(crate) enum LogFormat {
-    /// Human-readable text.
-    Text,
-    /// One JSON object per line.
-    Json,
 }

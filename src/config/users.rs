@@ -50,7 +50,7 @@ pub(crate) fn is_hash(password: &str) -> bool {
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum HashError {
-    #[error("malformed argon2 hash; use the whole line that `rsc hash-password` prints")]
+    #[error("malformed argon2 hash; use the whole line that `rsc config hash-password` prints")]
     Malformed,
     #[error("argon2 cost exceeds {MAX_MEMORY_KIB} KiB, {MAX_PASSES} passes or {MAX_LANES} lanes")]
     TooExpensive,

@@ -2,15 +2,14 @@
 
 use anyhow::Context;
 use opentelemetry_sdk::trace::SdkTracer;
-use rsc_cli::process::log_writer::{JsonLines, LogWriter};
-use rsc_cli::process::logging::text_layer;
+use rsc_cli::process::logging::log_layer;
 use tracing::Level;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
-use tracing_subscriber::{EnvFilter, Layer, fmt};
+use tracing_subscriber::{EnvFilter, Layer};
 
-use crate::config::{LogFormat, TelemetryConfig};
+use crate::config::TelemetryConfig;
 use crate::telemetry::traces::{self, TraceExporter};
 
 /// The `tracing` target of audit entries.
@@ -55,15 +54,7 @@ fn start(telemetry: &TelemetryConfig, tracer: Option<SdkTracer>) -> anyhow::Resu
             .with_tracked_inactivity(false)
             .with_filter(Targets::new().with_target(traces::TARGET, Level::TRACE))
     });
-    let writer = LogWriter::start()?;
-    let lines = match telemetry.log_format {
-        LogFormat::Text => text_layer(writer).with_filter(filter).boxed(),
-        LogFormat::Json => {
-            // Internal errors would be printed to standard error, which panics if it is closed.
-            let lines = fmt::layer().log_internal_errors(false).json().flatten_event(true);
-            lines.with_writer(move || JsonLines(writer.clone())).with_filter(filter).boxed()
-        }
-    };
+    let lines = log_layer(telemetry.log_format, &filter)?.with_filter(filter);
     let started = tracing_subscriber::registry().with(lines).with(spans).try_init();
     started.context("failed to initialize logging")
 }

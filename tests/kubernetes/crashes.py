@@ -53,7 +53,7 @@ def start_consumer(namespace, stream, role, memory_mib, *arguments):
 
 
 def member(namespace, stream, role):
-    output = namespace.run(f"kubectl exec deploy/rsc -- rsc members {stream} g --output json")
+    output = namespace.run(f"kubectl exec deploy/rsc -- rsc describe {stream} g --output json")
     return next((row for row in json.loads(output)["members"] if row["memberId"] == role), {})
 
 

@@ -170,7 +170,7 @@ def upgrade_coordinators(namespace):
     namespace.run(f"{helm} --set '{values},podAnnotations.revision=second'")
     await_old_pods(namespace, COORDINATORS)
     require(not before & ready_pods(namespace, COORDINATORS), "the upgrade kept a coordinator")
-    namespace.run("kubectl exec deploy/rsc -- rsc explain mail sender")
+    namespace.run("kubectl exec deploy/rsc -- rsc describe mail sender")
 
 
 def restart_application(namespace):
@@ -196,7 +196,7 @@ def rotate_coordinator_ca(namespace):
     follow(namespace, *guide("Rotate a CA"))
     await_secrets(namespace)
     # The running coordinators must present the new certificate.
-    namespace.run("kubectl exec deploy/rsc -- rsc explain orders billing")
+    namespace.run("kubectl exec deploy/rsc -- rsc describe orders billing")
     # Makes the running sidecars connect again, which needs the new CA.
     restart(namespace, "deploy/rsc", COORDINATORS)
 
@@ -287,10 +287,10 @@ def explain_without_redis(namespace):
     # Long enough for a readiness probe that needed Redis to remove the Service's endpoints.
     time.sleep(12)
     require(len(ready_pods(namespace, COORDINATORS)) == 2, "the Service lost an endpoint")
-    explain = namespace.attempt("kubectl exec deploy/rsc -- rsc explain orders billing")
+    explain = namespace.attempt("kubectl exec deploy/rsc -- rsc describe orders billing")
     output = explain.stdout + explain.stderr
     print(f"\nrsc explain, with Redis stopped:\n{output}")
-    require("Redis" in output and "--coordinator" not in output, "rsc explain must name Redis")
+    require("Redis" in output and "--coordinator" not in output, "rsc describe must name Redis")
 
 
 def main():

@@ -55,7 +55,7 @@ pub(crate) fn run(program: &Program, messages: u64) -> Result<()> {
     let ratio = search.as_secs_f64() / plain.as_secs_f64();
     println!("| An old key among {messages} messages, {entries} in its shards | Time |\n| --- | ---: |");
     println!("| `XRANGE` | {plain:.0?} |");
-    println!("| `rsc tail --key --group` | {search:.0?} |");
+    println!("| `rsc tail STREAM GROUP --key` | {search:.0?} |");
     println!("| Ratio (limit: {MAX_RATIO}) | {ratio:.2} |");
     targets::at_most("Key search", ratio, MAX_RATIO, "times `XRANGE`");
     Ok(())
@@ -117,7 +117,7 @@ async fn publish(deployment: &Deployment, keys: Vec<String>) -> Result<()> {
 
 fn tail(program: &Program, port: u16, key: &str) -> Result<()> {
     let mut command = Command::new(&program.rsc);
-    command.args(["tail", STREAM, "--key", key, "--group", STREAM]);
+    command.args(["tail", STREAM, STREAM, "--key", key]);
     command.args(["--coordinator", &format!("http://127.0.0.1:{port}"), "--user", "bench"]);
     let output = command.env("RSC_PASSWORD", "bench").output()?;
     let lines = String::from_utf8_lossy(&output.stdout);

@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use rsc_protocol::admin::MemberState;
-use rsc_protocol::diagnostics::{MemberRow, Members};
+use rsc_protocol::diagnostics::MemberRow;
 use rsc_protocol::monitoring::EntryId;
 use rsc_testkit::{ChildGuard, wait_until_blocking};
 use serde::Deserialize;
@@ -95,9 +95,11 @@ fn measure(rsc: &Path, deployment: &Deployment, addresses: Addresses) -> Result<
         let victim = spawn(&mut command(1, &consume))?;
         wait_until_blocking("both consumers have shards and a will", || {
             std::thread::sleep(Duration::from_millis(500));
-            let members = output(command(0, &["members", "orders", "bench", "--output", "json"])).ok()?;
-            let members: Members = serde_json::from_slice(&members).ok()?;
-            (members.live().filter(|member| is_settled(member)).count() == 2).then_some(())
+            let described = output(command(0, &["describe", "orders", "bench", "--output", "json"])).ok()?;
+            let mut described: serde_json::Value = serde_json::from_slice(&described).ok()?;
+            let members: Vec<MemberRow> = serde_json::from_value(described["members"].take()).ok()?;
+            let live = members.iter().filter(|member| member.state.is_live());
+            (live.filter(|member| is_settled(member)).count() == 2).then_some(())
         });
         let killed_at = SystemTime::now().duration_since(UNIX_EPOCH)?;
         drop(victim);

@@ -45,7 +45,7 @@ mod will;
 #[cfg(test)]
 mod tests;
 
-pub use admin::validate::{check_reason, check_request};
+pub use admin::validate::check_request;
 pub use coordinator::Coordinator;
 pub use data::{DataOperations, DeadLetterQuery, SkipResult};
 pub use groups::GroupAdmin;

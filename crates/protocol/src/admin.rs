@@ -104,7 +104,8 @@ pub struct CreateGroupRequest {
 pub struct DeleteGroupRequest {
     /// The requester, for the audit log. Must not be blank.
     pub requested_by: String,
-    /// The reason, for the audit log. Must not be blank.
+    /// The reason, for the audit log. Required with `fromRedis`.
+    #[serde(default, deserialize_with = "crate::null_is_default")]
     pub reason: String,
     /// Delete the group even if it has active members or unreadable metadata or, with `fromRedis`,
     /// may belong to another application.
@@ -126,7 +127,8 @@ pub struct DeleteGroupRequest {
 pub struct EvictRequest {
     /// The requester, for the audit log. Must not be blank.
     pub requested_by: String,
-    /// The reason, for the audit log. Must not be blank.
+    /// The reason, for the audit log. Optional.
+    #[serde(default, deserialize_with = "crate::null_is_default")]
     pub reason: String,
     /// Check the request and return its result without changing anything (extension).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

@@ -229,7 +229,7 @@ macro_rules! request {
             $($fields)*
             /// The requester, for the audit log. Must not be blank.
             pub requested_by: String,
-            /// The reason, for the audit log. Required for a seek.
+            /// The reason, for the audit log. Required for a seek that skips messages.
             pub reason: Option<String>,
             /// Return the result without changing anything.
             #[serde(default)]

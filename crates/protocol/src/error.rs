@@ -139,12 +139,12 @@ error_codes! {
     ActiveMigrationExists = ("ACTIVE_MIGRATION_EXISTS", 409, Reread),
     /// A group is moving its cursors.
     ///
-    /// Until then it cannot start another seek, and its stream cannot be scaled. `rsc explain` shows
+    /// Until then it cannot start another seek, and its stream cannot be scaled. `rsc describe` shows
     /// what the seek is waiting for, and `rsc seek --cancel` ends it.
     SeekInProgress = ("SEEK_IN_PROGRESS", 409, Reread),
     /// The group is not waiting for the resize that the request names. Nothing was changed.
     ///
-    /// The wait may have ended, or an earlier request ended it. `rsc explain` shows whether the
+    /// The wait may have ended, or an earlier request ended it. `rsc describe` shows whether the
     /// group is waiting for another resize.
     GroupNotWaiting = ("GROUP_NOT_WAITING", 409, Reread),
     /// The stream is being deleted.
@@ -218,7 +218,7 @@ error_codes! {
     MutexUnavailable = ("COORDINATOR_STATE_MUTEX_UNAVAILABLE", 503, Retry),
     /// A group is still being created, or has not taken the next step of a resize.
     ///
-    /// This normally passes within a second. Otherwise `rsc explain` shows what it is waiting for.
+    /// This normally passes within a second. Otherwise `rsc describe` shows what it is waiting for.
     GroupNotReady = ("GROUP_NOT_READY", 503, Retry),
     /// The group's queue is full, or there are too many admin requests or event subscribers.
     ///

@@ -41,10 +41,10 @@ pub struct HeartbeatRequest {
     /// Shards the member reads.
     pub owned_shards: Vec<ShardRef>,
     /// Shards the member is draining or has just released.
-    #[serde(default, deserialize_with = "null_is_empty")]
+    #[serde(default, deserialize_with = "crate::null_is_default")]
     pub revoking_shards: Vec<RevokingReport>,
     /// Read progress per shard. Diagnostic only.
-    #[serde(default, deserialize_with = "null_is_empty", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "crate::null_is_default", skip_serializing_if = "Vec::is_empty")]
     pub shard_progress: Vec<ShardProgress>,
     /// Random ID of this incarnation, chosen when the client process starts (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -70,14 +70,6 @@ pub struct HeartbeatRequest {
     /// Whether some coordinator holds the member's last will. No ownership rule reads it (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub has_will: Option<bool>,
-}
-
-fn null_is_empty<'de, D, T>(deserializer: D) -> Result<Vec<T>, D::Error>
-where
-    D: serde::Deserializer<'de>,
-    T: Deserialize<'de>,
-{
-    Ok(Option::<Vec<T>>::deserialize(deserializer)?.unwrap_or_default())
 }
 
 /// A member's processing capacity.

@@ -203,7 +203,8 @@ pub struct LagList {
 pub struct RepairRequest {
     /// The requester, for the audit log. Must not be blank.
     pub requested_by: String,
-    /// The reason, for the audit log. Must not be blank.
+    /// The reason, for the audit log. Optional.
+    #[serde(default, deserialize_with = "crate::null_is_default")]
     pub reason: String,
     /// Return the repairs without making them.
     #[serde(default)]

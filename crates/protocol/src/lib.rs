@@ -85,6 +85,15 @@ pub fn shell_quote(word: &str) -> String {
     quoted + "\""
 }
 
+/// Deserializes `null` like an absent field.
+fn null_is_default<'de, D, T>(deserializer: D) -> Result<T, D::Error>
+where
+    D: serde::Deserializer<'de>,
+    T: serde::Deserialize<'de> + Default,
+{
+    Ok(<Option<T> as serde::Deserialize>::deserialize(deserializer)?.unwrap_or_default())
+}
+
 /// The protocol version this implementation speaks (protocol: "Heartbeats").
 pub const PROTOCOL_VERSION: i64 = 1;
 /// The schema version of the group snapshot (protocol: "Redis storage").

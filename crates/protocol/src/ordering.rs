@@ -204,7 +204,8 @@ pub struct GiveUpOrderRequest {
     pub epoch: Option<u64>,
     /// The requester, for the audit log. Must not be blank.
     pub requested_by: String,
-    /// The reason, for the audit log. Must not be blank.
+    /// The reason, for the audit log. Optional.
+    #[serde(default, deserialize_with = "crate::null_is_default")]
     pub reason: String,
     /// Return the effect without changing anything.
     #[serde(default)]

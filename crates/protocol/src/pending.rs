@@ -289,7 +289,8 @@ pub struct SkipRequest {
     pub only: Option<BTreeSet<MessageRef>>,
     /// The requester, for the audit log and the dead letters. Must not be blank.
     pub requested_by: String,
-    /// The reason, for the audit log. Must not be blank.
+    /// The reason, for the audit log. Optional.
+    #[serde(default, deserialize_with = "crate::null_is_default")]
     pub reason: String,
     /// Check the request, and change nothing.
     #[serde(default)]

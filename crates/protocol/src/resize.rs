@@ -111,7 +111,8 @@ pub struct ScaleRequest {
     pub target_shard_count: i64,
     /// The requester, for the audit log. Must not be blank.
     pub requested_by: String,
-    /// The reason, for the audit log. Must not be blank.
+    /// The reason, for the audit log. Optional.
+    #[serde(default, deserialize_with = "crate::null_is_default")]
     pub reason: String,
     /// The earliest time at which the migration may finish. It can be rolled back until then.
     #[serde(default)]
@@ -131,7 +132,8 @@ pub struct ScaleRequest {
 pub struct RollbackRequest {
     /// The requester, for the audit log. Must not be blank.
     pub requested_by: String,
-    /// The reason, for the audit log. Must not be blank.
+    /// The reason, for the audit log. Optional.
+    #[serde(default, deserialize_with = "crate::null_is_default")]
     pub reason: String,
     /// Check the request and return its result without changing anything (extension).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -164,7 +166,7 @@ pub struct MigrationResponse {
     pub updated_at: Timestamp,
     /// The requester.
     pub requested_by: String,
-    /// The requester's reason.
+    /// The requester's reason, which may be empty.
     pub reason: String,
     /// The earliest finish time, if one was requested.
     pub deprecated_after: Option<Timestamp>,
@@ -215,7 +217,7 @@ pub struct RollbackNote {
     /// The requester.
     #[serde(default)]
     pub requested_by: String,
-    /// The requester's reason.
+    /// The requester's reason, which may be empty.
     #[serde(default)]
     pub reason: String,
     /// Time of the request.

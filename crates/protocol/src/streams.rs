@@ -87,7 +87,8 @@ pub struct RetentionRequest {
     pub default: bool,
     /// The requester, for the audit log. Must not be blank.
     pub requested_by: String,
-    /// The reason, for the audit log. Must not be blank.
+    /// The reason, for the audit log. Optional.
+    #[serde(default, deserialize_with = "crate::null_is_default")]
     pub reason: String,
     /// Report what would be trimmed, and change nothing.
     #[serde(default)]
@@ -169,7 +170,8 @@ pub enum RetentionHoldReason {
 pub struct DeleteStreamRequest {
     /// The requester, for the audit log. Must not be blank.
     pub requested_by: String,
-    /// The reason, for the audit log. Must not be blank.
+    /// The reason, for the audit log. Required with `deleteData`.
+    #[serde(default, deserialize_with = "crate::null_is_default")]
     pub reason: String,
     /// Also delete the shards and the groups' dead-letter streams.
     #[serde(default)]
@@ -280,7 +282,8 @@ pub struct DeadLetter {
 pub struct DeadLetterRequest {
     /// The requester, for the audit log. Must not be blank.
     pub requested_by: String,
-    /// The reason, for the audit log. Must not be blank.
+    /// The reason, for the audit log. Required for a purge.
+    #[serde(default, deserialize_with = "crate::null_is_default")]
     pub reason: String,
     /// Select every dead letter that exists when the request starts.
     #[serde(default)]

@@ -234,8 +234,8 @@ fn redis_banner(url: &str, timing: &CoordinationConfig, redis: &PrivateRedis) ->
          timing       heartbeat {heartbeat}, lease {lease} (shortened for the demo)\n\
          try          export RSC_COORDINATOR={url}\n\
          {INDENT}rsc tail {STREAM} --key {EXAMPLE_KEY} --follow\n\
-         {INDENT}rsc explain {STREAM} {GROUP}\n\
-         {INDENT}rsc scale {STREAM} 8 --reason demo\n\
+         {INDENT}rsc describe {STREAM} {GROUP}\n\
+         {INDENT}rsc scale {STREAM} 8\n\
          shards       A = read by consumer-a, a = draining, x = crashed, . = unowned\n",
         program = redis.program_name(),
         redis_url = redis.url(),

@@ -1,4 +1,4 @@
-//! `rsc hash-password`: hashes a password for `security.users`.
+//! `rsc config hash-password`: hashes a password for `security.users`.
 
 use std::io::{BufRead, IsTerminal, Read, Write};
 use std::process::ExitCode;
@@ -29,7 +29,7 @@ pub(crate) fn run() -> anyhow::Result<ExitCode> {
     let password = text.strip_suffix('\n').unwrap_or(&text);
     let password = password.strip_suffix('\r').unwrap_or(password);
     if password.trim().is_empty() {
-        bail!("the password is blank; pass it on standard input: rsc hash-password < file");
+        bail!("the password is blank; pass it on standard input: rsc config hash-password < file");
     }
     if password.contains(char::is_control) || password.trim() != password {
         bail!("the password must be one line without control characters or surrounding whitespace");

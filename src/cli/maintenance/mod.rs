@@ -31,11 +31,11 @@ const INSTANCE: &str = "operator";
 /// Selects groups. An empty filter matches all of them.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct GroupFilter {
-    /// Only groups of this stream
-    #[arg(long, value_name = "PREFIX")]
+    /// Only groups of this stream, or STREAM/GROUP
+    #[arg(value_name = "STREAM")]
     stream_prefix: Option<String>,
-    /// Only groups with this name
-    #[arg(long, value_name = "GROUP")]
+    /// Only this group
+    #[arg(value_name = "GROUP")]
     consumer_group: Option<String>,
 }
 

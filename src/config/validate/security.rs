@@ -78,7 +78,7 @@ fn users(validator: &Validator<'_>) -> ValidationResult {
         }
         if password.starts_with('$') && !is_hash(password) {
             return reject(
-                "has a password that starts with $ but is not an argon2 hash; use `rsc hash-password`",
+                "has a password that starts with $ but is not an argon2 hash; use `rsc config hash-password`",
             );
         }
         if is_hash(password)

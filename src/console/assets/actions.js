@@ -11,15 +11,15 @@ import { problemLine } from "./problems.js";
 const REQUESTER_KEY = "rsc-requested-by";
 const MAX_MEMBERS = 20;
 
-export function auditFields(session, { needsReason = true } = {}) {
+export function auditFields(session) {
   const defaultName = session.user || sessionStorage.getItem(REQUESTER_KEY) || "";
   const name = textField("Requested by", defaultName, { required: true, maxlength: 200 });
-  const reason = textField("Reason", "", { required: needsReason, maxlength: 1000 });
+  const reason = textField("Reason", "", { maxlength: 1000 }, "Required only if messages are lost.");
   const body = () => {
     sessionStorage.setItem(REQUESTER_KEY, name.input.value.trim());
     return {
       requestedBy: name.input.value.trim(),
-      reason: reason.input.value.trim() || (needsReason ? "" : null),
+      reason: reason.input.value.trim() || null,
     };
   };
   return { fields: [name.element, reason.element], body };

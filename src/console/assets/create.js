@@ -12,7 +12,7 @@ function nameField(label, properties, hint) {
 
 /** Opens a dialog whose `send` returns the new group and the response. It leads to the group's page. */
 function open({ session, onDone }, { title, text, fields, send }) {
-  const audit = auditFields(session, { needsReason: false });
+  const audit = auditFields(session);
   const run = async (dialog) => {
     const { group, response } = await send(audit.body());
     dialog.close();

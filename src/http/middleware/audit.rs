@@ -120,7 +120,7 @@ impl AuditGuard {
             entry.body_sha256 = Some(hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect());
         }
         entry.requested_by = fields["requestedBy"].as_str().map(truncate);
-        entry.reason = fields["reason"].as_str().map(truncate);
+        entry.reason = fields["reason"].as_str().filter(|reason| !reason.trim().is_empty()).map(truncate);
         entry.dry_run = fields["dryRun"] == true;
         let wants_dry_run = !matches!(fields["dryRun"], Value::Null | Value::Bool(false));
         if wants_dry_run && !DRY_RUN_ACTIONS.contains(&entry.action.as_str()) {

@@ -206,7 +206,7 @@ async fn skipped_message_stays_pending_while_its_handler_runs() {
     let builder = consumer_builder(&daemon, &redis, &log, "a").concurrency(2);
     let _consumer = builder.start(gated_handler(&log, &gate)).await.unwrap();
     assert_eq!(wait_for_row(&daemon, |row| row.state == KeyState::Running).await.attempts, 1);
-    let states = rsc(&daemon, "tail orders --key a --group g").await;
+    let states = rsc(&daemon, "tail orders g --key a").await;
     let waiting = format!("PENDING (waits for {})", ids[0]);
     assert!(states.contains("PENDING (attempt 1 is running)") && states.contains(&waiting), "{states}");
     let listed = rsc(&daemon, "pending orders g").await;

@@ -89,7 +89,7 @@ impl Production {
             wait_until("the coordinator is ready", async || production.is_ready(index)).await;
         }
         let shards = guide::number_after("--shards ").to_string();
-        production.operate(&["create", STREAM, "--group", GROUP, "--shards", &shards]);
+        production.operate(&["create", STREAM, GROUP, "--shards", &shards]);
         production
     }
 

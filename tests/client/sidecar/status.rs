@@ -1,12 +1,33 @@
-//! `--status-listen`.
+//! `--status-listen` and the logs.
 
 use std::process::{Command, Stdio};
 
-use rsc_testkit::{Api, RawConnection, RedisServer, free_port};
+use rsc_testkit::{Api, RawConnection, RedisServer, free_port, wait_until};
+use rustix::process::Signal;
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::cli::fixture::Fixture;
+use crate::cli::fixture::{Fixture, stop_with};
+
+#[tokio::test]
+async fn logs_json_or_text_without_module_paths() {
+    let fixture = Fixture::new(1).await;
+    let application = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let forward = format!("orders/g=http://{}", application.local_addr().unwrap());
+    let log_with = async |option: &str| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
+        command.args(["sidecar", "--forward", &forward, option]);
+        command.args(["--redis-url", &fixture.redis.url(), "--coordinator", &fixture.daemon.url()]);
+        let process = fixture.spawn_observed(command);
+        wait_until("it has joined", async || fixture.stderr().contains("assignment changed")).await;
+        assert_eq!(stop_with(process, Signal::TERM).await.0, Some(0));
+        fixture.stderr()
+    };
+    let json = log_with("--log-format=json").await;
+    assert!(json.lines().all(|line| serde_json::from_str::<serde_json::Value>(line).is_ok()), "{json}");
+    assert!(!log_with("--log-format=text").await.contains("rsc_client::"));
+    assert!(log_with("--log-filter=debug").await.contains("rsc_client::"));
+}
 
 #[tokio::test]
 async fn is_not_ready_with_a_wrong_address() {

@@ -66,9 +66,6 @@ export default async function ({ page, url, until }) {
   await until("the effect is described", async () => (await dialog.innerText()).includes("under a shard hold until its lease expires"));
   // Enter submits the form, including validation.
   await dialog.getByLabel("Reason").press("Enter");
-  await until("the reason is required", async () => (await dialog.locator(".error").innerText()).includes("Reason"));
-  await dialog.getByLabel("Reason").fill("hangs");
-  await dialog.getByLabel("Reason").press("Enter");
   await dialog.waitFor({ state: "detached" });
   await openTab(page, "Coordination");
   await until("the eviction is in the history", async () => (await page.locator(".timeline").innerText()).includes("evicted by an operator"));

@@ -8,7 +8,7 @@ use rsc_testkit::{
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 
-/// Configures one user per role, plus `hashed`, whose password comes from `rsc hash-password`.
+/// Configures one user per role, plus `hashed`, whose password comes from `rsc config hash-password`.
 fn users(more: &str) -> String {
     let hash = hashed("sécret ß");
     format!(
@@ -25,7 +25,7 @@ fn users(more: &str) -> String {
 fn hashed(password: &str) -> String {
     use std::io::Write;
     let mut child = std::process::Command::new(env!("CARGO_BIN_EXE_rsc"))
-        .arg("hash-password")
+        .args(["config", "hash-password"])
         .stdin(std::process::Stdio::piped())
         .stdout(std::process::Stdio::piped())
         .spawn()

@@ -94,7 +94,7 @@ async fn assert_audits_every_mutation(daemon: &Daemon, sink: &str) {
     for entry in &recorded {
         daemon.wait_for_log(&format!("action=\"{}\"", entry.action)).await;
     }
-    let log = daemon.wait_for_log("rsc::audit").await;
+    let log = daemon.wait_for_log(" audit request_id=").await;
     assert!(!log.contains("pw-ops") && !log.contains("pw-reader"));
 }
 
@@ -238,14 +238,9 @@ async fn eviction_fences_member_and_is_audited() {
     heartbeat_until_stable(&api, &group, &mut members).await;
     let path = |member: &str| format!("{}/members/{member}", group_path(&group));
     let body = json!({"requestedBy": "anna", "reason": "it hangs"});
-    for (broken, fragment) in [
-        (json!({"reason": "x"}), "requestedBy"),
-        (json!({"requestedBy": "a", "reason": " "}), "reason is blank"),
-        (json!({"requestedBy": "a"}), "reason"),
-    ] {
-        let message = api.delete(&path("p"), &broken).await.expect_error(ErrorCode::InvalidRequest);
-        assert!(message.contains(fragment), "{message}");
-    }
+    let message =
+        api.delete(&path("p"), &json!({"reason": "x"})).await.expect_error(ErrorCode::InvalidRequest);
+    assert!(message.contains("requestedBy"), "{message}");
     let message = api.delete(&path("q"), &body).await.expect_error(ErrorCode::NotFound);
     assert!(message.contains("has no member q"), "{message}");
     let missing = format!("{}/members/p", group_path(&group).replace("orders", "nowhere"));

@@ -138,8 +138,8 @@ async fn rejects_invalid_admin_fields() {
         assert!(message.contains(expected), "{body}: {message}");
     }
     for (body, expected) in [
-        (json!({"requestedBy": "a"}), "missing field `reason`"),
-        (json!({"requestedBy": "a", "reason": " "}), "reason is blank"),
+        (json!({"requestedBy": "a", "fromRedis": true}), "reason is required"),
+        (json!({"requestedBy": "a", "reason": " ", "fromRedis": true}), "reason is required"),
         (json!({"requestedBy": "", "reason": "a"}), "requestedBy is blank"),
         (json!({"requestedBy": "a", "reason": "a", "force": 1}), "force"),
     ] {
@@ -294,7 +294,7 @@ async fn echoes_or_generates_request_id() {
     api.send(beat.json(&join_request("m1"))).await.success();
     let log = daemon.wait_for_log("request_id=\"beat-1\"").await;
     let line = |id: &str| {
-        log.lines().find(|line| line.contains(id) && !line.contains("rsc::audit")).unwrap().to_owned()
+        log.lines().find(|line| line.contains(id) && !line.contains(" audit request_id=")).unwrap().to_owned()
     };
     let (mutation, beat) = (line("mutation-1"), line("beat-1"));
     assert!(mutation.contains(" INFO ") && beat.contains("DEBUG "), "{mutation}\n{beat}");

@@ -163,9 +163,9 @@ async fn hung_consumer_shows_in_every_view() {
         "scale orders 4 --reason r --dry-run",
         "lag",
         "lag orders billing",
-        "group orders billing",
+        "describe orders billing",
         "groups",
-        "explain orders billing --shard 1",
+        "describe orders billing --shard 1",
     ] {
         let text = cli.run(&command.split(' ').collect::<Vec<_>>()).await.expect_success().stdout;
         for part in ["14100", "STALLED: shard 1 of member \"m1\": no progress", "restart it"] {
@@ -478,7 +478,9 @@ async fn dead_letters_and_stream_size_show_in_every_view() {
     let listed = &api.get("/coord/v1/monitoring/streams").await.success()["streams"][0];
     assert!(listed["length"] == 500 && listed["memoryBytes"].as_u64() > Some(500), "{listed}");
     assert!(listed["publishRate"].is_number(), "{listed}");
-    for command in ["lag", "lag orders billing", "groups", "group orders billing", "explain orders billing"] {
+    for command in
+        ["lag", "lag orders billing", "groups", "describe orders billing", "describe orders billing"]
+    {
         let text = cli.run(&command.split(' ').collect::<Vec<_>>()).await.expect_success().stdout;
         assert!(text.contains("500 dead letters") && text.contains("rsc dlq list"), "{command}: {text}");
     }

@@ -69,8 +69,8 @@ async fn filling_node_shows_in_every_view() {
         (&["health"][..], "no retention"),
         (&["lag"], "dead letters of group \"billing\""),
         (&["lag", "orders", "billing"], "group \"billing\" has"),
-        (&["explain", "audit", "reader"], "retention window"),
-        (&["explain", "empty", "reader"], "run rsc health"),
+        (&["describe", "audit", "reader"], "retention window"),
+        (&["describe", "empty", "reader"], "run rsc health"),
     ] {
         let output = cli.run(command).await.stdout;
         assert!(output.contains("% of maxmemory") && output.contains(detail), "{command:?}: {output}");

@@ -110,7 +110,7 @@ async fn shows_the_wait_and_gives_up_one_resize_at_a_time() {
     redis.exec(&["XACK", "orders:0", "g", "1-0", "2-0"]);
 
     let wait = "wait for shard 0 of member \"m\" (3 messages left)";
-    expect(&cli, "explain orders g", 0, &[wait, &format!("epoch {first}"), "rsc give-up-order orders g"])
+    expect(&cli, "describe orders g", 0, &[wait, &format!("epoch {first}"), "rsc give-up-order orders g"])
         .await;
     expect(&cli, "scale orders 4 --reason r --wait --timeout 1ms", 1, &[wait]).await;
     wait_until("only the blocking shard is stalled", async || {
@@ -128,9 +128,7 @@ async fn shows_the_wait_and_gives_up_one_resize_at_a_time() {
     wait_until("the wait is scraped", async || api.metric("rsc_group_order_wait_shards").await == 1.0).await;
 
     let path = format!("{}/give-up-order", group_path(group));
-    api.post(&path, &json!({"requestedBy": "a", "reason": " "}))
-        .await
-        .expect_error(ErrorCode::InvalidRequest);
+    api.post(&path, &json!({"requestedBy": " "})).await.expect_error(ErrorCode::InvalidRequest);
     expect(&cli, "give-up-order orders g --reason r --dry-run", 0, &["would give up", "3 messages left"])
         .await;
     assert_eq!(status(&api, group).await.next_epoch, Some(first));
@@ -141,13 +139,13 @@ async fn shows_the_wait_and_gives_up_one_resize_at_a_time() {
     assert_eq!(won.success()["hasLaterResize"], true);
     lost.expect_error(ErrorCode::GroupNotWaiting);
     api.post(&path, &body).await.expect_error(ErrorCode::GroupNotWaiting);
-    expect(&cli, "explain orders g", 0, &["shards 0, 2 of member \"m\" (11 messages left)"]).await;
+    expect(&cli, "describe orders g", 0, &["shards 0, 2 of member \"m\" (11 messages left)"]).await;
 
     expect(&cli, "give-up-order orders g --reason r", 0, &["gave up key order"]).await;
     let entry = last_audit_entry(&api).await;
     assert_eq!(entry["before"], json!({"watermark": first, "waitingFor": [0, 2]}));
     assert_eq!(entry["after"], json!({"watermark": fence_epoch(&redis, 0)}));
-    expect(&cli, "history orders g", 0, &["an operator gave up key order", "step fenced"]).await;
+    expect(&cli, "events orders g", 0, &["an operator gave up key order", "step fenced"]).await;
     expect(
         &cli,
         "scale orders 4 --reason r --wait --output json",
@@ -205,7 +203,7 @@ async fn holds_only_blocked_keys_through_several_resizes() {
     let scale_in = stream.scale(2).await;
     let second = epoch();
     await_held_keys(&mut member, second, &[("a", first), ("b", first)]).await;
-    expect(&cli, "explain orders g", 0, &["newer messages of 2 keys wait", "other keys continue"]).await;
+    expect(&cli, "describe orders g", 0, &["newer messages of 2 keys wait", "other keys continue"]).await;
     expect(&cli, "lag orders g", 0, &["KEY_ORDER_WAIT", "2 keys wait"]).await;
 
     // Shard 3 cannot drain, so the next resize replaces the scale-in.
@@ -225,7 +223,7 @@ async fn holds_only_blocked_keys_through_several_resizes() {
     resize(&stream, 9).await;
     let has_cause = async || status(&api, group).await.wait_cause == Some(WaitCause::MessageWithoutKey);
     wait_until("the cause is reported", has_cause).await;
-    expect(&cli, "explain orders g", 0, &["all keys wait because an older message has no key"]).await;
+    expect(&cli, "describe orders g", 0, &["all keys wait because an older message has no key"]).await;
 }
 
 #[tokio::test]
@@ -284,7 +282,7 @@ async fn replayed_shard_is_not_stranded() {
     redis.exec(&["XGROUP", "SETID", "orders:1", "g", "$"]);
     resize(&stream, 1).await;
     expect(&cli, "create orders late", 0, &[]).await;
-    expect(&cli, "explain orders late --shard 1", 0, &["is replayed", "3 messages left"]).await;
+    expect(&cli, "describe orders late --shard 1", 0, &["is replayed", "3 messages left"]).await;
     let offsets = api.get(&format!("{}/offsets", monitoring_path(stream.group()))).await.success();
     assert_eq!(offsets["unreadDeprecatedShards"], json!([]));
     assert_eq!(Tool::on(&redis).doctor().await.level("shard.unread"), None);

@@ -71,10 +71,7 @@ async fn rejects_invalid_requests_without_changes() {
         (with(&good, "requestedBy", json!(" ")), "requestedBy is blank"),
         (without(&good, "requestedBy"), "missing field `requestedBy`"),
         (with(&good, "requestedBy", json!("x".repeat(513))), "requestedBy has 513 bytes"),
-        (with(&good, "reason", json!("")), "reason is blank"),
-        (with(&good, "reason", json!("\t\u{3000}")), "reason is blank"),
         (with(&good, "reason", json!("x".repeat(1025))), "reason has 1025 bytes"),
-        (without(&good, "reason"), "missing field `reason`"),
         (with(&good, "retire", json!("BURN")), "retire"),
         (with(&good, "retire", json!("delete")), "retire"),
         (with(&good, "deprecatedAfter", json!("tomorrow")), "deprecatedAfter"),
@@ -114,8 +111,6 @@ async fn rejects_invalid_requests_without_changes() {
         api.get(path).await.expect_error(ErrorCode::MethodNotAllowed);
     }
     for (body, expected) in [
-        (json!({"requestedBy": "a"}), "missing field `reason`"),
-        (json!({"requestedBy": "a", "reason": " "}), "reason is blank"),
         (json!({"requestedBy": "", "reason": "a"}), "requestedBy is blank"),
         (json!({"reason": "a"}), "missing field `requestedBy`"),
         (json!({"requestedBy": "a", "reason": "a", "force": true}), "unknown field `force`"),

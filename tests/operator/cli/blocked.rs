@@ -22,13 +22,12 @@ async fn stdout_of(cli: &Cli, arguments: &[&str]) -> String {
 /// Asserts that every status command reports `cause` exactly once.
 async fn expect_cause_reported(cli: &Cli, cause: &str) {
     for arguments in [
-        &["explain", "orders", "g"][..],
-        &["explain", "orders", "g", "--member", "m1"],
-        &["explain", "orders", "g", "--shard", "0"],
-        &["group", "orders", "g"],
+        &["describe", "orders", "g"][..],
+        &["describe", "orders", "g", "--member", "m1"],
+        &["describe", "orders", "g", "--shard", "0"],
+        &["describe", "orders", "g"],
         &["groups"],
-        &["members", "orders", "g"],
-        &["assignments", "orders", "g"],
+        &["describe", "orders", "g"],
     ] {
         let shown = stdout_of(cli, arguments).await;
         assert_eq!(shown.matches(cause).count(), 1, "{arguments:?} {cause}: {shown}");
@@ -39,7 +38,7 @@ async fn expect_cause_reported(cli: &Cli, cause: &str) {
     let groups = stdout_of(cli, &["groups"]).await;
     let row = groups.lines().find(|line| line.starts_with("orders  g")).unwrap();
     assert!(row.contains("UNAVAILABLE"), "{groups}");
-    let explained = cli.run(&["explain", "orders", "g", "--output", "json"]).await.json();
+    let explained = cli.run(&["describe", "orders", "g", "--output", "json"]).await.json();
     assert_eq!(
         (&explained["stable"], &explained["problems"][0]["kind"]),
         (&false.into(), &"UNAVAILABLE".into())
@@ -106,7 +105,7 @@ async fn reports_rejected_writes() {
 
     redis.command::<Value>(&["CONFIG", "SET", "min-replicas-to-write", "0"]).await;
     wait_until("the group recovers", async || {
-        !stdout_of(&cli, &["explain", "orders", "g"]).await.contains("NOREPLICAS")
+        !stdout_of(&cli, &["describe", "orders", "g"]).await.contains("NOREPLICAS")
     })
     .await;
     cli.run(&["create", "new", "--dry-run"]).await.expect_success();

@@ -29,7 +29,7 @@ async fn dry_run_changes_nothing_and_agrees_with_the_real_command() {
     let before = dump_without_audit_log(&redis).await;
     let mut rejected = Vec::new();
     for (arguments, code, expected) in [
-        (vec!["create", "new", "--shards", "3", "--group", "x"], 0, "would be created with 3 shards"),
+        (vec!["create", "new", "x", "--shards", "3"], 0, "would be created with 3 shards"),
         (vec!["create", "pay"], 5, "PROVISIONING_FAILED"),
         (vec!["create", "new", "--lease", "1ms"], 2, "memberLeaseTtlMs must be at least"),
         (vec!["scale", "orders", "8", "--reason", "r"], 5, "PROVISIONING_FAILED"),
@@ -50,12 +50,6 @@ async fn dry_run_changes_nothing_and_agrees_with_the_real_command() {
         (vec!["create", "a{b"], 2, "INVALID_REQUEST"),
         (vec!["create", "x", "y:z"], 4, "GROUP_KEY_COLLISION"),
         (vec!["create", "new", "--reason", &long], 2, "reason has 5000 bytes"),
-        (
-            vec!["evict", "orders", "a", "m1", "--reason", " "],
-            2,
-            "reason is blank; state why the member is evicted",
-        ),
-        (vec!["delete", "orders", "a", "--reason", ""], 2, "reason is blank"),
         (vec!["rollback", "moving", "g", &id, "--reason", &long], 2, "reason has 5000 bytes"),
         (vec!["scale", "orders", "0", "--reason", "r"], 0, "publishing would fail"),
         (
@@ -158,7 +152,7 @@ async fn expect_rejections_after(loss: &[&str]) {
         &["create", "orders"][..],
         &["create", "orders", "billing"],
         &["create", "orders", "other"],
-        &["create", "orders", "--group", "other"],
+        &["create", "orders", "other", "third"],
         &["scale", "orders", "3", "--reason", "r"],
         &["evict", "orders", "billing", "m", "--reason", "r"],
     ] {
@@ -178,18 +172,14 @@ async fn expect_rejections_after(loss: &[&str]) {
 async fn dry_run_validates_group_list() {
     let daemon = Daemon::memory().long_lease().start();
     let cli = Cli::for_daemon(&daemon);
-    let flags = |names: &[String]| -> Vec<String> {
-        names.iter().flat_map(|name| ["--group".to_owned(), name.clone()]).collect()
-    };
     let max: Vec<String> = (0..100).map(|number| format!("g{number}")).collect();
     let twice = ["a", "b", "a"].map(str::to_owned);
     let too_many = [&max[..], &["one-more".to_owned()]].concat();
     for (names, code, expected) in
         [(&twice[..], 2, "names a twice"), (&too_many, 2, "names 101 groups: at most 100"), (&max, 0, "")]
     {
-        let flags = flags(names);
         let mut arguments = vec!["create", "orders", "--shards", "1"];
-        arguments.extend(flags.iter().map(String::as_str));
+        arguments.extend(names.iter().map(String::as_str));
         for arguments in [[&arguments[..], &["--dry-run"]].concat(), arguments] {
             let run = cli.run(&arguments).await;
             assert_eq!(run.code, code, "{run:?}");
@@ -203,7 +193,7 @@ async fn creates_and_deletes_groups() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
-    let arguments = ["create", "orders", "--shards", "3", "--group", "a", "--group", "b", "--reason", "why"];
+    let arguments = ["create", "orders", "a", "b", "--shards", "3", "--reason", "why"];
     let created = cli.run(&arguments).await.expect_success();
     assert!(created.stdout.contains("3 shards, groups: a, b"), "{created:?}");
     let created = cli.run(&["create", "orders", "c", "--output", "json"]).await.expect_success().json();
@@ -213,7 +203,7 @@ async fn creates_and_deletes_groups() {
     let rejected = cli.run(&["delete", "orders", "a", "--reason", "r"]).await;
     assert!(rejected.code == 4 && rejected.stderr.contains("GROUP_HAS_ACTIVE_MEMBERS"), "{rejected:?}");
     cli.run(&["delete", "orders", "a", "--reason", "r", "--force", "--yes"]).await.expect_success();
-    assert_eq!(cli.run(&["group", "orders", "a"]).await.code, 3);
+    assert_eq!(cli.run(&["describe", "orders", "a"]).await.code, 3);
     let audit = cli.run(&["audit", "--output", "json"]).await.expect_success().json();
     let newest = &audit["entries"][0]["entry"];
     assert_eq!((&newest["action"], &newest["reason"]), (&"delete_group".into(), &"r".into()), "{newest}");
@@ -234,9 +224,9 @@ async fn evict_fences_member_and_holds_shards() {
         "{evicted:?}"
     );
     assert!(!evicted.stdout.contains("unowned"), "m2 takes over: {evicted:?}");
-    let shown = cli.run(&["members", "orders", "g"]).await.expect_success().stdout;
+    let shown = cli.run(&["describe", "orders", "g"]).await.expect_success().stdout;
     assert!(shown.lines().any(|line| line.starts_with("m1 ") && line.contains("FENCED")), "{shown}");
-    let explanation = cli.run(&["explain", "orders", "g", "--member", "m1"]).await.expect_success().stdout;
+    let explanation = cli.run(&["describe", "orders", "g", "--member", "m1"]).await.expect_success().stdout;
     assert!(
         explanation.contains("was evicted by an operator") && explanation.contains("the shard hold ends in "),
         "{explanation}"
@@ -275,7 +265,7 @@ async fn rolls_back_migration() {
     stream.wait_for(&completed, MigrationState::Deprecated).await;
     let repeated = cli.run(&again).await.expect_success();
     assert_eq!(repeated.stdout, format!("migration {id} is ROLLED_BACK\n"));
-    for command in ["migrations", "history"] {
+    for command in ["migrations", "events"] {
         let shown = cli.run(&[command, "orders", "g"]).await.expect_success().stdout;
         assert!(shown.contains("COMPLETED") && !shown.contains("DEPRECATED"), "{shown}");
     }

@@ -119,14 +119,13 @@ async fn settings_are_validated_and_audited() {
         ("settings orders g --lease 2s --dry-run", 0, "takes full effect later"),
         ("settings orders g --lease 6s", 2, "5000 ms is shorter than the lease of 6000 ms"),
         ("settings orders g --rebalance-timeout 2h", 2, "coordination.max-group-rebalance-timeout"),
-        ("group orders g", 0, "rebalance timeout"),
+        ("describe orders g", 0, "rebalance timeout"),
         ("settings orders g --reset", 0, "lease 15s (default), rebalance timeout 1m (default)"),
-        ("history orders g", 0, "the lease is now 3000 ms"),
+        ("events orders g", 0, "the lease is now 3000 ms"),
         ("audit", 0, "change_settings"),
         ("pause orders g --for 0s", 2, "durationMs must be at least 1, but is 0"),
         ("pause orders g --shard 12", 3, "does not read shard 12"),
         ("seek orders g --to 2999-01-01T00:00:00Z --reason r", 2, "is in the future"),
-        ("seek orders g --to earliest", 2, "--reason"),
     ] {
         expect(&cli, line, code, text).await;
     }
@@ -152,10 +151,10 @@ async fn paused_shard_is_reported_as_paused_and_delays_a_scale_in() {
     assert_eq!((&shard["state"], problems.len()), (&json!("PAUSED"), 1), "{assignments}");
     assert!(shard["until"].is_string() && shard["until"] == problems[0]["until"], "{assignments}");
     expect(&cli, "groups", 0, "PAUSED").await;
-    expect(&cli, "explain orders g", 0, "1 member reads 1 shard, with 1 paused").await;
+    expect(&cli, "describe orders g", 0, "1 member reads 1 shard, with 1 paused").await;
     let id = stream.scale(1).await;
     stream.wait_for(&id, MigrationState::Draining).await;
-    expect(&cli, "explain orders g", 0, "to continue, run rsc resume orders g").await;
+    expect(&cli, "describe orders g", 0, "to continue, run rsc resume orders g").await;
     expect(&cli, "resume orders g", 0, "no shard is paused").await;
     assert_eq!(members[0].heartbeat().await.assignment.assigned_shards.len(), 2);
 }
@@ -185,7 +184,7 @@ async fn seek_counts_and_replays_in_order_after_a_coordinator_crash() {
         expect(&cli, &format!("seek orders g --to {to} --reason r"), 2, "add --yes").await;
     }
     expect(&cli, "seek orders g --to 21-0 --reason r --no-wait --yes", 0, "replays 2480").await;
-    expect(&cli, "explain orders g", 0, "waiting until no member can be reading").await;
+    expect(&cli, "describe orders g", 0, "waiting until no member can be reading").await;
     expect(&cli, "scale orders 2 --reason r --dry-run", 4, "SEEK_IN_PROGRESS").await;
     daemon.kill();
     // The lag of Redis 7.0 still includes the ten messages that were trimmed unread.

@@ -7,17 +7,13 @@ async fn if_not_exists_succeeds_and_reports_differences() {
     let daemon = Daemon::memory().start();
     let cli = Cli::for_daemon(&daemon);
     for (arguments, result, warnings) in [
-        ("orders --group billing --shards 2 --lease 5s", "created stream", &[][..]),
-        ("orders --group billing --shards 2 --lease 5s", "stream orders already exists", &[]),
+        ("orders billing --shards 2 --lease 5s", "created stream", &[][..]),
+        ("orders billing --shards 2 --lease 5s", "orders/billing already exists", &[]),
         ("orders", "stream orders already exists", &[]),
-        ("orders --group billing --group sms --dry-run", "would create groups: sms", &[]),
-        (
-            "orders --group billing --group sms --shards 3",
-            "exists: created groups: sms",
-            &["2 shards, not 3"],
-        ),
+        ("orders billing sms --dry-run", "would create groups: sms", &[]),
+        ("orders billing sms --shards 3", "exists: created groups: sms", &["2 shards, not 3"]),
         ("orders sms", "orders/sms already exists", &[]),
-        ("orders mail", "created group", &[]),
+        ("orders mail", "created groups: mail", &[]),
         ("orders billing --lease 6s", "orders/billing already", &["5s, not 6s"]),
     ] {
         let run = cli.run(&Vec::from_iter(format!("create {arguments} --if-not-exists").split(' '))).await;
@@ -27,6 +23,21 @@ async fn if_not_exists_succeeds_and_reports_differences() {
         }
         assert!(warnings.iter().all(|warning| run.stderr.contains(warning)), "{arguments}: {run:?}");
     }
-    let conflict = cli.run(&["create", "orders", "audit", "--shards", "3", "--if-not-exists"]).await;
-    assert!(conflict.code == 4 && conflict.stderr.contains("SHARD_COUNT_MISMATCH"), "{conflict:?}");
+}
+
+#[tokio::test]
+async fn adds_all_groups_or_none() {
+    let daemon = Daemon::memory().start();
+    let cli = Cli::for_daemon(&daemon);
+    for (arguments, code, expected) in [
+        ("orders a b --shards 2", 0, "created stream orders with 2 shards, groups: a, b"),
+        ("orders c d --shards 3", 4, "SHARD_COUNT_MISMATCH"),
+        ("orders c a", 4, "GROUP_ALREADY_EXISTS"),
+        ("orders c d", 0, "created groups: c, d"),
+        ("orders/e", 0, "created group orders/e with 2 shards"),
+    ] {
+        let run = cli.run(&Vec::from_iter(format!("create {arguments}").split(' '))).await;
+        let shown = run.stdout + &run.stderr;
+        assert!(run.code == code && shown.contains(expected), "{arguments}: {shown}");
+    }
 }

@@ -12,24 +12,24 @@ async fn maps_failures_to_exit_codes() {
     let reason = ["--reason", "r"];
     for (arguments, code, expected) in [
         (vec!["groups", "--no-such-flag"], 2, "--no-such-flag"),
-        (vec!["scale", "orders", "3"], 2, "--reason"),
+        (vec!["dlq", "purge", "orders/g", "--all"], 2, "--reason"),
         (vec!["scale", "orders", "-1", "--reason", "r"], 2, "INVALID_REQUEST"),
-        (vec!["scale", "orders", "3", "--reason", " "], 2, "INVALID_REQUEST"),
+        (vec!["scale", "orders", "3", "--reason", "a\nb"], 2, "INVALID_REQUEST"),
         (vec!["groups", "--coordinator", "host:80"], 2, "http://"),
-        (vec!["group", "..", "g"], 2, "not a valid URL path segment"),
+        (vec!["describe", "..", "g"], 2, "not a valid URL path segment"),
         (vec!["groups", "--user", "me"], 2, "RSC_PASSWORD"),
         (vec!["groups", "--user", "me", "--token", "t"], 2, "cannot be used together"),
         (vec!["groups", "--coordinator-ca-file", "/x"], 2, "https://"),
-        (vec!["group", "orders", "nope"], 3, "GROUP_NOT_FOUND"),
+        (vec!["describe", "orders", "nope"], 3, "GROUP_NOT_FOUND"),
         (vec!["scale", "nope", "3", "--reason", "r"], 3, "STREAM_NOT_FOUND"),
         (vec!["rollback", "orders", "g", "nope", "--reason", "r"], 3, "MIGRATION_NOT_FOUND"),
         (vec!["evict", "orders", "g", "nope", "--reason", "r"], 3, "nope"),
-        (vec!["explain", "orders", "g", "--shard", "2"], 3, "shard 2"),
-        (vec!["explain", "orders", "g", "--member", "m"], 3, "no member \"m\""),
-        (vec!["create", "orders", "--group", "audit"], 4, "to add a group, run rsc create orders audit"),
+        (vec!["describe", "orders", "g", "--shard", "2"], 3, "shard 2"),
+        (vec!["describe", "orders", "g", "--member", "m"], 3, "no member \"m\""),
+        (vec!["create", "orders"], 4, "to add a group, run rsc create orders GROUP"),
         (vec!["create", "orders", "g"], 4, "GROUP_ALREADY_EXISTS"),
         (vec!["groups", "--coordinator", UNREACHABLE], 5, "no coordinator is available"),
-        (vec!["watch", "--coordinator", UNREACHABLE], 5, "coordinators that cannot reach Redis"),
+        (vec!["events", "--follow", "--coordinator", UNREACHABLE], 5, "coordinators that cannot reach Redis"),
     ] {
         let run = cli.run(&arguments).await;
         assert_eq!(run.code, code, "{arguments:?} {run:?}");
@@ -37,7 +37,7 @@ async fn maps_failures_to_exit_codes() {
         assert_eq!(run.stdout, "", "{arguments:?}");
     }
     cli.run(&[&["scale", "orders", "2"][..], &reason].concat()).await.expect_success();
-    for command in ["groups", "scale", "login", "explain"] {
+    for command in ["groups", "scale", "login", "describe"] {
         let help = cli.run(&[command, "--help"]).await.expect_success().stdout;
         assert!(help.contains("Exit codes:") && help.contains("coordinator unavailable"), "{help}");
     }
@@ -92,7 +92,7 @@ async fn generates_completions_for_all_shells() {
     let cli = Cli::for_urls(&[UNREACHABLE]);
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
         let script = cli.run(&["completions", shell]).await.expect_success().stdout;
-        assert!(script.contains("explain") && script.contains("requested-by"), "{shell}");
+        assert!(script.contains("describe") && script.contains("requested-by"), "{shell}");
     }
     let script = cli.run(&["completions", "bash"]).await.stdout;
     let file = tempfile::NamedTempFile::new().unwrap();
@@ -117,10 +117,10 @@ async fn help_omits_values_from_environment() {
 fn usage_omits_options_set_in_environment() {
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_rsc"));
     let output =
-        command.args(["scale", "orders", "2"]).env("RSC_COORDINATOR", "http://127.0.0.1:1").output().unwrap();
+        command.args(["scale", "orders"]).env("RSC_COORDINATOR", "http://127.0.0.1:1").output().unwrap();
     let text = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(2), "{text}");
-    assert!(text.contains("Usage: rsc scale [OPTIONS] --reason <TEXT> <STREAM> <COUNT>"), "{text}");
+    assert!(text.contains("Usage: rsc scale [OPTIONS] <STREAM> <COUNT>"), "{text}");
 }
 
 #[tokio::test]
@@ -159,8 +159,8 @@ async fn every_kind_of_request_detects_another_server() {
         "health",
         "health --live",
         "login --user ops",
-        "watch",
-        "group orders g --output json",
+        "events --follow",
+        "describe orders g --output json",
         "pause orders g --output json",
         "create orders --output json",
     ] {

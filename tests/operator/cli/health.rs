@@ -18,7 +18,7 @@ async fn reports_readiness_and_liveness() {
     let run = cli.run(&["health", "--output", "json"]).await;
     assert_eq!((run.code, &run.json()["coordinators"][0]["ready"]), (5, &false.into()), "{run:?}");
     assert!(run.stderr.contains("not ready") && run.stderr.contains(&daemon.url()), "{run:?}");
-    for command in [&["health"][..], &["explain", "orders", "g"], &["groups"], &["create", "orders"]] {
+    for command in [&["health"][..], &["describe", "orders", "g"], &["groups"], &["create", "orders"]] {
         let run = cli.run(command).await;
         assert!(run.code == 5 && run.stderr.contains("cannot use Redis"), "{run:?}");
         assert!(run.stderr.contains("rsc doctor") && !run.stderr.contains("--coordinator"), "{run:?}");

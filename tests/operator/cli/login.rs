@@ -1,4 +1,4 @@
-//! `rsc login`, `rsc logout` and authentication errors.
+//! `rsc login`, `rsc login --logout` and authentication errors.
 
 use std::os::unix::fs::PermissionsExt;
 
@@ -38,9 +38,9 @@ async fn stores_and_uses_private_token() {
     cli.run_with_stdin(&["login", "--user", "ops"], "pw ops").await.expect_success();
     assert_eq!(mode(file), 0o600);
     cli.run(&["groups"]).await.expect_success();
-    let logout = cli.run(&["logout"]).await.expect_success();
+    let logout = cli.run(&["login", "--logout"]).await.expect_success();
     assert!(logout.stdout.contains("removed the token") && !file.exists(), "{logout:?}");
-    assert!(cli.run(&["logout"]).await.expect_success().stdout.contains("no token is stored"));
+    assert!(cli.run(&["login", "--logout"]).await.expect_success().stdout.contains("no token is stored"));
     assert_eq!(cli.run(&["groups"]).await.code, 1);
 }
 
@@ -53,7 +53,7 @@ async fn rejected_token_suggests_login() {
     let file = std::fs::read_dir(cli.sessions_dir()).unwrap().next().unwrap().unwrap().path();
     let kept = std::fs::read_to_string(&file).unwrap();
     std::fs::write(&file, kept.replace("\"accessToken\": \"", "\"accessToken\": \"x")).unwrap();
-    for arguments in [&["groups"][..], &["watch"]] {
+    for arguments in [&["groups"][..], &["events", "--follow"]] {
         let rejected = cli.run(arguments).await;
         assert_eq!(rejected.code, 1, "{rejected:?}");
         for part in ["UNAUTHORIZED", "\"eye\"", "valid until 20", "rsc login --coordinator http://127"] {
@@ -103,7 +103,7 @@ async fn reports_login_errors() {
 async fn dry_run_requires_write_permission() {
     let daemon = Daemon::with_own_redis().secure(USERS).start();
     let operator = Cli::for_daemon(&daemon).env("RSC_PASSWORD", "pw ops");
-    operator.run(&["create", "orders", "--group", "g", "--user", "ops"]).await.expect_success();
+    operator.run(&["create", "orders", "g", "--user", "ops"]).await.expect_success();
     let reader = Cli::for_daemon(&daemon).env("RSC_PASSWORD", "pw-eye");
     let mut rejected = Vec::new();
     for arguments in [

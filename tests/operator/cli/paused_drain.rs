@@ -24,8 +24,8 @@ async fn says_paused_and_never_suggests_deleting_the_group() {
         "scale orders 1 --reason r --wait --timeout 1s",
         "migrations orders",
         "migrations orders mail",
-        "explain orders billing",
-        "explain orders billing --shard 1",
+        "describe orders billing",
+        "describe orders billing --shard 1",
     ] {
         let shown = output(command).await;
         assert!(shown.contains("rsc resume orders billing"), "{command}: {shown}");

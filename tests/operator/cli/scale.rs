@@ -18,13 +18,24 @@ async fn waits_for_completion() {
     let arguments =
         ["scale", "orders", "3", "--reason", "r", "--wait", "--retire", "delete", "--timeout", "1m"];
     let down = cli.run(&arguments).await.expect_success();
-    assert!(down.stdout.contains("completed: orders has 3 shards"), "{down:?}");
-    // Without a terminal, progress is printed as plain lines.
-    assert!(down.stderr.contains(" is waiting: ") && !down.stderr.contains('\u{1b}'), "{down:?}");
+    assert_eq!((down.stdout.as_str(), down.stderr.as_str()), ("resize completed: orders has 3 shards\n", ""));
     stream.expect_settled_at(3).await;
     assert_eq!(stream.shard_keys(&redis).await.len(), 3);
     let same = cli.run(&["scale", "orders", "3", "--reason", "r", "--wait"]).await.expect_success();
     assert!(same.stdout.contains("nothing was changed"), "{same:?}");
+}
+
+#[tokio::test]
+async fn waits_for_rollback() {
+    let redis = RedisServer::start();
+    let daemon = daemon(&redis);
+    let stream = Stream::create(&daemon.api(), "orders", 2, &["a", "b"]).await;
+    let cli = Cli::for_daemon(&daemon);
+    cli.run(&["scale", "orders", "3", "--deprecated-after", "1h"]).await.expect_success();
+    let id = stream.migrations_of(stream.group()).await.active_resharding_id.unwrap();
+    let run = cli.run(&["rollback", "orders/a", &id, "--wait"]).await.expect_success();
+    assert!(run.stdout.starts_with("rollback completed") && run.stdout.lines().count() == 1, "{run:?}");
+    assert!(stream.migration(&id).await.iter().all(|row| row.state.is_terminal()));
 }
 
 #[tokio::test]
@@ -34,9 +45,9 @@ async fn shows_time_left_of_a_wait() {
     Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
     let cli = Cli::for_daemon(&daemon);
     let waited = cli.run(&["scale", "orders", "3", "--reason", "r", "--wait", "--timeout", "2s"]).await;
-    // One progress line despite the countdown, and one in the timeout error.
-    assert_eq!(waited.stderr.matches("Z (in ").count(), 2, "{waited:?}");
-    for command in ["migrations", "explain", "group"] {
+    // Only the timeout error says what the resize waits for.
+    assert_eq!(waited.stderr.matches("Z (in ").count(), 1, "{waited:?}");
+    for command in ["migrations", "describe"] {
         let shown = cli.run(&[command, "orders", "g"]).await.expect_success().stdout;
         assert!(shown.contains("Z (in "), "{shown}");
     }
@@ -57,12 +68,12 @@ async fn reports_backlog_of_unmanaged_group() {
     assert_eq!(run.code, 1, "{run:?}");
     assert!(run.stderr.contains("did not complete within 0s"), "{run:?}");
     wait_until("the drain check has run", async || {
-        cli.run(&["explain", "orders", "g"]).await.stdout.contains("\"foreign\"")
+        cli.run(&["describe", "orders", "g"]).await.stdout.contains("\"foreign\"")
     })
     .await;
     let parts = ["shard 2 (orders:2)", "\"foreign\" (unmanaged)", "1 undelivered", "UNDELIVERED"];
-    let explained = cli.run(&["explain", "orders", "g"]).await.expect_success().stdout;
-    let of_shard = cli.run(&["explain", "orders", "g", "--shard", "2"]).await.expect_success().stdout;
+    let explained = cli.run(&["describe", "orders", "g"]).await.expect_success().stdout;
+    let of_shard = cli.run(&["describe", "orders", "g", "--shard", "2"]).await.expect_success().stdout;
     // Repeating the command waits for the same migration.
     let waited = cli.run(&["scale", "orders", "2", "--reason", "r", "--wait", "--timeout", "2s"]).await;
     assert_eq!(waited.code, 1, "{waited:?}");
@@ -145,7 +156,7 @@ async fn reports_owner_that_does_not_release_removed_shard() {
     let waited = cli.run(&["scale", "orders", "2", "--reason", "r", "--wait", "--timeout", "0s"]).await;
     assert_eq!(waited.code, 1, "{waited:?}");
     let migrations = cli.run(&["migrations", "orders"]).await.expect_success().stdout;
-    let explained = cli.run(&["explain", "orders", "g"]).await.expect_success().stdout;
+    let explained = cli.run(&["describe", "orders", "g"]).await.expect_success().stdout;
     for text in [waited.stderr, migrations, explained] {
         for part in [
             "shard 2 (orders:2) is empty, but \"slow\" has not released it",
@@ -205,8 +216,8 @@ async fn reports_blocker_in_other_group() {
     let cli = Cli::for_daemon(&daemon);
     for arguments in [
         &["migrations", "orders", "reads"][..],
-        &["explain", "orders", "reads"],
-        &["explain", "orders", "reads", "--shard", "1"],
+        &["describe", "orders", "reads"],
+        &["describe", "orders", "reads", "--shard", "1"],
     ] {
         let shown = cli.run(arguments).await.expect_success().stdout;
         for part in ["orders/idle: NO_CONSUMER", &format!("rsc rollback orders idle {id} --reason TEXT")] {
@@ -238,7 +249,7 @@ async fn does_not_suggest_rollback_during_rollback() {
     .await;
     stream.roll_back(&id).await;
     stream.wait_until("the drain check has run", &id, |row| !row.drain.is_empty()).await;
-    for arguments in [&["migrations", "orders"][..], &["explain", "orders", "idle"]] {
+    for arguments in [&["migrations", "orders"][..], &["describe", "orders", "idle"]] {
         let shown = cli.run(arguments).await.expect_success().stdout;
         assert!(shown.contains("start a consumer, because the resize waits"), "{shown}");
         assert!(!shown.contains("rsc rollback"), "{shown}");

@@ -20,7 +20,7 @@ async fn reports_unconfirmed_grant() {
     let mut explained = String::new();
     wait_until("the grant is overdue", async || {
         heartbeat_without_reading(&mut lazy).await;
-        explained = cli.run(&["explain", "orders", "g"]).await.expect_success().stdout;
+        explained = cli.run(&["describe", "orders", "g"]).await.expect_success().stdout;
         explained.contains("has not started reading")
     })
     .await;
@@ -30,13 +30,13 @@ async fn reports_unconfirmed_grant() {
     heartbeat_without_reading(&mut lazy).await;
     let groups = cli.run(&["groups"]).await.expect_success().stdout;
     assert!(groups.contains(&format!("warning: orders/g: REBALANCING: {granted}")), "{groups}");
-    let members = cli.run(&["members", "orders", "g"]).await.expect_success().stdout;
+    let members = cli.run(&["describe", "orders", "g"]).await.expect_success().stdout;
     let row: Vec<&str> =
         members.lines().find(|line| line.starts_with("lazy ")).unwrap().split_whitespace().collect();
     assert_eq!(row[3], "-", "it reads nothing: {members}");
     assert!(members.contains(granted), "{members}");
     heartbeat_without_reading(&mut lazy).await;
-    let of_member = cli.run(&["explain", "orders", "g", "--member", "lazy"]).await.expect_success().stdout;
+    let of_member = cli.run(&["describe", "orders", "g", "--member", "lazy"]).await.expect_success().stdout;
     assert!(of_member.contains(granted), "{of_member}");
     // Heartbeats must not add history entries.
     let history = api.get(&format!("{}/history?limit=100", monitoring_path(stream.group()))).await.success();
@@ -60,7 +60,7 @@ async fn reports_stalled_drain() {
     let mut explained = String::new();
     wait_until("the stall is detected", async || {
         members[0].heartbeat().await;
-        explained = cli.run(&["explain", "orders", "g"]).await.expect_success().stdout;
+        explained = cli.run(&["describe", "orders", "g"]).await.expect_success().stdout;
         // The two shards can be found stalled in different samples.
         explained.contains("is not draining shards 2-3")
     })
@@ -87,7 +87,7 @@ async fn reports_stalled_drain() {
     redis.command::<redis::Value>(&read).await;
     wait_until("the stall clears", async || {
         members[0].heartbeat().await;
-        let shown = cli.run(&["explain", "orders", "g"]).await.expect_success().stdout;
+        let shown = cli.run(&["describe", "orders", "g"]).await.expect_success().stdout;
         !shown.contains("no progress") && !shown.contains("rsc evict")
     })
     .await;

@@ -1,8 +1,7 @@
 //! Text and JSON output of the read-only commands.
 
 use rsc_testkit::{
-    Cli, Daemon, Member, RedisServer, Stream, group_path, heartbeat_until_stable, join_request,
-    monitoring_path,
+    Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable, join_request, monitoring_path,
 };
 use serde_json::Value;
 
@@ -33,15 +32,11 @@ async fn prints_tables_and_api_responses() {
     let mut members = [Member::new(&api, &group, "m1"), Member::new(&api, &group, "m2")];
     heartbeat_until_stable(&api, &group, &mut members).await;
     let cli = Cli::for_daemon(&daemon);
-    let (of_group, monitored) = (group_path(&group), monitoring_path(&group));
+    let monitored = monitoring_path(&group);
     let all = "/coord/v1/monitoring";
     for (arguments, path, shown) in [
         (vec!["groups"], format!("{all}/groups"), vec!["STREAM", "billing", "OK", "NO_CONSUMER"]),
-        (vec!["group", "orders", "billing"], of_group, vec!["STABLE", "2 live", "4 of them owned"]),
-        (vec!["members", "orders", "billing"], format!("{monitored}/members"), vec!["m1", "m2", "ACTIVE"]),
-        (vec!["assignments", "orders", "billing"], format!("{monitored}/assignments"), vec!["OWNED"]),
         (vec!["migrations", "orders", "billing"], format!("{monitored}/migrations"), vec!["no resizes"]),
-        (vec!["history", "orders", "billing"], format!("{monitored}/history"), vec!["m1 joined", "released"]),
         (vec!["audit"], format!("{all}/audit"), vec!["create_stream", "DONE", "orders"]),
     ] {
         let text = cli.run(&arguments).await.expect_success();
@@ -54,6 +49,35 @@ async fn prints_tables_and_api_responses() {
         let response: Value = cli.run(&with_json).await.expect_success().json();
         assert_eq!(without_times(response), without_times(api.get(&path).await.success()), "{arguments:?}");
     }
+
+    let text = cli.run(&["describe", "orders/billing"]).await.expect_success().stdout;
+    for part in ["STABLE", "2 live", "4 of them owned", "m1", "m2", "ACTIVE", "OWNED", "0 restarts"] {
+        assert!(text.contains(part), "{part} is missing in\n{text}");
+    }
+    let mut document = cli.run(&["describe", "orders/billing", "--output", "json"]).await.json();
+    for (name, path) in [("group", monitored.clone()), ("assignments", format!("{monitored}/assignments"))] {
+        assert_eq!(without_times(document[name].take()), without_times(api.get(&path).await.success()));
+    }
+    let members = without_times(api.get(&format!("{monitored}/members")).await.success());
+    assert_eq!(without_times(document)["members"], members["members"]);
+}
+
+#[tokio::test]
+async fn pages_through_the_events_of_all_groups() {
+    let daemon = Daemon::memory().long_lease().start();
+    Stream::create(&daemon.api(), "orders", 2, &["a", "b"]).await;
+    Stream::create(&daemon.api(), "mail", 2, &["c"]).await;
+    let cli = Cli::for_daemon(&daemon);
+    let all = cli.run(&["events"]).await.expect_success().stdout;
+    assert_eq!(all.matches("the group was created").count(), 3, "{all}");
+    assert!(!cli.run(&["events", "orders"]).await.expect_success().stdout.contains("mail/c"));
+
+    let mut pages = cli.run(&["events", "--limit", "1"]).await.expect_success().stdout;
+    while let Some(before) = pages.lines().last().unwrap().strip_prefix("older events: --before ") {
+        let older = cli.run(&["events", "--limit", "1", "--before", before]).await.expect_success().stdout;
+        pages += &older;
+    }
+    assert!(all.lines().all(|line| pages.matches(line).count() == 1), "{all}\n{pages}");
 }
 
 #[tokio::test]
@@ -64,13 +88,13 @@ async fn paginates_history_and_audit() {
     let mut members = [Member::new(&api, &group, "m1"), Member::new(&api, &group, "m2")];
     heartbeat_until_stable(&api, &group, &mut members).await;
     let cli = Cli::for_daemon(&daemon);
-    let first = cli.run(&["history", "orders", "g", "--limit", "1"]).await.expect_success().stdout;
-    let before = first.lines().last().unwrap().strip_prefix("next page: --before ").unwrap();
-    let arguments = ["history", "orders", "g", "--limit", "1", "--before", before, "--output", "json"];
+    let first = cli.run(&["events", "orders", "g", "--limit", "1"]).await.expect_success().stdout;
+    let before = first.lines().last().unwrap().strip_prefix("older events: --before ").unwrap();
+    let arguments = ["events", "orders", "g", "--limit", "1", "--before", before, "--output", "json"];
     let second = cli.run(&arguments).await.expect_success().json();
     let id = second["entries"][0]["id"].as_str().unwrap();
-    assert!(!first.contains(id), "{first} {second}");
-    let rejected = cli.run(&["history", "orders", "g", "--limit", "0"]).await;
+    assert_ne!(id, before, "{first} {second}");
+    let rejected = cli.run(&["events", "orders", "g", "--limit", "0"]).await;
     assert_eq!(rejected.code, 2, "{rejected:?}");
     let page = cli.run(&["audit", "--limit", "1", "--before", "0-1"]).await.expect_success();
     assert!(page.stdout.contains("no entries"), "{page:?}");
@@ -111,18 +135,16 @@ async fn escapes_client_supplied_names() {
     let mut printed = Vec::new();
     for arguments in [
         &["groups"][..],
-        &["group", "orders", "g"],
-        &["members", "orders", "g"],
-        &["assignments", "orders", "g"],
-        &["history", "orders", "g"],
+        &["describe", "orders", "g"],
+        &["describe", "orders", "g", "--all"],
+        &["events", "orders", "g"],
         &["audit"],
-        &["explain", "orders", "g"],
-        &["explain", "orders", "g", "--shard", "0"],
-        &["explain", "orders", "g", "--member", "m\u{202e}\u{200b}1"],
-        &["explain", "orders", "g", "--member", EVIL],
-        &["watch", "--after", "0-0", "--count", "2"],
+        &["describe", "orders", "g", "--shard", "0"],
+        &["describe", "orders", "g", "--member", "m\u{202e}\u{200b}1"],
+        &["describe", "orders", "g", "--member", EVIL],
+        &["events", "--follow", "--after", "0-0", "--count", "2"],
         &evict,
-        &["group", EVIL, EVIL],
+        &["describe", EVIL, EVIL],
     ] {
         for output in ["text", "json"] {
             let run = cli.run(&[arguments, &["--output", output]].concat()).await;

@@ -92,7 +92,7 @@ async fn colours_tables_unless_no_color_is_set() {
     heartbeat_until_stable(&api, &group, &mut members).await;
     for (color, wanted) in [("", true), ("1", false)] {
         let cli = Cli::for_daemon(&daemon).env("NO_COLOR", color);
-        let (shown, status) = PtyCommand::run(&cli, &["assignments", "orders", "g"], 200).end();
+        let (shown, status) = PtyCommand::run(&cli, &["describe", "orders", "g", "--all"], 200).end();
         assert!(status.success(), "{shown}");
         assert_eq!(shown.contains("\u{1b}["), wanted, "{shown:?}");
         let row = plain(&shown).lines().find(|line| line.starts_with("3 ")).unwrap().to_owned();
@@ -123,12 +123,10 @@ async fn fits_narrow_terminal_without_splitting_or_omitting_words() {
     };
     for arguments in [
         &["groups"][..],
-        &["group", "orders", "billing"],
-        &["members", "orders", "billing"],
-        &["assignments", "orders", "billing"],
+        &["describe", "orders", "billing"],
         &["migrations", "orders"],
-        &["history", "orders", "billing"],
-        &["explain", "orders", "billing"],
+        &["events", "orders", "billing"],
+        &["describe", "orders", "billing", "--all"],
         &["audit"],
     ] {
         let piped = cli.run(arguments).await.expect_success().stdout;
@@ -153,7 +151,7 @@ async fn fits_narrow_terminal_without_splitting_or_omitting_words() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn progress_bar_shows_full_status() {
+async fn progress_bar_shows_advice_once_stuck() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
     let stream = Stream::create(&daemon.api(), "orders", 3, &["billing"]).await;
@@ -161,6 +159,8 @@ async fn progress_bar_shows_full_status() {
     let cli = Cli::for_daemon(&daemon);
     let arguments = ["scale", "orders", "2", "--reason", "r", "--yes", "--wait"];
     let mut waiting = PtyCommand::run(&cli, &arguments, 80);
+    waiting.wait_for("1 older message left");
+    assert!(!waiting.shown.contains("reshard-"), "{}", waiting.shown);
     // This is the end of the longest status line.
     waiting.wait_for("(UNDELIVERED)");
     for part in ["0/1 shards drained", "\"billing\"", "1 undelivered"] {

@@ -40,7 +40,7 @@ async fn warns_about_repeatedly_fenced_member() {
         good.heartbeat().await;
         output.clear();
         for more in [&[][..], &["--member", "reader1"]] {
-            let arguments = [&["explain", "orders", "g"], more].concat();
+            let arguments = [&["describe", "orders", "g"], more].concat();
             output.push(cli.run(&arguments).await.expect_success().stdout);
         }
         output.iter().all(|output| parts.iter().all(|part| output.contains(part)))
@@ -61,7 +61,7 @@ async fn warns_about_repeatedly_fenced_member() {
 async fn wait_until_warning_clears(cli: &Cli, survivor: &mut Member) {
     wait_until("the warning clears", async || {
         survivor.heartbeat().await;
-        let output = cli.run(&["explain", "orders", "g"]).await.expect_success().stdout;
+        let output = cli.run(&["describe", "orders", "g"]).await.expect_success().stdout;
         output == "orders/g is stable: 1 member reads 6 shards\n"
     })
     .await;
@@ -81,15 +81,13 @@ async fn all_commands_warn_about_zombie() {
     assert!(evicted.contains("may end the shard hold early"), "{evicted}");
     let two = "shards 0-5 are granted to \"good\", so two consumers may be reading";
     for (command, part) in [
-        ("explain orders g", "is stable but needs attention"),
-        ("explain orders g --shard 3", two),
-        ("explain orders g --member hung", two),
+        ("describe orders g", "is stable but needs attention"),
+        ("describe orders g --shard 3", two),
+        ("describe orders g --member hung", two),
         ("groups", two),
-        ("group orders g", two),
-        ("members orders g", two),
-        ("assignments orders g", two),
+        ("describe orders g", two),
         ("evict orders g hung --reason again --dry-run", two),
-        ("history orders g", "warning: a process of"),
+        ("events orders g", "warning: a process of"),
     ] {
         let arguments: Vec<&str> = command.split(' ').collect();
         wait_until(command, async || {
@@ -112,7 +110,7 @@ async fn warns_about_duplicate_member_id() {
     wait_until("the warning is reported", async || {
         one.heartbeat().await;
         other.heartbeat().await;
-        let output = cli.run(&["explain", "orders", "g"]).await.expect_success().stdout;
+        let output = cli.run(&["describe", "orders", "g"]).await.expect_success().stdout;
         output.contains("member id \"twin\" is used by more than one process")
     })
     .await;
@@ -153,7 +151,7 @@ async fn renewed_hold_has_no_deadline() {
     .await;
     let output = cli.run(&["migrations", "orders"]).await.expect_success().stdout;
     assert!(output.contains("member \"bad\" was fenced"), "{output}");
-    let output = cli.run(&["assignments", "orders", "g"]).await.expect_success().stdout;
+    let output = cli.run(&["describe", "orders", "g"]).await.expect_success().stdout;
     let without_time = output.lines().filter(|line| line.contains("HELD") && line.trim_end().ends_with('-'));
     assert_eq!(without_time.count(), 6, "{output}");
 }

@@ -112,7 +112,7 @@ async fn another_coordinator_finishes_a_deletion_but_spares_a_new_stream() {
     fixture.redis.exec(&["HSET", SETTINGS, "orders", &deletion]);
     wait_until("the stale deletion is dropped", async || !fixture.redis.exists(SETTINGS)).await;
     assert!(fixture.redis.exists("orders:0"));
-    fixture.expect("group orders mail", 0, &[]).await;
+    fixture.expect("describe orders mail", 0, &[]).await;
 
     fixture.exec("HSET redis-stream:coord:{orders:mail}:metadata aggregate x");
     fixture.redis.exec(&["HSET", SETTINGS, "orders", &deletion]);

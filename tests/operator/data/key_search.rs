@@ -64,7 +64,7 @@ impl Fixture {
 
     /// Returns the lines of `rsc tail`, without their times and fields.
     async fn states(&self, key: &str, group: &str) -> Vec<String> {
-        let run = self.rsc(&format!("tail orders --key {key} --group {group}")).await.expect_success();
+        let run = self.rsc(&format!("tail orders {group} --key {key}")).await.expect_success();
         let status = |line: &str| line.split("  ").skip(1).take(3).collect::<Vec<_>>().join(" ");
         run.stdout.lines().map(status).collect()
     }
@@ -213,7 +213,7 @@ async fn follows_a_key_to_its_next_shard() {
     let fixture = Fixture::new().await;
     let key = moving_key();
     let first = fixture.add(1, &key);
-    let arguments = ["tail", "orders", "-f", "--key", &key, "--group", "billing", "--output", "json"];
+    let arguments = ["tail", "orders/billing", "-f", "--key", &key, "--output", "json"];
     let command = Cli::for_daemon(&fixture.daemon).command(&[env!("CARGO_BIN_EXE_rsc")], &arguments);
     let mut child =
         tokio::process::Command::from(command).stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
@@ -239,6 +239,6 @@ async fn rejects_invalid_searches() {
         let response = fixture.daemon.api().get(&fixture.search_path(query)).await;
         assert!(response.expect_error(ErrorCode::InvalidRequest).contains(expected), "{query}");
     }
-    fixture.expect("tail orders --key k --group missing --follow", 3, &["GROUP_NOT_FOUND"]).await;
-    fixture.expect("tail orders --group billing", 2, &["--key"]).await;
+    fixture.expect("tail orders missing --key k --follow", 3, &["GROUP_NOT_FOUND"]).await;
+    fixture.expect("tail orders missing", 3, &["GROUP_NOT_FOUND"]).await;
 }

@@ -97,6 +97,15 @@ mod paired {
 }
 
 #[tokio::test]
+async fn tail_shows_the_epoch_only_in_json() {
+    let fixture = Fixture::new().await;
+    fixture.redis.exec(&["XADD", "orders:0", "*", "data", "1", "rsc-epoch", "1"]);
+    let text = fixture.rsc("tail orders billing").await.expect_success().stdout;
+    assert!(text.ends_with("  data=1\n"), "{text}");
+    fixture.expect("tail orders/billing --output json", 0, &["rsc-epoch"]).await;
+}
+
+#[tokio::test]
 async fn tail_keeps_order_when_shards_exceed_their_share_of_memory() {
     let fixture = Fixture::new().await;
     fixture.stream.scale(32).await;
@@ -164,9 +173,9 @@ async fn outputs_survive_control_characters_and_the_highest_id() {
     for command in [
         "tail orders",
         "dlq list orders billing",
-        "members orders billing",
+        "describe orders billing",
         "lag orders billing",
-        "history orders billing",
+        "events orders billing",
         "seek orders mail --to latest --reason r --dry-run",
         "retention orders",
     ] {

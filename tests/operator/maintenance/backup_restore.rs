@@ -243,7 +243,7 @@ async fn backup_includes_unindexed_groups_and_reports_gaps() {
 
     fixture.backup("only-b", &["--consumer-group", "b"]).await.expect_success();
     assert_eq!(groups("only-b"), ["b"]);
-    let run = fixture.backup("none", &["--stream-prefix", "other"]).await;
+    let run = fixture.backup("none", &["other"]).await;
     assert_eq!((run.code, groups("none").len()), (1, 0), "{run:?}");
     assert!(run.stderr.contains("no group matches"), "{run:?}");
     let run = Tool::on(&RedisServer::start()).run(&["backup", "-"]).await.expect_success();
@@ -262,7 +262,7 @@ async fn backup_includes_unindexed_groups_and_reports_gaps() {
     assert_eq!(done, expected(&[("orders:a", "refused")]), "even with --force");
     // Groups excluded by the filter are not reported.
     fixture.run(&["HSET", &keys.metadata(&fixture.b), "revision", "x"]).await;
-    let run = fixture.backup("not-concerned", &["--stream-prefix", "other"]).await;
+    let run = fixture.backup("not-concerned", &["other"]).await;
     assert!(!run.stderr.contains("cannot be restored"), "{run:?}");
 }
 
@@ -348,7 +348,7 @@ async fn overwriting_deleted_or_corrupt_group_requires_force() {
     let (one, other) = (GroupKey::new("x:y", "z").unwrap(), GroupKey::new("x", "y:z").unwrap());
     daemon.api().create_group(&one, 1).await;
     drop(daemon);
-    fixture.backup("one", &["--stream-prefix", "x:y"]).await.expect_success();
+    fixture.backup("one", &["x:y"]).await.expect_success();
     fixture.run(&["FLUSHALL"]).await;
     let daemon = Daemon::redis(&fixture.redis).start();
     daemon.api().create_group(&other, 1).await;

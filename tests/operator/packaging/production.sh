@@ -61,7 +61,7 @@ publish_and_drain() {
 # A consumer keeps its shards for a while without any coordinator, but needs one to get a shard back.
 expect_new_grants() {
   as operator rsc pause orders trial --reason test --yes
-  eventually PAUSED as operator rsc assignments orders trial
+  eventually PAUSED as operator rsc describe orders trial
   as operator rsc resume orders trial --reason test --yes
   publish_and_drain 60
 }
@@ -121,7 +121,7 @@ expect '^[1-9][0-9]*-[0-9]+$' admin XINFO STREAM orders:5
 # One command adds an application to the running deployment.
 expect 'updated and saved' rsc init ~/rsc --stream mail
 [ -n "$(find ~/rsc/redis.conf -perm 600)" ] || fail "others can read the rewritten redis.conf"
-as operator rsc create mail --group send --shards 1
+as operator rsc create mail send --shards 1
 # Logging in before both coordinators know the user would count against the rate limit.
 eventually '^2$' grep -c 'reloaded.*users' ~/coordinators.log
 as mail rsc produce mail --count 1

@@ -113,7 +113,7 @@ async fn measure(deployment: &Deployment, duration: Duration) -> Result<()> {
 
 fn hash_password(rsc: &Path, password: &str) -> Result<String> {
     let mut command = Command::new(rsc);
-    command.arg("hash-password").stdin(Stdio::piped()).stdout(Stdio::piped());
+    command.args(["config", "hash-password"]).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = command.spawn().with_context(|| format!("failed to start {}", rsc.display()))?;
     writeln!(child.stdin.take().context("no standard input")?, "{password}")?;
     Ok(String::from_utf8(child.wait_with_output()?.stdout)?.trim().to_owned())

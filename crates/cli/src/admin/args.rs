@@ -24,7 +24,7 @@ pub(crate) struct ServerArguments {
 pub(crate) struct CommonArguments {
     #[command(flatten)]
     pub(super) server: ServerArguments,
-    /// Output format; json prints the API response (see /openapi.json)
+    /// Output format; /openapi.json describes the fields of json
     #[arg(long, value_enum, value_name = "FORMAT", default_value_t)]
     pub(super) output: Output,
 }
@@ -32,7 +32,7 @@ pub(crate) struct CommonArguments {
 /// Identifies a group.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct GroupArguments {
-    /// The stream prefix, such as orders
+    /// The stream, or STREAM/GROUP in place of both
     #[arg(value_name = "STREAM")]
     pub(super) stream: String,
     /// The consumer group
@@ -40,12 +40,15 @@ pub(crate) struct GroupArguments {
     pub(super) group: String,
 }
 
+/// The coordinator's default for the `limit` of a page.
+pub(super) const DEFAULT_PAGE_SIZE: u32 = 100;
+
 /// Pagination flags.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct PageArguments {
     /// Maximum number of entries, 1 to 1000 [default: 100]
     #[arg(long, value_name = "N")]
-    limit: Option<u32>,
+    pub(super) limit: Option<u32>,
     /// Show only entries older than this one
     #[arg(long, value_name = "ID")]
     before: Option<String>,
@@ -62,13 +65,16 @@ impl PageArguments {
 /// Flags of commands that modify state.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ChangeArguments {
+    /// Reason for the audit log; required if messages are lost
+    #[arg(long, value_name = "TEXT")]
+    pub(super) reason: Option<String>,
     /// Requester name for the audit log [default: the logged-in user, --user, or the OS user]
     #[arg(long, value_name = "NAME")]
     requested_by: Option<String>,
     /// Show the plan without changing anything
     #[arg(long)]
     pub(super) dry_run: bool,
-    /// Skip the confirmation prompt (implied without a terminal)
+    /// Skip the confirmation prompt; implied without a terminal
     #[arg(long, short = 'y')]
     pub(super) yes: bool,
 }
@@ -76,6 +82,15 @@ pub(crate) struct ChangeArguments {
 impl ChangeArguments {
     pub(super) fn needs_confirmation(&self) -> bool {
         !self.yes && io::stdin().is_terminal() && io::stderr().is_terminal()
+    }
+
+    /// Fails without `--reason`, so that the user is not asked to confirm a change that would be
+    /// rejected. A dry run needs no reason. `loss` says which messages are lost.
+    pub(super) fn require_reason(&self, loss: &str) -> CommandResult {
+        if self.dry_run || self.reason.as_ref().is_some_and(|reason| !reason.trim().is_empty()) {
+            return Ok(());
+        }
+        Err(CommandError::usage(format!("--reason is required, because {loss}")))
     }
 
     /// Returns the name for the audit log: the flag, or else the API `user`, or else the OS user.

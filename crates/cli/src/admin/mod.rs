@@ -15,8 +15,8 @@ use clap::Subcommand;
 use api::client::Client;
 use args::CommonArguments;
 use commands::{
-    change, controls, create, dlq, explain, health, history, lag, login, migrations, ordering, pending,
-    scale, skip, status, streams, tail, watch,
+    audit, change, controls, create, describe, dlq, events, groups, health, lag, login, migrations, ordering,
+    pending, scale, skip, streams, tail,
 };
 use error::{CommandError, CommandResult, EXIT_CODES, Exit};
 use output::format::escaped;
@@ -31,22 +31,14 @@ pub use output::shell::shell_command;
 #[derive(Debug, Subcommand)]
 pub enum AdminCommand {
     /// List all groups
-    Groups(status::GroupsArguments),
-    /// Show a group's status
-    Group(status::ShowGroupArguments),
-    /// List a group's members
-    Members(status::ShowGroupArguments),
-    /// Show the owner and state of each shard
-    Assignments(status::ShowGroupArguments),
+    Groups(groups::GroupsArguments),
     /// List a stream's resizes
     Migrations(migrations::MigrationsArguments),
-    /// Show a group's event history
-    History(history::HistoryArguments),
     /// Show the audit log
-    Audit(history::AuditArguments),
+    Audit(audit::AuditArguments),
     // Variants without a doc comment take their help text from the argument struct.
-    Watch(watch::WatchArguments),
-    Explain(explain::ExplainArguments),
+    Describe(describe::DescribeArguments),
+    Events(events::EventsArguments),
     Lag(lag::LagArguments),
     Pending(pending::PendingArguments),
     /// Parsed as `rsc repair shards`.
@@ -65,7 +57,6 @@ pub enum AdminCommand {
     Evict(change::EvictArguments),
     Health(health::HealthArguments),
     Login(login::LoginArguments),
-    Logout(login::LogoutArguments),
     Streams(streams::StreamsArguments),
     Retention(streams::RetentionArguments),
     DeleteStream(streams::DeleteStreamArguments),
@@ -103,19 +94,13 @@ fn block_on(command: &AdminCommand) -> CommandResult {
 
 async fn execute(command: &AdminCommand) -> CommandResult {
     match command {
-        AdminCommand::Groups(arguments) => call(&arguments.common, arguments, status::groups).await,
-        AdminCommand::Group(arguments) => call(&arguments.common, &arguments.group, status::group).await,
-        AdminCommand::Members(arguments) => call(&arguments.common, &arguments.group, status::members).await,
-        AdminCommand::Assignments(arguments) => {
-            call(&arguments.common, &arguments.group, status::assignments).await
-        }
+        AdminCommand::Groups(arguments) => call(&arguments.common, arguments, groups::groups).await,
         AdminCommand::Migrations(arguments) => {
             call(&arguments.common, arguments, migrations::migrations).await
         }
-        AdminCommand::History(arguments) => call(&arguments.common, arguments, history::history).await,
-        AdminCommand::Audit(arguments) => call(&arguments.common, arguments, history::audit).await,
-        AdminCommand::Watch(arguments) => call(&arguments.common, arguments, watch::watch).await,
-        AdminCommand::Explain(arguments) => call(&arguments.common, arguments, explain::explain).await,
+        AdminCommand::Audit(arguments) => call(&arguments.common, arguments, audit::audit).await,
+        AdminCommand::Events(arguments) => call(&arguments.common, arguments, events::events).await,
+        AdminCommand::Describe(arguments) => call(&arguments.common, arguments, describe::describe).await,
         AdminCommand::Lag(arguments) => call(&arguments.common, arguments, lag::lag).await,
         AdminCommand::RepairShards(arguments) => call(&arguments.common, arguments, lag::repair).await,
         AdminCommand::Create(arguments) => call(&arguments.common, arguments, create::create).await,
@@ -141,7 +126,6 @@ async fn execute(command: &AdminCommand) -> CommandResult {
         AdminCommand::Tail(arguments) => call(&arguments.common, arguments, tail::tail).await,
         AdminCommand::Dlq(arguments) => call(arguments.common(), arguments, dlq::dlq).await,
         AdminCommand::Login(arguments) => login::log_in(arguments).await,
-        AdminCommand::Logout(arguments) => login::log_out(arguments),
     }
 }
 

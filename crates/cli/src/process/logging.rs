@@ -1,38 +1,67 @@
-//! Text logs on standard error.
+//! Logs on standard error.
 
 use std::io::IsTerminal;
 
 use anyhow::Context;
+use clap::ValueEnum;
+use serde::{Deserialize, Serialize};
 use tracing_subscriber::field::RecordFields;
-use tracing_subscriber::filter::{FilterExt, filter_fn};
+use tracing_subscriber::filter::{FilterExt, LevelFilter, filter_fn};
 use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer, Registry, fmt};
 
 use super::escape::escaped;
-use super::log_writer::{self, LogWriter};
+use super::log_writer::{self, JsonLines, LogWriter};
 
-/// Starts logging text to standard error.
+/// How log lines are written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub enum LogFormat {
+    /// Human-readable text.
+    Text,
+    /// One JSON object per line.
+    Json,
+}
+
+/// Starts logging to standard error.
 ///
 /// # Errors
 /// Fails if the filter is invalid or logging is already initialized.
-pub fn init_text_logging(filter: &str) -> anyhow::Result<()> {
+pub fn init_logging(format: LogFormat, filter: &str) -> anyhow::Result<()> {
     let filter = EnvFilter::try_new(filter).context("invalid log filter")?;
     // The consumer opens a span for every message, whose fields would be formatted but never printed.
     let events = filter_fn(|metadata| !metadata.is_span());
-    let lines = text_layer(LogWriter::start()?).with_filter(events.and(filter));
+    let lines = log_layer(format, &filter)?.with_filter(events.and(filter));
     tracing_subscriber::registry().with(lines).try_init().context("failed to initialize logging")
 }
 
-/// Returns a layer that writes each event to `writer` as one line of text.
-pub fn text_layer(writer: LogWriter) -> impl Layer<Registry> {
-    fmt::layer()
-        // Internal errors would be printed to standard error, which panics if it is closed.
-        .log_internal_errors(false)
-        .fmt_fields(EscapedFields)
-        .with_writer(writer)
-        .with_ansi(std::io::stderr().is_terminal())
+/// Starts the log writer, and returns a layer that writes each event to it as one line.
+///
+/// A line of text names its module only if `filter` enables debugging. JSON always has it, as
+/// `target`. The caller applies the filter.
+///
+/// # Errors
+/// Fails if the log writer is already running.
+pub fn log_layer(
+    format: LogFormat,
+    filter: &EnvFilter,
+) -> anyhow::Result<Box<dyn Layer<Registry> + Send + Sync>> {
+    let writer = LogWriter::start()?;
+    // Internal errors would be printed to standard error, which panics if it is closed.
+    let lines = fmt::layer().log_internal_errors(false);
+    Ok(match format {
+        LogFormat::Text => lines
+            .with_target(filter.max_level_hint().is_some_and(|level| level >= LevelFilter::DEBUG))
+            .fmt_fields(EscapedFields)
+            .with_writer(writer)
+            .with_ansi(std::io::stderr().is_terminal())
+            .boxed(),
+        LogFormat::Json => {
+            lines.json().flatten_event(true).with_writer(move || JsonLines(writer.clone())).boxed()
+        }
+    })
 }
 
 /// Formats the fields of a text log with control characters escaped, so that a value can neither

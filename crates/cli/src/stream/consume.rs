@@ -21,7 +21,7 @@ use crate::process::signals::Signals;
 
 const LOAD_TESTING: &str = "Load testing";
 
-/// Consume and acknowledge messages as a member of a consumer group.
+/// Consume and acknowledge messages as a member of a group.
 ///
 /// The handler waits for --handler-delay and then acknowledges the message. The group's other
 /// consumers do not get these messages, so --log or --discard is required. To look at messages without
@@ -35,9 +35,11 @@ const LOAD_TESTING: &str = "Load testing";
 /// confirm their release (they are reassigned when the lease expires).
 #[derive(Args, Clone, Debug)]
 pub struct ConsumeArguments {
-    /// Stream prefix, such as orders
+    /// The stream, or STREAM/GROUP in place of both
+    #[arg(value_name = "STREAM")]
     stream: String,
-    /// Consumer group
+    /// The consumer group
+    #[arg(value_name = "GROUP")]
     group: String,
     /// Acknowledge messages without recording them
     #[arg(long, help_heading = LOAD_TESTING)]
@@ -74,7 +76,7 @@ pub struct ConsumeArguments {
 /// Fails if the arguments are invalid or the command cannot continue.
 pub fn run(arguments: &ConsumeArguments) -> anyhow::Result<ExitCode> {
     check_destination(arguments)?;
-    super::block_on(&arguments.log.log_filter, consume(arguments))
+    super::block_on(arguments.log.log_format, &arguments.log.log_filter, consume(arguments))
 }
 
 /// Fails unless the user has said where the messages go, because acknowledging them cannot be undone.

@@ -14,20 +14,23 @@ use super::delivery_log::{DeliveryLog, Key, LogError, now_us};
 use super::status::MONITORING;
 use crate::args::UsageError;
 use crate::process::log_writer::print_line;
-use crate::process::logging::report_lost_lines;
+use crate::process::logging::{LogFormat, report_lost_lines};
 
 /// The exit code when shards were abandoned or their release was not confirmed.
 const EXIT_UNCLEAN: u8 = 3;
 
 #[derive(Args, Clone, Debug)]
 pub(super) struct LogArguments {
-    /// Append deliveries, assignments and revocations to this file as JSON lines (- for standard
-    /// output), without the messages' values; keys that are not UTF-8 appear as keyBase64
+    /// Append deliveries, assignments and revocations to this file as JSON lines; - is standard
+    /// output. The messages' values are left out, and keys that are not UTF-8 appear as keyBase64
     #[arg(long, value_name = "FILE", help_heading = MONITORING)]
     pub(super) log: Option<PathBuf>,
     /// Filter for logs on standard error, such as info or rsc_client=debug
     #[arg(long, value_name = "FILTER", default_value = "info,actix_server=warn", value_parser = crate::process::logging::parse_filter, help_heading = MONITORING)]
     pub(super) log_filter: String,
+    /// Format of the logs on standard error
+    #[arg(long, value_enum, value_name = "FORMAT", default_value_t = LogFormat::Text, help_heading = MONITORING)]
+    pub(super) log_format: LogFormat,
 }
 
 /// One line of the `--log` output.
@@ -85,6 +88,8 @@ impl<'a> LogLine<'a> {
 
 /// Records what the consumers of a process do.
 pub(super) struct ConsumerLog {
+    /// The format of the logs on standard error, to which the summary goes.
+    format: LogFormat,
     output: DeliveryLog,
     handled: AtomicU64,
 }
@@ -93,7 +98,7 @@ impl ConsumerLog {
     /// Opens the output of `--log`. For a FIFO, that waits until it has a reader.
     pub(super) async fn open(arguments: &LogArguments) -> Result<Self, UsageError> {
         let output = DeliveryLog::open(arguments.log.as_deref()).await?;
-        Ok(ConsumerLog { output, handled: AtomicU64::new(0) })
+        Ok(ConsumerLog { format: arguments.log_format, output, handled: AtomicU64::new(0) })
     }
 
     /// Logs each assignment, revocation and loss of a shard.
@@ -166,7 +171,10 @@ impl ConsumerLog {
                 "; release not confirmed by the coordinator, so shards are reassigned when the lease expires",
             );
         }
-        print_line(&summary);
+        match self.format {
+            LogFormat::Text => print_line(&summary),
+            LogFormat::Json => tracing::info!(summary, "stopped"),
+        }
         if let Some(error) = self.output.error() {
             return Err(error);
         }

@@ -19,15 +19,16 @@ use anyhow::Context;
 use rsc_client::StartError;
 
 use crate::args::UsageError;
-use crate::process::logging::init_text_logging;
+use crate::process::logging::{LogFormat, init_logging};
 use crate::process::{open_files, panic};
 
 /// Sets up logging and runs `command` on a new runtime.
 fn block_on(
+    log_format: LogFormat,
     log_filter: &str,
     command: impl Future<Output = anyhow::Result<ExitCode>>,
 ) -> anyhow::Result<ExitCode> {
-    init_text_logging(log_filter)?;
+    init_logging(log_format, log_filter)?;
     panic::install_hook();
     open_files::raise_limit();
     let runtime = tokio::runtime::Runtime::new().context("failed to start the runtime")?;

@@ -23,7 +23,7 @@ use super::window::{Load, Window};
 use crate::args::UsageError;
 use crate::connection::ConnectionArguments;
 use crate::process::log_writer::print_line;
-use crate::process::logging::report_lost_lines;
+use crate::process::logging::{LogFormat, report_lost_lines};
 use crate::process::signals::Signals;
 
 /// Publish messages to a stream.
@@ -40,10 +40,12 @@ use crate::process::signals::Signals;
 /// Exit codes: 0 all messages published; 1 some failed or were skipped, or the credentials expired;
 /// 2 invalid arguments.
 #[derive(Args, Clone, Debug)]
-#[command(after_help = "Examples:\n  rsc produce orders --count 1000 --rate 100/s --log published.jsonl\n  \
-    printf 'customer-7\\t{\"amount\": 12}\\n' | rsc produce orders")]
+#[command(
+    after_long_help = "Examples:\n  rsc produce orders --count 1000 --rate 100/s --log published.jsonl\n  \
+    printf 'customer-7\\t{\"amount\": 12}\\n' | rsc produce orders"
+)]
 pub struct ProduceArguments {
-    /// Stream prefix, such as orders
+    /// The stream, or STREAM/GROUP
     stream: String,
     /// Consumer group to fetch routing through; only other implementations need one
     group: Option<String>,
@@ -76,7 +78,7 @@ pub struct ProduceArguments {
     /// How long to wait for a reply from Redis
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = humantime::parse_duration)]
     command_timeout: Duration,
-    /// Append each message's outcome to this file as JSON lines (- for standard output); keys that
+    /// Append each message's outcome to this file as JSON lines; - is standard output. Keys that
     /// are not UTF-8 appear as keyBase64
     #[arg(long, value_name = "FILE")]
     log: Option<PathBuf>,
@@ -130,7 +132,7 @@ struct Counts {
 /// # Errors
 /// Fails if the arguments are invalid or the command cannot continue.
 pub fn run(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {
-    super::block_on(&arguments.log_filter, produce(arguments))
+    super::block_on(LogFormat::Text, &arguments.log_filter, produce(arguments))
 }
 
 async fn produce(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {

@@ -30,30 +30,28 @@ pub fn check_request(requested_by: &str, reason: Option<&str>) -> Result<()> {
     Ok(())
 }
 
-/// Validates `requestedBy` and a mandatory `reason`.
+/// Requires a reason for a change that loses messages. A dry run needs none.
 ///
-/// `action` completes the hint "state why ...", for example "the group is deleted".
+/// `loss` completes the sentence "reason is required, because ...".
 ///
 /// # Errors
-/// `INVALID_REQUEST`.
-pub fn check_reason(requested_by: &str, reason: &str, action: &str) -> Result<()> {
-    check_request(requested_by, Some(reason))?;
+/// `INVALID_REQUEST` if the reason is blank.
+pub(crate) fn require_reason(reason: &str, loss: &str) -> Result<()> {
     if reason.chars().all(char::is_whitespace) {
-        return Err(CoordinatorError::invalid("reason is blank").with_hint(format!("state why {action}")));
+        let message = format!("reason is required, because {loss}");
+        return Err(CoordinatorError::invalid(message).with_hint("state why, for the audit log"));
     }
     Ok(())
 }
 
 /// Rejects control characters in text that appears in logs and terminals.
 fn check_text(field: &str, text: &str) -> Result<()> {
-    // Callers report blank text with a more specific error.
-    let is_blank = text.chars().all(char::is_whitespace);
     match text.chars().find(|character| character.is_control()) {
-        Some(control) if !is_blank => Err(CoordinatorError::invalid(format!(
+        Some(control) => Err(CoordinatorError::invalid(format!(
             "{field} contains a control character (U+{:04X})",
             u32::from(control)
         ))
         .with_hint("use plain text on one line")),
-        _ => Ok(()),
+        None => Ok(()),
     }
 }

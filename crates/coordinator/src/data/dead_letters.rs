@@ -23,7 +23,7 @@ use rsc_store::{
 use super::selection::{self, ErrorCounts, matches_error, matches_key};
 use super::stream::{failed, too_large_to_copy};
 use super::{DataOperations, pending};
-use crate::admin::validate::check_reason;
+use crate::admin::validate::{check_request, require_reason};
 use crate::metrics;
 use crate::stream::dead_letter::{Parsed, shard_index, split};
 use crate::stream::groups::load_group;
@@ -122,7 +122,10 @@ impl DataOperations {
     ) -> Result<DeadLetterResponse> {
         let selection = request.selection();
         let DeadLetterRequest { requested_by, reason, all, ids, last_id, dry_run, .. } = request;
-        check_reason(&requested_by, &reason, "the dead letters are changed")?;
+        check_request(&requested_by, Some(&reason))?;
+        if action == DeadLetterAction::Purge && !dry_run {
+            require_reason(&reason, "the dead letters are deleted")?;
+        }
         selection::validate(&selection)?;
         if [all, !ids.is_empty(), !selection.is_empty()].into_iter().filter(|is_set| *is_set).count() != 1 {
             let message = "exactly one of all, ids and a selection by key or error is required";

@@ -20,7 +20,7 @@ use rsc_store::{GroupView, MessageRange, MutexToken, ShardView, StreamDeletion, 
 use super::DataOperations;
 use super::removal::reject_retained_jobs;
 use super::stream::{MAX_IN_FLIGHT, Stream, failed};
-use crate::admin::validate::check_reason;
+use crate::admin::validate::{check_request, require_reason};
 use crate::metrics;
 use crate::stream::dead_letter::is_dead_letter_of;
 use crate::stream::stream_lock;
@@ -47,7 +47,10 @@ impl DataOperations {
         prefix: &str,
         request: DeleteStreamRequest,
     ) -> Result<DeleteStreamResponse> {
-        check_reason(&request.requested_by, &request.reason, "the stream is deleted")?;
+        check_request(&request.requested_by, Some(&request.reason))?;
+        if request.delete_data && !request.dry_run {
+            require_reason(&request.reason, "the stream's messages are deleted")?;
+        }
         if request.delete_data {
             self.storage.messages()?;
         }

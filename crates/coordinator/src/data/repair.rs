@@ -14,7 +14,7 @@ use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_store::{MutexToken, PendingOperation, PendingWork, ShardSample};
 
 use super::{DataOperations, pending};
-use crate::admin::validate::check_reason;
+use crate::admin::validate::check_request;
 use crate::metrics;
 use crate::stream::groups::load_stream_groups;
 use crate::stream::samples::sample_now;
@@ -32,7 +32,7 @@ impl DataOperations {
         request: RepairRequest,
     ) -> Result<RepairResponse> {
         check_stream_prefix(prefix).map_err(CoordinatorError::from_validation)?;
-        check_reason(&request.requested_by, &request.reason, "the shards are repaired")?;
+        check_request(&request.requested_by, Some(&request.reason))?;
         self.storage.messages()?;
         if request.dry_run {
             return plan(&self.catalog, prefix).await;

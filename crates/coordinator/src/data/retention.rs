@@ -17,7 +17,7 @@ use super::DataOperations;
 use super::stream::{Stream, failed};
 use super::sweep::Sweeps;
 use super::trim_shard::{ShardTrim, scope, trim_shards, trimmed_shards};
-use crate::admin::validate::check_reason;
+use crate::admin::validate::check_request;
 use crate::metrics;
 use crate::stream::stream_lock;
 
@@ -67,7 +67,7 @@ impl DataOperations {
         prefix: &str,
         request: RetentionRequest,
     ) -> Result<(Retention, RetentionResponse)> {
-        check_reason(&request.requested_by, &request.reason, "the retention is changed")?;
+        check_request(&request.requested_by, Some(&request.reason))?;
         let retention = requested_retention(&request)?;
         if retention.window_ms.is_some() {
             self.storage.messages()?;

@@ -29,7 +29,7 @@ use super::DataOperations;
 use super::selection::{self, ErrorCounts};
 use super::skip_targets::{self, Target, check_owner, not_pending, read_pending};
 use super::stream::{failed, too_large_to_copy};
-use crate::admin::validate::check_reason;
+use crate::admin::validate::check_request;
 use crate::metrics;
 use crate::stream::groups::load_group;
 
@@ -118,7 +118,7 @@ impl DataOperations {
     /// not pending, and `SKIP_NOT_SUPPORTED` and `SKIP_LIST_FULL`. Once the messages are found, an
     /// error is part of the result.
     pub async fn skip(self: &Arc<Self>, group: &GroupKey, request: SkipRequest) -> Result<SkipResult> {
-        check_reason(&request.requested_by, &request.reason, "the message is skipped")?;
+        check_request(&request.requested_by, Some(&request.reason))?;
         let scope = Scope::of(&request)?;
         self.storage.messages()?;
         let skip = Skip {

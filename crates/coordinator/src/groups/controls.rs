@@ -14,7 +14,7 @@ use rsc_protocol::controls::{
 use rsc_protocol::{GroupKey, Timestamp};
 
 use super::{GroupAdmin, seek_plan};
-use crate::admin::validate::{check_reason, check_request};
+use crate::admin::validate::{check_request, require_reason};
 use crate::health::blocked;
 use crate::stream::history;
 
@@ -76,7 +76,9 @@ pub(crate) async fn plan(admin: &GroupAdmin, key: &GroupKey, request: ControlReq
         Presence::Absent(_) => return Err(CoordinatorError::not_found(key)),
     };
     let mut seekable = group.read_set().to_set();
-    if matches!(request, ControlRequest::Seek(_)) {
+    let mut seek_reason = String::new();
+    if let ControlRequest::Seek(seek) = &request {
+        seek_reason = seek.reason.clone().unwrap_or_default();
         seekable.extend(seek_plan::kept_shards(&admin.storage, &group).await?.iter());
     }
     let seekable = seekable.minus(group.shards_being_deleted());
@@ -86,6 +88,9 @@ pub(crate) async fn plan(admin: &GroupAdmin, key: &GroupKey, request: ControlReq
     if let ControlChange::StartSeek(started) = &mut change {
         let streams = seek_plan::resolve(&admin.storage, key, started).await?;
         let counted = seek_plan::impact(&admin.storage, key, started, &streams).await?;
+        if counted.skipped > 0 && !dry_run {
+            require_reason(&seek_reason, "the seek skips unprocessed messages")?;
+        }
         let prefix = key.stream_prefix();
         let is_whole_stream = started.shards() == seekable;
         let history_complete_from =
@@ -129,8 +134,7 @@ fn to_change(
             ControlChange::Pause(Pause { shards, resumed, since: now, until, requested_by, reason })
         }
         ControlRequest::Resume(request) => ControlChange::Resume(selection(request.shards)?),
-        ControlRequest::Seek(SeekRequest { to, shards, requested_by, reason, .. }) => {
-            check_reason(&requested_by, &reason.unwrap_or_default(), "the cursors are moved")?;
+        ControlRequest::Seek(SeekRequest { to, shards, .. }) => {
             let shards = selection(shards)?.unwrap_or_else(|| seekable.clone());
             let unknown = shards.minus(seekable);
             if !unknown.is_empty() {

@@ -6,7 +6,7 @@ use rsc_protocol::ordering::{GiveUpOrderRequest, GiveUpOrderResponse};
 use rsc_protocol::{ErrorCode, GroupKey};
 
 use super::GroupAdmin;
-use crate::admin::validate::check_reason;
+use crate::admin::validate::check_request;
 use crate::health::blocked;
 use crate::stream::groups::load_group;
 
@@ -16,7 +16,7 @@ pub(crate) async fn plan(
     key: &GroupKey,
     request: &GiveUpOrderRequest,
 ) -> Result<(WatermarkRaise, GiveUpOrderResponse)> {
-    check_reason(&request.requested_by, &request.reason, "key order is given up")?;
+    check_request(&request.requested_by, Some(&request.reason))?;
     let group = load_group(&admin.catalog, key).await?;
     if group.metadata_correction.is_some() {
         return Err(CoordinatorError::in_correction(key));

@@ -26,7 +26,7 @@ use rsc_protocol::{GroupKey, ShardRef};
 use self::controls::{ControlPlan, ControlRequest};
 use self::create::CreatePlan;
 use crate::admin::task::AdminTasks;
-use crate::admin::validate::check_reason;
+use crate::admin::validate::{check_request, require_reason};
 use crate::admin::warnings;
 use crate::data::DataOperations;
 use crate::health::{Health, blocked};
@@ -94,7 +94,10 @@ impl GroupAdmin {
     /// `GROUP_HAS_ACTIVE_MEMBERS` or `GROUP_METADATA_CORRUPT` unless forced. See also protocol:
     /// "HTTP API".
     pub async fn delete(&self, group: &GroupKey, request: DeleteGroupRequest) -> Result<GroupResponse> {
-        check_reason(&request.requested_by, &request.reason, "the group is deleted")?;
+        check_request(&request.requested_by, Some(&request.reason))?;
+        if request.from_redis && !request.dry_run {
+            require_reason(&request.reason, "the group gives up its unprocessed messages")?;
+        }
         let dry_run = request.dry_run;
         let response = if request.from_redis {
             self.data.remove_group(group, request).await?
@@ -129,7 +132,7 @@ impl GroupAdmin {
         member_id: &str,
         request: EvictRequest,
     ) -> Result<EvictResponse> {
-        check_reason(&request.requested_by, &request.reason, "the member is evicted")?;
+        check_request(&request.requested_by, Some(&request.reason))?;
         if request.dry_run {
             return self.preview_eviction(group, member_id).await;
         }

@@ -101,7 +101,7 @@ fn shard_cause(
             let group = shell_quote(consumer_group);
             format!("if nothing reads it, run rsc delete {stream} {group} --from-redis --reason TEXT")
         } else {
-            format!("run rsc explain {stream} {} to see why", shell_quote(consumer_group))
+            format!("run rsc describe {stream} {} to see why", shell_quote(consumer_group))
         };
         return Cause {
             holder: MemoryHolder::Backlog,
@@ -132,7 +132,7 @@ fn backlog_cause(key: &GroupKey, backlog: &Backlog) -> Cause {
         group: Some(group.to_owned()),
         description: format!("group {group:?} has {}", backlog.describe()),
         hint: format!(
-            "let the group catch up (see rsc explain {}), or delete it if it is no longer needed",
+            "let the group catch up (see rsc describe {}), or delete it if it is no longer needed",
             shell_arguments(key)
         ),
     }

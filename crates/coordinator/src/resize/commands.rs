@@ -23,7 +23,7 @@ use super::preconditions::{
 use super::reconcile::{PassResult, commit_step, new_migration_id, reconcile};
 use super::status::describe_wait;
 use super::{Resizes, dry_run, forecast, key_order};
-use crate::admin::validate::check_reason;
+use crate::admin::validate::check_request;
 use crate::admin::warnings;
 use crate::health::blocked;
 use crate::metrics;
@@ -63,7 +63,7 @@ impl Resizes {
         request: ScaleRequest,
     ) -> Result<ScaleOutcome> {
         check_stream_prefix(prefix).map_err(CoordinatorError::from_validation)?;
-        check_reason(&request.requested_by, &request.reason, "the shard count is changed")?;
+        check_request(&request.requested_by, Some(&request.reason))?;
         let target = check_target(&self.storage, &request)?;
         self.storage.messages()?;
         let adoption = warnings::of_adoption(&self.catalog, prefix, target).await;
@@ -94,7 +94,7 @@ impl Resizes {
         resharding_id: &str,
         request: RollbackRequest,
     ) -> Result<RollbackOutcome> {
-        check_reason(&request.requested_by, &request.reason, "the resize is rolled back")?;
+        check_request(&request.requested_by, Some(&request.reason))?;
         self.storage.messages()?;
         let dry_run = request.dry_run;
         let in_doubt = (!dry_run).then(|| InDoubt::Rollback(resharding_id.to_owned()));

@@ -24,16 +24,18 @@ spec:
           {{- include "rsc.container" $ | nindent 10 }}
           args:
             - create
-            - {{ quote $stream.name }}
-            {{- range $stream.groups }}
-            - {{ print "--group=" . | quote }}
-            {{- end }}
             {{- with $stream.shards }}
             - --shards={{ int . }}
             {{- end }}
             - --if-not-exists
             - --coordinator-ca-file=/etc/rsc/coordinator-ca.crt
             - --reason=Helm release {{ $.Release.Name }}
+            - --
+            {{- /* Without a group, a last slash keeps a name with slashes from being split. */}}
+            - {{ ternary $stream.name (print $stream.name "/") (not (empty $stream.groups)) | quote }}
+            {{- range $stream.groups }}
+            - {{ quote . }}
+            {{- end }}
           resources:
             requests: { cpu: 10m, memory: 16Mi }
             limits: { memory: 128Mi }

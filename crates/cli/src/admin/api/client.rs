@@ -487,7 +487,7 @@ pub(crate) fn all_unavailable(unavailable: &[String]) -> CommandError {
 
 fn outcome_unknown(cause: &str) -> CommandError {
     let message =
-        format!("{cause}; the change may have been applied: check rsc audit or rsc history before retrying");
+        format!("{cause}; the change may have been applied: check rsc audit or rsc events before retrying");
     CommandError::new(Exit::Unreachable, message)
 }
 

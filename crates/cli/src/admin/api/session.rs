@@ -56,7 +56,7 @@ fn load_from(path: &Path) -> CommandResult<Option<Session>> {
     let mode = metadata.permissions().mode() & 0o777;
     if mode & 0o077 != 0 {
         let reason =
-            format!("is accessible to other users (mode {mode:03o}): run rsc logout, then rsc login");
+            format!("is accessible to other users (mode {mode:03o}): run rsc login --logout, then rsc login");
         return Err(unusable(reason));
     }
     let text = fs::read(path).map_err(|error| unusable(format!("cannot be read: {error}")))?;

@@ -7,8 +7,9 @@ use rsc_protocol::resize::MigrationResponse;
 use rsc_protocol::{ErrorCode, ShardSet, pluralize};
 use serde_json::json;
 
-use super::mutation::{Mutation, Outcome};
-use super::status::has_metadata;
+use super::groups::has_metadata;
+use super::mutation::{Mutation, Outcome, print_warnings};
+use super::resize_wait::{ResizeWaiter, WaitArguments};
 use crate::admin::api::client::Client;
 use crate::admin::args::{ChangeArguments, CommonArguments, GroupArguments};
 use crate::admin::error::CommandResult;
@@ -31,13 +32,11 @@ const REJOIN_NOTE: &str =
 pub struct DeleteArguments {
     #[command(flatten)]
     group: GroupArguments,
-    /// Reason for the audit log
-    #[arg(long, value_name = "TEXT")]
-    reason: String,
-    /// Also remove the Redis consumer group, with its position and pending list, from every shard
+    /// Also remove the Redis consumer group from every shard; its position and pending list are lost, so
+    /// this needs --reason
     #[arg(long)]
     from_redis: bool,
-    /// Delete even if members are live, a resize is running, the metadata is corrupt or the Redis
+    /// Delete even if members are live; also if a resize is running, the metadata is corrupt or the Redis
     /// consumer group may belong to another application
     #[arg(long)]
     force: bool,
@@ -55,9 +54,8 @@ pub struct RollbackArguments {
     /// Migration id, as shown by rsc migrations
     #[arg(value_name = "MIGRATION")]
     migration: String,
-    /// Reason for the audit log
-    #[arg(long, value_name = "TEXT")]
-    reason: String,
+    #[command(flatten)]
+    wait: WaitArguments,
     #[command(flatten)]
     change: ChangeArguments,
     #[command(flatten)]
@@ -72,12 +70,9 @@ pub struct RollbackArguments {
 pub struct EvictArguments {
     #[command(flatten)]
     group: GroupArguments,
-    /// Member id, as shown by rsc members
+    /// Member id, as shown by rsc describe
     #[arg(value_name = "MEMBER")]
     member: String,
-    /// Reason for the audit log
-    #[arg(long, value_name = "TEXT")]
-    reason: String,
     #[command(flatten)]
     change: ChangeArguments,
     #[command(flatten)]
@@ -86,8 +81,9 @@ pub struct EvictArguments {
 
 pub(crate) async fn delete(client: &Client, screen: &Screen, arguments: &DeleteArguments) -> CommandResult {
     let GroupArguments { stream, group } = &arguments.group;
-    let mut body = json!({"reason": arguments.reason, "force": arguments.force});
+    let mut body = json!({"force": arguments.force});
     if arguments.from_redis {
+        arguments.change.require_reason("--from-redis gives up the group's unprocessed messages")?;
         body["fromRedis"] = true.into();
     }
     let mutation = Mutation { method: Method::DELETE, path: &["streams", stream, "groups", group], body };
@@ -155,8 +151,17 @@ pub(crate) async fn roll_back(
         })
     };
     let path = ["streams", stream, "groups", group, "migrations", id, "rollback"];
-    let mutation = Mutation { method: Method::POST, path: &path, body: json!({"reason": arguments.reason}) };
-    mutation.run(client, screen, &arguments.change, describe).await
+    let mut mutation = Mutation { method: Method::POST, path: &path, body: json!({}) };
+    if !arguments.wait.is_requested() {
+        return mutation.run(client, screen, &arguments.change, describe).await;
+    }
+    mutation.confirm(client, screen, &arguments.change, describe).await?;
+    let body = mutation.full_body(client, &arguments.change, false)?;
+    let response = client.mutate::<MigrationResponse>(Method::POST, &path, &body).await?;
+    print_warnings(&response.value.warnings);
+    let groups = client.group_names(stream).await?;
+    let waiter = ResizeWaiter::for_rollback(client, &arguments.wait, response.value, groups);
+    waiter.wait(screen, &response.text).await
 }
 
 fn describe_rollback_plan(row: &MigrationResponse) -> String {
@@ -184,8 +189,7 @@ fn describe_rollback(row: &MigrationResponse, was_running: bool) -> String {
 pub(crate) async fn evict(client: &Client, screen: &Screen, arguments: &EvictArguments) -> CommandResult {
     let GroupArguments { stream, group } = &arguments.group;
     let path = ["streams", stream, "groups", group, "members", &arguments.member];
-    let mutation =
-        Mutation { method: Method::DELETE, path: &path, body: json!({"reason": arguments.reason}) };
+    let mutation = Mutation { method: Method::DELETE, path: &path, body: json!({}) };
     mutation.run(client, screen, &arguments.change, describe_eviction).await
 }
 

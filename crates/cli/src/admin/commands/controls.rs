@@ -28,9 +28,6 @@ const EXPLAIN_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) struct ControlArguments {
     #[command(flatten)]
     group: GroupArguments,
-    /// Reason for the audit log
-    #[arg(long, value_name = "TEXT")]
-    reason: Option<String>,
     #[command(flatten)]
     change: ChangeArguments,
     #[command(flatten)]
@@ -92,14 +89,14 @@ pub struct ResumeArguments {
 /// Replay or skip messages while consumers keep running.
 ///
 /// The group continues at the given position, in order. Earlier messages count as processed, even
-/// if they are pending. Use --dry-run to see how many messages are skipped and replayed. Without
-/// a terminal, a seek to a time or an ID needs --yes if it skips any.
+/// if they are pending. Use --dry-run to see how many messages are skipped and replayed. A seek
+/// that skips any needs --reason. Without a terminal, it also needs --yes if it is to a time or an ID.
 #[derive(Args, Clone, Debug)]
 pub struct SeekArguments {
     /// First message to deliver: earliest, latest, an age such as 5m, a time such as
-    /// 2026-01-31T12:00:00Z, or an ID; needs --reason
+    /// 2026-01-31T12:00:00Z, or an ID
     #[arg(long, value_name = "POSITION", value_parser = parse_position)]
-    #[arg(required_unless_present = "cancel", requires = "reason")]
+    #[arg(required_unless_present = "cancel")]
     to: Option<Position>,
     #[command(flatten)]
     only: ShardArguments,
@@ -131,7 +128,7 @@ impl ControlArguments {
         mut body: Value,
     ) -> CommandResult<ResponseBody<ControlsResponse>> {
         body["requestedBy"] = json!(self.change.requested_by(client.user())?);
-        body["reason"] = json!(self.reason);
+        body["reason"] = json!(self.change.reason);
         body["dryRun"] = json!(self.change.dry_run || body["dryRun"] == true);
         client.mutate(method, &self.path(action), &body).await
     }
@@ -244,11 +241,15 @@ async fn confirm_seek(client: &Client, arguments: &SeekArguments, dry_run: Value
         return Ok(());
     }
     let plan = control.send(client, Method::POST, "seek", dry_run).await?.value;
+    let skips_messages = plan.impact.is_some_and(|impact| impact.skipped > 0);
+    if skips_messages {
+        control.change.require_reason(&describe_seek(&plan))?;
+    }
     if can_ask {
         let warnings = seek_warnings(&plan).into_iter().map(|warning| format!("warning: {warning}"));
         return confirm(&Vec::from_iter([describe_seek(&plan)].into_iter().chain(warnings)));
     }
-    if plan.impact.is_some_and(|impact| impact.skipped > 0) {
+    if skips_messages {
         let error = CommandError::usage(format!("{}; nothing was changed", describe_seek(&plan)));
         return Err(
             error.with_hint("the group has not processed the skipped messages; to give them up, add --yes")

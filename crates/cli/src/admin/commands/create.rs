@@ -19,19 +19,16 @@ use crate::admin::output::screen::Screen;
 use crate::admin::output::shell::shell_command;
 use crate::admin::times::parse_position;
 
-/// Create a stream, or add a group to a stream.
+/// Create groups, and their stream if it is new.
 ///
 /// A new stream gets the default retention, unless its keys exist already: see rsc retention.
 #[derive(Args, Clone, Debug)]
 pub struct CreateArguments {
-    /// The stream prefix
+    /// The stream, or STREAM/GROUP
     #[arg(value_name = "STREAM")]
     stream: String,
-    /// Group to add to the stream [default: create a new stream]
-    #[arg(value_name = "GROUP", conflicts_with = "groups")]
-    group: Option<String>,
-    /// Group of the new stream; may be repeated [default: one group named after the stream]
-    #[arg(long = "group", value_name = "GROUP")]
+    /// The consumer groups [default: one named after a new stream]
+    #[arg(value_name = "GROUP")]
     groups: Vec<String>,
     /// Shard count [default: the stream's count, or the coordinator's default]
     #[arg(long, value_name = "N")]
@@ -42,12 +39,9 @@ pub struct CreateArguments {
     start: Option<Position>,
     #[command(flatten)]
     timing: TimingArguments,
-    /// Create only what is missing, and warn if the rest differs from these options
+    /// Create only what is missing; warn if the rest differs from these options
     #[arg(long)]
     if_not_exists: bool,
-    /// Reason for the audit log
-    #[arg(long, value_name = "TEXT")]
-    reason: Option<String>,
     #[command(flatten)]
     change: ChangeArguments,
     #[command(flatten)]
@@ -58,7 +52,6 @@ impl CreateArguments {
     /// Returns the fields of a request that apply to each new group.
     fn group_settings(&self) -> Value {
         json!({
-            "reason": self.reason,
             "startPosition": self.start,
             "memberLeaseTtlMs": self.timing.lease,
             "rebalanceTimeoutMs": self.timing.rebalance_timeout,
@@ -88,7 +81,7 @@ async fn send(client: &Client, screen: &Screen, arguments: &CreateArguments) -> 
     let stream = arguments.stream.as_str();
     let mut body = arguments.group_settings();
     body["initialShardCount"] = json!(arguments.shards);
-    if let Some(group) = &arguments.group {
+    if let [group] = arguments.groups.as_slice() {
         let mutation = Mutation { method: Method::POST, path: &["streams", stream, "groups", group], body };
         return mutation.send(client, screen, &arguments.change, describe_new_group).await;
     }
@@ -98,12 +91,31 @@ async fn send(client: &Client, screen: &Screen, arguments: &CreateArguments) -> 
     let mutation = Mutation { method: Method::POST, path: &["streams", stream], body };
     match mutation.send(client, screen, &arguments.change, describe_new_stream).await {
         Err(error) if error.code == Some(ErrorCode::StreamPrefixAlreadyExists) => {
-            let group = arguments.groups.first().map_or("GROUP", String::as_str);
-            let command = shell_command("create", &[stream, group], "");
-            Err(error.with_hint(&format!("to add a group, run {command}")))
+            if arguments.groups.is_empty() {
+                let command = shell_command("create", &[stream, "GROUP"], "");
+                return Err(error.with_hint(&format!("to add a group, run {command}")));
+            }
+            let existing = find_existing(client, arguments).await?.ok_or(error)?;
+            if !arguments.if_not_exists {
+                check_new_groups(client, arguments).await?;
+            }
+            complete_existing(client, screen, arguments, &existing).await
         }
         result => result,
     }
+}
+
+/// Fails, before any group is added to an existing stream, unless each one could be.
+async fn check_new_groups(client: &Client, arguments: &CreateArguments) -> CommandResult {
+    for name in &arguments.groups {
+        let path = ["streams", arguments.stream.as_str(), "groups", name];
+        let mut body = arguments.group_settings();
+        body["initialShardCount"] = json!(arguments.shards);
+        let mutation = Mutation { method: Method::POST, path: &path, body };
+        let body = mutation.full_body(client, &arguments.change, true)?;
+        client.mutate::<GroupResponse>(Method::POST, &path, &body).await?;
+    }
+    Ok(())
 }
 
 fn describe_new_group(group: GroupResponse) -> Outcome {
@@ -134,18 +146,15 @@ fn with_retention(summary: String, stream: &str, retention: Option<Retention>, d
     let Some(retention) = retention else { return Outcome::line(summary) };
     let mut setting = describe_setting(stream, if dry_run { "would be" } else { "is" }, retention);
     if retention.window_ms.is_none() {
-        let command = shell_command("retention", &[stream], "--default --reason TEXT");
+        let command = shell_command("retention", &[stream], "--default");
         setting += &format!(": existing keys are not trimmed unless you run {command}");
     }
     Outcome::lines(vec![summary, setting])
 }
 
-/// Returns the requested group, or any group of the requested stream, if it is usable.
+/// Returns a usable group of the requested stream, if it has one.
 async fn find_existing(client: &Client, arguments: &CreateArguments) -> CommandResult<Option<GroupResponse>> {
     let stream = &arguments.stream;
-    if let Some(group) = &arguments.group {
-        return find_group(client, stream, group).await;
-    }
     // The list can miss a group that another instance has just created.
     if let Some(first) = find_group(client, stream, arguments.groups.first().unwrap_or(stream)).await? {
         return Ok(Some(first));
@@ -193,8 +202,7 @@ async fn complete_existing(
     let stream = &arguments.stream;
     let mut warnings = stream_differences(arguments, existing);
     if arguments.groups.is_empty() {
-        let name = arguments.group.as_ref().unwrap_or(&existing.consumer_group);
-        warnings.extend(group_differences(client, arguments, name).await?);
+        warnings.extend(group_differences(client, arguments, &existing.consumer_group).await?);
     }
     let mut created = Vec::new();
     for name in &arguments.groups {
@@ -215,9 +223,9 @@ async fn complete_existing(
         });
         screen.json(&result.to_string())?;
     } else {
-        let subject = match &arguments.group {
-            Some(group) => format!("group {stream}/{group}"),
-            None => format!("stream {stream}"),
+        let subject = match arguments.groups.as_slice() {
+            [group] if created.is_empty() => format!("group {stream}/{group}"),
+            _ => format!("stream {stream}"),
         };
         let change = if created.is_empty() {
             "nothing was changed".to_owned()
@@ -236,7 +244,7 @@ fn stream_differences(arguments: &CreateArguments, existing: &GroupResponse) -> 
     let mut differences = Vec::new();
     if let Some(shards) = arguments.shards.filter(|shards| *shards != i64::from(existing.shard_count)) {
         let actual = pluralize(existing.shard_count, "shard");
-        let command = shell_command("scale", &[&arguments.stream, &shards.to_string()], "--reason TEXT");
+        let command = shell_command("scale", &[&arguments.stream, &shards.to_string()], "");
         differences.push(format!("the stream has {actual}, not {shards}; to change that, run {command}"));
     }
     differences

@@ -21,13 +21,13 @@ use crate::admin::output::table::TableBuilder;
 
 #[derive(Debug, Subcommand)]
 pub enum DlqCommand {
-    /// Count a group's dead letters by error, and list them oldest first
+    /// Count a group's dead letters by error, and list them
     #[command(after_long_help = EXIT_CODES)]
     List(ListArguments),
-    /// Return dead letters to the stream, for the group that failed to process them
+    /// Return dead letters to the stream, for this group only
     #[command(after_long_help = EXIT_CODES)]
     Redrive(ActionArguments),
-    /// Delete dead letters
+    /// Delete dead letters; needs --reason
     #[command(after_long_help = EXIT_CODES)]
     Purge(ActionArguments),
 }
@@ -74,9 +74,6 @@ pub struct ActionArguments {
     all: bool,
     #[command(flatten)]
     selection: SelectionArguments,
-    /// Reason for the audit log
-    #[arg(long, value_name = "TEXT")]
-    reason: String,
     #[command(flatten)]
     change: ChangeArguments,
 }
@@ -94,12 +91,15 @@ pub(crate) async fn dlq(client: &Client, screen: &Screen, command: &DlqCommand) 
     let (arguments, action, done) = match command {
         DlqCommand::List(arguments) => return list(client, screen, arguments).await,
         DlqCommand::Redrive(arguments) => (arguments, "redrive", "redriven"),
-        DlqCommand::Purge(arguments) => (arguments, "purge", "purged"),
+        DlqCommand::Purge(arguments) => {
+            arguments.change.require_reason("a purge deletes the dead letters")?;
+            (arguments, "purge", "purged")
+        }
     };
-    let ActionArguments { queue, ids, all, selection, reason, change } = arguments;
+    let ActionArguments { queue, ids, all, selection, change } = arguments;
     let path = ["streams", &queue.group.stream, "groups", &queue.group.group, "dead-letters", action];
     let Selection { key, error } = selection.selection();
-    let body = json!({"ids": ids, "all": all, "key": key, "error": error, "reason": reason});
+    let body = json!({"ids": ids, "all": all, "key": key, "error": error});
     let describe = |response: DeadLetterResponse| {
         let count = pluralize(response.count, "dead letter");
         let would_be = if response.dry_run { "would be " } else { "" };

@@ -55,8 +55,7 @@ impl ResizeStatus {
     /// Returns whether the migration has finished, and no group with consumers waits.
     pub(super) fn is_complete(&self) -> bool {
         let waits = |status: &OrderStatus| status.has_consumers && status.next_epoch.is_some();
-        self.migrations.iter().all(|row| row.state == MigrationState::Deprecated)
-            && !self.groups.values().any(waits)
+        self.migrations.iter().all(|row| row.state.is_terminal()) && !self.groups.values().any(waits)
     }
 
     /// Returns the number of held keys, counted once per group.
@@ -74,7 +73,8 @@ impl ResizeStatus {
     fn waits_only_for_keys(&self, now: Timestamp) -> bool {
         let flows = |status: &OrderStatus| !status.has_consumers || status.wait_cause.is_none();
         let has_published = |row: &MigrationResponse| match row.state {
-            MigrationState::Deprecated => true,
+            MigrationState::Deprecated | MigrationState::RolledBack => true,
+            MigrationState::RollingBack => row.drain.iter().any(|shard| !shard.empty),
             MigrationState::Draining => {
                 row.drain.iter().any(|shard| !shard.empty) && row.deprecated_after.is_none_or(|at| at <= now)
             }

@@ -15,7 +15,7 @@ use rsc_protocol::pluralize;
 use rsc_protocol::search::{KeyMessage, MessageRef, MessageState, SearchResponse};
 use serde_json::json;
 
-use super::tail::{BUFFER_BYTES, PAGE_SIZE, format_fields, memory_size, time_of};
+use super::tail::{BUFFER_BYTES, PAGE_SIZE, format_without_epoch, memory_size, time_of};
 use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::error::CommandResult;
 use crate::admin::output::format::{escaped, wire_name};
@@ -165,7 +165,7 @@ impl KeySearch<'_> {
         }
         let mut columns = vec![time_of(id).to_string(), escaped(&row.stream_key), id.to_string()];
         columns.extend((!status.is_empty()).then(|| status.join(" ")));
-        columns.push(format_fields(&row.message));
+        columns.push(format_without_epoch(&row.message));
         Screen::write(&columns.join("  "))
     }
 

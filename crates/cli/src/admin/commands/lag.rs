@@ -27,7 +27,7 @@ use crate::admin::output::table::TableBuilder;
 /// A count such as >=1000 means at least 1000.
 #[derive(Args, Clone, Debug)]
 pub struct LagArguments {
-    /// Only groups of this stream
+    /// Only groups of this stream, or STREAM/GROUP
     #[arg(value_name = "STREAM")]
     stream: Option<String>,
     /// List this group's shards
@@ -58,12 +58,9 @@ enum Column {
 /// messages may be processed again. Unlike rsc repair index, this calls a coordinator.
 #[derive(Args, Clone, Debug)]
 pub struct RepairShardsArguments {
-    /// The stream prefix
+    /// The stream
     #[arg(value_name = "STREAM")]
     stream: String,
-    /// Reason for the audit log
-    #[arg(long, value_name = "TEXT")]
-    reason: String,
     #[command(flatten)]
     change: ChangeArguments,
     #[command(flatten)]
@@ -224,9 +221,9 @@ pub(crate) async fn repair(
     screen: &Screen,
     arguments: &RepairShardsArguments,
 ) -> CommandResult {
-    let RepairShardsArguments { stream, reason, change, .. } = arguments;
+    let RepairShardsArguments { stream, change, .. } = arguments;
     let path = ["streams", stream, "repair"];
-    let mutation = Mutation { method: Method::POST, path: &path, body: json!({"reason": reason}) };
+    let mutation = Mutation { method: Method::POST, path: &path, body: json!({}) };
     let describe = |repair: RepairResponse| Outcome {
         is_empty: repair.groups.is_empty(),
         ..Outcome::lines(describe_repair(&repair))

@@ -1,4 +1,4 @@
-//! `rsc login` and `rsc logout`.
+//! `rsc login`.
 
 use clap::Args;
 
@@ -11,7 +11,7 @@ use crate::admin::prompt::read_credentials;
 use crate::args::Output;
 use crate::connection::CoordinatorArguments;
 
-/// Log in and store a token for other commands.
+/// Log in and store a token for other commands, or log out.
 ///
 /// Prompts for the user name and password. Without a terminal, reads them from standard input, one
 /// per line; omit the name if --user is given. The token is stored for each listed coordinator
@@ -26,18 +26,15 @@ pub struct LoginArguments {
     /// Print the token instead of storing it
     #[arg(long)]
     print: bool,
-}
-
-/// Remove the stored token.
-///
-/// The token stays valid until it expires; the coordinator cannot revoke it.
-#[derive(Args, Clone, Debug)]
-pub struct LogoutArguments {
-    #[command(flatten)]
-    coordinator: CoordinatorArguments,
+    /// Remove the stored token; it stays valid until it expires
+    #[arg(long, conflicts_with_all = ["user", "print"])]
+    logout: bool,
 }
 
 pub(crate) async fn log_in(arguments: &LoginArguments) -> CommandResult {
+    if arguments.logout {
+        return log_out(arguments);
+    }
     arguments.coordinator.check().map_err(|error| CommandError::usage(error.to_string()))?;
     let client = Client::for_login(&arguments.coordinator)?;
     let user = arguments.user.clone().or_else(|| arguments.coordinator.user_from_env());
@@ -68,7 +65,7 @@ pub(crate) async fn log_in(arguments: &LoginArguments) -> CommandResult {
     Ok(())
 }
 
-pub(crate) fn log_out(arguments: &LogoutArguments) -> CommandResult {
+fn log_out(arguments: &LoginArguments) -> CommandResult {
     let screen = Screen::new(Output::Text);
     for url in parse_urls(&arguments.coordinator.coordinators)? {
         let coordinator = address(&url);

@@ -1,4 +1,4 @@
-//! `rsc migrations`, and the progress report that `scale` and `explain` share with it.
+//! `rsc migrations`, and the progress report that `scale` and `describe` share with it.
 //!
 //! A migration is the record that each group stores for one resize of its stream.
 
@@ -14,7 +14,9 @@ use super::problems;
 use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::args::CommonArguments;
 use crate::admin::error::CommandResult;
-use crate::admin::output::format::{Field, Tone, escaped, field, migration_state, plain, ranges, toned};
+use crate::admin::output::format::{
+    Field, Tone, escaped, field, migration_state, or_none, plain, ranges, toned,
+};
 use crate::admin::output::screen::Screen;
 use crate::admin::output::table::TableBuilder;
 use crate::process::time::{due, local_time};
@@ -22,7 +24,7 @@ use crate::process::time::{due, local_time};
 /// Arguments of `rsc migrations`.
 #[derive(Args, Clone, Debug)]
 pub struct MigrationsArguments {
-    /// The stream prefix
+    /// The stream, or STREAM/GROUP
     #[arg(value_name = "STREAM")]
     stream: String,
     /// The consumer group [default: all groups of the stream]
@@ -78,7 +80,7 @@ pub(crate) async fn migrations(
                 plain(ranges(&row.retired_shards.iter().map(|shard| shard.shard_index).collect())),
                 plain(row.created_at),
                 field(&row.requested_by),
-                field(&row.reason),
+                or_none(Some(&row.reason).filter(|reason| !reason.is_empty())),
             ]);
         }
         all.extend(list.migrations);
@@ -111,7 +113,7 @@ pub(crate) fn describe_change(row: &MigrationResponse) -> String {
 }
 
 /// Describes what a migration is waiting for, with the time left if it is known.
-pub(crate) fn describe_migration_wait(row: &MigrationResponse, now: Timestamp) -> String {
+fn describe_migration_wait(row: &MigrationResponse, now: Timestamp) -> String {
     match row.waits_until.filter(|until| *until > now) {
         Some(until) => format!("{} ({})", row.waits_for, due(until, now)),
         None => row.waits_for.clone(),

@@ -1,14 +1,16 @@
 //! Implementations of the admin commands.
 
+pub(crate) mod audit;
 pub(crate) mod change;
 pub(crate) mod controls;
 pub(crate) mod create;
+pub(crate) mod describe;
 pub(crate) mod dlq;
 pub(crate) mod drains;
-pub(crate) mod explain;
+pub(crate) mod events;
+pub(crate) mod groups;
 pub(crate) mod health;
 mod held_keys;
-pub(crate) mod history;
 mod key_search;
 pub(crate) mod lag;
 pub(crate) mod login;
@@ -17,10 +19,10 @@ mod mutation;
 pub(crate) mod ordering;
 pub(crate) mod pending;
 mod problems;
+mod resize_progress;
+mod resize_wait;
 pub(crate) mod scale;
 mod selection;
 pub(crate) mod skip;
-pub(crate) mod status;
 pub(crate) mod streams;
 pub(crate) mod tail;
-pub(crate) mod watch;

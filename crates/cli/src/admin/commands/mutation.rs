@@ -15,7 +15,7 @@ use crate::process::log_writer::print_line;
 
 pub(super) const WOULD_BE_REJECTED: &str = "the request would be rejected";
 
-/// A request without its `requestedBy` and `dryRun` fields.
+/// A request without its `requestedBy`, `reason` and `dryRun` fields.
 pub(super) struct Mutation<'a> {
     pub(super) method: Method,
     pub(super) path: &'a [&'a str],
@@ -75,18 +75,33 @@ impl Mutation<'_> {
         change: &ChangeArguments,
         describe: impl Fn(T) -> Outcome,
     ) -> CommandResult {
-        if !change.dry_run && change.needs_confirmation() {
-            match self.plan(client, change, &describe).await? {
-                Plan::Empty { outcome, response } => return outcome.print(screen, "", &response),
-                Plan::Change { summary, confirm_with } => {
-                    confirm(&summary)?;
-                    for (name, value) in confirm_with {
-                        self.body[name] = value;
-                    }
-                }
-            }
+        if !self.confirm(client, screen, change, &describe).await? {
+            return Ok(());
         }
         self.send(client, screen, change, describe).await
+    }
+
+    /// On a terminal, has the user confirm a dry run. Returns `false` if there is nothing to change.
+    pub(super) async fn confirm<T: DeserializeOwned>(
+        &mut self,
+        client: &Client,
+        screen: &Screen,
+        change: &ChangeArguments,
+        describe: impl Fn(T) -> Outcome,
+    ) -> CommandResult<bool> {
+        if change.dry_run || !change.needs_confirmation() {
+            return Ok(true);
+        }
+        match self.plan(client, change, describe).await? {
+            Plan::Empty { outcome, response } => outcome.print(screen, "", &response).map(|()| false),
+            Plan::Change { summary, confirm_with } => {
+                confirm(&summary)?;
+                for (name, value) in confirm_with {
+                    self.body[name] = value;
+                }
+                Ok(true)
+            }
+        }
     }
 
     /// Sends the request, or its dry run with `--dry-run`, and prints the response.
@@ -131,7 +146,7 @@ impl Mutation<'_> {
         Ok(Plan::Change { summary, confirm_with: field_of(&response.text, "confirmWith") })
     }
 
-    /// Returns the body with `requestedBy` and `dryRun`.
+    /// Returns the body with `requestedBy`, `reason` and `dryRun`.
     pub(super) fn full_body(
         &self,
         client: &Client,
@@ -140,6 +155,7 @@ impl Mutation<'_> {
     ) -> CommandResult<Value> {
         let mut body = self.body.clone();
         body["requestedBy"] = change.requested_by(client.user())?.into();
+        body["reason"] = change.reason.clone().into();
         body["dryRun"] = dry_run.into();
         Ok(body)
     }

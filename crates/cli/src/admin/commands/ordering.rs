@@ -23,13 +23,10 @@ use crate::admin::output::screen::Screen;
 pub struct GiveUpOrderArguments {
     #[command(flatten)]
     group: GroupArguments,
-    /// Fail unless the group is waiting for this resize, as shown by rsc explain [default: the
+    /// Fail unless the group is waiting for this resize; rsc describe shows it [default: the
     /// oldest one]
     #[arg(long, value_name = "EPOCH")]
     epoch: Option<u64>,
-    /// Reason for the audit log
-    #[arg(long, value_name = "TEXT")]
-    reason: String,
     #[command(flatten)]
     change: ChangeArguments,
     #[command(flatten)]
@@ -41,20 +38,17 @@ pub(crate) async fn give_up_order(
     screen: &Screen,
     arguments: &GiveUpOrderArguments,
 ) -> CommandResult {
-    let GiveUpOrderArguments { group: GroupArguments { stream, group }, epoch, reason, change, .. } =
-        arguments;
+    let GiveUpOrderArguments { group: GroupArguments { stream, group }, epoch, change, .. } = arguments;
     let path = ["streams", stream, "groups", group, "give-up-order"];
     let mut epoch = *epoch;
     if epoch.is_none() && !change.dry_run {
         // Name the epoch in the request, so that it cannot apply to a later resize than the one that the
         // user confirms. A dry run finds the epoch without the permission to read.
-        let body =
-            json!({"reason": reason, "requestedBy": change.requested_by(client.user())?, "dryRun": true});
+        let body = json!({"reason": change.reason, "requestedBy": change.requested_by(client.user())?, "dryRun": true});
         let plan: GiveUpOrderResponse = client.mutate(Method::POST, &path, &body).await?.value;
         epoch = Some(plan.epoch);
     }
-    let mutation =
-        Mutation { method: Method::POST, path: &path, body: json!({"reason": reason, "epoch": epoch}) };
+    let mutation = Mutation { method: Method::POST, path: &path, body: json!({"epoch": epoch}) };
     mutation.run(client, screen, change, |response| describe_outcome(&arguments.group, &response)).await
 }
 

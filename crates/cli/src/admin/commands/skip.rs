@@ -36,9 +36,6 @@ pub struct SkipArguments {
     id: Option<EntryId>,
     #[command(flatten)]
     selection: SelectionArguments,
-    /// Reason for the audit log
-    #[arg(long, value_name = "TEXT")]
-    reason: String,
     #[command(flatten)]
     change: ChangeArguments,
     #[command(flatten)]
@@ -46,10 +43,10 @@ pub struct SkipArguments {
 }
 
 pub(crate) async fn skip(client: &Client, screen: &Screen, arguments: &SkipArguments) -> CommandResult {
-    let SkipArguments { group, shard, id, selection, reason, change, .. } = arguments;
+    let SkipArguments { group, shard, id, selection, change, .. } = arguments;
     let path = ["streams", &group.stream, "groups", &group.group, "skip"];
     let selection = selection.selection();
-    let body = json!({"shardIndex": shard, "id": id, "key": selection.key, "error": selection.error, "reason": reason});
+    let body = json!({"shardIndex": shard, "id": id, "key": selection.key, "error": selection.error});
     let describe = |response: SkipResponse| match response.messages.as_slice() {
         [] => Outcome {
             is_empty: true,
@@ -85,7 +82,7 @@ fn describe_one(
         None => "- its key continues with the shard's next owner".to_owned(),
     }));
     if let Some(id) = message.dead_letter_id {
-        let redrive = shell_command("dlq redrive", &[stream, group, &id.to_string()], "--reason TEXT");
+        let redrive = shell_command("dlq redrive", &[stream, group, &id.to_string()], "");
         lines.push(format!("- to process it again: {redrive}"));
     }
     Outcome::lines(lines)

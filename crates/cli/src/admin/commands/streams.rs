@@ -37,40 +37,34 @@ pub struct StreamsArguments {
 /// above 80% of maxmemory. A window that you set is never shortened.
 #[derive(Args, Clone, Debug)]
 pub struct RetentionArguments {
-    /// The stream prefix
+    /// The stream
     #[arg(value_name = "STREAM")]
     stream: String,
     /// Keep acknowledged messages until they are this old, such as 24h or 0s
-    #[arg(long, value_name = "DURATION", group = "setting", requires = "reason", value_parser = parse_millis)]
+    #[arg(long, value_name = "DURATION", group = "setting", value_parser = parse_millis)]
     window: Option<u64>,
     /// Use the default of a new stream
-    #[arg(long, group = "setting", requires = "reason")]
+    #[arg(long, group = "setting")]
     default: bool,
     /// Stop trimming
-    #[arg(long, group = "setting", requires = "reason")]
+    #[arg(long, group = "setting")]
     off: bool,
-    /// Reason for the audit log
-    #[arg(long, value_name = "TEXT", requires = "setting")]
-    reason: Option<String>,
     #[command(flatten)]
     change: ChangeArguments,
     #[command(flatten)]
     pub(crate) common: CommonArguments,
 }
 
-/// Delete a stream and all of its groups, with or without its messages.
+/// Delete a stream and its groups, with or without its messages.
 #[derive(Args, Clone, Debug)]
 pub struct DeleteStreamArguments {
-    /// The stream prefix
+    /// The stream
     #[arg(value_name = "STREAM")]
     stream: String,
-    /// Reason for the audit log
-    #[arg(long, value_name = "TEXT")]
-    reason: String,
-    /// Also delete all messages and dead letters, even unread ones
+    /// Also delete all messages and dead letters, even unread ones; needs --reason
     #[arg(long)]
     delete_data: bool,
-    /// Delete even if members are live, a resize is running, metadata is corrupt or unmanaged
+    /// Delete even if members are live; also if a resize is running, metadata is corrupt or unmanaged
     /// groups read the data
     #[arg(long)]
     force: bool,
@@ -140,8 +134,8 @@ pub(crate) async fn retention(
 ) -> CommandResult {
     let path = ["streams", arguments.stream.as_str(), "retention"];
     let describe = |response| describe_retention(&arguments.stream, &response);
-    if let Some(reason) = &arguments.reason {
-        let body = json!({"windowMs": arguments.window, "default": arguments.default, "reason": reason});
+    if arguments.window.is_some() || arguments.default || arguments.off {
+        let body = json!({"windowMs": arguments.window, "default": arguments.default});
         let mutation = Mutation { method: Method::POST, path: &path, body };
         return mutation.run(client, screen, &arguments.change, describe).await;
     }
@@ -207,8 +201,11 @@ pub(crate) async fn delete(
     screen: &Screen,
     arguments: &DeleteStreamArguments,
 ) -> CommandResult {
-    let DeleteStreamArguments { stream, reason, delete_data, force, change, .. } = arguments;
-    let body = json!({"reason": reason, "deleteData": delete_data, "force": force});
+    let DeleteStreamArguments { stream, delete_data, force, change, .. } = arguments;
+    if *delete_data {
+        change.require_reason("--delete-data deletes the stream's messages")?;
+    }
+    let body = json!({"deleteData": delete_data, "force": force});
     let mutation = Mutation { method: Method::DELETE, path: &["streams", stream], body };
     let result = mutation.run(client, screen, change, |response| describe_deletion(stream, response)).await;
     result.map_err(|error| match error.code {

@@ -15,7 +15,7 @@ use rsc_protocol::controls::Position;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::{EntryId, FieldText, Message, MessagesResponse, OffsetsResponse, SortOrder};
 use rsc_protocol::routing::ProducerRouting;
-use rsc_protocol::{ErrorCode, Timestamp};
+use rsc_protocol::{ErrorCode, Timestamp, envelope};
 use serde::de::IgnoredAny;
 use serde_json::json;
 
@@ -35,16 +35,19 @@ pub(super) const BUFFER_BYTES: usize = 32 << 20;
 /// The memory that a field takes besides its name and value.
 const FIELD_OVERHEAD_BYTES: usize = 128;
 
-/// Print a stream's messages without joining a group or acknowledging them.
+/// Print a stream's messages without consuming them.
 ///
 /// Messages from all shards are printed in the order of their IDs. With --output json, each line is
-/// one message. With --key and --group, each message is shown as UNREAD, PENDING, ACKNOWLEDGED or
-/// DEAD_LETTERED. Requires the READ and MESSAGES roles.
+/// one message, with all fields; the text leaves out rsc-epoch. With --key and a group, each message is
+/// shown as UNREAD, PENDING, ACKNOWLEDGED or DEAD_LETTERED. Requires the READ and MESSAGES roles.
 #[derive(Args, Clone, Debug)]
 pub struct TailArguments {
-    /// The stream prefix
+    /// The stream, or STREAM/GROUP
     #[arg(value_name = "STREAM")]
     stream: String,
+    /// With --key, show what became of each message in this group
+    #[arg(value_name = "GROUP")]
+    group: Option<String>,
     /// Keep printing new messages
     #[arg(long, short = 'f')]
     follow: bool,
@@ -57,9 +60,6 @@ pub struct TailArguments {
     /// Print only messages with this partition key (the rsc-key field)
     #[arg(long, value_name = "KEY")]
     key: Option<String>,
-    /// Show what became of each message of the key in this consumer group
-    #[arg(long, value_name = "GROUP", requires = "key")]
-    group: Option<String>,
     #[command(flatten)]
     pub(crate) common: CommonArguments,
 }
@@ -334,7 +334,7 @@ impl Tail<'_> {
             }
             return self.screen.json(&line.to_string());
         }
-        Screen::write(&format!("{time}  {}  {id}  {}", escaped(&key), format_fields(message)))
+        Screen::write(&format!("{time}  {}  {id}  {}", escaped(&key), format_without_epoch(message)))
     }
 }
 
@@ -354,13 +354,23 @@ fn is_json_structure(text: &str) -> bool {
 
 /// Formats a message's fields on one line, as `name=value`. Unusual text is quoted, unless it is JSON.
 pub(super) fn format_fields(message: &Message) -> String {
+    format_selected_fields(message, |_| true)
+}
+
+/// Like [`format_fields`], without the field that only consumers need to keep key order.
+pub(super) fn format_without_epoch(message: &Message) -> String {
+    format_selected_fields(message, |name| name != envelope::EPOCH.as_bytes())
+}
+
+fn format_selected_fields(message: &Message, is_shown: impl Fn(&[u8]) -> bool) -> String {
     let text = |FieldText(bytes): &FieldText| match std::str::from_utf8(bytes) {
         Ok(text) if !text.is_empty() && !text.contains([' ', '=', '\\']) => escaped(text),
         Ok(text) if is_json_structure(text) => escaped(text),
         Ok(text) => escaped(&format!("{text:?}")),
         Err(_) => format!("\"{}\"", bytes.escape_ascii()),
     };
-    let fields = message.fields.iter().map(|(name, value)| format!("{}={}", text(name), text(value)));
+    let shown = message.fields.iter().filter(|(name, _)| is_shown(&name.0));
+    let fields = shown.map(|(name, value)| format!("{}={}", text(name), text(value)));
     let omitted = message.omitted_bytes.map(|bytes| format!("({bytes} bytes omitted)"));
     Vec::from_iter(fields.chain(omitted)).join(" ")
 }

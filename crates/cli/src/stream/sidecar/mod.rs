@@ -22,6 +22,7 @@ use super::consumer_arguments::{CONSUMING, ConsumerArguments};
 use super::consumer_log::{ConsumerLog, LogArguments};
 use super::producer_arguments::ProducerArguments;
 use super::status::{MONITORING, StatusArguments};
+use crate::args::UsageError;
 use crate::connection::{CONNECTION, ConnectionArguments};
 use crate::process::signals::Signals;
 
@@ -29,7 +30,7 @@ const APPLICATION: &str = "Application";
 /// The name of the sidecar's connections in `CLIENT LIST`.
 const CLIENT_NAME: &str = "rsc-sidecar";
 
-/// Consume and publish over HTTP for an application in any language.
+/// Consume and publish over HTTP, for applications in any language.
 ///
 /// Each message of a --forward stream is posted to your application as JSON. A complete 2xx response
 /// acknowledges it, 422 is a permanent failure, and 429 or 503 with Retry-After delays its key.
@@ -45,25 +46,23 @@ const CLIENT_NAME: &str = "rsc-sidecar";
 /// Exit codes: 0 clean shutdown; 1 error; 2 invalid arguments; 3 unclean shutdown, as for rsc consume.
 #[derive(Args, Clone, Debug)]
 #[command(group = ArgGroup::new("work").args(["forward", "listen"]).multiple(true).required(true))]
-#[command(
-    override_usage = "rsc sidecar [OPTIONS] [--group <GROUP> --forward <STREAM=URL>...] [--listen <ADDRESS>]"
-)]
+#[command(override_usage = "rsc sidecar [OPTIONS] <--forward <STREAM=URL>...|--listen <ADDRESS>>")]
 #[command(after_help = "Example:\n  rsc sidecar --group billing --listen 127.0.0.1:9000 \\\n    \
-    --forward orders=http://127.0.0.1:3000/orders \\\n    \
-    --forward payments=http://127.0.0.1:3000/payments")]
+    --forward orders=http://127.0.0.1:3000/orders")]
 pub struct SidecarArguments {
     /// Consumer group of the forwarded streams
     #[arg(long, help_heading = APPLICATION)]
     group: Option<String>,
-    /// Post each message of STREAM to this http:// URL; repeat for several streams
-    #[arg(long, value_name = "STREAM=URL", requires = "group", help_heading = APPLICATION)]
+    /// Post each message of STREAM to this http:// URL; repeat for several streams. Without
+    /// --group, write STREAM/GROUP=URL
+    #[arg(long, value_name = "STREAM=URL", help_heading = APPLICATION)]
     forward: Vec<String>,
     /// Accept POST /publish/STREAM at this address, such as 127.0.0.1:9000; any but a loopback address
     /// needs a secret in RSC_SIDECAR_SECRET
     #[arg(long, value_name = "ADDRESS", help_heading = APPLICATION)]
     listen: Option<SocketAddr>,
-    /// Release the shards, and count no failure, while a GET of this http:// URL gives no 2xx within
-    /// 5 s; set it if a proxy such as nginx is in front of the application
+    /// Release the shards while this http:// URL is unhealthy; it is if a GET gives no 2xx within 5 s,
+    /// and no failure is counted then. Set it if a proxy such as nginx is in front of the application
     #[arg(long, value_name = "URL", requires = "forward", help_heading = APPLICATION)]
     health_url: Option<String>,
     /// Number of requests at the same time, per stream
@@ -82,20 +81,44 @@ pub struct SidecarArguments {
     pub connection: ConnectionArguments,
 }
 
+impl SidecarArguments {
+    /// Returns the group, and the values of `--forward` as `STREAM=URL`.
+    fn group_and_forwards(&self) -> Result<(&str, Vec<String>), UsageError> {
+        if let Some(group) = &self.group {
+            return Ok((group, self.forward.clone()));
+        }
+        let mut common_group = None;
+        let mut forwards = Vec::new();
+        for forward in &self.forward {
+            let (name, url) = forward::parse_forward(forward)?;
+            let Some((stream, group)) = name.rsplit_once('/') else {
+                let message =
+                    format!("--forward: {name} has no group; add --group, or write {name}/GROUP=URL");
+                return Err(UsageError::new(message));
+            };
+            if *common_group.get_or_insert(group) != group {
+                return Err(UsageError::new("--forward: all streams must have the same group".to_owned()));
+            }
+            forwards.push(format!("{stream}={url}"));
+        }
+        Ok((common_group.unwrap_or_default(), forwards))
+    }
+}
+
 /// Runs `rsc sidecar` and returns its exit code.
 ///
 /// # Errors
 /// Fails if the arguments are invalid or the command cannot continue.
 pub fn run(arguments: &SidecarArguments) -> anyhow::Result<ExitCode> {
-    super::block_on(&arguments.log.log_filter, serve(arguments))
+    super::block_on(arguments.log.log_format, &arguments.log.log_filter, serve(arguments))
 }
 
 async fn serve(arguments: &SidecarArguments) -> anyhow::Result<ExitCode> {
     let mut signals = Signals::listen_as_service().context("failed to install signal handlers")?;
     let secret = Secret::from_env()?;
     let health_url = arguments.health_url.as_deref();
-    let forwarder =
-        Forwarder::new(&arguments.forward, health_url, secret.as_ref(), arguments.consumer.order())?;
+    let (group, forwards) = arguments.group_and_forwards()?;
+    let forwarder = Forwarder::new(&forwards, health_url, secret.as_ref(), arguments.consumer.order())?;
     let forwarder = Arc::new(forwarder);
     let readiness = arguments.status.serve()?;
     let log = tokio::select! {
@@ -105,7 +128,6 @@ async fn serve(arguments: &SidecarArguments) -> anyhow::Result<ExitCode> {
     let publisher = start_publisher(arguments, secret)?;
 
     let consumers = async {
-        let group = arguments.group.as_deref().unwrap_or_default();
         let builder = || {
             let builder = arguments.consumer.builder(&arguments.connection, CLIENT_NAME)?;
             Ok(builder.group(group).concurrency(arguments.concurrency))

@@ -125,7 +125,7 @@ fn join_before_creation_does_not_delay_grants() {
 }
 
 #[test]
-fn requires_requester_and_reason() {
+fn removal_from_redis_requires_requester_and_reason() {
     with_paused_clock(async {
         let coordinator = start(long_lease("a"), &memory_store());
         create(&coordinator, &orders(), 4).await;
@@ -133,6 +133,7 @@ fn requires_requester_and_reason() {
             let mut request = delete_request(true);
             request.requested_by = requester.to_owned();
             request.reason = reason.to_owned();
+            request.from_redis = true;
             let rejected = coordinator.groups().delete(&orders(), request).await;
             assert_eq!(code(rejected), "INVALID_REQUEST", "{requester:?} {reason:?}");
         }

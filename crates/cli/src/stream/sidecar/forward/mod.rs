@@ -203,7 +203,7 @@ impl Route {
 }
 
 /// Splits `STREAM=URL`. Both parts may contain `=`.
-fn parse_forward(text: &str) -> Result<(&str, Url), UsageError> {
+pub(super) fn parse_forward(text: &str) -> Result<(&str, Url), UsageError> {
     let before_scheme = text.split_once("://").map_or(text, |(start, _)| start);
     let Some((stream, _)) = before_scheme.rsplit_once('=') else {
         let message = "--forward: expected STREAM=URL, such as orders=http://127.0.0.1:3000/orders";

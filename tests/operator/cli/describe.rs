@@ -1,4 +1,4 @@
-//! `rsc explain`.
+//! `rsc describe`.
 
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_testkit::{Api, Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable, wait_until};
@@ -7,12 +7,12 @@ async fn group(api: &Api, shards: u32) -> GroupKey {
     Stream::create(api, "orders", shards, &["g"]).await.group().clone()
 }
 
-/// Runs `rsc explain orders g` with `more` arguments until the output contains all `parts`.
+/// Runs `rsc describe orders g` with `more` arguments until the output contains all `parts`.
 async fn expect(cli: &Cli, more: &[&str], parts: &[&str]) -> String {
     let mut shown = String::new();
     // History responses are cached for one second.
     wait_until(&format!("{more:?} prints {parts:?}"), async || {
-        shown = cli.run(&[&["explain", "orders", "g"], more].concat()).await.expect_success().stdout;
+        shown = cli.run(&[&["describe", "orders", "g"], more].concat()).await.expect_success().stdout;
         parts.iter().all(|part| shown.contains(part))
     })
     .await;
@@ -38,7 +38,7 @@ async fn explains_empty_and_stable_groups() {
     let elsewhere = format!("{other:?} does not own shard 1");
     expect(&cli, &["--shard", "1", "--member", other], &[&elsewhere, "it is not the target owner"]).await;
     expect(&cli, &["--member", "m1"], &["is ACTIVE", "of 3 shards over 2 live members", "m1 joined"]).await;
-    let document = cli.run(&["explain", "orders", "g", "--shard", "1", "--output", "json"]).await.json();
+    let document = cli.run(&["describe", "orders", "g", "--shard", "1", "--output", "json"]).await.json();
     assert_eq!((&document["stable"], &document["shardIndex"]), (&true.into(), &1.into()));
     assert!(document["explanation"][0].as_str().unwrap().contains("OWNED"), "{document}");
     assert!(document["history"].as_array().is_some_and(|history| !history.is_empty()), "{document}");
@@ -78,7 +78,10 @@ async fn explains_stuck_drain() {
     expect(&cli, &["--member", "stubborn", "--shard", &shard], &[&still, &reason]).await;
     let not_yet = format!("\"waiting\" is waiting for shard {shard}");
     expect(&cli, &["--member", "waiting", "--shard", &shard], &[&not_yet]).await;
-    let table = cli.run(&["assignments", "orders", "g"]).await.expect_success().stdout;
+    let overview =
+        expect(&cli, &[], &["release by stubborn, at most ", "; releasing ", "awaiting ", "actor"]).await;
+    assert!(overview.starts_with("info: REBALANCING"), "{overview}");
+    let table = cli.run(&["describe", "orders", "g", "--all"]).await.expect_success().stdout;
     let row = table.lines().find(|line| line.starts_with(&format!("{shard} "))).unwrap();
     for part in ["waiting", "stubborn", "DRAINING", "release"] {
         assert!(row.contains(part), "{part}: {row}");
@@ -138,6 +141,23 @@ async fn explains_expiry_delayed_by_grace_period() {
     let view = daemon.api().get(&format!("{}/assignments", rsc_testkit::monitoring_path(&group))).await;
     let until: Timestamp = serde_json::from_value(view.success()["problems"][0]["until"].clone()).unwrap();
     assert!(until >= restarted_at.plus(LEASE_MS), "{until} {restarted_at}");
-    let members = cli.run(&["members", "orders", "g"]).await.expect_success().stdout;
+    let members = cli.run(&["describe", "orders", "g"]).await.expect_success().stdout;
     assert!(members.contains("resumes expiring and fencing members in "), "{members}");
+}
+
+#[tokio::test]
+async fn shortens_the_lists_of_a_large_group() {
+    let daemon = Daemon::memory().long_lease().start();
+    let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
+    let group = group(&api, 1_000).await;
+    // None of them releases a shard to the later ones.
+    for index in 0..40 {
+        Member::new(&api, &group, &format!("m{index}")).heartbeat().await;
+    }
+    let shown = expect(&cli, &[], &["and 28 more members; --all lists them"]).await;
+    assert!(shown.lines().count() < 60, "{shown}");
+    expect(&cli, &["--all"], &["\nm39 ", "\n999 "]).await;
+    let document = cli.run(&["describe", "orders/g", "--output", "json"]).await.json();
+    assert_eq!(document["members"].as_array().unwrap().len(), 40);
+    assert_eq!(document["assignments"]["shards"].as_array().unwrap().len(), 1_000);
 }

@@ -1,6 +1,5 @@
-//! `rsc explain`: prints the coordinator's problems that concern a group, shard or member.
+//! Explains the state of a group, shard or member, with the problems that concern it.
 
-use clap::Args;
 use rsc_protocol::admin::{GroupState, MemberState};
 use rsc_protocol::diagnostics::{Assignments, MemberRow, Members, ShardRow, ShardState};
 use rsc_protocol::history::Transition;
@@ -9,19 +8,18 @@ use rsc_protocol::monitoring::{HistoryEntry, HistoryResponse};
 use rsc_protocol::ordering::{BlockingShard, OrderStatus};
 use rsc_protocol::problems::{GroupProblems, Problem, ProblemKind, Severity};
 use rsc_protocol::resize::{MigrationResponse, MigrationsResponse};
-use rsc_protocol::{ShardSet, pluralize};
+use rsc_protocol::{ErrorCode, ShardSet, pluralize};
 use serde_json::{Value, json};
 
-use super::lag::{describe_backlog, describe_sample};
-use super::migrations::describe_progress;
-use super::ordering::describe_key_order_wait;
-use super::problems;
-use super::status::find_member;
+use super::DescribeArguments;
 use crate::admin::api::client::{Client, monitoring_path};
-use crate::admin::args::{CommonArguments, GroupArguments};
-use crate::admin::error::{CommandError, CommandResult, Exit};
+use crate::admin::commands::lag::describe_backlog;
+use crate::admin::commands::migrations::describe_progress;
+use crate::admin::commands::ordering::describe_key_order_wait;
+use crate::admin::commands::problems;
+use crate::admin::error::{CommandError, CommandResult, Exit, api_error};
 use crate::admin::output::format::{escaped, wire_name};
-use crate::admin::output::screen::Screen;
+use crate::admin::output::shell::shell_command;
 use crate::admin::output::transitions::{
     changed_member, describe_termination, describe_transition, is_about_member, is_about_shard, transitions,
 };
@@ -31,79 +29,22 @@ use crate::process::time::{ago, due};
 const HISTORY_SEARCH_LIMIT: usize = 1_000;
 const MAX_EVENTS_SHOWN: usize = 5;
 
-/// Explain the state of a group, shard or member.
-#[derive(Args, Clone, Debug)]
-pub struct ExplainArguments {
-    #[command(flatten)]
-    group: GroupArguments,
-    /// Explain this shard
-    #[arg(long, value_name = "INDEX")]
-    shard: Option<u32>,
-    /// Explain this member
-    #[arg(long, value_name = "ID")]
-    member: Option<String>,
-    #[command(flatten)]
-    pub(crate) common: CommonArguments,
-}
-
-pub(crate) async fn explain(client: &Client, screen: &Screen, arguments: &ExplainArguments) -> CommandResult {
-    let GroupArguments { stream, group } = &arguments.group;
-    let details = GroupDetails::fetch(client, stream, group).await?;
-    let GroupDetails { assignments, members, .. } = &details;
-    let shard = arguments.shard.map(|index| details.find_shard(index)).transpose()?;
-    let member = arguments.member.as_ref().map(|id| find_member(members, id)).transpose()?;
-
-    let mut lines = match (shard, member) {
-        (None, None) => details.explain_group(),
-        (Some(shard), None) => details.explain_shard(shard),
-        (None, Some(member)) => details.explain_member(member),
-        (Some(shard), Some(member)) => {
-            [vec![describe_ownership(shard, member)], details.explain_shard(shard)].concat()
-        }
-    };
-    let mut events = Vec::new();
-    if shard.is_some() || member.is_some() {
-        events = recent_events(client, arguments, assignments).await?;
-    }
-
-    if screen.is_json() {
-        let document = json!({
-            "streamPrefix": stream,
-            "consumerGroup": group,
-            "state": assignments.state,
-            "stable": assignments.state == GroupState::Stable && assignments.blocked.is_none(),
-            "shardIndex": arguments.shard,
-            "memberId": arguments.member,
-            "explanation": lines,
-            "problems": assignments.problems,
-            "flow": details.lag,
-            "ordering": details.ordering,
-            "history": events,
-        });
-        return screen.json(&document.to_string());
-    }
-    if !events.is_empty() {
-        lines.push("recent events:".to_owned());
-        lines.extend(events.iter().map(|event| describe_event(&event.entry, arguments)));
-    }
-    lines.iter().try_for_each(|line| screen.print(&escaped(line)))
-}
-
-struct GroupDetails {
+/// What the monitoring API reports about a group.
+pub(super) struct GroupDetails {
     /// The group as `stream/group`.
-    name: String,
-    assignments: Assignments,
-    members: Members,
-    lag: GroupLag,
+    pub(super) name: String,
+    pub(super) assignments: Assignments,
+    pub(super) members: Members,
+    pub(super) lag: GroupLag,
     /// The wait for key order, or `None` if it could not be read.
-    ordering: Option<OrderStatus>,
-    migration: Option<MigrationResponse>,
+    pub(super) ordering: Option<OrderStatus>,
+    pub(super) migration: Option<MigrationResponse>,
     /// The problems of the other groups whose backlog the running migration is waiting for.
     awaited: Vec<GroupProblems>,
 }
 
 impl GroupDetails {
-    async fn fetch(client: &Client, stream: &str, group: &str) -> CommandResult<Self> {
+    pub(super) async fn fetch(client: &Client, stream: &str, group: &str) -> CommandResult<Self> {
         let path = |endpoint| monitoring_path(stream, group, &[endpoint]);
         let assignments = client.fetch(&path("assignments")).await?;
         let members = client.fetch(&path("members")).await?;
@@ -132,12 +73,35 @@ impl GroupDetails {
         })
     }
 
-    fn find_shard(&self, index: u32) -> CommandResult<&ShardRow> {
+    pub(super) fn find_shard(&self, index: u32) -> CommandResult<&ShardRow> {
         self.assignments.shards.iter().find(|shard| shard.shard_index == index).ok_or_else(|| {
             let count = pluralize(self.assignments.shard_count, "shard");
             let message = format!("NOT_FOUND: {} has no shard {index}: it has {count}", self.name);
             CommandError::new(Exit::NotFound, message)
         })
+    }
+
+    /// Looks up a member. The error includes its problems, because a process can outlive its membership.
+    pub(super) fn find_member(&self, id: &str) -> CommandResult<&MemberRow> {
+        let Members { stream_prefix, consumer_group, members, problems: found, .. } = &self.members;
+        members.iter().find(|member| member.member_id == id).ok_or_else(|| {
+            let see = shell_command("describe", &[stream_prefix, consumer_group], "");
+            let mut lines = vec![escaped(&format!("group {} has no member {id:?}: see {see}", self.name))];
+            lines.extend(problems::describe(found.iter().filter(|problem| problem.is_about(id))));
+            api_error(ErrorCode::NotFound, &lines.join("\n"))
+        })
+    }
+
+    /// Explains a shard, a member, how the two relate, or else the whole group.
+    pub(super) fn explain(&self, shard: Option<&ShardRow>, member: Option<&MemberRow>) -> Vec<String> {
+        match (shard, member) {
+            (None, None) => [self.problems(|_| true), self.explain_group()].concat(),
+            (Some(shard), None) => self.explain_shard(shard),
+            (None, Some(member)) => self.explain_member(member),
+            (Some(shard), Some(member)) => {
+                [vec![describe_ownership(shard, member)], self.explain_shard(shard)].concat()
+            }
+        }
     }
 
     /// Formats the problems of the whole group and those that match `filter`.
@@ -160,14 +124,13 @@ impl GroupDetails {
         lines
     }
 
-    fn explain_group(&self) -> Vec<String> {
+    /// Says what the group is doing and what it waits for, without its problems.
+    pub(super) fn explain_group(&self) -> Vec<String> {
         let GroupDetails { name, assignments, .. } = self;
         let live = self.members.live().count() as u64;
         let state = format!("{}, with {}", wire_name(assignments.state), pluralize(live, "live member"));
         if assignments.blocked.is_some() {
-            let mut lines = vec![format!("{name} is unavailable; its last persisted state is {state}")];
-            lines.extend(self.problems(|_| true));
-            return lines;
+            return vec![format!("{name} is unavailable; its last persisted state is {state}")];
         }
         let headline = if assignments.state == GroupState::Stable {
             self.describe_stable_group(live)
@@ -175,10 +138,9 @@ impl GroupDetails {
             format!("{name} is not stable: it is {state}")
         };
         let mut lines = vec![headline];
-        if self.lag.total.is_some_and(|total| total.lag > 0) {
-            lines.push(format!("- backlog: {}", describe_sample(&self.lag)));
+        for row in &assignments.invariant_violations {
+            lines.push(format!("invariant violated: {}: {} (run rsc doctor)", row.invariant, row.detail));
         }
-        lines.extend(self.problems(|_| true));
         lines.extend(self.waits(|_| true));
         if let Some(ordering) = &self.ordering
             && !ordering.replaying.is_empty()
@@ -187,9 +149,6 @@ impl GroupDetails {
         }
         if let Some(migration) = &self.migration {
             lines.extend(self.resize(migration.clone()));
-        }
-        for row in &assignments.invariant_violations {
-            lines.push(format!("invariant violated: {}: {} (run rsc doctor)", row.invariant, row.detail));
         }
         lines
     }
@@ -327,9 +286,9 @@ fn describe_ownership(shard: &ShardRow, member: &MemberRow) -> String {
 }
 
 /// Fetches the latest entries that concern the shard or member, or that set the current target.
-async fn recent_events(
+pub(super) async fn recent_events(
     client: &Client,
-    arguments: &ExplainArguments,
+    arguments: &DescribeArguments,
     assignments: &Assignments,
 ) -> CommandResult<Vec<HistoryEntry>> {
     let path = monitoring_path(&arguments.group.stream, &arguments.group.group, &["history"]);
@@ -342,7 +301,7 @@ async fn recent_events(
     Ok(history.entries.into_iter().filter(is_relevant).take(MAX_EVENTS_SHOWN).collect())
 }
 
-fn is_selected(transition: &Transition, arguments: &ExplainArguments) -> bool {
+fn is_selected(transition: &Transition, arguments: &DescribeArguments) -> bool {
     arguments.shard.is_none_or(|shard| is_about_shard(transition, shard))
         && arguments.member.as_deref().is_none_or(|id| is_about_member(transition, id))
 }
@@ -352,7 +311,7 @@ fn changes_target(entry: &Value) -> bool {
 }
 
 /// Formats an entry's selected transitions, plus any target change and its membership cause.
-fn describe_event(entry: &Value, arguments: &ExplainArguments) -> String {
+pub(super) fn describe_event(entry: &Value, arguments: &DescribeArguments) -> String {
     let has_new_target = changes_target(entry);
     let is_shown = |transition: &Transition| {
         is_selected(transition, arguments)

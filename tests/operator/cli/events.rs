@@ -1,4 +1,4 @@
-//! `rsc watch`: output formats and resuming after a disconnect.
+//! `rsc events --follow`: output formats and resuming after a disconnect.
 
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
@@ -7,7 +7,7 @@ use std::sync::mpsc::{Receiver, channel};
 use rsc_testkit::{ChildGuard, Cli, DEADLINE, Daemon, Member, RedisServer, Stream, wait_until};
 use serde_json::Value;
 
-/// A running `rsc watch` and its output lines.
+/// A running `rsc events --follow` and its output lines.
 struct Watcher {
     lines: Receiver<String>,
     stderr: Receiver<String>,
@@ -15,7 +15,7 @@ struct Watcher {
 }
 
 fn watch(cli: &Cli, arguments: &[&str]) -> Watcher {
-    let mut command = cli.command(&[env!("CARGO_BIN_EXE_rsc"), "watch"], arguments);
+    let mut command = cli.command(&[env!("CARGO_BIN_EXE_rsc"), "events", "--follow"], arguments);
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let (out, err) = (child.stdout.take().unwrap(), child.stderr.take().unwrap());
     let (stdout_tx, lines) = channel();
@@ -55,7 +55,7 @@ async fn prints_events_as_text_and_json() {
     assert!(text.next().contains("m joined; "));
     let joined: Value = serde_json::from_str(&json.next()).unwrap();
     assert_eq!(joined["transitions"][0]["type"], "MEMBER_JOINED");
-    let rejected = cli.run(&["watch", "--after", "yesterday"]).await;
+    let rejected = cli.run(&["events", "--follow", "--after", "yesterday"]).await;
     assert_eq!(rejected.code, 2, "{rejected:?}");
 }
 

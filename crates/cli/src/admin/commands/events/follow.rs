@@ -1,9 +1,8 @@
-//! `rsc watch`.
+//! `rsc events --follow`.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
-use clap::Args;
 use eventsource_stream::{Event, EventStreamError, Eventsource};
 use futures_util::{Stream, StreamExt, stream};
 use rsc_client::TransportError;
@@ -11,40 +10,17 @@ use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::monitoring::EntryId;
 use serde_json::{Value, json};
 
+use super::{EventsArguments, print_entry};
 use crate::admin::api::client::{Client, EventStream, Subscription, all_unavailable};
-use crate::admin::args::CommonArguments;
 use crate::admin::error::CommandResult;
 use crate::admin::output::format::escaped;
 use crate::admin::output::screen::Screen;
-use crate::admin::output::transitions::describe_entry;
 use crate::process::log_writer::print_line;
 
 /// Delay after every coordinator has failed.
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// The server sends a keep-alive comment at least every 15 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
-
-/// Follow group events as they happen.
-///
-/// After a disconnect, resumes at the next coordinator without losing events. With --output json,
-/// prints one object per line, including the event id.
-#[derive(Args, Clone, Debug)]
-pub struct WatchArguments {
-    /// Only groups of this stream
-    #[arg(value_name = "STREAM")]
-    stream: Option<String>,
-    /// Only this group
-    #[arg(value_name = "GROUP")]
-    group: Option<String>,
-    /// Start after this event [default: now]
-    #[arg(long, value_name = "ID")]
-    after: Option<String>,
-    /// Exit after this many events
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
-    count: Option<u64>,
-    #[command(flatten)]
-    pub(crate) common: CommonArguments,
-}
 
 /// Position in the event stream.
 struct Cursor {
@@ -56,7 +32,7 @@ struct Cursor {
     count: u64,
 }
 
-pub(crate) async fn watch(client: &Client, screen: &Screen, arguments: &WatchArguments) -> CommandResult {
+pub(super) async fn follow(client: &Client, screen: &Screen, arguments: &EventsArguments) -> CommandResult {
     let mut query = Vec::new();
     query.extend(arguments.stream.clone().map(|stream| ("stream", stream)));
     query.extend(arguments.group.clone().map(|group| ("group", group)));
@@ -99,7 +75,7 @@ pub(crate) async fn watch(client: &Client, screen: &Screen, arguments: &WatchArg
 }
 
 /// Returns a notice if no group matches the filter, which may indicate a typo.
-async fn missing_group_notice(client: &Client, arguments: &WatchArguments) -> Option<String> {
+async fn missing_group_notice(client: &Client, arguments: &EventsArguments) -> Option<String> {
     let stream = arguments.stream.as_ref()?;
     let list = client.groups(Some(stream)).await.ok()?;
     let matches =
@@ -179,18 +155,7 @@ fn print_event(event: &Event, screen: &Screen, cursor: &mut Cursor) -> CommandRe
         }
         return screen.json(&data.to_string());
     }
-    let state = data["state"].as_str().map(|state| format!(" {state}")).unwrap_or_default();
-    let head = escaped(&format!("{} {stream}/{group}{state}", time(&data, &event.id)));
-    screen.print(&format!("{head}: {}", describe_entry(&data).join("; ")))
-}
-
-/// Returns the event's timestamp, falling back to the time in its id.
-fn time(data: &Value, id: &str) -> String {
-    if let Some(at) = data["at"].as_str() {
-        return at.to_owned();
-    }
-    let millis = id.parse::<EntryId>().ok().and_then(|id| i64::try_from(id.milliseconds).ok());
-    millis.map_or_else(|| id.to_owned(), |millis| rsc_protocol::Timestamp::from_millis(millis).to_string())
+    print_entry(screen, &format!("{stream}/{group}"), &event.id, &data)
 }
 
 #[cfg(test)]

@@ -1,31 +1,16 @@
-//! `rsc history` and `rsc audit`.
+//! `rsc audit`.
 
 use clap::Args;
-use rsc_protocol::admin::GroupState;
 use rsc_protocol::audit::{AuditEntry, AuditOutcome, AuditResponse, AuditSink};
-use rsc_protocol::monitoring::{EntryId, HistoryResponse};
+use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pluralize;
-use serde::Deserialize;
 
-use crate::admin::api::client::{Client, monitoring_path};
-use crate::admin::args::{CommonArguments, GroupArguments, PageArguments};
+use crate::admin::api::client::Client;
+use crate::admin::args::{CommonArguments, PageArguments};
 use crate::admin::error::CommandResult;
-use crate::admin::output::format::{
-    Field, Tone, escaped, field, or_none, or_unknown, plain, toned, unknown, wire_name,
-};
+use crate::admin::output::format::{Field, Tone, field, or_none, plain, toned, unknown, wire_name};
 use crate::admin::output::screen::Screen;
 use crate::admin::output::table::TableBuilder;
-use crate::admin::output::transitions::describe_entry;
-
-#[derive(Args, Clone, Debug)]
-pub struct HistoryArguments {
-    #[command(flatten)]
-    pub(crate) group: GroupArguments,
-    #[command(flatten)]
-    pub(crate) page: PageArguments,
-    #[command(flatten)]
-    pub(crate) common: CommonArguments,
-}
 
 #[derive(Args, Clone, Debug)]
 pub struct AuditArguments {
@@ -33,32 +18,6 @@ pub struct AuditArguments {
     pub(crate) page: PageArguments,
     #[command(flatten)]
     pub(crate) common: CommonArguments,
-}
-
-pub(crate) async fn history(client: &Client, screen: &Screen, arguments: &HistoryArguments) -> CommandResult {
-    let GroupArguments { stream, group } = &arguments.group;
-    let response = client.get(&monitoring_path(stream, group, &["history"]), &arguments.page.query()).await?;
-    if screen.is_json() {
-        return screen.json(&response.text);
-    }
-    let page: HistoryResponse = response.value;
-    if page.entries.is_empty() {
-        return screen.print("no entries");
-    }
-    let mut table =
-        TableBuilder::new(screen, &["TIME", "VERSION", "STATE", "ID", "EVENTS"]).wrappable(&["EVENTS"]);
-    for entry in &page.entries {
-        let events = describe_entry(&entry.entry).join("; ");
-        table.row([
-            or_unknown(entry.entry["at"].as_str().map(escaped)),
-            or_unknown(entry.entry["metadataVersion"].as_u64()),
-            GroupState::deserialize(&entry.entry["state"]).ok().map_or_else(unknown, state_field),
-            plain(entry.id),
-            plain(events),
-        ]);
-    }
-    table.print()?;
-    print_next_page(screen, page.next)
 }
 
 pub(crate) async fn audit(client: &Client, screen: &Screen, arguments: &AuditArguments) -> CommandResult {
@@ -99,15 +58,6 @@ pub(crate) async fn audit(client: &Client, screen: &Screen, arguments: &AuditArg
     }
     table.print()?;
     print_next_page(screen, page.next)
-}
-
-fn state_field(state: GroupState) -> Field {
-    let tone = match state {
-        GroupState::Stable => Tone::Good,
-        GroupState::Empty => Tone::Dim,
-        GroupState::Assigning | GroupState::Reconciling => Tone::Waiting,
-    };
-    toned(wire_name(state), tone)
 }
 
 fn outcome_field(outcome: AuditOutcome) -> Field {

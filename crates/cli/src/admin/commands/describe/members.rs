@@ -1,0 +1,152 @@
+//! The members in `rsc describe`.
+
+use rsc_protocol::admin::MemberState;
+use rsc_protocol::diagnostics::{MemberRow, Members, Termination};
+use rsc_protocol::{ShardSet, pluralize};
+
+use super::{MAX_ROWS, print_omitted};
+use crate::admin::error::CommandResult;
+use crate::admin::output::format::{
+    Field, NONE, Tone, duration, field, or_none, plain, ranges, toned, wire_name,
+};
+use crate::admin::output::screen::Screen;
+use crate::admin::output::table::TableBuilder;
+use crate::process::time::ago;
+
+/// In the short table, shards are counted if their ranges are longer than this.
+const MAX_RANGES_WIDTH: usize = 24;
+
+/// The order in which members are listed.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    HasProblem,
+    Rebalancing,
+    Reading,
+    Idle,
+    Terminated,
+}
+
+pub(super) fn print(screen: &Screen, members: &Members, shows_all: bool) -> CommandResult {
+    if members.members.is_empty() {
+        return screen.print("no member has joined yet");
+    }
+    let mut rows: Vec<&MemberRow> = members.members.iter().collect();
+    rows.sort_by_cached_key(|member| rank(members, member));
+    if shows_all {
+        return print_in_full(screen, members, rows);
+    }
+    let mut table =
+        TableBuilder::new(screen, &["MEMBER", "STATE", "SHARDS", "LAST SEEN"]).wrappable(&["SHARDS"]);
+    for member in rows.iter().take(MAX_ROWS) {
+        table.row([
+            field(&member.member_id),
+            member_state_field(member),
+            plain(describe_shards(member)),
+            plain(ago(member.last_heartbeat_at, members.read_at)),
+        ]);
+    }
+    table.print()?;
+    print_omitted(screen, rows.len().saturating_sub(MAX_ROWS), "member")
+}
+
+/// Prints `rows` with all columns.
+pub(super) fn print_in_full<'m>(
+    screen: &Screen,
+    members: &Members,
+    rows: impl IntoIterator<Item = &'m MemberRow>,
+) -> CommandResult {
+    let names = [
+        "MEMBER",
+        "STATE",
+        "EPOCH",
+        "ASSIGNED",
+        "PENDING",
+        "REVOKING",
+        "LEASE LEFT",
+        "WILL",
+        "LAST SEEN",
+        "NAME",
+    ];
+    let mut table = TableBuilder::new(screen, &names).shard_ranges(&["ASSIGNED", "PENDING", "REVOKING"]);
+    for member in rows {
+        let is_live = member.state.is_live();
+        let will = if member.has_will { "yes" } else { "no" };
+        table.row([
+            field(&member.member_id),
+            member_state_field(member),
+            plain(member.member_epoch),
+            plain(ranges(&assigned_shards(member))),
+            plain(ranges(&member.pending_shards)),
+            plain(ranges(&revoking_shards(member))),
+            plain(if is_live { duration(member.lease_remaining_ms) } else { NONE.to_owned() }),
+            plain(if is_live { will } else { NONE }),
+            plain(ago(member.last_heartbeat_at, members.read_at)),
+            or_none(member.member_name.as_ref()),
+        ]);
+    }
+    table.print()
+}
+
+fn rank(members: &Members, member: &MemberRow) -> Rank {
+    if members.problems.iter().any(|problem| problem.is_about(&member.member_id)) {
+        Rank::HasProblem
+    } else if !member.state.is_live() {
+        Rank::Terminated
+    } else if !member.pending_shards.is_empty() || !revoking_shards(member).is_empty() {
+        Rank::Rebalancing
+    } else if member.target_shards.is_empty() {
+        Rank::Idle
+    } else {
+        Rank::Reading
+    }
+}
+
+/// Returns the shards that the member reads, including revoked ones that it still reports as owned.
+fn assigned_shards(member: &MemberRow) -> ShardSet {
+    let mut assigned = member.assigned_shards.minus(&member.unconfirmed_shards);
+    assigned.extend(member.current_shards.iter());
+    assigned
+}
+
+/// Returns the shards that the member must release.
+fn revoking_shards(member: &MemberRow) -> ShardSet {
+    if !member.state.is_live() {
+        return ShardSet::new();
+    }
+    let mut revoking: ShardSet = member.revoking_shards.iter().map(|row| row.shard_index).collect();
+    revoking.extend(member.ownership().iter().filter(|shard| !member.target_shards.contains(*shard)));
+    revoking
+}
+
+/// Returns a text such as `0-1; releasing 2-3`.
+fn describe_shards(member: &MemberRow) -> String {
+    let revoking = revoking_shards(member);
+    let kept = assigned_shards(member).minus(&revoking);
+    let mut parts = Vec::new();
+    for (label, shards) in [("", &kept), ("releasing ", &revoking), ("awaiting ", &member.pending_shards)] {
+        if !shards.is_empty() {
+            parts.push(format!("{label}{}", abbreviated(shards)));
+        }
+    }
+    if parts.is_empty() { NONE.to_owned() } else { parts.join("; ") }
+}
+
+/// Formats shards as `0-3,7`, or counts them if that would be long.
+pub(super) fn abbreviated(shards: &ShardSet) -> String {
+    let text = ranges(shards);
+    if text.len() > MAX_RANGES_WIDTH { pluralize(shards.len() as u64, "shard") } else { text }
+}
+
+fn member_state_field(member: &MemberRow) -> Field {
+    // The API reports a clean shutdown as EXPIRED, which reads as a crash.
+    if !member.state.is_live() && member.termination == Some(Termination::Left) {
+        return toned("LEFT", Tone::Dim);
+    }
+    let tone = match member.state {
+        MemberState::Active => Tone::Good,
+        MemberState::Starting | MemberState::Leaving => Tone::Waiting,
+        MemberState::Expired => Tone::Dim,
+        MemberState::Fenced => Tone::Bad,
+    };
+    toned(wire_name(member.state), tone)
+}

@@ -1,0 +1,149 @@
+//! `rsc describe`.
+
+mod explain;
+mod facts;
+mod members;
+mod shards;
+
+use clap::Args;
+use rsc_protocol::admin::{GroupResponse, GroupState};
+use rsc_protocol::diagnostics::{MemberRow, ShardRow};
+use rsc_protocol::monitoring::HistoryEntry;
+use serde_json::{Value, json};
+
+use self::explain::{GroupDetails, describe_event, recent_events};
+use self::facts::ActorStatus;
+use super::problems;
+use crate::admin::api::client::{Client, monitoring_path};
+use crate::admin::args::{CommonArguments, GroupArguments};
+use crate::admin::error::CommandResult;
+use crate::admin::output::format::escaped;
+use crate::admin::output::screen::Screen;
+
+/// Without `--all`, a table has at most this many rows.
+const MAX_ROWS: usize = 12;
+/// Without `--all`, at most this many problems are printed, so that the first one stays in view.
+const MAX_PROBLEMS: usize = 5;
+
+/// Show a group's problems, members, shards and status.
+///
+/// Long lists are shortened, and start with what needs attention. With --output json, the document
+/// has every member and shard.
+#[derive(Args, Clone, Debug)]
+pub struct DescribeArguments {
+    #[command(flatten)]
+    group: GroupArguments,
+    /// Explain this shard
+    #[arg(long, value_name = "INDEX")]
+    shard: Option<u32>,
+    /// Explain this member
+    #[arg(long, value_name = "ID")]
+    member: Option<String>,
+    /// List every problem, member and shard, with all columns
+    #[arg(long, conflicts_with_all = ["shard", "member"])]
+    all: bool,
+    #[command(flatten)]
+    pub(crate) common: CommonArguments,
+}
+
+pub(crate) async fn describe(
+    client: &Client,
+    screen: &Screen,
+    arguments: &DescribeArguments,
+) -> CommandResult {
+    let GroupArguments { stream, group } = &arguments.group;
+    let summary = client.get::<GroupResponse>(&monitoring_path(stream, group, &[]), &[]).await?;
+    let details = GroupDetails::fetch(client, stream, group).await?;
+    let actor = client.get::<ActorStatus>(&monitoring_path(stream, group, &["actor"]), &[]).await?;
+    let shard = arguments.shard.map(|index| details.find_shard(index)).transpose()?;
+    let member = arguments.member.as_ref().map(|id| details.find_member(id)).transpose()?;
+    let is_whole_group = shard.is_none() && member.is_none();
+    let mut events = Vec::new();
+    if !is_whole_group {
+        events = recent_events(client, arguments, &details.assignments).await?;
+    }
+
+    if screen.is_json() {
+        let assignments = &details.assignments;
+        // Start from the text, which keeps fields that this version does not know.
+        let parsed = |text: &str| serde_json::from_str::<Value>(text).unwrap_or_default();
+        let document = json!({
+            "streamPrefix": stream,
+            "consumerGroup": group,
+            "state": assignments.state,
+            "stable": assignments.state == GroupState::Stable && assignments.blocked.is_none(),
+            "shardIndex": arguments.shard,
+            "memberId": arguments.member,
+            "explanation": details.explain(shard, member),
+            "problems": assignments.problems,
+            "group": parsed(&summary.text),
+            "members": details.members.members,
+            "assignments": assignments,
+            "flow": details.lag,
+            "ordering": details.ordering,
+            "migration": details.migration,
+            "actor": parsed(&actor.text),
+            "history": events,
+        });
+        return screen.json(&document.to_string());
+    }
+    if !is_whole_group {
+        return print_selected(screen, arguments, &details, shard, member, &events);
+    }
+    print_overview(screen, &details, arguments.all)?;
+    Screen::write("")?;
+    members::print(screen, &details.members, arguments.all)?;
+    Screen::write("")?;
+    shards::print(screen, &details.assignments, arguments.all)?;
+    Screen::write("")?;
+    facts::print(screen, &summary.value, &details, &actor.value)
+}
+
+/// Prints the group's problems, and then what the group is doing.
+fn print_overview(screen: &Screen, details: &GroupDetails, shows_all: bool) -> CommandResult {
+    let found = &details.assignments.problems;
+    let max_problems = if shows_all { usize::MAX } else { MAX_PROBLEMS };
+    problems::print(screen, &problems::describe(found.iter().take(max_problems)))?;
+    print_omitted(screen, found.len().saturating_sub(max_problems), "problem")?;
+    if !found.is_empty() {
+        Screen::write("")?;
+    }
+
+    let lines = details.explain_group();
+    let max_lines = if shows_all { usize::MAX } else { MAX_ROWS };
+    lines.iter().take(max_lines).try_for_each(|line| screen.print(&escaped(line)))?;
+    print_omitted(screen, lines.len().saturating_sub(max_lines), "line")
+}
+
+/// Prints the explanation of the shard or member, its row and its recent `events`.
+fn print_selected(
+    screen: &Screen,
+    arguments: &DescribeArguments,
+    details: &GroupDetails,
+    shard: Option<&ShardRow>,
+    member: Option<&MemberRow>,
+    events: &[HistoryEntry],
+) -> CommandResult {
+    details.explain(shard, member).iter().try_for_each(|line| screen.print(&escaped(line)))?;
+    if let Some(shard) = shard {
+        Screen::write("")?;
+        shards::print_in_full(screen, &details.assignments, [shard])?;
+    }
+    if let Some(member) = member {
+        Screen::write("")?;
+        members::print_in_full(screen, &details.members, [member])?;
+    }
+    if !events.is_empty() {
+        screen.print("\nrecent events:")?;
+    }
+    events.iter().try_for_each(|event| screen.print(&escaped(&describe_event(&event.entry, arguments))))
+}
+
+/// Says that `count` items are left out, if any are.
+fn print_omitted(screen: &Screen, count: usize, item: &str) -> CommandResult {
+    if count == 0 {
+        return Ok(());
+    }
+    let more = rsc_protocol::pluralize(count as u64, &format!("more {item}"));
+    screen.print(&format!("and {more}; --all lists them"))
+}
