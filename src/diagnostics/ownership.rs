@@ -59,7 +59,7 @@ fn rebalancing(member_id: &str, shards: ShardSet, message: String) -> Problem {
 
 /// Makes a problem a warning, and suggests evicting the member that is overdue.
 fn overdue(problem: Problem, group: &Group, member_id: &str, advice: &str) -> Problem {
-    let evict = command(group, "evict", &[member_id], "--reason TEXT");
+    let evict = command(group, "evict", &[member_id], "");
     Problem { severity: Severity::Warning, ..problem.with_hint(format!("{advice}: {evict}")) }
 }
 

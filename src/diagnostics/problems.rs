@@ -77,7 +77,7 @@ fn no_consumer_hint(group: &Group) -> String {
     };
     let mut hint = "start a consumer, because the resize waits for the group's backlog".to_owned();
     if !migration.state.is_rollback() && !migration.is_irreversible() {
-        let roll_back = command(group, "rollback", &[&migration.resharding_id], "--reason TEXT");
+        let roll_back = command(group, "rollback", &[&migration.resharding_id], "");
         hint += &format!("; or run {roll_back}");
     }
     let delete = command(group, "delete", &[], "--from-redis --force --reason TEXT");
@@ -148,7 +148,7 @@ fn key_order_wait(group: &Group, lag: &GroupLag) -> Option<Problem> {
     };
     let hint = format!(
         "this ends once the older messages are finished; to give up their order, run {}",
-        command(group, "give-up-order", &[], "--reason TEXT")
+        command(group, "give-up-order", &[], "")
     );
     Some(
         Problem::new(ProblemKind::KeyOrderWait, Severity::Info, lag.waiting_for.clone(), message)

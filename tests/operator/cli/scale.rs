@@ -191,7 +191,7 @@ async fn advises_on_group_without_consumers() {
     assert_eq!(waited.code, 1, "{waited:?}");
     for part in [
         "orders/idle: NO_CONSUMER",
-        &format!("rsc rollback orders idle {id} --reason TEXT"),
+        &format!("rsc rollback orders idle {id}"),
         "on every shard with rsc delete orders idle --from-redis --force --reason TEXT",
     ] {
         assert!(waited.stderr.contains(part), "{part} is missing in {waited:?}");
@@ -220,7 +220,7 @@ async fn reports_blocker_in_other_group() {
         &["describe", "orders", "reads", "--shard", "1"],
     ] {
         let shown = cli.run(arguments).await.expect_success().stdout;
-        for part in ["orders/idle: NO_CONSUMER", &format!("rsc rollback orders idle {id} --reason TEXT")] {
+        for part in ["orders/idle: NO_CONSUMER", &format!("rsc rollback orders idle {id}")] {
             assert!(shown.contains(part), "{arguments:?}: {part} is missing in {shown}");
         }
         assert!(!shown.contains("orders/reads: NO_CONSUMER"), "{shown}");

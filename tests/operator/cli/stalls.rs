@@ -24,7 +24,7 @@ async fn reports_unconfirmed_grant() {
         explained.contains("has not started reading")
     })
     .await;
-    for part in [granted, "check it, or evict it", ": rsc evict orders g lazy --reason TEXT"] {
+    for part in [granted, "check it, or evict it", ": rsc evict orders g lazy"] {
         assert!(explained.contains(part), "{part} is missing in {explained}");
     }
     heartbeat_without_reading(&mut lazy).await;

@@ -75,7 +75,7 @@ pub(crate) async fn of_creation(storage: &Storage, groups: &[Group]) -> Vec<Stri
     let samples = sample_from(storage, key.stream_prefix(), *shard_count..*shard_count, &names).await;
     or_failure(samples.map(|samples| {
         let needed = samples.keys().last().map_or(0, |last| last.saturating_add(1));
-        let scale = format!("rsc scale {} {needed} --reason TEXT", shell_quote(key.stream_prefix()));
+        let scale = format!("rsc scale {} {needed}", shell_quote(key.stream_prefix()));
         let warn = |name: &String| {
             let left = unread(&samples, name, |shard, _| !first.read_set().contains(shard))?;
             Some(format!(

@@ -418,7 +418,7 @@ impl Queue {
         let error = appended.failure.map(|failure| match failure {
             AppendError::NoStream => {
                 CoordinatorError::new(ErrorCode::NotFound, format!("shard key {key} does not exist"))
-                    .with_hint(format!("run rsc repair shards {stream} --reason TEXT, then redrive again"))
+                    .with_hint(format!("run rsc repair shards {stream}, then redrive again"))
             }
             AppendError::Fenced => {
                 let message = format!("the fence of shard {key} has a newer layout than the stream");

@@ -153,7 +153,7 @@ fn setting_cause(stream: &str, retention: RetentionKind) -> Option<Cause> {
             "turn retention on",
         ),
     };
-    let hint = format!("{action} with rsc retention {stream} --window DURATION --reason TEXT");
+    let hint = format!("{action} with rsc retention {stream} --window DURATION");
     Some(Cause { holder, group: None, description: description.to_owned(), hint })
 }
 

@@ -122,10 +122,8 @@ fn describe(key: &GroupKey, sample: &Sample, row: &Row<'_>, states: &[(u32, &Sha
 fn with_order_wait(key: &GroupKey, mut problem: Problem) -> Problem {
     problem.message += "; newer messages wait for this to keep key order";
     let hint = problem.hint.take().unwrap_or_default();
-    problem.with_hint(format!(
-        "{hint}; to give up that order, run rsc give-up-order {} --reason TEXT",
-        shell_arguments(key)
-    ))
+    problem
+        .with_hint(format!("{hint}; to give up that order, run rsc give-up-order {}", shell_arguments(key)))
 }
 
 /// Returns the shards without progress for `timeout`, and since when they have had none.
@@ -209,7 +207,7 @@ fn describe_backlog(states: &[(u32, &ShardState)]) -> String {
 
 /// Returns the message and the hint for shards that the group cannot read at all.
 fn describe_fault(key: &GroupKey, fault: Fault, states: &[(u32, &ShardState)]) -> (String, String) {
-    let repair = format!("run rsc repair shards {} --reason TEXT", shell_quote(key.stream_prefix()));
+    let repair = format!("run rsc repair shards {}", shell_quote(key.stream_prefix()));
     match fault {
         Fault::WrongType => ("the key is not a stream".to_owned(), format!("rename the key, then {repair}")),
         Fault::KeyMissing => (
@@ -249,7 +247,7 @@ fn describe_stall(
         Stall::Stranded => (
             format!("{backlog} arrived after the scale-in and will not be read"),
             format!(
-                "stop the producer that uses the old shard count, then run rsc scale {} {} --reason TEXT",
+                "stop the producer that uses the old shard count, then run rsc scale {} {}",
                 shell_quote(key.stream_prefix()),
                 states.last().map_or(0, |(index, _)| *index).saturating_add(1)
             ),
@@ -290,7 +288,7 @@ fn stalled_seek(key: &GroupKey, sample: &Sample, timeout: Duration) -> Option<Pr
         let message =
             format!("{}: the seek has not finished after {}s", shards.describe(), elapsed.as_secs());
         Problem::new(Kind::Stalled, Severity::Error, shards.clone(), message)
-            .with_hint(format!("check the coordinator's log, or run rsc seek {names} --cancel --reason TEXT"))
+            .with_hint(format!("check the coordinator's log, or run rsc seek {names} --cancel"))
     })
 }
 

@@ -284,7 +284,7 @@ impl StreamFindings {
                     "shard streams are missing, so producers and consumers fail: {}",
                     abbreviate_list(&self.keys(&self.missing))
                 ),
-                format!("rsc repair shards {} --reason TEXT", shell_quote(prefix)),
+                format!("rsc repair shards {}", shell_quote(prefix)),
             );
         }
         for (group, shards) in &self.without_group {
@@ -292,7 +292,7 @@ impl StreamFindings {
                 "shard.group",
                 prefix,
                 format!("consumer group {group} does not exist on {}", abbreviate_list(&self.keys(shards))),
-                format!("rsc repair shards {} --reason TEXT", shell_quote(prefix)),
+                format!("rsc repair shards {}", shell_quote(prefix)),
             );
         }
         for (shard, left) in &self.backlog {

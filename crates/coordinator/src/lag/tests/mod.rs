@@ -319,7 +319,7 @@ fn reports_the_blocking_shard_and_starts_other_timeouts_when_the_wait_ends() {
     let waiting = run(10);
     assert_eq!(kinds(&waiting), on(Stalled, "0"));
     assert!(waiting.problems[0].message.contains("newer messages wait"), "{:?}", waiting.problems);
-    assert!(waiting.problems[0].hint.as_ref().unwrap().ends_with("rsc give-up-order orders g --reason TEXT"));
+    assert!(waiting.problems[0].hint.as_ref().unwrap().ends_with("rsc give-up-order orders g"));
     assert_eq!((waiting.at - waiting.waiting_since).as_secs(), 45);
     assert_eq!(kinds(&run(15)), []);
     assert_eq!(kinds(&run(16)), on(Stalled, "1"));
