@@ -44,7 +44,7 @@ const ADVANCED_OPTIONS: &[&str] = &[
     "sentinel-master",
     // Admin commands.
     "requested-by",
-    "output",
+    "deprecated-after",
     // Consumers.
     "order",
     "key-field",
@@ -65,6 +65,8 @@ const ADVANCED_OPTIONS: &[&str] = &[
     "fail-every",
     "fail-key",
     "log-filter",
+    "log-format",
+    "retry-for",
     "status-listen",
     // Producers.
     "max-message-size",
@@ -142,10 +144,9 @@ pub(super) mod tests {
         let root = built_command();
         let mut too_long = Vec::new();
         for command in runnable_commands(&root).into_iter().chain([root]) {
-            let max_lines = if ["sidecar", "consume"].contains(&command.get_name()) { 40 } else { 30 };
             let help = command.term_width(80).render_help().to_string();
             let lines: usize = help.lines().map(|line| line.chars().count().div_ceil(80).max(1)).sum();
-            if lines > max_lines {
+            if lines > 32 {
                 too_long.push(format!("{lines} lines:\n{help}"));
             }
         }

@@ -136,7 +136,8 @@ mod tests {
         let mut checked = 0;
         for command in runnable_commands(&built_command()) {
             let path = command.get_bin_name().unwrap();
-            let is_name = |arg: &&Arg| ["STREAM", "GROUP", "PREFIX"].iter().any(|it| has_value_name(arg, it));
+            let value_names = ["STREAM", "GROUP", "PREFIX"];
+            let is_name = |arg: &&Arg| value_names.iter().any(|name| has_value_name(arg, name));
             let names: Vec<&Arg> = command.get_arguments().filter(is_name).collect();
             // These take a list of streams, and `init` takes patterns.
             let may_use_options = ["rsc sidecar", "rsc init"].contains(&path);

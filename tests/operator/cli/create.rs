@@ -7,7 +7,7 @@ async fn if_not_exists_succeeds_and_reports_differences() {
     let daemon = Daemon::memory().start();
     let cli = Cli::for_daemon(&daemon);
     for (arguments, result, warnings) in [
-        ("orders billing --shards 2 --lease 5s", "created stream", &[][..]),
+        ("orders billing --shards 2 --lease 5s", "created group", &[][..]),
         ("orders billing --shards 2 --lease 5s", "orders/billing already exists", &[]),
         ("orders", "stream orders already exists", &[]),
         ("orders billing sms --dry-run", "would create groups: sms", &[]),

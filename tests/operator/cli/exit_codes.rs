@@ -80,7 +80,8 @@ async fn broken_pipe_exits_successfully() {
     let daemon = Daemon::memory().long_lease().start();
     let cli = Cli::for_daemon(&daemon);
     let rsc = env!("CARGO_BIN_EXE_rsc");
-    let script = format!("set -o pipefail; {rsc} groups | true; {rsc} watch --after 0-0 --count 1 | true");
+    let script =
+        format!("set -o pipefail; {rsc} groups | true; {rsc} events -f --after 0-0 --count 1 | true");
     Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
     let mut command = cli.command(&["bash", "-c", &script], &[]);
     let status = tokio::task::spawn_blocking(move || command.status()).await.unwrap().unwrap();

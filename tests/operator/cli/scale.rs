@@ -18,7 +18,8 @@ async fn waits_for_completion() {
     let arguments =
         ["scale", "orders", "3", "--reason", "r", "--wait", "--retire", "delete", "--timeout", "1m"];
     let down = cli.run(&arguments).await.expect_success();
-    assert_eq!((down.stdout.as_str(), down.stderr.as_str()), ("resize completed: orders has 3 shards\n", ""));
+    assert_eq!(down.stdout, "resize completed: orders has 3 shards\n");
+    assert!(down.stderr.lines().all(|line| line.starts_with("warning: deleting shards")), "{down:?}");
     stream.expect_settled_at(3).await;
     assert_eq!(stream.shard_keys(&redis).await.len(), 3);
     let same = cli.run(&["scale", "orders", "3", "--reason", "r", "--wait"]).await.expect_success();

@@ -30,7 +30,7 @@ async fn reports_unconfirmed_grant() {
     heartbeat_without_reading(&mut lazy).await;
     let groups = cli.run(&["groups"]).await.expect_success().stdout;
     assert!(groups.contains(&format!("warning: orders/g: REBALANCING: {granted}")), "{groups}");
-    let members = cli.run(&["describe", "orders", "g"]).await.expect_success().stdout;
+    let members = cli.run(&["describe", "orders", "g", "--all"]).await.expect_success().stdout;
     let row: Vec<&str> =
         members.lines().find(|line| line.starts_with("lazy ")).unwrap().split_whitespace().collect();
     assert_eq!(row[3], "-", "it reads nothing: {members}");

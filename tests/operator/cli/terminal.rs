@@ -129,16 +129,18 @@ async fn fits_narrow_terminal_without_splitting_or_omitting_words() {
         &["describe", "orders", "billing", "--all"],
         &["audit"],
     ] {
-        let piped = cli.run(arguments).await.expect_success().stdout;
-        let whole = words(&piped);
         for columns in [80, 100] {
+            let before = cli.run(arguments).await.expect_success().stdout;
             let (shown, status) = PtyCommand::run(&cli, arguments, columns).end();
             assert!(status.success(), "{shown}");
             let shown = plain(&shown);
             // Trailing spaces count, because they would wrap too.
             let widest = shown.lines().map(|line| line.chars().count()).max().unwrap();
             assert!(widest <= usize::from(columns), "{widest} of {columns}:\n{shown}");
-            assert_eq!(words(&shown), whole, "{columns}:\n{shown}\nof\n{piped}");
+            // A lag sample or a step of the resize may come between two runs.
+            let after = cli.run(arguments).await.expect_success().stdout;
+            let [fitted, earlier, later] = [&shown, &before, &after].map(|text| words(text));
+            assert!(fitted == earlier || fitted == later, "{columns}:\n{shown}\nof\n{before}");
             let is_time = |word: &&str| word.starts_with("20") && word.contains('T') || word.ends_with('Z');
             let mut times = shown.split_whitespace().filter(is_time);
             assert!(times.all(|time| time.len() >= "2026-12-01T02:42:50.859Z".len()), "{shown}");

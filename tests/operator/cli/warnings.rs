@@ -62,7 +62,7 @@ async fn wait_until_warning_clears(cli: &Cli, survivor: &mut Member) {
     wait_until("the warning clears", async || {
         survivor.heartbeat().await;
         let output = cli.run(&["describe", "orders", "g"]).await.expect_success().stdout;
-        output == "orders/g is stable: 1 member reads 6 shards\n"
+        output.starts_with("orders/g is stable: 1 member reads 6 shards\n\n")
     })
     .await;
 }
@@ -151,7 +151,7 @@ async fn renewed_hold_has_no_deadline() {
     .await;
     let output = cli.run(&["migrations", "orders"]).await.expect_success().stdout;
     assert!(output.contains("member \"bad\" was fenced"), "{output}");
-    let output = cli.run(&["describe", "orders", "g"]).await.expect_success().stdout;
+    let output = cli.run(&["describe", "orders", "g", "--all"]).await.expect_success().stdout;
     let without_time = output.lines().filter(|line| line.contains("HELD") && line.trim_end().ends_with('-'));
     assert_eq!(without_time.count(), 6, "{output}");
 }

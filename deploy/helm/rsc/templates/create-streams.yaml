@@ -31,8 +31,7 @@ spec:
             - --coordinator-ca-file=/etc/rsc/coordinator-ca.crt
             - --reason=Helm release {{ $.Release.Name }}
             - --
-            {{- /* Without a group, a last slash keeps a name with slashes from being split. */}}
-            - {{ ternary $stream.name (print $stream.name "/") (not (empty $stream.groups)) | quote }}
+            - {{ quote $stream.name }}
             {{- range $stream.groups }}
             - {{ quote . }}
             {{- end }}

@@ -23,6 +23,7 @@ use crate::admin::times::parse_position;
 ///
 /// A new stream gets the default retention, unless its keys exist already: see rsc retention.
 #[derive(Args, Clone, Debug)]
+#[command(mut_arg("rebalance_timeout", |option| option.hide_short_help(true)))]
 pub struct CreateArguments {
     /// The stream, or STREAM/GROUP
     #[arg(value_name = "STREAM")]

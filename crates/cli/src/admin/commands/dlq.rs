@@ -25,11 +25,16 @@ pub enum DlqCommand {
     #[command(after_long_help = EXIT_CODES)]
     List(ListArguments),
     /// Return dead letters to the stream, for this group only
-    #[command(after_long_help = EXIT_CODES)]
+    #[command(after_long_help = EXIT_CODES, override_usage = action_usage("redrive"))]
     Redrive(ActionArguments),
     /// Delete dead letters; needs --reason
-    #[command(after_long_help = EXIT_CODES)]
+    #[command(after_long_help = EXIT_CODES, override_usage = action_usage("purge"))]
     Purge(ActionArguments),
+}
+
+/// clap's own usage line would put the IDs before the stream.
+fn action_usage(action: &str) -> String {
+    format!("rsc dlq {action} [OPTIONS] <STREAM> <GROUP> <ID...|--all|--key|--error>")
 }
 
 /// Identifies a dead-letter stream.

@@ -18,7 +18,7 @@ use crate::process::log_writer::print_line;
 use crate::process::time::{due, local_time};
 
 /// A resize is stuck if nothing has changed for this long. A handoff takes a few heartbeats.
-const STUCK_AFTER: Duration = Duration::from_secs(15);
+const STUCK_AFTER: Duration = Duration::from_secs(10);
 /// Without a terminal, the time before the first line, and between two lines.
 const LINE_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of lines below the progress bar.
@@ -60,7 +60,7 @@ impl Remaining {
     /// Returns a line such as `1/4 shards drained, 20 older messages left`.
     fn describe(&self, now: Timestamp) -> String {
         if let Some(until) = self.waits_until {
-            return format!("continues {}, while messages keep flowing", due(until, now));
+            return format!("next step {}", due(until, now));
         }
         let mut parts = Vec::new();
         if self.removed_shards > 0 {
@@ -84,15 +84,15 @@ fn drained(rows: &[MigrationResponse]) -> (u64, u64) {
 }
 
 /// Returns whether the coordinator has found that messages do not flow.
-fn has_standstill(found: &[GroupProblems]) -> bool {
-    let is_standstill = |problem: &Problem| {
+fn has_blocking_problem(found: &[GroupProblems]) -> bool {
+    let is_blocking = |problem: &Problem| {
         problem.is_error()
             || matches!(
                 problem.kind,
                 ProblemKind::Paused | ProblemKind::NoConsumer | ProblemKind::ResizeBlocked
             )
     };
-    found.iter().flat_map(|group| &group.problems).any(is_standstill)
+    found.iter().flat_map(|group| &group.problems).any(is_blocking)
 }
 
 /// A bar on a terminal, and otherwise an occasional line.
@@ -137,7 +137,7 @@ impl Progress {
     pub(super) fn show(&mut self, status: &ResizeStatus, found: &[GroupProblems], advice: &[String]) {
         let now = local_time();
         let remaining = Remaining::of(status, now);
-        let may_advance_unseen = remaining.is_at_least && !has_standstill(found);
+        let may_advance_unseen = remaining.is_at_least && !has_blocking_problem(found);
         if remaining != self.remaining || remaining.waits_until.is_some() || may_advance_unseen {
             self.advanced_at = Instant::now();
         }

@@ -47,8 +47,11 @@ const CLIENT_NAME: &str = "rsc-sidecar";
 #[derive(Args, Clone, Debug)]
 #[command(group = ArgGroup::new("work").args(["forward", "listen"]).multiple(true).required(true))]
 #[command(override_usage = "rsc sidecar [OPTIONS] <--forward <STREAM=URL>...|--listen <ADDRESS>>")]
-#[command(after_help = "Example:\n  rsc sidecar --group billing --listen 127.0.0.1:9000 \\\n    \
-    --forward orders=http://127.0.0.1:3000/orders")]
+#[command(
+    after_help = "Example:\n  rsc sidecar --group billing --listen 127.0.0.1:9000 --retry-for 1h \\\n    \
+    --forward orders=http://127.0.0.1:3000/orders"
+)]
+#[command(mut_arg("log", |option| option.hide_short_help(true)))]
 pub struct SidecarArguments {
     /// Consumer group of the forwarded streams
     #[arg(long, help_heading = APPLICATION)]

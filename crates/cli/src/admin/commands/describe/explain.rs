@@ -29,7 +29,7 @@ use crate::process::time::{ago, due};
 const HISTORY_SEARCH_LIMIT: usize = 1_000;
 const MAX_EVENTS_SHOWN: usize = 5;
 
-/// What the monitoring API reports about a group.
+/// The responses of the monitoring API about one group.
 pub(super) struct GroupDetails {
     /// The group as `stream/group`.
     pub(super) name: String,

@@ -57,12 +57,21 @@ pub(super) fn print(
     }
 
     add("backlog", describe_sample(lag));
-    add(
-        "rates",
-        format!("{} published/s, {} acknowledged/s", rate(lag.publish_rate).text, rate(lag.ack_rate).text),
-    );
-    let [.., length, _] = backlog_fields(lag.total);
-    add("stored", format!("{} messages, {} dead letters", length.text, or_unknown(lag.dead_letters).text));
+    if lag.total.is_some() {
+        add(
+            "rates",
+            format!(
+                "{} published/s, {} acknowledged/s",
+                rate(lag.publish_rate).text,
+                rate(lag.ack_rate).text
+            ),
+        );
+        let [.., length, _] = backlog_fields(lag.total);
+        add(
+            "stored",
+            format!("{} messages, {} dead letters", length.text, or_unknown(lag.dead_letters).text),
+        );
+    }
 
     let metadata = format!(
         "version {}, group epoch {}, assignment epoch {}, written {}",

@@ -35,15 +35,15 @@ pub(super) fn print(screen: &Screen, members: &Members, shows_all: bool) -> Comm
     if shows_all {
         return print_in_full(screen, members, rows);
     }
-    let mut table =
-        TableBuilder::new(screen, &["MEMBER", "STATE", "SHARDS", "LAST SEEN"]).wrappable(&["SHARDS"]);
+    // With more columns, the ID of a Kubernetes pod would not fit into 80.
+    let mut table = TableBuilder::new(screen, &["MEMBER", "STATE", "SHARDS"]).wrappable(&["SHARDS"]);
     for member in rows.iter().take(MAX_ROWS) {
-        table.row([
-            field(&member.member_id),
-            member_state_field(member),
-            plain(describe_shards(member)),
-            plain(ago(member.last_heartbeat_at, members.read_at)),
-        ]);
+        let shards = if member.state.is_live() {
+            describe_shards(member)
+        } else {
+            format!("none; last seen {}", ago(member.last_heartbeat_at, members.read_at))
+        };
+        table.row([field(&member.member_id), member_state_field(member), plain(shards)]);
     }
     table.print()?;
     print_omitted(screen, rows.len().saturating_sub(MAX_ROWS), "member")
@@ -64,7 +64,7 @@ pub(super) fn print_in_full<'m>(
         "REVOKING",
         "LEASE LEFT",
         "WILL",
-        "LAST SEEN",
+        "LAST HEARTBEAT",
         "NAME",
     ];
     let mut table = TableBuilder::new(screen, &names).shard_ranges(&["ASSIGNED", "PENDING", "REVOKING"]);
