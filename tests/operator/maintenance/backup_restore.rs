@@ -241,7 +241,7 @@ async fn backup_includes_unindexed_groups_and_reports_gaps() {
     fixture.run(&["DEL", &keys.groups()]).await;
     fixture.run(&["SADD", &keys.groups(), &keys.metadata(&fixture.a), &keys.metadata(&fixture.b)]).await;
 
-    fixture.backup("only-b", &["--consumer-group", "b"]).await.expect_success();
+    fixture.backup("only-b", &["orders", "b"]).await.expect_success();
     assert_eq!(groups("only-b"), ["b"]);
     let run = fixture.backup("none", &["other"]).await;
     assert_eq!((run.code, groups("none").len()), (1, 0), "{run:?}");
@@ -288,7 +288,7 @@ async fn overwriting_newer_metadata_requires_force() {
         assert!(!mutex, "the mutex is released");
     }
     fixture.run(&["HSET", &keys.metadata(&fixture.a), "live:later", "{}", "left", "over"]).await;
-    let (_, done) = fixture.restore("b", &["--force", "--consumer-group", "a"]).await;
+    let (_, done) = fixture.restore("b", &["--force", "orders", "a"]).await;
     assert_eq!(done, expected(&[("orders:a", "restored")]));
     let now = fixture.metadata(&fixture.a).await;
     assert!(
@@ -307,7 +307,7 @@ async fn overwriting_newer_metadata_requires_force() {
     fixture
         .run(&["HSET", &keys.metadata(&fixture.a), "aggregate", &older.to_string(), "revision", "1"])
         .await;
-    let (_, done) = fixture.restore("b", &["--consumer-group", "a"]).await;
+    let (_, done) = fixture.restore("b", &["orders", "a"]).await;
     assert_eq!(done, expected(&[("orders:a", "restored")]));
 }
 
@@ -316,7 +316,7 @@ async fn overwriting_deleted_or_corrupt_group_requires_force() {
     let fixture = Fixture::new().await;
     let keys = Keys::default();
     let (key, tombstone) = (keys.metadata(&fixture.b), keys.tombstone(&fixture.b));
-    fixture.backup("b", &["--consumer-group", "b"]).await.expect_success();
+    fixture.backup("b", &["orders", "b"]).await.expect_success();
     let (refused, restored) = (expected(&[("orders:b", "refused")]), expected(&[("orders:b", "restored")]));
     for broken in ["deleted", "list", "unreadable", "newer"] {
         fixture.run(&["DEL", &key, &tombstone]).await;
@@ -414,7 +414,7 @@ async fn rejects_invalid_files() {
 async fn restore_waits_for_group_mutex() {
     let fixture = Fixture::new().await;
     let keys = Keys::default();
-    fixture.backup("b", &["--consumer-group", "b"]).await.expect_success();
+    fixture.backup("b", &["orders", "b"]).await.expect_success();
     fixture.run(&["DEL", &keys.metadata(&fixture.b)]).await;
     fixture.run(&["SET", &keys.mutex(&fixture.b), "other:token", "PX", "1500"]).await;
     let started = Instant::now();
@@ -464,7 +464,7 @@ async fn evals(redis: &RedisServer) -> u64 {
 async fn restore_is_applied_once_despite_lost_reply() {
     let fixture = Fixture::new().await;
     let keys = Keys::default();
-    fixture.backup("b", &["--consumer-group", "b"]).await.expect_success();
+    fixture.backup("b", &["orders", "b"]).await.expect_success();
     fixture.run(&["DEL", &keys.metadata(&fixture.b)]).await;
     // The script runs, but its reply is dropped.
     let lossy = Proxy::start(fixture.redis.port());

@@ -83,9 +83,7 @@ impl Warning {
         if filter.is_empty() {
             return Warning::notice("there are no groups: the backup is empty".to_owned());
         }
-        Warning::incomplete(
-            "no group matches --stream-prefix and --consumer-group: the backup is empty".to_owned(),
-        )
+        Warning::incomplete("no group matches the given names: the backup is empty".to_owned())
     }
 
     fn notice(text: String) -> Self {

@@ -109,9 +109,7 @@ pub(crate) fn run(loaded: LoadedConfig, arguments: &RestoreArguments) -> anyhow:
             stdio::print_document(&format!("{document:#}\n"))?;
         }
         if results.is_empty() {
-            anyhow::bail!(
-                "{display}: nothing to restore; check the file, --stream-prefix and --consumer-group"
-            );
+            anyhow::bail!("{display}: nothing to restore; check the file, the stream and the group");
         }
         let has_failure = results.iter().any(|result| result.outcome.is_failure());
         Ok(if has_failure { ExitCode::FAILURE } else { ExitCode::SUCCESS })

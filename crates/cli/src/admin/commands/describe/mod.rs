@@ -53,7 +53,19 @@ pub(crate) async fn describe(
 ) -> CommandResult {
     let GroupArguments { stream, group } = &arguments.group;
     let summary = client.get::<GroupResponse>(&monitoring_path(stream, group, &[]), &[]).await?;
-    let details = GroupDetails::fetch(client, stream, group).await?;
+    let details = GroupDetails::fetch(client, stream, group).await;
+    if details.is_err() && screen.is_json() && !summary.value.healthy {
+        // The summary is all that is known about a group whose metadata cannot be read.
+        let document = json!({
+            "streamPrefix": stream,
+            "consumerGroup": group,
+            "stable": false,
+            "problems": summary.value.problems,
+            "group": parsed(&summary.text),
+        });
+        screen.json(&document.to_string())?;
+    }
+    let details = details?;
     let actor = client.get::<ActorStatus>(&monitoring_path(stream, group, &["actor"]), &[]).await?;
     let shard = arguments.shard.map(|index| details.find_shard(index)).transpose()?;
     let member = arguments.member.as_ref().map(|id| details.find_member(id)).transpose()?;
@@ -65,8 +77,6 @@ pub(crate) async fn describe(
 
     if screen.is_json() {
         let assignments = &details.assignments;
-        // Start from the text, which keeps fields that this version does not know.
-        let parsed = |text: &str| serde_json::from_str::<Value>(text).unwrap_or_default();
         let document = json!({
             "streamPrefix": stream,
             "consumerGroup": group,
@@ -97,6 +107,11 @@ pub(crate) async fn describe(
     shards::print(screen, &details.assignments, arguments.all)?;
     Screen::write("")?;
     facts::print(screen, &summary.value, &details, &actor.value)
+}
+
+/// Parses a response from its text, which keeps fields that this version does not know.
+fn parsed(response: &str) -> Value {
+    serde_json::from_str(response).unwrap_or_default()
 }
 
 /// Prints the group's problems, and then what the group is doing.
