@@ -73,7 +73,7 @@ pub(crate) async fn pending(client: &Client, screen: &Screen, arguments: &Pendin
     let mut failing = keys.iter().filter(|row| is_failing(row));
     let Some(row) = failing.next() else { return Ok(()) };
     let subject = if row == first { "it" } else { "the first failing one" };
-    let skip = shell_command("skip", &[stream, group], &format!("{}", flags(row)));
+    let skip = shell_command("skip", &[stream, group], &flags(row));
     screen.print(&format!("to dead-letter {subject}: {skip}"))?;
     if failing.next().is_none() {
         return Ok(());

@@ -80,7 +80,7 @@ pub fn is_requested() -> bool {
 /// # Errors
 /// Fails if standard output is not a Unix socket, or if the parent sends an invalid line.
 pub fn run() -> anyhow::Result<ExitCode> {
-    crate::stream::block_on(LOG_FILTER, serve())
+    crate::stream::block_on(LogFormat::Text, LOG_FILTER, serve())
 }
 
 async fn serve() -> anyhow::Result<ExitCode> {
