@@ -3,6 +3,7 @@
 mod fixture;
 mod lost_resize;
 mod ordering;
+mod outages;
 mod publishing;
 mod receipts;
 mod redis_failures;

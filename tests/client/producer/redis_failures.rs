@@ -105,7 +105,7 @@ async fn survives_redis_restart() {
     let fixture = redis.await.unwrap();
     waiting.await.unwrap().unwrap();
     assert_eq!(fixture.length().await, 2);
-    publish(&producer).await.unwrap();
+    wait_until("the producer publishes again", async || publish(&producer).await.is_ok()).await;
     assert_eq!(fixture.length().await, 3);
 }
 
@@ -223,7 +223,7 @@ async fn retries_while_redis_is_read_only() {
         Ok(_) | Err(PublishError::StaleRoute { .. }) => {}
         Err(error) => panic!("{error}"),
     }
-    publish(&producer).await.unwrap();
+    wait_until("the producer publishes again", async || publish(&producer).await.is_ok()).await;
 }
 
 #[tokio::test]

@@ -84,7 +84,7 @@ async fn lasting_shortfall_is_unknown_and_stops_later_batches() {
 
     replica.resume();
     primary.write_replicated(&["INCR", "marker"], 1);
-    publish(&producer, "key", 3).await.unwrap();
+    wait_until("the producer publishes again", async || publish(&producer, "key", 3).await.is_ok()).await;
     assert_eq!(numbers(&replica), [0, 1, 3]);
 }
 

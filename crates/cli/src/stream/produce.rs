@@ -161,7 +161,8 @@ async fn produce(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {
     let mut reached_end = false;
     let mut fatal_error = None;
     let mut input_error = None;
-    let timeout = arguments.command_timeout.min(arguments.producer.publish_timeout);
+    let publish_timeout = arguments.producer.publish_timeout;
+    let timeout = arguments.command_timeout.min(publish_timeout);
     let mut window = Window::new(usize::try_from(arguments.batch)?, timeout);
     let mut in_flight = FuturesOrdered::new();
     loop {
@@ -202,7 +203,7 @@ async fn produce(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {
                 Next::Lines(lines) => {
                     let load = Load { messages: lines.len(), bytes: lines.iter().map(Input::bytes).sum() };
                     window.submitted(load);
-                    in_flight.push_back(publish(&producer, lines, sequence, load));
+                    in_flight.push_back(publish(&producer, lines, sequence, load, publish_timeout));
                     limiter.done += load.messages as u64;
                     sequence += load.messages as u64;
                 }
@@ -290,7 +291,13 @@ struct CompletedCall {
     elapsed: Duration,
 }
 
-async fn publish(producer: &Producer, lines: Vec<Input>, first_sequence: u64, load: Load) -> CompletedCall {
+async fn publish(
+    producer: &Producer,
+    lines: Vec<Input>,
+    first_sequence: u64,
+    load: Load,
+    publish_timeout: Duration,
+) -> CompletedCall {
     let started = Instant::now();
     let sent_at = now_us().to_string();
     let mut keys = Vec::with_capacity(lines.len());
@@ -305,6 +312,10 @@ async fn publish(producer: &Producer, lines: Vec<Input>, first_sequence: u64, lo
         messages.push(message);
     }
     let outcomes = producer.publish_batch(messages).await;
+    // While Redis is away, messages fail at once. At that speed, an outage would use up the whole input.
+    if outcomes.iter().any(|outcome| matches!(outcome, Err(PublishError::Unavailable { .. }))) {
+        tokio::time::sleep(publish_timeout.saturating_sub(started.elapsed())).await;
+    }
     CompletedCall { first_sequence, keys, outcomes, load, elapsed: started.elapsed() }
 }
 

@@ -133,6 +133,9 @@ impl ProducerBuilder {
     /// reply until this timeout plus the command timeout after the batch started. A publish call
     /// therefore returns within twice this timeout plus the command timeout. Without valid routing,
     /// it fails as soon as a routing request does.
+    ///
+    /// Once a Redis server has accepted no writes for this long, new messages for its shards fail at
+    /// once with [`Unavailable`](super::PublishError::Unavailable), until it is back.
     pub fn publish_timeout(mut self, timeout: Duration) -> Self {
         self.routing.publish_timeout = timeout.min(MAX_DURATION);
         self
@@ -190,21 +193,25 @@ impl ProducerBuilder {
         let (fetch, fetches) = watch::channel(Fetch::default());
         let shared =
             Arc::new(Shared::new(stream, group, routing, self.max_message_size, self.command_timeout, inbox));
-        match connected {
-            Ok(()) => startup::check(&shared, &redis).await,
-            Err(error) => {
-                tracing::warn!(stream, %error, "Redis is unreachable; will retry on publish");
-                *shared.stream_error.lock() = Some(error);
-            }
+        if let Err(error) = &connected {
+            tracing::warn!(stream, %error, "Redis is unreachable; will retry on publish");
         }
-        let sender = io_runtime.handle().spawn(sender::run(Arc::clone(&shared), redis, inputs, fetch));
+        let is_connected = connected.is_ok();
+        *shared.stream_error.lock() = Some(connected.err().unwrap_or_else(startup::unchecked));
+        let redis = Arc::new(redis);
+        let sender =
+            io_runtime.handle().spawn(sender::run(Arc::clone(&shared), Arc::clone(&redis), inputs, fetch));
         let sender = (sender, io_runtime);
         refresh::start(Arc::clone(&shared), coordinator, routing.request_timeout, fetches, sender)?;
         // Created first so that an early return drops it and stops the refresh thread.
         let producer = Producer(Arc::new(Handle { shared: Arc::clone(&shared) }));
-        match shared.first_response(Instant::now() + routing.request_timeout).await {
-            Some(rejected) => Err(StartError::Rejected(rejected)),
-            None => Ok(producer),
+        if let Some(rejected) = shared.first_response(Instant::now() + routing.request_timeout).await {
+            return Err(StartError::Rejected(rejected));
         }
+        // The coordinator comes first, because Redis reports a mistyped stream as a missing permission.
+        if is_connected {
+            startup::check(&shared, &redis).await;
+        }
+        Ok(producer)
     }
 }

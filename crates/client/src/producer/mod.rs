@@ -32,6 +32,7 @@
 //!
 //! The producer refreshes routing once if a shard is missing, follows cluster redirections, and
 //! waits up to [`publish_timeout`](ProducerBuilder::publish_timeout) for Redis to become available.
+//! Once Redis has been away for that long, new messages fail at once until it is back.
 //! If a reply is lost, it sends the batch again, and a receipt in Redis ensures that each message is
 //! **written once** (protocol: "Idempotent publishing"). It returns [`PublishError::Indeterminate`]
 //! only if Redis does not answer in time, or has no receipt.
@@ -49,6 +50,7 @@ mod factory;
 mod health;
 mod message;
 mod metrics;
+mod outages;
 mod permissions;
 mod publish;
 mod receipt;

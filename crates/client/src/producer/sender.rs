@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep};
 use super::batch::{Reply, Request, Stop};
 use super::command::check_message;
 use super::error::PublishError;
+use super::outages::Outages;
 use super::publish::{Call, Outcome};
 use super::receipt::{Receipt, Receipts};
 use super::refresh::Fetch;
@@ -36,13 +37,16 @@ const MAX_INPUTS: usize = 4_096;
 /// Runs until the producer is closed and every call has its outcomes.
 pub(super) async fn run(
     shared: Arc<Shared>,
-    redis: Redis,
+    redis: Arc<Redis>,
     mut inbox: mpsc::UnboundedReceiver<Input>,
     fetch: watch::Sender<Fetch>,
 ) {
+    let outages = Outages::new(&shared, &redis);
+    let mut probes = pin!(outages.watch());
     let mut sender = Sender {
         shared: &shared,
         redis: &redis,
+        outages: &outages,
         fetch: &fetch,
         receipts: Receipts::new(),
         calls: BTreeMap::new(),
@@ -69,6 +73,7 @@ pub(super) async fn run(
             }
             () = &mut timer => has_fired = true,
             never = &mut permission_checks => match never {},
+            never = &mut probes => match never {},
         }
         // Take everything else that is ready, so that it shares the next batches.
         while let Some(Some(reply)) = in_flight.next().now_or_never() {
@@ -81,10 +86,15 @@ pub(super) async fn run(
             match input {
                 Input::Publish(call) => sender.admit(call, &mut submissions),
                 Input::Response(event, error) => {
+                    // An outage of Redis also ends the routing, and then no batch would reveal it.
+                    if error.as_ref().is_some_and(|error| !error.is_permanent()) {
+                        outages.suspect(0, shared.clock.now());
+                    }
                     shared.set_refresh_error(error);
                     sender.events.push(event);
                     has_response = true;
                 }
+                Input::RedisReturned => sender.events.push(ProducerEvent::RedisReturned),
                 Input::Close => inbox.close(),
             }
         }
@@ -93,7 +103,9 @@ pub(super) async fn run(
         if has_response {
             shared.notify_changed();
         }
-        in_flight.extend(sender.requests.drain(..).map(|(request, receipt)| request.send(receipt)));
+        for (request, receipt) in sender.requests.drain(..) {
+            in_flight.push(outages.observe(request.shard(), request.send(receipt)));
+        }
         let wakeup = Instant::now() + wakes_in.clamp(MIN_SLEEP, MAX_SLEEP);
         if has_fired || wakeup < timer.deadline() {
             timer.as_mut().reset(wakeup);
@@ -111,6 +123,7 @@ struct OpenCall {
 struct Sender<'a> {
     shared: &'a Shared,
     redis: &'a Redis,
+    outages: &'a Outages<'a>,
     fetch: &'a watch::Sender<Fetch>,
     receipts: Receipts,
     /// Keyed by the publish ID of the first message. The others have consecutive IDs.
@@ -132,6 +145,7 @@ impl Sender<'_> {
         self.next_publish_id += call.messages.len() as u64;
         let outcomes = (first_id..).zip(call.messages.iter()).map(|(publish_id, message)| {
             check_message(message, self.shared.max_message_size)?;
+            self.outages.check(&message.key)?;
             submissions.push(Submission { publish_id, key: message.key.clone(), size: message.size() });
             // A placeholder until `finish` is called.
             Err(PublishError::Closed)

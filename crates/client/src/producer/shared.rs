@@ -24,6 +24,8 @@ pub(super) enum Input {
     Publish(Call),
     /// The result of a routing request, with its error if it failed.
     Response(ProducerEvent, Option<RequestError>),
+    /// A Redis server accepts writes again.
+    RedisReturned,
     Close,
 }
 
@@ -36,6 +38,7 @@ pub(super) struct Shared {
     /// Why the stream has not been found in Redis, until it is.
     pub(super) stream_error: Mutex<Option<RedisClientError>>,
     pub(super) replication: Arc<Replication>,
+    pub(super) publish_timeout: Duration,
     /// How long a batch can be in flight, which includes recovering a lost reply.
     pub(super) max_batch_time: Duration,
     /// How long a call can take while the sender task is running: the wait in the queue, then a batch.
@@ -54,6 +57,8 @@ struct State {
     machine: ProducerState,
     /// The error from the last routing request, if it failed.
     refresh_error: Option<RequestError>,
+    /// Whether a permanent error would fail the start, which makes a log line redundant.
+    is_starting: bool,
     is_closed: bool,
     thread_ended: bool,
 }
@@ -79,6 +84,7 @@ impl Shared {
             replication,
             stream: stream.to_owned(),
             max_message_size,
+            publish_timeout: settings.publish_timeout,
             max_batch_time,
             max_call_time: settings.publish_timeout + max_batch_time,
             receipt_warned: AtomicBool::new(false),
@@ -86,6 +92,7 @@ impl Shared {
             state: Mutex::new(State {
                 machine: ProducerState::new(settings),
                 refresh_error: None,
+                is_starting: true,
                 is_closed: false,
                 thread_ended: false,
             }),
@@ -106,6 +113,11 @@ impl Shared {
         self.metrics.age.set(now.saturating_sub(sent_at).as_secs_f64());
         self.metrics.valid_for.set(until.saturating_sub(now).as_secs_f64());
         (actions, machine.next_wakeup().saturating_sub(now))
+    }
+
+    /// See [`ProducerState::shards_needed_by`].
+    pub(super) fn shards_needed_by(&self, key: &[u8]) -> Vec<u32> {
+        self.state.lock().machine.shards_needed_by(key)
     }
 
     /// Builds the error for a message that needed new routing. `missing` is the key that did not
@@ -131,7 +143,7 @@ impl Shared {
         self.metrics.refreshed(refresh_error.is_none());
         let mut state = self.state.lock();
         match (&state.refresh_error, &refresh_error) {
-            (None, Some(error)) => {
+            (None, Some(error)) if !(state.is_starting && error.is_permanent()) => {
                 tracing::warn!(stream = self.stream, %error, "routing refresh failed; retrying");
             }
             (Some(_), None) => tracing::info!(stream = self.stream, "routing refresh recovered"),
@@ -150,7 +162,9 @@ impl Shared {
             let rejected = state.refresh_error.clone().filter(RequestError::is_permanent);
             (rejected.is_some() || state.machine.shard_count(now).is_some()).then_some(rejected)
         });
-        timeout_at(deadline, on_response).await.ok().flatten()
+        let rejected = timeout_at(deadline, on_response).await.ok().flatten();
+        self.state.lock().is_starting = false;
+        rejected
     }
 
     pub(super) async fn fatal_error(&self) -> RequestError {

@@ -158,6 +158,11 @@ impl Redis {
         self.client.send_replicated(role, key, commands, wait, (Instant::now() + timeout).into()).await
     }
 
+    /// Returns the name of the server that has `key`, or `None` if its cluster slot has no known master.
+    pub(crate) fn server_of(&self, key: &str) -> Option<String> {
+        self.client.owner_name(key)
+    }
+
     pub(crate) fn is_cluster(&self) -> bool {
         matches!(self.client, RedisClient::Cluster(_))
     }

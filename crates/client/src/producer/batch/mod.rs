@@ -142,6 +142,10 @@ impl<'a> Request<'a> {
         }
     }
 
+    pub(super) fn shard(&self) -> u32 {
+        self.target.shard
+    }
+
     /// Adds the message at `index` of a call's `messages`.
     pub(super) fn add(&mut self, publish_id: u64, messages: &Arc<Vec<Message>>, index: usize) {
         self.publish_ids.push(publish_id);

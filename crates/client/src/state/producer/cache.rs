@@ -78,6 +78,12 @@ impl Refresh {
         self.due_at = self.not_before;
     }
 
+    /// Makes the next refresh due at `now`, even if it was postponed.
+    pub(crate) fn resume(&mut self, now: Duration) {
+        self.not_before = now;
+        self.due_at = now;
+    }
+
     /// Makes the next refresh due by `at`, subject to the rate limit.
     pub(crate) fn expedite(&mut self, at: Duration) {
         self.due_at = self.due_at.min(at.max(self.not_before));

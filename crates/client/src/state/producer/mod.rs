@@ -14,6 +14,7 @@ mod queues;
 
 use std::time::Duration;
 
+use rsc_protocol::hash::shard_of;
 use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::routing::ProducerRouting;
 
@@ -92,6 +93,8 @@ pub enum ProducerEvent {
         /// How the batch ended.
         outcome: BatchOutcome,
     },
+    /// Redis is back after an outage, so the coordinator can probably renew expired routing.
+    RedisReturned,
     /// The producer is closing. Queued messages are still sent, but wait for no routing or retry.
     Close,
 }
@@ -259,6 +262,16 @@ impl ProducerState {
         self.current_lease(now).map(|lease| lease.layout.shard_count)
     }
 
+    /// Returns the shards that a message with `key` has to wait for, even if the routing has expired.
+    ///
+    /// Before the first routing, shard 0 stands for all.
+    #[must_use]
+    pub fn shards_needed_by(&self, key: &[u8]) -> Vec<u32> {
+        let Some(lease) = self.last_lease() else { return vec![0] };
+        let shard = shard_of(key, lease.layout.shard_count);
+        shard.into_iter().chain(self.queues.unraised_shard(lease, key)).collect()
+    }
+
     /// Returns the number of replicas that must confirm a batch, even if the routing has expired.
     #[must_use]
     pub fn wait_replicas(&self) -> u32 {
@@ -305,13 +318,22 @@ impl ProducerState {
                 }
                 self.queues.on_reply(now, shard, &unsent, outcome, &mut self.backoff.jitter, actions);
             }
+            ProducerEvent::RedisReturned => {
+                if self.current_lease(now).is_none() {
+                    self.backoff.succeeded();
+                    self.refresh.resume(now);
+                }
+            }
             ProducerEvent::Close => self.queues.is_closed = true,
         }
     }
 
     fn current_lease(&self, now: Duration) -> Option<Lease> {
-        let CachedRouting { routing, until, .. } =
-            self.cached.as_ref().filter(|cached| now < cached.until)?;
+        self.last_lease().filter(|lease| now < lease.until)
+    }
+
+    fn last_lease(&self) -> Option<Lease> {
+        let CachedRouting { routing, until, .. } = self.cached.as_ref()?;
         let layout = self.layout()?;
         let fenced = routing.fenced && self.adopted.is_none();
         Some(Lease { layout, fenced, until: *until })

@@ -168,6 +168,11 @@ impl Queues {
         shards.chain([self.unrouted.deadline()]).flatten().min()
     }
 
+    /// Returns the shard whose fence has to be raised before a message with `key` is sent, if any.
+    pub(super) fn unraised_shard(&self, lease: Lease, key: &[u8]) -> Option<u32> {
+        self.newest_used.previous_shard(lease, key).filter(|previous| !self.raised.contains(previous))
+    }
+
     /// Ends the shard's batch, and puts its `unsent` messages before newer ones.
     pub(super) fn on_reply(
         &mut self,

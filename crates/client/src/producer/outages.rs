@@ -1,0 +1,172 @@
+//! Finds out which Redis servers have been away for the publish timeout (protocol: "Producer rules").
+//!
+//! A batch that fails or is slow only makes its server a suspect, because the fault may be the batch's
+//! own. A probe then repeats until the server accepts writes, so its return needs no publish to be noticed.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use rsc_protocol::keys::shard_key;
+use rsc_redis::{CommandError, ConnectionRole, ErrorDetail, RedisClientError, ReplicationError};
+use tokio::sync::Notify;
+use tokio::time::sleep;
+
+use super::batch::{Reply, Stop};
+use super::error::PublishError;
+use super::shared::{Input, Shared};
+use crate::transport::redis::{Redis, is_transient_code};
+
+const PROBE_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The name of a server, or `None` for the slots of a cluster that have no known master.
+type Server = Option<String>;
+
+/// The suspected servers of one producer.
+pub(super) struct Outages<'a> {
+    shared: &'a Shared,
+    redis: &'a Redis,
+    by_server: Mutex<HashMap<Server, Outage>>,
+    /// The new suspects, each with the key of one of its shards.
+    unprobed: Mutex<Vec<(Server, String)>>,
+    has_unprobed: Notify,
+}
+
+struct Outage {
+    since: Duration,
+    /// The result of the last probe, once one has ended.
+    error: Option<RedisClientError>,
+    /// Whether a message has failed without waiting.
+    has_failed_message: bool,
+}
+
+impl<'a> Outages<'a> {
+    pub(super) fn new(shared: &'a Shared, redis: &'a Redis) -> Self {
+        Outages {
+            shared,
+            redis,
+            by_server: Mutex::default(),
+            unprobed: Mutex::default(),
+            has_unprobed: Notify::new(),
+        }
+    }
+
+    /// Fails if a new message with `key` needs a server that has been away for the publish timeout.
+    pub(super) fn check(&self, key: &[u8]) -> Result<(), PublishError> {
+        let mut by_server = self.by_server.lock();
+        if by_server.is_empty() {
+            return Ok(());
+        }
+        let now = self.shared.clock.now();
+        for shard in self.shared.shards_needed_by(key) {
+            let stream_key = shard_key(&self.shared.stream, shard);
+            let server = self.redis.server_of(&stream_key);
+            let Some(outage) = by_server.get_mut(&server) else { continue };
+            if now.saturating_sub(outage.since) < self.shared.publish_timeout {
+                continue;
+            }
+            let no_reply = || ErrorDetail::other("no reply within the publish timeout").unavailable();
+            let error = outage.error.clone().unwrap_or_else(no_reply);
+            if !std::mem::replace(&mut outage.has_failed_message, true) {
+                let stream = &self.shared.stream;
+                tracing::warn!(stream, server, %error, "Redis is away; publishes fail at once until it is back");
+            }
+            return Err(PublishError::Unavailable { stream_key, cause: error.into() });
+        }
+        Ok(())
+    }
+
+    /// Awaits a batch, and suspects the server of its shard if it is slow or has to be repeated.
+    pub(super) async fn observe(&self, shard: u32, batch: impl Future<Output = Reply>) -> Reply {
+        let mut batch = std::pin::pin!(batch);
+        loop {
+            let since = self.shared.clock.now();
+            // A server that works has the other half of the timeout to answer the probe.
+            match tokio::time::timeout(self.shared.publish_timeout / 2, &mut batch).await {
+                Ok(reply) => {
+                    if matches!(reply.stop, Stop::Retry(_)) {
+                        self.suspect(shard, since);
+                    }
+                    return reply;
+                }
+                Err(_) => self.suspect(shard, since),
+            }
+        }
+    }
+
+    /// Has the server of `shard` probed. It counts as away from `since`, unless it is already a suspect.
+    pub(super) fn suspect(&self, shard: u32, since: Duration) {
+        let key = shard_key(&self.shared.stream, shard);
+        let server = self.redis.server_of(&key);
+        if let Entry::Vacant(vacant) = self.by_server.lock().entry(server.clone()) {
+            vacant.insert(Outage { since, error: None, has_failed_message: false });
+            self.unprobed.lock().push((server, key));
+            self.has_unprobed.notify_one();
+        }
+    }
+
+    /// Probes each suspect until it is cleared.
+    pub(super) async fn watch(&self) -> Infallible {
+        let mut probes = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                Some(()) = probes.next() => {}
+                () = self.has_unprobed.notified() => {
+                    let suspects = std::mem::take(&mut *self.unprobed.lock());
+                    probes.extend(suspects.into_iter().map(|(server, key)| self.await_return(server, key)));
+                }
+            }
+        }
+    }
+
+    /// Ends the outage once the server accepts writes, or a cluster has moved `key` to another one.
+    async fn await_return(&self, server: Server, key: String) {
+        while let Err(error) = self.probe(&key).await
+            && self.redis.server_of(&key) == server
+        {
+            if let Some(outage) = self.by_server.lock().get_mut(&server) {
+                outage.error = Some(error);
+            }
+            sleep(PROBE_INTERVAL).await;
+        }
+        let Some(outage) = self.by_server.lock().remove(&server) else { return };
+        if outage.error.is_some() {
+            // Fails if the producer is closed.
+            let _ = self.shared.inbox.send(Input::RedisReturned);
+        }
+        if outage.has_failed_message {
+            tracing::info!(stream = self.shared.stream, server, "Redis is back; publishing resumes");
+        }
+    }
+
+    /// Sends a write that has no effect. Fails for the errors for which a batch would wait.
+    async fn probe(&self, key: &str) -> Result<(), RedisClientError> {
+        // Redis checks that it can accept writes before it finds that the ID is invalid.
+        let mut command = ::redis::cmd("XADD");
+        command.arg(key).arg("").arg("").arg("");
+        let replicas = self.shared.replication.required();
+        let timeout = self.redis.command_timeout();
+        let role = ConnectionRole::Default;
+        let mut result =
+            self.redis.send_replicated_with_timeout(role, key, &[command], replicas, timeout).await;
+        match result.replies.pop().unwrap_or_else(|| Err(CommandError::missing_reply())) {
+            Err(CommandError::NotSent(RedisClientError::Misconfigured(_))) => return Ok(()),
+            Err(CommandError::NotSent(error) | CommandError::Unknown(error)) => return Err(error),
+            // `TRYAGAIN` concerns only one slot.
+            Err(CommandError::Rejected(error))
+                if is_transient_code(&error.code) && error.code != "TRYAGAIN" =>
+            {
+                return Err(error.into_error());
+            }
+            Ok(_) | Err(CommandError::Rejected(_)) => {}
+        }
+        match result.unconfirmed {
+            Some(shortfall @ ReplicationError::Shortfall { .. }) => Err(shortfall.into()),
+            Some(ReplicationError::WaitUnavailable(_)) | None => Ok(()),
+        }
+    }
+}
