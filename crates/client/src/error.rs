@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use reqwest::StatusCode;
-use rsc_protocol::{ErrorCode, NameError};
+use rsc_protocol::{ErrorCode, NameError, shell_quote};
 use rsc_redis::{RedisClientError, SettingsError, TlsError};
 use thiserror::Error;
 
@@ -180,6 +180,12 @@ pub enum TokenError {
     /// The text is not a token.
     #[error("the token must be non-empty printable ASCII without spaces")]
     Malformed,
+}
+
+/// Returns the command that creates a group, and its stream if necessary.
+pub(crate) fn create_command(stream: &str, group: Option<&str>) -> String {
+    let group = group.map_or_else(|| "GROUP".to_owned(), shell_quote);
+    format!("rsc create {} {group}", shell_quote(stream))
 }
 
 fn hint(code: &str) -> &'static str {

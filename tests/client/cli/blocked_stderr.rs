@@ -103,7 +103,10 @@ async fn flushes_all_lines_to_slow_reader() {
     let directory = tempfile::tempdir().unwrap();
     let log = directory.path().join("log");
     let arguments = ["--fail-every", "1", "--failure-mode", "leave-pending", "--max-retry-delay", "10m"];
-    let mut slow = spawn(fixture.command("consume", &arguments).arg("--log").arg(&log).stderr(writer));
+    // Only the debug level has a line for every failure.
+    let filter = ["--log-filter", "info,rsc_client::consumer::failure_log=debug"];
+    let mut slow =
+        spawn(fixture.command("consume", &arguments).args(filter).arg("--log").arg(&log).stderr(writer));
     wait_until("every message was handled", async || {
         let reported = std::fs::read_to_string(&log).unwrap_or_default();
         reported.matches("\"event\":\"failed\"").count() == MESSAGES

@@ -257,11 +257,32 @@ async fn logs_missing_group() {
         fixture.spawn_observed(fixture.command_for("consume", "missing", &fixture.daemon.url(), &[]));
     wait_until("the error is logged", async || {
         let stderr = fixture.stderr();
-        stderr.contains("create it with `rsc create`") && stderr.contains("group=\"missing\"")
+        stderr.contains("use one that does (g), or create it with `rsc create orders missing`")
     })
     .await;
+    assert!(fixture.stderr().lines().next().unwrap().contains("consumer group does not exist"));
     running.signal(Signal::TERM);
     assert_eq!(running.wait().await.status.code(), Some(0));
+}
+
+#[tokio::test]
+async fn names_missing_stream_before_missing_permission() {
+    let fixture = Fixture::new(1).await;
+    fixture.redis.exec(&["ACL", "SETUSER", "app", "on", ">secret", "~orders:*", "+@all"]);
+    let redis = format!("redis://app:secret@127.0.0.1:{}", fixture.redis.port());
+    for arguments in [&["consume", "ordres", "g", "--discard"][..], &["produce", "ordres", "--count", "1"]] {
+        let directory = tempfile::tempdir().unwrap();
+        let log = directory.path().join("stderr");
+        let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
+        command.args(arguments).env("RSC_REDIS_URL", &redis).env("RSC_COORDINATOR", fixture.daemon.url());
+        let child = command.stderr(std::fs::File::create(&log).unwrap()).spawn().unwrap();
+        let _running = rsc_testkit::ChildGuard::new(child);
+        let stderr = || std::fs::read_to_string(&log).unwrap();
+        wait_until("a line is logged", async || stderr().contains('\n')).await;
+        let first_line = stderr().lines().next().unwrap().to_owned();
+        assert!(first_line.contains("stream ordres does not exist"), "{first_line}");
+        assert!(first_line.contains("`rsc create ordres "), "{first_line}");
+    }
 }
 
 #[tokio::test]

@@ -1,11 +1,12 @@
 //! The consumer on Redis Cluster and Sentinel.
 
 use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 
 use rsc_client::consumer::{Consumer, ConsumerBuilder, Message};
 use rsc_client::{ConnectionSettings, RedisMode};
 use rsc_protocol::keys::shard_key;
-use rsc_testkit::{Daemon, RedisCluster, RedisSentinel, Stream, wait_until};
+use rsc_testkit::{Daemon, Hook, Proxy, RedisCluster, RedisSentinel, RedisServer, Stream, Tool, wait_until};
 
 use crate::support::EventLog;
 
@@ -179,4 +180,32 @@ async fn follows_sentinel_failover() {
     wait_for_all(&log, 0..40).await;
     consumer.stop().await;
     drop(redis);
+}
+
+/// Makes Redis reject every blocking read, as one that keeps the shards in different slots does.
+#[derive(Clone)]
+struct BreakBlockingReads;
+
+impl Hook for BreakBlockingReads {
+    fn on_request(&mut self, bytes: &mut Vec<u8>) -> ControlFlow<()> {
+        if let Some(start) = bytes.windows(5).position(|word| word == b"BLOCK") {
+            bytes[start] = b'_';
+        }
+        ControlFlow::Continue(())
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn consumer_and_doctor_report_rejected_blocking_reads() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).long_lease().start();
+    let _stream = Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
+    let proxy = Proxy::with_hook(Some(redis.port()), BreakBlockingReads);
+    let consumer =
+        start(consumer(&daemon, ConnectionSettings::new(proxy.redis_url())), &EventLog::default()).await;
+    wait_until("the health report names the read", async || {
+        consumer.member_health().polling.is_some_and(|polling| polling.contains("XREAD"))
+    })
+    .await;
+    Tool::at(&proxy.redis_url()).doctor().await.expect("commands.consumers", "warning", "must poll");
 }

@@ -13,6 +13,7 @@ use rsc_redis::{CommandError, ConnectionSettings, RedisClientError};
 use tokio::runtime::Handle;
 
 use super::context::{Context, RedisActivity};
+use super::failure_log::FailureLog;
 use super::handle::{Callbacks, Consumer, Receiver, Shard};
 use super::lease::MemberLease;
 use super::message::{BoxError, DecodeError, Handler, Message};
@@ -513,13 +514,14 @@ impl ConsumerBuilder {
             dead_letter_overdraft: 0.into(),
             wait_replicas: 0.into(),
             keyless_notice: Once::new(),
+            failure_log: FailureLog::default(),
             background: runtime.handle().clone(),
             application: Handle::current(),
         };
         warn_if_limit_is_short(&context.group, &context.retries());
         // Otherwise, and if the check fails, the watchdog repeats it.
         if is_connected {
-            let _ = startup::check(&context).await;
+            let _ = startup::check(&context, &coordinator).await;
         }
         if !context.redis_activity.has_used_stream.load(Ordering::Relaxed) {
             context.redis_activity.set_outage(Some(startup::unchecked()));

@@ -12,6 +12,7 @@ use rsc_redis::{CommandError, ConnectionRole, RedisClientError, Replicated, Repl
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
+use super::failure_log::FailureLog;
 use super::lease::MemberLease;
 use super::metrics::Metrics;
 use super::options::Options;
@@ -41,6 +42,7 @@ pub(crate) struct Context {
     pub(crate) wait_replicas: AtomicU32,
     /// Limits the notice about messages without a key to one.
     pub(crate) keyless_notice: Once,
+    pub(crate) failure_log: FailureLog,
     pub(crate) metrics: Metrics,
     /// Runs heartbeats, reads, acknowledgements and the Redis connections.
     pub(crate) background: Handle,

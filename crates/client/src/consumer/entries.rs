@@ -195,6 +195,17 @@ pub(crate) fn parse_group(reply: Value, group: &str) -> Result<Option<GroupInfo>
     Ok(None)
 }
 
+/// Returns the names in the reply to `XINFO GROUPS`.
+pub(crate) fn parse_group_names(reply: Value) -> Result<Vec<String>, RedisClientError> {
+    let mut names = Vec::new();
+    for row in sequence(reply)? {
+        if let Some((_, name)) = pairs(row)?.into_iter().find(|(field, _)| field == "name") {
+            names.push(text(name)?);
+        }
+    }
+    Ok(names)
+}
+
 /// Parses an array of alternating names and values.
 fn pairs(value: Value) -> Result<Vec<(String, Value)>, RedisClientError> {
     let mut values = sequence(value)?.into_iter();

@@ -48,7 +48,7 @@ pub struct MemberHealth {
     pub last_error: Option<String>,
     /// Whether the member has stopped or was permanently rejected.
     pub is_terminated: bool,
-    /// The cause and the remedy, if idle shards are polled for lack of connections. That delays their
+    /// The cause and the remedy, if idle shards are polled, as for lack of connections. That delays their
     /// messages by up to 100 ms, but does not affect [`Health::is_ok`].
     pub polling: Option<String>,
     /// Whether the consumer has ever found its group in Redis, with every permission that it needs.

@@ -219,6 +219,13 @@ impl Message {
         self.last_error.as_deref()
     }
 
+    /// Returns the start of the key as text, for a log line. It may contain control characters.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn printable_key(&self) -> Option<String> {
+        super::failure_log::printable_key(&self.entry)
+    }
+
     /// Returns the ID of the member handling the message.
     #[must_use]
     pub fn member_id(&self) -> &str {

@@ -50,12 +50,13 @@ macro_rules! log {
 }
 
 // From the bottom up: `options`, `retry`, `entries`, `lease`, `message`, `metrics` and `context` are
-// data; `schedule` decides what runs next; `incarnation` identifies this run; `permissions`
-// and `shard` do the Redis I/O; `runtime` runs the tasks; `health`, `handle`, `builder`,
-// `message_builder` and `running_keys` are the API.
+// data; `schedule` decides what runs next; `incarnation` identifies this run; `failure_log` limits
+// the log; `permissions` and `shard` do the Redis I/O; `runtime` runs the tasks; `health`, `handle`,
+// `builder`, `message_builder` and `running_keys` are the API.
 mod builder;
 mod context;
 mod entries;
+mod failure_log;
 mod handle;
 mod health;
 mod incarnation;

@@ -18,7 +18,7 @@ use url::Url;
 use super::affinity::Affinity;
 use super::tokens::{self, Renewal, Token, TokenCache};
 use crate::credentials::{Credentials, Kind};
-use crate::error::{RequestError, StartError, TokenError};
+use crate::error::{RequestError, StartError, TokenError, create_command};
 use crate::http::{self, Decoded, ErrorResponse, NoSuccess, Probe};
 
 #[derive(Clone, Default)]
@@ -177,9 +177,30 @@ impl CoordinatorClient {
             tried.push(self.affinity.current());
             let result = self.routing_once(etag, timeout.saturating_sub(started.elapsed())).await;
             if result.is_ok() || started.elapsed() >= timeout || tried.contains(&self.affinity.current()) {
-                return result;
+                return result.map_err(|error| self.name_missing_stream(error));
             }
         }
+    }
+
+    /// Adds the command that creates the stream to the error of a routing request, if that may help.
+    fn name_missing_stream(&self, mut error: RequestError) -> RequestError {
+        let code = error.code();
+        let RequestError::Status { message, .. } = &mut error else { return error };
+        let stream = &self.stream;
+        let create = create_command(stream, self.group.as_deref());
+        let advice = format!("check its name, or create it with `{create} --shards N`");
+        match code {
+            // The route of a group fails only if the stream has no group at all.
+            Some(ErrorCode::StreamNotFound | ErrorCode::GroupNotFound) => {
+                *message = format!("stream {stream} does not exist; {advice}");
+            }
+            // A user that is limited to its streams is not told whether another one exists.
+            Some(ErrorCode::Forbidden) => {
+                *message = format!("{message}; if stream {stream} does not exist, {advice}")
+            }
+            _ => {}
+        }
+        error
     }
 
     async fn routing_once(

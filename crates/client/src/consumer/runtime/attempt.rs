@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::callbacks::{Interrupted, error_chain};
 use super::dead_letter;
 use crate::consumer::context::Context;
+use crate::consumer::failure_log::{self, Event, Line};
 use crate::consumer::lease::MessageLease;
 use crate::consumer::message::{BoxError, Declined, DecodeError, Message, Permanent};
 use crate::consumer::metrics::HandlerOutcome;
@@ -179,12 +180,13 @@ impl Attempt {
         let slot = &mut self.taken.slot;
         slot.attempts.add_failure();
         let is_final = is_permanent || retries.gives_up_after_failure(&slot.attempts, failing_for);
-        slot.failure = Some(Arc::new(Failure { error: error_chain(error).into(), is_final, failing_time }));
+        let failure = Failure { error: error_chain(error).into(), is_final, failing_time };
+        let earlier = slot.failure.replace(Arc::new(failure));
         if is_final {
             return self.give_up();
         }
         let delay = self.schedule_retry(now);
-        self.log_retry(delay);
+        self.log_retry(earlier.as_deref(), delay);
         self.retry_after(delay);
     }
 
@@ -231,17 +233,20 @@ impl Attempt {
         let slot = &mut self.taken.slot;
         self.session.messages.dispatcher.add_crash(slot.entry.position);
         slot.attempts.add_crash();
+        let earlier = slot.failure.take();
         slot.blame_for_crash(error_chain(error).into(), failing_for, &retries);
         if slot.is_final() {
             return self.give_up();
         }
         let delay = retries.delay_after(&slot.attempts).max(REQUEUE_DELAY);
         slot.attempts.retry_at = now + delay;
-        self.log_retry(delay);
+        self.log_retry(earlier.as_deref(), delay);
         self.settle(Disposition::Retry(delay));
     }
 
     fn give_up(self) {
+        // It is logged before it is stored, while a binding still has the handler's exception.
+        failure_log::log(self.context(), Event::DeadLetter, &self.log_line());
         // Behind another message of its key, it is dead-lettered when it is next received.
         if self.taken.is_first {
             dead_letter::spawn(self);
@@ -292,19 +297,22 @@ impl Attempt {
         self.settle(if is_in_place { Disposition::Retry(delay) } else { Disposition::LeavePending });
     }
 
-    fn log_retry(&self, delay: Duration) {
-        let session = &self.session;
+    /// Logs the failure that has just replaced the `earlier` one.
+    fn log_retry(&self, earlier: Option<&Failure>, delay: Duration) {
+        let line = Line { retry_in: Some(delay), ..self.log_line() };
+        let is_first = match earlier {
+            Some(earlier) => failure_log::errors_differ(&earlier.error, line.error),
+            // A message that was left pending has lost its error.
+            None => self.taken.slot.attempts.failures() <= 1,
+        };
+        let event = if is_first { Event::FirstFailure } else { Event::RepeatedFailure };
+        failure_log::log(self.context(), event, &line);
+    }
+
+    fn log_line(&self) -> Line<'_> {
         let slot = &self.taken.slot;
-        log!(
-            warn,
-            session.context.group,
-            shard = session.key(),
-            id = slot.entry.id,
-            deliveries = slot.attempts.count,
-            retry_in_ms = delay.as_millis(),
-            error = slot.failure.as_ref().map(|failure| &*failure.error),
-            "handler failed; message will be retried"
-        );
+        let error = slot.failure.as_ref().map_or("", |failure| &*failure.error);
+        Line { deliveries: Some(slot.attempts.count), ..Line::new(self.session.key(), &slot.entry, error) }
     }
 
     fn record_outcome(&self, outcome: HandlerOutcome) {

@@ -13,6 +13,7 @@ use rsc_redis::{CommandError, ConnectionRole, KeyHint, RedisClientError, WrongTy
 
 use super::attempt::Attempt;
 use crate::consumer::context::Context;
+use crate::consumer::failure_log::{self, Event, Line};
 use crate::consumer::message::Message;
 use crate::consumer::schedule::Disposition;
 use crate::transport::permissions::immediate_wait;
@@ -44,25 +45,22 @@ async fn run(attempt: Attempt) {
         result = append(context, &key, &message) => result,
     };
     let shard = message.stream_key();
-    let id = message.id();
     let Err(failure) = result else {
         context.metrics.dead_letter();
-        let deliveries = message.delivery_count();
         log!(
-            warn,
+            debug,
             context.group,
             shard,
-            id,
-            deliveries,
-            error = message.last_error(),
+            key = message.printable_key(),
+            id = message.id(),
             "message dead-lettered"
         );
         return attempt.settle(Disposition::Ack);
     };
     let is_refused = matches!(failure, CommandError::Rejected(_));
     if message.is_current() {
-        let error = explain(failure, &key);
-        log!(error, context.group, shard, id, %error, "failed to store dead letter; retrying");
+        let error = explain(failure, &key).to_string();
+        failure_log::log(context, Event::UnstoredDeadLetter, &Line::new(shard, &message.entry, &error));
     }
     if is_refused {
         attempt.resume_retries();

@@ -10,6 +10,7 @@ use thiserror::Error;
 use super::attempt::{Attempt, REQUEUE_DELAY};
 use super::callbacks::error_chain;
 use super::dead_letter;
+use crate::consumer::failure_log::{self, Event, Line};
 use crate::consumer::message::{BoxError, Declined, Message, Permanent};
 use crate::consumer::schedule::{BatchLimits, Disposition, StoredCount};
 use crate::consumer::shard::dispatcher::{Dispatched, Dispatcher};
@@ -162,8 +163,9 @@ impl Delivery {
                 let messages = deliveries.len();
                 let error = error_chain(&error);
                 if let Some(first) = &deliveries[0].attempt {
-                    let group = &first.session.context.group;
-                    log!(warn, group, messages, error, "batch not handled; retrying it in halves");
+                    let line = Line::new(first.session.key(), &first.taken.slot.entry, &error);
+                    let line = Line { batch_size: Some(messages), ..line };
+                    failure_log::log(&first.session.context, Event::FailedBatch, &line);
                 }
                 for mut attempt in deliveries.iter_mut().filter_map(|delivery| delivery.attempt.take()) {
                     attempt.limit_next_batch(messages.div_ceil(2));

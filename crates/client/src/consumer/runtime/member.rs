@@ -238,6 +238,7 @@ impl Member {
         }
         self.dispatcher.close();
         self.lease.set_expiry(None);
+        self.context.failure_log.summarize(&self.context.group);
         self.all_sessions().iter().for_each(|session| session.abandon());
         self.termination.send_modify(|termination| {
             termination.get_or_insert(reason);

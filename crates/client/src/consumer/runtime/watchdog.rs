@@ -18,10 +18,10 @@ use tokio::time::{sleep, timeout};
 use super::member::{Command, Member};
 use super::startup;
 use crate::consumer::context::Context;
-use crate::consumer::permissions;
 use crate::consumer::schedule::Disposition;
 use crate::consumer::shard::records::Record;
 use crate::consumer::shard::{acks, claims, reader};
+use crate::consumer::{failure_log, permissions};
 use crate::transport::coordinator::RoutingResponse;
 use crate::transport::permissions::{CHECK_INTERVAL, RECHECK_INTERVAL};
 
@@ -71,16 +71,19 @@ async fn watch_handlers(member: &Member) {
         // The scheduler has no timers for the waits that end with time.
         member.dispatcher.wake();
         let now = context.clock.now();
+        context.failure_log.summarize_if_due(&context.group, now);
         let mut failing_for = Duration::ZERO;
         let mut parked = 0;
         for session in member.all_sessions() {
             parked += session.parked();
             let take_slow = |deadline| session.messages.update(|shard| shard.buffer.take_slow(deadline));
             let slow = now.checked_sub(threshold).map(take_slow);
-            for id in slow.unwrap_or_default() {
+            for entry in slow.unwrap_or_default() {
                 let shard = session.key();
+                let key = failure_log::printable_key(&entry);
+                let id = &entry.id;
                 let threshold_ms = threshold.as_millis();
-                log!(warn, context.group, shard, %id, threshold_ms, "handler is still running; its key is blocked");
+                log!(warn, context.group, shard, key, %id, threshold_ms, "handler is still running; its key is blocked");
             }
             if let Some(failed) = session.messages.inspect(|shard| shard.buffer.oldest_failure()) {
                 failing_for = failing_for.max(failed.failure.failing_time.at(now));

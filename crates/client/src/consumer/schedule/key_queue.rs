@@ -1,6 +1,7 @@
 //! The unfinished messages of one key: first those in memory, then the parked ones.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use rsc_protocol::monitoring::EntryId;
@@ -12,6 +13,7 @@ use super::lane::Lane;
 use super::ledger::Ledger;
 use super::retained_call::RetainedCall;
 use super::slot::{FailedMessage, Parked, Pool, Slot, StoredCount};
+use crate::consumer::entries::Entry;
 use crate::consumer::message::Decline;
 use crate::state::Admission;
 
@@ -505,6 +507,11 @@ impl KeyQueue {
             Some(slot) => Some(slot.entry.position),
             None => self.parked.front().map(|parked| parked.id),
         }
+    }
+
+    /// Returns the first message, unless it is parked.
+    pub(super) fn first_entry(&self) -> Option<&Arc<Entry>> {
+        self.slots.front().map(|slot| &slot.entry)
     }
 
     /// Returns the attempts of the first message, including a running one.

@@ -5,6 +5,7 @@
 //! up to the [limits](super::watch_limits). A shard that is not being watched is polled.
 
 use std::collections::HashMap;
+use std::mem::discriminant;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::watch_limits::WatchLimits;
 use crate::consumer::context::Context;
 use crate::consumer::entries;
+use crate::transport::redis::is_transient_code;
 
 /// `BLOCK 0` would block forever.
 const MIN_BLOCK: Duration = Duration::from_millis(1);
@@ -25,8 +27,6 @@ const MIN_BLOCK: Duration = Duration::from_millis(1);
 pub(super) const MAX_BLOCK: Duration = Duration::from_secs(5);
 /// The delay before watching again after a failure, or when no connection is free.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// A single failure to connect to a working server can also be the end of a restart or failover.
-const REFUSALS_UNTIL_FALLBACK: u32 = 2;
 
 /// The watchers of one consumer.
 #[derive(Default)]
@@ -86,7 +86,7 @@ impl Arrivals {
         Subscription { task, key: key.to_owned(), interest }
     }
 
-    /// Returns why shards are polled for lack of connections and what to do about it, if any is.
+    /// Returns why shards are polled and what to do about it, if any is.
     pub(crate) fn describe_polling(&self) -> Option<String> {
         self.limits.describe_polling()
     }
@@ -123,7 +123,7 @@ impl Watcher {
     async fn run(self: Arc<Self>) {
         let redis = &self.context.redis;
         let mut reservation = self.limits.reservation(&self.context, &self.key);
-        let mut refusals: u32 = 0;
+        let mut last_kind = None;
         let mut last_arrival = Instant::now();
         loop {
             let (idle, is_complete) = self.watch_idle_shards();
@@ -142,7 +142,7 @@ impl Watcher {
                 if is_complete { MAX_BLOCK } else { last_arrival.elapsed().clamp(MIN_BLOCK, MAX_BLOCK) };
             match self.read(&idle, redis.limit_block(block).max(MIN_BLOCK)).await {
                 Ok(arrivals) => {
-                    refusals = 0;
+                    last_kind = None;
                     reservation.confirm();
                     if !arrivals.is_empty() {
                         last_arrival = Instant::now();
@@ -152,9 +152,14 @@ impl Watcher {
                 Err(failure) => {
                     // The readers poll meanwhile, and report errors that also affect them.
                     self.unwatch_all();
-                    refusals = if self.is_refusal(&failure).await { refusals.saturating_add(1) } else { 0 };
-                    if refusals >= REFUSALS_UNTIL_FALLBACK {
-                        reservation.record_refusal();
+                    let kind = self.is_own_failure(&failure).await.then_some(discriminant(&failure));
+                    let earlier_kind = std::mem::replace(&mut last_kind, kind);
+                    // A single failure on a working server can also be the end of a restart or failover.
+                    if kind.is_some() && kind == earlier_kind {
+                        match failure {
+                            CommandError::NotSent(_) => reservation.record_refusal(),
+                            failure => reservation.record_failed_read(&failure.into_error()),
+                        }
                     }
                     sleep(RETRY_DELAY).await;
                 }
@@ -162,11 +167,17 @@ impl Watcher {
         }
     }
 
-    /// Returns whether no connection could be opened although the server works.
-    async fn is_refusal(&self, failure: &CommandError) -> bool {
-        let CommandError::NotSent(error) = failure else { return false };
-        if error.server_error().is_some_and(ServerError::is_max_clients) {
-            return true;
+    /// Returns whether only the watcher fails, while the readers can use the server.
+    async fn is_own_failure(&self, failure: &CommandError) -> bool {
+        match failure {
+            CommandError::Rejected(error) => {
+                let affects_readers = is_transient_code(&error.code) || error.code == "WRONGTYPE";
+                return !affects_readers && !error.is_permission_denied();
+            }
+            CommandError::NotSent(error) if error.server_error().is_some_and(ServerError::is_max_clients) => {
+                return true;
+            }
+            CommandError::NotSent(_) | CommandError::Unknown(_) => {}
         }
         // Over TLS, a full server only closes the socket, so ask on a connection that is already open.
         // No ACL can deny `HELLO`. Where it is disabled, the error reply serves equally well.

@@ -18,6 +18,7 @@ use super::records::{self, Record};
 use super::session::ShardSession;
 use crate::consumer::context::Context;
 use crate::consumer::entries::{self, Entry, PendingEntry};
+use crate::consumer::failure_log::{self, Event, Line};
 use crate::consumer::options::FailureMode;
 use crate::consumer::retry::Attempts;
 use crate::consumer::schedule::{FailingTime, Failure, FetchRequest, Isolation, Slot, StoredCount};
@@ -196,6 +197,14 @@ pub(super) async fn claim(session: &ShardSession, rows: &[PendingEntry]) -> Resu
     let messages: Vec<(EntryId, Attempts)> = rows.iter().map(|row| (row.id, attempts_of(row))).collect();
     let mut slots = claim_with_attempts(session, &messages).await?;
     slots.iter_mut().for_each(|slot| inherit_failure(context, slot));
+    for culprit in slots.iter().filter(|slot| slot.is_final()) {
+        let line = Line::new(session.key(), &culprit.entry, CRASH_ERROR);
+        failure_log::log(
+            context,
+            Event::DeadLetter,
+            &Line { deliveries: Some(culprit.attempts.count), ..line },
+        );
+    }
     for suspect in slots.iter().filter(|slot| slot.attempts.crashes > 0) {
         session.messages.dispatcher.add_crash(suspect.entry.position);
     }

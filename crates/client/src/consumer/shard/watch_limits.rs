@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use rsc_redis::RedisClientError;
 
 use crate::consumer::context::Context;
 
@@ -15,12 +16,13 @@ const FALLBACK_DURATION: Duration = Duration::from_secs(60 * 60);
 /// The number of [`Descriptor`]s in the process, whose consumers share one open file limit.
 static DESCRIPTORS: AtomicU64 = AtomicU64::new(0);
 
-/// The reason why a watcher has no connection.
+/// The reason why a watcher cannot wait for messages.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Cause {
     Refused,
     OpenFiles,
     MaxConnections,
+    ReadFails,
 }
 
 impl Cause {
@@ -29,6 +31,7 @@ impl Cause {
             Cause::Refused => "Redis has refused a connection",
             Cause::OpenFiles => "connections use half of the open file limit",
             Cause::MaxConnections => "max_connections is reached",
+            Cause::ReadFails => "Redis does not serve a blocking XREAD of the shards",
         }
     }
 
@@ -37,6 +40,7 @@ impl Cause {
             Cause::Refused => "raise maxclients in Redis, then restart the consumer or wait an hour",
             Cause::OpenFiles => "raise the limit (ulimit -n), or add consumers",
             Cause::MaxConnections => "raise it to the number of shards plus two, or add consumers",
+            Cause::ReadFails => "use the cluster mode if the server has one; rsc doctor shows what it lacks",
         }
     }
 }
@@ -77,7 +81,7 @@ pub(super) struct WatchLimits {
 
 #[derive(Default)]
 struct State {
-    /// The watchers that have no connection, by the key that selects it.
+    /// The watchers that cannot wait, by the key that selects their connection.
     polled: BTreeMap<String, Cause>,
     /// [`FALLBACK_CONNECTIONS`] applies until this time.
     fallback_until: Duration,
@@ -139,9 +143,18 @@ impl Reservation<'_> {
         self.start_polling(Cause::Refused);
     }
 
+    /// Records that a working server has failed the watcher's command with `error`.
+    pub(super) fn record_failed_read(&self, error: &RedisClientError) {
+        self.report(Cause::ReadFails, Some(error));
+    }
+
     fn start_polling(&mut self, cause: Cause) {
         self.descriptor = None;
         self.context.redis.close_blocking(self.key);
+        self.report(cause, None);
+    }
+
+    fn report(&self, cause: Cause, error: Option<&RedisClientError>) {
         let mut state = self.limits.state.lock();
         state.polled.insert(self.key.to_owned(), cause);
         let is_new = state.logged.insert(cause);
@@ -151,6 +164,7 @@ impl Reservation<'_> {
                 warn,
                 self.context.group,
                 cause = cause.description(),
+                error = error.map(tracing::field::display),
                 hint = cause.hint(),
                 "polling idle shards, which delays their messages by up to 100 ms"
             );

@@ -105,6 +105,7 @@ impl Drop for Exchange<'_> {
         keys.block_for_all();
         tracing::warn!(
             shard = self.message.stream_key(),
+            key = self.message.printable_key(),
             id = self.message.id(),
             "request is overdue; its key is blocked until the application responds"
         );

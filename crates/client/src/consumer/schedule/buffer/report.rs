@@ -2,12 +2,14 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::{KeyReport, KeyState, MAX_REPORTED_KEYS, shorten_error, shorten_key};
 
 use super::{Buffer, QueueId};
+use crate::consumer::entries::Entry;
 use crate::consumer::message::Decline;
 use crate::consumer::schedule::key_queue::{KeyQueue, Status};
 use crate::consumer::schedule::slot::{FailedMessage, StoredCount};
@@ -23,7 +25,7 @@ const ROWS_FOR_RUNNING: usize = 10;
 
 impl Buffer {
     /// Returns the messages that were handed out by `deadline` and are still unsettled, each once.
-    pub(crate) fn take_slow(&mut self, deadline: Duration) -> Vec<EntryId> {
+    pub(crate) fn take_slow(&mut self, deadline: Duration) -> Vec<Arc<Entry>> {
         let mut slow = Vec::new();
         for queue in self.queues.values_mut() {
             if let Status::Running { since, is_reported } = &mut queue.status
@@ -31,7 +33,7 @@ impl Buffer {
                 && !*is_reported
             {
                 *is_reported = true;
-                slow.extend(queue.first_id());
+                slow.extend(queue.first_entry().cloned());
             }
         }
         slow
