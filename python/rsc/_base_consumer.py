@@ -278,7 +278,6 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
             if not isinstance(error, Declined):
                 for observer in error_observers:
                     observer(self._group_name, error)
-                log(logging.WARNING, "handler raised an exception", self._group_name, error)
         finally:
             fail(batch, error)
 

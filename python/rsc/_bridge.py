@@ -15,12 +15,14 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import TypeVar
+from typing import TypeAlias, TypeVar
 
 from . import _native
 from ._metric_files import MetricFiles
 
 T = TypeVar("T")
+# The name of a logger, a level, and the fields, which include `message`.
+Event: TypeAlias = tuple[str, int, list[tuple[str, str]]]
 
 # A signal that is delivered to another thread does not interrupt the main thread's wait.
 _SIGNAL_INTERVAL = 0.25
@@ -200,15 +202,19 @@ def _log() -> None:
         events, dropped = _native.take_logs()
         if dropped:
             events.append(("rsc", logging.WARNING, [("message", f"dropped {dropped} log records")]))
-        for name, level, pairs in events:
-            if state.is_exiting:
-                return
-            if (logger := logging.getLogger(name)).isEnabledFor(level):
-                fields = dict(pairs)
-                message = fields.pop("message", "")
-                # A faulty filter or handler must not end the thread.
-                with contextlib.suppress(Exception):
-                    log(logger, level, message, fields)
+        for event in events:
+            log_event(event)
+
+
+def log_event(event: Event, error: BaseException | None = None) -> None:
+    """Logs an event of the Rust client, with the traceback of `error`."""
+    name, level, pairs = event
+    if (logger := logging.getLogger(name)).isEnabledFor(level) and not _state().is_exiting:
+        fields = dict(pairs)
+        message = fields.pop("message", "")
+        # A faulty filter or handler must not end the thread.
+        with contextlib.suppress(Exception):
+            log(logger, level, message, fields, error)
 
 
 def log(
@@ -224,8 +230,9 @@ def log(
 
 
 def _quote(value: str) -> str:
-    is_plain = value.isprintable() and " " not in value
-    return value if is_plain else json.dumps(value, ensure_ascii=False)
+    """Keeps a value, such as a message's key, from forging a line or a field."""
+    is_plain = value.isprintable() and " " not in value and '"' not in value
+    return value if is_plain else json.dumps(value, ensure_ascii=not value.isprintable())
 
 
 def flush_metrics(*, is_exiting: bool = False) -> None:

@@ -36,9 +36,12 @@ class Client(Generic[N]):
     def _on_start(self, native: N) -> None:
         pass
 
+    def _needs_restart(self, native: N) -> bool:
+        return native.has_failed()
+
     def _open(self) -> N:
         native = self._native
-        is_running = native is not None and not native.has_failed()
+        is_running = native is not None and not self._needs_restart(native)
         if self._is_closed:
             raise self._closed_error()
         if native is not None and is_running:

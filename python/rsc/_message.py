@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from types import TracebackType
 from typing import Any, Literal, Self, TypeAlias, TypeVar, overload
 
+from . import _bridge, _json, _native, _tracing
 from . import _checks as check
-from . import _json, _native, _tracing
 from ._checks import Duration
 from ._fields import (
     DATA_FIELD,
@@ -351,7 +351,10 @@ class Delivery(Message):
         self._outcome = "ack"
 
     def fail(self, error: BaseException | str) -> None:
-        """Has the message retried or dead-lettered, as if a handler had raised `error`."""
+        """Has the message retried or dead-lettered, as if a handler had raised `error`.
+
+        An exception is logged in the calling thread, with its traceback.
+        """
         if not isinstance(error, BaseException | str):
             raise check.wrong_type("error", "an exception or str", error)
         if batch := self._settle("fail"):
@@ -467,4 +470,7 @@ def fail(batch: _native.Batch, error: BaseException | str) -> None:
         delays = [cause.delay for cause in declined if cause.delay is not None]
         batch.decline(max(delays, default=None))
     else:
-        batch.fail(describe(error), _is_permanent(error))
+        exception = None if isinstance(error, str) else error
+        # The Rust client decides what to log. Only here do the traceback and its context exist.
+        for event in batch.fail(describe(error), _is_permanent(error), exception is not None):
+            _bridge.log_event(event, exception)

@@ -1,6 +1,5 @@
 """The synchronous and asyncio producers."""
 
-import contextlib
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Self, TypeAlias
@@ -69,7 +68,8 @@ class BaseProducer(Client[_native.Producer]):
     ) -> None:
         """Checks the arguments. The producer connects when it is entered or first used.
 
-        Durations are seconds or `timedelta`. `None` selects the default.
+        In a forked child, it connects again. Durations are seconds or `timedelta`. `None` selects
+        the default.
 
         Args:
             stream: The stream prefix, such as `orders`.
@@ -83,6 +83,7 @@ class BaseProducer(Client[_native.Producer]):
             coordinator_ca_file: PEM file of CAs trusted for `https://`. Default: the system roots.
             group: A group to fetch routing through, which only other implementations require.
             publish_timeout: How long to wait for routing and for Redis to be available (5 s).
+                Once Redis has been away for this long, publishes fail at once until it is back.
             command_timeout: How long to wait for a reply before sending again (2 s).
             max_message_size: The limit for a message's names and values, in bytes (512 MiB).
         """
@@ -99,7 +100,11 @@ class BaseProducer(Client[_native.Producer]):
 
     def health(self) -> ProducerHealth:
         """Returns the state of the routing and the permissions, without any I/O."""
-        report = self._native.health() if self._native else None
+        try:
+            report = self._native.health() if self._native else None
+        except ForkError:
+            # A readiness probe must not have to wait for the child's first publish.
+            report = None if self._is_stopping else self._open().health()
         if report is None:
             return ProducerHealth("the producer is not running", False, None, 0.0, None, None)
         return ProducerHealth(*report)
@@ -109,6 +114,22 @@ class BaseProducer(Client[_native.Producer]):
 
     def _closed_error(self) -> Exception:
         return ProducerClosedError("the producer is closed")
+
+    def _needs_restart(self, native: _native.Producer) -> bool:
+        """A forked child starts a producer with its own queues, receipts and connections."""
+        try:
+            return native.has_failed()
+        except ForkError:
+            return True
+
+    def _begin_close(self) -> _native.Operation[bool] | None:
+        """Stops the producer. Returns what to wait for, unless it does not run in this process."""
+        self._is_closed = True
+        try:
+            self._stop()
+            return self._native.stopped() if self._native else None
+        except ForkError:
+            return None
 
     def _publish(
         self,
@@ -178,10 +199,8 @@ class Producer(BaseProducer):
 
     def close(self) -> None:
         """Rejects new messages and waits for those in flight."""
-        self._is_closed = True
-        self._stop()
-        if self._native:
-            _bridge.wait(self._native.stopped())
+        if stopped := self._begin_close():
+            _bridge.wait(stopped)
             _bridge.flush_telemetry()
 
     def __enter__(self) -> Self:
@@ -190,8 +209,7 @@ class Producer(BaseProducer):
         return self
 
     def __exit__(self, *_: object) -> None:
-        with contextlib.suppress(ForkError):
-            self.close()
+        self.close()
 
 
 class AsyncProducer(BaseProducer):
@@ -228,10 +246,8 @@ class AsyncProducer(BaseProducer):
 
     async def close(self) -> None:
         """See `Producer.close`."""
-        self._is_closed = True
-        self._stop()
-        if self._native:
-            await _bridge.wait_async(self._native.stopped())
+        if stopped := self._begin_close():
+            await _bridge.wait_async(stopped)
             _bridge.flush_telemetry()
 
     async def __aenter__(self) -> Self:
@@ -240,8 +256,7 @@ class AsyncProducer(BaseProducer):
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        with contextlib.suppress(ForkError):
-            await self.close()
+        await self.close()
 
 
 def _encode(message: object) -> _Encoded:

@@ -37,7 +37,7 @@ class ClosedError(Error):
 
 
 class ForkError(Error, RuntimeError):
-    """An object that was started in a parent process was used in a forked child."""
+    """A forked child used a consumer, a message or an unfinished call of its parent."""
 
 
 class ShardLostError(Error):

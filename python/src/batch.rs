@@ -11,7 +11,8 @@ use pyo3::types::{PyBytes, PyDict, PyString};
 use rsc_client::consumer::{self, BoxError, Declined, Delivery, Interrupted, KeyGuard, KeyOwner, Permanent};
 
 use crate::error::Failure;
-use crate::process::{Local, Process};
+use crate::logs;
+use crate::process::{Local, LogEntry, Process};
 
 /// A handler that is still running this many leases after losing its shard is overdue. The coordinator
 /// counts a slightly longer lease than the consumer, so one would not be enough.
@@ -271,7 +272,7 @@ impl Batch {
         if let (Ok(()), Some(first)) = (result, deliveries.first()) {
             tracing::warn!(
                 stream = self.name.stream, group = self.name.group, shard = first.stream_key(),
-                id = first.id(),
+                key = first.printable_key(), id = first.id(),
                 reason = %interrupted,
                 "acknowledgement rejected"
             );
@@ -311,6 +312,7 @@ impl Batch {
             stream = self.name.stream,
             group = self.name.group,
             shard = first.stream_key(),
+            key = first.printable_key(),
             id = first.id(),
             "handler is overdue and cannot be stopped; its key is blocked and its worker is replaced"
         );
@@ -333,8 +335,13 @@ impl Batch {
         self.settle(Ok(()))
     }
 
-    fn fail(&self, error: String, is_permanent: bool) -> Result<bool, Failure> {
-        self.settle(Err(if is_permanent { Permanent::new(error).into() } else { error.into() }))
+    fn fail(&self, error: String, is_permanent: bool, has_traceback: bool) -> Result<Vec<LogEntry>, Failure> {
+        let error: BoxError = if is_permanent { Permanent::new(error).into() } else { error.into() };
+        if !has_traceback {
+            return self.settle(Err(error)).map(|_| Vec::new());
+        }
+        let (result, events) = logs::capture(|| self.settle(Err(error)));
+        result.map(|_| events)
     }
 
     fn decline(&self, seconds: Option<f64>) -> Result<bool, Failure> {

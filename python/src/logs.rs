@@ -1,5 +1,6 @@
 //! Queues the client's `tracing` events for Python's `logging`.
 
+use std::cell::RefCell;
 use std::fmt;
 
 use pyo3::prelude::*;
@@ -11,6 +12,18 @@ use crate::process::{LogEntry, Process};
 
 /// Further events are dropped and counted until Python takes the queue.
 const MAX_QUEUED: usize = 10_000;
+
+thread_local! {
+    /// Set while [`capture`] runs.
+    static CAPTURED: RefCell<Option<Vec<LogEntry>>> = const { RefCell::new(None) };
+}
+
+/// Runs `work`, and returns the events of this thread instead of queueing them.
+pub(crate) fn capture<T>(work: impl FnOnce() -> T) -> (T, Vec<LogEntry>) {
+    CAPTURED.set(Some(Vec::new()));
+    let result = work();
+    (result, CAPTURED.take().unwrap_or_default())
+}
 
 /// Starts queueing events. The extension has its own copy of `tracing`, so no other is affected.
 pub(crate) fn install() {
@@ -49,9 +62,14 @@ impl Subscriber for Forwarder {
             Level::INFO => 20,
             _ => 10,
         };
+        let entry = (logger, level, fields.0);
+        // A thread that is ending has lost its variables, and captures nothing.
+        if CAPTURED.try_with(|captured| captured.borrow().is_some()).unwrap_or(false) {
+            return CAPTURED.with_borrow_mut(|captured| captured.get_or_insert_default().push(entry));
+        }
         process.logs.update(|logs| {
             if logs.entries.len() < MAX_QUEUED {
-                logs.entries.push((logger, level, fields.0));
+                logs.entries.push(entry);
             } else {
                 logs.dropped += 1;
             }

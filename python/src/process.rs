@@ -80,7 +80,7 @@ impl Process {
         }
         let message = format!(
             "this object belongs to process {} and cannot be used after fork; create a new consumer \
-             or producer in the child process",
+             in the child process",
             self.pid
         );
         Err(Failure::new("ForkError", message))

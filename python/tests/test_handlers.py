@@ -522,17 +522,39 @@ def test_key_field_isolates_the_keys_of_another_producer(stream: Stream) -> None
     assert calls == {("bad", 0), ("good", 2)}
 
 
-def test_logs_through_logging(stream: Stream, caplog: pytest.LogCaptureFixture) -> None:
+def divide_by_zero(message: rsc.Message) -> None:
+    divmod(1, 0)
+
+
+def test_logs_first_failure_and_dead_letter_as_errors(
+    stream: Stream, caplog: pytest.LogCaptureFixture, kind: str
+) -> None:
     caplog.set_level(logging.INFO, "rsc")
-    stream.publish("a")
-    with running(stream.consumer(), lambda message: 1 / (message.delivery_count - 1)):
+    stream.publish(["a\nb"])
+    consumer = getattr(stream, kind)(max_deliveries=3, retry_delay=0.01)
+    with running(consumer, as_kind(kind, divide_by_zero)):
         wait_until(stream.is_consumed)
-    records = {record.getMessage().split(" stream=")[0]: record for record in caplog.records}
-    retry = records["handler failed; message will be retried"]
-    assert (retry.name, retry.levelname) == ("rsc.consumer", "WARNING")
-    names = {"stream": stream.name, "group": "g"}
-    assert vars(retry)["rsc_fields"].items() >= {**names, "shard": f"{stream.name}:0"}.items()
-    assert vars(records["handler raised an exception"])["rsc_fields"] == names
-    assert 'error="ZeroDivisionError: division by zero"' in retry.getMessage()
-    assert records["handler raised an exception"].exc_info
+    records = [record for record in caplog.records if "handler failed" in record.getMessage()]
+    assert [record.levelname for record in records] == ["ERROR", "WARNING", "ERROR"]
+    assert "dead-lettered" in records[-1].getMessage()
+    names = {"stream": stream.name, "group": "g", "shard": f"{stream.name}:0", "key": "a\nb"}
+    for record in records:
+        assert record.name == "rsc.consumer"
+        assert vars(record)["rsc_fields"].items() >= names.items()
+        assert 'key="a\\nb" id=' in record.getMessage()
+        assert record.exc_info and record.exc_info[0] is ZeroDivisionError
     assert "assignment changed" in caplog.text and "shard assigned" not in caplog.text
+
+
+def test_counts_the_failures_that_it_does_not_log(
+    stream: Stream, caplog: pytest.LogCaptureFixture
+) -> None:
+    stream.publish([f"customer-{n}" for n in range(200)])
+
+    def handle(message: rsc.Message) -> None:
+        raise rsc.Permanent(f"cannot charge {message.key}")
+
+    with running(stream.consumer(), handle):
+        wait_until(stream.is_consumed)
+    counts = [vars(record)["rsc_fields"].get("dead_letters", 0) for record in caplog.records]
+    assert (caplog.text.count("will be dead-lettered"), sum(map(int, counts))) == (20, 180)

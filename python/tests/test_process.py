@@ -262,6 +262,34 @@ def test_signal_stops_all_consumers_and_reaches_the_application(
 
 
 @pytest.mark.parametrize("fork", FORKS)
+def test_producer_restarts_after_fork(servers: Servers, stream: Stream, fork: str) -> None:
+    source = """
+        producer, probed, closed = (rsc.Producer(STREAM, **URLS) for _ in range(3))
+        async_producer = rsc.AsyncProducer(STREAM, **URLS)
+
+        def publish():
+            producer.publish("a", 1)
+            asyncio.run(async_producer.publish("a", 1))
+
+        publish()
+        probed.start()
+        closed.start()
+        for _ in range(2):
+            if forked():
+                publish()
+                while not probed.health().is_ready:
+                    time.sleep(0.01)
+                closed.close()
+                sys.exit()
+        publish()
+    """
+    lines = Program.start(servers, stream, fork_prelude(fork) + source).finish().splitlines()
+    assert lines == ["status 0"] * 2
+    assert stream.redis.xlen(f"{stream.name}:0") == 8
+    assert len(stream.redis.keys(f"{stream.name}:receipt:*")) == 6
+
+
+@pytest.mark.parametrize("fork", FORKS)
 def test_inherited_objects_raise_after_fork(servers: Servers, stream: Stream, fork: str) -> None:
     stream.publish("a")
     source = """
@@ -282,7 +310,6 @@ def test_inherited_objects_raise_after_fork(servers: Servers, stream: Stream, fo
             for _ in range(2):
                 if forked():
                     for use in (
-                        lambda: producer.publish("a", 1), producer.health, producer.close,
                         consumer.receive, lambda: consumer.run(print), consumer.close,
                         lambda: delivery.is_current, delivery.ack,
                     ):
@@ -299,8 +326,8 @@ def test_inherited_objects_raise_after_fork(servers: Servers, stream: Stream, fo
     """
     lines = Program.start(servers, stream, fork_prelude(fork) + source).finish().splitlines()
     assert lines.count("status 0") == 3
-    assert sum("cannot be used after fork" in line for line in lines) == 16
-    assert len({line for line in lines if line.startswith("member ")}) == 3 and len(lines) == 22
+    assert sum("cannot be used after fork" in line for line in lines) == 10
+    assert len({line for line in lines if line.startswith("member ")}) == 3 and len(lines) == 16
     # Redis would drop a message whose producer ID and sequence number it has seen.
     assert stream.redis.xlen(f"{stream.name}:0") == 8
 
