@@ -178,7 +178,7 @@ async fn reports_missing_commands() {
     let redis = RedisServer::start_without(&["XPENDING", "XGROUP", "XCLAIM"]);
     let report = Tool::on(&redis).doctor().await;
     report.expect("commands", "error", ": XGROUP, XPENDING");
-    report.expect("commands.consumers", "warning", ": XCLAIM");
+    report.expect("commands.consumers", "error", ": XCLAIM");
     // A missing command is not an ACL problem.
     assert_eq!(report.level("acl"), Some("ok"), "{report:#?}");
     for name in ["EVALSHA", "EVAL"] {
@@ -409,6 +409,30 @@ impl Hook for ClockSkew {
         }
         ControlFlow::Continue(())
     }
+}
+
+/// Gives Redis two faults of Kvrocks 2.14: `XPENDING` has no exclusive start, and omits its end.
+#[derive(Clone)]
+struct LookAlike;
+
+impl Hook for LookAlike {
+    fn on_request(&mut self, bytes: &mut Vec<u8>) -> ControlFlow<()> {
+        if let Ok(request) = std::str::from_utf8(bytes)
+            && request.contains("$8\r\nXPENDING")
+        {
+            *bytes = request.replace("(1-1", "?1-1").replace("1-1\r\n$1\r\n", "1-0\r\n$1\r\n").into_bytes();
+        }
+        ControlFlow::Continue(())
+    }
+}
+
+#[tokio::test]
+async fn tries_the_commands_of_consumers() {
+    let redis = RedisServer::start();
+    let proxy = Proxy::with_hook(Some(redis.port()), LookAlike);
+    let report = Tool::at(&proxy.redis_url()).doctor().await;
+    report.expect("commands.consumers", "error", "`XPENDING KEY g (1-1 + 10` fails with ERR");
+    report.expect("commands.consumers", "error", "`XPENDING KEY g 1-1 1-1 1` returns the wrong messages");
 }
 
 #[tokio::test]

@@ -185,6 +185,7 @@ async fn maintenance_user_runs_every_maintenance_command() {
         // The user may not run `CONFIG GET`, which reveals passwords.
         let needs_config = finding.message.to_lowercase().contains("config");
         assert!(finding.level != "error" && (finding.level != "unknown" || needs_config), "{finding:#?}");
+        assert!(!finding.message.contains("rsc doctor"), "{finding:#?}");
     }
     let file = directory.path().join("backup");
     let file = file.to_str().unwrap();

@@ -107,7 +107,10 @@ async fn check_group_keys(
 }
 
 /// Finds a scratch key that `node` owns.
-async fn find_probe_key(redis: &RedisContext, node: &RedisNode) -> Result<Option<String>, StoreError> {
+pub(super) async fn find_probe_key(
+    redis: &RedisContext,
+    node: &RedisNode,
+) -> Result<Option<String>, StoreError> {
     for number in 0..MAX_PROBE_KEYS {
         let tag = if number == 0 { "doctor".to_owned() } else { format!("doctor:{number}") };
         let key = format!("{}:{{{tag}}}:probe", redis.keys.prefix());

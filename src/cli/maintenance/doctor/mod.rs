@@ -1,10 +1,11 @@
 //! `rsc doctor`: diagnoses the Redis deployment and the stored groups.
 //!
-//! The only write is a temporary key used to probe ACL permissions.
+//! It writes only temporary keys, on which it tries commands.
 
 mod acl;
 mod auxiliary_keys;
 mod clock;
+mod consumers;
 mod deployment;
 mod durability;
 mod format;
@@ -125,6 +126,8 @@ async fn check_servers(redis: &RedisContext, nodes: &[RedisNode], report: &mut R
     deployment::check(redis, &servers, report).await;
     let acl = acl::check(redis, &servers, report).await;
     report_if_aborted("acl", acl, redis, report);
+    let consumers = consumers::check(redis, &servers, report).await;
+    report_if_aborted("commands.consumers", consumers, redis, report);
     let mut budget = FailureBudget::new();
     let found = groups::check(redis, &mut budget, report).await;
     mutexes::check(redis, &found, &mut budget, report).await;

@@ -19,6 +19,10 @@ pub(super) struct ServerInfo {
     settings: BTreeMap<&'static str, Queried<Option<String>>>,
 }
 
+/// The shipped users lack `CONFIG GET` on purpose, so granting it is not the advice.
+const CONFIG_DENIED: &str =
+    "NOPERM, as intended, because CONFIG GET can reveal passwords; check this as a Redis administrator";
+
 const SETTINGS: [&str; 10] = [
     "save",
     "appendfsync",
@@ -47,6 +51,7 @@ impl ServerInfo {
             let reply = match redis.admin.send_to_node(node, redis::cmd("CONFIG").arg("GET").arg(name)).await
             {
                 Ok(reply) => Ok(parse_config_value(&reply)),
+                Err(error) if error.is_permission_denied() => Err(CONFIG_DENIED.to_owned()),
                 Err(error) => Err(rejection_reason(error)?),
             };
             settings.insert(name, reply);
@@ -68,10 +73,10 @@ impl ServerInfo {
     }
 }
 
-/// Returns the message of an error reply. Propagates all other errors.
+/// Returns the message of an error reply, without its hint to run `rsc doctor`. Propagates other errors.
 pub(super) fn rejection_reason(error: StoreError) -> Result<String, StoreError> {
     match error {
-        StoreError::Rejected(error) => Ok(error.to_string()),
+        StoreError::Rejected(error) => Ok(error.message),
         other => Err(other),
     }
 }
@@ -126,8 +131,12 @@ impl Info {
     /// Returns the product and version. Valkey always reports `redis_version:7.2.4`, so that is
     /// tried last.
     pub(super) fn version(&self) -> Option<String> {
-        let named =
-            [("valkey_version", "valkey"), ("dragonfly_version", "dragonfly"), ("redis_version", "redis")];
+        let named = [
+            ("valkey_version", "valkey"),
+            ("dragonfly_version", "dragonfly"),
+            ("kvrocks_version", "kvrocks"),
+            ("redis_version", "redis"),
+        ];
         named.iter().find_map(|(field, name)| Some(format!("{name} {}", self.get(field)?)))
     }
 

@@ -9,7 +9,7 @@ use crate::cli::maintenance::RedisContext;
 use crate::config::RedisMode;
 
 /// Required by consumers but not by the coordinator.
-const CONSUMER_COMMANDS: [&str; 2] = ["XREADGROUP", "XCLAIM"];
+const CONSUMER_COMMANDS: [&str; 3] = ["XREADGROUP", "XREAD", "XCLAIM"];
 /// Used by consumers if available (protocol: "Client requirements").
 const OPTIONAL_CONSUMER_COMMANDS: [&str; 2] = ["XACKDEL", "XNACK"];
 
@@ -160,7 +160,7 @@ pub(super) async fn commands(
         if let Ok(missing) = missing_commands(redis, node, &CONSUMER_COMMANDS).await?
             && !missing.is_empty()
         {
-            report.warning(
+            report.error(
                 "commands.consumers",
                 server.address(),
                 format!("missing commands required by consumers: {}", missing.join(", ")),
