@@ -37,6 +37,7 @@ use self::parent::Parent;
 use self::settings::Settings;
 use self::wills::SharedWills;
 use super::publish::parse_message;
+use crate::process::logging::LogFormat;
 use crate::stream::status::install_recorder;
 
 /// A terminal, nodemon and systemd send these to the parent too, which decides what they mean.
