@@ -1,4 +1,4 @@
-//! Limits password guessing without locking out clients that have already authenticated (ADR 0021).
+//! Limits password guessing without locking out clients that have already authenticated (ADR 0006).
 //!
 //! Failures are counted per address. A blocked address cannot simply be allowed to send correct
 //! passwords, because the responses would tell a guesser which one is correct. Instead, a client

@@ -68,19 +68,19 @@ impl Keys {
         format!("{}:groups", self.prefix)
     }
 
-    /// The set of tombstone keys, which coordinators remove when they are old enough (ADR 0007).
+    /// The set of tombstone keys, which coordinators remove when they are old enough (ADR 0001).
     #[must_use]
     pub fn tombstones(&self) -> String {
         format!("{}:tombstones", self.prefix)
     }
 
-    /// The hash of stream settings, with one field per stream prefix (ADR 0035).
+    /// The hash of stream settings, with one field per stream prefix (ADR 0012).
     #[must_use]
     pub fn streams(&self) -> String {
         format!("{}:streams", self.prefix)
     }
 
-    /// The string with the ID of the deployment that the database belongs to (ADR 0050).
+    /// The string with the ID of the deployment that the database belongs to (ADR 0016).
     #[must_use]
     pub fn deployment(&self) -> String {
         format!("{}:deployment", self.prefix)
@@ -92,7 +92,7 @@ impl Keys {
         format!("{}:audit", self.prefix)
     }
 
-    /// The stream mutex, which serialises creation, resizing and data operations (ADR 0007).
+    /// The stream mutex, which serialises creation, resizing and data operations (ADR 0001).
     ///
     /// All groups of a stream share one shard count, so a group mutex cannot protect it.
     #[must_use]

@@ -52,7 +52,7 @@ impl RedisClient {
         self.send_replicated(role, key, commands, wait, deadlines).await.replies
     }
 
-    /// Like [`Self::send_independent`], followed by `WAIT` in the same pipeline (ADR 0055).
+    /// Like [`Self::send_independent`], followed by `WAIT` in the same pipeline (ADR 0018).
     ///
     /// Concurrent calls for one server share a pipeline and its `WAIT`, on a connection that carries
     /// nothing else, so `commands` must not block. `role` applies only if `wait.replicas` is 0.

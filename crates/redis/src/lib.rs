@@ -1,4 +1,4 @@
-//! A Redis client that reports whether a failed command may have been executed (ADR 0016).
+//! A Redis client that reports whether a failed command may have been executed (ADR 0005).
 //!
 //! [`Deployment::new`] builds a [`RedisClient`] for a standalone, Cluster or Sentinel deployment.
 //! The client routes by key and reconnects automatically. It never resends a command that may have

@@ -1,4 +1,4 @@
-//! `rsc init`: writes the files of a secured deployment, and adds applications to it (ADR 0050).
+//! `rsc init`: writes the files of a secured deployment, and adds applications to it (ADR 0016).
 
 mod acl;
 mod applications;

@@ -33,7 +33,7 @@ pub(crate) async fn livez() -> HttpResponse {
 /// `GET /readyz`.
 ///
 /// The instance stays ready if Redis is reachable but rejects writes. All instances are affected
-/// equally, and removing them from the load balancer would hide the error from clients (ADR 0016).
+/// equally, and removing them from the load balancer would hide the error from clients (ADR 0005).
 pub(crate) async fn readyz(state: Data<AppState>) -> Result<HttpResponse, ApiError> {
     check_ready(&state).await?;
     Ok(json_response(HttpResponse::Ok(), &UP))

@@ -1,4 +1,4 @@
-//! Tells the end of a member's process from every other end of a connection (ADR 0059).
+//! Tells the end of a member's process from every other end of a connection (ADR 0021).
 //!
 //! A member never sends FIN on the connection of its will, so a FIN comes from its kernel after the
 //! process has ended. A proxy would send one for a live member too. The member therefore connects with

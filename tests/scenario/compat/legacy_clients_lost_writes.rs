@@ -42,7 +42,7 @@ impl Fixture {
         Keys::default().metadata(&self.group)
     }
 
-    /// Starts a client whose lease is 90% of the coordinator's (ADR 0012).
+    /// Starts a client whose lease is 90% of the coordinator's (ADR 0003).
     fn client(&self, id: &str) -> LegacyClient {
         let url = self.front.http_url();
         LegacyClient::start(&url, &self.group, id, self.lease_ms as f64 / 1_000.0 * 0.9)

@@ -1,5 +1,5 @@
 //! `rsc restore` on a running group. Members resynchronize through a metadata correction, without
-//! overlapping reads (ADR 0008).
+//! overlapping reads (ADR 0002).
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};

@@ -2,7 +2,7 @@
 //!
 //! The engine decides from the cache and an estimate of Redis time. The store applies the write
 //! only if the group is unlocked, its version is unchanged, and the estimate is within a hundredth
-//! of a lease. That error is safe because members stop a tenth of a lease early (ADR 0012).
+//! of a lease. That error is safe because members stop a tenth of a lease early (ADR 0003).
 
 use rsc_core::{Group, Loaded, Write, mutant};
 use rsc_protocol::HeartbeatEpoch;

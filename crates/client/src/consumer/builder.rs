@@ -163,7 +163,7 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Makes the will wait for a second process, in which the handlers run (ADR 0060).
+    /// Makes the will wait for a second process, in which the handlers run (ADR 0022).
     ///
     /// `share` gets a descriptor of each will's socket before it connects. That process must keep it open
     /// until its handlers have ended, or until the result is dropped.

@@ -82,7 +82,7 @@ impl Context {
         self.send_and_wait(role, key, commands, 0, send_within).await.replies
     }
 
-    /// Like [`Self::send`], for writes that count only once the required replicas have them (ADR 0055).
+    /// Like [`Self::send`], for writes that count only once the required replicas have them (ADR 0018).
     pub(crate) async fn send_replicated(
         &self,
         role: ConnectionRole,

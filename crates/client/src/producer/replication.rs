@@ -1,4 +1,4 @@
-//! Tracks the replicas that must confirm the batches of a producer (ADR 0055).
+//! Tracks the replicas that must confirm the batches of a producer (ADR 0018).
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;

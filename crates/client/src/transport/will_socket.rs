@@ -1,4 +1,4 @@
-//! A TCP connection on which only the end of the process sends FIN (ADR 0059).
+//! A TCP connection on which only the end of the process sends FIN (ADR 0021).
 //!
 //! The coordinator reassigns a member's shards when it reads that FIN. Every way of closing the
 //! connection from within the process must therefore send a reset instead.

@@ -1,4 +1,4 @@
-//! Watches many idle streams at little cost (protocol: "Lag and message flow", ADR 0034).
+//! Watches many idle streams at little cost (protocol: "Lag and message flow", ADR 0011).
 //!
 //! Their counters are read in turn, and a stream is sampled only if they changed.
 

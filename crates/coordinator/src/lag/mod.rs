@@ -1,4 +1,4 @@
-//! Measures lag and detects stalled shards (protocol: "Lag and message flow", ADR 0034).
+//! Measures lag and detects stalled shards (protocol: "Lag and message flow", ADR 0011).
 //!
 //! The `sampler` reads every shard in the background, and `shard` compares consecutive samples.
 //! `ordering` adds the wait for key order, `drains` that of a scale-in, `reports` and `retained` what

@@ -1,4 +1,4 @@
-//! Partial writes for large groups (storage format 3, ADR 0029).
+//! Partial writes for large groups (storage format 3, ADR 0007).
 //!
 //! Instead of rewriting the snapshot, a partial write stores the group-level fields in `group` and
 //! each changed member in `member:<memberId>`. These fields form the *delta*, which a load applies

@@ -7,7 +7,7 @@
 //! - keeps an unresponsive connection until TCP times out after about 15 minutes.
 //!
 //! A NAT or load balancer can drop a connection without notice. A write that is then sent on it has
-//! an unknown outcome and cannot be resent, so a doubtful connection is checked first (ADR 0016).
+//! an unknown outcome and cannot be resent, so a doubtful connection is checked first (ADR 0005).
 
 use std::fmt;
 use std::io;

@@ -1,4 +1,4 @@
-//! Writes that count only once replicas have confirmed them (ADR 0055).
+//! Writes that count only once replicas have confirmed them (ADR 0018).
 //!
 //! `WAIT` covers the writes of its own connection and blocks that connection, so the waits of
 //! concurrent callers would add up. Each server therefore has one *round* in flight: a pipeline with

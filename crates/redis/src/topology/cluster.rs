@@ -1,7 +1,7 @@
 //! Redis Cluster routing: slot map discovery and redirections.
 //!
 //! The redis-rs cluster client resends a command when its connection breaks, which hides whether
-//! the first attempt was executed (ADR 0016). This client resends only commands that were certainly
+//! the first attempt was executed (ADR 0005). This client resends only commands that were certainly
 //! not executed: those that were never sent or were rejected with a redirection.
 
 mod independent;

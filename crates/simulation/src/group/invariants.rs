@@ -248,7 +248,7 @@ pub(crate) fn no_expiry(decision: &Decision) -> Option<String> {
 }
 
 /// A write's timestamps precede Redis time at the start of its transaction by at most a hundredth
-/// of a lease. Otherwise a stored lease could end before the member stops reading (ADR 0012).
+/// of a lease. Otherwise a stored lease could end before the member stops reading (ADR 0003).
 #[must_use]
 pub(crate) fn uses_redis_time(used: Timestamp, txn_started: Timestamp, lease: i64) -> Option<String> {
     let behind = txn_started.since(used);

@@ -168,7 +168,7 @@ impl World {
         }
     }
 
-    /// Allows for undetected clock jumps of up to a tenth of a lease (ADR 0012).
+    /// Allows for undetected clock jumps of up to a tenth of a lease (ADR 0003).
     ///
     /// They only affect clients that use their configured lease instead of the shorter one in the
     /// response.

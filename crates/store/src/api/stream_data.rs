@@ -136,7 +136,7 @@ pub enum AppendError {
     Rejected(StoreError),
 }
 
-/// The state that belongs to a stream rather than to one of its groups (ADR 0035).
+/// The state that belongs to a stream rather than to one of its groups (ADR 0012).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct StreamSettings {

@@ -1,4 +1,4 @@
-//! Cheap reads with which the sampler watches idle streams and dead letters (ADR 0034).
+//! Cheap reads with which the sampler watches idle streams and dead letters (ADR 0011).
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Removes tombstones after a day (ADR 0007).
+//! Removes tombstones after a day (ADR 0001).
 //!
 //! A TTL would let a full Redis evict them under the `volatile-*` policies. Their keys are listed
 //! in a set instead, which coordinators check periodically.

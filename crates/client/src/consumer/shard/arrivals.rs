@@ -1,4 +1,4 @@
-//! Wakes the readers of idle shards when a message arrives (ADR 0032).
+//! Wakes the readers of idle shards when a message arrives (ADR 0009).
 //!
 //! A watcher blocks in `XREAD`, which takes no messages, so it never delays a handoff and its reply
 //! may be lost. One watcher serves all shards of a single server. A cluster needs one per shard,

@@ -1,4 +1,4 @@
-//! Decides which watchers get a connection, and reports why the others poll (ADR 0032).
+//! Decides which watchers get a connection, and reports why the others poll (ADR 0009).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -52,7 +52,7 @@ pub struct Settings {
     /// heartbeat interval, and shrinks to a quarter of the remaining lease as expiry approaches.
     pub retry_backoff: Duration,
     /// The lease to assume if the coordinator omits `assignmentLeaseMs`. Must not exceed 90% of the
-    /// coordinator's member lease (ADR 0012).
+    /// coordinator's member lease (ADR 0003).
     pub assumed_lease: Duration,
     /// The maximum long-poll duration. Zero disables long polling.
     pub max_wait: Duration,

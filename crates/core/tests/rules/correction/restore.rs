@@ -1,4 +1,4 @@
-//! Restoring a group from a backup (ADR 0008).
+//! Restoring a group from a backup (ADR 0002).
 
 use crate::support::lost_writes::two_members;
 use crate::support::*;

@@ -1,4 +1,4 @@
-//! `rsc sidecar --child`, which the Node package starts as its child process (ADR 0060).
+//! `rsc sidecar --child`, which the Node package starts as its child process (ADR 0022).
 //!
 //! Standard output is a Unix socket that carries lines in both directions: a `Request` from the parent,
 //! or an `Event` to it. Its end means that none of the parent's handlers is running any more. Standard

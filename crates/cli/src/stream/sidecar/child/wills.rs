@@ -1,4 +1,4 @@
-//! Keeps the consumers' wills open until both this process and its parent have ended (ADR 0060).
+//! Keeps the consumers' wills open until both this process and its parent have ended (ADR 0022).
 //!
 //! A descriptor that has been sent over a Unix socket stays open until it is received, or until the
 //! receiving socket closes. The wills wait in such a *queue*, whose own descriptor waits in the parent's
