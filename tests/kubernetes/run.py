@@ -289,7 +289,7 @@ def explain_without_redis(namespace):
     require(len(ready_pods(namespace, COORDINATORS)) == 2, "the Service lost an endpoint")
     explain = namespace.attempt("kubectl exec deploy/rsc -- rsc describe orders billing")
     output = explain.stdout + explain.stderr
-    print(f"\nrsc explain, with Redis stopped:\n{output}")
+    print(f"\nrsc describe, with Redis stopped:\n{output}")
     require("Redis" in output and "--coordinator" not in output, "rsc describe must name Redis")
 
 

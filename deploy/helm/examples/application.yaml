@@ -49,7 +49,7 @@ spec:
               drop: [ALL]
       containers:
         - name: sidecar
-          image: redis-stream-coordinator:0.4.0
+          image: redis-stream-coordinator:0.5.0
           args:
             - sidecar
             - --group=billing
