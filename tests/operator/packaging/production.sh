@@ -48,7 +48,7 @@ get() {
 
 count_messages() {
   admin EVAL "local length = 0
-    for shard = 0, 5 do length = length + redis.call('XLEN', 'orders:' .. shard) end
+    for shard = 0, 9 do length = length + redis.call('XLEN', 'orders:' .. shard) end
     return length" 0
 }
 
@@ -114,9 +114,9 @@ as operator rsc dlq redrive orders trial --all --reason test --yes
 eventually '^[0-9]+-[0-9]+$' admin XRANGE orders:trial:dlq "($dead_letter" +
 
 as operator rsc retention orders --window 0s --reason test --yes
-as operator rsc scale orders 6 --reason test --yes
+as operator rsc scale orders 10 --reason test --yes
 publish_and_drain 60
-expect '^[1-9][0-9]*-[0-9]+$' admin XINFO STREAM orders:5
+expect '^[1-9][0-9]*-[0-9]+$' admin XINFO STREAM orders:9
 
 # One command adds an application to the running deployment.
 expect 'updated and saved' rsc init ~/rsc --stream mail

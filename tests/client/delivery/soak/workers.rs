@@ -145,7 +145,7 @@ fn node() -> Command {
     let mut command = Command::new("node");
     command.args(["tests/client/delivery/harness/consumer.mjs", STREAM, GROUP]);
     // An unpacked package finds `rsc` on the path.
-    let directory = rsc_path().parent().unwrap().display().to_string();
+    let directory = Path::new(&rsc_path()).parent().unwrap().display().to_string();
     command.env("PATH", format!("{directory}:{}", std::env::var("PATH").unwrap()));
     command
 }
