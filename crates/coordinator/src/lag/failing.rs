@@ -23,7 +23,7 @@ pub(super) struct Failures {
     keys: u64,
     /// Since when keys have been failing without a break. Those may have been other keys.
     since: Instant,
-    severity: Severity,
+    pub(super) severity: Severity,
     /// Whether the group has acknowledged anything since the previous sample.
     is_flowing: bool,
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use rsc_core::ShardSet;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::lag::Backlog;
+use rsc_protocol::pending::KeyState;
 use rsc_protocol::problems::{Problem, ProblemKind as Kind, Severity};
 use rsc_protocol::{GroupKey, pluralize, shell_quote};
 use tokio::time::Instant;
@@ -170,7 +171,10 @@ fn stall_of(
         return Some(Stall::Paused);
     }
     let Some(owner) = group.owner(shard) else { return Some(Stall::NoConsumer) };
-    if sample.failures.as_ref().is_some_and(|failures| failures.shards.contains(shard)) {
+    // The brief failures of other keys do not explain why the oldest message waits.
+    let is_head_failing = activity.is_some_and(|activity| activity.head_state == Some(KeyState::Failing));
+    let failures = sample.failures.as_ref().filter(|failures| failures.shards.contains(shard));
+    if failures.is_some_and(|failures| is_head_failing || failures.severity == Severity::Error) {
         return Some(Stall::Failing);
     }
     if head.is_overtaken {

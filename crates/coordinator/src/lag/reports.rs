@@ -42,6 +42,7 @@ pub(super) struct Job {
     /// Whether the shard cannot be released before the call ends.
     pub(super) holds_shard: bool,
     attempts: u64,
+    running_ms: Option<u64>,
     /// Whether it has outlasted the rebalance timeout, which a member requests to fit its longest job.
     is_overdue: bool,
 }
@@ -110,8 +111,9 @@ impl Job {
         let retained_by = sample.retained.member_of(shard, row.id);
         let holds_shard = row.running_ms.is_some();
         // The job goes on ageing if its report stops changing, or passes to the shard's next owner.
-        let known =
-            known.filter(|known| known.id == row.id && (known.attempts == row.attempts || !holds_shard));
+        // A declined call is no attempt, so only its running time shows that another one has started.
+        let is_same_call = |known: &Job| known.attempts == row.attempts && known.running_ms <= row.running_ms;
+        let known = known.filter(|known| known.id == row.id && (is_same_call(known) || !holds_shard));
         let reported = time_before(sample.at, row.running_ms.unwrap_or(0));
         let since = known.map_or(reported, |known| known.since.min(reported));
         let limit = sample.group.rebalance_timeout.max(timeout);
@@ -123,6 +125,7 @@ impl Job {
             queue_length: row.queue_length,
             holds_shard,
             attempts: row.attempts,
+            running_ms: row.running_ms,
             is_overdue: retained_by.is_none() && sample.at - since >= limit,
         }
     }

@@ -531,12 +531,14 @@ impl Sample {
 
     /// Restarts the stall timeouts after Redis could not be read, which has stopped the consumers too.
     ///
-    /// An error that began before the outage remains.
+    /// An error that began before the outage remains. Each message is forgiven only once, so that
+    /// frequent failures cannot hide a stall.
     pub(super) fn forgive_outage(&mut self, previous: &Sample) {
         self.disrupted_at = Some(self.at);
         for (index, state) in &mut self.shards {
             let had_error = previous.problems.iter().any(|problem| problem.shards.contains(*index));
-            if !had_error && let Some(head) = &mut state.head {
+            if !had_error && let Some(head) = state.head.as_mut().filter(|head| !head.has_seen_outage) {
+                head.has_seen_outage = true;
                 head.restart_timeout(self.at);
             }
         }

@@ -70,6 +70,8 @@ pub(super) struct Head {
     pub(super) is_overtaken: bool,
     /// Whether the shard has had a new owner since `seen_at`.
     pub(super) has_changed_owner: bool,
+    /// Whether a sample has failed since `seen_at`.
+    pub(super) has_seen_outage: bool,
     /// The owner's [`started_calls`](rsc_protocol::pending::QueuedMessage::started_calls) when it last
     /// reported that the message waits only for its turn.
     pub(super) started_calls: Option<u64>,
@@ -245,6 +247,7 @@ impl Head {
             since: at,
             is_overtaken: false,
             has_changed_owner: false,
+            has_seen_outage: false,
             started_calls: None,
             advances: Advances::default(),
         };

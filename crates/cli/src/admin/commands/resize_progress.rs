@@ -86,7 +86,9 @@ fn drained(rows: &[MigrationResponse]) -> (u64, u64) {
 /// Returns whether the coordinator has found that messages do not flow.
 fn has_blocking_problem(found: &[GroupProblems]) -> bool {
     let is_blocking = |problem: &Problem| {
+        let names_a_job = problem.kind == ProblemKind::Behind && problem.member_id.is_some();
         problem.is_error()
+            || names_a_job
             || matches!(
                 problem.kind,
                 ProblemKind::Paused | ProblemKind::NoConsumer | ProblemKind::ResizeBlocked

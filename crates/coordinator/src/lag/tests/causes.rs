@@ -86,6 +86,19 @@ fn failures_beside_progress_matter_only_if_they_last() {
 }
 
 #[test]
+fn brief_failures_of_other_keys_do_not_hide_a_stall() {
+    let reports = |round: u64| [(0, report("m", vec![failed(6 + round / 3, "e")]))].into();
+    let script = |round: u64| [at(100 + round, &[5, 6 + round / 3])];
+    assert_eq!(kinds(&run(SampledGroup::owned_by("m", 1), 9, reports, script)), on(Stalled, "0"));
+}
+
+#[test]
+fn handler_that_works_and_then_declines_does_not_hang() {
+    let sample = run(SampledGroup::owned_by("m", 1), 100, |round| hung(round % 4), |_| [at(5, &[5])]);
+    assert_eq!(kinds(&sample), []);
+}
+
+#[test]
 fn names_the_job_that_a_members_shards_wait_for() {
     let sample = run(SampledGroup::owned_by("m", 2), 8, hung, |_| [at(5, &[5]), at(7, &[7])]);
     let problem = only_problem(&sample);
@@ -151,19 +164,20 @@ fn members_without_reports_that_stall_together_are_one_problem() {
 
 #[test]
 fn an_outage_and_the_first_new_owner_restart_the_stall_timeout() {
-    let first_error = |outage: Option<u64>, owner: fn(u64) -> &'static str| {
+    let first_error = |outages: &[u64], owner: fn(u64) -> &'static str| {
         let mut sample: Option<Sample> = None;
         (0..30).find(|round| {
             let group = Arc::new(SampledGroup::owned_by(owner(*round), 1));
             let mut next = next_sample(sample.as_ref(), &group, Wait::default(), [at(5, &[5])]);
-            if let Some(previous) = sample.as_ref().filter(|_| outage == Some(*round)) {
+            if let Some(previous) = sample.as_ref().filter(|_| outages.contains(round)) {
                 next.forgive_outage(previous);
             }
             next.find_problems(sample.as_ref(), &group_key(), &BTreeMap::new(), &LagSettings::default());
             !sample.insert(next).problems.is_empty()
         })
     };
-    assert_eq!(first_error(None, |_| "m"), Some(6));
-    assert_eq!(first_error(Some(5), |_| "m"), Some(11));
-    assert_eq!(first_error(None, |round| if round % 8 < 4 { "m" } else { "n" }), Some(10));
+    assert_eq!(first_error(&[], |_| "m"), Some(6));
+    assert_eq!(first_error(&[5], |_| "m"), Some(11));
+    assert_eq!(first_error(&[5, 10, 15], |_| "m"), Some(11));
+    assert_eq!(first_error(&[], |round| if round % 8 < 4 { "m" } else { "n" }), Some(10));
 }

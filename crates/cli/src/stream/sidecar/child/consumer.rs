@@ -120,7 +120,7 @@ impl Workers {
 
     async fn handle(self: &Arc<Self>, delivery: Delivery) {
         let Some(mut keys) = self.running_keys.acquire(self.owner, [&*delivery].into_iter()) else {
-            return delivery.fail(Declined::after(OVERDUE_CHECK_INTERVAL));
+            return delivery.fail(Declined::after(OVERDUE_CHECK_INTERVAL).while_key_is_running());
         };
         let mut call = match self.parent.call(self.owner.consumer, &delivery) {
             Ok(call) => call,
