@@ -99,7 +99,7 @@ class BaseProducer(Client[_native.Producer]):
         self._stream = stream
 
     def health(self) -> ProducerHealth:
-        """Returns the state of the routing and the permissions, without any I/O."""
+        """Returns the state of the routing and the permissions. It starts anew after a fork."""
         try:
             report = self._native.health() if self._native else None
         except ForkError:

@@ -269,13 +269,25 @@ impl Batch {
             Delivery::settle_batch(deliveries, result);
             return Ok(true);
         };
-        if let (Ok(()), Some(first)) = (result, deliveries.first()) {
-            tracing::warn!(
-                stream = self.name.stream, group = self.name.group, shard = first.stream_key(),
-                key = first.printable_key(), id = first.id(),
-                reason = %interrupted,
-                "acknowledgement rejected"
-            );
+        if let Some(first) = deliveries.first() {
+            let is_raised = |error: &BoxError| !error.is::<Declined>() && !error.is::<Interrupted>();
+            match result {
+                Ok(()) => tracing::warn!(
+                    stream = self.name.stream, group = self.name.group, shard = first.stream_key(),
+                    key = first.printable_key(), id = first.id(),
+                    reason = %interrupted,
+                    "acknowledgement rejected"
+                ),
+                // Unlike a timeout, a cancellation is no failure, so nothing else would log this one.
+                Err(error) if is_raised(&error) && matches!(interrupted, Interrupted::Cancelled) => {
+                    tracing::warn!(
+                        stream = self.name.stream, group = self.name.group, shard = first.stream_key(),
+                        key = first.printable_key(), id = first.id(), %error,
+                        "cancelled handler failed"
+                    )
+                }
+                Err(_) => {}
+            }
         }
         Delivery::settle_batch(deliveries, Err(interrupted.into()));
         Ok(false)

@@ -79,8 +79,7 @@ impl Process {
             return Ok(());
         }
         let message = format!(
-            "this object belongs to process {} and cannot be used after fork; create a new consumer \
-             in the child process",
+            "this object belongs to process {} and cannot be used after fork; create a new one in the child process",
             self.pid
         );
         Err(Failure::new("ForkError", message))

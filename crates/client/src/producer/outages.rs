@@ -21,7 +21,10 @@ use super::error::PublishError;
 use super::shared::{Input, Shared};
 use crate::transport::redis::{Redis, is_transient_code};
 
-const PROBE_INTERVAL: Duration = Duration::from_millis(50);
+/// Each probe may reconnect, so the interval grows with the outage. It is this part of its duration.
+const PROBE_INTERVAL_DIVISOR: u32 = 30;
+const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The name of a server, or `None` for the slots of a cluster that have no known master.
 type Server = Option<String>;
@@ -31,8 +34,8 @@ pub(super) struct Outages<'a> {
     shared: &'a Shared,
     redis: &'a Redis,
     by_server: Mutex<HashMap<Server, Outage>>,
-    /// The new suspects, each with the key of one of its shards.
-    unprobed: Mutex<Vec<(Server, String)>>,
+    /// The new suspects, each with one of its shards.
+    unprobed: Mutex<Vec<(Server, u32)>>,
     has_unprobed: Notify,
 }
 
@@ -104,7 +107,7 @@ impl<'a> Outages<'a> {
         let server = self.redis.server_of(&key);
         if let Entry::Vacant(vacant) = self.by_server.lock().entry(server.clone()) {
             vacant.insert(Outage { since, error: None, has_failed_message: false });
-            self.unprobed.lock().push((server, key));
+            self.unprobed.lock().push((server, shard));
             self.has_unprobed.notify_one();
         }
     }
@@ -117,21 +120,24 @@ impl<'a> Outages<'a> {
                 Some(()) = probes.next() => {}
                 () = self.has_unprobed.notified() => {
                     let suspects = std::mem::take(&mut *self.unprobed.lock());
-                    probes.extend(suspects.into_iter().map(|(server, key)| self.await_return(server, key)));
+                    probes.extend(suspects.into_iter().map(|(server, shard)| self.await_return(server, shard)));
                 }
             }
         }
     }
 
-    /// Ends the outage once the server accepts writes, or a cluster has moved `key` to another one.
-    async fn await_return(&self, server: Server, key: String) {
-        while let Err(error) = self.probe(&key).await
+    /// Ends the outage once the server accepts writes, or a cluster has moved `shard` to another one.
+    async fn await_return(&self, server: Server, shard: u32) {
+        let key = shard_key(&self.shared.stream, shard);
+        let started = self.shared.clock.now();
+        while let Err(error) = self.probe(shard, &key).await
             && self.redis.server_of(&key) == server
         {
             if let Some(outage) = self.by_server.lock().get_mut(&server) {
                 outage.error = Some(error);
             }
-            sleep(PROBE_INTERVAL).await;
+            let interval = self.shared.clock.now().saturating_sub(started) / PROBE_INTERVAL_DIVISOR;
+            sleep(interval.clamp(MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL)).await;
         }
         let Some(outage) = self.by_server.lock().remove(&server) else { return };
         if outage.error.is_some() {
@@ -144,13 +150,15 @@ impl<'a> Outages<'a> {
     }
 
     /// Sends a write that has no effect. Fails for the errors for which a batch would wait.
-    async fn probe(&self, key: &str) -> Result<(), RedisClientError> {
+    async fn probe(&self, shard: u32, key: &str) -> Result<(), RedisClientError> {
         // Redis checks that it can accept writes before it finds that the ID is invalid.
+        let invalid_id = "";
         let mut command = ::redis::cmd("XADD");
-        command.arg(key).arg("").arg("").arg("");
+        command.arg(key).arg(invalid_id).arg("field").arg("value");
         let replicas = self.shared.replication.required();
         let timeout = self.redis.command_timeout();
-        let role = ConnectionRole::Default;
+        // On the default connection, the probe would wait behind the batch that it is to judge.
+        let role = ConnectionRole::Bulk;
         let mut result =
             self.redis.send_replicated_with_timeout(role, key, &[command], replicas, timeout).await;
         match result.replies.pop().unwrap_or_else(|| Err(CommandError::missing_reply())) {
@@ -165,8 +173,17 @@ impl<'a> Outages<'a> {
             Ok(_) | Err(CommandError::Rejected(_)) => {}
         }
         match result.unconfirmed {
-            Some(shortfall @ ReplicationError::Shortfall { .. }) => Err(shortfall.into()),
-            Some(ReplicationError::WaitUnavailable(_)) | None => Ok(()),
+            Some(shortfall @ ReplicationError::Shortfall { .. }) => {
+                // No batch keeps the health report up to date while publishes fail at once.
+                let expires_at = self.shared.clock.now().saturating_add(self.shared.max_batch_time);
+                self.shared.replication.not_confirmed(shard, shortfall.clone(), expires_at);
+                Err(shortfall.into())
+            }
+            Some(ReplicationError::WaitUnavailable(_)) => Ok(()),
+            None => {
+                self.shared.replication.confirmed(shard);
+                Ok(())
+            }
         }
     }
 }

@@ -86,7 +86,8 @@ pub(super) async fn run(
             match input {
                 Input::Publish(call) => sender.admit(call, &mut submissions),
                 Input::Response(event, error) => {
-                    // An outage of Redis also ends the routing, and then no batch would reveal it.
+                    // An outage of Redis also ends the routing, and then no batch would reveal it. Every
+                    // stream has shard 0.
                     if error.as_ref().is_some_and(|error| !error.is_permanent()) {
                         outages.suspect(0, shared.clock.now());
                     }

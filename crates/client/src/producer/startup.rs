@@ -23,7 +23,11 @@ pub(super) async fn check(shared: &Shared, redis: &Redis) {
         Ok(Some(denial)) => Some(denial.to_error()),
         Ok(None) | Err(_) => probe_any_shard(|shard| probe(shared, redis, shard)).await.err(),
     };
-    *shared.stream_error.lock() = error;
+    // Another check may have passed meanwhile, and then none would follow to clear an error.
+    let mut stream_error = shared.stream_error.lock();
+    if stream_error.is_some() {
+        *stream_error = error;
+    }
 }
 
 /// Returns the stream's error until [`check`] has a result.

@@ -21,8 +21,8 @@ const SETUP: [&str; 5] = [
     "PEXPIRE KEY 10000",
     "XGROUP CREATE KEY g 0 MKSTREAM",
     "PEXPIRE KEY 10000",
-    "XADD KEY 1-1 field value",
-    "XADD KEY 1-2 field value",
+    "XADD KEY NOMKSTREAM 1-1 field value",
+    "XADD KEY NOMKSTREAM 1-2 field value",
 ];
 
 /// Each command, and the messages that its reply must name.
@@ -82,10 +82,13 @@ impl Trial<'_> {
     async fn run(&self, report: &mut Report) -> Result<(), StoreError> {
         let address = &self.node.address;
         for command in SETUP {
-            if let Some(failure) = self.attempt(command, None).await? {
+            let Some(failure) = self.attempt(command, None).await? else { continue };
+            if failure.hides_support() {
                 report_untried(address, command, &failure, report);
-                return Ok(());
+            } else {
+                report_unsupported(address, &[failure.describe(command)], report);
             }
+            return Ok(());
         }
         let mut problems = Vec::new();
         for (command, expected) in STEPS {
@@ -99,8 +102,7 @@ impl Trial<'_> {
             }
         }
         if !problems.is_empty() {
-            let message = format!("consumers cannot read from this server: {}", problems.join("; "));
-            report.error(ID, address, message, "use Redis 6.2 or later, or Valkey, with all stream commands");
+            report_unsupported(address, &problems, report);
         }
         self.check_waiting(report).await
     }
@@ -172,6 +174,11 @@ impl Failure {
             Failure::WrongResult => format!("`{command}` returns the wrong messages"),
         }
     }
+}
+
+fn report_unsupported(address: &str, problems: &[String], report: &mut Report) {
+    let message = format!("consumers cannot read from this server: {}", problems.join("; "));
+    report.error(ID, address, message, "use Redis 6.2 or later, or Valkey, with all stream commands");
 }
 
 fn report_untried(address: &str, command: &str, failure: &Failure, report: &mut Report) {

@@ -105,6 +105,12 @@ pub(crate) fn unchecked() -> RedisClientError {
     ErrorDetail::other("the stream has not been found in Redis yet").unavailable()
 }
 
+impl Obstacle {
+    fn unusable(failure: CommandError) -> Self {
+        Obstacle { summary: "cannot use Redis; staying out of the group", error: failure.into_error() }
+    }
+}
+
 async fn explain(context: &Context, failure: CommandError) -> Obstacle {
     if claims::is_shard_missing(&failure) {
         return find_missing(context).await;
@@ -118,9 +124,7 @@ async fn explain(context: &Context, failure: CommandError) -> Obstacle {
                 error: ErrorDetail::other(problem).misconfigured(),
             }
         }
-        failure => {
-            Obstacle { summary: "cannot use Redis; staying out of the group", error: failure.into_error() }
-        }
+        failure => Obstacle::unusable(failure),
     }
 }
 
@@ -130,7 +134,12 @@ async fn find_missing(context: &Context) -> Obstacle {
     let group = context.group.consumer_group();
     let key = shard_key(stream, 0);
     let reply = context.redis.command(&key, ::redis::cmd("XINFO").arg("GROUPS").arg(&key)).await;
-    let groups = reply.ok().and_then(|reply| entries::parse_group_names(reply).ok());
+    let groups = match reply {
+        Ok(reply) => entries::parse_group_names(reply).ok(),
+        // Redis has no error code for a missing key.
+        Err(CommandError::Rejected(error)) if error.code == "ERR" => None,
+        Err(failure) => return Obstacle::unusable(failure),
+    };
     let create = create_command(stream, Some(group));
     let (summary, problem) = match groups {
         Some(mut groups) if !groups.is_empty() => {
@@ -142,7 +151,11 @@ async fn find_missing(context: &Context) -> Obstacle {
             );
             ("consumer group does not exist; waiting for it", problem)
         }
-        _ => {
+        Some(_) => {
+            let problem = format!("stream {stream} has no groups; create {group} with `{create}`");
+            ("consumer group does not exist; waiting for it", problem)
+        }
+        None => {
             let problem = format!(
                 "stream {stream} does not exist in this Redis; create it with `{create} --shards N`, or \
                  check its name, and that the Redis server and database are those of the stream"
