@@ -213,7 +213,7 @@ impl Daemon {
     /// Returns a field of the `listening` log line, or `None` if it has not been logged yet.
     pub fn ready_field(&mut self, field: &str) -> Option<String> {
         let log = self.log();
-        let Some(line) = log.split_inclusive('\n').find(|line| line.contains(": listening ")) else {
+        let Some(line) = log.split_inclusive('\n').find(|line| line.contains(" listening addr=")) else {
             let ended = self.child.try_wait().unwrap();
             assert!(ended.is_none(), "the daemon exited with {ended:?} during startup:\n{log}");
             return None;
