@@ -42,7 +42,7 @@ export async function startRedis(program: string | undefined): Promise<Server> {
 }
 
 export function startCoordinator(redisUrl: string, config: string): Promise<Server> {
-  return start("the coordinator", /: listening .*addr="?[\d.]+:(\d+)\b.*\n/, async (directory) => {
+  return start("the coordinator", / listening addr="?[\d.]+:(\d+)\b.*\n/, async (directory) => {
     const file = join(directory, "rsc.toml");
     await writeFile(file, config);
     const flags = ["--listen", "127.0.0.1:0", "--insecure", "--redis-url", redisUrl, "--config", file];

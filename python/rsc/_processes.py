@@ -96,7 +96,7 @@ class Processes(contextlib.ExitStack):
         command = [program, "serve", "--listen", "127.0.0.1:0", "--config", str(file), *arguments]
         # The address is read from the log, whatever `config` says about logging.
         logging = {"RSC_TELEMETRY__LOG_FORMAT": "text", "RSC_TELEMETRY__LOG_FILTER": "info"}
-        return self._start(command, r': listening .*addr="?([\d.:]+)\b.*\n', **logging)[1]
+        return self._start(command, r' listening addr="?([\d.:]+)\b.*\n', **logging)[1]
 
     def _start(self, command: list[str], ready: str, **variables: str) -> re.Match[str]:
         """Waits for the pattern `ready` in the output. An open port could be another process's."""
