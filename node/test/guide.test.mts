@@ -46,6 +46,29 @@ for (const [name, index] of [
   });
 }
 
+test("the tutorial's consumer handles a payment and rejects a refund", async (context) => {
+  await using deployment = await Deployment.start();
+  const payments = await deployment.createStream("payments", "tutorial");
+  await payments.publish("alice", { amount: -3 });
+  await payments.publish("bob", { amount: 9 });
+
+  const tutorial = await readFile("../docs/getting-started.md", "utf8");
+  const source = /^```js\n([^]*?)^```/m
+    .exec(tutorial)![1]!
+    .replace("http://127.0.0.1:8080", deployment.urls.coordinator)
+    .replace("redis://127.0.0.1:6379", deployment.urls.redis);
+  await writeFile("build/guide/tutorial.mjs", source);
+  const child = spawn(process.execPath, ["build/guide/tutorial.mjs"]);
+  context.after(() => child.kill("SIGKILL"));
+  let output = "";
+  child.stdout.on("data", (chunk) => (output += chunk));
+  child.stderr.on("data", (chunk) => (output += chunk));
+
+  await waitFor(() => output.includes("bob paid 9") && output.includes("refunds are not supported"));
+  child.kill("SIGTERM");
+  assert.deepEqual(await once(child, "exit"), [0, null]);
+});
+
 test("the guide's tests pass", async () => {
   const { stdout } = await run(process.execPath, ["--test-reporter=tap", "build/guide/3.mjs"]);
   assert.match(stdout, /^# pass 2$/m);

@@ -1,14 +1,20 @@
 """Runs the clients from the documentation."""
 
+import os
 import signal
+import subprocess
 import sys
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
-from servers import ROOT, RSC, Servers, wait_until
+from servers import REDIS_SERVER, ROOT, RSC, Servers, wait_until
 from support import Program, Stream
 
+from rsc.testing import Deployment
+
 GUIDE = "docs/guides/python.md"
+TUTORIAL = "docs/getting-started.md"
 
 
 def snippet(page: str, index: int) -> str:
@@ -36,6 +42,55 @@ def test_readme_example_handles_its_order(
 
     program.process.send_signal(signal.SIGTERM)
     program.finish()
+
+
+def test_tutorial_leads_from_a_handler_to_a_redriven_message(servers: Servers) -> None:
+    page = (ROOT / TUTORIAL).read_text()
+    lines = [line.removeprefix("$ ") for line in page.splitlines()]
+    _serve, *commands = (line for line in lines if line.startswith(("rsc ", "printf ")))
+    create, publish, describe, publish_refund, pending, skip, redrive = commands
+
+    deployment = servers.enter_context(Deployment(rsc=RSC, redis_server=REDIS_SERVER))
+    source = snippet(TUTORIAL, 0).replace("http://127.0.0.1:8080", deployment.coordinator_url)
+    source = source.replace("redis://127.0.0.1:6379", deployment.redis_url)
+    variables = {
+        "PATH": f"{Path(RSC).parent}:{os.environ['PATH']}",
+        "RSC_COORDINATOR": deployment.coordinator_url,
+        "RSC_REDIS_URL": deployment.redis_url,
+    }
+
+    def run(command: str) -> str:
+        return subprocess.check_output(command, shell=True, env=variables, text=True)
+
+    def start_consumer(source: str) -> Program:
+        return Program(*servers.spawn(sys.executable, "-u", "-c", source))
+
+    def stop(consumer: Program) -> None:
+        consumer.process.send_signal(signal.SIGTERM)
+        consumer.finish()
+
+    run(create)
+    first = start_consumer(source)
+    run(publish)
+    first.wait_for("alice paid 12")
+    first.wait_for("bob paid 5")
+
+    second = start_consumer(source)
+    wait_until(lambda: "is stable: 2 members read 4 shards" in run(describe))
+    stop(second)
+
+    run(publish_refund)
+    first.wait_for("bob paid 9")
+    wait_until(lambda: "refunds are not supported" in run(pending))
+    assert "alice paid 7" not in first.output()
+    run(skip)
+    first.wait_for("alice paid 7")
+    stop(first)
+
+    fixed = start_consumer(source.replace('message.data["amount"] < 0', "False"))
+    run(redrive)
+    fixed.wait_for("alice paid -3")
+    stop(fixed)
 
 
 @pytest.mark.parametrize(

@@ -3,8 +3,6 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use rsc_testkit::{Cli, Daemon, RedisServer};
-
 use super::{anchors, read, root};
 
 /// Lists the source files with one of the given suffixes.
@@ -83,25 +81,4 @@ fn failure_modes_name_existing_tests_and_metrics() {
     for name in after(&page, "`rsc_").filter_map(|rest| rest.split('`').next()) {
         assert!(metrics.contains(&format!("`rsc_{name}`")), "unknown metric rsc_{name}");
     }
-}
-
-/// Runs the tutorial up to the section that needs several terminals.
-#[tokio::test]
-async fn tutorial_commands_succeed() {
-    let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).start();
-    let (cli, redis_url) = (Cli::for_daemon(&daemon), redis.url());
-    let page = read("docs/getting-started.md");
-    let (_, steps) = page.split_once("## Send and receive").unwrap();
-    let (steps, _) = steps.split_once("## Share the work").unwrap();
-    let mut output = String::new();
-    for command in steps.lines().filter_map(|line| line.strip_prefix("rsc ")) {
-        let mut arguments: Vec<&str> = command.split_whitespace().collect();
-        if matches!(arguments[0], "produce" | "consume") {
-            arguments.extend(["--redis-url", &redis_url]);
-        }
-        output += &cli.run(&arguments).await.expect_success().stderr;
-    }
-    assert!(output.contains("handled 100 messages"), "{output}");
-    assert!(redis.exists("payments:7"), "{output}");
 }
