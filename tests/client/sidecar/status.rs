@@ -41,7 +41,7 @@ async fn is_not_ready_with_a_wrong_address() {
     let coordinator = fixture.daemon.url();
     for (arguments, redis, coordinator, reason) in [
         (forward.as_str(), &closed_redis, &coordinator, closed.as_str()),
-        (&forward, &other_redis.url(), &coordinator, "orders:0"),
+        (&forward, &other_redis.url(), &coordinator, "stream orders does not exist"),
         (listen, &closed_redis, &coordinator, &closed),
         (listen, &format!("{}?db=2", fixture.redis.url()), &coordinator, "database is empty"),
         (listen, &fixture.redis.url(), &format!("http://{closed}"), &closed),

@@ -158,6 +158,9 @@ async fn keeps_windows_and_unacknowledged_messages_on_a_full_redis() {
         for key in ["orders:0", "window:0", "held:0", "deleted:0", "free:0"] {
             handle(redis, key, 10);
         }
+        // Health names only the streams that take a noticeable part of the memory.
+        redis.exec(&["XADD", "held:0", "*", "data", &"x".repeat(200_000)]);
+        fixture.exec("XREADGROUP GROUP g c NOACK STREAMS held:0 >");
         fixture.exec("XGROUP CREATE held:0 foreign 0");
         fixture.exec("XREADGROUP GROUP foreign c COUNT 3 NOACK STREAMS held:0 >");
         fixture.exec("XREADGROUP GROUP foreign c COUNT 1 STREAMS held:0 >");

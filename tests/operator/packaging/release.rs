@@ -109,8 +109,7 @@ fn every_command_has_a_manual_page() {
     let rsc = || Command::new(env!("CARGO_BIN_EXE_rsc"));
     run(rsc().arg("man-pages").arg(&pages));
     let help = run(rsc().arg("help"));
-    let commands = help.split_once("Options:").unwrap().0;
-    let names = commands.lines().filter(|line| line.starts_with("  ") && !line.starts_with("   "));
+    let names = help.lines().filter(|line| line.starts_with("  ") && !line.starts_with("   "));
     let names: BTreeSet<&str> = names.filter_map(|line| line.split_whitespace().next()).collect();
     assert!(names.contains("serve") && names.len() > 15, "{names:?}");
     for name in names {

@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     fn is_closed(mut peer: &UnixStream, wait: Duration) -> bool {
-        peer.set_read_timeout(Some(wait)).unwrap();
+        assert!(peer.set_read_timeout(Some(wait)).is_ok());
         peer.read(&mut [0]).is_ok()
     }
 
