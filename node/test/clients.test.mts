@@ -180,12 +180,16 @@ for (const [signalName, reason] of [
     const timesOutFirst = reason === "TimeoutError";
     const options = { concurrency: 4, handlerTimeout: timesOutFirst ? "1s" : undefined };
     const run = () => stream.consumer(options).run(handler, NO_SIGNALS);
-    void run().catch(run);
+    let isRestarted = false;
+    void run().catch(() => {
+      isRestarted = true;
+      return run();
+    });
     await waitFor(() => events.length > (timesOutFirst ? 1 : 0));
     const sidecar = sidecarsOf(process.pid)[0]!;
     process.kill(sidecar, signalName);
     if (signalName === "SIGSTOP") await sleep(2_500).then(() => process.kill(sidecar, "SIGCONT"));
-    await waitFor(() => events.length > 1);
+    await waitFor(() => events.length > 1 && isRestarted === (signalName === "SIGKILL"));
     await stream.publish("other", 1);
     await waitFor(() => events.includes("other"));
     slow.open();

@@ -194,8 +194,8 @@ pub(super) mod tests {
         for command in commands {
             // Replace each quoted argument with one word, and drop comments and redirections.
             let unquoted = command.split('"').step_by(2).collect::<Vec<_>>().join("text");
-            let words =
-                unquoted.split_whitespace().take_while(|word| !word.starts_with(['#', '|', '<', '>']));
+            let is_argument = |word: &&str| !word.starts_with(['#', '|', '<', '>']) && *word != "2>";
+            let words = unquoted.split_whitespace().take_while(is_argument);
             if let Err(error) = try_get_matches(words.map(Into::into).collect()) {
                 panic!("{command}: {error}");
             }
