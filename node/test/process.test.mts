@@ -154,6 +154,19 @@ test("the child's death rejects run, and frees a key only when its handler has e
   assert.ok(!hasEnded(first.pid));
 });
 
+test("a handler that has timed out keeps its key through a shutdown", async (context) => {
+  const options: ConsumerOptions = { handlerTimeout: "100ms", drainTimeout: "100ms" };
+  const { first, second } = await startPair(context, { data: "wait", options });
+  await first.printed("aborted TimeoutError");
+  // The handler counts as overdue after a second.
+  await sleep(1_000 + QUIET_MS);
+  process.kill(first.pid, "SIGTERM");
+  await sleep(2 * QUIET_MS);
+  assert.deepEqual(second.lines, []);
+  first.release();
+  await second.printed("started a 2");
+});
+
 test("a blocked event loop keeps its key beyond the handler's timeout", async (context) => {
   const options: ConsumerOptions = { handlerTimeout: "100ms", maxDeliveries: 1 };
   const { orders, first, second } = await startPair(context, { data: "block", options });

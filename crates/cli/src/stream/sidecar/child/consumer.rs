@@ -1,14 +1,16 @@
 //! A consumer whose handler runs in the parent, where it can be asked to stop but not be cancelled.
 
+use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rsc_client::consumer::{Consumer, Declined, Delivery, Interrupted, KeyOwner, Receiver, RunningKeys};
+use rsc_client::consumer::{
+    Consumer, Declined, Delivery, Interrupted, KeyGuard, KeyOwner, Receiver, RunningKeys,
+};
 use serde_json::{Value, json};
 use tokio::sync::oneshot::error::RecvError;
-use tokio::sync::watch;
-use tokio::task::JoinSet;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 
 use super::frames::Outcome;
@@ -58,6 +60,16 @@ struct Workers {
     handler_timeout: Duration,
     overdue_limit: u32,
     stuck: Mutex<StuckCalls>,
+    /// Closes its channel when the last worker has ended.
+    _alive: mpsc::Sender<Infallible>,
+}
+
+/// Whether a worker goes on after a call.
+#[derive(PartialEq, Eq)]
+enum Worker {
+    Free,
+    /// Its call was overdue, so another worker has taken its place.
+    Replaced,
 }
 
 #[derive(Default)]
@@ -87,6 +99,7 @@ pub(super) async fn run(
         () = control.stopping() => return parent.reply(id, Ok(Value::Null)),
     };
     let consumer = control.consumer.get_or_init(|| receiver.consumer().clone());
+    let (alive, mut workers_ended) = mpsc::channel(1);
     let workers = Arc::new(Workers {
         receiver,
         control: Arc::clone(&control),
@@ -96,8 +109,9 @@ pub(super) async fn run(
         handler_timeout,
         overdue_limit: concurrency.max(MIN_OVERDUE_LIMIT),
         stuck: Mutex::default(),
+        _alive: alive,
     });
-    let tasks: JoinSet<()> = (0..concurrency).map(|_| Arc::clone(&workers).work()).collect();
+    (0..concurrency).for_each(|_| workers.spawn_worker());
     let ended = tokio::select! {
         () = control.stopping() => Ok(()),
         ended = consumer.terminated() => ended,
@@ -105,60 +119,89 @@ pub(super) async fn run(
     let report = consumer.stop().await;
     let report = json!({ "drained": report.drained, "abandoned": report.abandoned, "unconfirmed": report.unconfirmed });
     parent.reply(id, ended.map(|()| report).map_err(Into::into));
-    tasks.join_all().await;
+    drop(workers);
+    workers_ended.recv().await;
     consumer.stop().await;
 }
 
 impl Workers {
+    fn spawn_worker(self: &Arc<Self>) {
+        tokio::spawn(Arc::clone(self).work());
+    }
+
     async fn work(self: Arc<Self>) {
-        while let Some(deliveries) = self.receiver.receive(1).await {
-            for delivery in deliveries {
-                self.handle(delivery).await;
+        while let Some(delivery) = self.receiver.receive(1).await.and_then(|mut one| one.pop()) {
+            if self.handle(delivery).await == Worker::Replaced {
+                return;
             }
         }
     }
 
-    async fn handle(self: &Arc<Self>, delivery: Delivery) {
-        let Some(mut keys) = self.running_keys.acquire(self.owner, [&*delivery].into_iter()) else {
-            return delivery.fail(Declined::after(OVERDUE_CHECK_INTERVAL).while_key_is_running());
+    async fn handle(self: &Arc<Self>, delivery: Delivery) -> Worker {
+        let Some(keys) = self.running_keys.acquire(self.owner, [&*delivery].into_iter()) else {
+            delivery.fail(Declined::after(OVERDUE_CHECK_INTERVAL).while_key_is_running());
+            return Worker::Free;
         };
         let mut call = match self.parent.call(self.owner.consumer, &delivery) {
             Ok(call) => call,
-            Err(error) => return delivery.fail(error),
+            Err(error) => {
+                delivery.fail(error);
+                return Worker::Free;
+            }
         };
         let interruption = tokio::select! {
             biased;
-            outcome = &mut call.ended => return settle(delivery, outcome),
+            outcome = &mut call.ended => {
+                settle(delivery, outcome);
+                return Worker::Free;
+            }
             () = delivery.lost() => Interrupted::Cancelled,
             () = sleep(self.handler_timeout) => Interrupted::TimedOut(self.handler_timeout),
         };
         if !self.abort(&mut call, &interruption).await {
-            return settle(delivery, call.ended.await);
+            settle(delivery, call.ended.await);
+            return Worker::Free;
         }
         if timeout(ABORT_GRACE, &mut call.ended).await.is_ok() {
-            return delivery.fail(interruption);
+            delivery.fail(interruption);
+            return Worker::Free;
         }
-        // An unsettled delivery keeps the member in its group, so that no other one gets the key.
+        tracing::warn!(
+            shard = delivery.stream_key(),
+            key = delivery.printable_key(),
+            id = delivery.id(),
+            "handler ignores its signal; its key is blocked until it returns"
+        );
+        self.spawn_worker();
+        self.count_stuck(|stuck| stuck.overdue += 1);
+        self.await_overdue(delivery, call, keys, interruption).await;
+        self.count_stuck(|stuck| stuck.overdue -= 1);
+        Worker::Replaced
+    }
+
+    /// Waits for a handler that ignores its signal.
+    ///
+    /// While its delivery is unsettled, the message is reported as running, and no other member gets
+    /// the key. A lost shard ends that, unless the consumer is stopping and thus needs no other shard.
+    async fn await_overdue(
+        &self,
+        delivery: Delivery,
+        mut call: Call,
+        mut keys: KeyGuard,
+        interruption: Interrupted,
+    ) {
+        tokio::select! {
+            biased;
+            _ = &mut call.ended => return delivery.fail(interruption),
+            () = delivery.lost() => {}
+        }
         if *self.control.is_stopping.borrow() {
             let _ = call.ended.await;
             return delivery.fail(interruption);
         }
-        tracing::warn!(
-            shard = delivery.stream_key(),
-            id = delivery.id(),
-            "handler ignores its signal; its key is blocked until it returns"
-        );
         keys.block_for_all();
-        self.count_stuck(|stuck| stuck.overdue += 1);
         delivery.fail(interruption);
-        let workers = Arc::downgrade(self);
-        tokio::spawn(async move {
-            let _ = call.ended.await;
-            drop(keys);
-            if let Some(workers) = workers.upgrade() {
-                workers.count_stuck(|stuck| stuck.overdue -= 1);
-            }
-        });
+        let _ = call.ended.await;
     }
 
     /// Aborts the handler's signal, and returns whether that happened before the call ended.
@@ -184,7 +227,7 @@ impl Workers {
         if stuck.blocked > 0 {
             consumer.drain_and_suspend("the event loop is blocked");
         } else if stuck.overdue > self.overdue_limit {
-            consumer.drain_and_suspend(format!("{} handlers ignore their signal", stuck.overdue));
+            consumer.suspend(format!("{} handlers ignore their signal", stuck.overdue));
         } else {
             consumer.resume();
         }
