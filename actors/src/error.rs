@@ -111,8 +111,12 @@ impl CoordinatorError {
 
     /// Returns `STREAM_NOT_FOUND`.
     pub fn no_stream(prefix: &str) -> Self {
-        Self::new(ErrorCode::StreamNotFound, format!("no group exists on stream {prefix}"))
-            .with_hint("create it first, or check its name")
+        let hint = if prefix.contains('/') {
+            "if that is STREAM/GROUP, name only the stream; otherwise create it first"
+        } else {
+            "create it first, or check its name"
+        };
+        Self::new(ErrorCode::StreamNotFound, format!("no group exists on stream {prefix}")).with_hint(hint)
     }
 
     /// Returns `STREAM_DELETION_IN_PROGRESS`.

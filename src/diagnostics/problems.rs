@@ -146,10 +146,8 @@ fn key_order_wait(group: &Group, lag: &GroupLag) -> Option<Problem> {
             pluralize(ordering.held_keys().len() as u64, "key")
         ),
     };
-    let hint = format!(
-        "this ends once the older messages are finished; to give up their order, run {}",
-        command(group, "give-up-order", &[], "")
-    );
+    // The error of a shard that holds the wait up names the override.
+    let hint = "this ends once the older messages are finished";
     Some(
         Problem::new(ProblemKind::KeyOrderWait, Severity::Info, lag.waiting_for.clone(), message)
             .with_hint(hint),

@@ -110,8 +110,7 @@ async fn shows_the_wait_and_gives_up_one_resize_at_a_time() {
     redis.exec(&["XACK", "orders:0", "g", "1-0", "2-0"]);
 
     let wait = "wait for shard 0 of member \"m\" (3 messages left)";
-    expect(&cli, "describe orders g", 0, &[wait, &format!("epoch {first}"), "rsc give-up-order orders g"])
-        .await;
+    expect(&cli, "describe orders g", 0, &[wait, &format!("epoch {first}")]).await;
     expect(&cli, "scale orders 4 --reason r --wait --timeout 1ms", 1, &[wait]).await;
     wait_until("only the blocking shard is stalled", async || {
         let lag: GroupLag = api.get(&format!("{}/lag", monitoring_path(group))).await.parse();

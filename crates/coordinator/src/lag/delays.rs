@@ -193,7 +193,7 @@ fn describe(key: &GroupKey, sample: &Sample, cause: Cause, late: &[LateShard<'_>
                 format!(
                     "message {id} in shard {index} was declined or interrupted, and waits for its next attempt; {behind}"
                 ),
-                Some(format!("only its key waits; to see it: {pending}")),
+                Some(format!("to see the keys that wait: {pending}")),
             )
         }
         (None, Cause::KeyOrder) => {

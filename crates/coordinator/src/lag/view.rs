@@ -148,7 +148,7 @@ impl Sampler {
 fn dead_letters(key: &GroupKey, sample: &Sample) -> Option<Problem> {
     let count = sample.dead_letters.filter(|count| *count > 0)?;
     let mut message = format!("the group has {}", pluralize(count, "dead letter"));
-    if let Some(Rate(rate)) = sample.rates.dead_letter().filter(|Rate(rate)| *rate > 0.0) {
+    if let Some(Rate(rate)) = sample.rates.dead_letter().filter(|Rate(rate)| *rate >= 0.1) {
         message += &format!(", {rate:.1} more per second");
     }
     let hint = format!("run rsc dlq list {}, then redrive or purge them", shell_arguments(key));

@@ -218,7 +218,7 @@ impl Dialer {
 
     /// A TLS handshake with a plaintext server also ends in a timeout.
     pub(crate) fn timed_out(&self, server: impl std::fmt::Display, cause: Cause) -> RedisClientError {
-        let hint = self.tls.is_some().then_some(Hint::PORT_MAY_LACK_TLS);
+        let hint = self.tls.is_some().then_some(Hint::SERVER_IS_SILENT);
         ErrorDetail::at(server, cause).hint(hint, self.name_style).unavailable()
     }
 

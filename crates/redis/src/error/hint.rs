@@ -135,6 +135,8 @@ impl Hint {
     pub const CREDENTIALS: Self = Self::Check(&[Setting::Username, Setting::Password]);
     pub(crate) const PORT_MAY_LACK_TLS: Self =
         Self::Text("check that the server accepts TLS on this port, or use redis://");
+    pub(crate) const SERVER_IS_SILENT: Self =
+        Self::Text("check that the server responds, and that it accepts TLS on this port");
 
     /// Formats the hint with setting names in `style`.
     #[must_use]

@@ -165,7 +165,12 @@ async fn selected_groups(
 fn print_entry(screen: &Screen, name: &str, id: &str, entry: &Value) -> CommandResult {
     let state = entry["state"].as_str().map(|state| format!(" {state}")).unwrap_or_default();
     let head = escaped(&format!("{} {name}{state}", time(entry, id)));
-    screen.print(&format!("{head}: {}", describe_entry(entry).join("; ")))
+    let transitions = describe_entry(entry);
+    if transitions.is_empty() {
+        // Only the state has changed.
+        return screen.print(&head);
+    }
+    screen.print(&format!("{head}: {}", transitions.join("; ")))
 }
 
 /// Returns the event's timestamp, falling back to the time in its id.
