@@ -26,7 +26,7 @@ use self::traffic::{Dependency, Traffic};
 use self::usage::{Gauge, Timeline};
 use self::workers::{KINDS, Kind, Workers};
 use crate::delivery::harness::{Status, now_us};
-use crate::production::Production;
+use crate::production::{GROUP, Production, STREAM};
 
 const REPORT: &str = "target/soak-report.md";
 /// The input of `scripts/draw-soak`.
@@ -88,7 +88,12 @@ impl Soak {
         for kind in KINDS {
             soak.start_worker(kind);
         }
-        soak.until_balanced().await;
+        // The log of the Node worker shows no shard before the first message.
+        let all_joined = format!("is stable: {} members", KINDS.len());
+        soak.until("the workers have joined", async |soak| {
+            soak.production.operate(&["describe", STREAM, GROUP]).contains(&all_joined)
+        })
+        .await;
         soak.traffic.start_steady();
         soak.until("every steady key has a message", async |soak| soak.traffic.knows_all_keys()).await;
         soak.start_failing_message().await;
