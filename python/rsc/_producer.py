@@ -99,7 +99,7 @@ class BaseProducer(Client[_native.Producer]):
         self._stream = stream
 
     def health(self) -> ProducerHealth:
-        """Returns the state of the routing and the permissions. It starts anew after a fork."""
+        """Returns the state of the routing and the permissions. After a fork, it reconnects."""
         try:
             report = self._native.health() if self._native else None
         except ForkError:

@@ -31,7 +31,7 @@ pub(crate) enum GraceCause {
     MetadataCorrection,
 }
 
-/// What Redis has lost of a group's hash.
+/// The part of a group's hash that Redis has lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Loss {
     /// Only lease state, whose commits never wait for replicas.

@@ -7,7 +7,7 @@ use rsc_testkit::wait_for;
 
 use super::Soak;
 use super::traffic::{Dependency, Order};
-use super::workers::KINDS;
+use super::workers::{KINDS, Kind};
 use crate::delivery::harness::now_us;
 use crate::production::STREAM;
 
@@ -141,14 +141,18 @@ impl Soak {
             self.until("the coordinator is ready", async |soak| soak.production.is_ready(index)).await;
         }
         for kind in KINDS {
-            self.start_worker(kind);
-            let newest = self.workers.running.len() - 1;
-            self.until("the new worker works", async |soak| {
-                soak.workers.running[newest].has_handled(|_| true)
-            })
-            .await;
+            let newest = self.start_working(kind).await;
             self.workers.stop(if self.has_survivors() { newest } else { 0 }).await;
         }
+    }
+
+    /// Starts a worker, and returns its index once it has handled a message.
+    async fn start_working(&mut self, kind: Kind) -> usize {
+        self.start_worker(kind);
+        let newest = self.workers.running.len() - 1;
+        self.until("the new worker works", async |soak| soak.workers.running[newest].has_handled(|_| true))
+            .await;
+        newest
     }
 
     async fn bad_message(&mut self) {
@@ -194,12 +198,7 @@ impl Soak {
     async fn crashes(&mut self) {
         self.publish_busy_keys().await;
         for kind in KINDS {
-            self.start_worker(kind);
-            let newest = self.workers.running.len() - 1;
-            self.until("the new worker works", async |soak| {
-                soak.workers.running[newest].has_handled(|_| true)
-            })
-            .await;
+            let newest = self.start_working(kind).await;
             self.workers.crash(newest, &self.production).await;
             self.pass(CRASH_INTERVAL).await;
             // A sidecar outlives its application.

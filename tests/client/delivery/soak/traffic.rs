@@ -24,7 +24,7 @@ const PAYLOAD_BYTES: usize = 7_900;
 const USUAL_WORK: Duration = Duration::from_millis(5);
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a handler needs to succeed.
+/// A thing that must work for a handler to succeed.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Dependency {
     /// Calls fail at once while it is broken.
