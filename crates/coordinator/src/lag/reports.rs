@@ -48,6 +48,7 @@ pub(super) struct Job {
 }
 
 /// The failing keys of one shard.
+#[derive(Clone, Copy)]
 pub(super) struct Failing {
     pub(super) keys: u64,
     /// When the first of them began to fail.
@@ -89,6 +90,20 @@ impl Activity {
             longest_queue: report.keys.iter().map(|row| row.queue_length).max().unwrap_or(0),
             has_idle_handlers: report.has_idle_handlers,
             has_running_retry: rows().any(|row| row.state == KeyState::Running && is_failing(row)),
+        })
+    }
+
+    /// Returns the failures of a shard that has moved, while its new owner has not reported yet.
+    fn still_failing(&self, state: &ShardState) -> Option<Self> {
+        let head_id = state.head.as_ref()?.pending_id?;
+        let failing = self.failing.filter(|failing| failing.oldest_id == head_id)?;
+        Some(Activity {
+            job: None,
+            failing: Some(failing),
+            head_state: Some(KeyState::Failing),
+            longest_queue: self.longest_queue,
+            has_idle_handlers: false,
+            has_running_retry: false,
         })
     }
 
@@ -178,7 +193,13 @@ pub(super) fn apply(
     let report_of = |shard: u32| reports.get(&shard).filter(|report| group.is_from_owner(shard, report));
     let activity_of = |(shard, state): &(u32, ShardState)| {
         let known = previous.and_then(|previous| previous.activity.get(shard));
-        Some((*shard, Activity::of(sample, *shard, state, report_of(*shard)?, known, timeout)?))
+        let has_moved = previous.is_some_and(|previous| previous.group.owner(*shard) != group.owner(*shard));
+        let activity = match report_of(*shard) {
+            Some(report) => Activity::of(sample, *shard, state, report, known, timeout),
+            None if has_moved => known?.still_failing(state),
+            None => None,
+        };
+        Some((*shard, activity?))
     };
     sample.activity = sample.shards.iter().filter_map(activity_of).collect();
 

@@ -93,6 +93,23 @@ fn brief_failures_of_other_keys_do_not_hide_a_stall() {
 }
 
 #[test]
+fn failing_message_is_not_stalled_while_its_shard_moves() {
+    let mut sample: Option<Sample> = None;
+    for round in 0..30 {
+        let owner = if round % 8 < 4 { "m" } else { "n" };
+        let group = Arc::new(SampledGroup::owned_by(owner, 1));
+        let mut next = next_sample(sample.as_ref(), &group, Wait::default(), [at(10 + round, &[5])]);
+        let has_reported = round % 4 != 0;
+        let reports = has_reported.then(|| (0, report(owner, vec![failed(5, "e")]))).into_iter().collect();
+        next.find_problems(sample.as_ref(), &group_key(), &reports, &LagSettings::default());
+        if round > 7 {
+            assert_eq!(kinds(&next), on(Failing, "0"), "round {round}");
+        }
+        sample = Some(next);
+    }
+}
+
+#[test]
 fn handler_that_works_and_then_declines_does_not_hang() {
     let sample = run(SampledGroup::owned_by("m", 1), 100, |round| hung(round % 4), |_| [at(5, &[5])]);
     assert_eq!(kinds(&sample), []);
