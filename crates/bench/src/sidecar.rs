@@ -281,8 +281,9 @@ impl Application {
         let mut command = Command::new("node");
         command.args(["--input-type=module", "-", &port.to_string(), &handler_time.as_millis().to_string()]);
         configure(&mut command);
-        let mut process =
-            ChildGuard::new(command.stdin(Stdio::piped()).spawn().context("failed to start node")?);
+        // The package logs the calls that each kill cuts short.
+        command.stdin(Stdio::piped()).stderr(Stdio::null());
+        let mut process = ChildGuard::new(command.spawn().context("failed to start node")?);
         process.stdin().write_all(script.as_bytes())?;
         while Connection::open(port, None).await.is_err() {
             ensure!(!process.has_exited(), "the application exited");
