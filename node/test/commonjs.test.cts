@@ -33,7 +33,10 @@ test("a missing program is named", async (context) => {
   context.after(() => (process.env.PATH = path));
   process.env.PATH = "/nonexistent";
   const producer = new rsc.Producer("orders", { coordinator: "http://a", redis: "redis://a" });
-  await assert.rejects(producer.publish("a", 1), { name: "UnavailableError", message: /failed to start rsc/ });
+  await assert.rejects(producer.publish("a", 1), {
+    name: "UnavailableError",
+    message: /failed to start rsc/,
+  });
   process.env.PATH = path;
   await assert.rejects(testing.Deployment.start({ redisServer: "no-redis" }), /no-redis.*not found/);
 });
