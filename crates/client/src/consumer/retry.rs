@@ -18,8 +18,11 @@ pub(crate) const MAX_CRASHES: u8 = CRASHES_UNTIL_ALONE + 2;
 /// [`Attempts::interrupted`] stops at this number, because each value is a consumer name in Redis.
 pub(crate) const MAX_INTERRUPTED: u8 = 99;
 /// For this long after they fall due, suspects run one at a time. The next crash then counts only for the
-/// one that causes it, so the others need not wait for a lease. The limit is for suspects that are slow.
-const ONE_AT_A_TIME_FOR: Duration = Duration::from_millis(500);
+/// one that causes it, so the others need not wait for a lease.
+///
+/// Most crashes have no such cause, and their keys should continue within half a second. The takeover
+/// needs the rest of that time.
+const ONE_AT_A_TIME_FOR: Duration = Duration::from_millis(300);
 /// A retry can come early by its delay divided by this number.
 const STEPS_PER_DELAY: u32 = 5;
 
@@ -199,6 +202,15 @@ mod tests {
         }
         assert_eq!(DEFAULTS.total_delay(9), Duration::from_millis(91_750));
         assert!(DEFAULTS.total_delay(u64::MAX) > Duration::from_secs(1 << 32));
+    }
+
+    #[test]
+    fn suspects_stop_taking_turns_300_ms_after_they_fall_due() {
+        let failed = Attempts { count: 1, retry_at: Duration::from_secs(1), ..Attempts::default() };
+        let suspect = Attempts { interrupted: 1, crashes: 1, ..failed };
+        assert_eq!(suspect.takes_turns_for(Duration::from_millis(1_299)), Duration::from_millis(1));
+        assert_eq!(suspect.takes_turns_for(Duration::from_millis(1_300)), Duration::ZERO);
+        assert_eq!(failed.takes_turns_for(failed.retry_at), Duration::ZERO);
     }
 
     #[test]
