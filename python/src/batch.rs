@@ -283,7 +283,7 @@ impl Batch {
                     tracing::warn!(
                         stream = self.name.stream, group = self.name.group, shard = first.stream_key(),
                         key = first.printable_key(), id = first.id(), %error,
-                        "cancelled handler failed"
+                        "handler raised an exception after it was cancelled"
                     )
                 }
                 Err(_) => {}

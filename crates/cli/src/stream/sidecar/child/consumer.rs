@@ -182,7 +182,8 @@ impl Workers {
     /// Waits for a handler that ignores its signal.
     ///
     /// While its delivery is unsettled, the message is reported as running, and no other member gets
-    /// the key. A lost shard ends that, unless the consumer is stopping and thus needs no other shard.
+    /// the key. If the shard is lost, the delivery is failed at once, so that the member can be assigned
+    /// shards again. A stopping consumer needs no shards, so it still waits for the handler.
     async fn await_overdue(
         &self,
         delivery: Delivery,
