@@ -206,7 +206,7 @@ test("a producer reports each failure with its class", async () => {
   assert.deepEqual(await producer.health(), { isReady: true, notReadyReason: null });
   await assert.rejects(producer.publish(1.5, 1), TypeError);
   await assert.rejects(producer.publish("a", Buffer.from("a")), TypeError);
-  await assert.rejects(producer.publish("a", undefined), rsc.InvalidMessageError);
+  await assert.rejects(producer.publish("a", undefined), /InvalidMessageError: .* data, .* fields$/);
   await assert.rejects(producer.publish("\ud800", 1), rsc.InvalidMessageError);
   await assert.rejects(producer.publish("a", 1, { fields: { "rsc-key": "b" } }), /reserved/);
   const batch = [1, "x".repeat(200)].map((data) => ({ key: "a", data }));

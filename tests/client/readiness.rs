@@ -39,6 +39,8 @@ async fn clients_of_the_wrong_database_are_not_ready_and_take_no_shards() {
     let blames_database = |reason: Option<String>| reason.expect("it is ready").contains("database");
     wait_until("the consumer notices", async || blames_database(wrong.member_health().not_ready_reason()))
         .await;
+    let reason = wrong.member_health().not_ready_reason().unwrap();
+    assert!(reason.starts_with("stream orders does not exist in this Redis"), "{reason}");
     wait_for_heartbeats(&right, 2).await;
     assert_eq!(wrong.member_health().since_heartbeat, None, "the consumer has joined");
     wait_until("the other consumer owns all shards", async || right.owned_shards().len() == 2).await;

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use rsc_protocol::ErrorCode;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::EntryId;
-use rsc_redis::{CommandError, ConnectionRole, ErrorDetail, RedisClientError};
+use rsc_redis::{Cause, CommandError, ConnectionRole, ErrorDetail, RedisClientError};
 use tokio::time::sleep;
 
 use super::member::{Command, Member};
@@ -81,11 +81,7 @@ pub(super) async fn wait_until_usable(member: &Member) {
         if let Some(Obstacle { summary, error }) = &obstacle
             && logged_summary.replace(*summary) != Some(*summary)
         {
-            // The prefix of this variant would blame Redis for a mistyped name.
-            let error = match error {
-                RedisClientError::Misconfigured(detail) => detail.to_string(),
-                error => error.to_string(),
-            };
+            let error = describe(error);
             log!(error, context.group, member = member.id(), error, "{summary}");
         }
         activity.set_outage(obstacle.map(|obstacle| obstacle.error));
@@ -97,6 +93,17 @@ pub(super) async fn wait_until_usable(member: &Member) {
     }
     if logged_summary.is_some() {
         log!(info, context.group, member = member.id(), "Redis is usable; joining the group");
+    }
+}
+
+/// Returns the text of a reason for staying out of the group.
+pub(crate) fn describe(error: &RedisClientError) -> String {
+    match error {
+        // The client's own findings name their cause. The prefix would blame Redis for a mistyped name.
+        RedisClientError::Misconfigured(detail) if matches!(detail.cause, Cause::Other(_)) => {
+            detail.to_string()
+        }
+        error => error.to_string(),
     }
 }
 

@@ -45,8 +45,12 @@ impl Messages {
 }
 
 /// Parses one element of a request's list.
+///
+/// A broken rule is reported without its position, because the Node package has written the JSON.
 pub(crate) fn parse_message(json: &str) -> Result<Message, String> {
-    serde_json::from_str(json).map(|Checked { message, .. }| message).map_err(shortened)
+    let unchecked: Unchecked = serde_json::from_str(json).map_err(shortened)?;
+    let Checked { message, .. } = unchecked.check().map_err(shortened)?;
+    Ok(message)
 }
 
 fn shortened(error: impl fmt::Display) -> String {
