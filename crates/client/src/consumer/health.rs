@@ -13,10 +13,10 @@ use rsc_redis::{CommandError, RedisClientError};
 use super::entries;
 use super::lease::Phase;
 use super::runtime::member::Member;
-use super::runtime::startup;
 use super::schedule::FailedMessage;
 use super::shard::fence;
 use super::shard::session::ShardSession;
+use crate::transport::redis::describe_error;
 
 /// The most undelivered messages that are counted if the server's own figure is not reliable.
 const MAX_COUNTED: u64 = 100;
@@ -72,7 +72,7 @@ impl MemberHealth {
         if self.is_terminated {
             Some(last_error_or("the consumer has stopped"))
         } else if !self.has_used_stream || self.is_denied {
-            let redis_error = self.redis_error.as_ref().map(startup::describe);
+            let redis_error = self.redis_error.as_ref().map(describe_error);
             Some(redis_error.unwrap_or_else(|| last_error_or("the stream has not been found in Redis yet")))
         } else if self.since_heartbeat.is_none() {
             Some(last_error_or("no heartbeat response yet"))

@@ -20,8 +20,8 @@ pub(crate) const MAX_INTERRUPTED: u8 = 99;
 /// For this long after they fall due, suspects run one at a time. The next crash then counts only for the
 /// one that causes it, so the others need not wait for a lease.
 ///
-/// Most crashes have no such cause, and their keys should continue within half a second. The takeover
-/// needs the rest of that time.
+/// The limit is short because most crashes are not caused by a message, and taking turns delays every key
+/// that was running. Together with the takeover, that delay should stay under half a second.
 const ONE_AT_A_TIME_FOR: Duration = Duration::from_millis(300);
 /// A retry can come early by its delay divided by this number.
 const STEPS_PER_DELAY: u32 = 5;

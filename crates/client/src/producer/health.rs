@@ -5,6 +5,7 @@ use std::time::Duration;
 use rsc_redis::RedisClientError;
 
 use crate::error::RequestError;
+use crate::transport::redis::describe_error;
 
 /// The state of a producer's routing, Redis permissions and replicas.
 #[derive(Clone, Debug)]
@@ -44,7 +45,7 @@ impl Health {
             let error = self.last_refresh_error.as_ref().map(RequestError::to_string);
             Some(error.unwrap_or_else(|| "no routing response yet".to_owned()))
         } else {
-            self.stream_error.as_ref().map(RedisClientError::to_string)
+            self.stream_error.as_ref().map(describe_error)
         }
     }
 

@@ -6,7 +6,7 @@ use ::redis::{Cmd, Value};
 use futures_util::future::select_ok;
 use parking_lot::Mutex;
 use rsc_redis::{
-    CommandError, ConnectionRole, ConnectionSettings, Deadlines, Deployment, IoRuntime, RedisClient,
+    Cause, CommandError, ConnectionRole, ConnectionSettings, Deadlines, Deployment, IoRuntime, RedisClient,
     RedisClientError, ReplicaWait, Replicated,
 };
 use tokio::time::Instant;
@@ -15,6 +15,19 @@ use crate::error::StartError;
 
 /// The number of shards in which a new client looks for its stream.
 const PROBED_SHARDS: u32 = 16;
+
+/// Returns the text of an error that keeps a client from becoming ready.
+///
+/// Errors that the client detects itself, such as a mistyped stream or group, do not get the usual prefix
+/// "redis cannot be used".
+pub(crate) fn describe_error(error: &RedisClientError) -> String {
+    match error {
+        RedisClientError::Misconfigured(detail) if matches!(detail.cause, Cause::Other(_)) => {
+            detail.to_string()
+        }
+        error => error.to_string(),
+    }
+}
 
 /// Succeeds if `probe` does for one of a stream's first shards. Otherwise returns the error of shard 0.
 ///

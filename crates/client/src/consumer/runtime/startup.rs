@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use rsc_protocol::ErrorCode;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::EntryId;
-use rsc_redis::{Cause, CommandError, ConnectionRole, ErrorDetail, RedisClientError};
+use rsc_redis::{CommandError, ConnectionRole, ErrorDetail, RedisClientError};
 use tokio::time::sleep;
 
 use super::member::{Command, Member};
@@ -19,7 +19,7 @@ use crate::consumer::{entries, permissions};
 use crate::error::create_command;
 use crate::transport::coordinator::CoordinatorClient;
 use crate::transport::permissions::RECHECK_INTERVAL;
-use crate::transport::redis::probe_any_shard;
+use crate::transport::redis::{describe_error, probe_any_shard};
 
 /// The number of a stream's other groups that an error lists.
 const MAX_LISTED_GROUPS: usize = 10;
@@ -81,7 +81,7 @@ pub(super) async fn wait_until_usable(member: &Member) {
         if let Some(Obstacle { summary, error }) = &obstacle
             && logged_summary.replace(*summary) != Some(*summary)
         {
-            let error = describe(error);
+            let error = describe_error(error);
             log!(error, context.group, member = member.id(), error, "{summary}");
         }
         activity.set_outage(obstacle.map(|obstacle| obstacle.error));
@@ -93,17 +93,6 @@ pub(super) async fn wait_until_usable(member: &Member) {
     }
     if logged_summary.is_some() {
         log!(info, context.group, member = member.id(), "Redis is usable; joining the group");
-    }
-}
-
-/// Returns the text of a reason for staying out of the group.
-pub(crate) fn describe(error: &RedisClientError) -> String {
-    match error {
-        // The client's own findings name their cause. The prefix would blame Redis for a mistyped name.
-        RedisClientError::Misconfigured(detail) if matches!(detail.cause, Cause::Other(_)) => {
-            detail.to_string()
-        }
-        error => error.to_string(),
     }
 }
 
