@@ -13,7 +13,7 @@ use rsc_testkit::{ChildGuard, Daemon, RedisServer, wait_until};
 use rustix::process::Signal;
 use tempfile::NamedTempFile;
 
-use crate::support::{setup, wait_until_acked};
+use crate::support::{read_count, setup, wait_until_acked};
 
 const SHARDS: u32 = 4;
 /// The number of messages that `produce` publishes.
@@ -74,10 +74,8 @@ impl Fixture {
 
     async fn is_read(&self) -> bool {
         for shard in 0..SHARDS {
-            let key = format!("orders:{shard}");
-            let groups: Vec<HashMap<String, redis::Value>> =
-                self.redis.command(&["XINFO", "GROUPS", &key]).await;
-            if groups[0]["lag"] != redis::Value::Int(0) {
+            let length: usize = self.redis.command(&["XLEN", &format!("orders:{shard}")]).await;
+            if read_count(&self.redis, shard).await < length {
                 return false;
             }
         }

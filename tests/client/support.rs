@@ -1,5 +1,6 @@
 //! Helpers for running the client library's consumer in the test process.
 
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -186,6 +187,20 @@ pub(crate) async fn add_messages(redis: &RedisServer, shards: u32, numbers: std:
         }
         pipeline.query_async::<()>(&mut connection).await.unwrap();
     }
+}
+
+/// Returns how many of a shard's messages the group has read. Redis 6.2 reports no such counter.
+pub(crate) async fn read_count(redis: &RedisServer, shard: u32) -> usize {
+    let key = format!("orders:{shard}");
+    let groups: Vec<HashMap<String, redis::Value>> = redis.command(&["XINFO", "GROUPS", &key]).await;
+    let cursor: String = redis::from_redis_value(groups[0]["last-delivered-id"].clone()).unwrap();
+    redis.command::<Vec<redis::Value>>(&["XRANGE", &key, "-", &cursor]).await.len()
+}
+
+/// Returns whether the tests run on Redis 6.2.
+pub(crate) fn is_redis_6() -> bool {
+    let output = RedisServer::program().arg("--version").output().unwrap();
+    String::from_utf8_lossy(&output.stdout).contains(" v=6.")
 }
 
 /// Waits until none of the first `shards` shards has pending entries.

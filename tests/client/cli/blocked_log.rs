@@ -8,7 +8,7 @@ use rsc_testkit::{ChildGuard, wait_until};
 use rustix::process::Signal;
 
 use super::fixture::{Fixture, PAGE, nearly_full, spawn, stop_with, wait_until_nearly_full};
-use crate::support::{add_messages, pending_entries};
+use crate::support::{add_messages, pending_entries, read_count};
 
 fn start(fixture: &Fixture, subcommand: &str, log: &Path, stdout: Stdio, arguments: &[&str]) -> ChildGuard {
     spawn(fixture.command(subcommand, arguments).arg("--log").arg(log).stdout(stdout))
@@ -16,11 +16,7 @@ fn start(fixture: &Fixture, subcommand: &str, log: &Path, stdout: Stdio, argumen
 
 /// Returns how many messages the group has acknowledged.
 async fn acknowledged(fixture: &Fixture) -> usize {
-    let read: Vec<redis::Value> = fixture.redis.command(&["XINFO", "GROUPS", "orders:0"]).await;
-    let group: std::collections::HashMap<String, redis::Value> =
-        redis::from_redis_value(read.into_iter().next().unwrap()).unwrap();
-    let read: Option<usize> = redis::from_redis_value(group["entries-read"].clone()).unwrap();
-    read.unwrap_or(0) - pending_entries(&fixture.redis, 0).await.len()
+    read_count(&fixture.redis, 0).await - pending_entries(&fixture.redis, 0).await.len()
 }
 
 /// Waits until the pipe has no space for another line.

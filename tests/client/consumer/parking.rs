@@ -215,6 +215,9 @@ async fn backlog_of_many_keys_is_read_once_and_not_ahead_of_the_budget() {
     };
     let builder = consumer_builder(&daemon, &redis, &log, "a").concurrency(4).max_buffer_bytes(300_000);
     let consumer = builder.start(handler).await.unwrap();
+    log.wait_for_messages(1).await;
+    // On Redis 6.2, the check of the permissions runs the command.
+    let claims_at_start = redis.call_count("xclaim");
     log.wait_for_messages(120).await;
     wait_for_heartbeats(&consumer, 1).await;
     // Pending entries also include finished messages, whose acknowledgement can be slow.
@@ -226,7 +229,7 @@ async fn backlog_of_many_keys_is_read_once_and_not_ahead_of_the_budget() {
         "the budget holds 30 messages: {} read, {started} started",
         read.len()
     );
-    assert_eq!(redis.call_count("xclaim"), 0);
+    assert_eq!(redis.call_count("xclaim"), claims_at_start);
 }
 
 /// Each key counts as ten more messages, so fewer than 90,000 of them reach the limit.

@@ -9,6 +9,7 @@ use rsc_protocol::keys::shard_key;
 use rsc_testkit::{Daemon, Proxy, RedisCluster, RedisServer, Stream, wait_until};
 
 use super::fixture::{NEW, builder, publish, start_redis, stored};
+use crate::support::is_redis_6;
 
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(1);
 const COMMAND_TIMEOUT: Duration = Duration::from_millis(500);
@@ -30,13 +31,16 @@ async fn assert_fails_at_once(producer: &Producer, key: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn outage_fails_every_shard_at_once_until_it_ends() {
     type SetAway = fn(&RedisServer, &Proxy, bool);
-    let faults: [SetAway; 3] = [
+    let mut faults: Vec<SetAway> = vec![
         |redis, proxy, is_away| proxy.set_upstream((!is_away).then_some(redis.port())),
         |redis, _, is_away| if is_away { redis.pause() } else { redis.resume() },
-        |redis, _, is_away| {
-            redis.exec(&["CONFIG", "SET", "min-replicas-to-write", if is_away { "1" } else { "0" }])
-        },
     ];
+    // Redis 6.2 does not apply this setting to scripts.
+    if !is_redis_6() {
+        faults.push(|redis, _, is_away| {
+            redis.exec(&["CONFIG", "SET", "min-replicas-to-write", if is_away { "1" } else { "0" }]);
+        });
+    }
     for set_away in faults {
         let redis = start_redis();
         let proxy = Proxy::start(redis.port());

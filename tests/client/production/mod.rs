@@ -103,6 +103,10 @@ impl Production {
 
     fn start_redis(&self, root: &Path, index: usize) -> Service {
         let mut config = self.read("redis.conf");
+        // The guide has this step for a server without ACL selectors.
+        if crate::support::is_redis_6() {
+            config = config.replace(['(', ')'], "");
+        }
         config = replace_line(&config, "tls-port ", &format!("tls-port {}", self.redis_ports[index]));
         config = replace_line(&config, "maxmemory ", &format!("maxmemory {MAXMEMORY}"));
         config += &self.block("min-replicas-to-write");
