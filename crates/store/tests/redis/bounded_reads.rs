@@ -46,12 +46,23 @@ async fn probe_permissions(store: &RedisStore) {
 
 #[tokio::test]
 async fn leaves_junk_in_a_fence_and_a_shard_in_redis() {
-    let (server, store) = setup(
-        "for i = 1, 20000 do redis.call('HSET', KEYS[2], 'owner:' .. i, string.rep('x', 40)) end \
-         redis.call('HSET', KEYS[2], '', junk, junk, '', 'after:1', junk, 'report:g', junk, 'skip:g', junk) \
+    // The size of a fence with many fields is estimated from a sample. With both kinds of junk in one
+    // fence, a sample that includes a large field would make it count as damaged.
+    let many_fields =
+        "for i = 1, 20000 do redis.call('HSET', KEYS[2], 'owner:' .. i, string.rep('x', 40)) end";
+    let large_fields =
+        "redis.call('HSET', KEYS[2], '', junk, junk, '', 'after:1', junk, 'report:g', junk, 'skip:g', junk)";
+    for fill_fence in [many_fields, large_fields] {
+        assert_junk_stays_in_redis(fill_fence).await;
+    }
+}
+
+async fn assert_junk_stays_in_redis(fill_fence: &str) {
+    let (server, store) = setup(&format!(
+        "{fill_fence} \
          redis.call('XADD', KEYS[1], '0-1', 'rsc-key', junk, 'rsc-epoch', junk) \
-         redis.call('XCLAIM', KEYS[1], 'g', junk, 0, '0-1', 'FORCE', 'JUSTID')",
-    );
+         redis.call('XCLAIM', KEYS[1], 'g', junk, 0, '0-1', 'FORCE', 'JUSTID')"
+    ));
     let group = GroupKey::new("orders", "g").unwrap();
     let hash = Some(key_hash(&vec![b'7'; 2 << 20]));
     let fence = raise(&store).await.unwrap();
