@@ -18,11 +18,13 @@ use super::sampler::Sample;
 use super::shard::{Head, ShardState};
 
 /// A summary of one shard's report, without any message data.
+#[derive(Default)]
 pub(super) struct Activity {
     /// The call that has been running for the longest time, of those whose message has not failed.
     pub(super) job: Option<Job>,
     pub(super) failing: Option<Failing>,
-    /// The state of the shard's oldest message, if it is listed. A running retry counts as failing.
+    /// The state of the shard's oldest message, if it is listed or was recently failing. A running retry
+    /// counts as failing.
     pub(super) head_state: Option<KeyState>,
     /// The most messages that one key has.
     pub(super) longest_queue: u64,
@@ -54,6 +56,8 @@ pub(super) struct Failing {
     /// When the first of them began to fail.
     pub(super) since: Instant,
     oldest_id: EntryId,
+    /// When a sample last had a report that listed `oldest_id`.
+    reported_at: Instant,
 }
 
 impl Activity {
@@ -80,7 +84,8 @@ impl Activity {
             // An owner does not count the time between crashes, and a new one only estimates.
             let known = previous.and_then(|previous| previous.failing.as_ref());
             let known = known.filter(|known| known.oldest_id == oldest_id);
-            Failing { keys, since: known.map_or(reported, |known| known.since.min(reported)), oldest_id }
+            let since = known.map_or(reported, |known| known.since.min(reported));
+            Failing { keys, since, oldest_id, reported_at: sample.at }
         });
         let head = rows().find(|row| row.id == head_id);
         Some(Activity {
@@ -93,18 +98,17 @@ impl Activity {
         })
     }
 
-    /// Returns the failures of a shard that has moved, while its new owner has not reported yet.
-    fn still_failing(&self, state: &ShardState) -> Option<Self> {
-        let head_id = state.head.as_ref()?.pending_id?;
-        let failing = self.failing.filter(|failing| failing.oldest_id == head_id)?;
-        Some(Activity {
-            job: None,
-            failing: Some(failing),
-            head_state: Some(KeyState::Failing),
-            longest_queue: self.longest_queue,
-            has_idle_handlers: false,
-            has_running_retry: false,
-        })
+    /// Returns whether the report has listed the shard's oldest message with a reason for its wait.
+    fn explains_head(&self) -> bool {
+        !matches!(self.head_state, None | Some(KeyState::Busy | KeyState::Unknown))
+    }
+
+    /// Counts the shard's oldest message as failing, although the report does not say so.
+    fn add_failing_head(&mut self, known: Failing) {
+        // A report that lists other failing keys has at least one besides that of the oldest message.
+        let keys = self.failing.map_or(known.keys, |reported| reported.keys.max(2));
+        self.head_state = Some(KeyState::Failing);
+        self.failing = Some(Failing { keys, ..known });
     }
 
     /// Returns whether a handler has run for longer than any job should.
@@ -182,6 +186,27 @@ pub(super) fn shards_to_examine(sample: &Sample, timeout: Duration) -> ShardSet 
     examined.map(|(shard, _)| *shard).collect()
 }
 
+/// Returns a shard's failures in the `previous` sample, if its oldest message may still be one of them.
+///
+/// A new owner's first report is empty, and a report that is newer than its sample omits a message that has
+/// just been finished. Either would make a long failure look like a stall. An owner that omits the message
+/// for the whole `timeout` has really stalled.
+fn recent_failure(
+    sample: &Sample,
+    previous: &Sample,
+    shard: u32,
+    state: &ShardState,
+    timeout: Duration,
+) -> Option<Failing> {
+    let known = previous.activity.get(&shard)?.failing?;
+    let is_head = state.head.as_ref()?.pending_id == Some(known.oldest_id);
+    let is_recent = previous.at - known.reported_at < timeout;
+    // A moving shard can lack an owner for one sample. After that, it is paused or has no consumer.
+    let has_owner = sample.group.owner(shard).or(previous.group.owner(shard)).is_some();
+    let keys = known.keys.min(state.backlog?.pending);
+    (is_head && is_recent && has_owner).then_some(Failing { keys, ..known })
+}
+
 /// Records what the owners report, and restarts the stall timeouts of the waits that this explains.
 pub(super) fn apply(
     sample: &mut Sample,
@@ -193,12 +218,16 @@ pub(super) fn apply(
     let report_of = |shard: u32| reports.get(&shard).filter(|report| group.is_from_owner(shard, report));
     let activity_of = |(shard, state): &(u32, ShardState)| {
         let known = previous.and_then(|previous| previous.activity.get(shard));
-        let has_moved = previous.is_some_and(|previous| previous.group.owner(*shard) != group.owner(*shard));
-        let activity = match report_of(*shard) {
-            Some(report) => Activity::of(sample, *shard, state, report, known, timeout),
-            None if has_moved => known?.still_failing(state),
-            None => None,
-        };
+        let mut activity =
+            report_of(*shard).and_then(|report| Activity::of(sample, *shard, state, report, known, timeout));
+        let queued = report_of(*shard).and_then(|report| report.queued);
+        if let Some(failing) =
+            previous.and_then(|previous| recent_failure(sample, previous, *shard, state, timeout))
+            && !activity.as_ref().is_some_and(Activity::explains_head)
+            && queued.is_none_or(|queued| queued.id != failing.oldest_id)
+        {
+            activity.get_or_insert_default().add_failing_head(failing);
+        }
         Some((*shard, activity?))
     };
     sample.activity = sample.shards.iter().filter_map(activity_of).collect();

@@ -109,6 +109,30 @@ fn failing_message_is_not_stalled_while_its_shard_moves() {
     }
 }
 
+/// A session begins with an empty report, and a report can be newer than its sample.
+#[test]
+fn failing_message_is_not_stalled_while_reports_omit_it() {
+    let later_reports = [vec![], vec![key_row(7, KeyState::Busy)], vec![failed(7, "e")]];
+    for rows in later_reports {
+        let reports = |round| {
+            let rows = if round < 10 { vec![failed(5, "e")] } else { rows.clone() };
+            [(0, report("m", rows))].into()
+        };
+        let sample = run(SampledGroup::owned_by("m", 1), 14, reports, |round| [at(10 + round, &[5, 7])]);
+        let problem = only_problem(&sample);
+        assert_eq!((problem.kind, problem.severity), (Failing, Severity::Error), "{rows:?}");
+        assert!(problem.message.contains("began 65s ago"), "{problem:?}");
+    }
+}
+
+#[test]
+fn failing_message_stalls_once_reports_have_omitted_it_for_the_stall_timeout() {
+    let reports = |round| [(0, report("m", if round < 10 { vec![failed(5, "e")] } else { vec![] }))].into();
+    let after = |rounds| run(SampledGroup::owned_by("m", 1), rounds, reports, |round| [at(10 + round, &[5])]);
+    assert_eq!(kinds(&after(16)), on(Failing, "0"));
+    assert_eq!(kinds(&after(17)), on(Stalled, "0"));
+}
+
 #[test]
 fn handler_that_works_and_then_declines_does_not_hang() {
     let sample = run(SampledGroup::owned_by("m", 1), 100, |round| hung(round % 4), |_| [at(5, &[5])]);
