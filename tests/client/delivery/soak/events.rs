@@ -1,12 +1,14 @@
 //! The events of the soak test, and the alerts that each justifies.
 
+use std::iter::{once, repeat_n};
 use std::ops::Range;
 use std::time::Duration;
 
+use rsc_protocol::hash::shard_of;
 use rsc_testkit::wait_for;
 
 use super::Soak;
-use super::traffic::{Dependency, Order};
+use super::traffic::{Dependency, Order, UPSTREAM_TIMEOUT};
 use super::workers::{KINDS, Kind};
 use crate::delivery::harness::now_us;
 use crate::production::STREAM;
@@ -21,9 +23,10 @@ const LONG_JOB: Duration = Duration::from_secs(110);
 /// Longer than a lease.
 const RETAINED_JOB: Duration = Duration::from_secs(20);
 const BUSY_KEYS: usize = 50;
-/// The keys whose calls time out, and for how long they do.
-const TIMING_OUT_KEYS: usize = 40;
-const UPSTREAM_OUTAGE: Duration = Duration::from_secs(45);
+/// The keys of each shard whose calls time out. A worker has two shards, and so 40 such keys.
+const TIMING_OUT_PER_SHARD: usize = 20;
+/// Those of them that begin at once, and then take all but two of a worker's 16 handlers.
+const FIRST_TO_TIME_OUT: usize = 7;
 /// Longer than the stall timeout, and than the longest delay of a retry.
 const DATABASE_OUTAGE: Duration = Duration::from_secs(60);
 /// The time between two crashes.
@@ -45,7 +48,7 @@ pub(super) enum Event {
     BusyKeys,
     /// Beside those busy keys, the application of a worker of each kind is killed.
     Crashes,
-    /// The calls of many keys time out.
+    /// Every worker has more keys whose calls time out than it has handlers.
     Timeouts,
     /// Workers are added under a backlog, and removed afterwards.
     ScaleOut,
@@ -85,7 +88,7 @@ impl Event {
             Event::DeployDuringJobs => "Deploy during jobs".to_owned(),
             Event::BusyKeys => format!("{BUSY_KEYS} busy keys"),
             Event::Crashes => "kill -9 of consumers".to_owned(),
-            Event::Timeouts => format!("{TIMING_OUT_KEYS} keys time out"),
+            Event::Timeouts => "Keys time out".to_owned(),
             Event::DatabaseOutage => "Database outage".to_owned(),
             Event::ScaleOut => "Consumers added".to_owned(),
             Event::Resize => "Two resizes".to_owned(),
@@ -208,12 +211,24 @@ impl Soak {
         }
     }
 
+    /// A consumer cannot know that a key's first call will hang, and never interrupts it. As many
+    /// such calls as handlers would delay healthy keys under any schedule (see `docs/limits.md`).
+    /// The keys therefore begin in waves, and their retries are what could take every handler.
     async fn timeouts(&mut self) {
+        self.until_balanced().await;
+        let shard_count = u32::try_from(self.traffic.ledger().keys.len()).unwrap();
+        let mut orders_by_shard: Vec<_> =
+            (0..shard_count).map(|shard| upstream_orders(shard, shard_count)).collect();
+        let later_waves = repeat_n(1, TIMING_OUT_PER_SHARD - FIRST_TO_TIME_OUT);
+
         self.begin_outage(Dependency::Upstream);
-        let order =
-            |key| Order { dependency: Dependency::Upstream, ..Order::new(&format!("upstream-{key}")) };
-        self.traffic.publish(&(0..TIMING_OUT_KEYS).map(order).collect::<Vec<_>>()).await;
-        self.pass(UPSTREAM_OUTAGE).await;
+        for keys_per_shard in once(FIRST_TO_TIME_OUT).chain(later_waves) {
+            let wave: Vec<Order> =
+                orders_by_shard.iter_mut().flat_map(|orders| orders.take(keys_per_shard)).collect();
+            self.traffic.publish(&wave).await;
+            // The first calls of this wave end before the next one begins.
+            self.pass(UPSTREAM_TIMEOUT + Duration::from_secs(1)).await;
+        }
         self.end_outage(Dependency::Upstream);
     }
 
@@ -320,4 +335,12 @@ impl Soak {
         self.pass(DATABASE_OUTAGE).await;
         self.end_outage(Dependency::Database);
     }
+}
+
+/// Returns endless orders for `shard` that depend on the upstream service, each with its own key.
+fn upstream_orders(shard: u32, shard_count: u32) -> impl Iterator<Item = Order> {
+    (0..)
+        .map(|number| format!("upstream-{number}"))
+        .filter(move |key| shard_of(key.as_bytes(), shard_count) == Some(shard))
+        .map(|key| Order { dependency: Dependency::Upstream, ..Order::new(&key) })
 }

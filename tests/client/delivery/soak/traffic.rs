@@ -22,7 +22,7 @@ const INTERVAL: Duration = Duration::from_millis(200);
 const BATCH: usize = 6;
 const PAYLOAD_BYTES: usize = 7_900;
 const USUAL_WORK: Duration = Duration::from_millis(5);
-const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A thing that must work for a handler to succeed.
 #[derive(Clone, Copy, Debug)]
