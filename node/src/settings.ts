@@ -60,8 +60,6 @@ export interface ConsumerOptions extends ConnectionOptions {
   retryDelay?: Duration;
   /** The longest delay after a failure (30 s). */
   maxRetryDelay?: Duration;
-  /** Only with the default, `retry-in-place`, does a key wait for its failed message. */
-  failureMode?: "retry-in-place" | "leave-pending" | "xnack";
   /** How long handlers may run once the consumer is stopping (20 s). Give the process 10 s more to exit. */
   drainTimeout?: Duration;
   /** How long a shard that moves waits for running handlers. After that, only their own keys wait. */
@@ -99,7 +97,6 @@ export const CONSUMER_OPTIONS: Kinds<ConsumerOptions> = {
   handlerTimeout: "duration",
   retryDelay: "duration",
   maxRetryDelay: "duration",
-  failureMode: "string",
   drainTimeout: "duration",
   handoffWait: "duration",
   order: "string",

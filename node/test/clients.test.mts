@@ -246,7 +246,7 @@ test("a wrong setting rejects with its cause", async () => {
     [consume({ concurrency: 0 }), "ConfigError", /^concurrency: must be between 1 and 1000$/],
     [consume({ concurrency: "2" }), "TypeError", /^concurrency must be a number$/],
     [consume({ retryFor: 3600 }), "ConfigError", /^retryFor: expected a duration with a unit/],
-    [consume({ failureMode: "drop" }), "ConfigError", /'drop' for 'failureMode'.*retry-in-place/],
+    [consume({ order: "random" }), "ConfigError", /'random' for 'order'.*key, shard/],
     [consume({ coordinator: "localhost:8080" }), "ConfigError", /^coordinator: /],
     [consume({ redis: "http://:hunter2@localhost" }), "ConfigError", /^(?!.*hunter2).*redis/],
     [consume({ redis: { urls: deployment.urls.redis, caFile: "ca.pem" } }), "ConfigError", /rediss:/],

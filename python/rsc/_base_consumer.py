@@ -120,7 +120,6 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
         handler_timeout: Duration | None = None,
         retry_delay: Duration | None = None,
         max_retry_delay: Duration | None = None,
-        failure_mode: Literal["retry-in-place", "leave-pending", "xnack"] = "retry-in-place",
         retry_for: Duration | None = None,
         max_deliveries: int | None = None,
         ack_mode: Literal["xack", "xackdel", "auto"] = "xack",
@@ -158,7 +157,6 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
             handler_timeout: A handler that runs for longer has failed (5 min).
             retry_delay: The first delay after a failure (0.25 s). It doubles with each attempt.
             max_retry_delay: The longest delay after a failure (30 s).
-            failure_mode: Only with `retry-in-place` does a key wait for its failed message.
             retry_for: Dead-letters a message once it has been failing for this long. Choose a time
                 that outlasts an outage of your database, such as an hour. Default: no limit.
             max_deliveries: Dead-letters a message after this many failures. Prefer `retry_for`.
@@ -186,7 +184,6 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
             self._check_callable(name, callback)
         if handler_timeout is None:
             handler_timeout = 300
-        modes = "retry-in-place", "leave-pending", "xnack"
         settings: dict[str, object] = {
             "connection": connection(
                 stream, coordinator, redis, credentials, coordinator_ca_file, command_timeout
@@ -197,7 +194,6 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
             "order": check.choice("order", order, "key", "shard"),
             "key_field": check.optional_text("key_field", key_field),
             "callbacks": list(self._callbacks),
-            "failure_mode": check.choice("failure_mode", failure_mode, *modes),
             "max_deliveries": check.optional_count("max_deliveries", max_deliveries),
             "ack_mode": check.choice("ack_mode", ack_mode, "xack", "xackdel", "auto"),
             "read_ahead": check.optional_count("read_ahead", read_ahead, high=10_000),

@@ -36,7 +36,7 @@ class Consumer(BaseConsumer[None]):
     def start(self) -> None:
         """Starts to join the group, and keeps retrying if a server is unreachable.
 
-        With `ack_mode="xackdel"` or `failure_mode="xnack"`, it first waits for Redis to answer.
+        With `ack_mode="xackdel"`, it first waits for Redis to answer.
 
         Raises:
             ConfigError, StartError: The settings cannot work.

@@ -7,9 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use pyo3::prelude::*;
-use rsc_client::consumer::{
-    self, AckMode, ConsumerBuilder, FailureMode, KeyOwner, Order, Receiver, ShardHealth,
-};
+use rsc_client::consumer::{self, AckMode, ConsumerBuilder, KeyOwner, Order, Receiver, ShardHealth};
 
 use crate::batch::{GroupName, Received};
 use crate::callbacks::{Call, Calls};
@@ -31,7 +29,6 @@ struct Settings {
     handler_timeout: Duration,
     order: String,
     ack_mode: String,
-    failure_mode: String,
     /// The names of the callbacks that are set.
     callbacks: Vec<String>,
     member_id: Option<String>,
@@ -60,11 +57,6 @@ impl Settings {
                 "auto" => AckMode::Auto,
                 "xackdel" => AckMode::XackDel,
                 _ => AckMode::Xack,
-            })
-            .failure_mode(match self.failure_mode.as_str() {
-                "leave-pending" => FailureMode::LeavePending,
-                "xnack" => FailureMode::Xnack,
-                _ => FailureMode::RetryInPlace,
             });
         apply!(builder, self, member_id, retry_for, max_deliveries, read_ahead, max_buffer_bytes);
         apply!(builder, self, max_connections, retry_delay, max_retry_delay, drain_timeout, stalled_after);

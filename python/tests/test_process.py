@@ -463,8 +463,8 @@ def test_exit_without_close_survives_busy_daemon_threads(servers: Servers, strea
 def test_stuck_log_handler_delays_nothing_and_records_are_bounded(
     servers: Servers, stream: Stream
 ) -> None:
-    for _ in range(22):
-        stream.publish(list(map(str, range(500))))
+    for start in range(0, 11_000, 500):
+        stream.publish(list(map(str, range(start, start + 500))))
     source = """
         import logging
         resume = threading.Event()
@@ -476,7 +476,7 @@ def test_stuck_log_handler_delays_nothing_and_records_are_bounded(
                     print(record.getMessage())
 
         logging.getLogger("rsc").addHandler(Stuck())
-        with rsc.Consumer(*ARGS, **URLS, failure_mode="leave-pending") as consumer:
+        with rsc.Consumer(*ARGS, **URLS) as consumer:
             failures = 0
             while failures < 11_000:
                 failures += len([delivery.fail("no") for delivery in consumer.receive(100)])

@@ -54,7 +54,6 @@ const ADVANCED_OPTIONS: &[&str] = &[
     "max-deliveries",
     "retry-delay",
     "max-retry-delay",
-    "failure-mode",
     "read-ahead",
     "max-buffer-bytes",
     "max-connections",

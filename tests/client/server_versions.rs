@@ -2,7 +2,7 @@
 //!
 //! `scripts/test servers` repeats these tests on each supported server.
 
-use rsc_client::consumer::{AckMode, BoxError, Consumer, FailureMode, Message};
+use rsc_client::consumer::{AckMode, Consumer};
 use rsc_client::producer::Producer;
 use rsc_testkit::{Daemon, RedisServer, Stream, wait_until};
 
@@ -80,46 +80,6 @@ async fn deletes_on_ack_only_if_asked_and_supported() {
     consumer.stop().await;
 }
 
-/// A handler that fails at the first delivery.
-fn failing(
-    log: &EventLog,
-) -> impl Fn(Message) -> std::future::Ready<Result<(), BoxError>> + Send + Sync + 'static {
-    let log = log.clone();
-    move |message| {
-        log.record_delivery(&message);
-        let fails = message.delivery_count() == 1;
-        std::future::ready(if fails { Err(BoxError::from("not yet")) } else { Ok(()) })
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn uses_xnack_if_supported() {
-    let fixture = Fixture::new().await;
-    let (redis, log) = (&fixture.redis, &fixture.log);
-    let builder = |url: String| {
-        consumer_builder(&fixture.daemon, redis, log, "a")
-            .redis(url)
-            .failure_mode(FailureMode::Xnack)
-            .max_retry_delay(ms(1_500))
-            .start(failing(log))
-    };
-    if !redis.has_command("XNACK").await {
-        let error = builder(redis.url()).await.err().unwrap().to_string();
-        assert!(error.contains("XNACK"), "{error}");
-        return;
-    }
-    let consumer = builder(redis.url()).await.unwrap();
-    add_message(redis, 0, 1).await;
-    log.wait_for_messages(1).await;
-    wait_until("the message has no consumer", async || {
-        pending_entries(redis, 0).await.first().is_some_and(|(_, name, _)| name.is_empty())
-    })
-    .await;
-    log.wait_for_messages(2).await;
-    wait_until_acked(redis, 1).await;
-    consumer.stop().await;
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn skips_deleted_pending_message() {
     let fixture = Fixture::new().await;
@@ -137,7 +97,7 @@ async fn skips_deleted_pending_message() {
     consumer.stop().await;
 }
 
-/// Returns the rules of a user in `users.acl`, one per item, with those for the newer commands.
+/// Returns the rules of a user in `users.acl`, one per item, with `XACKDEL` if Redis has it.
 async fn shipped_rules(redis: &RedisServer, user: &str) -> Vec<String> {
     let users = include_str!("../../deploy/redis/users.acl");
     let line = users.lines().find(|line| line.starts_with(&format!("user {user} "))).unwrap();
@@ -150,10 +110,8 @@ async fn shipped_rules(redis: &RedisServer, user: &str) -> Vec<String> {
     if !has_selectors(redis).await {
         rules = without_selectors(&rules);
     }
-    for command in ["xackdel", "xnack"] {
-        if user == "orders-consumer" && redis.has_command(command).await {
-            rules.push(format!("+{command}"));
-        }
+    if user == "orders-consumer" && redis.has_command("XACKDEL").await {
+        rules.push("+xackdel".to_owned());
     }
     rules
 }
@@ -241,10 +199,7 @@ async fn consumer_handles_nothing_until_it_has_every_command() {
     for (expected, restricted) in cases {
         let log = EventLog::default();
         add_message(redis, 0, 1).await;
-        let mut builder = consumer_builder(&fixture.daemon, redis, &log, "a").max_deliveries(2);
-        if expected == "XNACK" {
-            builder = builder.failure_mode(FailureMode::Xnack);
-        }
+        let builder = consumer_builder(&fixture.daemon, redis, &log, "a").max_deliveries(2);
         let builder = builder.ack_mode(AckMode::Auto).redis(fixture.user(&restricted).await);
         let consumer = builder.start(recording_handler(&log)).await.unwrap();
         wait_for_denial(&consumer, &format!(" {expected}")).await;

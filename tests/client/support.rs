@@ -170,6 +170,15 @@ pub(crate) async fn add_keyed(redis: &RedisServer, keys: impl IntoIterator<Item 
     pipeline.query_async(&mut redis.connection().await).await.unwrap()
 }
 
+/// Appends one message per number to shard 0, each with its number as its key.
+pub(crate) async fn add_with_distinct_keys(redis: &RedisServer, numbers: std::ops::Range<u64>) {
+    let mut pipeline = ::redis::pipe();
+    for number in numbers {
+        pipeline.cmd("XADD").arg(&["orders:0", "*", "rsc-key"]).arg(number).arg("number").arg(number);
+    }
+    pipeline.query_async::<()>(&mut redis.connection().await).await.unwrap();
+}
+
 /// Appends a message with the given `number` field and returns its id.
 pub(crate) async fn add_message(redis: &RedisServer, shard: u32, number: u64) -> String {
     redis.command(&["XADD", &format!("orders:{shard}"), "*", "number", &number.to_string()]).await

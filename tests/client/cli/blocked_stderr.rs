@@ -8,7 +8,7 @@ use rsc_testkit::{Api, ChildGuard, RedisServer, join_request, wait_until};
 use rustix::process::Signal;
 
 use super::fixture::{Fixture, PAGE, nearly_full, spawn, stop_with, wait_until_nearly_full};
-use crate::support::add_messages;
+use crate::support::add_with_distinct_keys;
 
 /// Less free space than this shows that the process has started logging to the pipe.
 const LINE: u64 = 3_500;
@@ -98,11 +98,11 @@ fn wait_until_it_listens(lines: &mut BufReader<PipeReader>) -> String {
 async fn flushes_all_lines_to_slow_reader() {
     const MESSAGES: usize = 2_000;
     let fixture = Fixture::with_lease(1, 3_000).await;
-    add_messages(&fixture.redis, 1, 0..MESSAGES as u64).await;
+    add_with_distinct_keys(&fixture.redis, 0..MESSAGES as u64).await;
     let (reader, writer) = std::io::pipe().unwrap();
     let directory = tempfile::tempdir().unwrap();
     let log = directory.path().join("log");
-    let arguments = ["--fail-every", "1", "--failure-mode", "leave-pending", "--max-retry-delay", "10m"];
+    let arguments = ["--fail-every", "1", "--retry-delay", "10m", "--max-retry-delay", "10m"];
     // Only the debug level has a line for every failure.
     let filter = ["--log-filter", "info,rsc_client::consumer::failure_log=debug"];
     let mut slow =

@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Instant;
 
-use rsc_client::consumer::{AckMode, FailureMode};
+use rsc_client::consumer::AckMode;
 use rsc_client::{ConnectionSettings, RedisMode, StartError};
 use rsc_testkit::{Daemon, Proxy, RedisCluster, Stream, wait_until};
 use tokio::sync::Semaphore;
@@ -134,26 +134,21 @@ async fn releases_shards_that_its_database_lacks() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn waits_for_redis_before_requiring_a_command() {
     let (redis, daemon, _stream, log) = setup(1).await;
-    for command in ["XACKDEL", "XNACK"] {
-        let proxy = Proxy::with_hook(None, ());
-        let builder = consumer_builder(&daemon, &redis, &log, command).redis(proxy.redis_url());
-        let builder = match command {
-            "XACKDEL" => builder.ack_mode(AckMode::XackDel),
-            _ => builder.failure_mode(FailureMode::Xnack),
-        };
-        let mut starting = pin!(builder.start(recording_handler(&log)));
-        tokio::select! {
-            started = &mut starting => panic!("{command}: did not wait: {:?}", started.err()),
-            () = wait_until("several attempts fail", async || proxy.accepted_connections() >= 4) => {}
-        }
+    let proxy = Proxy::with_hook(None, ());
+    let builder =
+        consumer_builder(&daemon, &redis, &log, "a").redis(proxy.redis_url()).ack_mode(AckMode::XackDel);
+    let mut starting = pin!(builder.start(recording_handler(&log)));
+    tokio::select! {
+        started = &mut starting => panic!("did not wait: {:?}", started.err()),
+        () = wait_until("several attempts fail", async || proxy.accepted_connections() >= 4) => {}
+    }
 
-        proxy.set_upstream(Some(redis.port()));
+    proxy.set_upstream(Some(redis.port()));
 
-        let is_supported = redis.has_command(command).await;
-        match starting.await {
-            Ok(consumer) if is_supported => drop(consumer.stop().await),
-            Err(StartError::Unsupported { .. }) if !is_supported => {}
-            started => panic!("{command}: {:?}", started.err()),
-        }
+    let is_supported = redis.has_command("XACKDEL").await;
+    match starting.await {
+        Ok(consumer) if is_supported => drop(consumer.stop().await),
+        Err(StartError::Unsupported { .. }) if !is_supported => {}
+        started => panic!("{:?}", started.err()),
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rsc_client::consumer::{
-    BoxError, Consumer, ConsumerBuilder, Delivery, FailureMode, Message, Order, Permanent, Receiver,
+    BoxError, Consumer, ConsumerBuilder, Delivery, Message, Order, Permanent, Receiver,
 };
 use rsc_client::producer::Producer;
 use rsc_protocol::retained::RetainedKeys;
@@ -123,15 +123,14 @@ async fn job_outlasts_its_member_and_two_more_handoffs() {
 async fn new_owner_continues_from_the_result() {
     type Settle = fn(Delivery);
     type Deliveries = &'static [(u64, u64)];
-    let cases: [(FailureMode, Settle, Deliveries, u64); 4] = [
-        (FailureMode::RetryInPlace, |job| job.fail("out of stock"), &[(0, 2), (1, 1)], 0),
-        (FailureMode::RetryInPlace, |job| job.release(), &[(0, 1), (1, 1)], 0),
-        (FailureMode::RetryInPlace, |job| job.fail(Permanent::new("invalid")), &[(1, 1)], 1),
-        (FailureMode::LeavePending, |job| job.fail("out of stock"), &[(1, 1), (0, 2)], 0),
+    let cases: [(Settle, Deliveries, u64); 3] = [
+        (|job| job.fail("out of stock"), &[(0, 2), (1, 1)], 0),
+        (|job| job.release(), &[(0, 1), (1, 1)], 0),
+        (|job| job.fail(Permanent::new("invalid")), &[(1, 1)], 1),
     ];
-    for (mode, settle, expected, dead_letters) in cases {
+    for (settle, expected, dead_letters) in cases {
         let test = Fixture::new(DaemonBuilder::long_lease).await;
-        let configure = |builder: ConsumerBuilder| builder.failure_mode(mode).max_retry_delay(ms(1_000));
+        let configure = |builder: ConsumerBuilder| builder.max_retry_delay(ms(1_000));
         let (_a, job) = test.retain_job(configure(test.retaining())).await;
         let _b = test.take_over(configure(test.builder("b")), 2).await;
         settle(job);

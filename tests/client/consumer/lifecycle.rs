@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use rsc_client::consumer::{AckMode, BoxError, Consumer, FailureMode, Message, Shard, ShardHealth};
+use rsc_client::consumer::{AckMode, BoxError, Consumer, Message, Shard, ShardHealth};
 use rsc_client::{ConnectionSettings, RedisMode};
 use rsc_protocol::FencingToken;
 use rsc_testkit::{RedisServer, wait_until};
@@ -304,14 +304,9 @@ async fn rejects_invalid_settings() {
         let error = start_error(builder).await;
         assert!(error.contains(expected), "{expected}: {error}");
     }
-    for (builder, command, since) in [
-        (builder().ack_mode(AckMode::XackDel), "XACKDEL", "8.2"),
-        (builder().failure_mode(FailureMode::Xnack), "XNACK", "8.8"),
-    ] {
-        if !redis.has_command(command).await {
-            let expected = format!("the server does not support {command}, which requires Redis {since}");
-            assert_eq!(start_error(builder).await, expected);
-        }
+    if !redis.has_command("XACKDEL").await {
+        let error = start_error(builder().ack_mode(AckMode::XackDel)).await;
+        assert_eq!(error, "the server does not support XACKDEL, which requires Redis 8.2");
     }
     redis.command::<String>(&["ACL", "SETUSER", "app", "on", ">pw", "~*", "+@all", "-command"]).await;
     let url = |password: &str| format!("redis://app:{password}@127.0.0.1:{}", redis.port());

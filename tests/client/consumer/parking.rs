@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
-use rsc_client::consumer::{BoxError, Consumer, Declined, FailureMode, Message};
+use rsc_client::consumer::{BoxError, Consumer, Declined, Message};
 use rsc_testkit::{RedisServer, wait_until};
 
 use crate::support::{
@@ -179,7 +179,7 @@ async fn key_continues_after_its_parked_messages_were_removed_by_hand() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn message_left_pending_behind_many_parked_ones_is_redelivered() {
+async fn failed_message_behind_many_parked_ones_is_retried() {
     let (redis, daemon, _stream, log) = setup(1).await;
     add(&redis, "blocked", 0..12_000, 0);
     add(&redis, "other", OTHER..OTHER + 1, 0);
@@ -191,7 +191,7 @@ async fn message_left_pending_behind_many_parked_ones_is_redelivered() {
         seen.record_delivery(&message);
         std::future::ready(Err("out of stock".into()))
     };
-    let builder = consumer_builder(&daemon, &redis, &log, "a").failure_mode(FailureMode::LeavePending);
+    let builder = consumer_builder(&daemon, &redis, &log, "a");
     let _consumer = builder.max_retry_delay(ms(200)).start(handler).await.unwrap();
     log.wait_for_messages(1).await;
     let calls = redis.call_count("xpending");

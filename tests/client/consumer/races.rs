@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use rsc_client::consumer::{AckMode, BoxError, ConsumerBuilder, FailureMode, Message};
+use rsc_client::consumer::{AckMode, BoxError, ConsumerBuilder, Message};
 use rsc_testkit::{Daemon, Proxy, RedisServer, Stream, wait_until};
 use tokio::sync::Semaphore;
 
 use crate::support::{
-    EventLog, add_message, add_messages, consumer_builder, gated_handler, ms, pending_entries,
-    recording_handler, setup, setup_with,
+    EventLog, add_message, add_messages, add_with_distinct_keys, consumer_builder, gated_handler, ms,
+    pending_entries, recording_handler, setup, setup_with,
 };
 
 /// Longer than any test.
@@ -39,7 +39,7 @@ async fn recovers_lost_read_reply_in_order() {
     let (redis, daemon, _stream, log, proxy) = setup_with_proxy().await;
     let seen = log.clone();
     let consumer = with_short_timeouts(&daemon, &redis, &log, &proxy)
-        .failure_mode(FailureMode::LeavePending)
+        .retry_delay(NEVER)
         .start(move |message: Message| {
             seen.record_delivery(&message);
             let fails = message.text("number").is_ok_and(|number| number == "1000");
@@ -48,7 +48,7 @@ async fn recovers_lost_read_reply_in_order() {
         .await
         .unwrap();
     wait_until("the consumer has the shard", async || consumer.owned_shards() == [0]).await;
-    add_message(&redis, 0, 1_000).await;
+    add_with_distinct_keys(&redis, 1_000..1_001).await;
     log.wait_for_messages(1).await;
     let read = redis.call_count("xreadgroup");
     wait_until("reading continues", async || redis.call_count("xreadgroup") > read + 1).await;
@@ -56,14 +56,14 @@ async fn recovers_lost_read_reply_in_order() {
     let mut next_read = proxy.delay_next("XREADGROUP");
     next_read.reached().await;
     proxy.limit_bandwidth(1);
-    add_messages(&redis, 1, 0..5).await;
+    add_with_distinct_keys(&redis, 0..5).await;
     next_read.release();
     wait_until("a read has taken some", async || pending_entries(&redis, 0).await.len() > 1).await;
     wait_until("the read times out", async || {
         consumer.health().await.shards[0].since_read >= Duration::from_secs(1)
     })
     .await;
-    add_messages(&redis, 1, 5..10).await;
+    add_with_distinct_keys(&redis, 5..10).await;
     proxy.limit_bandwidth(0);
     proxy.set_upstream(Some(redis.port()));
     log.wait_for_messages(11).await;

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use rsc_client::consumer::{BoxError, DecodeError, FailureMode, Message};
+use rsc_client::consumer::{BoxError, DecodeError, Message};
 use rsc_protocol::FencingToken;
 use rsc_testkit::wait_until;
 
 use crate::support::{
-    ConsumerEvent, EventLog, add_keyed, add_message, add_messages, consumer_builder, failing_handler,
-    gated_handler, ms, pending_entries, recording_handler, setup, setup_with, short_lease,
+    ConsumerEvent, EventLog, add_keyed, add_message, add_messages, add_with_distinct_keys, consumer_builder,
+    failing_handler, gated_handler, ms, pending_entries, recording_handler, setup, setup_with, short_lease,
     wait_for_heartbeats, wait_until_acked,
 };
 
@@ -76,15 +76,12 @@ async fn delivers_once_and_in_order_across_rebalances() {
 }
 
 #[tokio::test]
-async fn leave_pending_redelivers_failed_messages_without_blocking_others() {
+async fn retries_errors_panics_and_undecodable_messages_without_blocking_other_keys() {
     let (redis, daemon, _stream, log) = setup(1).await;
-    for number in 0..6 {
-        add_message(&redis, 0, number).await;
-    }
-    redis.command::<String>(&["XADD", "orders:0", "*", "something", "else"]).await;
+    add_with_distinct_keys(&redis, 0..6).await;
+    redis.command::<String>(&["XADD", "orders:0", "*", "rsc-key", "undecodable", "something", "else"]).await;
     let seen = log.clone();
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
-        .failure_mode(FailureMode::LeavePending)
         .max_retry_delay(ms(200))
         .start_decoded(
             |message: &Message| message.text("number").map(str::to_owned),
@@ -103,9 +100,9 @@ async fn leave_pending_redelivers_failed_messages_without_blocking_others() {
         .await
         .unwrap();
     log.wait_for_messages(8).await;
-    assert_eq!(log.numbers()[..6], [0, 1, 2, 3, 4, 5]);
-    let mut again = log.deliveries();
-    again.retain(|(_, deliveries)| *deliveries > 1);
+    let (first, mut again): (Vec<_>, Vec<_>) =
+        log.deliveries().into_iter().partition(|(_, deliveries)| *deliveries == 1);
+    assert_eq!(first, [0, 1, 2, 3, 4, 5].map(|number| (number, 1)));
     again.sort_unstable();
     assert_eq!(again, [(1, 2), (3, 2)]);
     wait_until(
@@ -113,7 +110,7 @@ async fn leave_pending_redelivers_failed_messages_without_blocking_others() {
         async || matches!(pending_entries(&redis, 0).await.as_slice(), [(_, _, count)] if *count >= 3),
     )
     .await;
-    add_message(&redis, 0, 6).await;
+    add_with_distinct_keys(&redis, 6..7).await;
     wait_until("new messages are read", async || log.numbers().contains(&6)).await;
     consumer.stop().await;
 }
@@ -266,11 +263,10 @@ async fn busy_shard_does_not_starve_others() {
 #[tokio::test]
 async fn redeliveries_do_not_starve_new_messages() {
     let (redis, daemon, _stream, log) = setup(1).await;
-    add_messages(&redis, 1, 0..300).await;
+    add_with_distinct_keys(&redis, 0..300).await;
     let seen = log.clone();
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .read_ahead(16)
-        .failure_mode(FailureMode::LeavePending)
         .max_retry_delay(ms(50))
         .start(move |message: Message| {
             let seen = seen.clone();
@@ -283,11 +279,11 @@ async fn redeliveries_do_not_starve_new_messages() {
         })
         .await
         .unwrap();
-    // All messages keep failing, so a scan takes longer than the interval between scans.
+    // All messages keep failing, and retrying them all takes longer than the delay, so a retry is always due.
     for round in 1..=3 {
         log.wait_for_messages(round * 300).await;
     }
-    add_messages(&redis, 1, 300..400).await;
+    add_with_distinct_keys(&redis, 300..400).await;
     wait_until("the new ones are handled", async || {
         log.numbers().into_iter().filter(|number| *number >= 300).count() == 100
     })

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
-use rsc_client::consumer::{self, BoxError, FailureMode};
+use rsc_client::consumer::{self, BoxError};
 use rsc_client::producer::{Message, Producer};
 use rsc_protocol::hash::shard_of;
 use rsc_protocol::keys::Keys;
@@ -69,7 +69,7 @@ async fn failed_message_is_redelivered_while_its_key_is_held() {
     publish(&daemon, &redis, 0..1).await;
     stream.scale(2).await;
     publish(&daemon, &redis, 1..40).await;
-    let builder = consumer_builder(&daemon, &redis, &log, "a").failure_mode(FailureMode::LeavePending);
+    let builder = consumer_builder(&daemon, &redis, &log, "a");
     let consumer = builder.max_retry_delay(ms(50)).start(failing_handler(&log, 0)).await.unwrap();
     let others = || log.deliveries().into_iter().filter(|(number, _)| *number > 0).collect::<Vec<_>>();
     wait_until("the other keys are delivered", async || others().len() >= 38).await;
@@ -159,7 +159,7 @@ async fn groups_join_a_scale_in_that_a_blocked_key_holds_up() {
     let is_in_last_shard = |key: &u64| shard_of(key.to_string().as_bytes(), 4) == Some(3);
     let blocked = (0..KEYS).find(is_in_last_shard).unwrap();
     publish(&daemon, &redis, 0..100).await;
-    let builder = consumer_builder(&daemon, &redis, &log, "a").failure_mode(FailureMode::LeavePending);
+    let builder = consumer_builder(&daemon, &redis, &log, "a");
     let blocked_consumer = builder.start(failing_handler(&log, blocked)).await.unwrap();
     let id = stream.scale(1).await;
     publish(&daemon, &redis, 100..200).await;

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
-use rsc_client::consumer::{BoxError, Declined, Delivery, FailureMode, Message, Permanent, Receiver};
+use rsc_client::consumer::{BoxError, Declined, Delivery, Message, Permanent, Receiver};
 use rsc_testkit::{Proxy, RedisServer, wait_until};
 
 use crate::support::{
@@ -97,30 +97,26 @@ async fn retry_for_outlasts_an_outage_and_a_handoff() {
 
 #[tokio::test]
 async fn retry_for_counts_neither_the_wait_behind_a_key_nor_a_decline() {
-    for mode in [FailureMode::RetryInPlace, FailureMode::LeavePending] {
-        let (redis, daemon, _stream, log) = setup(1).await;
-        add_keyed(&redis, ["a", "a", "b"]).await;
-        let seen = log.clone();
-        let has_declined = AtomicBool::new(false);
-        let handler = move |message: Message| {
-            seen.record_delivery(&message);
-            let result: Result<(), BoxError> = match (number(&message), message.delivery_count()) {
-                (2, 2) if !has_declined.swap(true, Ordering::Relaxed) => {
-                    Err(Declined::after(ms(2_000)).into())
-                }
-                (0, _) | (_, 1) | (2, 2) => Err("out of stock".into()),
-                _ => Ok(()),
-            };
-            std::future::ready(result)
+    let (redis, daemon, _stream, log) = setup(1).await;
+    add_keyed(&redis, ["a", "a", "b"]).await;
+    let seen = log.clone();
+    let has_declined = AtomicBool::new(false);
+    let handler = move |message: Message| {
+        seen.record_delivery(&message);
+        let result: Result<(), BoxError> = match (number(&message), message.delivery_count()) {
+            (2, 2) if !has_declined.swap(true, Ordering::Relaxed) => Err(Declined::after(ms(2_000)).into()),
+            (0, _) | (_, 1) | (2, 2) => Err("out of stock".into()),
+            _ => Ok(()),
         };
-        let builder = consumer_builder(&daemon, &redis, &log, "a").failure_mode(mode);
-        let started = Instant::now();
-        let _consumer = builder.max_retry_delay(ms(20)).retry_for(ms(1_900)).start(handler).await.unwrap();
-        wait_until("a message is dead-lettered", async || !dead_letters(&redis).is_empty()).await;
-        assert!(started.elapsed() >= ms(1_900));
-        wait_until_acked(&redis, 1).await;
-        assert_eq!(dead_letters(&redis), [0], "{mode:?}");
-    }
+        std::future::ready(result)
+    };
+    let builder = consumer_builder(&daemon, &redis, &log, "a");
+    let started = Instant::now();
+    let _consumer = builder.max_retry_delay(ms(20)).retry_for(ms(1_900)).start(handler).await.unwrap();
+    wait_until("a message is dead-lettered", async || !dead_letters(&redis).is_empty()).await;
+    assert!(started.elapsed() >= ms(1_900));
+    wait_until_acked(&redis, 1).await;
+    assert_eq!(dead_letters(&redis), [0]);
 }
 
 #[tokio::test]

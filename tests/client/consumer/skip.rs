@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use rsc_client::consumer::{BoxError, Declined, FailureMode, Message};
+use rsc_client::consumer::{BoxError, Declined, Message};
 use rsc_protocol::ErrorCode;
 use rsc_protocol::monitoring::FieldText;
 use rsc_protocol::pending::{KeyState, PendingKey, PendingResponse, SkipResponse, SkippedMessage};
@@ -128,53 +128,50 @@ async fn consumer_that_starts_on_a_full_redis_reports_and_follows_a_skip() {
 /// The 30 oldest failures fill the shard's report, and the 200 others exceed its list of skips.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn skips_all_messages_with_one_error_and_no_others() {
-    for mode in [FailureMode::default(), FailureMode::LeavePending] {
-        let (redis, daemon, _stream, log) = setup(1).await;
-        let keys: Vec<String> = (0..230).map(|number| format!("customer-{number}")).collect();
-        let ids = add_keyed(&redis, keys.iter().map(String::as_str)).await;
-        let handler = |message: Message| {
-            std::future::ready(Err::<(), BoxError>(match number(&message) {
-                ..30 => "out of stock".into(),
-                number => format!("invalid amount {number}").into(),
-            }))
-        };
-        let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(HOUR).max_retry_delay(HOUR);
-        let _consumer = builder.failure_mode(mode).start(handler).await.unwrap();
+    let (redis, daemon, _stream, log) = setup(1).await;
+    let keys: Vec<String> = (0..230).map(|number| format!("customer-{number}")).collect();
+    let ids = add_keyed(&redis, keys.iter().map(String::as_str)).await;
+    let handler = |message: Message| {
+        std::future::ready(Err::<(), BoxError>(match number(&message) {
+            ..30 => "out of stock".into(),
+            number => format!("invalid amount {number}").into(),
+        }))
+    };
+    let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(HOUR).max_retry_delay(HOUR);
+    let _consumer = builder.start(handler).await.unwrap();
 
-        let plan = wait_for_plan(&daemon, "--error amount", 200).await;
-        assert!(plan.contains("200 with error: invalid amount <n>"), "{plan}");
-        assert!(plan.contains("200 keys: ") && plan.contains("customer-229"), "{plan}");
-        let other = rsc(&daemon, "skip orders g --error amount --key customer-3 --reason r").await;
-        assert!(other.contains("no blocked message matches") && dead_letters(&redis).is_empty(), "{other}");
+    let plan = wait_for_plan(&daemon, "--error amount", 200).await;
+    assert!(plan.contains("200 with error: invalid amount <n>"), "{plan}");
+    assert!(plan.contains("200 keys: ") && plan.contains("customer-229"), "{plan}");
+    let other = rsc(&daemon, "skip orders g --error amount --key customer-3 --reason r").await;
+    assert!(other.contains("no blocked message matches") && dead_letters(&redis).is_empty(), "{other}");
 
-        // A confirmed plan limits the selection, and cannot extend it.
-        let only = json!([{"id": ids[0], "shardIndex": 0}, {"id": ids[30], "shardIndex": 0}]);
-        let request =
-            json!({"error": "amount", "only": only, "requestedBy": "t", "reason": "r", "dryRun": true});
-        let limited = daemon.api().post("/coord/v1/streams/orders/groups/g/skip", &request).await.success();
-        assert_eq!(limited["confirmWith"]["only"], json!([only[1]]));
+    // A confirmed plan limits the selection, and cannot extend it.
+    let only = json!([{"id": ids[0], "shardIndex": 0}, {"id": ids[30], "shardIndex": 0}]);
+    let request = json!({"error": "amount", "only": only, "requestedBy": "t", "reason": "r", "dryRun": true});
+    let limited = daemon.api().post("/coord/v1/streams/orders/groups/g/skip", &request).await.success();
+    assert_eq!(limited["confirmWith"]["only"], json!([only[1]]));
 
-        let done = rsc(&daemon, "skip orders g --error amount --reason r").await;
-        assert!(done.starts_with("200 messages dead-lettered"), "{done}");
-        wait_until("the skips are acknowledged", async || pending(&daemon).await.pending == 30).await;
-        let letters = dead_letters(&redis);
-        assert!(letters.len() == 200 && letters.iter().all(|letter| letter.contains(": invalid amount")));
+    let done = rsc(&daemon, "skip orders g --error amount --reason r").await;
+    assert!(done.starts_with("200 messages dead-lettered"), "{done}");
+    wait_until("the skips are acknowledged", async || pending(&daemon).await.pending == 30).await;
+    let letters = dead_letters(&redis);
+    assert!(letters.len() == 200 && letters.iter().all(|letter| letter.contains(": invalid amount")));
 
-        let audit = daemon.api().get("/coord/v1/monitoring/audit").await.success();
-        assert_eq!(audit["entries"][0]["entry"]["after"]["skipped"]["0"], json!(ids[30..]));
-        assert!(rsc(&daemon, "audit").await.contains("200 messages by error"));
-        for text in [audit.to_string(), daemon.log()] {
-            assert!(!text.contains("customer-") && !text.contains("amount"), "{text}");
-        }
-
-        // Without an owner, the last report and failure list still apply.
-        wait_for_plan(&daemon, "--error stock", 30).await;
-        rsc(&daemon, "pause orders g --reason r").await;
-        wait_for_row(&daemon, |row| row.owner.is_none()).await;
-        rsc(&daemon, "skip orders g --key customer-2 --reason r").await;
-        assert_eq!(dead_letters(&redis).len(), 201);
-        assert!(dead_letters(&redis)[200].ends_with("rsc-key customer-2 number 2"));
+    let audit = daemon.api().get("/coord/v1/monitoring/audit").await.success();
+    assert_eq!(audit["entries"][0]["entry"]["after"]["skipped"]["0"], json!(ids[30..]));
+    assert!(rsc(&daemon, "audit").await.contains("200 messages by error"));
+    for text in [audit.to_string(), daemon.log()] {
+        assert!(!text.contains("customer-") && !text.contains("amount"), "{text}");
     }
+
+    // Without an owner, the last report and failure list still apply.
+    wait_for_plan(&daemon, "--error stock", 30).await;
+    rsc(&daemon, "pause orders g --reason r").await;
+    wait_for_row(&daemon, |row| row.owner.is_none()).await;
+    rsc(&daemon, "skip orders g --key customer-2 --reason r").await;
+    assert_eq!(dead_letters(&redis).len(), 201);
+    assert!(dead_letters(&redis)[200].ends_with("rsc-key customer-2 number 2"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -227,17 +224,6 @@ async fn skipped_message_stays_pending_while_its_handler_runs() {
     log.wait_for_messages(2).await;
     assert_eq!(log.numbers()[..2], [0, 1]);
     wait_until("the skip is acknowledged", async || pending_entries(&redis, 0).await.len() == 1).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lists_and_skips_a_message_that_was_left_pending() {
-    let (redis, daemon, _stream, log) = setup(1).await;
-    let ids = add_keyed(&redis, ["a", "a"]).await;
-    let builder = consumer_builder(&daemon, &redis, &log, "a").failure_mode(FailureMode::LeavePending);
-    let _consumer = builder.max_retry_delay(HOUR).start(failing_handler(&log, 0)).await.unwrap();
-    wait_for_row(&daemon, |row| row.last_error.as_deref() == Some("out of stock")).await;
-    skip(&daemon, &ids[0]).await.success();
-    wait_until_acked(&redis, 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -282,19 +282,6 @@ async fn order_check_fails_if_key_order_is_given_up() {
     assert_eq!(findings.violations.len(), findings.overtaking);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn order_check_fails_if_retries_are_not_in_place() {
-    let arguments = ["--fail-every", "100", "--failure-mode", "leave-pending", "--max-retry-delay", "200ms"];
-    let mut deployment = Deployment::start(1, 2, DaemonBuilder::long_lease, &arguments).await;
-    deployment.consumers.start();
-    let publisher = deployment.publish(Load { max_messages: 3_000, ..load(50, 3_000) }).await;
-    wait_until("all messages are published", async || publisher.accepted() == 3_000).await;
-    let published = publisher.end().await;
-    deployment.wait_until_caught_up().await;
-    let findings = check(&deployment.consumers.end().await, &published);
-    assert!(findings.lost == 0 && findings.reordered > 0, "{findings:?}");
-}
-
 fn full_plan() -> Plan {
     Plan { messages: 10_000, resizes: 50, ..short_plan() }
 }

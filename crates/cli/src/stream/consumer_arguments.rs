@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 use clap::{Args, ValueEnum};
-use rsc_client::consumer::{AckMode, Consumer, ConsumerBuilder, FailureMode, Order};
+use rsc_client::consumer::{AckMode, Consumer, ConsumerBuilder, Order};
 
 use crate::args::UsageError;
 use crate::connection::ConnectionArguments;
@@ -49,9 +49,6 @@ pub(super) struct ConsumerArguments {
     /// Longest delay before a failed message is retried
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = humantime::parse_duration, help_heading = FAILURES)]
     max_retry_delay: Duration,
-    /// Action for failed messages
-    #[arg(long, value_enum, default_value_t = FailureModeArg::RetryInPlace, help_heading = FAILURES)]
-    failure_mode: FailureModeArg,
     /// Maximum number of messages read ahead per shard [default: 128, and up to 10000 while all
     /// buffered keys are running]
     #[arg(long, value_name = "N", help_heading = TUNING)]
@@ -91,16 +88,6 @@ enum AckModeArg {
     Xackdel,
 }
 
-#[derive(Clone, Copy, Debug, ValueEnum)]
-enum FailureModeArg {
-    /// Retry with backoff while later messages with the same key wait
-    RetryInPlace,
-    /// Continue with later messages and retry after --max-retry-delay, out of order
-    LeavePending,
-    /// Like leave-pending, but release the message to the group
-    Xnack,
-}
-
 impl ConsumerArguments {
     pub(super) fn order(&self) -> Order {
         match self.order {
@@ -131,11 +118,6 @@ impl ConsumerArguments {
                 AckModeArg::Auto => AckMode::Auto,
                 AckModeArg::Xack => AckMode::Xack,
                 AckModeArg::Xackdel => AckMode::XackDel,
-            })
-            .failure_mode(match self.failure_mode {
-                FailureModeArg::RetryInPlace => FailureMode::RetryInPlace,
-                FailureModeArg::LeavePending => FailureMode::LeavePending,
-                FailureModeArg::Xnack => FailureMode::Xnack,
             });
         for url in &connection.coordinator.coordinators {
             builder = builder.coordinator(url);

@@ -74,7 +74,7 @@ pub struct ShardPending {
 /// One row of `XPENDING`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PendingEntry {
-    /// Milliseconds since it was delivered or claimed. `None` after `XNACK`.
+    /// Milliseconds since it was delivered or claimed. `None` if a client has released it with `XNACK`.
     pub idle_ms: Option<u64>,
     /// The delivery count.
     pub deliveries: u64,

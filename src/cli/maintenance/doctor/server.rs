@@ -11,7 +11,7 @@ use crate::config::RedisMode;
 /// Required by consumers but not by the coordinator.
 const CONSUMER_COMMANDS: [&str; 3] = ["XREADGROUP", "XREAD", "XCLAIM"];
 /// Used by consumers if available (protocol: "Client requirements").
-const OPTIONAL_CONSUMER_COMMANDS: [&str; 2] = ["XACKDEL", "XNACK"];
+const OPTIONAL_CONSUMER_COMMANDS: [&str; 1] = ["XACKDEL"];
 
 /// Returns `false` if any server is known to run in the wrong mode.
 pub(super) fn mode(redis: &RedisContext, servers: &[ServerInfo], report: &mut Report) -> bool {

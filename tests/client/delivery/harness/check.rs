@@ -430,3 +430,39 @@ fn check_losses(ownerships: &[Ownership<'_>], redeliveries: &Redeliveries, findi
         }
     }
 }
+
+#[test]
+fn finds_a_message_that_overtakes_a_failed_one_of_its_key() {
+    let count_reordered = |calls: [(u64, &str); 3]| {
+        let mut events = vec![(0, "assigned")];
+        for (sequence, outcome) in calls {
+            events.extend([(sequence, "delivered"), (sequence, outcome)]);
+        }
+        events.push((0, "revoked"));
+        let mut log = String::new();
+        for (at_us, (sequence, event)) in events.into_iter().enumerate() {
+            let line = serde_json::json!({
+                "atUs": at_us, "event": event, "member": "a", "shard": 0, "fencingToken": 1,
+                "id": format!("1-{sequence}"), "deliveries": 1, "key": "key", "sequence": sequence,
+            });
+            log += &format!("{line}\n");
+        }
+        let parsed = parking_lot::Mutex::default();
+        super::history::read(log.as_bytes(), &parsed, &Default::default());
+        let parsed = parsed.into_inner();
+        assert_eq!(parsed.log_errors, [""; 0]);
+        let history = ProcessHistory {
+            name: "a".to_owned(),
+            end: ProcessExit::Stopped,
+            sessions: parsed.sessions,
+            unacknowledged: 0,
+            lost_retained: Default::default(),
+            peak_rss_kb: 0,
+            log_errors: Vec::new(),
+        };
+        let published = Published { statuses: vec![Status::Confirmed; 2], ..Published::default() };
+        check(&[history], &published).reordered
+    };
+    assert_eq!(count_reordered([(0, "failed"), (0, "handled"), (1, "handled")]), 0);
+    assert!(count_reordered([(0, "failed"), (1, "handled"), (0, "handled")]) > 0);
+}
