@@ -30,8 +30,8 @@ const BAD_CONFIGURATION: u8 = 2;
 
 fn main() -> ExitCode {
     let _flushing = FlushGuard;
-    if rsc_cli::stream::sidecar::child::is_requested() {
-        return finish(rsc_cli::stream::sidecar::child::run());
+    if rsc_sidecar::child::is_requested() {
+        return finish(rsc_sidecar::child::run());
     }
     match cli::parse().command {
         Command::Serve(arguments) => with_configuration(arguments.sources(), |loaded| {
@@ -55,7 +55,7 @@ fn main() -> ExitCode {
         Command::Config { command: ConfigCommand::HashPassword } => {
             finish(cli::maintenance::hash_password::run())
         }
-        Command::Sidecar(arguments) => finish(rsc_cli::stream::sidecar::run(&arguments)),
+        Command::Sidecar(arguments) => finish(rsc_sidecar::run(&arguments)),
         Command::Consume(arguments) => finish(rsc_cli::stream::consume::run(&arguments)),
         Command::Doctor(arguments) => with_configuration(arguments.config.sources(), |loaded| {
             cli::maintenance::doctor::run(loaded, &arguments)

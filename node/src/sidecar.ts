@@ -1,5 +1,5 @@
 // Runs `rsc sidecar --child`, which all clients of this process share (ADR 0022).
-// crates/cli/src/stream/sidecar/child/frames.rs describes the lines in both directions.
+// crates/sidecar/src/child/frames.rs describes the lines in both directions.
 
 import { type ChildProcess, spawn } from "node:child_process";
 import { existsSync } from "node:fs";

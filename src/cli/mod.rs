@@ -1,7 +1,8 @@
 //! The `rsc` command line (protocol: "Configuration").
 //!
 //! Each module imports only from those before it: `args`, `help`, `names`, `dev`, `init`,
-//! `maintenance`, `probe`. The commands that need none of the server's code are in [`rsc_cli`].
+//! `maintenance`, `probe`. The commands that need none of the server's code are in [`rsc_cli`]
+//! and [`rsc_sidecar`].
 
 pub(crate) mod args;
 pub(crate) mod dev;
@@ -21,7 +22,7 @@ use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use rsc_cli::admin::{self, AdminCommand, RepairShardsArguments};
 use rsc_cli::stream::consume::ConsumeArguments;
 use rsc_cli::stream::produce::ProduceArguments;
-use rsc_cli::stream::sidecar::SidecarArguments;
+use rsc_sidecar::SidecarArguments;
 
 use crate::cli::args::ConfigArguments;
 use crate::cli::dev::DevArguments;

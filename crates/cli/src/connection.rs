@@ -11,7 +11,7 @@ use rsc_client::{
 use crate::args::UsageError;
 
 /// The heading of [`ConnectionArguments`] in grouped help.
-pub(crate) const CONNECTION: &str = "Connection";
+pub const CONNECTION: &str = "Connection";
 pub(crate) const PASSWORD_ENV: &str = "RSC_PASSWORD";
 const DEFAULT_REDIS_URL: &str = "redis://127.0.0.1:6379";
 
@@ -178,7 +178,7 @@ impl ConnectionArguments {
     }
 
     /// Returns the Redis settings. `client_name` appears in `CLIENT LIST`.
-    pub(crate) fn redis(&self, client_name: &str) -> Result<ConnectionSettings, UsageError> {
+    pub fn redis(&self, client_name: &str) -> Result<ConnectionSettings, UsageError> {
         let settings =
             self.redis_values().and_then(|values| values.into_settings(SettingNameStyle::CliFlags));
         let mut settings = settings.map_err(|error| UsageError::new(error.to_string()))?;

@@ -38,6 +38,7 @@ fn modules_import_only_from_lower_layers() {
     check("src", "crate::", &listed_in("src/main.rs"));
     check("src/cli", "crate::cli::", &listed_in("src/cli/mod.rs"));
     check("crates/cli/src", "crate::", &listed_in("crates/cli/src/lib.rs"));
+    check("crates/sidecar/src", "crate::", &listed_in("crates/sidecar/src/lib.rs"));
     check("src/http", "crate::http::", &listed_in("src/http/mod.rs"));
     for folder in ["actors/src", "crates/coordinator/src"] {
         let table = read(format!("{folder}/lib.rs"));

@@ -29,7 +29,7 @@ impl Signals {
     /// Like [`Self::listen`], but ignores SIGHUP unless the process uses a terminal.
     ///
     /// A supervisor sends SIGHUP to reload a service, and may not restart one that then exits cleanly.
-    pub(crate) fn listen_as_service() -> io::Result<Self> {
+    pub fn listen_as_service() -> io::Result<Self> {
         let uses_terminal = io::stdin().is_terminal() || io::stderr().is_terminal();
         Ok(Signals { stops_on_hangup: uses_terminal, ..Self::listen()? })
     }

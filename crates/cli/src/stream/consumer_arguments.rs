@@ -9,12 +9,14 @@ use rsc_client::consumer::{AckMode, Consumer, ConsumerBuilder, Order};
 use crate::args::UsageError;
 use crate::connection::ConnectionArguments;
 
-pub(super) const CONSUMING: &str = "Consuming";
+/// The heading of the flags for consuming in grouped help.
+pub const CONSUMING: &str = "Consuming";
 const FAILURES: &str = "Failures";
 const TUNING: &str = "Tuning";
 
+/// The flags that configure a consumer.
 #[derive(Args, Clone, Debug)]
-pub(super) struct ConsumerArguments {
+pub struct ConsumerArguments {
     /// Which messages are handled one at a time, in order
     #[arg(long, value_enum, default_value_t = OrderArg::Key, help_heading = CONSUMING)]
     order: OrderArg,
@@ -24,7 +26,7 @@ pub(super) struct ConsumerArguments {
     key_field: Option<String>,
     /// Time after which a handler is cancelled and counts as failed
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = humantime::parse_duration, help_heading = CONSUMING)]
-    pub(super) handler_timeout: Duration,
+    pub handler_timeout: Duration,
     /// How long a handler may keep running after SIGTERM or SIGINT; give the process 10 s more to exit
     #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = humantime::parse_duration, help_heading = CONSUMING)]
     drain_timeout: Duration,
@@ -67,7 +69,7 @@ pub(super) struct ConsumerArguments {
     stalled_after: Duration,
     /// Timeout of a Redis command
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = humantime::parse_duration, help_heading = TUNING)]
-    pub(super) command_timeout: Duration,
+    pub command_timeout: Duration,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -89,7 +91,8 @@ enum AckModeArg {
 }
 
 impl ConsumerArguments {
-    pub(super) fn order(&self) -> Order {
+    /// Returns the value of `--order`.
+    pub fn order(&self) -> Order {
         match self.order {
             OrderArg::Key => Order::Key,
             OrderArg::Shard => Order::Shard,
@@ -97,7 +100,7 @@ impl ConsumerArguments {
     }
 
     /// Returns a builder without a stream and group. `client_name` appears in `CLIENT LIST`.
-    pub(super) fn builder(
+    pub fn builder(
         &self,
         connection: &ConnectionArguments,
         client_name: &str,

@@ -19,18 +19,19 @@ use crate::process::logging::{LogFormat, report_lost_lines};
 /// The exit code when shards were abandoned or their release was not confirmed.
 const EXIT_UNCLEAN: u8 = 3;
 
+/// The flags for a consumer's logs.
 #[derive(Args, Clone, Debug)]
-pub(super) struct LogArguments {
+pub struct LogArguments {
     /// Append deliveries, assignments and revocations to this file as JSON lines; - is standard
     /// output. The messages' values are left out, and keys that are not UTF-8 appear as keyBase64
     #[arg(long, value_name = "FILE", help_heading = MONITORING)]
     pub(super) log: Option<PathBuf>,
     /// Filter for logs on standard error, such as info or rsc_client=debug
     #[arg(long, value_name = "FILTER", default_value = "info,actix_server=warn", value_parser = crate::process::logging::parse_filter, help_heading = MONITORING)]
-    pub(super) log_filter: String,
+    pub log_filter: String,
     /// Format of the logs on standard error
     #[arg(long, value_enum, value_name = "FORMAT", default_value_t = LogFormat::Text, help_heading = MONITORING)]
-    pub(super) log_format: LogFormat,
+    pub log_format: LogFormat,
 }
 
 /// One line of the `--log` output.
@@ -87,7 +88,7 @@ impl<'a> LogLine<'a> {
 }
 
 /// Records what the consumers of a process do.
-pub(super) struct ConsumerLog {
+pub struct ConsumerLog {
     /// The format of the logs on standard error, to which the summary goes.
     format: LogFormat,
     output: DeliveryLog,
@@ -96,13 +97,13 @@ pub(super) struct ConsumerLog {
 
 impl ConsumerLog {
     /// Opens the output of `--log`. For a FIFO, that waits until it has a reader.
-    pub(super) async fn open(arguments: &LogArguments) -> Result<Self, UsageError> {
+    pub async fn open(arguments: &LogArguments) -> Result<Self, UsageError> {
         let output = DeliveryLog::open(arguments.log.as_deref()).await?;
         Ok(ConsumerLog { format: arguments.log_format, output, handled: AtomicU64::new(0) })
     }
 
     /// Logs each assignment, revocation and loss of a shard.
-    pub(super) fn add_callbacks(self: &Arc<Self>, builder: ConsumerBuilder) -> ConsumerBuilder {
+    pub fn add_callbacks(self: &Arc<Self>, builder: ConsumerBuilder) -> ConsumerBuilder {
         let log_event = |event: &'static str| {
             let log = Arc::clone(self);
             move |shard: Shard| {
@@ -117,7 +118,7 @@ impl ConsumerLog {
     }
 
     /// Logs the delivery of `message`, runs `work`, and logs its outcome.
-    pub(super) async fn handle(
+    pub async fn handle(
         &self,
         message: &Message,
         work: impl Future<Output = Result<(), BoxError>>,
@@ -148,17 +149,17 @@ impl ConsumerLog {
     }
 
     /// Waits until a write fails. [`Self::summarize`] returns the error.
-    pub(super) async fn failed(&self) {
+    pub async fn failed(&self) {
         self.output.failed().await;
     }
 
     /// Makes a write fail if its reader stalls.
-    pub(super) fn begin_shutdown(&self) {
+    pub fn begin_shutdown(&self) {
         self.output.begin_shutdown();
     }
 
     /// Prints the summary of the stopped consumers, and returns the exit code.
-    pub(super) fn summarize(&self, reports: &[StopReport]) -> Result<ExitCode, LogError> {
+    pub fn summarize(&self, reports: &[StopReport]) -> Result<ExitCode, LogError> {
         report_lost_lines(0);
         let handled = pluralize(self.handled(), "message");
         let drained: usize = reports.iter().map(|report| report.drained.len()).sum();

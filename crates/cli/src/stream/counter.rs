@@ -5,22 +5,23 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// The number of live [`Guard`]s. Clones share the count.
 #[derive(Clone, Default)]
-pub(super) struct Counter(Arc<AtomicUsize>);
+pub struct Counter(Arc<AtomicUsize>);
 
 impl Counter {
     /// Adds one to the count until the guard is dropped.
-    pub(super) fn increment(&self) -> Guard {
+    pub fn increment(&self) -> Guard {
         self.0.fetch_add(1, Ordering::Relaxed);
         Guard(Arc::clone(&self.0))
     }
 
-    pub(super) fn get(&self) -> usize {
+    /// Returns the number of live guards.
+    pub fn get(&self) -> usize {
         self.0.load(Ordering::Relaxed)
     }
 }
 
 /// Decrements its [`Counter`] on drop.
-pub(super) struct Guard(Arc<AtomicUsize>);
+pub struct Guard(Arc<AtomicUsize>);
 
 impl Drop for Guard {
     fn drop(&mut self) {

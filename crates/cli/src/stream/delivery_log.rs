@@ -67,7 +67,7 @@ impl<'a> Key<'a> {
 
 /// An error that leaves the log incomplete.
 #[derive(Clone, Debug, Error)]
-pub(crate) enum LogError {
+pub enum LogError {
     #[error("--log output is incomplete: {0}")]
     Failed(Arc<io::Error>),
     #[error(

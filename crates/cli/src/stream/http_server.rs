@@ -27,7 +27,7 @@ use super::counter::Counter;
 use crate::process::listener::{self, CLOSE_TIMEOUT, PEER_TIMEOUT};
 
 /// Binds the `address` that was given with `flag`.
-pub(super) fn bind(flag: &str, address: SocketAddr) -> anyhow::Result<TcpListener> {
+pub fn bind(flag: &str, address: SocketAddr) -> anyhow::Result<TcpListener> {
     // A protected connection is never closed to make room, so the kernel must notice a vanished peer.
     let probe_peers =
         |socket: &Socket| socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(PEER_TIMEOUT));
@@ -35,7 +35,7 @@ pub(super) fn bind(flag: &str, address: SocketAddr) -> anyhow::Result<TcpListene
 }
 
 /// The open connections of one server.
-pub(super) struct Connections {
+pub struct Connections {
     limit: usize,
     grace: Duration,
     open: Counter,
@@ -46,7 +46,7 @@ pub(super) struct Connections {
 
 impl Connections {
     /// Allows `limit` connections. At that number, the unprotected ones older than `grace` are closed.
-    pub(super) fn new(limit: usize, grace: Duration) -> Arc<Self> {
+    pub fn new(limit: usize, grace: Duration) -> Arc<Self> {
         Arc::new(Connections {
             limit,
             grace,
@@ -56,12 +56,13 @@ impl Connections {
         })
     }
 
-    pub(super) fn count(&self) -> usize {
+    /// Returns the number of open connections.
+    pub fn count(&self) -> usize {
         self.open.get()
     }
 
     /// Keeps the connection of `request` from being closed to make room.
-    pub(super) fn protect(&self, request: &HttpRequest) {
+    pub fn protect(&self, request: &HttpRequest) {
         if let Some(peer) = request.peer_addr() {
             self.unprotected.lock().remove(&peer);
         }
@@ -101,7 +102,7 @@ impl Connections {
 /// Returns a server for `routes` with one thread. It runs once it is polled.
 ///
 /// A graceful stop waits up to `shutdown_timeout` for the running requests.
-pub(super) fn serve(
+pub fn serve(
     socket: TcpListener,
     connections: Arc<Connections>,
     keep_alive: KeepAlive,

@@ -1,16 +1,15 @@
-//! `rsc sidecar`, `rsc consume` and `rsc produce`, which run the client library.
+//! `rsc consume` and `rsc produce`, which run the client library, and what `rsc sidecar` shares with them.
 
 pub mod consume;
-mod consumer_arguments;
-mod consumer_log;
-mod counter;
+pub mod consumer_arguments;
+pub mod consumer_log;
+pub mod counter;
 pub(crate) mod delivery_log;
-mod http_server;
+pub mod http_server;
 mod message_source;
 pub mod produce;
-mod producer_arguments;
-pub mod sidecar;
-mod status;
+pub mod producer_arguments;
+pub mod status;
 mod window;
 
 use std::process::ExitCode;
@@ -23,7 +22,10 @@ use crate::process::logging::{LogFormat, init_logging};
 use crate::process::{open_files, panic};
 
 /// Sets up logging and runs `command` on a new runtime.
-fn block_on(
+///
+/// # Errors
+/// Fails if logging or the runtime cannot start, or if `command` fails.
+pub fn block_on(
     log_format: LogFormat,
     log_filter: &str,
     command: impl Future<Output = anyhow::Result<ExitCode>>,
@@ -39,7 +41,7 @@ fn block_on(
 }
 
 /// Converts a startup error, naming the CLI flag instead of the builder method.
-pub(crate) fn start_error(error: StartError) -> anyhow::Error {
+pub fn start_error(error: StartError) -> anyhow::Error {
     let message = match error {
         StartError::InvalidSetting { setting, reason } => {
             let flag = match setting {

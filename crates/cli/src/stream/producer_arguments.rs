@@ -9,19 +9,20 @@ use rsc_client::producer::{Producer, ProducerBuilder};
 use crate::args::UsageError;
 use crate::connection::ConnectionArguments;
 
+/// The flags that configure a producer.
 #[derive(Args, Clone, Debug)]
-pub(super) struct ProducerArguments {
+pub struct ProducerArguments {
     /// Reject messages whose field names and values exceed this size [default: 512MiB]
     #[arg(long, value_name = "SIZE")]
     max_message_size: Option<ByteSize>,
     /// How long a message may wait for routing or for Redis to be available
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = humantime::parse_duration)]
-    pub(super) publish_timeout: Duration,
+    pub publish_timeout: Duration,
 }
 
 impl ProducerArguments {
     /// Returns a builder without a stream. `client_name` appears in `CLIENT LIST`.
-    pub(super) fn builder(
+    pub fn builder(
         &self,
         connection: &ConnectionArguments,
         client_name: &str,

@@ -17,7 +17,7 @@ use super::http_server::{self, Connections};
 use crate::process::log_writer::print_line;
 
 /// The heading of the flags for status and logs in grouped help.
-pub(super) const MONITORING: &str = "Monitoring";
+pub const MONITORING: &str = "Monitoring";
 
 const MAX_CONNECTIONS: usize = 128;
 /// While the server is full, it closes connections of this age. It so works through a full backlog of
@@ -28,7 +28,7 @@ const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The flag that starts the status server.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct StatusArguments {
+pub struct StatusArguments {
     /// Serve /livez, /readyz and /metrics without authentication at this address, such as
     /// 0.0.0.0:9100 [default: off]
     #[arg(long, value_name = "ADDRESS")]
@@ -40,11 +40,11 @@ type Check = Box<dyn Fn() -> Option<String> + Send + Sync>;
 
 /// Decides the response to `/readyz`. Clones share the decision.
 #[derive(Clone)]
-pub(crate) struct Readiness(Arc<RwLock<Check>>);
+pub struct Readiness(Arc<RwLock<Check>>);
 
 impl Readiness {
     /// Replaces the check, which is called for each request and must not block.
-    pub(crate) fn set_check(&self, check: impl Fn() -> Option<String> + Send + Sync + 'static) {
+    pub fn set_check(&self, check: impl Fn() -> Option<String> + Send + Sync + 'static) {
         *self.0.write() = Box::new(check);
     }
 }
@@ -53,7 +53,7 @@ impl StatusArguments {
     /// Serves until the process exits, if the flag was given.
     ///
     /// Call this before starting a client, because it installs the metrics recorder.
-    pub(crate) fn serve(&self) -> anyhow::Result<Readiness> {
+    pub fn serve(&self) -> anyhow::Result<Readiness> {
         let readiness = Readiness(Arc::new(RwLock::new(Box::new(|| Some("starting".to_owned())))));
         let Some(address) = self.status_listen else { return Ok(readiness) };
         let socket = http_server::bind("--status-listen", address)?;
@@ -75,7 +75,8 @@ impl StatusArguments {
     }
 }
 
-pub(super) fn install_recorder() -> anyhow::Result<PrometheusHandle> {
+/// Installs the process's metrics recorder, and returns the handle that renders the metrics.
+pub fn install_recorder() -> anyhow::Result<PrometheusHandle> {
     let builder = PrometheusBuilder::new().set_buckets(rsc_client::HISTOGRAM_BUCKETS)?;
     let recorder = builder.install_recorder().context("failed to install the metrics recorder")?;
     let upkeep = recorder.clone();

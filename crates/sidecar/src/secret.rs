@@ -1,8 +1,7 @@
 //! The secret that an application and its sidecar share.
 
+use rsc_cli::args::UsageError;
 use subtle::ConstantTimeEq;
-
-use crate::args::UsageError;
 
 /// There is no flag for the secret, because other users can read a process's arguments.
 pub(crate) const SECRET_ENV: &str = "RSC_SIDECAR_SECRET";

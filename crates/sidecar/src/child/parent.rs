@@ -11,8 +11,8 @@ use tokio::net::unix::OwnedWriteHalf;
 use tokio::sync::{mpsc, oneshot};
 
 use super::frames::{Event, Failure, Outcome};
-use crate::stream::sidecar::forward::Body;
-use crate::stream::sidecar::trace_context;
+use crate::forward::Body;
+use crate::trace_context;
 
 /// Node cannot decode a line of 512 MiB.
 const MAX_LINE_BYTES: usize = 500 << 20;

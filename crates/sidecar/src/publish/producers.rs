@@ -10,15 +10,14 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared, join_all};
 use parking_lot::Mutex;
+use rsc_cli::stream::start_error;
+use rsc_cli::stream::status::Readiness;
 use rsc_client::producer::{Producer, ProducerBuilder, ProducerFactory};
 use rsc_client::{RequestError, StartError};
 use thiserror::Error;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
-
-use crate::stream::start_error;
-use crate::stream::status::Readiness;
 
 /// Beyond this, a new producer replaces the one that has been unused for longest.
 const MAX_PRODUCERS: usize = 64;

@@ -1,6 +1,12 @@
 //! `rsc sidecar`: the client library behind HTTP, for applications in any language.
 //!
 //! `docs/reference/sidecar.openapi.json` describes the requests and responses.
+//!
+//! The sidecar shares its flags, logs and status server with `rsc consume` and `rsc produce`, which are
+//! in [`rsc_cli`]. Like that crate, it does not depend on the coordinator's code.
+//!
+//! Each module imports only from those before it: `secret`, `trace_context`, `forward`, `publish`,
+//! `child`.
 
 pub mod child;
 mod forward;
@@ -14,17 +20,17 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use clap::{ArgGroup, Args};
+use rsc_cli::args::UsageError;
+use rsc_cli::connection::{CONNECTION, ConnectionArguments};
+use rsc_cli::process::signals::Signals;
+use rsc_cli::stream::consumer_arguments::{CONSUMING, ConsumerArguments};
+use rsc_cli::stream::consumer_log::{ConsumerLog, LogArguments};
+use rsc_cli::stream::producer_arguments::ProducerArguments;
+use rsc_cli::stream::status::{MONITORING, StatusArguments};
 
 use self::forward::Forwarder;
 use self::publish::Publisher;
 use self::secret::Secret;
-use super::consumer_arguments::{CONSUMING, ConsumerArguments};
-use super::consumer_log::{ConsumerLog, LogArguments};
-use super::producer_arguments::ProducerArguments;
-use super::status::{MONITORING, StatusArguments};
-use crate::args::UsageError;
-use crate::connection::{CONNECTION, ConnectionArguments};
-use crate::process::signals::Signals;
 
 const APPLICATION: &str = "Application";
 /// The name of the sidecar's connections in `CLIENT LIST`.
@@ -113,7 +119,7 @@ impl SidecarArguments {
 /// # Errors
 /// Fails if the arguments are invalid or the command cannot continue.
 pub fn run(arguments: &SidecarArguments) -> anyhow::Result<ExitCode> {
-    super::block_on(arguments.log.log_format, &arguments.log.log_filter, serve(arguments))
+    rsc_cli::stream::block_on(arguments.log.log_format, &arguments.log.log_filter, serve(arguments))
 }
 
 async fn serve(arguments: &SidecarArguments) -> anyhow::Result<ExitCode> {

@@ -5,14 +5,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use reqwest::StatusCode;
+use rsc_cli::stream::counter::{Counter, Guard};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep};
 use url::Url;
 
 use super::application::WAITING;
 use super::{http_client, root_cause};
-use crate::stream::counter::{Counter, Guard};
-use crate::stream::sidecar::secret::Secret;
+use crate::secret::Secret;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use rsc_cli::args::UsageError;
+use rsc_cli::stream::start_error;
 use rsc_client::consumer::{BoxError, Declined, MemberRejected, Permanent};
 use rsc_client::producer::PublishError;
 use rsc_client::{ErrorCode, StartError};
@@ -10,9 +12,7 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::settings::Settings;
-use crate::args::UsageError;
-use crate::stream::sidecar::forward::Body;
-use crate::stream::start_error;
+use crate::forward::Body;
 
 /// A line from the parent. One with an `id` gets exactly one [`Event::Reply`].
 #[derive(Deserialize)]

@@ -11,6 +11,10 @@ use std::time::Duration;
 
 use actix_server::ServerHandle;
 use actix_web::web::{self, Data, ServiceConfig};
+use rsc_cli::args::UsageError;
+use rsc_cli::process::log_writer::print_line;
+use rsc_cli::stream::http_server::{self, Connections};
+use rsc_cli::stream::status::Readiness;
 use rsc_client::producer::ProducerBuilder;
 use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
@@ -20,10 +24,6 @@ pub(super) use self::messages::parse_message;
 use self::producers::{Producers, START_TIMEOUT};
 use self::request::{BODY_TIMEOUT, State};
 use super::secret::{SECRET_ENV, Secret};
-use crate::args::UsageError;
-use crate::process::log_writer::print_line;
-use crate::stream::http_server::{self, Connections};
-use crate::stream::status::Readiness;
 
 /// Further connections wait to be accepted. This leaves files for Redis under a limit of 1,024.
 const MAX_CONNECTIONS: usize = 768;

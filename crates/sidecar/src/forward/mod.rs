@@ -15,6 +15,9 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
+use rsc_cli::args::UsageError;
+use rsc_cli::stream::consumer_log::ConsumerLog;
+use rsc_cli::stream::start_error;
 use rsc_client::consumer::{
     BoxError, Consumer, ConsumerBuilder, Declined, KeyOwner, MemberRejected, Message, Order, RunningKeys,
     StopReport,
@@ -30,9 +33,6 @@ use self::exchange::{Exchange, OverdueRequests};
 use self::health::HealthCheck;
 pub(super) use self::request::Body;
 use super::secret::{SECRET_ENV, Secret};
-use crate::args::UsageError;
-use crate::stream::consumer_log::ConsumerLog;
-use crate::stream::start_error;
 
 /// The delay before a stream whose member was rejected gets a new consumer.
 const RESTART_DELAY: Duration = Duration::from_secs(5);

@@ -157,7 +157,7 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
-    use crate::stream::sidecar::forward::http_client;
+    use crate::forward::http_client;
 
     #[tokio::test]
     async fn request_that_is_cancelled_while_it_connects_is_not_sent() {

@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 use super::frames::Outcome;
 use super::parent::{Call, Parent};
 use super::settings::ConsumerSettings;
-use crate::stream::sidecar::forward::OVERDUE_CHECK_INTERVAL;
+use crate::forward::OVERDUE_CHECK_INTERVAL;
 
 /// How long a handler may take to return after its signal has aborted. After that it is *overdue*.
 const ABORT_GRACE: Duration = Duration::from_secs(1);

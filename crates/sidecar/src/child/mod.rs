@@ -21,6 +21,8 @@ use anyhow::Context;
 use futures_util::FutureExt;
 use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::Mutex;
+use rsc_cli::process::logging::LogFormat;
+use rsc_cli::stream::status::install_recorder;
 use rsc_client::consumer::RunningKeys;
 use rsc_client::producer::{Producer, PublishError};
 use rustix::process::Signal;
@@ -37,8 +39,6 @@ use self::parent::Parent;
 use self::settings::Settings;
 use self::wills::SharedWills;
 use super::publish::parse_message;
-use crate::process::logging::LogFormat;
-use crate::stream::status::install_recorder;
 
 /// A terminal, nodemon and systemd send these to the parent too, which decides what they mean.
 const IGNORED_SIGNALS: [Signal; 6] =
@@ -81,7 +81,7 @@ pub fn is_requested() -> bool {
 /// # Errors
 /// Fails if standard output is not a Unix socket, or if the parent sends an invalid line.
 pub fn run() -> anyhow::Result<ExitCode> {
-    crate::stream::block_on(LogFormat::Text, LOG_FILTER, serve())
+    rsc_cli::stream::block_on(LogFormat::Text, LOG_FILTER, serve())
 }
 
 async fn serve() -> anyhow::Result<ExitCode> {

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use reqwest::header::CONTENT_TYPE;
+use rsc_cli::stream::counter::Counter;
 use rsc_client::consumer::{BoxError, Consumer, Declined, Interrupted, Permanent};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -18,9 +19,8 @@ use super::health::{Delivery, HealthCheck};
 use super::request::Body;
 use super::response::{self, CutOff};
 use super::{http_client, root_cause};
-use crate::stream::counter::Counter;
-use crate::stream::sidecar::secret::Secret;
-use crate::stream::sidecar::trace_context;
+use crate::secret::Secret;
+use crate::trace_context;
 
 /// The reason for which a consumer starts suspended.
 pub(super) const WAITING: &str = "waiting for the application";

@@ -5,6 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Parser;
+use rsc_cli::connection::ConnectionArguments;
+use rsc_cli::stream::consumer_arguments::ConsumerArguments;
+use rsc_cli::stream::producer_arguments::ProducerArguments;
 use rsc_client::Credentials;
 use rsc_client::consumer::{ConsumerBuilder, KeyOwner};
 use rsc_client::producer::ProducerBuilder;
@@ -12,9 +15,6 @@ use serde::Deserialize;
 
 use super::frames::Failure;
 use super::wills::SharedWills;
-use crate::connection::ConnectionArguments;
-use crate::stream::consumer_arguments::ConsumerArguments;
-use crate::stream::producer_arguments::ProducerArguments;
 
 /// The name of the child's connections in `CLIENT LIST`.
 const CLIENT_NAME: &str = "rsc-node";

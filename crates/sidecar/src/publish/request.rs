@@ -10,6 +10,7 @@ use actix_web::web::{Data, Payload};
 use actix_web::{HttpMessage, HttpRequest, HttpResponse};
 use futures_util::StreamExt;
 use percent_encoding::percent_decode_str;
+use rsc_cli::stream::http_server::Connections;
 use rsc_client::producer::{Message, PublishError, Published};
 use rsc_protocol::ErrorCode;
 use rsc_protocol::names::check_stream_prefix;
@@ -20,9 +21,8 @@ use url::{Host, Url};
 use super::budget::{Budget, Exhausted, Reservation};
 use super::messages::Messages;
 use super::producers::{NoProducer, Producers};
-use crate::stream::http_server::Connections;
-use crate::stream::sidecar::secret::{SECRET_ENV, Secret};
-use crate::stream::sidecar::trace_context::{self, TraceContext};
+use crate::secret::{SECRET_ENV, Secret};
+use crate::trace_context::{self, TraceContext};
 
 const MAX_BODY_BYTES: usize = 16 << 20;
 /// How long a client may take to send its body.
