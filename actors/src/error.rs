@@ -152,9 +152,7 @@ impl CoordinatorError {
             {
                 "upgrade the coordinator"
             }
-            Corruption::Decode(error)
-                if matches!(**error, LoadError::Oversized { .. } | LoadError::ObsoleteSchema { .. }) =>
-            {
+            Corruption::Decode(error) if matches!(**error, LoadError::Oversized { .. }) => {
                 "force the deletion of the group, and create it again"
             }
             _ => "repair it, or force the deletion of the group",

@@ -7,12 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::monitoring::EntryId;
 
-/// Followed by the group, the field of a shard's fence that has the [`RetainedKeys`].
-///
-/// The field is absent or `{}` while there is no record.
-pub const RETAINED_FIELD_PREFIX: &str = "retained:";
-
-/// Defines the Lua functions `read_records` and `write_records`, which access that field.
+/// Defines the Lua functions `read_records` and `write_records`, which access the [`RetainedKeys`].
 pub const RETAINED_LUA: &str = include_str!("retained.lua");
 
 /// The script that removes expired records and returns the others. `poll_retained.lua` describes its
@@ -36,6 +31,9 @@ pub struct RetainedKey {
 }
 
 /// The records of a shard's retained keys, by their random IDs.
+///
+/// They are stored in the field `retained:<consumerGroup>` of the shard's fence. The field is absent or
+/// `{}` while there is no record.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct RetainedKeys(pub BTreeMap<String, RetainedKey>);

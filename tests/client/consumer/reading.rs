@@ -83,20 +83,18 @@ async fn retries_errors_panics_and_undecodable_messages_without_blocking_other_k
     let seen = log.clone();
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .max_retry_delay(ms(200))
-        .start_decoded(
-            |message: &Message| message.text("number").map(str::to_owned),
-            move |number: String, message: Message| {
-                let seen = seen.clone();
-                async move {
-                    seen.record_delivery(&message);
-                    match (number.as_str(), message.delivery_count()) {
-                        ("1", 1) => Err(BoxError::from("no")),
-                        ("3", 1) => panic!("no"),
-                        _ => Ok(()),
-                    }
+        .start(move |message: Message| {
+            let seen = seen.clone();
+            async move {
+                let number: u64 = message.text("number")?.parse()?;
+                seen.record_delivery(&message);
+                match (number, message.delivery_count()) {
+                    (1, 1) => Err(BoxError::from("no")),
+                    (3, 1) => panic!("no"),
+                    _ => Ok(()),
                 }
-            },
-        )
+            }
+        })
         .await
         .unwrap();
     log.wait_for_messages(8).await;

@@ -186,7 +186,7 @@ async fn refuses_obsolete_names_and_leaves_them_untouched() {
     let heartbeat = format!("{}/members/a/heartbeat", group_path(&group));
     let response = api.post(&heartbeat, &json!(members(&api, &group)[0].request())).await;
     response.expect_error(ErrorCode::GroupMetadataCorrupt);
-    assert!(response.json().to_string().contains("an earlier version of rsc"), "{}", response.json());
+    assert!(response.json().to_string().contains("schemaVersion 1 is not supported"), "{}", response.json());
     api.get(&format!("{}/producer-routing", group_path(&group)))
         .await
         .expect_error(ErrorCode::GroupMetadataCorrupt);

@@ -19,8 +19,6 @@ pub enum LoadError {
         "schemaVersion {found} is not supported; this coordinator reads {SCHEMA_VERSION}, and {ADOPTED_SCHEMA_VERSION} from another implementation"
     )]
     Schema { found: String },
-    #[error("an earlier version of rsc wrote it with schemaVersion {found}, which is not supported")]
-    ObsoleteSchema { found: u64 },
     #[error("field schemaVersion is {field} but the snapshot has schemaVersion {snapshot}")]
     SchemaMismatch { field: String, snapshot: u64 },
     #[error("layoutVersion {found} is not supported; this coordinator reads up to {LATEST_STORAGE_FORMAT}")]

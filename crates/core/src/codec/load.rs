@@ -122,7 +122,6 @@ fn check_schema(version: u64, storage_format: u64) -> Result<(), LoadError> {
     match version {
         SCHEMA_VERSION => Ok(()),
         ADOPTED_SCHEMA_VERSION if !is_written_by_rsc => Ok(()),
-        ADOPTED_SCHEMA_VERSION..SCHEMA_VERSION => Err(LoadError::ObsoleteSchema { found: version }),
         _ => Err(LoadError::Schema { found: version.to_string() }),
     }
 }

@@ -266,9 +266,6 @@ fn report_stale_entry(key: &str, state: KeyState, report: &mut Report) {
 fn report_unreadable(key: &str, error: &LoadError, report: &mut Report) {
     let (id, hint) = match error {
         LoadError::Schema { .. } => ("metadata.schema", "run the newer version of rsc that wrote it"),
-        LoadError::ObsoleteSchema { .. } => {
-            ("metadata.schema", "force the group's deletion, and create it again")
-        }
         LoadError::StorageFormat { .. } => ("metadata.format", "run the newer version of rsc that wrote it"),
         LoadError::RevisionMismatch { .. } => ("metadata.revision", "rsc restore --force a backup of it"),
         LoadError::Collision { .. } | LoadError::Foreign { .. } => (

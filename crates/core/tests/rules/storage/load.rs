@@ -45,9 +45,9 @@ fn rejects_obsolete_schemas() {
     for schema in 1..=3 {
         let (mut fixture, _) = one_settled(2);
         edit_snapshot(&mut fixture, |snapshot| snapshot["schemaVersion"] = json!(schema));
-        assert!(matches!(load_error(&fixture), LoadError::ObsoleteSchema { found } if found == schema));
+        assert!(matches!(load_error(&fixture), LoadError::Schema { found } if found == schema.to_string()));
         set_field(&mut fixture.fields, "schemaVersion", schema);
-        assert!(matches!(load_error(&fixture), LoadError::ObsoleteSchema { found } if found == schema));
+        assert!(matches!(load_error(&fixture), LoadError::Schema { found } if found == schema.to_string()));
         let snapshot_len = fixture.fields["aggregate"].len() as u64;
         assert_eq!(rsc_core::load_routing(&fixture.fields, snapshot_len), None);
     }
