@@ -367,7 +367,7 @@ mod crashes {
         assert_eq!(crash_loop(&redis, builder, |number| number == 0, is_done).await, 2);
     }
 
-    /// Records an attempt of a consumer that no longer exists, whose wait is over.
+    /// Stores an attempt of a consumer that no longer exists, whose wait is over.
     fn add_suspect(redis: &RedisServer, id: &str, name: &str) {
         redis.exec(&["XCLAIM", "orders:0", "g", name, "0", id, "FORCE", "IDLE", "60000", "RETRYCOUNT", "5"]);
         redis.exec(&["XGROUP", "SETID", "orders:0", "g", id]);
