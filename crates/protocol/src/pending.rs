@@ -101,7 +101,8 @@ pub struct KeyReport {
     pub last_error: Option<String>,
     /// The message, and those that the owner has read and that wait for it.
     pub queue_length: u64,
-    /// Milliseconds since its handler started, if it is `RUNNING` in a call that the owner waits for.
+    /// Milliseconds since its handler started, if it is `RUNNING` in a call that the owner waits for, or
+    /// `OVERDUE` in a call whose start the owner knows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub running_ms: Option<u64>,
 }
@@ -115,6 +116,8 @@ pub enum KeyState {
     Failing,
     /// Its handler has been running for at least two seconds.
     Running,
+    /// Its handler has timed out or lost its shard, but has not returned. The key waits for it.
+    Overdue,
     /// It waits for another attempt, because its last one was declined or interrupted.
     Delayed,
     /// It waits for the key's older messages in another shard, after a resize.
@@ -124,6 +127,14 @@ pub enum KeyState {
     /// The shard has no owner that reports on it.
     #[serde(other)]
     Unknown,
+}
+
+impl KeyState {
+    /// Returns whether a handler has the message, even if its call has been cancelled.
+    #[must_use]
+    pub fn is_in_handler(self) -> bool {
+        matches!(self, Self::Running | Self::Overdue)
+    }
 }
 
 impl ShardReport {

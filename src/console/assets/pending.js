@@ -20,6 +20,7 @@ const COLUMNS = [
 const STATES = {
   FAILING: ["failing", "bad", "The last attempt failed."],
   RUNNING: ["running", "busy", "The handler has been running for a while."],
+  OVERDUE: ["overdue", "busy", "The handler has timed out or lost its shard, but has not returned."],
   DELAYED: ["delayed", "busy", "The last attempt was declined or interrupted."],
   HELD: ["held", "busy", "The message waits for older ones in another shard, after a resize."],
   BUSY: ["busy", "", "The key is moving, but has a long queue."],

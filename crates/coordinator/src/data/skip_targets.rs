@@ -82,7 +82,7 @@ impl Target {
         retained: &RetainedKeys,
     ) -> Self {
         let retained_by = retained.find(id).map(|record| record.member_id.as_str());
-        let is_reported = owner.is_some() && row.is_some_and(|row| row.state == KeyState::Running);
+        let is_reported = owner.is_some() && row.is_some_and(|row| row.state.is_in_handler());
         Target {
             message: SkippedMessage {
                 shard_index: shard,
@@ -238,7 +238,7 @@ fn first_attempt_of(
         row.key.as_ref() == Some(&reported_key)
             || retained.find(row.id).is_some_and(|record| record.key_hash == hash)
     };
-    let mut running = rows.values().filter(|row| row.state == KeyState::Running && !is_blocking(row));
+    let mut running = rows.values().filter(|row| row.state.is_in_handler() && !is_blocking(row));
     running.find(has_key).map(|row| row.id)
 }
 
@@ -247,7 +247,7 @@ fn is_blocking(row: &KeyReport) -> bool {
     match row.state {
         KeyState::Failing | KeyState::Delayed => true,
         // A first attempt may well succeed, and would then be repeated by a redrive.
-        KeyState::Running => row.last_error.is_some() || row.attempts > 1,
+        state if state.is_in_handler() => row.last_error.is_some() || row.attempts > 1,
         _ => false,
     }
 }

@@ -46,7 +46,7 @@ pub(super) struct Job {
     attempts: u64,
     running_ms: Option<u64>,
     /// Whether it has outlasted the rebalance timeout, which a member requests to fit its longest job.
-    is_overdue: bool,
+    is_hung: bool,
 }
 
 /// The failing keys of one shard.
@@ -75,7 +75,7 @@ impl Activity {
         let rows = || report.keys.iter().filter(|row| row.id >= head_id);
         let known_job = previous.and_then(|previous| previous.job.as_ref());
         let jobs = rows()
-            .filter(|row| row.state == KeyState::Running && !is_failing(row))
+            .filter(|row| row.state.is_in_handler() && !is_failing(row))
             .map(|row| Job::of(sample, shard, &report.member_id, row, known_job, timeout));
         let failing = rows().filter(|row| is_failing(row)).map(|row| row.id).min().map(|oldest_id| {
             let listed = rows().filter(|row| is_failing(row)).count() as u64;
@@ -94,7 +94,7 @@ impl Activity {
             head_state: head.map(|row| if is_failing(row) { KeyState::Failing } else { row.state }),
             longest_queue: report.keys.iter().map(|row| row.queue_length).max().unwrap_or(0),
             has_idle_handlers: report.has_idle_handlers,
-            has_running_retry: rows().any(|row| row.state == KeyState::Running && is_failing(row)),
+            has_running_retry: rows().any(|row| row.state.is_in_handler() && is_failing(row)),
         })
     }
 
@@ -113,7 +113,7 @@ impl Activity {
 
     /// Returns whether a handler has run for longer than any job should.
     pub(super) fn is_hung(&self) -> bool {
-        self.job.as_ref().is_some_and(|job| job.is_overdue)
+        self.job.as_ref().is_some_and(|job| job.is_hung)
     }
 }
 
@@ -145,7 +145,7 @@ impl Job {
             holds_shard,
             attempts: row.attempts,
             running_ms: row.running_ms,
-            is_overdue: retained_by.is_none() && sample.at - since >= limit,
+            is_hung: retained_by.is_none() && sample.at - since >= limit,
         }
     }
 
@@ -158,7 +158,7 @@ impl Job {
 
 /// Returns whether the last attempt that has ended was a failure.
 pub(super) fn is_failing(row: &KeyReport) -> bool {
-    row.state == KeyState::Failing || (row.state == KeyState::Running && row.last_error.is_some())
+    row.state == KeyState::Failing || (row.state.is_in_handler() && row.last_error.is_some())
 }
 
 /// Subtracts a reported duration. Any client can report any number, so it is limited to a year.
@@ -243,7 +243,7 @@ pub(super) fn apply(
         let activity = sample.activity.get(shard);
         let is_explained = match activity.and_then(|activity| activity.head_state) {
             Some(KeyState::Failing) => false,
-            Some(KeyState::Running) => !activity.is_some_and(Activity::is_hung),
+            Some(KeyState::Running | KeyState::Overdue) => !activity.is_some_and(Activity::is_hung),
             Some(KeyState::Delayed | KeyState::Held) => true,
             Some(KeyState::Busy | KeyState::Unknown) | None => {
                 // Jobs can follow each other for ever, so they excuse a message that the owner may have
@@ -263,7 +263,7 @@ fn shards_behind_jobs(sample: &Sample) -> ShardSet {
     // A retained job occupies a worker of the former owner, although the new one reports it.
     let mut working: BTreeSet<&str> = sample.retained.members().collect();
     for (shard, activity) in &sample.activity {
-        working.extend(activity.job.iter().filter(|job| !job.is_overdue).map(|job| job.member_id.as_str()));
+        working.extend(activity.job.iter().filter(|job| !job.is_hung).map(|job| job.member_id.as_str()));
         working.extend(sample.group.owner(*shard).filter(|_| activity.has_running_retry));
     }
     let advances = advances_by_member(sample);

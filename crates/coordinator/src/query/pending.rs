@@ -104,7 +104,7 @@ fn keep_most_important(rows: &mut Vec<PendingKey>) {
     });
     let mut busy = rows.split_off(rows.partition_point(|row| row.state != KeyState::Busy));
     let max_blocked = MAX_ROWS - busy.len().min(MIN_BUSY_ROWS);
-    let running = rows.iter().filter(|row| row.state == KeyState::Running).count();
+    let running = rows.iter().filter(|row| row.state.is_in_handler()).count();
     let failing = rows.partition_point(|row| row.state == KeyState::Failing);
     let kept_failing = failing.min(max_blocked - running.min(MIN_RUNNING_ROWS));
     rows.drain(kept_failing..failing);

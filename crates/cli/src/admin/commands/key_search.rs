@@ -181,7 +181,9 @@ impl KeySearch<'_> {
                 Some("waits for the key's older messages in another shard".to_owned())
             }
             (_, None | Some(0)) => None,
-            (Some(KeyState::Running), Some(attempts)) => Some(format!("attempt {attempts} is running")),
+            (Some(state), Some(attempts)) if state.is_in_handler() => {
+                Some(format!("attempt {attempts} is running"))
+            }
             (_, Some(attempts)) => Some(pluralize(attempts, "attempt")),
         });
         details.extend(status.last_error.as_ref().map(|error| format!("last error: {error}")));

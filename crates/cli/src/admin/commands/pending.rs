@@ -86,7 +86,7 @@ pub(crate) async fn pending(client: &Client, screen: &Screen, arguments: &Pendin
 fn is_failing(row: &PendingKey) -> bool {
     let has_failed = match row.state {
         KeyState::Failing => true,
-        KeyState::Running | KeyState::Unknown => row.last_error.is_some(),
+        KeyState::Running | KeyState::Overdue | KeyState::Unknown => row.last_error.is_some(),
         KeyState::Delayed | KeyState::Held | KeyState::Busy => false,
     };
     has_failed && !row.is_skipped && row.retained_by.is_none()
@@ -130,7 +130,9 @@ fn state_field(row: &PendingKey) -> Field {
     }
     let tone = match row.state {
         KeyState::Failing | KeyState::Unknown => Tone::Bad,
-        KeyState::Running | KeyState::Delayed | KeyState::Held | KeyState::Busy => Tone::Waiting,
+        KeyState::Running | KeyState::Overdue | KeyState::Delayed | KeyState::Held | KeyState::Busy => {
+            Tone::Waiting
+        }
     };
     toned(wire_name(row.state), tone)
 }

@@ -195,6 +195,15 @@ fn accepts_a_long_job_until_it_fails_or_exceeds_the_rebalance_timeout() {
 }
 
 #[test]
+fn treats_an_overdue_call_like_a_running_one() {
+    let state: KeyState = serde_json::from_str(r#""OVERDUE""#).unwrap();
+    assert_eq!(state, KeyState::Overdue);
+    assert_eq!(problems_with_report(12, "m", |_| (state, None)), []);
+    assert_eq!(problems_with_report(13, "m", |_| (state, None)), on(Stalled, "0"));
+    assert_eq!(problems_with_report(7, "m", |_| (state, Some("timed out"))), on(Failing, "0"));
+}
+
+#[test]
 fn long_jobs_do_not_excuse_a_shard_that_a_busy_member_never_reads() {
     let reports = |round| {
         let row = key_row(1 + round, KeyState::Running);
