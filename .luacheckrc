@@ -5,6 +5,7 @@ globals = { "ARGV" }
 
 -- A script is its own file appended to some of these preludes, so it sees their top-level locals.
 local preludes = {
+  "crates/client/src/consumer/io/lua/owner.lua",
   "crates/protocol/src/entries_read.lua",
   "crates/protocol/src/raise_fence.lua",
   "crates/protocol/src/retained.lua",

@@ -25,3 +25,16 @@ local function write_records(fence, group, records)
   end
   return json
 end
+
+-- Removes the records that have expired, and returns the JSON of the others. From the position
+-- `first` on, ARGV has the ID and the last seen stamp of each expired record.
+local function poll_records(shard, fence, group, first)
+  local records = read_records(shard, fence, group)
+  for position = first, #ARGV, 2 do
+    local id, stamp = ARGV[position], ARGV[position + 1]
+    if records[id] and records[id].stamp == stamp then
+      records[id] = nil
+    end
+  end
+  return write_records(fence, group, records)
+end

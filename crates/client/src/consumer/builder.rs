@@ -1,28 +1,29 @@
 //! Consumer configuration and startup.
 
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::names::check_member_id;
 use rsc_protocol::{GroupKey, envelope};
-use rsc_redis::{CommandError, ConnectionSettings, RedisClientError};
+use rsc_redis::{CommandError, ConnectionSettings, RedisClientError, RedisMode};
 use tokio::runtime::Handle;
 
 use super::context::{Context, RedisActivity};
+use super::core::{Callback, Order, RetryPolicy, Settings};
 use super::failure_log::FailureLog;
 use super::handle::{Callbacks, Consumer, Receiver, Shard};
 use super::lease::MemberLease;
-use super::message::{BoxError, DecodeError, Handler, Message};
+use super::message::{BoxError, Handler, Message};
 use super::metrics::Metrics;
-use super::options::{AckMode, FailureMode, Options, Order};
-use super::retry::RetryPolicy;
-use super::runtime::callbacks::RebalanceEvent;
+use super::options::{AckMode, Options};
+use super::runtime::call::CallControl;
+use super::runtime::process::SharedProcess;
 use super::runtime::{startup, worker};
-use crate::clock::Clock;
 use crate::credentials::Credentials;
 use crate::error::StartError;
 use crate::transport::coordinator::{CoordinatorClient, CoordinatorSettings};
@@ -59,25 +60,9 @@ impl Consumer {
             stream: String::new(),
             group: String::new(),
             options: Options {
-                member_id: random_member_id(),
-                concurrency: 1,
-                order: Order::default(),
-                key_field: None,
-                read_ahead: 128,
-                max_buffered: MAX_READ_AHEAD,
-                max_buffer_bytes: 64 << 20,
+                core: Settings { member_id: random_member_id(), ..Settings::default() },
                 max_connections: 512,
-                handler_timeout: Duration::from_secs(300),
-                retry_delay: Duration::from_millis(250),
-                drain_timeout: Duration::from_secs(20),
-                handoff_wait: None,
-                max_retry_delay: Duration::from_secs(30),
-                retry_for: None,
-                max_deliveries: None,
                 ack_mode: AckMode::default(),
-                failure_mode: FailureMode::default(),
-                stalled_after: Duration::from_secs(30),
-                command_timeout: Duration::from_secs(2),
                 suspended_because: None,
             },
             wants_will: true,
@@ -151,7 +136,7 @@ impl ConsumerBuilder {
     /// Two running consumers must never share an ID. Keeping the ID across restarts moves fewer
     /// shards after a crash.
     pub fn member_id(mut self, id: impl Into<String>) -> Self {
-        self.options.member_id = id.into();
+        self.options.core.member_id = id.into();
         self
     }
 
@@ -181,13 +166,13 @@ impl ConsumerBuilder {
     /// Retries occupy at most three quarters of them, so that messages which keep timing out leave room
     /// for other keys. It does not affect how many shards the consumer is assigned.
     pub fn concurrency(mut self, handlers: u32) -> Self {
-        self.options.concurrency = handlers;
+        self.options.core.concurrency = handlers;
         self
     }
 
     /// Sets which messages are processed one at a time, in order. Default: [`Order::Key`].
     pub fn order(mut self, order: Order) -> Self {
-        self.options.order = order;
+        self.options.core.order = order;
         self
     }
 
@@ -198,7 +183,7 @@ impl ConsumerBuilder {
     /// The field stays in [`Message::fields`]. A key is in order only while its producer writes it to
     /// one shard, because a resize cannot hold back a plain `XADD` (protocol: "Message order").
     pub fn key_field(mut self, name: impl Into<String>) -> Self {
-        self.options.key_field = Some(name.into());
+        self.options.core.key_field = Some(name.into());
         self
     }
 
@@ -207,8 +192,8 @@ impl ConsumerBuilder {
     /// By default a shard reads 128 messages ahead, and up to 10000 while handlers are idle because
     /// all buffered keys are running. The messages of a blocked or busy key do not count.
     pub fn read_ahead(mut self, messages: usize) -> Self {
-        self.options.read_ahead = messages;
-        self.options.max_buffered = messages;
+        self.options.core.read_ahead = messages;
+        self.options.core.max_buffered = messages;
         self
     }
 
@@ -220,7 +205,7 @@ impl ConsumerBuilder {
     /// The backlog of a blocked or busy key stays in Redis. The consumer keeps about 100 bytes for each
     /// of up to a million such messages, in addition to this limit.
     pub fn max_buffer_bytes(mut self, bytes: usize) -> Self {
-        self.options.max_buffer_bytes = bytes;
+        self.options.core.max_buffer_bytes = bytes;
         self
     }
 
@@ -243,7 +228,7 @@ impl ConsumerBuilder {
     /// member waits for the handler, unless [`handoff_wait`](Self::handoff_wait) is set. The consumer
     /// requests a rebalance timeout that allows this, and logs a warning if it gets a shorter one.
     pub fn handler_timeout(mut self, duration: Duration) -> Self {
-        self.options.handler_timeout = duration;
+        self.options.core.handler_timeout = duration;
         self
     }
 
@@ -254,7 +239,7 @@ impl ConsumerBuilder {
     /// After that the handler is cancelled and its message stays pending. It does not apply when a
     /// shard moves between running consumers; see [`handler_timeout`](Self::handler_timeout).
     pub fn drain_timeout(mut self, duration: Duration) -> Self {
-        self.options.drain_timeout = duration;
+        self.options.core.drain_timeout = duration;
         self
     }
 
@@ -268,7 +253,7 @@ impl ConsumerBuilder {
     /// A shard still waits for a message without a key, and with [`Order::Shard`].
     /// [`on_revoked`](Self::on_revoked) can run before a retained handler has ended.
     pub fn handoff_wait(mut self, duration: Duration) -> Self {
-        self.options.handoff_wait = Some(duration);
+        self.options.core.handoff_wait = Some(duration);
         self
     }
 
@@ -276,15 +261,13 @@ impl ConsumerBuilder {
     ///
     /// It doubles with each attempt, up to [`max_retry_delay`](Self::max_retry_delay).
     pub fn retry_delay(mut self, duration: Duration) -> Self {
-        self.options.retry_delay = duration;
+        self.options.core.retry_delay = duration;
         self
     }
 
     /// Sets the longest delay before a failed message is retried. Default: 30 s.
-    ///
-    /// [`FailureMode::LeavePending`] and [`FailureMode::Xnack`] always wait this long.
     pub fn max_retry_delay(mut self, duration: Duration) -> Self {
-        self.options.max_retry_delay = duration;
+        self.options.core.max_retry_delay = duration;
         self
     }
 
@@ -298,7 +281,7 @@ impl ConsumerBuilder {
     ///
     /// Dead letters go to the stream `{stream}:{group}:dlq`, with their source, attempts and last error.
     pub fn retry_for(mut self, duration: Duration) -> Self {
-        self.options.retry_for = Some(duration);
+        self.options.core.retry_for = Some(duration);
         self
     }
 
@@ -311,7 +294,7 @@ impl ConsumerBuilder {
     /// A crash counts as a delivery. If only the last delivery crashes, the message gets one more, while
     /// nothing else runs.
     pub fn max_deliveries(mut self, max_deliveries: u64) -> Self {
-        self.options.max_deliveries = Some(max_deliveries);
+        self.options.core.max_deliveries = Some(max_deliveries);
         self
     }
 
@@ -321,7 +304,7 @@ impl ConsumerBuilder {
         F: Fn(Shard) -> R + Send + Sync + 'static,
         R: Future<Output = ()> + Send + 'static,
     {
-        self.callbacks.insert(RebalanceEvent::Assigned, Arc::new(move |shard| callback(shard).boxed()));
+        self.callbacks.insert(Callback::Assigned, Arc::new(move |shard| callback(shard).boxed()));
         self
     }
 
@@ -333,7 +316,7 @@ impl ConsumerBuilder {
         F: Fn(Shard) -> R + Send + Sync + 'static,
         R: Future<Output = ()> + Send + 'static,
     {
-        self.callbacks.insert(RebalanceEvent::Revoked, Arc::new(move |shard| callback(shard).boxed()));
+        self.callbacks.insert(Callback::Revoked, Arc::new(move |shard| callback(shard).boxed()));
         self
     }
 
@@ -346,7 +329,7 @@ impl ConsumerBuilder {
         F: Fn(Shard) -> R + Send + Sync + 'static,
         R: Future<Output = ()> + Send + 'static,
     {
-        self.callbacks.insert(RebalanceEvent::Lost, Arc::new(move |shard| callback(shard).boxed()));
+        self.callbacks.insert(Callback::Lost, Arc::new(move |shard| callback(shard).boxed()));
         self
     }
 
@@ -356,16 +339,10 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Sets what happens to failed messages. Default: [`FailureMode::RetryInPlace`].
-    pub fn failure_mode(mut self, mode: FailureMode) -> Self {
-        self.options.failure_mode = mode;
-        self
-    }
-
     /// Sets the time after which a running handler is logged as slow, and [`Consumer::health`]
     /// reports an idle backlog or a failing message. Default: 30 s.
     pub fn stalled_after(mut self, duration: Duration) -> Self {
-        self.options.stalled_after = duration;
+        self.options.core.stalled_after = duration;
         self
     }
 
@@ -374,7 +351,7 @@ impl ConsumerBuilder {
     /// A command that returns messages gets four times as long. A connection that receives nothing
     /// for half a lease is replaced regardless.
     pub fn command_timeout(mut self, duration: Duration) -> Self {
-        self.options.command_timeout = duration;
+        self.options.core.command_timeout = duration;
         self
     }
 
@@ -388,12 +365,12 @@ impl ConsumerBuilder {
 
     /// Starts the consumer and calls `handler` for each message, on the current tokio runtime.
     ///
-    /// `Ok` acknowledges the message. An error, a panic or a timeout is a failure, which the
-    /// [`failure_mode`](Self::failure_mode) applies to. If the shard is lost, the handler's future
+    /// `Ok` acknowledges the message. An error, a panic or a timeout is a failure, after which the
+    /// message is retried while later ones with its key wait. If the shard is lost, the handler's future
     /// is dropped.
     ///
     /// If Redis or the coordinators are unreachable, the consumer starts and keeps retrying. Only
-    /// with [`AckMode::XackDel`] or [`FailureMode::Xnack`] does this call wait until Redis answers.
+    /// with [`AckMode::XackDel`] does this call wait until Redis answers.
     /// Drop the future to stop waiting.
     ///
     /// The consumer stays out of its group until Redis has answered, and leaves within a second if that
@@ -402,7 +379,7 @@ impl ConsumerBuilder {
     ///
     /// # Errors
     /// Fails if a setting is invalid, Redis rejects the configuration (wrong mode or password), or
-    /// it is too old for the [`ack_mode`](Self::ack_mode) or [`failure_mode`](Self::failure_mode).
+    /// it is too old for the [`ack_mode`](Self::ack_mode).
     ///
     /// # Panics
     /// Panics if called outside a tokio runtime.
@@ -414,8 +391,8 @@ impl ConsumerBuilder {
     {
         let handler = boxed_handler(handler);
         let Receiver(consumer) = self.subscribe().await?;
-        for _ in 0..consumer.member().context.options.concurrency {
-            tokio::spawn(worker::run(Arc::clone(consumer.member()), Arc::clone(&handler)));
+        for _ in 0..consumer.member().context.options.core.concurrency {
+            tokio::spawn(worker::run(Arc::clone(&consumer.member().driver), Arc::clone(&handler)));
         }
         Ok(consumer)
     }
@@ -439,33 +416,35 @@ impl ConsumerBuilder {
         }
         let handler = boxed_handler(handler);
         let Receiver(consumer) = self.subscribe().await?;
-        for _ in 0..consumer.member().context.options.concurrency {
-            tokio::spawn(worker::run_batches(Arc::clone(consumer.member()), max, Arc::clone(&handler)));
+        for _ in 0..consumer.member().context.options.core.concurrency {
+            tokio::spawn(worker::run_batches(
+                Arc::clone(&consumer.member().driver),
+                max,
+                Arc::clone(&handler),
+            ));
         }
         Ok(consumer)
     }
 
-    /// Like [`start`](Self::start), but passes each message through `decode` first.
+    /// Like [`start`](Self::start), for a handler that waits for work which it cannot stop, such as a request
+    /// to another process.
     ///
-    /// A decoding error is treated as a handler failure.
+    /// Its future is never dropped. It hears of a cancellation through its [`CallControl`].
     ///
     /// # Errors
     /// See [`start`](Self::start).
-    pub async fn start_decoded<T, D, F, R, E>(self, decode: D, handler: F) -> Result<Consumer, StartError>
+    #[doc(hidden)]
+    pub async fn start_unstoppable<F, R>(self, handler: F) -> Result<Consumer, StartError>
     where
-        T: Send + 'static,
-        D: Fn(&Message) -> Result<T, DecodeError> + Send + Sync + 'static,
-        F: Fn(T, Message) -> R + Send + Sync + 'static,
-        R: Future<Output = Result<(), E>> + Send + 'static,
-        E: Into<BoxError>,
+        F: Fn(Message, CallControl) -> R + Send + Sync + 'static,
+        R: Future<Output = Result<(), BoxError>> + Send + 'static,
     {
-        let handler = Arc::new(handler);
-        self.start(move |message: Message| {
-            let decoded = decode(&message);
-            let handler = Arc::clone(&handler);
-            async move { handler(decoded?, message).await.map_err(Into::<BoxError>::into) }
-        })
-        .await
+        let handler = boxed_handler(move |(message, control)| handler(message, control));
+        let Receiver(consumer) = self.subscribe().await?;
+        for _ in 0..consumer.member().context.options.core.concurrency {
+            worker::spawn_unstoppable(Arc::clone(&consumer.member().driver), Arc::clone(&handler));
+        }
+        Ok(consumer)
     }
 
     /// Starts the consumer without a handler. The application pulls messages from the [`Receiver`].
@@ -497,28 +476,30 @@ impl ConsumerBuilder {
             "rsc-consumer".clone_into(&mut settings.client_name);
         }
         self.options.clamp_durations();
-        let (redis, runtime) = Redis::with_runtime(&settings, self.options.command_timeout)?;
+        let (redis, runtime) = Redis::with_runtime(&settings, self.options.core.command_timeout)?;
         let is_connected = self.connect(&redis, &group).await?;
         let use_xackdel = (self.options.ack_mode != AckMode::Xack).into();
-        let clock = Clock::new();
+        self.options.core.consumer_group.clone_from(&self.group);
+        self.options.core.group_hash = group_hash(&settings, &group);
+        self.options.core.consumer_name =
+            format!("{}:{:08x}", self.options.core.member_id, rand::random::<u32>());
+        let process = SharedProcess::current();
+        let clock = process.clock;
         let context = Context {
             clock,
-            lease: Arc::new(MemberLease::new(self.options.member_id.clone(), clock)),
+            lease: Arc::new(MemberLease::new(self.options.core.member_id.clone(), clock)),
             redis,
             redis_activity: RedisActivity::default(),
-            consumer_name: format!("{}:{:08x}", self.options.member_id, rand::random::<u32>()),
-            metrics: Metrics::new(&group, &self.options.member_id),
+            metrics: Metrics::new(&group, &self.options.core.member_id),
             group,
             options: self.options,
             use_xackdel,
-            dead_letter_overdraft: 0.into(),
             wait_replicas: 0.into(),
-            keyless_notice: Once::new(),
             failure_log: FailureLog::default(),
             background: runtime.handle().clone(),
             application: Handle::current(),
         };
-        warn_if_limit_is_short(&context.group, &context.retries());
+        warn_if_limit_is_short(&context.group, &context.options.core.retry_policy(context.lease.duration()));
         // Otherwise, and if the check fails, the watchdog repeats it.
         if is_connected {
             let _ = startup::check(&context, &coordinator).await;
@@ -526,18 +507,18 @@ impl ConsumerBuilder {
         if !context.redis_activity.has_used_stream.load(Ordering::Relaxed) {
             context.redis_activity.set_outage(Some(startup::unchecked()));
         }
-        Ok(Receiver(Consumer::spawn(runtime, context, coordinator, will, self.callbacks)))
+        Ok(Receiver(Consumer::spawn(runtime, process, context, coordinator, will, self.callbacks)))
     }
 
     fn validate(&self) -> Result<(), StartError> {
-        let options = &self.options;
+        let options = &self.options.core;
         if !(1..=MAX_CONCURRENCY).contains(&options.concurrency) {
             return Err(StartError::invalid_setting("concurrency", "must be between 1 and 1000"));
         }
         if options.max_buffer_bytes == 0 {
             return Err(StartError::invalid_setting("max_buffer_bytes", "must be at least 1"));
         }
-        if options.max_connections < 2 {
+        if self.options.max_connections < 2 {
             return Err(StartError::invalid_setting("max_connections", "must be at least 2"));
         }
         if !(1..=MAX_READ_AHEAD).contains(&options.read_ahead) {
@@ -569,42 +550,46 @@ impl ConsumerBuilder {
         Ok(())
     }
 
-    /// Connects, and checks that Redis is new enough for the modes. Returns whether it is reachable.
+    /// Connects, and checks that Redis is new enough for the ack mode. Returns whether it is reachable.
     async fn connect(&self, redis: &Redis, group: &GroupKey) -> Result<bool, StartError> {
-        let needs_xackdel = self.options.ack_mode == AckMode::XackDel;
-        let needs_xnack = self.options.failure_mode == FailureMode::Xnack;
+        let command = "XACKDEL";
         let mut has_warned = false;
-        let capabilities = loop {
+        let is_supported = loop {
             let found = match redis.connect().await {
                 Err(error @ RedisClientError::Misconfigured(_)) => return Err(error.into()),
-                connected if !needs_xackdel && !needs_xnack => return Ok(connected.is_ok()),
+                connected if self.options.ack_mode != AckMode::XackDel => return Ok(connected.is_ok()),
                 Err(error) => Err(error),
                 Ok(()) => redis
-                    .capabilities(&shard_key(group.stream_prefix(), 0))
+                    .supports(command, &shard_key(group.stream_prefix(), 0))
                     .await
                     .map_err(CommandError::into_error),
             };
             match found {
-                Ok(capabilities) => break capabilities,
+                Ok(is_supported) => break is_supported,
                 Err(error) => {
                     if !std::mem::replace(&mut has_warned, true) {
-                        let command = if needs_xackdel { "XACKDEL" } else { "XNACK" };
                         log!(warn, group, command, %error, "waiting for Redis to check for a required command");
                     }
                     tokio::time::sleep(DETECTION_RETRY_DELAY).await;
                 }
             }
         };
-        for (needed, has, command, since) in [
-            (needs_xackdel, capabilities.xackdel, "XACKDEL", "8.2"),
-            (needs_xnack, capabilities.xnack, "XNACK", "8.8"),
-        ] {
-            if needed && !has {
-                return Err(StartError::Unsupported { command, since });
-            }
-        }
-        Ok(true)
+        if is_supported { Ok(true) } else { Err(StartError::Unsupported { command, since: "8.2" }) }
     }
+}
+
+/// Returns a number that the process's consumers of the same Redis deployment, stream and group share.
+fn group_hash(redis: &ConnectionSettings, group: &GroupKey) -> u64 {
+    let sentinel_master = match &redis.mode {
+        RedisMode::Sentinel { master } => Some(master),
+        RedisMode::Standalone | RedisMode::Cluster => None,
+    };
+    BuildHasherDefault::<DefaultHasher>::default().hash_one((
+        &redis.urls,
+        sentinel_master,
+        redis.database,
+        group,
+    ))
 }
 
 fn warn_if_limit_is_short(group: &GroupKey, retries: &RetryPolicy) {

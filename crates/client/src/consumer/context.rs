@@ -1,23 +1,22 @@
 //! The settings and connections that every task of a consumer needs.
 
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
-use std::sync::{Arc, Once};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use ::redis::{Cmd, Value};
 use parking_lot::Mutex;
 use rsc_protocol::GroupKey;
-use rsc_protocol::monitoring::EntryId;
 use rsc_redis::{CommandError, ConnectionRole, RedisClientError, Replicated, ReplicationError};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
 use super::failure_log::FailureLog;
+use super::io::Commands;
 use super::lease::MemberLease;
 use super::metrics::Metrics;
 use super::options::Options;
-use super::retry::{Attempts, RetryPolicy};
-use crate::clock::{Clock, wall_millis};
+use crate::clock::Clock;
 use crate::transport::permissions::Denial;
 use crate::transport::redis::Redis;
 
@@ -29,19 +28,12 @@ pub(crate) struct Context {
     pub(crate) redis: Redis,
     pub(crate) redis_activity: RedisActivity,
     pub(crate) group: GroupKey,
-    /// The name used in Redis. It is unique per start, which separates this process's in-flight
-    /// messages from those that a previous process left pending.
-    pub(crate) consumer_name: String,
     pub(crate) options: Options,
     pub(crate) lease: Arc<MemberLease>,
     /// Whether to acknowledge with `XACKDEL` rather than `XACK`.
     pub(crate) use_xackdel: AtomicBool,
-    /// The bytes of the dead letters sent past `maxmemory` since Redis last had room for one.
-    pub(crate) dead_letter_overdraft: AtomicUsize,
     /// The coordinator's `redis.wait-replicas`. It is known before any shard is assigned.
     pub(crate) wait_replicas: AtomicU32,
-    /// Limits the notice about messages without a key to one.
-    pub(crate) keyless_notice: Once,
     pub(crate) failure_log: FailureLog,
     pub(crate) metrics: Metrics,
     /// Runs heartbeats, reads, acknowledgements and the Redis connections.
@@ -51,24 +43,21 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    pub(crate) fn retries(&self) -> RetryPolicy {
-        self.options.retry_policy(self.lease.duration())
-    }
-
-    /// Returns the least time that a message will have been failing at its next attempt.
-    ///
-    /// The message's age limits the result, because another session may have had shorter delays.
-    pub(crate) fn min_failing_time(&self, id: EntryId, attempts: &Attempts) -> Duration {
-        let age = Duration::from_millis(wall_millis().saturating_sub(id.milliseconds));
-        let until_retry = attempts.retry_at.saturating_sub(self.clock.now());
-        self.retries().min_failing_time(attempts.failures()).min(age + until_retry)
+    pub(crate) fn commands(&self, shard: u32) -> Commands {
+        Commands::new(
+            &self.group,
+            shard,
+            &self.options.core.consumer_name,
+            self.use_xackdel.load(Ordering::Relaxed),
+        )
     }
 
     pub(crate) fn wait_replicas(&self) -> u32 {
         self.wait_replicas.load(Ordering::Relaxed)
     }
 
-    /// Pipelines commands on a shard. Nothing is sent once `send_within` returns zero.
+    /// Pipelines commands on a shard, and waits for this many `replicas` to have them (ADR 0018). Nothing
+    /// is sent once `send_within` returns zero.
     ///
     /// Commands that return messages use [`ConnectionRole::Bulk`], where they cannot delay
     /// acknowledgements and get more time for a large reply.
@@ -77,32 +66,11 @@ impl Context {
         role: ConnectionRole,
         key: &str,
         commands: &[Cmd],
-        send_within: &(dyn Fn() -> Duration + Send + Sync),
-    ) -> Vec<Result<Value, CommandError>> {
-        self.send_and_wait(role, key, commands, 0, send_within).await.replies
-    }
-
-    /// Like [`Self::send`], for writes that count only once the required replicas have them (ADR 0018).
-    pub(crate) async fn send_replicated(
-        &self,
-        role: ConnectionRole,
-        key: &str,
-        commands: &[Cmd],
-        send_within: &(dyn Fn() -> Duration + Send + Sync),
-    ) -> Replicated {
-        self.send_and_wait(role, key, commands, self.wait_replicas(), send_within).await
-    }
-
-    async fn send_and_wait(
-        &self,
-        role: ConnectionRole,
-        key: &str,
-        commands: &[Cmd],
         replicas: u32,
         send_within: &(dyn Fn() -> Duration + Send + Sync),
     ) -> Replicated {
         let extra_timeouts = if role == ConnectionRole::Default { 0 } else { EXTRA_BULK_TIMEOUTS };
-        let extra_time = self.options.command_timeout * extra_timeouts;
+        let extra_time = self.options.core.command_timeout * extra_timeouts;
         let result = self.redis.send_replicated(role, key, commands, replicas, send_within, extra_time).await;
         let is_denied = |reply: &Result<Value, CommandError>| matches!(reply, Err(CommandError::Rejected(error)) if error.is_command_unavailable());
         let lacks_wait = matches!(result.unconfirmed, Some(ReplicationError::WaitUnavailable(_)));

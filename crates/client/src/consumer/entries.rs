@@ -14,9 +14,10 @@ pub(crate) type Field = (Vec<u8>, Vec<u8>);
 
 /// A stream entry.
 #[derive(Debug)]
-pub(crate) struct Entry {
+pub struct Entry {
     pub(crate) id: String,
-    pub(crate) position: EntryId,
+    /// The parsed ID.
+    pub position: EntryId,
     /// The reserved fields (protocol: "Message envelope").
     pub(crate) envelope: Vec<Field>,
     /// The application's fields.
@@ -35,7 +36,7 @@ impl Entry {
     }
 
     /// Separates the envelope from the application's fields. `id` is the text of `position`.
-    pub(crate) fn from_parts(id: String, position: EntryId, mut fields: Vec<Field>) -> Self {
+    pub fn from_parts(id: String, position: EntryId, mut fields: Vec<Field>) -> Self {
         let data: usize = fields.iter().map(|(name, value)| name.len() + value.len() + FIELD_OVERHEAD).sum();
         let envelope = fields.extract_if(.., |(name, _)| envelope::is_reserved(name)).collect();
         Entry { id, position, envelope, fields, key_index: None, size: data + ENTRY_OVERHEAD }
@@ -49,7 +50,7 @@ impl Entry {
     }
 
     /// Returns the key that orders the message, if it has one.
-    pub(crate) fn key(&self) -> Option<&[u8]> {
+    pub fn key(&self) -> Option<&[u8]> {
         self.reserved(envelope::KEY).or_else(|| self.key_field_value())
     }
 
@@ -88,13 +89,15 @@ pub(crate) struct GroupInfo {
 
 /// One row of `XPENDING`.
 #[derive(Clone, Debug)]
-pub(crate) struct PendingEntry {
-    pub(crate) id: EntryId,
-    /// Empty after `XNACK`.
-    pub(crate) consumer: String,
-    /// Milliseconds since the last delivery; negative after `XNACK`.
-    pub(crate) idle: i64,
-    pub(crate) count: u64,
+pub struct PendingEntry {
+    /// The message's ID.
+    pub id: EntryId,
+    /// Empty after another client's `XNACK`.
+    pub consumer: String,
+    /// Milliseconds since the last delivery; negative after `XNACK`, or if the Redis clock went back.
+    pub idle: i64,
+    /// The delivery count.
+    pub count: u64,
 }
 
 /// One row of `XINFO CONSUMERS`.

@@ -2,29 +2,26 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::BoxFuture;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::{FencingToken, Status};
 use rsc_redis::IoRuntime;
 use thiserror::Error;
-use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::context::Context;
+use super::core::{BatchLimits, Callback, ConsumerCore, Phase, SessionEnd, SessionStatus};
 use super::health::{self, Health, MemberHealth};
-use super::lease::Phase;
-use super::runtime::callbacks::{self, RebalanceEvent, RebalanceListener};
+use super::runtime;
+use super::runtime::call::{self, Call};
+use super::runtime::callbacks::{self, RebalanceListener};
 use super::runtime::delivery::{self, Delivery};
 use super::runtime::member::{Member, Suspension};
-use super::runtime::{heartbeat, watchdog};
-use super::schedule::BatchLimits;
-use super::shard::reader::Outcome;
-use super::shard::session::ShardSession;
+use super::runtime::process::SharedProcess;
 use crate::error::RequestError;
 use crate::state::Termination;
 use crate::transport::coordinator::CoordinatorClient;
@@ -36,8 +33,7 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 const STUCK_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-pub(super) type Callbacks =
-    HashMap<RebalanceEvent, Arc<dyn Fn(Shard) -> BoxFuture<'static, ()> + Send + Sync>>;
+pub(super) type Callbacks = HashMap<Callback, Arc<dyn Fn(Shard) -> BoxFuture<'static, ()> + Send + Sync>>;
 
 /// A running consumer. Clones refer to the same consumer.
 ///
@@ -83,7 +79,7 @@ impl Receiver {
     ///
     /// This method is cancel-safe: if its future is dropped, no message is lost or counted.
     pub async fn receive(&self, max: usize) -> Option<Vec<Delivery>> {
-        delivery::receive(&self.0.member().dispatcher, BatchLimits { messages: max.max(1), per_key: 1 }).await
+        delivery::pull(&self.0.member().driver, BatchLimits { messages: max.max(1), per_key: 1 }).await
     }
 
     /// Like [`receive`](Self::receive), but a batch may contain several messages with the same key.
@@ -92,7 +88,14 @@ impl Receiver {
     /// again after it, even if they were acknowledged.
     pub async fn receive_in_order(&self, max: usize) -> Option<Vec<Delivery>> {
         let max = max.max(1);
-        delivery::receive(&self.0.member().dispatcher, BatchLimits { messages: max, per_key: max }).await
+        delivery::pull(&self.0.member().driver, BatchLimits { messages: max, per_key: max }).await
+    }
+
+    /// Like [`receive_in_order`](Self::receive_in_order), for a handler in another language. The call has
+    /// `handler_timeout`, and is cancelled when it loses its shard.
+    #[doc(hidden)]
+    pub async fn receive_call(&self, max: usize) -> Option<Call> {
+        call::receive(&self.0.member().driver, max.max(1)).await
     }
 
     /// Returns the consumer, for stopping it or checking its health.
@@ -148,19 +151,22 @@ impl Consumer {
     /// Starts the member's tasks on the background `runtime`.
     pub(super) fn spawn(
         runtime: IoRuntime,
+        process: Arc<SharedProcess>,
         context: Context,
         coordinator: CoordinatorClient,
         will: Option<WillConnector>,
         callbacks: Callbacks,
     ) -> Self {
-        let (sender, commands) = mpsc::unbounded_channel();
+        let mut tasks = None;
         let consumer = Consumer(Arc::new_cyclic(|inner| {
-            let member = Member::new(context, coordinator, listener(callbacks, Weak::clone(inner)), sender);
-            Inner { member: Arc::new(member), runtime: Some(runtime) }
+            let listener = listener(callbacks, Weak::clone(inner));
+            let tasks = tasks.insert(runtime::Tasks::new(process, context, coordinator, listener));
+            Inner { member: Arc::clone(&tasks.member), runtime: Some(runtime) }
         }));
-        let member = consumer.member();
-        member.context.background.spawn(heartbeat::run(Arc::clone(member), will, commands));
-        member.context.background.spawn(watchdog::run(Arc::clone(member)));
+        // Only now can a callback find the consumer.
+        if let Some(tasks) = tasks {
+            tasks.spawn(will);
+        }
         consumer
     }
 
@@ -177,16 +183,17 @@ impl Consumer {
     /// Returns the shards currently being read, in ascending order.
     #[must_use]
     pub fn owned_shards(&self) -> Vec<u32> {
-        let owned =
-            self.0.sessions(|session| session.lease.phase() == Phase::Reading && session.lease.is_current());
-        owned.iter().map(|session| session.lease.index).collect()
+        if self.member().context.lease.remaining().is_zero() {
+            return Vec::new();
+        }
+        let sessions = self.member().sessions().into_iter();
+        sessions.filter(|session| session.phase == Phase::Reading).map(|session| session.shard).collect()
     }
 
     /// Returns a health report. Queries Redis for each shard's lag.
     pub async fn health(&self) -> Health {
         let member = self.member_health();
-        let sessions = self.0.sessions(|session| session.lease.phase() != Phase::Lost);
-        Health { member, shards: health::shards(self.member(), &sessions).await }
+        Health { member, shards: health::shards(self.member()).await }
     }
 
     /// Returns the part of [`health`](Self::health) that needs no query and that no message affects.
@@ -291,14 +298,13 @@ impl fmt::Debug for Consumer {
 }
 
 impl Inner {
-    /// Returns the matching sessions, ordered by shard.
-    fn sessions(&self, filter: impl FnMut(&Arc<ShardSession>) -> bool) -> Vec<Arc<ShardSession>> {
-        self.member.all_sessions().into_iter().filter(filter).collect()
-    }
-
     async fn shut_down(&self) -> StopReport {
         let only_stuck_handlers_remain = async {
-            while !self.member.has_only_stuck_handlers() {
+            while !self
+                .member
+                .driver
+                .inspect(|core| core.has_only_stuck_handlers(self.member.context.clock.now()))
+            {
                 sleep(STUCK_CHECK_INTERVAL).await;
             }
         };
@@ -315,8 +321,8 @@ impl Inner {
     async fn drain_and_leave(&self) -> StopReport {
         let mut drain_timed_out = false;
         let deadline = async {
-            let limit = self.member.context.options.drain_timeout.saturating_add(SHUTDOWN_GRACE);
-            drain_timed_out = timeout(limit, self.drained()).await.is_err();
+            let limit = self.member.context.options.core.drain_timeout.saturating_add(SHUTDOWN_GRACE);
+            drain_timed_out = timeout(limit, sessions_ended(&self.member, |_| true)).await.is_err();
             if !drain_timed_out {
                 sleep(LEAVE_TIMEOUT).await;
             }
@@ -334,53 +340,39 @@ impl Inner {
         }
         self.wait_for_retained_handlers().await;
         self.member.abort();
-        self.member.handoffs_ended().await;
         // Wait for `on_lost`, but not again for callbacks that have already timed out.
-        let remaining = self.sessions(|session| !drain_timed_out || session.lease.phase() == Phase::Lost);
-        let _ = timeout(SHUTDOWN_GRACE, all_finished(&remaining)).await;
+        let is_awaited = |session: &SessionStatus| !drain_timed_out || session.phase == Phase::Lost;
+        let _ = timeout(SHUTDOWN_GRACE, sessions_ended(&self.member, is_awaited)).await;
         StopReport { unconfirmed, ..self.report() }
     }
 
     /// Waits until the results of retained handlers are stored. `drain_timeout` cancels those handlers.
     async fn wait_for_retained_handlers(&self) {
-        let context = &self.member.context;
-        let now = context.clock.now();
-        let stopping_for = now.saturating_sub(*self.member.lease.stopping_since.get_or_init(|| now));
-        let limit = context.options.drain_timeout.saturating_add(SHUTDOWN_GRACE);
-        let _ = timeout(limit.saturating_sub(stopping_for), self.member.handoffs_ended()).await;
-    }
-
-    /// Waits until every shard is released or lost.
-    async fn drained(&self) {
-        loop {
-            let sessions = self.sessions(|_| true);
-            all_finished(&sessions).await;
-            if sessions.iter().all(|session| session.lease.phase() == Phase::Lost) {
-                return;
-            }
-            // Let the heartbeat loop remove the drained sessions.
-            sleep(Duration::from_millis(5)).await;
-        }
+        let deadline =
+            self.member.driver.inspect(ConsumerCore::stop_deadline).unwrap_or_default() + SHUTDOWN_GRACE;
+        let _ =
+            timeout(deadline.saturating_sub(self.member.context.clock.now()), self.member.handoffs_ended())
+                .await;
     }
 
     fn report(&self) -> StopReport {
         let mut report = StopReport::default();
-        for (shard, outcome) in &*self.member.stop_outcomes.lock() {
-            match outcome {
-                Outcome::Drained => report.drained.push(*shard),
-                Outcome::Abandoned => report.abandoned.push(*shard),
+        for (shard, end) in self.member.driver.inspect(|core| core.stop_outcomes().clone()) {
+            match end {
+                SessionEnd::Drained => report.drained.push(shard),
+                SessionEnd::Abandoned => report.abandoned.push(shard),
             }
         }
-        for session in self.sessions(|session| session.in_callback.load(Ordering::Relaxed)) {
-            let phase = session.lease.phase();
+        for session in self.member.sessions().into_iter().filter(|session| session.is_in_callback) {
+            let phase = session.phase;
             log!(
                 error,
                 self.member.context.group,
-                shard = session.key(),
+                shard = shard_key(self.member.context.group.stream_prefix(), session.shard),
                 ?phase,
                 "callback still running at shutdown"
             );
-            report.unfinished.push(session.lease.index);
+            report.unfinished.push(session.shard);
         }
         report
     }
@@ -390,11 +382,12 @@ impl Drop for Inner {
     fn drop(&mut self) {
         self.member.abort();
         let Some(runtime) = self.runtime.take() else { return };
-        let sessions = self.sessions(|_| true);
+        let member = Arc::clone(&self.member);
         // Wait for `on_lost` on another thread, because `drop` may run in an async context.
         let thread = std::thread::Builder::new().name("rsc-shutdown".to_owned()).spawn(move || {
-            let _ =
-                runtime.handle().block_on(async { timeout(SHUTDOWN_GRACE, all_finished(&sessions)).await });
+            let _ = runtime
+                .handle()
+                .block_on(async { timeout(SHUTDOWN_GRACE, sessions_ended(&member, |_| true)).await });
         });
         if let Err(error) = thread {
             log!(error, self.member.context.group, %error, "failed to spawn the shutdown thread; skipping on_lost callbacks");
@@ -402,8 +395,12 @@ impl Drop for Inner {
     }
 }
 
-async fn all_finished(sessions: &[Arc<ShardSession>]) {
-    join_all(sessions.iter().map(|session| session.finished())).await;
+/// Waits until every session that `is_awaited` has ended.
+async fn sessions_ended(member: &Member, is_awaited: impl Fn(&SessionStatus) -> bool) {
+    member
+        .driver
+        .wait_until(|core| core.sessions().all(|session| session.has_ended || !is_awaited(&session)))
+        .await;
 }
 
 /// The shard passed to a rebalance callback.

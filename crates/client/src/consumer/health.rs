@@ -1,21 +1,20 @@
 //! Consumer health reports.
 
+use std::collections::HashMap;
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use rsc_protocol::keys::shard_key;
 use rsc_protocol::lag::ENTRIES_READ_LUA;
 use rsc_protocol::pluralize;
 use rsc_redis::{CommandError, RedisClientError};
 
+use super::context::Context;
+use super::core::{Phase, SessionStatus};
 use super::entries;
-use super::lease::Phase;
 use super::runtime::member::Member;
-use super::schedule::FailedMessage;
-use super::shard::fence;
-use super::shard::session::ShardSession;
 use crate::transport::redis::describe_error;
 
 /// The most undelivered messages that are counted if the server's own figure is not reliable.
@@ -193,7 +192,11 @@ pub(super) fn member(member: &Member) -> MemberHealth {
     let reason_to_stay_out = member.reason_to_stay_out();
     MemberHealth {
         member_id: member.id().to_owned(),
-        lease_remaining: if reason_to_stay_out.is_some() { Duration::ZERO } else { member.lease.remaining() },
+        lease_remaining: if reason_to_stay_out.is_some() {
+            Duration::ZERO
+        } else {
+            member.context.lease.remaining()
+        },
         since_heartbeat: status.last_success_at.map(|at| now.saturating_sub(at)),
         last_error: reason_to_stay_out
             .map(|reason| format!("not in the group: {reason}"))
@@ -206,54 +209,62 @@ pub(super) fn member(member: &Member) -> MemberHealth {
     }
 }
 
-/// Returns the health of each session's shard.
-pub(super) async fn shards(member: &Member, sessions: &[Arc<ShardSession>]) -> Vec<ShardHealth> {
-    let dispatcher = &member.dispatcher;
-    let are_all_handlers_busy = !dispatcher.has_idle_receivers()
-        && dispatcher.sessions().iter().any(|session| session.has_running_handler());
-    join_all(sessions.iter().map(|session| shard(session, are_all_handlers_busy))).await
+/// Returns the health of each shard that is being read or drained.
+pub(super) async fn shards(member: &Member) -> Vec<ShardHealth> {
+    let context = &member.context;
+    let is_listed = |session: &SessionStatus| session.phase != Phase::Lost;
+    let sessions = member.sessions().into_iter().filter(is_listed);
+    let lags = join_all(sessions.map(async |session| (session.id, lag(context, session.shard).await))).await;
+    let mut lags: HashMap<_, _> = lags.into_iter().collect();
+    // The queries can take seconds, so the sessions are read again.
+    let sessions = member.sessions().into_iter();
+    sessions.filter_map(|session| Some(shard(member, &session, lags.remove(&session.id)?))).collect()
 }
 
-async fn shard(session: &ShardSession, are_all_handlers_busy: bool) -> ShardHealth {
-    let context = &session.context;
-    let (lag, last_error) = match lag(session).await {
-        Ok(lag) => (lag, fence::damage(session).or_else(|| session.replication_error())),
+fn shard(
+    member: &Member,
+    session: &SessionStatus,
+    lag: Result<Option<u64>, RedisClientError>,
+) -> ShardHealth {
+    let context = &member.context;
+    let driver = &member.driver;
+    let stalled_after = context.options.core.stalled_after;
+    let fence_damage = driver.session(session.id).and_then(|shard| shard.fence_damage.lock().clone());
+    let (lag, last_error) = match lag {
+        Ok(lag) => (lag, fence_damage.or_else(|| session.unconfirmed.clone().map(RedisClientError::from))),
         Err(error) => (None, Some(error)),
     };
     let now = context.clock.now();
-    let progress = session.progress();
-    let since_read = now.saturating_sub(session.activity.lock().read_at);
-    let since_handled = now.saturating_sub(progress.handled_at);
-    let is_lasting =
-        |failed: &FailedMessage| failed.failure.failing_time.at(now) >= context.options.stalled_after;
-    let oldest_failure = session.messages.inspect(|shard| shard.buffer.oldest_failure());
-    let failing = oldest_failure.filter(is_lasting).map(|failed| FailingMessage {
+    let since_read = now.saturating_sub(session.read_at);
+    let since_handled = now.saturating_sub(session.progress.handled_at);
+    let oldest_failure = driver.inspect(|core| core.oldest_failure(session.id));
+    let lasting_failure =
+        oldest_failure.filter(|failed| failed.failure.failing_time.at(now) >= stalled_after);
+    let failing = lasting_failure.map(|failed| FailingMessage {
         id: failed.id.to_string(),
         deliveries: failed.attempts,
         error: failed.failure.error.to_string(),
     });
-    let waits_for_long_job = session.has_running_handler() || are_all_handlers_busy;
     ShardHealth {
-        stream_key: session.key().to_owned(),
+        stream_key: shard_key(context.group.stream_prefix(), session.shard),
         lag,
         since_read,
         since_handled,
-        in_flight: session.in_flight(),
-        parked: session.parked(),
-        is_at_parked_limit: session.messages.is_at_parked_limit(),
-        is_stalled: session.lease.phase() == Phase::Reading
-            && since_read.min(since_handled) >= context.options.stalled_after
-            && !waits_for_long_job
-            && lag.is_some_and(|count| count > 0),
+        in_flight: session.in_flight,
+        parked: session.parked,
+        is_at_parked_limit: driver.inspect(|core| core.is_at_parked_limit(session.id)),
+        is_stalled: session.phase == Phase::Reading
+            && since_read.min(since_handled) >= stalled_after
+            && lag.is_some_and(|count| count > 0)
+            && !driver.inspect(|core| core.waits_for_long_call(session.id, now)),
         failing,
         last_error,
     }
 }
 
 /// Queries the number of undelivered messages in the shard.
-async fn lag(session: &ShardSession) -> Result<Option<u64>, RedisClientError> {
-    let context = &session.context;
-    let key = session.key();
+async fn lag(context: &Context, shard: u32) -> Result<Option<u64>, RedisClientError> {
+    let key = &shard_key(context.group.stream_prefix(), shard);
     let group = context.group.consumer_group();
     let query = async |command: ::redis::Cmd| {
         context.redis.command(key, &command).await.map_err(CommandError::into_error)

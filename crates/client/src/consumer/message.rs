@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use thiserror::Error;
 
 use super::entries::Entry;
-use super::lease::{MessageLease, ShardLease};
+use super::lease::ShardLease;
 use crate::clock::MAX_DURATION;
 
 /// A type-erased handler error.
@@ -55,8 +55,8 @@ impl Permanent {
 /// A handler error that has the message delivered again without counting a delivery.
 ///
 /// Return `Declined` when the handler did not start on the message, for example during shutdown, or
-/// [`Declined::after`] to choose when it comes back. Later messages with the same key wait, in every
-/// [`FailureMode`](super::FailureMode), and the handler is free for other keys.
+/// [`Declined::after`] to choose when it comes back. Later messages with the same key wait, and the
+/// handler is free for other keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("{mark}")]
 pub struct Declined {
@@ -69,21 +69,11 @@ pub struct Declined {
 #[error("the handler declined the message")]
 struct DeclinedMark {
     delay: Duration,
-    cause: Decline,
-}
-
-/// Why a message was declined.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Decline {
-    ByHandler,
-    /// A handler that has outlived its delivery is still running for the key.
-    KeyIsRunning,
 }
 
 /// Declines a message for 100 ms.
 #[expect(non_upper_case_globals, reason = "it is used like a unit struct")]
-pub const Declined: Declined =
-    Declined { mark: DeclinedMark { delay: Duration::from_millis(100), cause: Decline::ByHandler } };
+pub const Declined: Declined = Declined { mark: DeclinedMark { delay: Duration::from_millis(100) } };
 
 impl Declined {
     /// Declines a message for `delay`, which is limited to between 1 ms and ten years.
@@ -93,18 +83,7 @@ impl Declined {
     #[must_use]
     pub fn after(delay: Duration) -> Self {
         let delay = delay.clamp(Duration::from_millis(1), MAX_DURATION);
-        Declined { mark: DeclinedMark { delay, cause: Decline::ByHandler } }
-    }
-
-    /// Marks a decline for a key that `RunningKeys` has refused, so that it is reported as running.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn while_key_is_running(self) -> Self {
-        Declined { mark: DeclinedMark { cause: Decline::KeyIsRunning, ..self.mark } }
-    }
-
-    pub(super) fn cause(&self) -> Decline {
-        self.mark.cause
+        Declined { mark: DeclinedMark { delay } }
     }
 
     /// Returns the time until the message is delivered again.
@@ -212,8 +191,7 @@ impl Message {
         std::str::from_utf8(self.entry.reserved(envelope::TRACESTATE)?).ok()
     }
 
-    /// Returns the error of the previous attempt, if that was retried in place. Its text does not
-    /// survive a handoff.
+    /// Returns the error of the previous attempt. Its text does not survive a handoff.
     #[must_use]
     pub fn last_error(&self) -> Option<&str> {
         self.last_error.as_deref()
@@ -285,13 +263,13 @@ impl Message {
     /// [retained](super::ConsumerBuilder::handoff_wait) the key.
     #[must_use]
     pub fn is_current(&self) -> bool {
-        self.own_lease().is_current()
+        self.lease.is_current(self.entry.position)
     }
 
     /// Returns the time left on the lease. The consumer renews it, so this is not a handler deadline.
     #[must_use]
     pub fn lease_remaining(&self) -> Duration {
-        self.own_lease().remaining()
+        self.lease.remaining(self.entry.position)
     }
 
     /// Returns the length of a lease that has just been renewed.
@@ -304,11 +282,7 @@ impl Message {
     ///
     /// The handler is cancelled automatically. Use this to stop tasks that it spawned.
     pub async fn lost(&self) {
-        self.own_lease().cancelled().await;
-    }
-
-    pub(super) fn own_lease(&self) -> MessageLease<'_> {
-        self.lease.of_message(self.entry.position)
+        self.lease.cancelled(self.entry.position).await;
     }
 
     fn required(&self, name: &str) -> Result<&[u8], DecodeError> {

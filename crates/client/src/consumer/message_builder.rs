@@ -5,11 +5,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::EntryId;
-use rsc_protocol::{AssignedShard, FencingToken, envelope};
+use rsc_protocol::{FencingToken, envelope};
 use serde::Serialize;
 
+use super::core::{Lease, Phase};
 use super::entries::{Entry, Field};
-use super::lease::{MemberLease, Phase, ShardLease};
+use super::lease::{MemberLease, ShardLease};
 use super::message::Message;
 use crate::clock::wall_millis;
 
@@ -139,11 +140,11 @@ impl MessageBuilder {
     #[must_use]
     pub fn build(self) -> Message {
         let member = Arc::new(MemberLease::unexpiring(self.member_id));
-        let shard = AssignedShard { shard_index: self.shard, fencing_token: self.fencing_token };
-        let lease = ShardLease::new(member, shard_key(&self.stream, self.shard), shard);
+        let mut lease = Lease::new(self.fencing_token);
         if self.is_lost {
-            lease.transition(&[Phase::Reading], Phase::Lost);
+            lease.phase = Phase::Lost;
         }
+        let lease = ShardLease::new(member, self.shard, shard_key(&self.stream, self.shard), lease);
         let id = self.id.unwrap_or_else(unique_id);
         Message {
             lease: Arc::new(lease),

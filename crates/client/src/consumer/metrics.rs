@@ -5,15 +5,7 @@ use std::time::Duration;
 use metrics::{Counter, Gauge, Histogram, Label, counter, gauge, histogram};
 use rsc_protocol::GroupKey;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum HandlerOutcome {
-    Done,
-    Failed,
-    Panicked,
-    Undecodable,
-    TimedOut,
-    Cancelled,
-}
+use super::core::HandlerOutcome;
 
 /// The metrics of one consumer.
 ///

@@ -49,36 +49,38 @@ macro_rules! log {
     };
 }
 
-// From the bottom up: `options`, `retry`, `entries`, `lease`, `message`, `metrics` and `context` are
-// data; `schedule` decides what runs next; `incarnation` identifies this run; `failure_log` limits
-// the log; `permissions` and `shard` do the Redis I/O; `runtime` runs the tasks; `health`, `handle`,
-// `builder`, `message_builder` and `running_keys` are the API.
+// From the bottom up: `entries` is data; `core` makes every decision, without I/O; `options`, `lease`,
+// `message`, `metrics` and `context` are what the runtime shares; `incarnation` identifies this run;
+// `failure_log` limits the log; `permissions` and `io` talk to Redis; `runtime` drives the core; `health`,
+// `handle`, `builder` and `message_builder` are the API.
 mod builder;
 mod context;
+#[doc(hidden)]
+pub mod core;
 mod entries;
 mod failure_log;
 mod handle;
 mod health;
 mod incarnation;
+#[doc(hidden)]
+pub mod io;
 mod lease;
 mod message;
 mod message_builder;
 mod metrics;
 mod options;
 mod permissions;
-mod retry;
-mod running_keys;
 mod runtime;
-mod schedule;
-mod shard;
 
 pub use self::builder::ConsumerBuilder;
+#[doc(inline)]
+pub use self::core::Order;
 pub use self::handle::{Consumer, MemberRejected, Receiver, Shard, StopReport};
 pub use self::health::{FailingMessage, Health, MemberHealth, ShardHealth};
 pub use self::message::{BoxError, Declined, DecodeError, Message, Permanent};
 pub use self::message_builder::MessageBuilder;
-pub use self::options::{AckMode, FailureMode, Order};
+pub use self::options::AckMode;
 #[doc(hidden)]
-pub use self::running_keys::{KeyGuard, KeyOwner, RunningKeys};
+pub use self::runtime::call::{Call, CallControl};
 pub use self::runtime::callbacks::Interrupted;
 pub use self::runtime::delivery::{Delivery, ShardLost};

@@ -8,7 +8,7 @@ use rsc_redis::CommandError;
 use tokio::time::timeout;
 
 use super::context::Context;
-use super::options::{AckMode, FailureMode};
+use super::options::AckMode;
 use crate::transport::permissions::{Check, Command, Denial, KEY, Missing, check_wait};
 
 // An empty argument is an invalid ID or number, or a group that does not exist.
@@ -26,7 +26,6 @@ const SHARD_COMMANDS: [Command; 10] = [
 ];
 const FENCE_COMMANDS: [Command; 2] = [Command::new("hget", &[KEY, ""]), Command::HSET];
 const XACKDEL: Command = Command::new("xackdel", &[KEY, "", "IDS", "1", ""]);
-const XNACK: Command = Command::new("xnack", &[KEY, "", "FAIL", "IDS", "1", ""]);
 /// How long a starting shard waits for the check of the dead-letter stream.
 const DEAD_LETTER_CHECK_TIMEOUT: Duration = Duration::from_millis(250);
 
@@ -63,7 +62,6 @@ async fn missing_on_shard(context: &Context, shard: u32) -> Result<Vec<Missing>,
     let Context { redis, group, options, .. } = context;
     let mut commands = SHARD_COMMANDS.to_vec();
     commands.extend(context.use_xackdel.load(Ordering::Relaxed).then_some(XACKDEL));
-    commands.extend((options.failure_mode == FailureMode::Xnack).then_some(XNACK));
     let key = shard_key(group.stream_prefix(), shard);
     let fence = fence_key(group.stream_prefix(), shard);
     let mut missing = Check::new(&key, &commands).and(&fence, &FENCE_COMMANDS).run(redis).await?;

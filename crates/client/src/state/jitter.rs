@@ -20,15 +20,19 @@ impl Jitter {
         Jitter { state }
     }
 
-    /// Scales `backoff` by a random factor between 0.5 and 1.5.
-    pub(crate) fn spread(&mut self, backoff: Duration) -> Duration {
+    /// Returns the next random number.
+    pub(crate) fn next_u64(&mut self) -> u64 {
         // SplitMix64.
         self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.state;
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^= mixed >> 31;
-        let thousandths = u32::try_from(mixed % 1_000).unwrap_or_default();
+        mixed ^ (mixed >> 31)
+    }
+
+    /// Scales `backoff` by a random factor between 0.5 and 1.5.
+    pub(crate) fn spread(&mut self, backoff: Duration) -> Duration {
+        let thousandths = u32::try_from(self.next_u64() % 1_000).unwrap_or_default();
         jitter(backoff, f64::from(thousandths) / 1_000.0)
     }
 

@@ -13,6 +13,7 @@ mod producer;
 pub use consumer::{
     Action, Admission, ConsumerState, Event, Identity, Settings, ShardState, Termination, Watermarks,
 };
+pub(crate) use jitter::Jitter;
 pub(crate) use producer::MAX_BATCH_BYTES;
 pub use producer::{
     Batch, BatchOutcome, ProducerAction, ProducerEvent, ProducerSettings, ProducerState, RouteError,

@@ -51,15 +51,6 @@ pub(crate) struct Redis {
     max_silence: Mutex<Option<Duration>>,
 }
 
-/// Support for optional commands.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Capabilities {
-    /// `XACKDEL`, Redis 8.2.
-    pub(crate) xackdel: bool,
-    /// `XNACK`, Redis 8.8.
-    pub(crate) xnack: bool,
-}
-
 impl Redis {
     /// Creates a client without connecting. The caller owns the runtime that drives the connections,
     /// so tasks on that runtime can refer to the client without keeping the runtime alive.
@@ -211,19 +202,18 @@ impl Redis {
         self.client.close_blocking(key);
     }
 
-    /// Returns the commands that all masters support. Probes only `key` if the masters are unknown.
-    pub(crate) async fn capabilities(&self, key: &str) -> Result<Capabilities, CommandError> {
-        let mut capabilities = Capabilities { xackdel: true, xnack: true };
+    /// Returns whether all masters have `command`. Probes only `key` if the masters are unknown.
+    pub(crate) async fn supports(&self, command: &'static str, key: &str) -> Result<bool, CommandError> {
         let mut keys = self.one_key_per_master();
         if keys.is_empty() {
             keys.push(key.to_owned());
         }
         for key in keys {
-            let unknown = self.client.unknown_commands(&key, &["XACKDEL", "XNACK"], self.deadline()).await?;
-            capabilities.xackdel &= !unknown.contains(&"XACKDEL");
-            capabilities.xnack &= !unknown.contains(&"XNACK");
+            if !self.client.unknown_commands(&key, &[command], self.deadline()).await?.is_empty() {
+                return Ok(false);
+            }
         }
-        Ok(capabilities)
+        Ok(true)
     }
 
     /// Returns whether every master reports that `database` has no keys. `INFO` is optional, so an error

@@ -9,23 +9,18 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::{BoxFuture, select_all};
+use futures_util::future::BoxFuture;
 use thiserror::Error;
 use tokio::sync::Notify;
 
-use crate::consumer::lease::{MessageLease, ShardLease};
+use super::call::Call;
+use crate::consumer::core::{Callback, Cancellation};
+use crate::consumer::lease::ShardLease;
 use crate::consumer::message::{BoxError, chain};
 
 /// Returns a future that runs the application's callback for an event, if it has one.
 pub(crate) type RebalanceListener =
-    Box<dyn Fn(RebalanceEvent, &ShardLease) -> Option<BoxFuture<'static, ()>> + Send + Sync>;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum RebalanceEvent {
-    Assigned,
-    Revoked,
-    Lost,
-}
+    Box<dyn Fn(Callback, &ShardLease) -> Option<BoxFuture<'static, ()>> + Send + Sync>;
 
 /// The reason a handler or callback did not return a result.
 ///
@@ -37,18 +32,27 @@ pub enum Interrupted {
     #[error("panicked: {0}")]
     Panicked(String),
     /// It exceeded this time limit, which is a failure.
-    #[error("timed out after {0:?}")]
+    #[error("{}", Cancellation::TimedOut(*.0))]
     TimedOut(Duration),
     /// It stopped the consumer. The delivery is counted, but is not a failure.
     #[error("detached after calling `Consumer::stop`")]
     Detached,
     /// It was cancelled. The delivery is counted, but is not a failure.
-    #[error("cancelled because the shard was lost or its drain timed out")]
+    #[error("{}", Cancellation::LeaseEnded)]
     Cancelled,
     /// The process that ran it has died with this error. Other messages may be to blame, so the message
     /// is dead-lettered only after the same has happened while it ran alone.
     #[error("crashed: {0}")]
     Crashed(String),
+}
+
+impl From<Cancellation> for Interrupted {
+    fn from(cancellation: Cancellation) -> Self {
+        match cancellation {
+            Cancellation::TimedOut(timeout) => Interrupted::TimedOut(timeout),
+            Cancellation::LeaseEnded => Interrupted::Cancelled,
+        }
+    }
 }
 
 tokio::task_local! {
@@ -72,29 +76,19 @@ pub(super) async fn run_isolated<T: Send + 'static>(
     }
 }
 
-/// Runs a handler.
-///
-/// Cancels it after `timeout`, or if one of its leases is lost or runs out of time for draining.
+/// Runs a handler, and drops its future if its call is cancelled.
 ///
 /// If it returns no result, the error is an [`Interrupted`].
-pub(super) async fn run_while_owned(
-    leases: &[MessageLease<'_>],
-    timeout: Duration,
+pub(super) async fn run_until_cancelled(
+    call: &Call,
     future: impl Future<Output = Result<(), BoxError>> + Send + 'static,
 ) -> Result<(), BoxError> {
     let mut future = pin!(run_isolated(future));
-    // This is first polled when the application has to wait, so a fast handler costs no timer.
-    let mut interrupted = pin!(async {
-        let cancelled = select_all(leases.iter().map(|lease| lease.cancelled().boxed()));
-        match tokio::time::timeout(timeout, cancelled).await {
-            Ok(_) => Interrupted::Cancelled,
-            Err(_) => Interrupted::TimedOut(timeout),
-        }
-    });
+    let mut interrupted = pin!(call.control().cancelled());
     let result = poll_fn(|cx| {
         // Check before every poll. After a process pause, a new owner may already be handling this
         // message while our heartbeat loop has not yet noticed that the lease expired.
-        if !leases.iter().all(|lease| lease.is_valid()) {
+        if !call.has_leases() {
             return Poll::Ready(Err(Interrupted::Cancelled));
         }
         match future.as_mut().poll(cx) {

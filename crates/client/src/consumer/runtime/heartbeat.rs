@@ -9,18 +9,17 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Fuse};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::{
-    AssignedShard, CapacityReport, HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, ShardProgress,
-    ShardRef, Status, Timestamp,
+    CapacityReport, HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, ShardProgress, ShardRef, Status,
+    Timestamp,
 };
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::member::{Command, Member};
-use super::{lifecycle, will};
+use super::will;
 use crate::clock::wall_millis;
 use crate::consumer::context::Context;
+use crate::consumer::core::{self, ConsumerCore, Membership, Phase, SessionStatus};
 use crate::consumer::incarnation::Incarnation;
-use crate::consumer::lease::{Phase, ShardLease};
-use crate::consumer::shard::session::ShardSession;
 use crate::error::RequestError;
 use crate::state::{Action, ConsumerState, Event, Identity, Settings, ShardState, Termination};
 use crate::transport::will::WillConnector;
@@ -46,7 +45,7 @@ pub(crate) async fn run(
     commands: UnboundedReceiver<Command>,
 ) {
     let incarnation = Arc::new(Incarnation::new());
-    *member.lease.instance_id.lock() = Some(incarnation.instance_id.clone());
+    member.driver.handle(core::Event::Started { instance_id: &incarnation.instance_id });
     if let Some(connector) = connector {
         will::spawn(&member, &incarnation, connector);
     }
@@ -71,15 +70,18 @@ async fn stay_in_group(
     mut commands: UnboundedReceiver<Command>,
 ) -> Termination {
     let mut sequence = wall_millis();
+    let mut membership = Membership::default();
     while !member.is_stopping() {
         member.context.metrics.command_missing(member.context.redis_activity.denial().is_some());
         if member.reason_to_stay_out().is_none() {
-            let termination = HeartbeatLoop::new(member, incarnation, &mut sequence).run(&mut commands).await;
+            let termination = HeartbeatLoop::new(member, incarnation, &mut sequence, &mut membership)
+                .run(&mut commands)
+                .await;
             if termination != Termination::Left {
                 return termination;
             }
-        } else if let Some(Command::Drained(session)) = commands.recv().await {
-            member.remove_session(&session);
+        } else {
+            commands.recv().await;
         }
     }
     // A member whose credentials were rejected did not mean to stop, so its alerts go on.
@@ -102,6 +104,8 @@ struct HeartbeatLoop<'a> {
     incarnation: &'a Incarnation,
     /// The sequence of the last heartbeat, or the one to start from.
     sequence: &'a mut u64,
+    /// What the core was last told.
+    membership: &'a mut Membership,
     state: ConsumerState,
     termination: Option<Termination>,
     /// The current request. Never resolves if there is none.
@@ -117,13 +121,19 @@ struct HeartbeatLoop<'a> {
 }
 
 impl<'a> HeartbeatLoop<'a> {
-    fn new(member: &'a Arc<Member>, incarnation: &'a Incarnation, sequence: &'a mut u64) -> Self {
+    fn new(
+        member: &'a Arc<Member>,
+        incarnation: &'a Incarnation,
+        sequence: &'a mut u64,
+        membership: &'a mut Membership,
+    ) -> Self {
         HeartbeatLoop {
             member,
             context: &member.context,
             state: initial_state(member, incarnation, *sequence),
             incarnation,
             sequence,
+            membership,
             termination: None,
             in_flight: Fuse::terminated(),
             logged_error: None,
@@ -135,7 +145,6 @@ impl<'a> HeartbeatLoop<'a> {
 
     async fn run(mut self, commands: &mut UnboundedReceiver<Command>) -> Termination {
         let mut event = Event::Tick;
-        let mut awaited_epoch = self.member.lease.awaited_epoch.subscribe();
         while !self.member.is_terminated() {
             self.report_progress();
             self.handle(event);
@@ -144,7 +153,6 @@ impl<'a> HeartbeatLoop<'a> {
             let delay = wakeup.saturating_sub(self.context.clock.now()).min(MAX_SLEEP);
             event = tokio::select! {
                 Some(command) = commands.recv() => self.on_command(command),
-                Ok(()) = awaited_epoch.changed() => Event::Waiting(*awaited_epoch.borrow_and_update()),
                 Completed { request, sent_at, result } = &mut self.in_flight => match result {
                     Ok(response) => self.on_response(&request, sent_at, response),
                     Err(error) if error.is_fatal() => {
@@ -164,16 +172,20 @@ impl<'a> HeartbeatLoop<'a> {
             Command::Leave if self.member.is_stopping() || self.member.reason_to_stay_out().is_some() => {
                 Event::Leave
             }
-            Command::Leave | Command::Rejoin => Event::Tick,
-            Command::Drained(session) => {
-                // A session that was replaced must not complete the drain of its successor.
-                let was_current = self.member.remove_session(&session);
-                if was_current {
-                    Event::Drain { shard: session.lease.index, in_flight: 0 }
-                } else {
-                    Event::Tick
-                }
+            Command::TooManyOverdue => {
+                let limit = self.context.options.core.max_overdue;
+                let member = self.member.id();
+                log!(
+                    error,
+                    self.context.group,
+                    member,
+                    limit,
+                    "too many overdue handlers; releasing all shards"
+                );
+                self.on_command(Command::Leave)
             }
+            Command::Leave | Command::Rejoin | Command::ReportDrains => Event::Tick,
+            Command::AwaitWatermark(epoch) => Event::Waiting(epoch),
         }
     }
 
@@ -196,7 +208,7 @@ impl<'a> HeartbeatLoop<'a> {
         if renews_lease {
             self.adopt_timing(&response);
         }
-        self.context.redis.set_lease(self.member.lease.duration());
+        self.context.redis.set_lease(self.membership.lease);
         self.context.wait_replicas.store(response.wait_replicas, Ordering::Relaxed);
         self.log_reason(request, &response);
         if self.logged_error.take().is_some() {
@@ -207,19 +219,21 @@ impl<'a> HeartbeatLoop<'a> {
     }
 
     /// Records the response's timing, and warns about a new rebalance timeout that is too short.
-    fn adopt_timing(&self, response: &HeartbeatResponse) {
-        let lease = &self.member.lease;
-        let options = &self.context.options;
-        let previous_timeout = lease.rebalance_timeout();
-        lease.set_timing(response);
-        let rebalance_timeout = lease.rebalance_timeout();
-        if rebalance_timeout != previous_timeout && lease.max_drain_time() < options.longest_drain() {
+    fn adopt_timing(&mut self, response: &HeartbeatResponse) {
+        let membership = &mut *self.membership;
+        let options = &self.context.options.core;
+        let previous_timeout = membership.rebalance_timeout;
+        membership.adopt_timing(response);
+        membership.clock_origin =
+            Duration::from_millis(wall_millis()).saturating_sub(self.context.clock.now());
+        let rebalance_timeout = membership.rebalance_timeout;
+        if rebalance_timeout != previous_timeout && membership.max_drain_time() < options.longest_drain() {
             log!(
                 warn,
                 self.context.group,
                 member = self.member.id(),
                 ?rebalance_timeout,
-                cancelled_after = ?lease.max_drain_time(),
+                cancelled_after = ?membership.max_drain_time(),
                 handler_timeout = ?options.handler_timeout,
                 drain_timeout = ?options.drain_timeout,
                 hint = "lower these timeouts, or raise the group's with rsc settings --rebalance-timeout, \
@@ -308,11 +322,9 @@ impl<'a> HeartbeatLoop<'a> {
     /// Updates the drain progress and capacity for the next heartbeat.
     fn report_progress(&mut self) {
         for (shard, state) in self.state.shards().collect::<Vec<_>>() {
-            if let ShardState::Draining { .. } = state
-                && let Some(session) = self.member.session(shard)
-            {
-                // Zero would release the shard, which has to wait for `Command::Drained`.
-                self.handle(Event::Drain { shard, in_flight: session.in_flight().max(1) });
+            if let ShardState::Draining { .. } = state {
+                let in_flight = self.member.driver.inspect(|core| core.drain_progress(shard));
+                self.handle(Event::Drain { shard, in_flight });
             }
         }
         self.handle(Event::Capacity(capacity(self.member)));
@@ -321,34 +333,30 @@ impl<'a> HeartbeatLoop<'a> {
     fn handle(&mut self, event: Event) {
         let is_response = matches!(event, Event::Response(_));
         let actions = self.state.handle(self.context.clock.now(), event);
+        let driver = &self.member.driver;
         // Publish the lease first, so that the actions below run under it.
-        self.member.lease.set_expiry(self.state.lease_until());
-        if is_response {
-            self.adopt_tokens_and_watermarks();
+        let expires_at = self.state.lease_until().unwrap_or_default();
+        if std::mem::replace(&mut self.membership.expires_at, expires_at) != expires_at || is_response {
+            driver.handle(core::Event::MembershipChanged(*self.membership));
         }
-        // A receiver may have gone idle if it saw the old lease expire just before this renewal.
-        self.member.dispatcher.wake();
+        if is_response {
+            let shards = self.state.assigned_shards();
+            driver.handle(core::Event::ShardsConfirmed { shards, watermarks: self.state.watermarks() });
+        }
         self.log_assignment(&actions);
         for action in actions {
             match action {
                 Action::Send(request) => self.send(*request),
-                Action::Start(shard) => self.start(shard),
+                Action::Start(shard) => {
+                    driver.handle(core::Event::ShardAssigned { shard, watermarks: self.state.watermarks() });
+                }
                 Action::Drain(shard) => {
-                    if let Some(session) = self.member.session(shard) {
-                        session.start_draining();
-                        if !self.member.can_finish_work() {
-                            session.lease.cancel();
-                        }
-                    }
+                    driver.handle(core::Event::ShardRevoked {
+                        shard,
+                        obstacle: self.member.obstacle_to_drain(),
+                    });
                 }
-                Action::Abandon(shard) => {
-                    // An earlier session may still be storing its retained keys.
-                    let sessions = self.member.all_sessions();
-                    sessions
-                        .iter()
-                        .filter(|session| session.lease.index == shard)
-                        .for_each(|session| session.abandon());
-                }
+                Action::Abandon(shard) => driver.handle(core::Event::ShardLost { shard }),
                 Action::Terminated(termination) => {
                     if let Termination::Rejected { status, reason } = &termination {
                         let member = self.member.id();
@@ -364,18 +372,6 @@ impl<'a> HeartbeatLoop<'a> {
                     }
                     self.termination = Some(termination);
                 }
-            }
-        }
-    }
-
-    /// Passes the last response on to the shards that it assigns.
-    ///
-    /// Any other shard gets no new token, so it must not start a message under the new watermarks.
-    fn adopt_tokens_and_watermarks(&self) {
-        for shard in self.state.assigned_shards() {
-            if let Some(session) = self.member.session(shard.shard_index) {
-                session.lease.raise_fencing_token(shard.fencing_token);
-                session.messages.update(|shard| shard.buffer.set_watermarks(self.state.watermarks()));
             }
         }
     }
@@ -408,7 +404,7 @@ impl<'a> HeartbeatLoop<'a> {
         *self.sequence = request.sequence.unwrap_or(*self.sequence);
         self.incarnation.on_request(&mut request);
         request.shard_progress =
-            member.all_sessions().iter().filter_map(|session| shard_progress(session)).collect();
+            member.sessions().iter().filter_map(|session| shard_progress(self.context, session)).collect();
         // Time out before the state machine does, so that the client fails over to another instance.
         let timeout = self.state.response_timeout().mul_f64(0.95)
             + Duration::from_millis(request.wait_ms.unwrap_or_default());
@@ -422,31 +418,14 @@ impl<'a> HeartbeatLoop<'a> {
         self.in_flight = call.boxed().fuse();
     }
 
-    fn start(&self, shard: AssignedShard) {
-        let member = self.member;
-        let previous = member.session(shard.shard_index);
-        if previous.as_ref().is_some_and(|session| session.resume(shard)) {
-            return;
-        }
-        let key = shard_key(self.context.group.stream_prefix(), shard.shard_index);
-        let session = ShardSession::new(
-            Arc::clone(self.context),
-            ShardLease::new(Arc::clone(&member.lease), key, shard),
-            &member.dispatcher,
-            self.state.watermarks().clone(),
-        );
-        member.add_session(&session);
-        self.context.background.spawn(lifecycle::run(Arc::clone(member), session, previous));
-    }
-
     fn update_metrics(&self) {
         let member = self.member;
         let metrics = &self.context.metrics;
         let now = self.context.clock.now();
         let age = member.status.lock().last_success_at.map(|sent_at| now.saturating_sub(sent_at));
-        metrics.lease(member.lease.remaining(), age);
-        let sessions = member.all_sessions();
-        let count = |phase: Phase| sessions.iter().filter(|session| session.lease.phase() == phase).count();
+        metrics.lease(self.context.lease.remaining(), age);
+        let sessions = member.sessions();
+        let count = |phase: Phase| sessions.iter().filter(|session| session.phase == phase).count();
         metrics.shards(count(Phase::Reading), count(Phase::Draining));
     }
 }
@@ -458,28 +437,19 @@ fn initial_state(member: &Member, incarnation: &Incarnation, first_sequence: u64
         instance_id: incarnation.instance_id.clone(),
         first_sequence,
     };
-    let rebalance_timeout = member.context.options.longest_drain() + REBALANCE_TIMEOUT_MARGIN;
+    let rebalance_timeout = member.context.options.core.longest_drain() + REBALANCE_TIMEOUT_MARGIN;
     let settings = Settings { rebalance_timeout: Some(rebalance_timeout), ..Settings::default() };
     ConsumerState::new(identity, settings, capacity(member))
 }
 
-/// Waits until no lost shard has a read or handler in progress.
-///
-/// A rejoin lets the coordinator reassign the member's old shards immediately (protocol: "Heartbeat
-/// processing"), so it must not be sent while they are still in use.
+/// Waits until there is no [obstacle](ConsumerCore::obstacle_to_rejoin) to a rejoin.
 async fn wait_for_lost_shards(member: &Member) {
-    let active_work = |session: &Arc<ShardSession>| {
-        let progress = session.progress();
-        let is_reading = session.activity.lock().is_reading;
-        if session.lease.phase() != Phase::Lost || (progress.running == 0 && !is_reading) {
-            return None;
-        }
-        let work = if progress.running > 0 { "handler" } else { "read" };
-        Some(format!("rejoin is waiting for a {work} on lost shard {}", session.key()))
-    };
     for poll in 1.. {
-        let Some(description) = member.all_sessions().iter().find_map(active_work) else { return };
+        let Some(session) = member.driver.inspect(ConsumerCore::obstacle_to_rejoin) else { return };
         if poll == REJOIN_POLLS_BEFORE_REPORT {
+            let work = if session.progress.running > 0 { "handler" } else { "read" };
+            let shard = shard_key(member.context.group.stream_prefix(), session.shard);
+            let description = format!("rejoin is waiting for a {work} on lost shard {shard}");
             log!(warn, member.context.group, member = member.id(), reason = description, "rejoin is blocked");
             member.status.lock().last_error = Some(description);
         }
@@ -487,21 +457,21 @@ async fn wait_for_lost_shards(member: &Member) {
     }
 }
 
-fn shard_progress(session: &ShardSession) -> Option<ShardProgress> {
-    let progress = session.progress();
-    (session.lease.phase() != Phase::Lost).then(|| ShardProgress {
-        shard: ShardRef { shard_index: session.lease.index },
-        stream_key: session.key().to_owned(),
+fn shard_progress(context: &Context, session: &SessionStatus) -> Option<ShardProgress> {
+    let progress = session.progress;
+    (session.phase != Phase::Lost).then(|| ShardProgress {
+        shard: ShardRef { shard_index: session.shard },
+        stream_key: shard_key(context.group.stream_prefix(), session.shard),
         last_delivered_id: progress.last_delivered.map(|id| id.to_string()),
         last_acked_id: progress.last_acknowledged.map(|id| id.to_string()),
-        pending_count: session.in_flight() + session.parked(),
+        pending_count: session.in_flight + session.parked,
         updated_at: Some(Timestamp::from_millis(i64::try_from(wall_millis()).unwrap_or_default())),
     })
 }
 
 fn capacity(member: &Member) -> CapacityReport {
-    let running: usize = member.dispatcher.sessions().iter().map(|session| session.progress().running).sum();
-    let max = member.context.options.concurrency;
+    let running = member.driver.inspect(ConsumerCore::running_messages);
+    let max = member.context.options.core.concurrency;
     let available = max.saturating_sub(u32::try_from(running).unwrap_or(max));
     CapacityReport { runtime_max_concurrency: max, available_concurrency: available }
 }

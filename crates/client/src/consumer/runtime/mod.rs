@@ -1,17 +1,61 @@
-//! The tasks that make up a running consumer.
+//! Drives a consumer's [core](super::core) with tokio.
 //!
-//! The heartbeat loop starts one lifecycle task per assigned shard. These, the will and the watchdog
-//! run on a dedicated thread. Workers and callbacks run on the application runtime, so they cannot
-//! delay a heartbeat.
+//! The heartbeat loop, the background task, the will and the watchdog run on a dedicated thread. Workers
+//! and callbacks run on the application runtime, so they cannot delay a heartbeat. All of them reach the
+//! core through the [`driver`].
 
-mod attempt;
+mod background;
+pub(super) mod call;
 pub(super) mod callbacks;
-mod dead_letter;
 pub(super) mod delivery;
-pub(super) mod heartbeat;
-mod lifecycle;
+pub(super) mod driver;
+mod heartbeat;
 pub(super) mod member;
+mod notices;
+pub(super) mod process;
 pub(super) mod startup;
-pub(super) mod watchdog;
+mod watchdog;
 mod will;
 pub(super) mod worker;
+
+use std::sync::Arc;
+
+use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+
+use self::background::Job;
+use self::callbacks::RebalanceListener;
+use self::driver::Driver;
+use self::member::{Command, Member};
+use self::process::SharedProcess;
+use super::context::Context;
+use crate::transport::coordinator::CoordinatorClient;
+use crate::transport::will::WillConnector;
+
+/// A member whose tasks have yet to start.
+pub(super) struct Tasks {
+    pub(super) member: Arc<Member>,
+    jobs: UnboundedReceiver<Job>,
+    commands: UnboundedReceiver<Command>,
+}
+
+impl Tasks {
+    pub(super) fn new(
+        process: Arc<SharedProcess>,
+        context: Context,
+        coordinator: CoordinatorClient,
+        listener: RebalanceListener,
+    ) -> Self {
+        let (job_sender, jobs) = unbounded_channel();
+        let (command_sender, commands) = unbounded_channel();
+        let driver = Driver::new(Arc::new(context), process, job_sender, command_sender);
+        Tasks { member: Arc::new(Member::new(driver, coordinator, listener)), jobs, commands }
+    }
+
+    pub(super) fn spawn(self, will: Option<WillConnector>) {
+        let Tasks { member, jobs, commands } = self;
+        let runtime = &member.context.background;
+        runtime.spawn(background::run(Arc::clone(&member), jobs));
+        runtime.spawn(heartbeat::run(Arc::clone(&member), will, commands));
+        runtime.spawn(watchdog::run(Arc::clone(&member)));
+    }
+}

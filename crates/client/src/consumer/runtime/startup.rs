@@ -13,8 +13,7 @@ use tokio::time::sleep;
 
 use super::member::{Command, Member};
 use crate::consumer::context::Context;
-use crate::consumer::schedule::Disposition;
-use crate::consumer::shard::{acks, claims};
+use crate::consumer::core::is_shard_missing;
 use crate::consumer::{entries, permissions};
 use crate::error::create_command;
 use crate::transport::coordinator::CoordinatorClient;
@@ -108,7 +107,7 @@ impl Obstacle {
 }
 
 async fn explain(context: &Context, failure: CommandError) -> Obstacle {
-    if claims::is_shard_missing(&failure) {
+    if is_shard_missing(&failure) {
         return find_missing(context).await;
     }
     match failure {
@@ -164,12 +163,13 @@ async fn find_missing(context: &Context) -> Obstacle {
 
 /// Sends a read and a write that change nothing. `XREADGROUP` would leave a consumer name behind.
 async fn probe(context: &Context, shard: u32) -> Result<(), CommandError> {
-    let key = shard_key(context.group.stream_prefix(), shard);
-    let mut pending = claims::command("XPENDING", context, &key);
+    let shard = context.commands(shard);
+    let mut pending = shard.on_group("XPENDING");
     // Some look-alikes of Redis lack exclusive ranges, without which no shard can be read.
     pending.arg("(0-0").arg("+").arg(1);
-    let commands = [pending, acks::command(context, &key, Disposition::Ack, &[EntryId::MIN])];
-    let timeout = context.options.command_timeout;
-    let replies = context.redis.send_with_timeout(ConnectionRole::Default, &key, &commands, timeout).await;
+    let commands = [pending, shard.acknowledge(&[EntryId::MIN])];
+    let timeout = context.options.core.command_timeout;
+    let replies =
+        context.redis.send_with_timeout(ConnectionRole::Default, &shard.shard, &commands, timeout).await;
     replies.into_iter().try_for_each(|reply| reply.map(drop))
 }

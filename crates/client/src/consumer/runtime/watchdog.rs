@@ -1,4 +1,4 @@
-//! Looks after slow handlers, and takes the member out of its group while it cannot use Redis.
+//! Updates the gauges, and takes the member out of its group while it cannot use Redis.
 //!
 //! Heartbeats do not depend on Redis, so without this a consumer that has lost its password, a
 //! permission or its route to Redis, or that uses the wrong database, would keep shards that it cannot
@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{join, select_ok};
-use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::EntryId;
 use rsc_redis::{CommandError, ConnectionRole, ErrorDetail, RedisClientError, ServerError};
 use tokio::time::{sleep, timeout};
@@ -18,10 +17,8 @@ use tokio::time::{sleep, timeout};
 use super::member::{Command, Member};
 use super::startup;
 use crate::consumer::context::Context;
-use crate::consumer::schedule::Disposition;
-use crate::consumer::shard::records::Record;
-use crate::consumer::shard::{acks, claims, reader};
-use crate::consumer::{failure_log, permissions};
+use crate::consumer::core::{ConsumerCore, StoredAttempts, is_shard_missing};
+use crate::consumer::permissions;
 use crate::transport::coordinator::RoutingResponse;
 use crate::transport::permissions::{CHECK_INTERVAL, RECHECK_INTERVAL};
 
@@ -34,8 +31,8 @@ const OUTAGE: f64 = 0.75;
 const PROBE_TIMEOUT: f64 = 0.25;
 const INTERVAL: f64 = 0.1;
 const MAX_INTERVAL: Duration = Duration::from_secs(1);
-/// The longest interval between two checks of the handlers.
-const MAX_HANDLER_INTERVAL: Duration = Duration::from_millis(250);
+/// The interval between two updates of the gauges.
+const GAUGE_INTERVAL: Duration = Duration::from_millis(250);
 /// After this many leases, missing shards may have been removed by a resize and never come back.
 const MISSING_FOR_LEASES: u32 = 10;
 /// The maximum number of shards probed.
@@ -59,37 +56,25 @@ pub(crate) async fn run(member: Arc<Member>) {
     };
     tokio::select! {
         _ = member.terminated() => {}
-        _ = join(watch_handlers(&member), watch_access) => {}
+        _ = join(update_gauges(&member), watch_access) => {}
     }
 }
 
-async fn watch_handlers(member: &Member) {
+async fn update_gauges(member: &Member) {
     let context = &member.context;
-    let threshold = context.options.stalled_after;
     loop {
-        sleep((threshold / 4).clamp(Duration::from_millis(10), MAX_HANDLER_INTERVAL)).await;
-        // The scheduler has no timers for the waits that end with time.
-        member.dispatcher.wake();
+        sleep(GAUGE_INTERVAL).await;
         let now = context.clock.now();
         context.failure_log.summarize_if_due(&context.group, now);
         let mut failing_for = Duration::ZERO;
         let mut parked = 0;
-        for session in member.all_sessions() {
-            parked += session.parked();
-            let take_slow = |deadline| session.messages.update(|shard| shard.buffer.take_slow(deadline));
-            let slow = now.checked_sub(threshold).map(take_slow);
-            for entry in slow.unwrap_or_default() {
-                let shard = session.key();
-                let key = failure_log::printable_key(&entry);
-                let id = &entry.id;
-                let threshold_ms = threshold.as_millis();
-                log!(warn, context.group, shard, key, %id, threshold_ms, "handler is still running; its key is blocked");
-            }
-            if let Some(failed) = session.messages.inspect(|shard| shard.buffer.oldest_failure()) {
+        for session in member.sessions() {
+            parked += session.parked;
+            if let Some(failed) = member.driver.inspect(|core| core.oldest_failure(session.id)) {
                 failing_for = failing_for.max(failed.failure.failing_time.at(now));
             }
         }
-        context.metrics.buffer(member.dispatcher.budget.used(), parked, failing_for);
+        context.metrics.buffer(member.driver.inspect(ConsumerCore::buffered_bytes), parked, failing_for);
     }
 }
 
@@ -109,7 +94,7 @@ async fn watch_permissions(member: &Member) {
             }
         }
         let was_denied = timeout(CHECK_INTERVAL, activity.command_denied.notified()).await.is_ok();
-        let mut shards: Vec<u32> = member.all_sessions().iter().map(|session| session.lease.index).collect();
+        let mut shards: Vec<u32> = member.sessions().iter().map(|session| session.shard).collect();
         if !was_denied {
             // Shards rarely differ, so one stands for all. A member without any checks the first.
             shards = vec![shards.first().copied().unwrap_or(0)];
@@ -140,9 +125,9 @@ async fn watch_redis(member: &Member) {
     let mut last_success = context.clock.now();
     let mut failing_since = None;
     // The shards to probe. They are kept after leaving, to detect the recovery.
-    let mut keys: Vec<String> = Vec::new();
+    let mut shards: Vec<u32> = Vec::new();
     loop {
-        let lease = member.lease.duration();
+        let lease = context.lease.duration();
         sleep(lease.mul_f64(INTERVAL).min(MAX_INTERVAL)).await;
         if context.redis_activity.denial().is_some() {
             failing_since = None;
@@ -151,26 +136,21 @@ async fn watch_redis(member: &Member) {
         let now = context.clock.now();
         let (has_succeeded, has_failed) = context.redis_activity.take();
         if context.redis_activity.error().is_none() {
-            keys = member
-                .all_sessions()
-                .iter()
-                .take(MAX_PROBES)
-                .map(|session| session.key().to_owned())
-                .collect();
+            shards = member.sessions().iter().take(MAX_PROBES).map(|session| session.shard).collect();
         }
-        if has_succeeded || keys.is_empty() {
+        if has_succeeded || shards.is_empty() {
             last_success = now;
         }
-        if keys.is_empty() {
+        if shards.is_empty() {
             failing_since = None;
         }
         let is_suspect = has_failed || failing_since.is_some() || now - last_success > lease.mul_f64(SILENCE);
-        if keys.is_empty() || !is_suspect {
+        if shards.is_empty() || !is_suspect {
             continue;
         }
         // If any shard works, the fault is more likely in Redis, and leaving would not help.
         let timeout = lease.mul_f64(PROBE_TIMEOUT);
-        let probes = select_ok(keys.iter().map(|key| probe(context, key, timeout).boxed()));
+        let probes = select_ok(shards.iter().map(|shard| probe(context, *shard, timeout).boxed()));
         let failure = match probes.await.map(drop) {
             Ok(()) => {
                 last_success = context.clock.now();
@@ -190,11 +170,10 @@ async fn watch_redis(member: &Member) {
         };
         // Compare the start times of two probes, so that one failure after a pause is not enough.
         let failing_for = now - *failing_since.get_or_insert(now);
-        if claims::is_shard_missing(&failure) && failing_for >= lease * MISSING_FOR_LEASES {
+        if is_shard_missing(&failure) && failing_for >= lease * MISSING_FOR_LEASES {
             // Every resize keeps the first shard, so finding it shows that the database is right.
-            let first_shard = shard_key(context.group.stream_prefix(), 0);
-            if !keys.contains(&first_shard) {
-                keys.push(first_shard);
+            if !shards.contains(&0) {
+                shards.push(0);
             }
         }
         let error = explain(failure);
@@ -206,7 +185,7 @@ async fn watch_redis(member: &Member) {
 }
 
 fn explain(failure: CommandError) -> RedisClientError {
-    let is_missing = claims::is_shard_missing(&failure);
+    let is_missing = is_shard_missing(&failure);
     match failure {
         CommandError::Rejected(reply) if is_missing => {
             ErrorDetail::other(ShardsMissing(reply)).misconfigured()
@@ -216,13 +195,15 @@ fn explain(failure: CommandError) -> RedisClientError {
 }
 
 /// Sends each essential command, on its usual connection, in a form that affects no message.
-async fn probe(context: &Context, key: &str, timeout: Duration) -> Result<(), CommandError> {
+async fn probe(context: &Context, shard: u32, timeout: Duration) -> Result<(), CommandError> {
     let no_message = EntryId::MIN;
-    let mut pending = claims::command("XPENDING", context, key);
+    let commands = context.commands(shard);
+    let key = &commands.shard;
+    let mut pending = commands.on_group("XPENDING");
     pending.arg("-").arg("+").arg(1);
-    let reads = [reader::read_command(context, key, 1, END_OF_HISTORY), pending];
-    let mut writes = claims::claim_commands(context, key, [(no_message, Record::READ)].into_iter());
-    writes.push(acks::command(context, key, Disposition::Ack, &[no_message]));
+    let reads = [commands.read(1, END_OF_HISTORY), pending];
+    let mut writes = commands.claim(&[(no_message, StoredAttempts::READ)]);
+    writes.push(commands.acknowledge(&[no_message]));
     let (reads, writes) = join(
         context.redis.send_with_timeout(ConnectionRole::Bulk, key, &reads, timeout),
         context.redis.send_with_timeout(ConnectionRole::Default, key, &writes, timeout),

@@ -119,7 +119,7 @@ impl Drop for WillKeeper {
         if let Some(will) = &self.will
             && self.incarnation.may_own_shards()
         {
-            will.keep_for(self.member.lease.duration());
+            will.keep_for(self.member.context.lease.duration());
         }
     }
 }

@@ -1,48 +1,74 @@
-//! Workers, which pass received messages to the application's handler.
+//! Workers, which pass calls to the application's handler.
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use tracing::{Instrument, Span};
 
-use super::callbacks::run_while_owned;
-use super::delivery::{Delivery, receive};
-use super::member::Member;
+use super::call::{self, CallControl};
+use super::callbacks::{run_isolated, run_until_cancelled};
+use super::driver::Driver;
 use crate::consumer::message::{Handler, Message};
-use crate::consumer::schedule::BatchLimits;
 use crate::trace_context;
 
 /// Handles one message at a time until the consumer stops.
-pub(crate) async fn run(member: Arc<Member>, handler: Handler<Message>) {
-    let timeout = member.context.options.handler_timeout;
-    while let Some(deliveries) = receive(&member.dispatcher, BatchLimits { messages: 1, per_key: 1 }).await {
-        let Some(delivery) = deliveries.first() else { continue };
-        let span = tracing::info_span!("process", stream = delivery.stream_key(), id = delivery.id());
-        link(&span, delivery);
+pub(crate) async fn run(driver: Arc<Driver>, handler: Handler<Message>) {
+    while let Some(call) = call::receive(&driver, 1).await {
+        let Some(message) = call.messages().next().cloned() else { continue };
+        let span = span_of(&message);
         let handler = Arc::clone(&handler);
-        let message = Message::clone(delivery);
         let handling = async move { handler(message).await }.instrument(span);
-        let result = run_while_owned(&[delivery.own_lease()], timeout, handling).await;
-        Delivery::settle_batch(deliveries, result);
+        let result = run_until_cancelled(&call, handling).await;
+        call.end(result);
     }
 }
 
 /// Handles one batch of up to `max` messages at a time until the consumer stops.
-pub(crate) async fn run_batches(member: Arc<Member>, max: usize, handler: Handler<Vec<Message>>) {
-    let timeout = member.context.options.handler_timeout;
-    while let Some(deliveries) =
-        receive(&member.dispatcher, BatchLimits { messages: max, per_key: max }).await
-    {
-        let span = tracing::info_span!("process", messages = deliveries.len());
-        deliveries.iter().for_each(|delivery| link(&span, delivery));
-        // A call's messages in one shard are retained and lost together, so the first stands for all.
-        let by_shard = deliveries.chunk_by(|first, second| Arc::ptr_eq(&first.lease, &second.lease));
-        let leases: Vec<_> = by_shard.map(|same_shard| same_shard[0].own_lease()).collect();
-        let messages = deliveries.iter().map(|delivery| Message::clone(delivery)).collect();
+pub(crate) async fn run_batches(driver: Arc<Driver>, max: usize, handler: Handler<Vec<Message>>) {
+    while let Some(call) = call::receive(&driver, max).await {
+        let span = tracing::info_span!("process", messages = call.messages().len());
+        call.messages().for_each(|message| link(&span, message));
+        let messages = call.messages().cloned().collect();
         let handler = Arc::clone(&handler);
         let handling = async move { handler(messages).await }.instrument(span);
-        let result = run_while_owned(&leases, timeout, handling).await;
-        Delivery::settle_batch(deliveries, result);
+        let result = run_until_cancelled(&call, handling).await;
+        call.end(result);
     }
+}
+
+/// Starts a worker like [`run`] that never drops its handler's future. If the core replaces the handler, the
+/// worker starts another one, and ends with its call.
+pub(crate) fn spawn_unstoppable(driver: Arc<Driver>, handler: Handler<(Message, CallControl)>) {
+    tokio::spawn(async move {
+        while let Some(call) = call::receive(&driver, 1).await {
+            let Some(message) = call.messages().next().cloned() else { continue };
+            let span = span_of(&message);
+            let control = call.control().clone();
+            let own_handler = Arc::clone(&handler);
+            let mut handling =
+                pin!(run_isolated(async move { own_handler((message, control)).await }.instrument(span)));
+            let mut is_replaced = false;
+            let result = tokio::select! {
+                biased;
+                result = &mut handling => result,
+                () = call.control().replaced() => {
+                    is_replaced = true;
+                    spawn_unstoppable(Arc::clone(&driver), Arc::clone(&handler));
+                    handling.await
+                }
+            };
+            call.end(result.unwrap_or_else(|interrupted| Err(interrupted.into())));
+            if is_replaced {
+                return;
+            }
+        }
+    });
+}
+
+fn span_of(message: &Message) -> Span {
+    let span = tracing::info_span!("process", stream = message.stream_key(), id = message.id());
+    link(&span, message);
+    span
 }
 
 fn link(span: &Span, message: &Message) {

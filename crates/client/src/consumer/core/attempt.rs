@@ -1,0 +1,363 @@
+//! One attempt to handle a message, and the next step that follows from its outcome (protocol: "Retries").
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::pending::EARLIER_ERROR;
+
+use super::event::{FailureKind, Outcome};
+use super::notice::{Consequence, FailedAttempt, HandlerOutcome, Notice};
+use super::retry::{Attempts, RetryPolicy};
+use super::schedule::{
+    self, Disposition, FailingTime, Failure, Isolation, Scheduler, Slot, StoredCount, Taken,
+};
+use crate::consumer::entries::Entry;
+
+/// The delay before a message is delivered again after an attempt that did not fail.
+pub(super) const REQUEUE_DELAY: Duration = Duration::from_millis(100);
+/// The delay before a dead letter is sent again when Redis has not answered.
+const RESEND_DELAY: Duration = Duration::from_secs(1);
+/// The error of an attempt that ended with a crash of another process.
+const CRASH_ERROR: &str = "the process crashed while handling the message";
+
+/// Puts a message back, to be handed out again at once.
+pub(super) const IMMEDIATELY: Disposition = Disposition::Retry(Duration::ZERO);
+
+/// The options and times that the rules of an attempt depend on.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Rules {
+    pub(super) policy: RetryPolicy,
+    pub(super) now: Duration,
+    /// See [`Membership::clock_origin`](super::Membership::clock_origin).
+    pub(super) clock_origin: Duration,
+}
+
+/// The messages that have the same outcome.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Company {
+    pub(super) messages: usize,
+    pub(super) keys: usize,
+    /// Whether this message is the first of them, and so stands for all in the log.
+    pub(super) is_first: bool,
+}
+
+/// The step that follows an attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Next {
+    /// Return the message to its queue.
+    Settle(Disposition),
+    /// Store its dead letter. Its key waits for the result.
+    DeadLetter,
+}
+
+/// The result of storing a dead letter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum DeadLetterResult {
+    Stored,
+    /// Redis has refused it, for example because it is full.
+    Refused,
+    Unanswered,
+}
+
+/// A message that was taken from its queue, until it is returned with [`Scheduler::settle`].
+#[derive(Debug)]
+pub(super) struct Attempt {
+    pub(super) taken: Taken,
+    pub(super) call: schedule::Call,
+    /// Whether the message is the first of its call, whose success stands for that of the batch.
+    leads_call: bool,
+    started_at: Duration,
+}
+
+impl Rules {
+    /// Wraps a message that was just read or claimed after `attempts`.
+    pub(super) fn slot(&self, entry: Entry, attempts: Attempts) -> Slot {
+        let is_read_counted = attempts.count == 0 && self.policy.max_deliveries.is_none();
+        let stored_count = if is_read_counted { StoredCount::Ahead } else { StoredCount::Exact };
+        let mut slot = Slot::new(entry, attempts, stored_count);
+        slot.is_early = attempts.retry_at > self.now;
+        slot
+    }
+
+    /// Derives the last error and the isolation of a claimed message from its attempts in other sessions.
+    ///
+    /// Returns a notice if its crashes have made it a dead letter.
+    pub(super) fn inherit_attempts(&self, slot: &mut Slot, scheduler: &mut Scheduler) -> Option<Notice> {
+        let id = slot.entry.position;
+        if slot.attempts.crashes > 0 {
+            scheduler.evidence.add_crash(id);
+        }
+        if self.policy.must_run_alone(&slot.attempts) {
+            slot.blame_for_crash(CRASH_ERROR.into(), self.min_failing_time(id, &slot.attempts), &self.policy);
+        } else if slot.attempts.failures() > 0 {
+            let failing_time = FailingTime::stopped_at(self.min_failing_time(id, &slot.attempts));
+            let failure = Failure { error: EARLIER_ERROR.into(), is_final: false, failing_time };
+            slot.failure = Some(Arc::new(failure));
+            slot.isolation = Isolation::BatchOf(1);
+        }
+        slot.is_final()
+            .then(|| failure_notice(slot, Consequence::DeadLetter { deliveries: slot.attempts.count }))
+    }
+
+    /// Returns the least time that a message will have been failing at its next attempt.
+    ///
+    /// The message's age limits the result, because another session may have had shorter delays.
+    fn min_failing_time(&self, id: EntryId, attempts: &Attempts) -> Duration {
+        let next_attempt_at = self.clock_origin + self.now.max(attempts.retry_at);
+        let age = next_attempt_at.saturating_sub(Duration::from_millis(id.milliseconds));
+        self.policy.min_failing_time(attempts.failures()).min(age)
+    }
+}
+
+impl Attempt {
+    pub(super) fn new(taken: Taken, call: schedule::Call) -> Self {
+        Attempt { taken, call, leads_call: false, started_at: Duration::ZERO }
+    }
+
+    pub(super) fn id(&self) -> EntryId {
+        self.taken.slot.entry.position
+    }
+
+    /// Returns whether Redis already counts the attempt, so that it counts even if it crashes the process.
+    pub(super) fn is_stored(&self) -> bool {
+        matches!(self.taken.slot.stored_count, StoredCount::Ahead | StoredCount::Started)
+    }
+
+    /// Notes how other messages have fared since this one's last attempt, if that ended with a crash.
+    pub(super) fn weigh_evidence(&mut self, rules: &Rules, scheduler: &Scheduler) {
+        let id = self.id();
+        let attempts = &mut self.taken.slot.attempts;
+        if attempts.crashes == 0 {
+            return;
+        }
+        let crashed_at = attempts.retry_at.saturating_sub(rules.policy.delay_after(attempts));
+        if let Some(are_succeeding) = scheduler.evidence.are_others_succeeding(id, crashed_at) {
+            attempts.set_others_succeed(are_succeeding);
+        }
+    }
+
+    /// Notes that the application gets the message.
+    pub(super) fn start(&mut self, leads_call: bool, now: Duration) {
+        self.taken.slot.stored_count = StoredCount::Unknown;
+        self.taken.slot.is_declined = false;
+        self.leads_call = leads_call;
+        self.started_at = now;
+    }
+
+    pub(super) fn elapsed(&self, now: Duration) -> Duration {
+        now.saturating_sub(self.started_at)
+    }
+
+    /// Applies the application's outcome to the message's history, and returns the next step.
+    pub(super) fn end(
+        &mut self,
+        outcome: &Outcome,
+        company: Company,
+        rules: &Rules,
+        scheduler: &mut Scheduler,
+        report: &mut impl FnMut(Notice),
+    ) -> Next {
+        let elapsed = self.elapsed(rules.now);
+        let mut count_as = |outcome| report(Notice::AttemptEnded(outcome, elapsed));
+        match outcome {
+            Outcome::Handled => {
+                count_as(HandlerOutcome::Done);
+                self.succeed(scheduler)
+            }
+            Outcome::Released => Next::Settle(IMMEDIATELY),
+            Outcome::Declined(delay) => {
+                count_as(HandlerOutcome::Cancelled);
+                report(self.put_back_notice("the handler declined it".into()));
+                self.decline(*delay, company, scheduler)
+            }
+            // The error may concern only one of the messages, so it counts for none of them.
+            Outcome::Failed { error, .. } | Outcome::Interrupted(error) | Outcome::Crashed(error)
+                if company.messages > 1 =>
+            {
+                if company.is_first {
+                    let entry = Arc::clone(&self.taken.slot.entry);
+                    let consequence = Consequence::SplitBatch(company.messages);
+                    report(Notice::Failed(
+                        FailedAttempt { entry, error: Arc::clone(error), consequence }.into(),
+                    ));
+                }
+                self.limit_next_batch(company.messages.div_ceil(2), scheduler);
+                Next::Settle(IMMEDIATELY)
+            }
+            Outcome::Interrupted(reason) => {
+                count_as(HandlerOutcome::Cancelled);
+                report(self.put_back_notice(Arc::clone(reason)));
+                self.limit_next_batch(1, scheduler);
+                // The handler may have done part of its work.
+                self.taken.slot.attempts.add_interruption();
+                Next::Settle(Disposition::Retry(REQUEUE_DELAY))
+            }
+            Outcome::Crashed(error) => {
+                count_as(HandlerOutcome::Failed);
+                self.limit_next_batch(1, scheduler);
+                scheduler.evidence.add_crash(self.id());
+                self.crash(Arc::clone(error), rules, report)
+            }
+            Outcome::Failed { error, kind } => {
+                count_as(HandlerOutcome::from(*kind));
+                self.limit_next_batch(1, scheduler);
+                self.fail(Arc::clone(error), *kind, rules, report)
+            }
+        }
+    }
+
+    fn succeed(&mut self, scheduler: &mut Scheduler) -> Next {
+        if self.leads_call && self.call.has_retries {
+            scheduler.grow_retry_batches();
+        }
+        // If a crash prevents the acknowledgement, this attempt was neither a failure nor the cause.
+        self.taken.slot.attempts.add_interruption();
+        Next::Settle(Disposition::Ack)
+    }
+
+    fn decline(&mut self, delay: Duration, company: Company, scheduler: &mut Scheduler) -> Next {
+        // The keys fall due together. In one batch again, they would all be declined for as long as any
+        // one of them is.
+        if company.keys > 1 && self.taken.is_first {
+            self.limit_next_batch(1, scheduler);
+        } else if self.call.has_retries {
+            scheduler.reset_retry_batches();
+        }
+        let slot = &mut self.taken.slot;
+        slot.is_declined = true;
+        if let Some(failure) = &mut slot.failure {
+            let failing_for = failure.failing_time.at(self.started_at);
+            Arc::make_mut(failure).failing_time = FailingTime::stopped_at(failing_for);
+        }
+        Next::Settle(Disposition::Retry(delay))
+    }
+
+    fn fail(
+        &mut self,
+        error: Arc<str>,
+        kind: FailureKind,
+        rules: &Rules,
+        report: &mut impl FnMut(Notice),
+    ) -> Next {
+        let failing_for = self.failing_for(rules);
+        // Behind another message of its key, the message may wait for much longer than its own delay.
+        let failing_time = if self.taken.is_first {
+            FailingTime::running_from(failing_for, rules.now)
+        } else {
+            FailingTime::stopped_at(failing_for)
+        };
+        let slot = &mut self.taken.slot;
+        slot.attempts.add_failure();
+        let is_final = kind == FailureKind::Permanent
+            || rules.policy.gives_up_after_failure(&slot.attempts, failing_for);
+        let earlier = slot.failure.replace(Arc::new(Failure { error, is_final, failing_time }));
+        if is_final {
+            return self.give_up(report);
+        }
+        let delay = self.schedule_retry(rules);
+        self.retry(delay, earlier, report)
+    }
+
+    /// Applies a crash of the process that ran the handler, which this one has survived.
+    fn crash(&mut self, error: Arc<str>, rules: &Rules, report: &mut impl FnMut(Notice)) -> Next {
+        let failing_for = self.failing_for(rules);
+        let slot = &mut self.taken.slot;
+        slot.attempts.add_crash();
+        let earlier = slot.failure.take();
+        slot.blame_for_crash(error, failing_for, &rules.policy);
+        if slot.is_final() {
+            return self.give_up(report);
+        }
+        let delay = rules.policy.delay_after(&slot.attempts).max(REQUEUE_DELAY);
+        slot.attempts.retry_at = rules.now + delay;
+        self.retry(delay, earlier, report)
+    }
+
+    fn retry(&self, delay: Duration, earlier: Option<Arc<Failure>>, report: &mut impl FnMut(Notice)) -> Next {
+        let slot = &self.taken.slot;
+        let earlier_error = earlier.map(|failure| Arc::clone(&failure.error));
+        let deliveries = slot.attempts.count;
+        report(failure_notice(slot, Consequence::Retry { deliveries, delay, earlier_error }));
+        Next::Settle(Disposition::Retry(delay))
+    }
+
+    fn give_up(&self, report: &mut impl FnMut(Notice)) -> Next {
+        let slot = &self.taken.slot;
+        // It is logged before it is stored, while a binding still has the handler's exception.
+        report(failure_notice(slot, Consequence::DeadLetter { deliveries: slot.attempts.count }));
+        // Behind another message of its key, it is dead-lettered when it is next taken.
+        if self.taken.is_first { Next::DeadLetter } else { Next::Settle(IMMEDIATELY) }
+    }
+
+    /// Returns the message's disposition once its dead letter has a result.
+    pub(super) fn end_dead_letter(&mut self, result: DeadLetterResult, rules: &Rules) -> Disposition {
+        match result {
+            DeadLetterResult::Stored => Disposition::Ack,
+            // The dead letter may exist, so a success of the handler would have a redrive repeat it.
+            DeadLetterResult::Unanswered => Disposition::Retry(RESEND_DELAY),
+            DeadLetterResult::Refused if rules.policy.gives_up_after_crash(&self.taken.slot.attempts) => {
+                Disposition::Retry(rules.policy.max_delay)
+            }
+            // The handler gets the message again, so that a success can still end it.
+            DeadLetterResult::Refused => {
+                if let Some(failure) = &mut self.taken.slot.failure {
+                    Arc::make_mut(failure).is_final = false;
+                }
+                Disposition::Retry(self.schedule_retry(rules))
+            }
+        }
+    }
+
+    /// Limits the size of the message's next batch, after this one was not handled.
+    fn limit_next_batch(&mut self, size: usize, scheduler: &mut Scheduler) {
+        scheduler.reset_retry_batches();
+        let slot = &mut self.taken.slot;
+        let earlier_size = match slot.isolation {
+            Isolation::BatchOf(earlier_size) => earlier_size,
+            Isolation::None | Isolation::Alone => usize::MAX,
+        };
+        slot.isolation = Isolation::BatchOf(size.min(earlier_size));
+    }
+
+    /// Returns how long the message has been failing before the attempt that has just ended is counted.
+    fn failing_for(&self, rules: &Rules) -> Duration {
+        let slot = &self.taken.slot;
+        match &slot.failure {
+            Some(failure) => failure.failing_time.at(rules.now),
+            None => rules.min_failing_time(self.id(), &slot.attempts),
+        }
+    }
+
+    /// Sets the time of the next attempt after a failure, and returns the delay.
+    fn schedule_retry(&mut self, rules: &Rules) -> Duration {
+        let attempts = &mut self.taken.slot.attempts;
+        attempts.retry_at = rules.policy.retry_at(attempts.failures(), rules.now);
+        attempts.retry_at.saturating_sub(rules.now)
+    }
+
+    fn put_back_notice(&self, reason: Arc<str>) -> Notice {
+        Notice::PutBack { entry: Arc::clone(&self.taken.slot.entry), reason }
+    }
+}
+
+/// Returns the last error of a message, which is empty if it has not failed.
+pub(super) fn last_error(slot: &Slot) -> Arc<str> {
+    slot.failure.as_ref().map(|failure| Arc::clone(&failure.error)).unwrap_or_default()
+}
+
+fn failure_notice(slot: &Slot, consequence: Consequence) -> Notice {
+    let entry = Arc::clone(&slot.entry);
+    Notice::Failed(Box::new(FailedAttempt { entry, error: last_error(slot), consequence }))
+}
+
+impl From<FailureKind> for HandlerOutcome {
+    fn from(kind: FailureKind) -> Self {
+        match kind {
+            FailureKind::Error | FailureKind::Permanent => HandlerOutcome::Failed,
+            FailureKind::Panic => HandlerOutcome::Panicked,
+            FailureKind::Timeout => HandlerOutcome::TimedOut,
+            FailureKind::Undecodable => HandlerOutcome::Undecodable,
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! Limits the memory that buffered messages use across all shards.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use super::session::{SessionId, Task};
+
+/// How long a read waits for free memory before it may exceed the budget for an idle handler.
+const PATIENCE: Duration = Duration::from_millis(50);
+/// A read is sized so that messages of this many bytes would just fit into the budget.
+const LARGE_MESSAGE: usize = 512 << 10;
+const MIN_READ_SIZE: usize = 8;
+
+/// A reader or a fetcher.
+pub(super) type Loader = (SessionId, Task);
+
+/// The bytes of the reads and fetches that are in progress, and those that wait for memory.
+#[derive(Debug)]
+pub(super) struct Budget {
+    limit: usize,
+    reservations: BTreeMap<Loader, usize>,
+    /// The sum of `reservations`.
+    reserved: usize,
+    /// In order of arrival.
+    waiting: VecDeque<Loader>,
+    /// The bytes in use when [`Self::observe`] was last called.
+    last_used: usize,
+    /// Since when the first waiting loader has seen no memory become free.
+    stalled_since: Duration,
+}
+
+impl Budget {
+    pub(super) fn new(limit: usize) -> Self {
+        Budget {
+            limit,
+            reservations: BTreeMap::new(),
+            reserved: 0,
+            waiting: VecDeque::new(),
+            last_used: 0,
+            stalled_since: Duration::ZERO,
+        }
+    }
+
+    /// Returns the maximum number of messages per read.
+    ///
+    /// The size of the next messages is unknown, so a small budget needs small reads.
+    pub(super) fn max_read_size(&self) -> usize {
+        (self.limit / LARGE_MESSAGE).max(MIN_READ_SIZE)
+    }
+
+    /// Returns the bytes in use while the buffers have `buffered` bytes.
+    pub(super) fn used(&self, buffered: usize) -> usize {
+        buffered + self.reserved
+    }
+
+    /// Reserves `bytes` if it is the loader's turn and the budget is not exhausted. Otherwise the loader
+    /// waits in line, and has to ask again or [release](Self::release).
+    ///
+    /// The reservation may exceed the limit, so that a message larger than the budget is still read. So
+    /// may one for which no bytes are freed while a handler is idle. Otherwise a blocked shard that holds
+    /// more than its share could starve the others.
+    pub(super) fn try_reserve(&mut self, loader: Loader, bytes: usize, demand: Demand) -> bool {
+        if self.waiting.is_empty() {
+            self.stalled_since = demand.now;
+        }
+        if !self.waiting.contains(&loader) {
+            self.waiting.push_back(loader);
+        }
+        if self.next_to_serve(demand) != Some(loader) {
+            return false;
+        }
+        self.waiting.pop_front();
+        self.stalled_since = demand.now;
+        self.reservations.insert(loader, bytes);
+        self.reserved += bytes;
+        true
+    }
+
+    /// Ends a loader's reservation or its wait, if it has either.
+    pub(super) fn release(&mut self, loader: Loader) {
+        self.reserved -= self.reservations.remove(&loader).unwrap_or(0);
+        self.waiting.retain(|other| *other != loader);
+    }
+
+    /// Returns the waiting loader that would get its reservation now.
+    pub(super) fn next_to_serve(&self, demand: Demand) -> Option<Loader> {
+        let first = *self.waiting.front()?;
+        let is_starving = demand.has_idle_handlers && demand.now >= self.stalled_since + PATIENCE;
+        (self.used(demand.buffered) < self.limit || is_starving).then_some(first)
+    }
+
+    /// Notes whether memory has become free. Returns when a waiting loader's patience ends, if it has not.
+    pub(super) fn observe(&mut self, demand: Demand) -> Option<Duration> {
+        let used = self.used(demand.buffered);
+        if used < std::mem::replace(&mut self.last_used, used) {
+            self.stalled_since = demand.now;
+        }
+        let patience_ends_at = self.stalled_since + PATIENCE;
+        (!self.waiting.is_empty() && demand.now < patience_ends_at).then_some(patience_ends_at)
+    }
+}
+
+/// The state of the consumer on which a reservation depends.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Demand {
+    pub(super) now: Duration,
+    /// The bytes in all buffers.
+    pub(super) buffered: usize,
+    pub(super) has_idle_handlers: bool,
+}

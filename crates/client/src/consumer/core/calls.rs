@@ -1,0 +1,544 @@
+//! The calls of the application, from the moment that a free handler takes messages until it returns.
+//!
+//! A call that Redis does not count yet is *prepared* first: a crash suspect waits for its turn, and the
+//! attempts are stored. A handler's call is cancelled at `handler_timeout` or with its lease. Until it ends,
+//! it is then *overdue* (protocol: "Overdue calls").
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rsc_protocol::hash::key_hash;
+
+use super::action::{Action, Cancellation, Delivered};
+use super::attempt::{Attempt, Company, IMMEDIATELY, Next, REQUEUE_DELAY};
+use super::event::{CallId, CallKind, FailureKind, Outcome, Ticket};
+use super::lease::Phase;
+use super::notice::{HandlerOutcome, Notice, Work};
+use super::process::OverdueMessage;
+use super::request::{Answer, Request};
+use super::schedule::{BatchLimits, Disposition, ShardId, StoredCount};
+use super::session::{self, Session, Sessions, Task};
+use super::settings::Order;
+use super::step::Step;
+use super::stored_attempts::StoredAttempts;
+
+/// How long a handler may take to end once it has been asked to. Until then, it keeps its place among the
+/// `concurrency` handlers, so that its cleanup does not run beside one call too many.
+const CANCELLATION_GRACE: Duration = Duration::from_secs(1);
+/// A call that has not timed out keeps its member from rejoining for this many leases after it has lost its
+/// shard. The coordinator holds the shard back for a little more than one, and a rejoin would end that.
+const LEASES_UNTIL_REJOIN: u32 = 2;
+
+#[derive(Debug, Default)]
+pub(super) struct Calls {
+    calls: BTreeMap<CallId, Call>,
+    /// The earliest time at which a call may need to be [reviewed](Self::review).
+    pub(super) review_at: Option<Duration>,
+    /// Whether a suspect waited for its turn at the last review or since.
+    pub(super) has_waiting_suspect: bool,
+    /// The number of overdue calls whose handlers were replaced.
+    replaced: usize,
+}
+
+#[derive(Debug)]
+struct Call {
+    kind: CallKind,
+    stage: Stage,
+    /// By the index of their tickets. An element is `None` once its message has left the call.
+    attempts: Vec<Option<Attempt>>,
+    /// The tickets that the application has yet to return.
+    open_tickets: usize,
+    /// False if the reserved handler no longer waits for the call.
+    has_handler: bool,
+}
+
+/// The stages follow each other in this order. Most calls are only ever `Running`.
+#[derive(Clone, Copy, Debug)]
+enum Stage {
+    /// The call has one suspect, which waits for at most this long until no other is running.
+    AwaitingTurn {
+        until: Duration,
+    },
+    /// The attempts are being stored, so that they count even if they crash the process.
+    Storing {
+        requests: usize,
+    },
+    Prepared,
+    Running {
+        since: Duration,
+        is_reported_slow: bool,
+    },
+    Overdue(Overdue),
+}
+
+/// A call that was cancelled, and has not ended.
+#[derive(Clone, Copy, Debug)]
+struct Overdue {
+    reason: Cancellation,
+    cancelled_at: Duration,
+    times_out_at: Duration,
+    /// When the handler was asked to stop. One that blocks its thread or event loop has not been, so its
+    /// own outcome still counts, and nothing else changes for it.
+    asked_at: Option<Duration>,
+    is_replaced: bool,
+}
+
+impl Calls {
+    /// Returns whether the consumer has so many overdue calls that it must not start another.
+    pub(super) fn is_at_overdue_limit(&self, max_overdue: usize) -> bool {
+        self.replaced >= max_overdue
+    }
+
+    /// Returns whether the consumer may start a call, if the scheduler has one.
+    pub(super) fn may_start(&self, step: &Step<'_>) -> bool {
+        let consumer = &step.consumer;
+        // After a process pause, a handler may ask before the membership notices the expiry.
+        step.now < consumer.membership.expires_at
+            && !consumer.is_closed()
+            && !self.is_at_overdue_limit(consumer.settings.max_overdue)
+            && !step.process.has_other_lone_call(consumer.id, step.now)
+    }
+
+    /// Starts or reserves a call for a free handler, and returns whether there was one.
+    pub(super) fn take(
+        &mut self,
+        step: &mut Step<'_>,
+        sessions: &mut Sessions,
+        limits: BatchLimits,
+        kind: CallKind,
+    ) -> bool {
+        while self.may_start(step)
+            && let Some((id, mut attempts)) = take_from_scheduler(step, limits)
+        {
+            // A dead letter is alone in its batch, and needs no handler.
+            if let Some(attempt) = attempts[0].take_if(|attempt| attempt.taken.slot.is_final()) {
+                complete(step, sessions, attempt, Next::DeadLetter);
+                continue;
+            }
+            let mut call =
+                Call { kind, stage: Stage::Prepared, attempts, open_tickets: 0, has_handler: true };
+            if call.attempts().all(Attempt::is_stored) {
+                call.start(step, sessions, id);
+            } else {
+                step.actions.push(Action::Reserve(id));
+                call.prepare(step, sessions, id);
+            }
+            self.watch(&call, step);
+            self.calls.insert(id, call);
+            return true;
+        }
+        false
+    }
+
+    /// Applies the answer to the storing of a call's attempts in one shard. If that has failed, the shard's
+    /// messages are put back.
+    pub(super) fn on_stored(
+        &mut self,
+        step: &mut Step<'_>,
+        sessions: &mut Sessions,
+        id: CallId,
+        shard: ShardId,
+        answer: Answer,
+    ) {
+        let Some(call) = self.calls.get_mut(&id) else { return };
+        let Stage::Storing { requests } = call.stage else { return };
+        let is_in_shard = |attempt: &mut Attempt| attempt.taken.shard() == shard;
+        match answer {
+            Ok(_) => {
+                for attempt in
+                    call.attempts.iter_mut().flatten().filter(|attempt| attempt.taken.shard() == shard)
+                {
+                    attempt.taken.slot.stored_count = StoredCount::Started;
+                }
+            }
+            Err(failure) => {
+                if let Some(session) = sessions.with_messages_mut(shard) {
+                    session.context(step).report_failure(Work::StoreAttempts, failure, false);
+                }
+                for attempt in call.attempts.iter_mut().filter_map(|attempt| attempt.take_if(is_in_shard)) {
+                    complete(step, sessions, attempt, Next::Settle(Disposition::Retry(REQUEUE_DELAY)));
+                }
+            }
+        }
+        if requests > 1 {
+            call.stage = Stage::Storing { requests: requests - 1 };
+        } else if call.has_handler {
+            call.stage = Stage::Prepared;
+            step.actions.push(Action::Prepared(id));
+        } else {
+            self.put_back(step, sessions, id);
+        }
+    }
+
+    /// Starts a prepared call with those of its messages that may still be processed.
+    pub(super) fn on_handler_ready(&mut self, step: &mut Step<'_>, sessions: &mut Sessions, id: CallId) {
+        let Some(mut call) = self.calls.remove(&id) else { return };
+        for attempt in std::mem::take(&mut call.attempts).into_iter().flatten() {
+            let Some(session) = sessions.with_messages_mut(attempt.taken.shard()) else { continue };
+            let mut context = session.context(step);
+            if context.may_process(attempt.id()) {
+                call.attempts.push(Some(attempt));
+            } else {
+                session::settle(&mut context, attempt, IMMEDIATELY);
+            }
+        }
+        if !call.attempts.is_empty() {
+            call.start(step, sessions, id);
+            self.watch(&call, step);
+            self.calls.insert(id, call);
+        }
+    }
+
+    /// A call goes on being prepared without its handler, so that the next one need not wait for Redis.
+    /// Otherwise a handler that never waits would never get these messages.
+    pub(super) fn on_reservation_dropped(
+        &mut self,
+        step: &mut Step<'_>,
+        sessions: &mut Sessions,
+        id: CallId,
+    ) {
+        match self.calls.get_mut(&id) {
+            Some(Call { stage: Stage::Prepared, .. }) => self.put_back(step, sessions, id),
+            Some(call) => call.has_handler = false,
+            None => {}
+        }
+    }
+
+    /// Ends the calls that have not started, because no answer from Redis may arrive any more.
+    pub(super) fn drop_unstarted(&mut self, step: &mut Step<'_>, sessions: &mut Sessions) {
+        let unstarted = self.calls.iter().filter(|(_, call)| call.open_tickets == 0);
+        for id in unstarted.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.put_back(step, sessions, id);
+            step.actions.push(Action::Prepared(id));
+        }
+    }
+
+    /// Ends a call that has not started, and returns its messages to their queues uncounted.
+    fn put_back(&mut self, step: &mut Step<'_>, sessions: &mut Sessions, id: CallId) {
+        let Some(call) = self.calls.remove(&id) else { return };
+        for attempt in call.attempts.into_iter().flatten() {
+            if let Some(session) = sessions.with_messages_mut(attempt.taken.shard()) {
+                session::settle(&mut session.context(step), attempt, IMMEDIATELY);
+            }
+        }
+    }
+
+    /// Stops the call's keys in the whole process, because the call may outlive its shard.
+    pub(super) fn on_cancellation_delivered(&mut self, step: &mut Step<'_>, sessions: &Sessions, id: CallId) {
+        let Some(call) = self.calls.get_mut(&id) else { return };
+        let Stage::Overdue(overdue @ Overdue { asked_at: None, .. }) = &mut call.stage else { return };
+        overdue.asked_at = Some(step.now);
+        let settings = &step.consumer.settings;
+        let messages = call.attempts().filter_map(|attempt| {
+            let key_hash = attempt.taken.slot.entry.key().map(key_hash);
+            Some(OverdueMessage {
+                group_hash: settings.group_hash,
+                shard: sessions.with_messages(attempt.taken.shard())?.state.index,
+                key_hash,
+                is_in_shard_order: key_hash.is_none() || settings.order == Order::Shard,
+            })
+        });
+        let messages = messages.filter(|_| !mutant!(OverdueKeyFreed)).collect();
+        step.process.add_overdue((step.consumer.id, id), messages);
+        self.review_no_later_than(step.now + CANCELLATION_GRACE);
+    }
+
+    /// Applies the application's outcome to the messages of these tickets.
+    pub(super) fn end(
+        &mut self,
+        step: &mut Step<'_>,
+        sessions: &mut Sessions,
+        tickets: &[Ticket],
+        outcome: &Outcome,
+    ) {
+        let attempt_of = |ticket: &Ticket| self.calls.get(&ticket.call)?.attempts.get(ticket.index)?.as_ref();
+        let mut company = match tickets {
+            [_] => Company { messages: 1, keys: 1, is_first: true },
+            _ => company_of(tickets.iter().filter_map(attempt_of)),
+        };
+        for ticket in tickets {
+            let Some(call) = self.calls.get_mut(&ticket.call) else { continue };
+            if let Some(attempt) = call.attempts.get_mut(ticket.index).and_then(Option::take) {
+                // A handler that was asked to stop may have returned without doing its work.
+                let imposed = call.imposed_outcome();
+                end_attempt(step, sessions, attempt, imposed.as_ref().unwrap_or(outcome), company);
+                company.is_first = false;
+            }
+            call.open_tickets = call.open_tickets.saturating_sub(1);
+            if call.open_tickets == 0 {
+                self.remove(step, ticket.call);
+            }
+        }
+    }
+
+    fn remove(&mut self, step: &mut Step<'_>, id: CallId) {
+        let Some(Call { stage: Stage::Overdue(overdue), .. }) = self.calls.remove(&id) else { return };
+        if overdue.asked_at.is_some() {
+            step.process.remove_overdue((step.consumer.id, id), step.actions);
+        }
+        if overdue.is_replaced {
+            self.set_replaced(step, self.replaced - 1);
+        }
+    }
+
+    fn set_replaced(&mut self, step: &mut Step<'_>, replaced: usize) {
+        let max_overdue = step.consumer.settings.max_overdue;
+        let was_at_limit = self.is_at_overdue_limit(max_overdue);
+        self.replaced = replaced;
+        if self.is_at_overdue_limit(max_overdue) != was_at_limit {
+            step.actions.push(Action::StayOut(!was_at_limit));
+        }
+    }
+
+    /// Moves each call on as far as the time, the leases and the other suspects allow.
+    pub(super) fn review(&mut self, step: &mut Step<'_>, sessions: &mut Sessions) {
+        self.review_at = None;
+        self.has_waiting_suspect = false;
+        let mut calls = std::mem::take(&mut self.calls);
+        for (id, call) in &mut calls {
+            match call.stage {
+                Stage::AwaitingTurn { until } => call.await_turn(step, sessions, *id, until),
+                Stage::Storing { .. } | Stage::Prepared => {}
+                Stage::Running { since, .. } => call.check_running(step, sessions, *id, since),
+                Stage::Overdue(_) => self.check_overdue(step, sessions, *id, call),
+            }
+            self.watch(call, step);
+        }
+        self.calls = calls;
+    }
+
+    /// Replaces the handler of an overdue call, and lets go of its messages if they hold up their shard.
+    fn check_overdue(&mut self, step: &mut Step<'_>, sessions: &mut Sessions, id: CallId, call: &mut Call) {
+        let Stage::Overdue(overdue) = &mut call.stage else { return };
+        if overdue.asked_at.is_none_or(|asked_at| step.now < asked_at + CANCELLATION_GRACE) {
+            return;
+        }
+        if !std::mem::replace(&mut overdue.is_replaced, true) {
+            step.actions.push(Action::ReplaceHandler(id));
+            self.set_replaced(step, self.replaced + 1);
+            if let Some(first) = call.attempts.iter().flatten().next() {
+                report(step, sessions, first, Notice::OverdueCall(Arc::clone(&first.taken.slot.entry)));
+            }
+        }
+        let overdue = *overdue;
+        // A stopping consumer needs no shards, so it keeps the keys from all others for as long as it can.
+        if step.consumer.stopping_since.is_some() || call.may_go_on(sessions) {
+            return;
+        }
+        let rejoin_at = overdue.cancelled_at + step.consumer.membership.lease * LEASES_UNTIL_REJOIN;
+        let let_go_at = rejoin_at.min(overdue.times_out_at);
+        let has_lost_shard =
+            call.sessions(sessions).any(|(_, session)| session.state.lease().phase == Phase::Lost);
+        if has_lost_shard && step.now < let_go_at {
+            return self.review_no_later_than(let_go_at);
+        }
+        let mut company = company_of(call.attempts());
+        for attempt in call.attempts.iter_mut().filter_map(Option::take) {
+            end_attempt(step, sessions, attempt, &overdue.reason.into(), company);
+            company.is_first = false;
+        }
+    }
+
+    /// Schedules the next review that `call` needs because of the time.
+    fn watch(&mut self, call: &Call, step: &Step<'_>) {
+        let settings = &step.consumer.settings;
+        match call.stage {
+            Stage::AwaitingTurn { until } => {
+                self.has_waiting_suspect = true;
+                self.review_no_later_than(until);
+            }
+            Stage::Running { since, is_reported_slow } => {
+                if !is_reported_slow {
+                    self.review_no_later_than(since + settings.stalled_after);
+                }
+                if call.kind == CallKind::Handler {
+                    self.review_no_later_than(since + settings.handler_timeout);
+                }
+            }
+            Stage::Overdue(Overdue { asked_at: Some(asked_at), is_replaced: false, .. }) => {
+                self.review_no_later_than(asked_at + CANCELLATION_GRACE);
+            }
+            Stage::Storing { .. } | Stage::Prepared | Stage::Overdue(_) => {}
+        }
+    }
+
+    fn review_no_later_than(&mut self, time: Duration) {
+        self.review_at = Some(self.review_at.map_or(time, |earlier| earlier.min(time)));
+    }
+}
+
+impl Call {
+    fn attempts(&self) -> impl Iterator<Item = &Attempt> {
+        self.attempts.iter().flatten()
+    }
+
+    fn sessions<'a>(&'a self, sessions: &'a Sessions) -> impl Iterator<Item = (&'a Attempt, &'a Session)> {
+        self.attempts().filter_map(|attempt| Some((attempt, sessions.with_messages(attempt.taken.shard())?)))
+    }
+
+    /// Returns whether the leases of all its messages let the application go on.
+    fn may_go_on(&self, sessions: &Sessions) -> bool {
+        self.sessions(sessions).all(|(attempt, session)| session.state.lease().may_process(attempt.id()))
+    }
+
+    fn prepare(&mut self, step: &mut Step<'_>, sessions: &mut Sessions, id: CallId) {
+        // A suspect that takes turns is alone in its batch.
+        let limit =
+            self.attempts().map(|attempt| attempt.taken.slot.attempts.takes_turns_for(step.now)).max();
+        match limit.filter(|limit| !limit.is_zero()) {
+            Some(limit) => {
+                step.process.ask_for_turn((step.consumer.id, id));
+                self.await_turn(step, sessions, id, step.now + limit);
+            }
+            None => self.store_attempts(step, sessions, id),
+        }
+    }
+
+    fn await_turn(&mut self, step: &mut Step<'_>, sessions: &mut Sessions, id: CallId, until: Duration) {
+        let call = (step.consumer.id, id);
+        if step.process.has_turn(call) {
+            self.store_attempts(step, sessions, id);
+        } else if step.now >= until {
+            step.process.leave_turns(call, step.actions);
+            self.store_attempts(step, sessions, id);
+        } else {
+            self.stage = Stage::AwaitingTurn { until };
+        }
+    }
+
+    fn store_attempts(&mut self, step: &mut Step<'_>, sessions: &mut Sessions, id: CallId) {
+        let rules = step.consumer.rules(step.now);
+        let mut by_shard: BTreeMap<ShardId, Vec<_>> = BTreeMap::new();
+        for attempt in self.attempts.iter_mut().flatten().filter(|attempt| !attempt.is_stored()) {
+            attempt.weigh_evidence(&rules, &step.consumer.scheduler);
+            attempt.taken.slot.stored_count = StoredCount::Unknown;
+            let stored = StoredAttempts::running(&attempt.taken.slot.attempts);
+            by_shard.entry(attempt.taken.shard()).or_default().push((attempt.id(), stored));
+        }
+        self.stage = Stage::Storing { requests: by_shard.len() };
+        for (shard, stored) in by_shard {
+            if let Some(session) = sessions.with_messages_mut(shard) {
+                session.context(step).send(Task::Call(id), Request::StoreAttempts(stored));
+            }
+        }
+    }
+
+    /// Gives the messages to the handler.
+    fn start(&mut self, step: &mut Step<'_>, sessions: &Sessions, id: CallId) {
+        self.stage = Stage::Running { since: step.now, is_reported_slow: false };
+        for (index, attempt) in self.attempts.iter_mut().flatten().enumerate() {
+            let Some(session) = sessions.with_messages(attempt.taken.shard()) else { continue };
+            attempt.start(index == 0, step.now);
+            self.open_tickets += 1;
+            step.consumer.touch(session.state.id);
+            let slot = &attempt.taken.slot;
+            step.actions.push(Action::Deliver(Delivered {
+                ticket: Ticket { call: id, index },
+                session: session.state.id,
+                entry: Arc::clone(&slot.entry),
+                fencing_token: session.state.lease().fencing_token,
+                delivery_count: slot.attempts.count.saturating_add(1),
+                last_error: slot.failure.as_ref().map(|failure| Arc::clone(&failure.error)),
+            }));
+        }
+    }
+
+    /// Reports a slow call, and cancels one that has timed out or lost a lease.
+    fn check_running(&mut self, step: &mut Step<'_>, sessions: &Sessions, id: CallId, since: Duration) {
+        let stalled_after = step.consumer.settings.stalled_after;
+        let timeout = step.consumer.settings.handler_timeout;
+        if let Stage::Running { is_reported_slow: is_reported_slow @ false, .. } = &mut self.stage
+            && step.now >= since + stalled_after
+        {
+            *is_reported_slow = true;
+            for attempt in self.attempts().filter(|attempt| attempt.taken.is_first) {
+                report(step, sessions, attempt, Notice::SlowCall(Arc::clone(&attempt.taken.slot.entry)));
+            }
+        }
+        let times_out_at = since + timeout;
+        let reason = match self.kind {
+            CallKind::Handler if !self.may_go_on(sessions) => Cancellation::LeaseEnded,
+            CallKind::Handler if step.now >= times_out_at => Cancellation::TimedOut(timeout),
+            CallKind::Handler | CallKind::Pull => return,
+        };
+        let overdue =
+            Overdue { reason, cancelled_at: step.now, times_out_at, asked_at: None, is_replaced: false };
+        self.stage = Stage::Overdue(overdue);
+        self.attempts().for_each(|attempt| step.consumer.scheduler.mark_overdue(&attempt.taken));
+        step.actions.push(Action::Cancel(id, reason));
+    }
+
+    /// Returns the outcome that counts instead of the handler's, if it was asked to stop.
+    fn imposed_outcome(&self) -> Option<Outcome> {
+        match self.stage {
+            Stage::Overdue(Overdue { reason, asked_at: Some(_), .. }) => Some(reason.into()),
+            _ => None,
+        }
+    }
+}
+
+impl From<Cancellation> for Outcome {
+    fn from(reason: Cancellation) -> Self {
+        let error = reason.to_string().into();
+        match reason {
+            Cancellation::TimedOut(_) => Outcome::Failed { error, kind: FailureKind::Timeout },
+            Cancellation::LeaseEnded => Outcome::Interrupted(error),
+        }
+    }
+}
+
+/// Takes the next batch from the scheduler. It has at least one attempt.
+fn take_from_scheduler(step: &mut Step<'_>, limits: BatchLimits) -> Option<(CallId, Vec<Option<Attempt>>)> {
+    let Step { now, consumer, process, actions } = step;
+    let are_others_idle = process.are_others_idle(consumer.id, *now);
+    let mut messages = smallvec::SmallVec::<[_; 1]>::new();
+    let free_handlers = consumer.idle_handlers + 1;
+    let call =
+        consumer.scheduler.take(limits, free_handlers, are_others_idle, *now, |taken| messages.push(taken));
+    process.set_occupancy(consumer.id, consumer.scheduler.occupancy(*now), actions);
+    let call = call?;
+    Some((CallId(call.number), messages.into_iter().map(|taken| Some(Attempt::new(taken, call))).collect()))
+}
+
+fn company_of<'a>(attempts: impl Iterator<Item = &'a Attempt>) -> Company {
+    let mut company = Company { messages: 0, keys: 0, is_first: true };
+    for attempt in attempts {
+        company.messages += 1;
+        company.keys += usize::from(attempt.taken.is_first);
+    }
+    company
+}
+
+fn end_attempt(
+    step: &mut Step<'_>,
+    sessions: &mut Sessions,
+    mut attempt: Attempt,
+    outcome: &Outcome,
+    company: Company,
+) {
+    let Some(session) = sessions.with_messages_mut(attempt.taken.shard()) else { return };
+    let mut context = session.context(step);
+    if matches!(outcome, Outcome::Handled) && !context.may_store_result(attempt.id()) {
+        context.report(Notice::AttemptEnded(HandlerOutcome::Done, attempt.elapsed(context.now)));
+        context.report(Notice::Unacknowledged { messages: 1, reason: "lease expired" });
+        return session::settle(&mut context, attempt, IMMEDIATELY);
+    }
+    let shard = context.session.index;
+    let rules = context.consumer.rules(context.now);
+    let mut report = |notice| context.actions.push(Action::Report { shard, notice });
+    let next = attempt.end(outcome, company, &rules, &mut context.consumer.scheduler, &mut report);
+    session.complete(step, attempt, next);
+}
+
+fn complete(step: &mut Step<'_>, sessions: &mut Sessions, attempt: Attempt, next: Next) {
+    if let Some(session) = sessions.with_messages_mut(attempt.taken.shard()) {
+        session.complete(step, attempt, next);
+    }
+}
+
+fn report(step: &mut Step<'_>, sessions: &Sessions, attempt: &Attempt, notice: Notice) {
+    if let Some(session) = sessions.with_messages(attempt.taken.shard()) {
+        step.actions.push(Action::Report { shard: session.state.index, notice });
+    }
+}

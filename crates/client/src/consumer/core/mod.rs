@@ -1,0 +1,256 @@
+//! Makes every decision between the read of a message and its acknowledgement
+//! (`docs/internals/consumer.md`).
+//!
+//! A *driver* passes each [`Event`] to [`ConsumerCore::handle`], and executes the [`Action`]s that it gets
+//! back. The tokio runtime is one driver, and the simulation is the other. Three rules keep them alike:
+//!
+//! 1. Nothing here does I/O, takes a lock or reads a clock. Random numbers come from a seed.
+//! 2. A driver decides nothing. It turns an action into I/O, and the result into an event.
+//! 3. Every task looks at the current state to find its work, so no event has to name what it wakes.
+//!
+//! | Module | Decides |
+//! | --- | --- |
+//! | `session` | What a shard reads, claims and acknowledges, and when it is released |
+//! | `schedule` | The state of each key, which key runs next, and which messages stay in memory |
+//! | `calls` | When a call starts, when it is cancelled, and what becomes of an overdue one |
+//! | `attempt`, `retry` | What follows from the outcome of an attempt, and who is to blame for a crash |
+//! | `stored_attempts` | What the next owner learns of a message's attempts |
+//! | `process` | What the consumers of one process may do beside each other |
+//! | `lease`, `budget` | Until when a message may be processed, and when there is memory to read it |
+//!
+//! This module is public for the simulation and is not a stable API.
+
+/// Whether the named rule is deliberately broken, to test the simulations. Otherwise always false.
+#[cfg(any(test, feature = "mutants"))]
+macro_rules! mutant {
+    ($name:ident) => {{
+        use $crate::consumer::core::mutants::{Mutant, is_active};
+        is_active(Mutant::$name)
+    }};
+}
+
+#[cfg(not(any(test, feature = "mutants")))]
+macro_rules! mutant {
+    ($name:ident) => {
+        false
+    };
+}
+
+mod action;
+mod attempt;
+mod budget;
+mod calls;
+mod event;
+mod lease;
+#[cfg(any(test, feature = "mutants"))]
+pub mod mutants;
+mod notice;
+mod process;
+mod queries;
+mod request;
+mod retry;
+mod schedule;
+mod session;
+mod settings;
+mod step;
+mod stored_attempts;
+
+use std::time::Duration;
+
+pub use self::action::{Action, Callback, Cancellation, Delivered};
+use self::calls::Calls;
+pub use self::event::{CallId, CallKind, Event, FailureKind, Obstacle, Outcome, Ticket};
+pub use self::lease::{Lease, Membership, Phase};
+pub use self::notice::{Consequence, FailedAttempt, FailedRequest, HandlerOutcome, Notice, Work};
+pub use self::process::{ConsumerId, Process};
+pub(crate) use self::request::is_shard_missing;
+pub use self::request::{
+    Answer, DeadLetter, OwnerCheck, OwnerStep, ReadCheck, RecordResult, RecordUpdate, Reply, Request,
+    RequestId,
+};
+pub(crate) use self::retry::RetryPolicy;
+pub use self::schedule::{BatchLimits, Progress};
+pub(crate) use self::session::MAX_WAIT;
+use self::session::Sessions;
+pub use self::session::{SessionEnd, SessionId, SessionStatus};
+pub use self::settings::{Order, Settings};
+use self::step::{Shared, Step};
+pub use self::stored_attempts::StoredAttempts;
+pub use super::entries::{Entry, PendingEntry};
+use crate::state::Jitter;
+
+/// The interval for checking a condition that depends on the time in many ways, or on other sessions.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The state of one consumer, apart from its [membership](crate::state::ConsumerState).
+#[derive(Debug)]
+pub struct ConsumerCore {
+    consumer: Shared,
+    sessions: Sessions,
+    calls: Calls,
+    /// The [`Process::overdue_version`] that the sessions have followed.
+    overdue_version: u64,
+    /// When a waiting handler asks again for work that it could not start.
+    ask_again_at: Option<Duration>,
+    /// The time of the last [`Action::WakeAt`], until its tick.
+    wakes_at: Option<Duration>,
+}
+
+impl ConsumerCore {
+    /// Adds a consumer to `process`. Call [`Process::remove_consumer`] before it is dropped.
+    pub fn new(settings: Settings, process: &mut Process) -> Self {
+        ConsumerCore {
+            consumer: Shared::new(process.add_consumer(), settings),
+            sessions: Sessions::default(),
+            calls: Calls::default(),
+            overdue_version: process.overdue_version,
+            ask_again_at: None,
+            wakes_at: None,
+        }
+    }
+
+    /// Applies an event, and appends what the driver has to do to `actions`.
+    ///
+    /// `now` is the time on a monotonic clock that all consumers of `process` share.
+    pub fn handle(
+        &mut self,
+        now: Duration,
+        event: Event<'_>,
+        process: &mut Process,
+        actions: &mut Vec<Action>,
+    ) {
+        let ConsumerCore { consumer, sessions, calls, overdue_version, ask_again_at, wakes_at } = self;
+        let step = &mut Step { now, consumer, process, actions };
+        if matches!(event, Event::Tick) {
+            *wakes_at = None;
+        }
+        follow_overdue_keys(step, sessions, overdue_version);
+        let has_refused_handler = apply(step, sessions, calls, event) == Applied::HandlerWaits;
+        follow_overdue_keys(step, sessions, overdue_version);
+        let patience_ends_at = advance_sessions(step, sessions, calls);
+
+        ask_again_at.take_if(|due| *due <= now);
+        if step.consumer.idle_handlers > 0 && step.consumer.scheduler.has_work() {
+            if !has_refused_handler && calls.may_start(step) {
+                step.actions.push(Action::WakeHandler);
+            } else {
+                // Several waits of the scheduler and the process end with time.
+                ask_again_at.get_or_insert(now + RECHECK_INTERVAL);
+            }
+        }
+        let timers = [sessions.next_timer(), calls.review_at, *ask_again_at, patience_ends_at];
+        if let Some(due) = timers.into_iter().flatten().min()
+            && wakes_at.is_none_or(|announced| due < announced)
+        {
+            *wakes_at = Some(due);
+            actions.push(Action::WakeAt(due));
+        }
+    }
+}
+
+/// The effect of an event on the waiting handlers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Applied {
+    /// A handler has just got nothing, so waking another would be of no use.
+    HandlerWaits,
+    Other,
+}
+
+fn apply(step: &mut Step<'_>, sessions: &mut Sessions, calls: &mut Calls, event: Event<'_>) -> Applied {
+    match event {
+        Event::Started { instance_id } => {
+            step.consumer.random = Jitter::new(instance_id);
+            step.consumer.instance_id = Some(instance_id.to_owned());
+        }
+        Event::Tick => {
+            sessions.touch_due(step);
+            if calls.has_waiting_suspect || calls.review_at.is_some_and(|due| due <= step.now) {
+                calls.review(step, sessions);
+            }
+        }
+        // A member that has terminated stays so, whatever its last heartbeat brings.
+        Event::MembershipChanged(_) | Event::ShardAssigned { .. }
+            if step.consumer.terminated_at.is_some() => {}
+        Event::MembershipChanged(membership) => {
+            step.consumer.membership = membership;
+            sessions.touch_all(step.consumer);
+        }
+        Event::ShardsConfirmed { shards, watermarks } => {
+            shards.iter().for_each(|shard| sessions.confirm(step, *shard, watermarks));
+        }
+        Event::ShardAssigned { shard, watermarks } => sessions.assign(step, shard, watermarks),
+        Event::ShardRevoked { shard, obstacle } => sessions.revoke(step, shard, obstacle),
+        Event::ShardLost { shard } => sessions.lose(step, shard),
+        Event::Suspended => sessions.iter_mut().for_each(|session| session.cancel_handlers(step)),
+        Event::StopRequested => {
+            step.consumer.stopping_since.get_or_insert(step.now);
+            sessions.touch_all(step.consumer);
+        }
+        Event::Left => terminate(step, sessions),
+        Event::Aborted => {
+            terminate(step, sessions);
+            sessions.iter_mut().for_each(|session| session.abandon_handoff(step));
+            calls.drop_unstarted(step, sessions);
+        }
+        Event::CallbackEnded(session) => {
+            if let Some(session) = sessions.get_mut(session) {
+                session.on_callback_ended(step);
+            }
+        }
+        Event::Answered(request, answer) => {
+            let session = sessions.get_mut(request.session);
+            if let Some((call, answer)) = session.and_then(|session| session.on_answer(step, request, answer))
+            {
+                calls.on_stored(step, sessions, call, request.session.shard, answer);
+            }
+        }
+        Event::HandlerFree { limits, kind, has_waited } => {
+            step.consumer.idle_handlers -= usize::from(has_waited);
+            if !calls.take(step, sessions, limits, kind) {
+                step.consumer.idle_handlers += 1;
+                return Applied::HandlerWaits;
+            }
+        }
+        Event::HandlerLeft => step.consumer.idle_handlers -= 1,
+        Event::HandlerReady(call) => calls.on_handler_ready(step, sessions, call),
+        Event::ReservationDropped(call) => calls.on_reservation_dropped(step, sessions, call),
+        Event::CancellationDelivered(call) => calls.on_cancellation_delivered(step, sessions, call),
+        Event::CallEnded { messages, outcome } => calls.end(step, sessions, messages, outcome),
+    }
+    Applied::Other
+}
+
+fn terminate(step: &mut Step<'_>, sessions: &mut Sessions) {
+    step.consumer.terminated_at.get_or_insert(step.now);
+    step.consumer.membership.expires_at = Duration::ZERO;
+    sessions.iter_mut().for_each(|session| session.lose(step));
+}
+
+fn follow_overdue_keys(step: &mut Step<'_>, sessions: &mut Sessions, followed_version: &mut u64) {
+    if std::mem::replace(followed_version, step.process.overdue_version) != step.process.overdue_version {
+        sessions.iter_mut().for_each(|session| session.follow_overdue_keys(step));
+    }
+}
+
+/// Advances the sessions that the event has touched, and those for which it has freed memory.
+///
+/// Returns when a session that waits for memory has to be advanced anyway.
+fn advance_sessions(step: &mut Step<'_>, sessions: &mut Sessions, calls: &mut Calls) -> Option<Duration> {
+    let mut last_served = None;
+    loop {
+        let mut has_lease_changed = false;
+        while let Some(session) = step.consumer.touched.pop() {
+            has_lease_changed |= sessions.advance(step, session);
+        }
+        if has_lease_changed {
+            calls.review(step, sessions);
+            continue;
+        }
+        let demand = step.consumer.demand(step.now);
+        let patience_ends_at = step.consumer.budget.observe(demand);
+        match step.consumer.budget.next_to_serve(demand) {
+            Some(loader) if last_served.replace(loader) != Some(loader) => step.consumer.touch(loader.0),
+            _ => return patience_ends_at,
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! Mistakes that `mutant!` switches on in the production code, to show that the simulations catch them.
+
+use std::cell::Cell;
+
+/// A deliberately broken rule of the consumer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mutant {
+    /// A new message passes the parked ones of its key.
+    PassParked,
+    /// A message with a key passes one without.
+    PassKeyless,
+    /// A lower watermark does not stop a key that is ready.
+    KeepReadyWhenHeld,
+    /// A message that was claimed before its retry is due starts at once.
+    StartEarly,
+    /// The timer of a skipped message keeps running.
+    KeepDelayOfRemoved,
+    /// A deleted message still counts as parked.
+    CountDeleted,
+    /// A result does not wake the messages that wait for the queues to empty.
+    ForgetWaiting,
+    /// A message that must run alone does not wait for the running ones.
+    StartBesideOthers,
+    /// Fresh keys always go first.
+    FreshFirst,
+    /// Batches of retries never grow.
+    KeepBatchesSmall,
+    /// The keys of a fair queue get equally many calls, however long those take.
+    CountCalls,
+    /// Fresh keys get no more time than the keys of another lane.
+    EqualLanes,
+    /// A key stays fresh, however much handler time its backlog uses.
+    NeverBusy,
+    /// A key's backlog ends when its queue runs empty, although it has unread messages.
+    ForgetBacklogTime,
+    /// A key that could keep up with its traffic gets no more time than a busy one.
+    NoCatchingUp,
+    /// Any number of retries may run at once.
+    RetriesTakeAllHandlers,
+    /// A quick retry shares its batch with one that times out.
+    MixRetries,
+    /// A free handler never waits for a read or fetch.
+    NeverWait,
+
+    /// A new owner ignores the records of retained keys.
+    RecordsIgnored,
+    /// A record's lease counts from the reply instead of the request.
+    RecordLeaseFromReply,
+    /// A new owner frees the key of a finished record before it claims the message.
+    KeyFreedBeforeClaim,
+    /// A shard is released before its records are stored.
+    ReleasedBeforeStore,
+    /// A new owner reads new messages before it has claimed the pending ones.
+    ReadBeforeClaim,
+    /// A reader overlooks the messages that a delayed read has taken.
+    LateReadIgnored,
+    /// A session goes on although Redis has lost its acknowledgements.
+    LostWritesIgnored,
+    /// An acknowledgement without a reply counts as done.
+    UnansweredAckForgotten,
+    /// A crash counts as an ordinary failure of every message that was running.
+    CrashCountsAsFailure,
+    /// A drain waits for its handlers for ever.
+    NoDrainDeadline,
+    /// The key of an overdue call can start again once its shard has moved.
+    OverdueKeyFreed,
+}
+
+thread_local! {
+    static ACTIVE: Cell<Option<Mutant>> = const { Cell::new(None) };
+}
+
+/// Sets or clears the active mutant of the current thread.
+pub fn activate(mutant: Option<Mutant>) {
+    ACTIVE.set(mutant);
+}
+
+/// Returns whether `mutant` is active on the current thread.
+#[must_use]
+pub fn is_active(mutant: Mutant) -> bool {
+    ACTIVE.get() == Some(mutant)
+}

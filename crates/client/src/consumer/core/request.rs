@@ -1,0 +1,204 @@
+//! The core's requests to Redis, and their replies.
+//!
+//! Each request concerns one session's shard. The runtime turns it into commands, and the simulation
+//! applies it to its model of Redis.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::retained::{ExpiredRecord, RetainedKeys};
+use rsc_redis::{CommandError, unexpected};
+
+use super::lease::Lease;
+use super::session::SessionId;
+use super::stored_attempts::StoredAttempts;
+use crate::consumer::entries::{Entry, PendingEntry};
+
+/// A read must be sent this long before the lease ends. A later delivery could be missed by the
+/// next owner's initial scan of pending messages.
+pub(super) const READ_MARGIN: Duration = Duration::from_millis(250);
+
+/// Identifies a request within its consumer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct RequestId {
+    pub session: SessionId,
+    pub(super) number: u64,
+}
+
+/// The result of a request. [`CommandError::Unknown`] means that it may have been executed.
+pub type Answer = Result<Reply, CommandError>;
+
+/// A request to Redis. Each variant names its [`Reply`].
+#[derive(Clone, Debug)]
+pub enum Request {
+    /// Fails unless the consumer may run every command that it needs. `Done`.
+    CheckPermissions,
+    /// Runs `owner.lua`. The step names the reply, unless that is `OtherOwner`.
+    AsOwner(OwnerCheck, OwnerStep),
+
+    /// Reads new messages, then the first pending ID after `known_up_to`, then the fence's owner. `Read`.
+    Read { count: usize, known_up_to: EntryId },
+    /// Reads the group's last delivered ID. `Cursor`.
+    ReadCursor,
+    /// Waits for a message after `after`, without taking it. `Arrived`.
+    ///
+    /// The wait lasts for at most `max`, or only for `poll` if the shard cannot be watched.
+    AwaitMessage { after: EntryId, poll: Duration, max: Duration },
+    /// Lists up to `count` pending messages in the range `(after, last]` that have been idle for
+    /// `min_idle`. `Pending`.
+    ListPending { after: EntryId, last: EntryId, min_idle: Duration, count: usize },
+    /// Lists those of the messages that are pending. There may be none to look up. `Pending`.
+    LookUpPending(Vec<EntryId>),
+    /// Claims those of the messages that are pending and exist, in any order. `Entries`.
+    Claim(Vec<(EntryId, StoredAttempts)>),
+    /// Like [`Request::Claim`], without loading the messages. `Done`.
+    StoreAttempts(Vec<(EntryId, StoredAttempts)>),
+    /// Lists those of the messages that the shard does not have. `Ids`.
+    FindDeleted(Vec<EntryId>),
+    /// Acknowledges deleted messages, which needs no fence. `Done`.
+    AcknowledgeDeleted(Vec<EntryId>),
+    /// Reads the epoch of the shard's fence. `Epoch`.
+    ReadEpoch,
+    /// Lists the pending messages that an operator has skipped, and drops the other skips. `Ids`.
+    ReadSkips,
+
+    /// Fails if too few replicas are there to confirm the dead letter of this message. `Done`.
+    CheckReplicas(EntryId),
+    /// `Done`.
+    AddDeadLetter(DeadLetter),
+    /// Runs `update_retained.lua`. `MissingRecords`.
+    UpdateRecords(RecordUpdate),
+}
+
+/// The condition under which `owner.lua` takes its step (protocol: "Fenced acknowledgements").
+#[derive(Clone, Debug)]
+pub struct OwnerCheck {
+    /// The session's ID in the fence.
+    pub name: String,
+    /// The step runs if the fence has `name` and at least this count.
+    pub confirmed_count: u64,
+    /// It also runs if the owner's field has exactly this value. An empty one stands for no field.
+    pub expected: Vec<u8>,
+    /// The count to store, unless the fence has a higher one under `name`.
+    pub new_count: u64,
+}
+
+/// What `owner.lua` does as the shard's owner.
+#[derive(Clone, Debug)]
+pub enum OwnerStep {
+    /// Reads the records of retained keys. After this, no former owner can add any. `Records`.
+    TakeOver,
+    /// `Done`.
+    Acknowledge(Vec<EntryId>),
+    /// Replaces the encoded report, and the list of failures if there is one. `Done`.
+    StoreReport { report: String, failures: Option<String> },
+    /// Adds records to those of earlier owners. `Done`.
+    StoreRecords(RetainedKeys),
+    /// Removes these records unless their stamps have changed, and reads the others. `Records`.
+    PollRecords(Vec<ExpiredRecord>),
+}
+
+/// A message to copy to the group's dead-letter stream.
+#[derive(Clone, Debug)]
+pub struct DeadLetter {
+    pub entry: Arc<Entry>,
+    pub deliveries: u64,
+    pub error: Arc<str>,
+    /// Whether to store it although Redis is at `maxmemory`.
+    pub is_forced: bool,
+}
+
+/// Changes to the records of retained keys. A record that does not exist is left alone.
+#[derive(Clone, Debug, Default)]
+pub struct RecordUpdate {
+    pub stamp: String,
+    /// The IDs of the records that get `stamp`.
+    pub renew: Vec<String>,
+    /// The records to remove, each with the results to store first.
+    pub finish: BTreeMap<String, RecordResult>,
+}
+
+/// The results of a retained key's messages.
+#[derive(Clone, Debug)]
+pub struct RecordResult {
+    pub acknowledge: Vec<EntryId>,
+    pub store_attempts: Vec<(EntryId, StoredAttempts)>,
+}
+
+/// The reply to a [`Request`].
+#[derive(Debug)]
+pub enum Reply {
+    Done,
+    /// The owner's check failed, because its field has this value. An empty one stands for no field.
+    OtherOwner(Vec<u8>),
+    Records(RetainedKeys),
+    /// `check` fails if only the read itself has succeeded.
+    Read {
+        entries: Vec<Entry>,
+        check: Result<ReadCheck, CommandError>,
+    },
+    /// `None` if the shard lacks the group.
+    Cursor(Option<EntryId>),
+    /// Whether a message was seen.
+    Arrived(bool),
+    /// In ID order.
+    Pending(Vec<PendingEntry>),
+    Entries(Vec<Entry>),
+    Ids(Vec<EntryId>),
+    /// `None` if the shard has no fence.
+    Epoch(Option<u64>),
+    /// The IDs of the records that do not exist.
+    MissingRecords(Vec<String>),
+}
+
+/// What Redis had directly after a read.
+#[derive(Debug)]
+pub struct ReadCheck {
+    pub first_pending: Option<EntryId>,
+    /// The owner's field of the fence. It is empty if there is none.
+    pub owner: Vec<u8>,
+}
+
+impl Request {
+    /// Returns the time from which the request must no longer be sent, under its session's current lease,
+    /// or `None` if it needs no lease.
+    #[must_use]
+    pub fn send_deadline(&self, lease: &Lease, member_expiry: Duration) -> Option<Duration> {
+        let deadline = match self {
+            Request::Read { .. } => lease.shard_expiry(member_expiry).saturating_sub(READ_MARGIN),
+            Request::CheckReplicas(id) => lease.message_expiry(*id, member_expiry),
+            Request::AddDeadLetter(letter) => lease.message_expiry(letter.entry.position, member_expiry),
+            // The script is harmless however late it arrives.
+            Request::UpdateRecords(_) => return None,
+            _ => lease.shard_expiry(member_expiry),
+        };
+        Some(deadline)
+    }
+
+    /// Returns whether the request succeeds only once the required replicas have it (protocol: "Confirmed
+    /// consumption").
+    #[must_use]
+    pub fn needs_replicas(&self) -> bool {
+        match self {
+            Request::AsOwner(_, step) => !matches!(step, OwnerStep::StoreReport { .. }),
+            Request::Read { .. }
+            | Request::Claim(_)
+            | Request::CheckReplicas(_)
+            | Request::AddDeadLetter(_)
+            | Request::UpdateRecords(_) => true,
+            _ => false,
+        }
+    }
+}
+
+/// Returns the error for a reply of another kind than its request names.
+pub(super) fn wrong_reply() -> CommandError {
+    CommandError::Unknown(unexpected("reply does not match its request"))
+}
+
+/// Returns whether Redis works but lacks the shard or its consumer group.
+pub(crate) fn is_shard_missing(failure: &CommandError) -> bool {
+    matches!(failure, CommandError::Rejected(error) if error.code == "NOGROUP" || error.code == "WRONGTYPE")
+}

@@ -1,0 +1,90 @@
+//! Recounts a buffer's counters and lists from its queues. Only this module reads private fields.
+
+use std::cmp::Reverse;
+
+use rsc_protocol::monitoring::EntryId;
+
+use super::{Arrival, Buffer, QueueId};
+use crate::consumer::core::schedule::key_queue::{KeyQueue, Status};
+use crate::consumer::core::schedule::lane::Lane;
+use crate::consumer::core::schedule::slot::{Pool, Slot};
+use crate::state::Admission;
+
+/// Checks a buffer whose queues are `waiting_in` the consumer's fair queues, and returns its messages.
+pub(in crate::consumer::core::schedule) fn check(
+    buffer: &Buffer,
+    waiting_in: impl Fn(Lane) -> Vec<QueueId>,
+) -> Vec<EntryId> {
+    check_lists(buffer, waiting_in);
+    buffer.queues.values().for_each(|queue| check_queue(buffer, queue));
+    let mut loaded: Vec<&Slot> = buffer.queues.values().flat_map(|queue| &queue.slots).collect();
+    let mut parked: Vec<_> = buffer.queues.values().flat_map(|queue| &queue.parked).collect();
+    for (_, arrival) in &buffer.arrivals {
+        match arrival {
+            Arrival::Loaded(slot) => loaded.push(slot),
+            Arrival::Parked(message) => parked.push(message),
+        }
+    }
+    for (pool, usage) in [(Pool::ReadAhead, buffer.ledger.read_ahead), (Pool::Window, buffer.ledger.windows)]
+    {
+        let sizes = loaded.iter().filter(|slot| slot.pool == pool).map(|slot| slot.entry.size);
+        let recount = (sizes.clone().count(), sizes.sum());
+        assert_eq!((usage.messages, usage.bytes), recount, "counter: {pool:?}");
+        assert!(
+            usage.bytes <= buffer.ledger.share || usage.messages == 1,
+            "memory: {pool:?} exceeds the share"
+        );
+    }
+    assert_eq!(buffer.bytes(), loaded.iter().map(|slot| slot.entry.size).sum::<usize>(), "counter: bytes");
+    assert_eq!(buffer.parked(), parked.len(), "counter: parked");
+    let with_parked = buffer.queues.values().filter(|queue| !queue.parked.is_empty());
+    assert_eq!(buffer.ledger.parked_queues, with_parked.clone().count(), "counter: parked_queues");
+    let lacking_memory = with_parked.filter(|queue| queue.is_fresh).count();
+    assert_eq!(buffer.queues_lacking_memory, lacking_memory, "counter: queues_lacking_memory");
+
+    loaded.iter().map(|slot| slot.entry.position).chain(parked.iter().map(|message| message.id)).collect()
+}
+
+/// Checks that each list has exactly the queues whose state says so, each once.
+fn check_lists(buffer: &Buffer, waiting_in: impl Fn(Lane) -> Vec<QueueId>) {
+    let check_list = |name: &str, mut listed: Vec<QueueId>, belongs: &dyn Fn(&KeyQueue) -> bool| {
+        let members = buffer.queues.iter().filter(|(_, queue)| belongs(queue));
+        let mut expected: Vec<QueueId> = members.map(|(queue_id, _)| *queue_id).collect();
+        expected.sort_unstable();
+        listed.sort_unstable();
+        assert_eq!(listed, expected, "list: {name}");
+    };
+    for lane in Lane::ALL {
+        let listed = match lane {
+            Lane::Fresh => buffer.fresh.iter().map(|(_, queue_id)| *queue_id).collect(),
+            Lane::Backlog | Lane::Retry => waiting_in(lane),
+        };
+        check_list("lane", listed, &|queue| queue.status == Status::Ready(lane) && !buffer.is_paused);
+    }
+    let delayed = buffer.timers.iter().map(|Reverse(timer)| timer.queue_id).collect();
+    check_list("timers", delayed, &|queue| queue.status == Status::Blocked);
+    check_list("to_fetch", buffer.to_fetch.iter().copied().collect(), &|queue| queue.is_in_fetch_list);
+    for (id, queue_id) in &buffer.fresh {
+        let first = &buffer.queues[queue_id].slots[0];
+        assert!(first.entry.position == *id && !first.is_retry(), "list: {id} is not fresh");
+    }
+    assert!(buffer.arrivals.iter().map(|(_, arrival)| arrival.id()).is_sorted(), "list: arrivals");
+}
+
+/// Checks that something will move the queue on.
+fn check_queue(buffer: &Buffer, queue: &KeyQueue) {
+    let may_start = queue.admission(&buffer.gate) == Some(Admission::Start);
+    let is_consistent = match queue.status {
+        Status::Unscheduled => false,
+        Status::Fetching => may_start && queue.slots.is_empty() && queue.is_in_fetch_list,
+        Status::Ready(_) => may_start && !queue.slots.is_empty(),
+        Status::Running { .. } => queue.is_handed_out(0),
+        Status::Blocked => queue.slots.is_empty() && !queue.parked.is_empty(),
+        // Parking can bring a redelivered message to the front, which is then fetched.
+        Status::Held => {
+            (!may_start || queue.is_in_fetch_list) && queue.slots.is_empty() && !queue.parked.is_empty()
+        }
+    };
+    assert!(is_consistent, "status: {queue:?}");
+    assert!(queue.parked.iter().map(|parked| parked.id).is_sorted(), "list: parked");
+}

@@ -1,0 +1,164 @@
+//! The handler calls that are running, which limit what else may start.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::batch::Batch;
+use super::key_queue::BUSY_AFTER;
+use super::lane::Lane;
+
+/// A batch that was handed out. Each of its messages passes it to
+/// [`Scheduler::settle`](super::Scheduler::settle).
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Call {
+    pub(crate) number: u64,
+    pub(super) lane: Lane,
+    pub(super) started_at: Duration,
+    pub(super) expected_time: Duration,
+    messages: usize,
+    /// Whether one of its messages was in a batch that was not handled.
+    pub(crate) has_retries: bool,
+    /// Whether nothing else starts until it has ended.
+    pub(crate) is_alone: bool,
+}
+
+impl Call {
+    pub(super) fn elapsed(&self, now: Duration) -> Duration {
+        now.saturating_sub(self.started_at)
+    }
+
+    /// Returns one message's part of the elapsed time.
+    pub(super) fn time_per_message(&self, now: Duration) -> Duration {
+        self.elapsed(now) / u32::try_from(self.messages).unwrap_or(u32::MAX)
+    }
+}
+
+#[derive(Debug)]
+struct RunningCall {
+    call: Call,
+    unsettled: usize,
+}
+
+/// The number of calls that the application can run at once.
+#[derive(Clone, Copy, Debug)]
+enum Handlers {
+    Configured(usize),
+    /// An application that pulls its messages need not set `concurrency`.
+    Observed(Observation),
+}
+
+/// The evidence that the receivers give of an application's number of handlers.
+#[derive(Clone, Copy, Debug, Default)]
+struct Observation {
+    /// The most calls and waiting receivers at once.
+    most: usize,
+    /// When a call took the last waiting receiver, if none has asked since.
+    all_taken_at: Option<Duration>,
+    /// Whether the application has ever stopped asking. Until then, it may have any number of handlers.
+    has_run_out: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Calls {
+    /// By their number, so the oldest is first.
+    running: BTreeMap<u64, RunningCall>,
+    pub(super) started: u64,
+    /// The number of running calls of [`Lane::Retry`].
+    retries: usize,
+    handlers: Handlers,
+}
+
+impl Calls {
+    pub(super) fn new(concurrency: usize) -> Self {
+        let handlers = if concurrency > 1 {
+            Handlers::Configured(concurrency)
+        } else {
+            Handlers::Observed(Observation::default())
+        };
+        Calls { running: BTreeMap::new(), started: 0, retries: 0, handlers }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.running.is_empty()
+    }
+
+    /// Returns whether a call is running beside which nothing may start.
+    pub(super) fn has_lone_call(&self) -> bool {
+        self.running.first_key_value().is_some_and(|(_, running)| running.call.is_alone)
+    }
+
+    /// Returns when the newest running call started.
+    pub(super) fn newest_start(&self) -> Option<Duration> {
+        self.running.last_key_value().map(|(_, running)| running.call.started_at)
+    }
+
+    /// Notes that this many receivers are asking for messages.
+    pub(super) fn observe_receivers(&mut self, receivers: usize, now: Duration) {
+        let Handlers::Observed(observation) = &mut self.handlers else { return };
+        observation.most = observation.most.max(self.running.len() + receivers);
+        if let Some(all_taken_at) = observation.all_taken_at.take() {
+            observation.has_run_out |= now.saturating_sub(all_taken_at) >= BUSY_AFTER;
+        }
+    }
+
+    /// Notes that a call has taken the last waiting receiver.
+    pub(super) fn observe_last_receiver(&mut self, now: Duration) {
+        if let Handlers::Observed(observation) = &mut self.handlers {
+            observation.all_taken_at = Some(now);
+        }
+    }
+
+    /// Returns whether another retry may start. Retries that time out must not take every handler.
+    pub(super) fn has_room_for_retry(&self) -> bool {
+        let handlers = match self.handlers {
+            Handlers::Configured(handlers) => handlers,
+            Handlers::Observed(observation) if observation.has_run_out => observation.most,
+            Handlers::Observed(_) => return true,
+        };
+        let limit = (handlers * 3 / 4).max(1);
+        self.retries < limit || mutant!(RetriesTakeAllHandlers)
+    }
+
+    pub(super) fn start(&mut self, lane: Lane, batch: &Batch, now: Duration) -> Call {
+        self.started += 1;
+        let call = Call {
+            number: self.started,
+            lane,
+            started_at: now,
+            expected_time: batch.expected_time,
+            messages: batch.len,
+            has_retries: batch.has_retries,
+            is_alone: batch.needs_to_run_alone,
+        };
+        self.running.insert(call.number, RunningCall { call, unsettled: batch.len });
+        self.retries += usize::from(lane == Lane::Retry);
+        call
+    }
+
+    /// Counts one message of `call` as settled. Returns the call if that ends it.
+    pub(super) fn settle_message(&mut self, call: &Call) -> Option<Call> {
+        let running = self.running.get_mut(&call.number)?;
+        running.unsettled -= 1;
+        if running.unsettled > 0 {
+            return None;
+        }
+        self.end(call.number)
+    }
+
+    /// Ends and returns a call that has run for `timeout`, if there is one.
+    ///
+    /// A handler that never returns must stop neither the retries nor a message that has to run alone.
+    pub(super) fn end_overdue(&mut self, timeout: Duration, now: Duration) -> Option<Call> {
+        let (number, oldest) = self.running.first_key_value()?;
+        if oldest.call.elapsed(now) < timeout {
+            return None;
+        }
+        self.end(*number)
+    }
+
+    fn end(&mut self, number: u64) -> Option<Call> {
+        let RunningCall { call, .. } = self.running.remove(&number)?;
+        self.retries -= usize::from(call.lane == Lane::Retry);
+        Some(call)
+    }
+}

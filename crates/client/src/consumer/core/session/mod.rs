@@ -1,0 +1,503 @@
+//! The member's ownership of one shard, from the grant until it is released or lost.
+//!
+//! A session has several tasks, each a small state machine with at most one request in flight. After every
+//! event that concerns the session, [`Session::advance`] lets each of them start whatever is due. So no
+//! task has to wake another.
+//!
+//! | Module | Task |
+//! | --- | --- |
+//! | [`reader`] | Fills the buffer, with the help of [`takeover`], [`claim`], [`sweep`], [`epochs`] and [`retained`] |
+//! | [`fetcher`] | Loads parked messages again |
+//! | [`completion`] | Stores a dead letter, or the end of a suspect's attempt |
+//! | [`acks`] | Acknowledges finished messages, through the [`fence`] |
+//! | [`reporter`] | Tells operators about blocked keys, and follows their skips |
+//! | [`drain`] | Prepares the release of a revoked shard |
+//! | [`handoff`] | Looks after the calls that go on afterwards |
+
+mod acks;
+mod claim;
+mod completion;
+mod context;
+mod drain;
+mod epochs;
+mod failure_list;
+mod fence;
+mod fetcher;
+mod handoff;
+mod reader;
+mod reporter;
+mod retained;
+mod status;
+mod sweep;
+mod table;
+mod takeover;
+
+use std::time::Duration;
+
+use rsc_protocol::AssignedShard;
+use rsc_redis::CommandError;
+
+use self::acks::Acknowledger;
+use self::completion::Completion;
+pub(super) use self::completion::settle;
+use self::context::SessionState;
+pub(super) use self::context::{Context, Task};
+use self::drain::{Drain, Drained};
+use self::fence::Fence;
+use self::fetcher::Fetcher;
+use self::handoff::Handoff;
+pub(crate) use self::reader::MAX_WAIT;
+use self::reader::Reader;
+use self::reporter::Reporter;
+pub use self::status::SessionStatus;
+pub(super) use self::table::Sessions;
+use super::action::{Action, Callback};
+use super::attempt::{Attempt, Next};
+use super::event::{CallId, Obstacle};
+use super::lease::{Lease, Phase};
+use super::notice::Notice;
+use super::request::{Answer, RequestId};
+use super::schedule::ShardId;
+use super::step::Step;
+use crate::state::Watermarks;
+
+/// How long `on_assigned` may keep running after its member has terminated.
+const CALLBACK_GRACE: Duration = Duration::from_secs(2);
+/// How long `on_lost` waits for a cancelled handler to yield. It may be blocking its thread.
+const HANDLER_GRACE: Duration = Duration::from_millis(100);
+/// How long a shutdown waits for a cancelled handler to end. After that, the handler is *stuck*.
+const STUCK_AFTER: Duration = Duration::from_secs(2);
+
+/// Identifies a session within its consumer. Later sessions have higher IDs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct SessionId {
+    number: u64,
+    /// The session's messages in the scheduler, which reuses this ID.
+    pub(super) shard: ShardId,
+}
+
+/// The way a session ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SessionEnd {
+    /// All in-flight work finished, or was retained.
+    Drained,
+    /// The shard was lost or its drain timed out.
+    Abandoned,
+}
+
+/// The place of a session among the application's callbacks. The stages follow each other in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    /// The member's previous session of the shard has not ended.
+    Waiting,
+    /// `on_assigned` is running.
+    Assigning {
+        is_cancelled: bool,
+    },
+    Working,
+    /// `on_lost` waits for the cancelled handlers.
+    AwaitingHandlers {
+        until: Duration,
+    },
+    /// `on_revoked` or `on_lost` is running.
+    Notifying,
+    /// The last callback has returned. With a stuck handler, that is before the drain has ended.
+    Notified,
+    /// Only calls and a handoff can be left.
+    Ended,
+}
+
+#[derive(Debug)]
+pub(super) struct Session {
+    pub(super) state: SessionState,
+    tasks: Tasks,
+}
+
+#[derive(Debug)]
+struct Tasks {
+    stage: Stage,
+    reader: Reader,
+    fetcher: Fetcher,
+    acks: Acknowledger,
+    reporter: Reporter,
+    completions: Vec<Completion>,
+    drain: Option<Drain>,
+    handoff: Option<Handoff>,
+    /// How the drain has ended.
+    end: SessionEnd,
+}
+
+impl Session {
+    fn new(step: &mut Step<'_>, number: u64, shard: AssignedShard, watermarks: &Watermarks) -> Self {
+        let index = shard.shard_index;
+        let id = SessionId {
+            number,
+            shard: step.consumer.scheduler.add_shard(index, watermarks.clone(), step.now),
+        };
+        let lease = Lease::new(shard.fencing_token);
+        step.actions.push(Action::AddSession { session: id, shard: index, lease: Box::new(lease.clone()) });
+        let fence = Fence::new(step.consumer.random.next_u64());
+        let mut state = SessionState::new(id, index, lease, fence, step.now);
+        let context = Context::new(step, &mut state);
+        let tasks = Tasks {
+            stage: Stage::Waiting,
+            reader: Reader::new(&context),
+            fetcher: Fetcher::new(&context),
+            acks: Acknowledger::new(),
+            reporter: Reporter::default(),
+            completions: Vec::new(),
+            drain: None,
+            handoff: None,
+            end: SessionEnd::Abandoned,
+        };
+        let mut session = Session { state, tasks };
+        session.follow_overdue_keys(step);
+        session
+    }
+
+    /// Gives access to the session for a change, after which it is advanced.
+    pub(super) fn context<'a>(&'a mut self, step: &'a mut Step<'_>) -> Context<'a> {
+        self.open(step).1
+    }
+
+    fn open<'a>(&'a mut self, step: &'a mut Step<'_>) -> (&'a mut Tasks, Context<'a>) {
+        step.consumer.touch(self.state.id);
+        (&mut self.tasks, Context::new(step, &mut self.state))
+    }
+
+    /// Resumes reading under a new grant. Returns `false` if the shard is not draining, or has begun to
+    /// retain keys.
+    fn resume(&mut self, step: &mut Step<'_>, shard: AssignedShard) -> bool {
+        let mut context = self.context(step);
+        if context.lease().phase != Phase::Draining || !context.lease().retained.is_empty() {
+            return false;
+        }
+        *context.change_lease() = Lease::new(shard.fencing_token);
+        context.set_phase(Phase::Reading);
+        true
+    }
+
+    /// Adopts the token and the watermarks of a heartbeat response, in that order. A lower token comes from
+    /// lost Redis writes.
+    fn confirm(&mut self, step: &mut Step<'_>, shard: AssignedShard, watermarks: &Watermarks) {
+        let mut context = self.context(step);
+        if context.lease().phase == Phase::Reading && shard.fencing_token > context.lease().fencing_token {
+            context.change_lease().fencing_token = shard.fencing_token;
+        }
+        context.update_shard(|shard| shard.buffer.set_watermarks(watermarks));
+    }
+
+    fn revoke(&mut self, step: &mut Step<'_>, obstacle: Option<Obstacle>) {
+        let (tasks, mut context) = self.open(step);
+        if context.lease().phase == Phase::Reading {
+            context.set_phase(Phase::Draining);
+            let lacks_redis = obstacle == Some(Obstacle::Redis);
+            match &mut tasks.drain {
+                Some(drain) => drain.restart(context.now, lacks_redis),
+                None => tasks.drain = Some(Drain::new(context.now, lacks_redis)),
+            }
+        }
+        if obstacle.is_some() {
+            context.cancel_handlers();
+        }
+    }
+
+    /// Cancels the handlers of a drain or a handoff.
+    pub(super) fn cancel_handlers(&mut self, step: &mut Step<'_>) {
+        self.context(step).cancel_handlers();
+    }
+
+    /// Marks the shard as lost, unless it has already been drained.
+    pub(super) fn lose(&mut self, step: &mut Step<'_>) {
+        let (tasks, mut context) = self.open(step);
+        if context.lease().is_owned() {
+            context.set_phase(Phase::Lost);
+            context.abort(Task::Drain);
+            tasks.drain = None;
+        }
+    }
+
+    /// Ends the leases of the retained keys.
+    pub(super) fn abandon_handoff(&mut self, step: &mut Step<'_>) {
+        let (tasks, mut context) = self.open(step);
+        if let Some(handoff) = &mut tasks.handoff {
+            handoff.abandon(&mut context);
+        }
+    }
+
+    /// Stops the keys that have an overdue call in the process, and no others.
+    pub(super) fn follow_overdue_keys(&mut self, step: &mut Step<'_>) {
+        let overdue = step.process.overdue_keys(step.consumer.settings.group_hash, self.state.index);
+        self.context(step).update_shard(|shard| shard.buffer.set_overdue(overdue));
+    }
+
+    /// Takes the next step of a message whose attempt has ended.
+    pub(super) fn complete(&mut self, step: &mut Step<'_>, attempt: Attempt, next: Next) {
+        let (tasks, mut context) = self.open(step);
+        tasks.completions.extend(Completion::start(&mut context, attempt, next));
+    }
+
+    pub(super) fn on_callback_ended(&mut self, step: &mut Step<'_>) {
+        let (tasks, context) = self.open(step);
+        match tasks.stage {
+            Stage::Assigning { .. } => {
+                tasks.stage = Stage::Working;
+                context.actions.push(Action::StartWatching(context.session.id));
+            }
+            Stage::Notifying => tasks.stage = Stage::Notified,
+            _ => {}
+        }
+    }
+
+    /// Passes an answer to the task that waits for it. Returns the answer instead if a call does.
+    pub(super) fn on_answer(
+        &mut self,
+        step: &mut Step<'_>,
+        id: RequestId,
+        answer: Answer,
+    ) -> Option<(CallId, Answer)> {
+        let (tasks, mut context) = self.open(step);
+        let context = &mut context;
+        let position = context.session.requests.iter().position(|request| request.id == id)?;
+        let request = context.session.requests.swap_remove(position);
+        let task = request.task;
+        // Dead letters may be on another server, and a handoff outlives the ownership.
+        if request.needs_replicas && !matches!(task, Task::Completion(_) | Task::Handoff) {
+            note_replication(context, &answer);
+        }
+        let answer = match request.as_owner {
+            Some(as_owner) => fence::on_answer(context, task, as_owner, answer)?,
+            None => answer,
+        };
+        match task {
+            Task::Reader => tasks.reader.on_answer(context, answer),
+            Task::Fetcher => tasks.fetcher.on_answer(context, answer),
+            Task::Acknowledger => tasks.acks.on_answer(context, answer),
+            Task::Reporter => tasks.reporter.on_answer(context, answer),
+            Task::Drain => {
+                let drained = tasks.drain.as_mut()?.on_answer(context, answer)?;
+                tasks.finish_drain(drained);
+            }
+            Task::Handoff => tasks.handoff.as_mut()?.on_answer(context, answer),
+            Task::Completion(id) => {
+                let position =
+                    tasks.completions.iter().position(|completion| completion.attempt.id() == id)?;
+                let completion = tasks.completions.swap_remove(position);
+                tasks.completions.extend(completion.on_answer(context, answer));
+            }
+            Task::Call(call) => return Some((call, answer)),
+        }
+        None
+    }
+
+    /// Lets every task start what is due. `may_start` says that no earlier session of the shard is active.
+    ///
+    /// Returns whether the lease has changed, which the running calls have to follow.
+    fn advance(&mut self, step: &mut Step<'_>, may_start: bool) -> bool {
+        let tasks = &mut self.tasks;
+        let context = &mut Context::new(step, &mut self.state);
+        if context.session.fence.has_lost_writes {
+            tasks.start_over(context);
+        }
+        if tasks.stage == Stage::Waiting && may_start {
+            tasks.start(context);
+        }
+        if !matches!(tasks.stage, Stage::Waiting | Stage::Assigning { .. } | Stage::Ended) {
+            tasks.work(context);
+        }
+        tasks.advance_handoff(context);
+        let has_lease_changed = std::mem::take(&mut context.session.has_lease_changed);
+        if has_lease_changed {
+            context.actions.push(Action::UpdateLease(context.session.id, Box::new(context.lease().clone())));
+            tasks.check_completions(context);
+        }
+        tasks.advance_stage(context);
+        has_lease_changed
+    }
+}
+
+impl Tasks {
+    fn start(&mut self, context: &mut Context<'_>) {
+        // A shard that is lost before `on_assigned` gets no callbacks at all.
+        if context.lease().phase == Phase::Lost {
+            self.stage = Stage::Notified;
+            return;
+        }
+        self.stage = Stage::Assigning { is_cancelled: false };
+        context.report(Notice::ShardAssigned);
+        context.actions.push(Action::RunCallback(context.session.id, Callback::Assigned));
+    }
+
+    fn work(&mut self, context: &mut Context<'_>) {
+        // A drain whose shard was granted back first finishes its request, which a claim must not overtake.
+        if context.lease().phase == Phase::Reading && !context.session.is_waiting_for_redis(Task::Drain) {
+            self.drain = None;
+            self.read(context);
+        } else {
+            self.reader.pause(context);
+            self.fetcher.pause(context);
+        }
+        if context.lease().phase == Phase::Draining {
+            self.advance_drain(context);
+        }
+        self.acks.advance(context);
+        if context.lease().is_owned() {
+            self.reporter.advance(context);
+        }
+    }
+
+    fn read(&mut self, context: &mut Context<'_>) {
+        let now = context.now;
+        if context.shard().needs_advance(now) {
+            context.update_shard(|shard| shard.advance(now));
+        }
+        if let Some(next_retry) = context.shard().buffer.next_retry() {
+            context.wake_at(next_retry);
+        }
+        self.fetcher.advance(context);
+        self.reader.advance(context);
+    }
+
+    fn is_loading(&self) -> bool {
+        !self.reader.is_idle() || !self.fetcher.is_idle()
+    }
+
+    fn advance_drain(&mut self, context: &mut Context<'_>) {
+        let Some(drain) = &mut self.drain else { return };
+        let has_checked = drain.enforce_deadline(context, self.acks.unaccepted_since);
+        if !self.reader.is_idle() || !self.fetcher.is_idle() {
+            if context.lease().cancelled_at.is_none() {
+                return;
+            }
+            // The next owner treats an unanswered read like any other late read.
+            self.reader.abort(context);
+            self.fetcher.abort(context);
+        }
+        if let Some(drained) = drain.advance(context, &mut self.reader, has_checked) {
+            self.finish_drain(drained);
+        }
+    }
+
+    fn finish_drain(&mut self, drained: Drained) {
+        self.drain = None;
+        match drained {
+            Drained::Ended(end) => self.end = end,
+            Drained::Retained(handoff) => {
+                self.end = SessionEnd::Drained;
+                self.handoff = Some(handoff);
+            }
+        }
+    }
+
+    fn advance_handoff(&mut self, context: &mut Context<'_>) {
+        let Some(handoff) = &mut self.handoff else { return };
+        let end = handoff.advance(context);
+        if end == Some(SessionEnd::Abandoned) || has_stuck_handler(context) {
+            self.end = SessionEnd::Abandoned;
+            note_stop_outcome(context, self.end);
+        }
+        if end.is_some() {
+            self.handoff = None;
+            context.actions.push(Action::HandoffEnded);
+        }
+    }
+
+    fn check_completions(&mut self, context: &mut Context<'_>) {
+        for completion in std::mem::take(&mut self.completions) {
+            match completion.check_lease(context) {
+                Some(completion) => self.completions.push(completion),
+                None => context.consumer.touch(context.session.id),
+            }
+        }
+    }
+
+    /// Forgets all messages, because Redis has lost writes.
+    ///
+    /// Redis delivers older messages again. If the newer ones in memory were acknowledged instead of
+    /// being repeated after those, their keys would end with an old message.
+    fn start_over(&mut self, context: &mut Context<'_>) {
+        context.report(Notice::LostWrites);
+        context.session.fence = Fence::new(context.consumer.random.next_u64());
+        self.fetcher.abort(context);
+        self.reporter.abort(context);
+        context.abort(Task::Acknowledger);
+        self.acks = Acknowledger::new();
+        if let Some(drain) = &mut self.drain {
+            drain.start_over(context);
+        }
+        context.update_shard(|shard| shard.start_over());
+        self.reader.start_over(context);
+    }
+
+    fn advance_stage(&mut self, context: &mut Context<'_>) {
+        let id = context.session.id;
+        let has_stopped_work = !context.lease().is_owned() && !self.is_loading();
+        if self.stage == (Stage::Assigning { is_cancelled: false })
+            && context.lease().phase == Phase::Lost
+            && context.consumer.terminated_at.is_some_and(|at| context.has_reached(at + CALLBACK_GRACE))
+        {
+            self.stage = Stage::Assigning { is_cancelled: true };
+            context.actions.push(Action::CancelCallback(id));
+        }
+        if self.stage == Stage::Working && (has_stopped_work || has_stuck_handler(context)) {
+            note_stop_outcome(context, self.end);
+            if self.end == SessionEnd::Drained {
+                context.report(Notice::ShardDrained);
+                self.notify(context, Callback::Revoked);
+            } else {
+                context.report(Notice::ShardLost);
+                self.stage = Stage::AwaitingHandlers { until: context.now + HANDLER_GRACE };
+            }
+        }
+        if let Stage::AwaitingHandlers { until } = self.stage
+            && (context.shard().progress.running == 0 || context.has_reached(until))
+        {
+            self.notify(context, Callback::Lost);
+        }
+        if self.stage == Stage::Notified && has_stopped_work {
+            self.end_session(context);
+        }
+    }
+
+    fn notify(&mut self, context: &mut Context<'_>, callback: Callback) {
+        self.stage = Stage::Notifying;
+        context.actions.push(Action::RunCallback(context.session.id, callback));
+    }
+
+    fn end_session(&mut self, context: &mut Context<'_>) {
+        self.stage = Stage::Ended;
+        self.acks.stop(context);
+        self.reporter.abort(context);
+        context.consumer.scheduler.close_shard(context.session.id.shard);
+        context.actions.push(Action::StopWatching(context.session.id));
+        if context.lease().phase == Phase::Revoked {
+            context.actions.push(Action::Release(context.session.index));
+        }
+    }
+}
+
+/// Returns whether the consumer is stopping, and a handler has ignored its cancellation.
+///
+/// The shutdown does not wait for such a handler, but its key must not run elsewhere beside it.
+fn has_stuck_handler(context: &mut Context<'_>) -> bool {
+    let Some(cancelled_at) = context.lease().cancelled_at else { return false };
+    let is_running = context.consumer.is_closed() && context.shard().progress.running > 0;
+    is_running && context.has_reached(cancelled_at + STUCK_AFTER)
+}
+
+fn note_stop_outcome(context: &mut Context<'_>, end: SessionEnd) {
+    if context.consumer.is_closed() {
+        context.consumer.stop_outcomes.insert(context.session.index, end);
+    }
+}
+
+/// Notes whether replicas have confirmed a write, if Redis has executed it.
+fn note_replication(context: &mut Context<'_>, answer: &Answer) {
+    match answer {
+        Ok(_) => context.session.unconfirmed = None,
+        Err(CommandError::Unknown(error)) if error.replication_error().is_some() => {
+            context.session.unconfirmed = error.replication_error().cloned();
+        }
+        Err(_) => {}
+    }
+}

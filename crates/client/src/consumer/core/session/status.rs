@@ -1,0 +1,85 @@
+//! Describes a session for heartbeats, health reports and the shutdown.
+
+use std::time::Duration;
+
+use rsc_redis::ReplicationError;
+
+use super::{STUCK_AFTER, Session, SessionId, Stage};
+use crate::consumer::core::lease::Phase;
+use crate::consumer::core::schedule::Progress;
+use crate::consumer::core::step::Shared;
+
+/// The state of a session that is [active](Session::is_active).
+#[derive(Clone, Debug)]
+pub struct SessionStatus {
+    pub id: SessionId,
+    pub shard: u32,
+    pub phase: Phase,
+    /// Whether the time for draining has ended.
+    pub is_cancelled: bool,
+    /// Whether a callback of the application is running.
+    pub is_in_callback: bool,
+    /// Whether only its calls are left.
+    pub has_ended: bool,
+    /// Whether a read or a claim is in progress.
+    pub is_loading: bool,
+    /// The time of the last successful read, including empty reads.
+    pub read_at: Duration,
+    /// Why replicas did not confirm the last read, claim or acknowledgement that Redis executed.
+    pub unconfirmed: Option<ReplicationError>,
+    pub progress: Progress,
+    /// The messages that are buffered, being processed or being acknowledged.
+    pub in_flight: u64,
+    /// The parked messages, which do not count as in flight.
+    pub parked: u64,
+}
+
+impl Session {
+    /// Returns whether the session has not ended, or has lost a shard whose calls are still running.
+    ///
+    /// The member then neither starts the shard again nor rejoins its group.
+    pub(in crate::consumer::core) fn is_active(&self, consumer: &Shared) -> bool {
+        self.tasks.stage != Stage::Ended
+            || (self.state.lease().phase == Phase::Lost && self.has_calls(consumer))
+    }
+
+    pub(in crate::consumer::core) fn has_handoff(&self) -> bool {
+        self.tasks.handoff.is_some()
+    }
+
+    /// Returns whether nothing refers to the session any more.
+    pub(super) fn is_removable(&self, consumer: &Shared) -> bool {
+        self.tasks.stage == Stage::Ended && !self.has_handoff() && !self.has_calls(consumer)
+    }
+
+    /// Returns whether the session only waits for a handler that has ignored its cancellation.
+    pub(in crate::consumer::core) fn is_stuck(&self, consumer: &Shared, now: Duration) -> bool {
+        let lease = self.state.lease();
+        let is_past_grace = lease.cancelled_at.is_some_and(|cancelled_at| now >= cancelled_at + STUCK_AFTER);
+        let has_notified = matches!(self.tasks.stage, Stage::Notified | Stage::Ended);
+        is_past_grace && has_notified && lease.phase != Phase::Lost && self.has_calls(consumer)
+    }
+
+    fn has_calls(&self, consumer: &Shared) -> bool {
+        consumer.scheduler.shard(self.state.id.shard).progress.running > 0
+    }
+
+    pub(in crate::consumer::core) fn status(&self, consumer: &Shared) -> SessionStatus {
+        let state = &self.state;
+        let shard = consumer.scheduler.shard(state.id.shard);
+        SessionStatus {
+            id: state.id,
+            shard: state.index,
+            phase: state.lease().phase,
+            is_cancelled: state.lease().cancelled_at.is_some(),
+            is_in_callback: matches!(self.tasks.stage, Stage::Assigning { .. } | Stage::Notifying),
+            has_ended: self.tasks.stage == Stage::Ended,
+            is_loading: self.tasks.is_loading(),
+            read_at: state.read_at,
+            unconfirmed: state.unconfirmed.clone(),
+            progress: shard.progress,
+            in_flight: shard.in_flight() as u64,
+            parked: shard.buffer.parked() as u64,
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! The steps that precede a session's first claim and its first read.
+
+use rsc_redis::CommandError;
+
+use super::context::{Context, Task};
+use super::retained::RetainedWatch;
+use super::{fence, reporter};
+use crate::consumer::core::request::{Answer, OwnerStep, Reply, Request, wrong_reply};
+
+/// The step whose answer is awaited. They follow each other in this order.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Takeover {
+    /// A session that lacks a command would find out only after it has handled messages.
+    CheckingPermissions,
+    /// From then on, the fence rejects the acknowledgements of former owners.
+    NamingOwner,
+    /// A skipped message must not crash another owner. After the first read, a skip from before a seek
+    /// would also match a replayed message.
+    ReadingSkips,
+    /// The report tells the coordinator that the owner follows skips.
+    StoringReport,
+}
+
+impl Takeover {
+    pub(super) fn start(context: &mut Context<'_>) -> Self {
+        context.send(Task::Reader, Request::CheckPermissions);
+        Takeover::CheckingPermissions
+    }
+
+    /// Starts and returns the next step, or returns `None` once the shard is taken over.
+    pub(super) fn on_answer(
+        self,
+        context: &mut Context<'_>,
+        answer: Answer,
+        retained: &mut RetainedWatch,
+    ) -> Result<Option<Self>, CommandError> {
+        match (self, answer) {
+            // The reporter stores the next report anyway.
+            (Takeover::StoringReport, _) => Ok(None),
+            (_, Err(failure)) => Err(failure),
+            (Takeover::CheckingPermissions, Ok(_)) => {
+                fence::send(context, Task::Reader, OwnerStep::TakeOver);
+                Ok(Some(Takeover::NamingOwner))
+            }
+            (Takeover::NamingOwner, Ok(Reply::Records(records))) => {
+                retained.observe(context, &records);
+                context.send(Task::Reader, Request::ReadSkips);
+                Ok(Some(Takeover::ReadingSkips))
+            }
+            (Takeover::ReadingSkips, Ok(Reply::Ids(skipped))) => {
+                reporter::apply_skips(context, skipped);
+                let report = reporter::empty_report(context).encode();
+                let failures = Some(String::new());
+                fence::send(context, Task::Reader, OwnerStep::StoreReport { report, failures });
+                Ok(Some(Takeover::StoringReport))
+            }
+            _ => Err(wrong_reply()),
+        }
+    }
+}

@@ -1,0 +1,248 @@
+//! Builds the Redis commands for one shard of a group.
+
+use std::collections::BTreeMap;
+
+use ::redis::{Arg, Cmd};
+use rsc_protocol::GroupKey;
+use rsc_protocol::envelope::{self, dead_letter};
+use rsc_protocol::keys::{dead_letter_key, fence_key, shard_key};
+use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::ordering::OWNER_FIELD_PREFIX;
+use rsc_protocol::pending::{FAILURES_FIELD_PREFIX, REPORT_FIELD_PREFIX, SKIP_FIELD_PREFIX};
+use serde_json::json;
+
+use super::scripts::{self, Script};
+use crate::consumer::core::{DeadLetter, OwnerCheck, OwnerStep, RecordResult, RecordUpdate, StoredAttempts};
+use crate::consumer::entries;
+
+/// The maximum number of characters of an error that a dead letter stores.
+const MAX_ERROR_LENGTH: usize = 1_024;
+/// The most IDs in one command of a script, because Lua cannot unpack more than about 8,000 values.
+const MAX_IDS_PER_COMMAND: usize = 512;
+
+/// The names that a consumer's commands for one shard have.
+#[derive(Clone, Debug)]
+pub struct Commands {
+    pub(crate) group: GroupKey,
+    /// The shard's stream key.
+    pub(crate) shard: String,
+    pub(crate) fence: String,
+    consumer_name: String,
+    uses_xackdel: bool,
+}
+
+impl Commands {
+    #[must_use]
+    pub fn new(group: &GroupKey, shard: u32, consumer_name: &str, uses_xackdel: bool) -> Self {
+        Commands {
+            group: group.clone(),
+            shard: shard_key(group.stream_prefix(), shard),
+            fence: fence_key(group.stream_prefix(), shard),
+            consumer_name: consumer_name.to_owned(),
+            uses_xackdel,
+        }
+    }
+
+    /// Starts a command of the form `NAME key group`.
+    pub(crate) fn on_group(&self, name: &str) -> Cmd {
+        let mut command = ::redis::cmd(name);
+        command.arg(&self.shard).arg(self.group.consumer_group());
+        command
+    }
+
+    /// Builds an `XREADGROUP` that does not block.
+    pub(crate) fn read(&self, count: usize, after: &str) -> Cmd {
+        let mut command = ::redis::cmd("XREADGROUP");
+        command.arg("GROUP").arg(self.group.consumer_group()).arg(&self.consumer_name);
+        command.arg("COUNT").arg(count).arg("STREAMS").arg(&self.shard).arg(after);
+        command
+    }
+
+    pub(super) fn first_pending_after(&self, after: EntryId) -> Cmd {
+        let mut command = self.on_group("XPENDING");
+        command.arg(entries::range_after(after)).arg("+").arg(1);
+        command
+    }
+
+    pub(super) fn pending(&self, id: EntryId) -> Cmd {
+        let mut command = self.on_group("XPENDING");
+        command.arg(id).arg(id).arg(1);
+        command
+    }
+
+    pub(super) fn message(&self, id: EntryId) -> Cmd {
+        let mut command = ::redis::cmd("XRANGE");
+        command.arg(&self.shard).arg(id).arg(id);
+        command
+    }
+
+    /// Builds the acknowledgement that the consumer's `ack_mode` asks for.
+    pub(crate) fn acknowledge(&self, ids: &[EntryId]) -> Cmd {
+        let mut command = self.on_group(if self.uses_xackdel { "XACKDEL" } else { "XACK" });
+        if self.uses_xackdel {
+            command.arg("ACKED").arg("IDS").arg(ids.len());
+        }
+        command.arg(ids);
+        command
+    }
+
+    /// Builds one `XCLAIM` for each distinct value.
+    ///
+    /// The count is set rather than incremented, so repeating a command cannot inflate it.
+    pub(crate) fn claim(&self, messages: &[(EntryId, StoredAttempts)]) -> Vec<Cmd> {
+        let mut by_value: BTreeMap<StoredAttempts, Vec<EntryId>> = BTreeMap::new();
+        for (id, stored) in messages {
+            by_value.entry(*stored).or_default().push(*id);
+        }
+        let claim = |(stored, ids): (StoredAttempts, Vec<EntryId>)| {
+            let mut claim = self.on_group("XCLAIM");
+            claim.arg(stored.consumer_name(&self.consumer_name)).arg(0).arg(ids);
+            claim
+                .arg("IDLE")
+                .arg(stored.idle_ms)
+                .arg("RETRYCOUNT")
+                .arg(stored.count.min(i64::MAX.unsigned_abs()));
+            claim
+        };
+        by_value.into_iter().map(claim).collect()
+    }
+
+    /// Like [`Self::claim`], without returning the messages.
+    pub(super) fn store_attempts(&self, messages: &[(EntryId, StoredAttempts)]) -> Vec<Cmd> {
+        let mut claims = self.claim(messages);
+        for claim in &mut claims {
+            claim.arg("JUSTID");
+        }
+        claims
+    }
+
+    pub(super) fn fence_field(&self, field: &str) -> Cmd {
+        let mut command = ::redis::cmd("HGET");
+        command.arg(&self.fence).arg(field);
+        command
+    }
+
+    pub(super) fn owner(&self) -> Cmd {
+        self.fence_field(&self.field(OWNER_FIELD_PREFIX))
+    }
+
+    pub(super) fn skips(&self) -> Cmd {
+        self.fence_field(&self.field(SKIP_FIELD_PREFIX))
+    }
+
+    pub(super) fn prune_skips(&self) -> Cmd {
+        let mut command = self.script(&scripts::PRUNE_SKIPS);
+        command.arg(self.field(SKIP_FIELD_PREFIX));
+        command
+    }
+
+    pub(super) fn as_owner(&self, check: &OwnerCheck, step: &OwnerStep) -> Cmd {
+        let mut command = self.script(match step {
+            OwnerStep::TakeOver => &scripts::TAKE_OVER,
+            OwnerStep::Acknowledge(_) => &scripts::ACKNOWLEDGE,
+            OwnerStep::StoreReport { .. } => &scripts::STORE_REPORT,
+            OwnerStep::StoreRecords(_) => &scripts::STORE_RECORDS,
+            OwnerStep::PollRecords(_) => &scripts::POLL_RECORDS,
+        });
+        command.arg(self.field(OWNER_FIELD_PREFIX)).arg(&check.expected);
+        command.arg(&check.name).arg(check.confirmed_count).arg(check.new_count);
+        match step {
+            OwnerStep::TakeOver => {}
+            OwnerStep::Acknowledge(ids) => append(&mut command, &self.acknowledge(ids)),
+            OwnerStep::StoreReport { report, failures } => {
+                command.arg(self.field(REPORT_FIELD_PREFIX)).arg(report);
+                if let Some(failures) = failures {
+                    command.arg(self.field(FAILURES_FIELD_PREFIX)).arg(failures);
+                }
+            }
+            OwnerStep::StoreRecords(records) => {
+                command.arg(records.encode());
+            }
+            OwnerStep::PollRecords(expired) => {
+                for record in expired {
+                    command.arg(&record.record_id).arg(&record.stamp);
+                }
+            }
+        }
+        command
+    }
+
+    pub(super) fn update_records(&self, update: &RecordUpdate) -> Cmd {
+        let finish =
+            update.finish.iter().map(|(record_id, result)| (record_id, self.result_as_words(result)));
+        let finish: BTreeMap<_, _> = finish.collect();
+        let mut command = self.script(&scripts::UPDATE_RECORDS);
+        command.arg(json!({ "stamp": update.stamp, "renew": update.renew, "finish": finish }).to_string());
+        command
+    }
+
+    /// Returns the commands with which the shard's owner would have stored `result`.
+    fn result_as_words(&self, result: &RecordResult) -> Vec<Vec<String>> {
+        let acks = result.acknowledge.chunks(MAX_IDS_PER_COMMAND).map(|ids| self.acknowledge(ids));
+        let claims =
+            result.store_attempts.chunks(MAX_IDS_PER_COMMAND).flat_map(|chunk| self.store_attempts(chunk));
+        let words = |command: Cmd| {
+            arguments(&command).map(|word| String::from_utf8_lossy(word).into_owned()).collect()
+        };
+        acks.chain(claims).map(words).collect()
+    }
+
+    pub(super) fn add_dead_letter(&self, letter: &DeadLetter) -> Cmd {
+        let key = dead_letter_key(&self.group);
+        let mut command = if letter.is_forced {
+            let mut script = ::redis::cmd("EVAL");
+            script.arg(&*scripts::WRITE_WHEN_FULL).arg(1).arg(&key).arg("XADD");
+            script
+        } else {
+            ::redis::cmd("XADD")
+        };
+        let entry = &letter.entry;
+        let error: String = letter.error.chars().take(MAX_ERROR_LENGTH).collect();
+        command.arg(key).arg("*");
+        command.arg(dead_letter::STREAM).arg(&self.shard).arg(dead_letter::ID).arg(&entry.id);
+        command.arg(dead_letter::DELIVERIES).arg(letter.deliveries);
+        command.arg(dead_letter::GROUP).arg(self.group.consumer_group()).arg(dead_letter::ERROR).arg(error);
+        let envelope = entry.envelope.iter().filter(|(name, _)| envelope::is_kept_in_dead_letter(name));
+        for (name, value) in envelope.chain(&entry.fields) {
+            command.arg(name).arg(value);
+        }
+        command
+    }
+
+    pub(super) fn remove_consumer(&self, name: &str) -> Cmd {
+        let mut command = ::redis::cmd("EVAL");
+        command
+            .arg(&*scripts::REMOVE_CONSUMER)
+            .arg(1)
+            .arg(&self.shard)
+            .arg(self.group.consumer_group())
+            .arg(name);
+        command
+    }
+
+    /// Starts a script whose keys are the shard and its fence, and whose first argument is the group.
+    fn script(&self, script: &Script) -> Cmd {
+        let mut command = ::redis::cmd("EVAL");
+        command.arg(&**script).arg(2).arg(&self.shard).arg(&self.fence).arg(self.group.consumer_group());
+        command
+    }
+
+    /// Returns the group's field of the fence that has this prefix.
+    fn field(&self, prefix: &str) -> String {
+        format!("{prefix}{}", self.group.consumer_group())
+    }
+}
+
+fn arguments(command: &Cmd) -> impl Iterator<Item = &[u8]> {
+    command.args_iter().filter_map(|argument| match argument {
+        Arg::Simple(bytes) => Some(bytes),
+        _ => None,
+    })
+}
+
+/// Passes `command` to `script` as further arguments.
+fn append(script: &mut Cmd, command: &Cmd) {
+    for argument in arguments(command) {
+        script.arg(argument);
+    }
+}

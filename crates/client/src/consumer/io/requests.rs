@@ -1,0 +1,187 @@
+//! Turns the core's requests into Redis commands, and their results into its replies.
+
+use ::redis::{Cmd, Value};
+use rsc_protocol::keys::dead_letter_key;
+use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::pending::parse_skips;
+use rsc_protocol::retained::RetainedKeys;
+use rsc_redis::{CommandError, ConnectionRole, KeyHint, WrongTypeError, unexpected};
+
+use super::commands::Commands;
+use crate::consumer::core::{Answer, OwnerStep, ReadCheck, Reply, Request};
+use crate::consumer::entries::{self, PendingEntry};
+
+/// The most stored attempts that one round trip corrects.
+const MAX_ATTEMPTS_PER_ROUND_TRIP: usize = 1_024;
+
+/// The way to Redis for the commands of one request.
+pub trait Connection: Sync {
+    /// Pipelines commands to the server of `key`, and returns one result for each.
+    fn send(
+        &self,
+        role: ConnectionRole,
+        key: &str,
+        commands: &[Cmd],
+    ) -> impl Future<Output = Vec<Result<Value, CommandError>>> + Send;
+}
+
+/// Executes a request that consists only of commands on the shard, its fence or the dead letters.
+///
+/// # Errors
+/// Returns the first failure. Also fails for any other request, which the caller has to answer itself.
+pub async fn execute(connection: &impl Connection, commands: &Commands, request: &Request) -> Answer {
+    let shard = Shard { connection, commands };
+    match request {
+        Request::AsOwner(check, step) => shard.as_owner(commands.as_owner(check, step), step).await,
+        Request::Read { count, known_up_to } => shard.read(*count, *known_up_to).await,
+        Request::ReadCursor => {
+            let groups = shard.send(::redis::cmd("XINFO").arg("GROUPS").arg(&commands.shard)).await?;
+            let group = entries::parse_group(groups, commands.group.consumer_group());
+            Ok(Reply::Cursor(group.map_err(CommandError::Unknown)?.map(|group| group.last_delivered)))
+        }
+        Request::ListPending { after, last, min_idle, count } => {
+            let mut query = commands.on_group("XPENDING");
+            if !min_idle.is_zero() {
+                query.arg("IDLE").arg(i64::try_from(min_idle.as_millis()).unwrap_or(i64::MAX));
+            }
+            query.arg(entries::range_after(*after)).arg(last).arg(count);
+            Ok(Reply::Pending(parse_pending(shard.send(&query).await)?))
+        }
+        Request::LookUpPending(ids) => {
+            let queries: Vec<Cmd> = ids.iter().map(|id| commands.pending(*id)).collect();
+            let mut rows = Vec::new();
+            for reply in shard.pipeline(ConnectionRole::Default, &queries).await {
+                rows.extend(parse_pending(reply)?);
+            }
+            Ok(Reply::Pending(rows))
+        }
+        Request::Claim(messages) => {
+            let mut claimed = Vec::new();
+            for reply in shard.pipeline(ConnectionRole::Bulk, &commands.claim(messages)).await {
+                claimed.extend(entries::parse_entries(reply?).map_err(CommandError::Unknown)?);
+            }
+            Ok(Reply::Entries(claimed))
+        }
+        Request::StoreAttempts(messages) => {
+            for chunk in messages.chunks(MAX_ATTEMPTS_PER_ROUND_TRIP) {
+                for reply in shard.pipeline(ConnectionRole::Default, &commands.store_attempts(chunk)).await {
+                    reply?;
+                }
+            }
+            Ok(Reply::Done)
+        }
+        Request::FindDeleted(ids) => shard.find_deleted(ids).await,
+        Request::AcknowledgeDeleted(ids) => {
+            shard.send(commands.on_group("XACK").arg(ids)).await.map(|_| Reply::Done)
+        }
+        Request::ReadEpoch => {
+            let epoch = rsc_redis::text(shard.send(&commands.fence_field("epoch")).await?);
+            Ok(Reply::Epoch(epoch.ok().and_then(|epoch| epoch.parse().ok())))
+        }
+        Request::ReadSkips => shard.read_skips().await,
+        Request::AddDeadLetter(letter) => {
+            // The longer timeout of this role outlasts a short stall, which would otherwise store a second copy.
+            let key = dead_letter_key(&commands.group);
+            let replies =
+                connection.send(ConnectionRole::Bulk, &key, &[commands.add_dead_letter(letter)]).await;
+            only_reply(replies).map(|_| Reply::Done)
+        }
+        Request::UpdateRecords(update) => {
+            let missing = ::redis::from_redis_value(shard.send(&commands.update_records(update)).await?);
+            let malformed = |_| CommandError::Unknown(unexpected("malformed reply about retained keys"));
+            Ok(Reply::MissingRecords(missing.map_err(malformed)?))
+        }
+        Request::CheckPermissions | Request::CheckReplicas(_) | Request::AwaitMessage { .. } => {
+            Err(CommandError::NotSent(unexpected("the request is not one of plain commands")))
+        }
+    }
+}
+
+struct Shard<'a, C> {
+    connection: &'a C,
+    commands: &'a Commands,
+}
+
+impl<C: Connection> Shard<'_, C> {
+    async fn pipeline(&self, role: ConnectionRole, commands: &[Cmd]) -> Vec<Result<Value, CommandError>> {
+        if commands.is_empty() {
+            return Vec::new();
+        }
+        self.connection.send(role, &self.commands.shard, commands).await
+    }
+
+    async fn send(&self, command: &Cmd) -> Result<Value, CommandError> {
+        only_reply(self.pipeline(ConnectionRole::Default, std::slice::from_ref(command)).await)
+    }
+
+    async fn as_owner(&self, script: Cmd, step: &OwnerStep) -> Answer {
+        match (self.send(&script).await, step) {
+            (Ok(Value::BulkString(value)), _) => Ok(Reply::OtherOwner(value)),
+            (Ok(reply), OwnerStep::TakeOver | OwnerStep::PollRecords(_)) => match reply.as_sequence() {
+                Some([Value::BulkString(json)]) => Ok(Reply::Records(RetainedKeys::decode(json))),
+                _ => Ok(Reply::Records(RetainedKeys::default())),
+            },
+            (Ok(_), _) => Ok(Reply::Done),
+            // Another client has overwritten the fence.
+            (Err(CommandError::Rejected(error)), _) if error.code == "NOFENCE" => {
+                let key = self.commands.fence.clone();
+                let damage =
+                    WrongTypeError { key, found: None, expected: "a shard fence", hint: KeyHint::Delete };
+                Err(CommandError::NotSent(damage.into()))
+            }
+            (Err(failure), _) => Err(failure),
+        }
+    }
+
+    async fn read(&self, count: usize, known_up_to: EntryId) -> Answer {
+        let commands = self.commands;
+        let pipeline =
+            [commands.read(count, ">"), commands.first_pending_after(known_up_to), commands.owner()];
+        let mut replies = self.pipeline(ConnectionRole::Bulk, &pipeline).await.into_iter();
+        let mut reply = || replies.next().unwrap_or_else(|| Err(CommandError::missing_reply()));
+        let mut streams = entries::parse_streams(reply()?).map_err(CommandError::Unknown)?;
+        let entries = streams.pop().map(|(_, entries)| entries).unwrap_or_default();
+        let check = parse_pending(reply()).and_then(|rows| {
+            Ok(ReadCheck { first_pending: rows.first().map(|row| row.id), owner: parse_owner(reply())? })
+        });
+        Ok(Reply::Read { entries, check })
+    }
+
+    async fn find_deleted(&self, ids: &[EntryId]) -> Answer {
+        let queries: Vec<Cmd> = ids.iter().map(|id| self.commands.message(*id)).collect();
+        let mut deleted = Vec::new();
+        for (id, found) in ids.iter().zip(self.pipeline(ConnectionRole::Bulk, &queries).await) {
+            let found = entries::parse_entries(found?).map_err(CommandError::Unknown)?;
+            deleted.extend(found.is_empty().then_some(*id));
+        }
+        Ok(Reply::Ids(deleted))
+    }
+
+    async fn read_skips(&self) -> Answer {
+        let stored = self.send(&self.commands.skips()).await?;
+        if !matches!(&stored, Value::BulkString(list) if !list.is_empty()) {
+            return Ok(Reply::Ids(Vec::new()));
+        }
+        let skips =
+            rsc_redis::text(self.send(&self.commands.prune_skips()).await?).map_err(CommandError::Unknown)?;
+        Ok(Reply::Ids(parse_skips(&skips).into_keys().collect()))
+    }
+}
+
+pub(super) fn only_reply(mut replies: Vec<Result<Value, CommandError>>) -> Result<Value, CommandError> {
+    replies.pop().unwrap_or_else(|| Err(CommandError::missing_reply()))
+}
+
+fn parse_pending(reply: Result<Value, CommandError>) -> Result<Vec<PendingEntry>, CommandError> {
+    entries::parse_pending(reply?).map_err(CommandError::Unknown)
+}
+
+fn parse_owner(reply: Result<Value, CommandError>) -> Result<Vec<u8>, CommandError> {
+    match reply {
+        Ok(Value::BulkString(value)) => Ok(value),
+        Ok(_) => Ok(Vec::new()),
+        // The takeover that follows reports the damage.
+        Err(CommandError::Rejected(error)) if error.code == "WRONGTYPE" => Ok(Vec::new()),
+        Err(failure) => Err(failure),
+    }
+}

@@ -1,0 +1,30 @@
+//! The consumer's Lua scripts, each joined with the preludes that it needs.
+
+use std::sync::LazyLock;
+
+use rsc_protocol::pending::SKIPS_LUA;
+use rsc_protocol::retained::RETAINED_LUA;
+
+const OWNER: &str = include_str!("lua/owner.lua");
+
+pub(super) type Script = LazyLock<String>;
+
+pub(super) static TAKE_OVER: Script = Script::new(|| join(&[OWNER, include_str!("lua/take_over.lua")]));
+pub(super) static ACKNOWLEDGE: Script = Script::new(|| join(&[OWNER, include_str!("lua/acknowledge.lua")]));
+pub(super) static STORE_REPORT: Script = Script::new(|| join(&[OWNER, include_str!("lua/store_report.lua")]));
+pub(super) static STORE_RECORDS: Script =
+    Script::new(|| join(&[RETAINED_LUA, OWNER, include_str!("lua/store_records.lua")]));
+pub(super) static POLL_RECORDS: Script =
+    Script::new(|| join(&[RETAINED_LUA, OWNER, include_str!("lua/poll_records.lua")]));
+pub(super) static UPDATE_RECORDS: Script =
+    Script::new(|| join(&[RETAINED_LUA, include_str!("lua/update_retained.lua")]));
+pub(super) static PRUNE_SKIPS: Script =
+    Script::new(|| join(&[SKIPS_LUA, include_str!("lua/prune_skips.lua")]));
+pub(super) static WRITE_WHEN_FULL: Script = Script::new(|| join(&[include_str!("lua/write_when_full.lua")]));
+pub(super) static REMOVE_CONSUMER: Script = Script::new(|| join(&[include_str!("lua/remove_consumer.lua")]));
+
+/// Leaves out comments and indentation, because every call sends its script.
+fn join(files: &[&str]) -> String {
+    let lines = files.iter().flat_map(|file| file.lines()).map(str::trim);
+    lines.filter(|line| !line.is_empty() && !line.starts_with("--")).collect::<Vec<_>>().join("\n")
+}

@@ -1,0 +1,141 @@
+//! One session's access to Redis.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use ::redis::{Cmd, Value};
+use parking_lot::Mutex;
+use rsc_protocol::backoff::Backoff;
+use rsc_protocol::keys::dead_letter_key;
+use rsc_redis::{CommandError, ConnectionRole, RedisClientError};
+
+use super::arrivals::Subscription;
+use super::requests::{self, Connection, only_reply};
+use crate::consumer::context::Context;
+use crate::consumer::core::{Answer, OwnerStep, Reply, Request, is_shard_missing};
+use crate::consumer::lease::ShardLease;
+use crate::consumer::{entries, permissions};
+use crate::transport::permissions::immediate_wait;
+
+/// The delay between two removals of idle consumer names grows within this range.
+const MIN_CLEANUP_DELAY: Duration = Duration::from_secs(1);
+const MAX_CLEANUP_DELAY: Duration = Duration::from_secs(600);
+
+pub(crate) struct ShardIo {
+    context: Arc<Context>,
+    pub(crate) lease: Arc<ShardLease>,
+    /// Set if the fence's key had the wrong type when its script last ran.
+    pub(crate) fence_damage: Mutex<Option<RedisClientError>>,
+}
+
+/// Sends the commands of one request, for as long as its lease allows.
+struct RequestConnection<'a> {
+    shard: &'a ShardIo,
+    request: &'a Request,
+}
+
+impl Connection for RequestConnection<'_> {
+    async fn send(
+        &self,
+        role: ConnectionRole,
+        key: &str,
+        commands: &[Cmd],
+    ) -> Vec<Result<Value, CommandError>> {
+        let ShardIo { context, lease, .. } = self.shard;
+        let replicas = if self.request.needs_replicas() { context.wait_replicas() } else { 0 };
+        // A request that needs no lease must still not wait for a connection for ever.
+        let send_within = || lease.time_to_send(self.request).unwrap_or(context.options.core.command_timeout);
+        context.send(role, key, commands, replicas, &send_within).await.into_results()
+    }
+}
+
+impl ShardIo {
+    pub(crate) fn new(context: Arc<Context>, lease: ShardLease) -> Self {
+        ShardIo { context, lease: Arc::new(lease), fence_damage: Mutex::default() }
+    }
+
+    /// Executes a request, and notes for the watchdog and the health report how Redis has fared.
+    pub(crate) async fn execute(&self, request: &Request, arrivals: Option<&Subscription>) -> Answer {
+        let answer = self.send(request, arrivals).await;
+        let activity = &self.context.redis_activity;
+        match (&answer, request) {
+            (Ok(_), Request::Read { .. } | Request::Claim(_) | Request::ReadEpoch) => {
+                activity.record_success()
+            }
+            (Ok(_), Request::AsOwner(_, OwnerStep::PollRecords(_))) => activity.record_success(),
+            (Err(failure), _) if !is_shard_missing(failure) => activity.record_failure(),
+            _ => {}
+        }
+        match (&answer, request) {
+            (Ok(_), Request::AsOwner(..)) => *self.fence_damage.lock() = None,
+            (Err(CommandError::NotSent(damage @ RedisClientError::WrongType(_))), Request::AsOwner(..)) => {
+                *self.fence_damage.lock() = Some(damage.clone());
+            }
+            _ => {}
+        }
+        answer
+    }
+
+    async fn send(&self, request: &Request, arrivals: Option<&Subscription>) -> Answer {
+        let context = &self.context;
+        let connection = RequestConnection { shard: self, request };
+        match (request, arrivals) {
+            (Request::AwaitMessage { after, poll, max }, Some(arrivals)) => {
+                Ok(Reply::Arrived(arrivals.wait(*after, *poll, *max).await))
+            }
+            (Request::CheckPermissions, _) => {
+                let Some(denial) = permissions::check_before_start(context, self.lease.index).await? else {
+                    return Ok(Reply::Done);
+                };
+                context.redis_activity.command_denied.notify_one();
+                Err(CommandError::NotSent(denial.to_error()))
+            }
+            (Request::CheckReplicas(_), _) if context.wait_replicas() == 0 => Ok(Reply::Done),
+            (Request::CheckReplicas(_), _) => {
+                let key = dead_letter_key(&context.group);
+                only_reply(connection.send(ConnectionRole::Bulk, &key, &[immediate_wait()]).await)
+                    .map(|_| Reply::Done)
+            }
+            _ => requests::execute(&connection, &context.commands(self.lease.index), request).await,
+        }
+    }
+
+    /// Periodically deletes other consumer names that have been idle for a lease and have no pending
+    /// messages.
+    pub(crate) async fn remove_idle_consumers(&self) {
+        let mut delays = Backoff::new(MIN_CLEANUP_DELAY, MAX_CLEANUP_DELAY);
+        loop {
+            tokio::time::sleep(delays.next_delay()).await;
+            if let Err(failure) = self.remove_consumers(self.lease.member.duration()).await {
+                let error = failure.into_error();
+                let shard = &self.lease.stream_key;
+                log!(debug, self.context.group, shard, %error, "failed to remove idle consumer names");
+            }
+        }
+    }
+
+    async fn remove_consumers(&self, min_idle: Duration) -> Result<(), CommandError> {
+        let context = &self.context;
+        let shard = &self.lease.stream_key;
+        let send = async |command: Cmd| {
+            let send_within = || self.lease.shard_remaining();
+            only_reply(
+                context.send(ConnectionRole::Default, shard, &[command], 0, &send_within).await.replies,
+            )
+        };
+        let mut list = ::redis::cmd("XINFO");
+        list.arg("CONSUMERS").arg(shard).arg(context.group.consumer_group());
+        for consumer in entries::parse_consumers(send(list).await?).map_err(CommandError::Unknown)? {
+            let is_idle = consumer.pending == 0 && Duration::from_millis(consumer.idle) >= min_idle;
+            if !is_idle || consumer.name == context.options.core.consumer_name {
+                continue;
+            }
+            if send(context.commands(self.lease.index).remove_consumer(&consumer.name)).await?
+                == Value::Int(1)
+            {
+                log!(debug, context.group, shard, name = consumer.name, "removed idle consumer name");
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,159 @@
+//! Logs and counts the core's notices.
+
+use rsc_protocol::keys::{dead_letter_key, shard_key};
+use rsc_redis::{CommandError, KeyHint, RedisClientError, WrongTypeError};
+
+use crate::consumer::context::Context;
+use crate::consumer::core::{Consequence, FailedAttempt, FailedRequest, Notice, Work, is_shard_missing};
+use crate::consumer::failure_log::{self, Event, Line, printable_key};
+
+pub(super) fn report(context: &Context, shard: u32, notice: Notice) {
+    let metrics = &context.metrics;
+    match notice {
+        Notice::AttemptEnded(outcome, elapsed) => metrics.handled(outcome, elapsed),
+        Notice::MessagesRead(messages) => metrics.read(messages),
+        Notice::MessagesClaimed { foreign, own } => metrics.claimed(foreign, own),
+        notice => log_notice(context, &shard_key(context.group.stream_prefix(), shard), notice),
+    }
+}
+
+/// Reports a notice that is rare enough to have a line in the log.
+fn log_notice(context: &Context, shard: &str, notice: Notice) {
+    let Context { group, metrics, .. } = context;
+    let member = &context.lease.member_id;
+    match notice {
+        Notice::AttemptEnded(..) | Notice::MessagesRead(_) | Notice::MessagesClaimed { .. } => {}
+        Notice::ShardAssigned => log!(debug, group, member, shard, "shard assigned"),
+        Notice::ShardDrained => log!(debug, group, member, shard, "shard drained"),
+        Notice::ShardLost => log!(warn, group, member, shard, "shard lost; stopped reading"),
+        Notice::DrainTimedOut => log!(warn, group, shard, "drain timed out; cancelling handlers"),
+        Notice::MessagesDeleted { first_id, messages, is_first } => {
+            metrics.deleted(messages);
+            if is_first {
+                log!(warn, group, shard, %first_id, "unhandled messages no longer exist: lost in a Redis failover, trimmed or deleted");
+            }
+        }
+        Notice::LateRead => {
+            metrics.late_read();
+            log!(debug, group, shard, "late read detected; claiming its messages first");
+        }
+        Notice::LostWrites => {
+            log!(warn, group, shard, "Redis lost reads or acknowledgements; repeating messages")
+        }
+        Notice::KeylessMessage => {
+            log!(info, group, shard, "messages without a key run one at a time per shard")
+        }
+        Notice::ParkedLimit(parked) => {
+            log!(warn, group, shard, parked, "too many messages behind blocked keys; the shard waits");
+        }
+        Notice::Skipped(id) => log!(warn, group, shard, %id, "message skipped by an operator"),
+        Notice::Unacknowledged { messages, reason } => {
+            metrics.unacknowledged(messages);
+            log!(
+                warn,
+                group,
+                shard,
+                messages,
+                reason,
+                "handled messages not acknowledged; they may be redelivered"
+            );
+        }
+        Notice::RequestFailed(request) => log_failed_request(context, shard, *request),
+        Notice::PutBack { entry, reason } => {
+            log!(debug, group, shard, id = entry.id, %reason, "message not handled; it stays pending");
+        }
+        Notice::Failed(attempt) => log_failed_attempt(context, shard, &attempt),
+        Notice::DeadLettered(entry) => {
+            metrics.dead_letter();
+            log!(debug, group, shard, key = printable_key(&entry), id = entry.id, "message dead-lettered");
+        }
+        Notice::SlowCall(entry) => {
+            let key = printable_key(&entry);
+            let threshold_ms = context.options.core.stalled_after.as_millis();
+            log!(warn, group, shard, key, id = %entry.id, threshold_ms, "handler is still running; its key is blocked");
+        }
+        Notice::OverdueCall(entry) => {
+            let key = printable_key(&entry);
+            log!(warn, group, shard, key, id = %entry.id, "handler is overdue; its key is blocked until it returns");
+        }
+        Notice::KeysRetained(keys) => log!(info, group, shard, keys, "running handlers retain their keys"),
+        Notice::RetainedKeyLost { id, reason, succeeded } => {
+            metrics.unacknowledged(succeeded);
+            log!(warn, group, shard, %id, reason, "retained key lost; its messages may be redelivered");
+        }
+        Notice::RecordsExpired(keys) => {
+            log!(warn, group, shard, keys, "former owner stopped renewing its retained keys")
+        }
+    }
+}
+
+fn log_failed_attempt(context: &Context, shard: &str, attempt: &FailedAttempt) {
+    let mut line = Line::new(shard, &attempt.entry, &attempt.error);
+    let event = match &attempt.consequence {
+        Consequence::Retry { deliveries, delay, earlier_error } => {
+            line.deliveries = Some(*deliveries);
+            line.retry_in = Some(*delay);
+            let is_new =
+                earlier_error.as_ref().is_none_or(|earlier| failure_log::errors_differ(earlier, line.error));
+            if is_new { Event::FirstFailure } else { Event::RepeatedFailure }
+        }
+        Consequence::DeadLetter { deliveries } => {
+            line.deliveries = Some(*deliveries);
+            Event::DeadLetter
+        }
+        Consequence::SplitBatch(messages) => {
+            line.batch_size = Some(*messages);
+            Event::FailedBatch
+        }
+    };
+    failure_log::log(context, event, &line);
+}
+
+fn log_failed_request(context: &Context, shard: &str, request: FailedRequest) {
+    let FailedRequest { work, error: failure, is_repeat, has_lease_expired } = request;
+    let group = &context.group;
+    if matches!(work, Work::Read | Work::Fetch) {
+        context.metrics.read_failed();
+    }
+    let is_missing = is_shard_missing(&failure);
+    let lacks_group = matches!(&failure, CommandError::Rejected(error) if error.code == "NOGROUP");
+    let error = match (&work, failure) {
+        (Work::DeadLetter(_), failure) => name_dead_letter_key(context, failure).to_string(),
+        (Work::UpdateRecords, failure) => failure.into_error().to_string(),
+        // Redis is not to blame for a command that an expired lease has blocked.
+        (_, CommandError::NotSent(_)) if has_lease_expired => "lease expired".to_owned(),
+        (_, failure) => failure.into_error().to_string(),
+    };
+    match work {
+        Work::DeadLetter(entry) => {
+            failure_log::log(context, Event::UnstoredDeadLetter, &Line::new(shard, &entry, &error))
+        }
+        Work::Read if is_repeat => log!(debug, group, shard, %error, "shard read failed again"),
+        _ if is_repeat => {}
+        Work::Read if lacks_group => {
+            log!(warn, group, shard, %error, "shard stream or consumer group is missing; run `rsc doctor`");
+        }
+        Work::Read => log!(warn, group, shard, %error, "shard read failed; retrying"),
+        Work::Acknowledge if is_missing => log!(error, group, shard, %error, "acknowledgement rejected"),
+        // The loss of the shard has a line of its own.
+        Work::Acknowledge | Work::Fetch if has_lease_expired => {}
+        Work::Acknowledge => log!(warn, group, shard, %error, "acknowledgement failed; retrying"),
+        Work::Fetch => log!(warn, group, shard, error, "failed to fetch parked messages; retrying"),
+        Work::StoreAttempts => log!(debug, group, shard, %error, "failed to store attempts"),
+        Work::Report => log!(debug, group, shard, %error, "failed to report blocked keys"),
+        Work::StoreRecords => log!(warn, group, shard, error, "failed to retain keys; retrying"),
+        Work::UpdateRecords => log!(warn, group, shard, %error, "failed to update retained keys; retrying"),
+    }
+}
+
+/// Adds the key of the dead letters to the error, because Redis does not name it.
+fn name_dead_letter_key(context: &Context, failure: CommandError) -> RedisClientError {
+    let key = dead_letter_key(&context.group);
+    match failure {
+        CommandError::Rejected(error) if error.code == "WRONGTYPE" => {
+            WrongTypeError { key, found: None, expected: "a stream for dead letters", hint: KeyHint::Rename }
+                .into()
+        }
+        failure => failure.with_key(&key).into_error(),
+    }
+}
