@@ -70,6 +70,18 @@ pub(super) struct Attempt {
     started_at: Duration,
 }
 
+impl Company {
+    /// Returns the company of the first of `attempts`.
+    pub(super) fn of<'a>(attempts: impl Iterator<Item = &'a Attempt>) -> Self {
+        let mut company = Company { messages: 0, keys: 0, is_first: true };
+        for attempt in attempts {
+            company.messages += 1;
+            company.keys += usize::from(attempt.taken.is_first);
+        }
+        company
+    }
+}
+
 impl Rules {
     /// Wraps a message that was just read or claimed after `attempts`.
     pub(super) fn slot(&self, entry: Entry, attempts: Attempts) -> Slot {

@@ -255,7 +255,7 @@ impl Calls {
         let attempt_of = |ticket: &Ticket| self.calls.get(&ticket.call)?.attempts.get(ticket.index)?.as_ref();
         let mut company = match tickets {
             [_] => Company { messages: 1, keys: 1, is_first: true },
-            _ => company_of(tickets.iter().filter_map(attempt_of)),
+            _ => Company::of(tickets.iter().filter_map(attempt_of)),
         };
         for ticket in tickets {
             let Some(call) = self.calls.get_mut(&ticket.call) else { continue };
@@ -333,7 +333,7 @@ impl Calls {
         if has_lost_shard && step.now < let_go_at {
             return self.review_no_later_than(let_go_at);
         }
-        let mut company = company_of(call.attempts());
+        let mut company = Company::of(call.attempts());
         for attempt in call.attempts.iter_mut().filter_map(Option::take) {
             end_attempt(step, sessions, attempt, &overdue.reason.into(), company);
             company.is_first = false;
@@ -499,15 +499,6 @@ fn take_from_scheduler(step: &mut Step<'_>, limits: BatchLimits) -> Option<(Call
     process.set_occupancy(consumer.id, consumer.scheduler.occupancy(*now), actions);
     let call = call?;
     Some((CallId(call.number), messages.into_iter().map(|taken| Some(Attempt::new(taken, call))).collect()))
-}
-
-fn company_of<'a>(attempts: impl Iterator<Item = &'a Attempt>) -> Company {
-    let mut company = Company { messages: 0, keys: 0, is_first: true };
-    for attempt in attempts {
-        company.messages += 1;
-        company.keys += usize::from(attempt.taken.is_first);
-    }
-    company
 }
 
 fn end_attempt(

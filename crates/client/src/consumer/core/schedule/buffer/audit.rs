@@ -5,7 +5,8 @@ use std::cmp::Reverse;
 use rsc_protocol::monitoring::EntryId;
 
 use super::{Arrival, Buffer, QueueId};
-use crate::consumer::core::schedule::key_queue::{KeyQueue, Status};
+use crate::consumer::core::schedule::key_queue::KeyQueue;
+use crate::consumer::core::schedule::key_state::Wait;
 use crate::consumer::core::schedule::lane::Lane;
 use crate::consumer::core::schedule::slot::{Pool, Slot};
 use crate::state::Admission;
@@ -59,10 +60,10 @@ fn check_lists(buffer: &Buffer, waiting_in: impl Fn(Lane) -> Vec<QueueId>) {
             Lane::Fresh => buffer.fresh.iter().map(|(_, queue_id)| *queue_id).collect(),
             Lane::Backlog | Lane::Retry => waiting_in(lane),
         };
-        check_list("lane", listed, &|queue| queue.status == Status::Ready(lane) && !buffer.is_paused);
+        check_list("lane", listed, &|queue| queue.state().lane() == Some(lane) && !buffer.is_paused);
     }
     let delayed = buffer.timers.iter().map(|Reverse(timer)| timer.queue_id).collect();
-    check_list("timers", delayed, &|queue| queue.status == Status::Blocked);
+    check_list("timers", delayed, &|queue| queue.state().waits_for_time());
     check_list("to_fetch", buffer.to_fetch.iter().copied().collect(), &|queue| queue.is_in_fetch_list);
     for (id, queue_id) in &buffer.fresh {
         let first = &buffer.queues[queue_id].slots[0];
@@ -74,17 +75,14 @@ fn check_lists(buffer: &Buffer, waiting_in: impl Fn(Lane) -> Vec<QueueId>) {
 /// Checks that something will move the queue on.
 fn check_queue(buffer: &Buffer, queue: &KeyQueue) {
     let may_start = queue.admission(&buffer.gate) == Some(Admission::Start);
-    let is_consistent = match queue.status {
-        Status::Unscheduled => false,
-        Status::Fetching => may_start && queue.slots.is_empty() && queue.is_in_fetch_list,
-        Status::Ready(_) => may_start && !queue.slots.is_empty(),
-        Status::Running { .. } => queue.is_handed_out(0),
-        Status::Blocked => queue.slots.is_empty() && !queue.parked.is_empty(),
-        // Parking can bring a redelivered message to the front, which is then fetched.
-        Status::Held => {
-            (!may_start || queue.is_in_fetch_list) && queue.slots.is_empty() && !queue.parked.is_empty()
-        }
+    let is_parked = queue.slots.is_empty() && !queue.parked.is_empty();
+    let is_consistent = match queue.state().wait() {
+        Some(Wait::Time) => is_parked,
+        Some(Wait::Payload) => may_start && is_parked && queue.is_in_fetch_list,
+        Some(Wait::Handler(_)) => may_start && !queue.slots.is_empty(),
+        None if queue.state().waits_at_gate() => !may_start && is_parked,
+        None => queue.is_handed_out(0),
     };
-    assert!(is_consistent, "status: {queue:?}");
+    assert!(is_consistent, "state: {queue:?}");
     assert!(queue.parked.iter().map(|parked| parked.id).is_sorted(), "list: parked");
 }

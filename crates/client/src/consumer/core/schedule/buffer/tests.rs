@@ -1,12 +1,14 @@
 use rsc_protocol::envelope;
 use rsc_protocol::hash::key_hash;
 use rsc_protocol::ordering::{HeldKey, KeyWatermark};
-use rsc_protocol::pending::{KeyReport, KeyState, MAX_REPORTED_KEYS};
+use rsc_protocol::pending::{KeyState, MAX_REPORTED_KEYS};
 
 use super::*;
-use crate::consumer::core::schedule::{BatchLimits, StoredCount};
+use crate::consumer::core::Order;
+use crate::consumer::core::retry::Attempts;
+use crate::consumer::core::schedule::buffer::fetch::FetchRequest;
+use crate::consumer::core::schedule::{BatchLimits, Disposition, FailingTime, Failure, StoredCount};
 use crate::consumer::entries;
-use crate::consumer::message::Decline;
 
 const DELAY: Duration = Duration::from_secs(1);
 const SHARE: usize = 1 << 20;
@@ -22,8 +24,11 @@ impl Shard {
     /// Buffers one message per character, numbered from 0. `-` has no key. A digit sets the epoch of
     /// the messages after it.
     fn new(keys: &str, watermarks: Watermarks) -> Self {
-        let mut shard =
-            Shard { buffer: Buffer::new(watermarks, SHARE, 128), messages: Vec::new(), fetches: 0 };
+        let mut shard = Shard {
+            buffer: Buffer::new(Gate::new(watermarks, Order::Key), SHARE, 128),
+            messages: Vec::new(),
+            fetches: 0,
+        };
         let mut epoch = 0;
         for key in keys.bytes() {
             if key.is_ascii_digit() {
@@ -54,7 +59,7 @@ impl Shard {
         self.buffer.finish_fetch(&plan, plan.messages.iter().map(message).collect());
         self.fetches += plan.messages.len();
         let mut taken = Vec::new();
-        for queue_id in self.buffer.select(|queue| matches!(queue.status, Status::Ready(_))) {
+        for queue_id in self.buffer.select(|queue| queue.state().lane().is_some()) {
             let mut batch = Batch::new(BatchLimits { messages: usize::MAX, per_key }, 1, true);
             self.buffer.take(queue_id, &mut batch, Duration::ZERO, |slot| taken.push((queue_id, slot)));
         }
@@ -118,43 +123,37 @@ fn reports_the_longest_queue_among_many_blocked_keys() {
     let busy = Shard::new(&format!("{blocked}{}", "a".repeat(12)), Watermarks::default());
     shard.messages = busy.messages;
     (26..38).for_each(|number| shard.push(number));
-    let (count, keys) = shard.buffer.report([], Duration::ZERO);
+    let (count, keys) = shard.buffer.report(Duration::ZERO);
     assert_eq!((count, keys.len(), keys[0].state), (26, MAX_REPORTED_KEYS, KeyState::Delayed));
     assert!(keys.iter().any(|key| key.state == KeyState::Busy && key.queue_length == 12));
 }
 
 #[test]
 fn reports_a_key_as_delayed_only_while_it_is_put_off() {
-    let mut shard = Shard::new("abc", Watermarks::default());
-    let declines = [Some(Decline::ByHandler), Some(Decline::KeyIsRunning), None];
-    for (mut message, decline) in shard.take(1, &[0, 1, 2]).into_iter().zip(declines) {
-        message.1.decline = decline;
+    let mut shard = Shard::new("ab", Watermarks::default());
+    for (mut message, is_declined) in shard.take(1, &[0, 1]).into_iter().zip([true, false]) {
+        message.1.is_declined = is_declined;
         shard.settle(&message, Disposition::Retry(DELAY));
     }
-    // The third key's wait is over, and it only needs its turn.
+    // The second key's wait is over, and it only needs its turn.
     shard.buffer.start_retries(DELAY);
-    let (_, rows) = shard.buffer.report([], DELAY);
+    let (_, rows) = shard.buffer.report(DELAY);
     let states: Vec<_> = rows.iter().map(|row| (row.id.milliseconds, row.state)).collect();
-    assert_eq!(states, [(1, KeyState::Running), (0, KeyState::Delayed)]);
+    assert_eq!(states, [(0, KeyState::Delayed)]);
 }
 
 #[test]
 fn failures_do_not_hide_a_running_handler_or_a_long_queue() {
-    let mut shard = Shard::new("a", Watermarks::default());
-    shard.take(1, &[0]);
-    shard.messages = Shard::new(&format!("a{}", "b".repeat(12)), Watermarks::default()).messages;
-    (1..13).for_each(|number| shard.push(number));
-    let failure = |milliseconds| KeyReport {
-        id: EntryId { milliseconds, sequence: 0 },
-        state: KeyState::Failing,
-        key: None,
-        attempts: 1,
-        last_error: None,
-        queue_length: 1,
-        running_ms: None,
-    };
-    let left_pending: Vec<KeyReport> = (100..120).map(failure).collect();
-    let (blocked, rows) = shard.buffer.report(&left_pending, Duration::from_secs(2));
+    let failing = "ABCDEFGHIJKLMNOPQRST";
+    let mut shard = Shard::new(&format!("{failing}a"), Watermarks::default());
+    let failing_time = FailingTime::stopped_at(Duration::ZERO);
+    for mut message in shard.take(1, &Vec::from_iter(0..21)).into_iter().take(20) {
+        message.1.failure = Some(Failure { error: "failed".into(), is_final: false, failing_time }.into());
+        shard.settle(&message, Disposition::Retry(DELAY));
+    }
+    shard.messages = Shard::new(&format!("{failing}a{}", "b".repeat(12)), Watermarks::default()).messages;
+    (21..33).for_each(|number| shard.push(number));
+    let (blocked, rows) = shard.buffer.report(Duration::from_secs(2));
     assert_eq!((blocked, rows.len(), rows[0].state), (21, MAX_REPORTED_KEYS, KeyState::Running));
     assert!(rows.iter().any(|row| row.state == KeyState::Busy));
 }
@@ -251,10 +250,10 @@ fn withdrawn_key_watermark_stops_buffered_messages() {
 }
 
 #[test]
-fn redelivered_message_passes_the_messages_that_wait_for_it() {
+fn message_that_is_pending_again_passes_the_messages_that_wait_for_it() {
     for keys in ["1a2a", "1a2a-", "1a3b", "1-2a"] {
         let mut shard = Shard::new(keys, holding_a(2));
-        shard.handle(&[0], Disposition::LeavePending);
+        shard.handle(&[0], Disposition::Ack);
         shard.take(1, &[]);
         shard.push(0);
         shard.handle(&[0], Disposition::Ack);
@@ -263,15 +262,43 @@ fn redelivered_message_passes_the_messages_that_wait_for_it() {
 }
 
 #[test]
-fn redelivered_message_passes_those_that_a_lower_watermark_holds() {
+fn message_that_is_pending_again_passes_those_that_a_lower_watermark_holds() {
     for keys in ["1a2-", "1-2a"] {
         let mut shard = Shard::new(keys, Watermarks::default());
-        shard.handle(&[0], Disposition::LeavePending);
+        shard.handle(&[0], Disposition::Ack);
         shard.handle(&[1], Disposition::Retry(DELAY));
         shard.push(0);
         shard.buffer.set_watermarks(&Watermarks::new(Some(1), None));
         shard.buffer.start_retries(DELAY);
         shard.handle(&[0], Disposition::Ack);
         shard.take(1, &[]);
+    }
+}
+
+#[test]
+fn overdue_call_stops_what_its_delivery_would() {
+    let of_key =
+        |is_in_shard| OverdueKeys { key_hashes: [key_hash(b"a")].into(), is_in_shard, stops_shard: false };
+    let without_key = OverdueKeys { is_in_shard: true, stops_shard: true, ..OverdueKeys::default() };
+    // The messages, the overdue call, those that start beside it, and the one that is reported.
+    let cases: [(_, _, &[u64], &[u64]); 5] = [
+        ("ab", of_key(true), &[1], &[0]),
+        ("ab", of_key(false), &[1], &[0]),
+        ("-b", of_key(true), &[], &[0]),
+        ("-b", of_key(false), &[0], &[]),
+        ("ba", without_key, &[], &[0]),
+    ];
+    for (keys, overdue, started, reported) in cases {
+        let mut shard = Shard::new("", Watermarks::default());
+        shard.buffer.set_overdue(overdue);
+        shard.messages = Shard::new(keys, Watermarks::default()).messages;
+        (0..2).for_each(|number| shard.push(number));
+        shard.take(1, started);
+        let (_, rows) = shard.buffer.report(Duration::ZERO);
+        assert!(rows.iter().all(|row| row.state == KeyState::Overdue), "{keys}: {rows:?}");
+        assert_eq!(Vec::from_iter(rows.iter().map(|row| row.id.milliseconds)), reported, "{keys}");
+
+        shard.buffer.set_overdue(OverdueKeys::default());
+        assert_eq!(shard.buffer.report(Duration::ZERO).0, 0, "{keys}");
     }
 }

@@ -4,8 +4,8 @@
 //! |---|---|
 //! | `workload` | The options and messages of a run |
 //! | `world` | The clock, the receivers and the random faults. Start reading here |
-//! | `tasks` | Stands in for Redis, and for the I/O of a shard's reader, fetcher and ack task |
-//! | `handler` | Stands in for the application and for `runtime::attempt` |
+//! | `tasks` | Stands in for Redis and the sessions, which the stream world of `rsc-simulation` runs |
+//! | `handler` | Stands in for the application |
 //! | `oracle` | Checks what the application sees, without looking into the scheduler |
 //! | `measure` | Waiting times and shares of a run |
 //! | `random` | Tests with random schedules |
@@ -19,9 +19,9 @@ mod fairness;
 mod handler;
 mod isolation;
 mod measure;
-pub(crate) mod mutants;
+mod mutants;
 mod oracle;
 mod random;
 mod tasks;
-pub(super) mod workload;
+mod workload;
 mod world;

@@ -1,62 +1,14 @@
-//! Mistakes that `mutant!` switches on in the production code, to show that the tests catch them.
+//! Shows that the tests catch the scheduler's seeded mistakes.
 
-use std::cell::Cell;
 use std::panic::catch_unwind;
 
 use super::{fairness, isolation, random};
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Mutant {
-    /// A new message passes the parked ones of its key.
-    PassParked,
-    /// A message with a key passes one without.
-    PassKeyless,
-    /// A lower watermark does not stop a key that is ready.
-    KeepReadyWhenHeld,
-    /// A message that was claimed before its retry is due starts at once.
-    StartEarly,
-    /// The timer of a skipped message keeps running.
-    KeepDelayOfRemoved,
-    /// A deleted message still counts as parked.
-    CountDeleted,
-    /// A result does not wake the messages that wait for the queues to empty.
-    ForgetWaiting,
-    /// A message that must run alone does not wait for the running ones.
-    StartBesideOthers,
-    /// Fresh keys always go first.
-    FreshFirst,
-    /// Batches of retries never grow.
-    KeepBatchesSmall,
-    /// The keys of a fair queue get equally many calls, however long those take.
-    CountCalls,
-    /// Fresh keys get no more time than the keys of another lane.
-    EqualLanes,
-    /// A key stays fresh, however much handler time its backlog uses.
-    NeverBusy,
-    /// A key's backlog ends when its queue runs empty, although it has unread messages.
-    ForgetBacklogTime,
-    /// A key that could keep up with its traffic gets no more time than a busy one.
-    NoCatchingUp,
-    /// Any number of retries may run at once.
-    RetriesTakeAllHandlers,
-    /// A quick retry shares its batch with one that times out.
-    MixRetries,
-    /// A free handler never waits for a read or fetch.
-    NeverWait,
-}
-
-thread_local! {
-    static ACTIVE: Cell<Option<Mutant>> = const { Cell::new(None) };
-}
-
-pub(crate) fn is_active(mutant: Mutant) -> bool {
-    ACTIVE.get() == Some(mutant)
-}
+use crate::consumer::core::mutants::{Mutant, activate};
 
 fn with<T>(mutant: Mutant, run: impl FnOnce() -> T) -> T {
-    ACTIVE.set(Some(mutant));
+    activate(Some(mutant));
     let result = run();
-    ACTIVE.set(None);
+    activate(None);
     result
 }
 

@@ -25,21 +25,19 @@ impl History {
 }
 
 #[derive(Debug, Default)]
-struct Record {
+struct Expectation {
     history: Option<History>,
     /// The result of the last attempt, once it has one.
     result: Option<Disposition>,
     due_at: Duration,
     /// Whether it runs again right after an earlier message of its batch, whatever its own result was.
     follows_retry: bool,
-    /// Such a message has given up its place in the order.
-    was_left_pending: bool,
 }
 
 pub(super) struct Oracle {
     setup: Setup,
     messages: Vec<Message>,
-    records: Vec<Record>,
+    expected: Vec<Expectation>,
     pub(super) epoch_limits: EpochLimits,
     pub(super) unfinished: BTreeSet<Number>,
     /// The messages that later ones have to wait for.
@@ -62,7 +60,7 @@ impl Oracle {
         Oracle {
             setup,
             messages: messages.to_vec(),
-            records: messages.iter().map(|_| Record::default()).collect(),
+            expected: messages.iter().map(|_| Expectation::default()).collect(),
             epoch_limits: EpochLimits::default(),
             unfinished: (0..messages.len()).collect(),
             ahead_in_shard,
@@ -80,9 +78,6 @@ impl Oracle {
 
     /// Returns an unfinished message that has to precede `number` and is not among `companions`.
     fn predecessor(&self, number: Number, companions: &[Number]) -> Option<Number> {
-        if self.records[number].was_left_pending {
-            return None;
-        }
         let (shard, key) = self.sequence(number);
         let first_of = |ahead: &BTreeSet<Number>| {
             ahead.range(..number).copied().find(|other| !companions.contains(other))
@@ -95,10 +90,10 @@ impl Oracle {
 
     /// Notes that the reader has passed a message to its buffer.
     pub(super) fn read(&mut self, slot: &Slot) {
-        let record = &mut self.records[number_of(slot.entry.position)];
-        record.history = Some(History::of(slot));
-        record.due_at = slot.attempts.retry_at;
-        record.follows_retry = false;
+        let expectation = &mut self.expected[number_of(slot.entry.position)];
+        expectation.history = Some(History::of(slot));
+        expectation.due_at = slot.attempts.retry_at;
+        expectation.follows_retry = false;
     }
 
     /// Checks a batch that is handed out.
@@ -127,17 +122,20 @@ impl Oracle {
         }
         for number in batch {
             self.running.insert(number);
-            self.records[number].result = None;
-            self.records[number].follows_retry = false;
+            self.expected[number].result = None;
+            self.expected[number].follows_retry = false;
         }
     }
 
     fn check_start(&self, number: Number, slot: &Slot, now: Duration) {
-        let record = &self.records[number];
+        let expectation = &self.expected[number];
         assert!(self.unfinished.contains(&number), "exactly once: {number} starts after its end");
         assert!(self.epoch_limits.allows(&self.messages[number]), "watermark: {number} is held");
-        assert!(record.follows_retry || now >= record.due_at, "delay: {number} starts before it is due");
-        assert_eq!(Some(History::of(slot)), record.history, "history: {number} has changed");
+        assert!(
+            expectation.follows_retry || now >= expectation.due_at,
+            "delay: {number} starts before it is due"
+        );
+        assert_eq!(Some(History::of(slot)), expectation.history, "history: {number} has changed");
     }
 
     /// Notes the result of an attempt.
@@ -145,48 +143,33 @@ impl Oracle {
         let number = number_of(slot.entry.position);
         self.running.remove(&number);
         self.running_alone = None;
-        let record = &mut self.records[number];
-        record.history = Some(History::of(slot));
-        record.result = Some(disposition);
+        let expectation = &mut self.expected[number];
+        expectation.history = Some(History::of(slot));
+        expectation.result = Some(disposition);
         if let Disposition::Retry(delay) = disposition {
-            record.due_at = now + delay;
+            expectation.due_at = now + delay;
             let batch = &self.last_batch[&self.sequence(number)];
             for later in batch.iter().skip_while(|other| **other != number).skip(1) {
-                self.records[*later].follows_retry = true;
+                self.expected[*later].follows_retry = true;
             }
         }
     }
 
     /// Checks a message that its buffer has finished.
-    pub(super) fn finish(&mut self, number: Number, disposition: Disposition) {
-        assert_eq!(self.records[number].result, Some(disposition), "result: {number} had another one");
+    pub(super) fn finish(&mut self, number: Number) {
+        assert_eq!(self.expected[number].result, Some(Disposition::Ack), "result: {number} had another one");
         assert_eq!(self.predecessor(number, &[]), None, "order: {number} finishes too soon");
-        if disposition == Disposition::LeavePending {
-            self.records[number].was_left_pending = true;
-            self.leave_order(number);
-        } else {
-            self.end(number);
-        }
+        self.end(number);
     }
 
     /// Checks a message that was skipped, or found to be deleted.
     pub(super) fn remove(&mut self, number: Number) {
         assert!(!self.running.contains(&number), "order: {number} is removed while it runs");
-        if self.records[number].was_left_pending {
-            // It may have moved in front of a delayed message. Removing the first one ends the delay.
-            for other in self.last_batch.get(&self.sequence(number)).into_iter().flatten() {
-                self.records[*other].follows_retry = true;
-            }
-        }
         self.end(number);
     }
 
     fn end(&mut self, number: Number) {
         assert!(self.unfinished.remove(&number), "exactly once: {number} ends twice");
-        self.leave_order(number);
-    }
-
-    fn leave_order(&mut self, number: Number) {
         let sequence = self.sequence(number);
         self.ahead_in_shard[sequence.0].remove(&number);
         self.ahead_in_sequence.entry(sequence).or_default().remove(&number);

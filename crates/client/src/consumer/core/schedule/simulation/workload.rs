@@ -11,8 +11,9 @@ use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::{HeldKey, KeyWatermark};
 
 use crate::consumer::core::Order;
+use crate::consumer::core::Settings;
 use crate::consumer::core::retry::{Attempts, RetryPolicy};
-use crate::consumer::core::schedule::{BatchLimits, Settings, Slot, StoredCount};
+use crate::consumer::core::schedule::BatchLimits;
 use crate::consumer::entries::Entry;
 use crate::state::Watermarks;
 
@@ -38,7 +39,7 @@ pub(super) fn pick<T: Copy>(rng: &mut StdRng, choices: &[T]) -> T {
 
 /// The options of the consumer. The defaults are those of a real one.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::consumer::core::schedule) struct Setup {
+pub(super) struct Setup {
     pub(super) shards: usize,
     pub(super) concurrency: usize,
     pub(super) limits: BatchLimits,
@@ -46,7 +47,6 @@ pub(in crate::consumer::core::schedule) struct Setup {
     pub(super) is_pull: bool,
     /// Whether a batch takes the sum of its messages' times, rather than the longest of them.
     pub(super) is_serial: bool,
-    pub(super) leaves_pending: bool,
     pub(super) order: Order,
     pub(super) round_trip: Duration,
     pub(super) read_ahead: usize,
@@ -69,7 +69,6 @@ impl Default for Setup {
             limits: BatchLimits { messages: 1, per_key: 1 },
             is_pull: false,
             is_serial: false,
-            leaves_pending: false,
             order: Order::Key,
             round_trip: millis(1),
             read_ahead: 128,
@@ -90,17 +89,17 @@ impl Default for Setup {
 }
 
 impl Setup {
-    pub(in crate::consumer::core::schedule) fn to_settings(self) -> Settings {
+    pub(super) fn to_settings(self) -> Settings {
         Settings {
             consumer_group: "g".to_owned(),
-            concurrency: if self.is_pull { 1 } else { self.concurrency },
+            concurrency: if self.is_pull { 1 } else { self.concurrency as u32 },
             order: self.order,
             read_ahead: self.read_ahead,
             max_buffered: self.max_buffered,
             max_buffer_bytes: self.share * self.shards,
             // Longer than any run, because the oracle allows nothing beside a message that runs alone.
             handler_timeout: seconds(3_600),
-            max_retry_delay: self.retries.max_delay,
+            ..Settings::default()
         }
     }
 }
@@ -146,12 +145,11 @@ impl Message {
         EntryId { milliseconds: self.published_at.as_millis() as u64, sequence: number as u64 }
     }
 
-    pub(super) fn to_slot(self, number: Number, attempts: Attempts) -> Slot {
+    pub(super) fn to_entry(self, number: Number) -> Entry {
         let key_field = self.key.map(|key| (envelope::KEY.into(), key.to_le_bytes().to_vec()));
         let mut entry = Entry::from_parts(String::new(), self.id(number), Vec::from_iter(key_field));
         entry.size = self.size;
-        let stored_count = if attempts.count == 0 { StoredCount::Ahead } else { StoredCount::Exact };
-        Slot::new(entry, attempts, stored_count)
+        entry
     }
 }
 
@@ -190,7 +188,6 @@ pub(super) fn random_setup(rng: &mut StdRng) -> Setup {
         concurrency: pick(rng, &[1, 2, 4, 16]),
         limits: BatchLimits { messages, per_key: pick(rng, &[1, 2, messages]) },
         is_pull: rng.random_bool(0.4),
-        leaves_pending: rng.random_bool(0.25),
         read_ahead,
         max_buffered: read_ahead * pick(rng, &[1, 4]),
         share: pick(rng, &[300, 2_000, 6_000, 1 << 20]),

@@ -6,10 +6,11 @@ use std::time::Duration;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-use super::handler::{Attempt, Call};
+use super::handler::Call;
 use super::oracle::Oracle;
 use super::tasks::Tasks;
 use super::workload::{EpochLimits, Message, Number, Setup, millis, pick, seconds};
+use crate::consumer::core::attempt::Attempt;
 use crate::consumer::core::retry::Attempts;
 use crate::consumer::core::schedule::buffer::audit;
 use crate::consumer::core::schedule::lane::Lane;
@@ -24,7 +25,6 @@ const DEADLINE: Duration = seconds(600);
 pub(super) enum Event {
     Published,
     Read { shard: usize, numbers: Vec<Number>, has_unread: bool },
-    Redelivered { shard: usize, numbers: Vec<Number> },
     Fetched { shard: usize, plan: FetchPlan },
     Acknowledged { shard: usize, count: usize },
     Returned(Vec<Attempt>),
@@ -63,8 +63,9 @@ pub(super) struct World {
 impl World {
     pub(super) fn new(setup: Setup, mut messages: Vec<Message>, rng: StdRng) -> Self {
         messages.sort_by_key(|message| message.published_at);
-        let mut scheduler = Scheduler::new(setup.to_settings());
-        let add_shard = |_| Tasks::new(scheduler.add_shard(Watermarks::default(), Duration::ZERO));
+        let mut scheduler = Scheduler::new(setup.to_settings().into());
+        let add_shard =
+            |index| Tasks::new(scheduler.add_shard(index as u32, Watermarks::default(), Duration::ZERO));
         let shards = (0..setup.shards).map(add_shard).collect();
         let mut world = World {
             setup,
@@ -139,7 +140,7 @@ impl World {
                 keys.filter(|key| key.shard == tasks.id).map(|key| key.queue).collect()
             };
             let mut ids = audit::check(&shard.buffer, waiting_in);
-            ids.extend(shard.unacknowledged(usize::MAX).into_iter().map(|(id, _)| id));
+            ids.extend(shard.unacknowledged());
             let is_tracked =
                 ids.len() == shard.tracked_ids.len() && ids.iter().all(|id| shard.tracked_ids.contains(id));
             assert!(is_tracked, "contents: {ids:?} instead of {:?}", shard.tracked_ids);
@@ -166,7 +167,6 @@ impl World {
         match event {
             Event::Published => self.publish(),
             Event::Read { shard, numbers, has_unread } => self.finish_read(shard, &numbers, has_unread),
-            Event::Redelivered { shard, numbers } => self.finish_redelivery(shard, &numbers),
             Event::Fetched { shard, plan } => self.finish_fetch(shard, &plan),
             Event::Acknowledged { shard, count } => self.acknowledged(shard, count),
             Event::Returned(attempts) => self.settle_batch(attempts),
