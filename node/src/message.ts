@@ -28,7 +28,10 @@ export interface Message<T = unknown> {
    * `Number.MAX_SAFE_INTEGER` is a `bigint`. Reading this throws `DecodeError` if there is no valid JSON.
    */
   readonly data: T;
-  /** Aborts at `handlerTimeout`, and when the shard is lost. The handler's result then no longer counts. */
+  /**
+   * Aborts at `handlerTimeout`, and when the shard is lost. The handler's result then no longer counts, and
+   * its key waits until it returns.
+   */
   readonly signal: AbortSignal;
   /** The entry ID, which is unique only within its shard. */
   readonly id: string;

@@ -7,7 +7,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import * as rsc from "redis-stream-coordinator";
 import { Deployment } from "redis-stream-coordinator/testing";
 
-import { SHORT_LEASE, sidecarsOf, waitFor } from "./support.mjs";
+import { readKeyStates, SHORT_LEASE, sidecarsOf, waitFor } from "./support.mjs";
 
 const NO_SIGNALS = { handleSignals: false };
 
@@ -127,9 +127,9 @@ test("a timeout aborts the signal, and only that key waits for the handler", asy
     await slow.opened;
     events.push("returned");
   };
-  const consumed = stream.consume(handler, { handlerTimeout: "300ms", timeout: "30s" });
+  const consumed = stream.consume(handler, { concurrency: 1, handlerTimeout: "300ms", timeout: "30s" });
   await waitFor(() => events.includes("other null"));
-  await sleep(600);
+  await waitFor(async () => (await readKeyStates(deployment.urls.coordinator)).includes("OVERDUE"));
   slow.open();
   await consumed;
   assert.deepEqual(events, [
@@ -139,24 +139,6 @@ test("a timeout aborts the signal, and only that key waits for the handler", asy
     "returned",
     "slow timed out after 300ms",
   ]);
-});
-
-test("a consumer leaves its group while too many handlers ignore their signal", async () => {
-  await using deployment = await Deployment.start();
-  const stream = await deployment.createStream("orders");
-  await stream.producer().publishBatch(Array.from({ length: 40 }, (_, key) => ({ key, data: 1 })));
-  const hung = gate();
-  let calls = 0;
-  const consumer = stream.consumer({ concurrency: 8, handlerTimeout: "50ms" });
-  void consumer.run(() => (calls++, hung.opened), NO_SIGNALS);
-  const group = `${deployment.urls.coordinator}/coord/v1/streams/orders/groups/orders`;
-  const hasOwner = async () =>
-    /"currentAssignmentSummary":{[^}]*:[1-9]/.test(await (await fetch(group)).text());
-  await waitFor(hasOwner);
-  await waitFor(async () => calls > 10 && !(await hasOwner()));
-  assert.ok(calls < 40);
-  hung.open();
-  await stream.waitUntilConsumed("30s");
 });
 
 for (const [signalName, reason] of [

@@ -43,3 +43,10 @@ export async function readGroup(coordinator: string) {
   const response = await fetch(`${coordinator}/coord/v1/monitoring/streams/orders/groups/billing/members`);
   return (await response.json()) as { members: { memberId: string; state: string; hasWill?: boolean }[] };
 }
+
+/** Returns the state of each blocked key. */
+export async function readKeyStates(coordinator: string): Promise<string[]> {
+  const response = await fetch(`${coordinator}/coord/v1/monitoring/streams/orders/groups/billing/pending`);
+  const { keys } = (await response.json()) as { keys: { state: string }[] };
+  return keys.map(({ state }) => state);
+}

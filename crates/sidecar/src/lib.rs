@@ -127,7 +127,7 @@ async fn serve(arguments: &SidecarArguments) -> anyhow::Result<ExitCode> {
     let secret = Secret::from_env()?;
     let health_url = arguments.health_url.as_deref();
     let (group, forwards) = arguments.group_and_forwards()?;
-    let forwarder = Forwarder::new(&forwards, health_url, secret.as_ref(), arguments.consumer.order())?;
+    let forwarder = Forwarder::new(&forwards, health_url, secret.as_ref())?;
     let forwarder = Arc::new(forwarder);
     let readiness = arguments.status.serve()?;
     let log = tokio::select! {

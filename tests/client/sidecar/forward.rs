@@ -195,15 +195,19 @@ async fn response_decides_what_happens_to_the_message() {
 }
 
 #[tokio::test]
-async fn key_waits_for_a_request_that_has_timed_out() {
+async fn request_that_has_timed_out_is_overdue_and_blocks_only_its_key() {
     let forwarding = Forwarding::new().await;
     forwarding.publish("job", json!(["hold"])).await;
     let mut application = forwarding.start_application();
     let _sidecar = forwarding.start_sidecar(&["--handler-timeout=1s", "--concurrency=1"]);
-    let has_failed = async || forwarding.fixture.stderr().contains("timed out after 1s");
-    wait_until("the request times out", has_failed).await;
+    let is_overdue = async || {
+        let path = "/coord/v1/monitoring/streams/orders/groups/g/pending";
+        forwarding.fixture.daemon.api().get(path).await.success()["keys"][0]["state"] == "OVERDUE"
+    };
+    wait_until("the request is overdue", is_overdue).await;
 
     forwarding.assert_job_waits_for(&mut application).await;
+    assert!(forwarding.fixture.stderr().contains("timed out after 1s"));
 }
 
 #[tokio::test]

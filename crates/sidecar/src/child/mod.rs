@@ -23,7 +23,6 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::Mutex;
 use rsc_cli::process::logging::LogFormat;
 use rsc_cli::stream::status::install_recorder;
-use rsc_client::consumer::RunningKeys;
 use rsc_client::producer::{Producer, PublishError};
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -62,7 +61,6 @@ enum Client {
 struct Child {
     parent: Arc<Parent>,
     clients: Clients,
-    running_keys: RunningKeys,
     wills: Option<Arc<SharedWills>>,
     metrics: PrometheusHandle,
     consumers: JoinSet<()>,
@@ -98,7 +96,6 @@ async fn serve() -> anyhow::Result<ExitCode> {
     let mut child = Child {
         parent: Arc::new(Parent::new(output)),
         clients: Clients::default(),
-        running_keys: RunningKeys::default(),
         wills: wills.ok().map(Arc::new),
         metrics: install_recorder()?,
         consumers: JoinSet::new(),
@@ -142,13 +139,13 @@ impl Child {
     }
 
     fn consume(&mut self, id: u64, group: String, settings: Settings) {
-        let settings = match settings.into_consumer(group, id) {
-            Ok(settings) => settings.with_wills(self.wills.clone()),
+        let builder = match settings.into_consumer(group, self.wills.clone()) {
+            Ok(builder) => builder,
             Err(failure) => return self.parent.reply(id, Err(failure)),
         };
         let control = Arc::new(Control::default());
         self.clients.lock().insert(id, Client::Consumer(Arc::clone(&control)));
-        let running = consumer::run(settings, control, Arc::clone(&self.parent), self.running_keys.clone());
+        let running = consumer::run(id, builder, control, Arc::clone(&self.parent));
         let clients = Arc::clone(&self.clients);
         self.consumers.spawn(async move {
             running.await;

@@ -1,6 +1,5 @@
 //! Turns the options of a Node client into a builder. They arrive as the sidecar's flags.
 
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,7 +8,7 @@ use rsc_cli::connection::ConnectionArguments;
 use rsc_cli::stream::consumer_arguments::ConsumerArguments;
 use rsc_cli::stream::producer_arguments::ProducerArguments;
 use rsc_client::Credentials;
-use rsc_client::consumer::{ConsumerBuilder, KeyOwner};
+use rsc_client::consumer::ConsumerBuilder;
 use rsc_client::producer::ProducerBuilder;
 use serde::Deserialize;
 
@@ -55,30 +54,24 @@ struct ProducerFlags {
     connection: ConnectionArguments,
 }
 
-pub(super) struct ConsumerSettings {
-    pub(super) builder: ConsumerBuilder,
-    pub(super) concurrency: u32,
-    pub(super) handler_timeout: Duration,
-    /// Its `consumer` is the client's ID.
-    pub(super) owner: KeyOwner,
-}
-
 impl Settings {
-    pub(super) fn into_consumer(self, group: String, id: u64) -> Result<ConsumerSettings, Failure> {
+    pub(super) fn into_consumer(
+        self,
+        group: String,
+        wills: Option<Arc<SharedWills>>,
+    ) -> Result<ConsumerBuilder, Failure> {
         let ConsumerFlags { concurrency, consumer, connection } = self.parse_flags()?;
         connection.check().map_err(|error| Failure::new("ConfigError", error))?;
-        let mut group_hash = DefaultHasher::new();
-        (connection.redis(CLIENT_NAME)?.urls, &self.stream, &group).hash(&mut group_hash);
         let mut builder = consumer.builder(&connection, CLIENT_NAME)?;
         if let Some(Login { username, password }) = self.login {
             builder = builder.credentials(Credentials::login(username, password));
         }
-        Ok(ConsumerSettings {
-            builder: builder.stream(self.stream).group(group).concurrency(concurrency),
-            concurrency,
-            handler_timeout: consumer.handler_timeout,
-            owner: KeyOwner { group: group_hash.finish(), consumer: id, order: consumer.order() },
-        })
+        // A will is safe only if it is shared, because the parent's handlers can outlive this process.
+        let builder = match wills {
+            Some(wills) => builder.share_will(move |socket| Ok(Box::new(wills.share(socket.into())?))),
+            None => builder.without_will(),
+        };
+        Ok(builder.stream(self.stream).group(group).concurrency(concurrency))
     }
 
     pub(super) fn into_producer(self) -> Result<ProducerBuilder, Failure> {
@@ -101,16 +94,5 @@ impl Settings {
             let problem = text.trim_start_matches("error: ").split("\n\n").next().unwrap_or_default();
             Failure::new("ConfigError", problem.split_whitespace().collect::<Vec<_>>().join(" "))
         })
-    }
-}
-
-impl ConsumerSettings {
-    /// Allows a will only if it can be shared, because the parent's handlers can outlive this process.
-    pub(super) fn with_wills(self, wills: Option<Arc<SharedWills>>) -> Self {
-        let builder = match wills {
-            Some(wills) => self.builder.share_will(move |socket| Ok(Box::new(wills.share(socket.into())?))),
-            None => self.builder.without_will(),
-        };
-        ConsumerSettings { builder, ..self }
     }
 }

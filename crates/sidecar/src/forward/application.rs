@@ -84,7 +84,7 @@ impl Application {
     /// # Errors
     /// See [`response::interpret`]. A message that could not be sent, or that failed while the health
     /// check did, is [`struct@Declined`].
-    pub(super) async fn deliver(&self, url: &Url, exchange: Exchange<'_>) -> Result<(), BoxError> {
+    pub(super) async fn deliver(&self, url: &Url, exchange: &mut Exchange<'_>) -> Result<(), BoxError> {
         let Some(health) = &self.health else { return self.post(url, exchange, None).await };
         if health.has_hung().await {
             return Err(Declined.into());
@@ -102,7 +102,7 @@ impl Application {
     async fn post(
         &self,
         url: &Url,
-        mut exchange: Exchange<'_>,
+        exchange: &mut Exchange<'_>,
         mut delivery: Option<Delivery<'_>>,
     ) -> Result<(), BoxError> {
         let _running = self.running.increment();

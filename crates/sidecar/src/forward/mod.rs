@@ -7,6 +7,7 @@ mod request;
 mod response;
 
 use std::convert::Infallible;
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,8 +20,7 @@ use rsc_cli::args::UsageError;
 use rsc_cli::stream::consumer_log::ConsumerLog;
 use rsc_cli::stream::start_error;
 use rsc_client::consumer::{
-    BoxError, Consumer, ConsumerBuilder, Declined, KeyOwner, MemberRejected, Message, Order, RunningKeys,
-    StopReport,
+    BoxError, CallControl, Consumer, ConsumerBuilder, MemberRejected, Message, StopReport,
 };
 use rsc_protocol::Status;
 use rsc_protocol::names::check_stream_prefix;
@@ -29,15 +29,13 @@ use tokio::time::sleep;
 use url::Url;
 
 use self::application::{Application, WAITING};
-use self::exchange::{Exchange, OverdueRequests};
+use self::exchange::{Exchange, run_until_cancelled};
 use self::health::HealthCheck;
 pub(super) use self::request::Body;
 use super::secret::{SECRET_ENV, Secret};
 
 /// The delay before a stream whose member was rejected gets a new consumer.
 const RESTART_DELAY: Duration = Duration::from_secs(5);
-/// How often a message checks whether the overdue request that it waits for has ended.
-pub(super) const OVERDUE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The forwarded streams.
 pub(super) struct Forwarder {
@@ -53,9 +51,6 @@ struct Route {
     url: Url,
     application: Arc<Application>,
     consumer: Mutex<Option<Consumer>>,
-    order: Order,
-    running_keys: RunningKeys,
-    overdue: OverdueRequests,
 }
 
 impl Forwarder {
@@ -64,7 +59,6 @@ impl Forwarder {
         forwards: &[String],
         health_url: Option<&str>,
         secret: Option<&Secret>,
-        order: Order,
     ) -> anyhow::Result<Self> {
         let health_url = health_url.map(|url| parse_url("--health-url", url)).transpose()?;
         let forwards =
@@ -95,9 +89,6 @@ impl Forwarder {
                 url,
                 application,
                 consumer: Mutex::default(),
-                order,
-                running_keys: RunningKeys::default(),
-                overdue: OverdueRequests::default(),
             }));
         }
         Ok(Forwarder { routes, applications, health })
@@ -164,14 +155,14 @@ impl Route {
         // The application may still be handling a request after the sidecar has crashed.
         let builder = log.add_callbacks(builder).stream(&self.stream).suspended(WAITING).without_will();
         let shared = Arc::new((Arc::clone(self), Arc::clone(log)));
-        let handler = move |message: Message| {
+        let handler = move |message: Message, control: CallControl| {
             let shared = Arc::clone(&shared);
             async move {
                 let (route, log) = &*shared;
-                route.handle(&message, log).await
+                route.handle(&message, &control, log).await
             }
         };
-        let consumer = builder.start(handler).await.map_err(start_error)?;
+        let consumer = builder.start_unstoppable(handler).await.map_err(start_error)?;
         *self.consumer.lock() = Some(consumer.clone());
         tokio::select! {
             never = self.application.suspend_while_unavailable(&consumer) => Ok(never),
@@ -182,14 +173,30 @@ impl Route {
         }
     }
 
-    async fn handle(&self, message: &Message, log: &ConsumerLog) -> Result<(), BoxError> {
-        // A route has its own keys, and one consumer at a time.
-        let owner = KeyOwner { group: 0, consumer: 0, order: self.order };
-        let Some(keys) = self.running_keys.acquire(owner, [message].into_iter()) else {
-            return Err(Declined::after(OVERDUE_CHECK_INTERVAL).while_key_is_running().into());
+    /// Returns when the application has finished with the message, even if the call is cancelled before that.
+    async fn handle(
+        &self,
+        message: &Message,
+        control: &CallControl,
+        log: &ConsumerLog,
+    ) -> Result<(), BoxError> {
+        let mut exchange = Exchange::new(message);
+        let delivery = log.handle(message, self.application.deliver(&self.url, &mut exchange));
+        let interruption = match run_until_cancelled(message, control, delivery).await {
+            Ok(result) => return result,
+            Err(interruption) => interruption,
         };
-        let exchange = Exchange::new(message, keys, &self.overdue);
-        log.handle(message, self.application.deliver(&self.url, exchange)).await
+        // The application cannot be asked to stop. An expired lease shows before its cancellation arrives.
+        let confirming = async {
+            control.cancelled().await;
+            control.confirm_cancellation();
+            pending().await
+        };
+        tokio::select! {
+            () = exchange.abandon() => {}
+            () = confirming => {}
+        }
+        Err(interruption.into())
     }
 
     fn consumer(&self) -> Option<Consumer> {
