@@ -42,6 +42,8 @@ class _Worker:
     has_stopped: bool = False
 
     def cancel(self) -> bool:
+        if self.batch:
+            self.batch.confirm_cancellation()
         self.cancelled_batch = self.batch
         self.batch = None
         return self.task is not None and self.task.cancel()
@@ -74,8 +76,11 @@ class AsyncConsumer(BaseConsumer[Result]):
         """Like `Consumer.run`, in `concurrency` tasks.
 
         A handler is cancelled if its shard is lost, its drain times out or it exceeds
-        `handler_timeout`. Cancelling `run` stops the consumer gracefully. Cancelling it again also
-        cancels the handlers.
+        `handler_timeout`. If it goes on, it blocks its key until it returns, and a new task takes
+        its place.
+
+        Cancelling `run` stops the consumer gracefully. Cancelling it again also cancels the
+        handlers.
         """
         return await self._run(handler, None, handle_signals)
 
@@ -172,7 +177,7 @@ class AsyncConsumer(BaseConsumer[Result]):
             # Yield before taking messages, so that a cancellation here has none to put back.
             await asyncio.sleep(0)
             native = self._open_on_loop()
-            operation = native.receive(limit, in_order, False)
+            operation = native.receive(limit, in_order)
             try:
                 # The loop that runs the callbacks can end while this one waits.
                 interval = base.CHECK_INTERVAL if self._callbacks else float("inf")
@@ -197,14 +202,14 @@ class AsyncConsumer(BaseConsumer[Result]):
 
         def supervise() -> None:
             for index, worker in enumerate(workers):
-                if self._overdue.add_if_overdue(worker.cancelled_batch):
+                if worker.cancelled_batch and worker.cancelled_batch.is_replaced():
+                    self._note_replaced(worker.cancelled_batch)
                     workers[index] = _Worker(runner)
                 elif worker.task is None or (worker.task.done() and not worker.has_stopped):
                     work = _django.run_with_own_thread(self._work, worker, native, handler, limit)
                     worker.task = _spawn(work)
                 elif worker.batch is not None and worker.batch.is_interrupted():
                     worker.cancel()
-            self._overdue.update(native)
 
         with stop_on_signals(*[self] if signals else []):
             native = self._open()
@@ -240,7 +245,7 @@ class AsyncConsumer(BaseConsumer[Result]):
                 await asyncio.sleep(0)
                 yield_at = time.monotonic() + _TIME_SLICE
             try:
-                batches = await _bridge.result_async(native.receive(limit or 1, True, True))
+                batches = await _bridge.result_async(native.receive_for_handler(limit or 1))
             except Error:
                 # `run` reports why the consumer has stopped.
                 worker.has_stopped = True
@@ -268,7 +273,7 @@ class AsyncConsumer(BaseConsumer[Result]):
                         batch.ack()
                 finally:
                     worker.batch = None
-                if batch.is_overdue():
+                if batch.is_replaced():
                     return
 
 

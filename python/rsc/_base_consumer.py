@@ -13,7 +13,6 @@ from . import _checks as check
 from ._checks import Duration, Path
 from ._client import Client
 from ._message import Delivery, Shard, caller, fail, pulled
-from ._overdue import OverdueHandlers
 from ._settings import Credentials, RedisSettings, Urls, connection
 from ._tracing import GroupName
 from .errors import ClosedError, Declined
@@ -182,8 +181,6 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
         }
         for name, callback in self._callbacks.items():
             self._check_callable(name, callback)
-        if handler_timeout is None:
-            handler_timeout = 300
         settings: dict[str, object] = {
             "connection": connection(
                 stream, coordinator, redis, credentials, coordinator_ca_file, command_timeout
@@ -212,7 +209,8 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
         super().__init__(_native.Consumer, settings)
         self._group_name = GroupName(stream, group)
         self._concurrency = concurrency
-        self._overdue = OverdueHandlers(concurrency)
+        # The batches of replaced handlers, for the health report. Some may have returned since.
+        self._replaced: list[_native.Batch] = []
         self._deliveries = weakref.WeakValueDictionary[int, Delivery]()
         # What `run` raises after the drain, such as a handler's `SystemExit`.
         self._fatal: BaseException | None = None
@@ -277,6 +275,12 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
         finally:
             fail(batch, error)
 
+    def _overdue_batches(self) -> list[_native.Batch]:
+        return [batch for batch in self._replaced if not batch.is_settled()]
+
+    def _note_replaced(self, batch: _native.Batch) -> None:
+        self._replaced = [*self._overdue_batches(), batch]
+
     def _begin_close(self) -> _native.Consumer | None:
         """Stops the consumer, and returns it if the caller should wait for the drain."""
         self._is_closed = True
@@ -294,7 +298,8 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
             reason = "the consumer is not running"
             return ConsumerHealth(False, reason, 0.0, [], reason)
         not_ready_reason, is_ok, description, lease_remaining, shards = report
-        if problem := self._overdue.problem():
+        if overdue := self._overdue_batches():
+            problem = f"hung handlers: {len(overdue)}"
             description = problem if is_ok else f"{description}\n{problem}"
             is_ok = False
         shard_health = [ShardHealth(*shard) for shard in shards]

@@ -1,6 +1,7 @@
 """The synchronous consumer, which runs handlers and callbacks in threads."""
 
 import contextlib
+import logging
 import threading
 import time
 from collections.abc import Callable
@@ -23,6 +24,7 @@ class _Worker:
     thread: threading.Thread | None = None
     # The batch of the running or last handler.
     batch: _native.Batch | None = None
+    has_replacement_failed: bool = False
 
 
 class Consumer(BaseConsumer[None]):
@@ -49,9 +51,8 @@ class Consumer(BaseConsumer[None]):
         Returning acknowledges the message, and raising has it retried. A handler is never
         interrupted. If `message.is_current` becomes false, its result is discarded.
 
-        A handler that exceeds `handler_timeout` blocks its key until it returns, and a new thread
-        takes its place. With more than 10 such handlers, or `concurrency` if that is higher, the
-        consumer releases its shards until one of them returns.
+        A handler that exceeds `handler_timeout` is overdue: it blocks its key until it returns, and
+        a new thread takes its place.
 
         A handler that outlasts `drain_timeout` is still running when this returns. Its shard moves
         when it returns or the process exits.
@@ -99,7 +100,7 @@ class Consumer(BaseConsumer[None]):
         )
         deadline = time.monotonic() + self._receive_timeout(timeout)
         while True:
-            operation = self._open().receive(*limits, False)
+            operation = self._open().receive(*limits)
             try:
                 if not _bridge.wait(operation, deadline - time.monotonic()):
                     return []
@@ -156,6 +157,18 @@ class Consumer(BaseConsumer[None]):
             worker.thread = _bridge.spawn(name, self._work, worker, native, handler, limit)
             return worker
 
+        def replace_worker(index: int, batch: _native.Batch) -> None:
+            try:
+                workers[index] = start_worker(index)
+            except RuntimeError as error:
+                # The process has no thread left. The next check tries again.
+                if not workers[index].has_replacement_failed:
+                    workers[index].has_replacement_failed = True
+                    message = "failed to start a thread in place of an overdue handler; retrying"
+                    base.log(logging.ERROR, message, self._group_name, error)
+            else:
+                self._note_replaced(batch)
+
         with stop_on_signals(*[self] if signals else []):
             native = self._open()
             try:
@@ -163,9 +176,8 @@ class Consumer(BaseConsumer[None]):
                 stopped = native.stopped()
                 while not _bridge.wait(stopped, base.CHECK_INTERVAL):
                     for index, worker in enumerate(workers):
-                        if self._overdue.add_if_overdue(worker.batch):
-                            workers[index] = start_worker(index)
-                    self._overdue.update(native)
+                        if (batch := worker.batch) and batch.is_replaced():
+                            replace_worker(index, batch)
             except BaseException:
                 self.close()
                 raise
@@ -188,9 +200,11 @@ class Consumer(BaseConsumer[None]):
         # `run` reports why the consumer has stopped.
         with contextlib.suppress(Error), _django.closing_connections():
             while True:
-                for batch in _bridge.result(native.receive(limit or 1, True, True)):
+                for batch in _bridge.result(native.receive_for_handler(limit or 1)):
                     raw = batch.messages()
                     worker.batch = batch
+                    # A thread cannot be asked to stop.
+                    batch.confirm_cancellation()
                     try:
                         argument = list(map(received, raw)) if limit else received(raw[0])
                         span = _tracing.process_span(self._group_name, argument)
@@ -204,7 +218,7 @@ class Consumer(BaseConsumer[None]):
                         self._on_error(batch, error)
                     else:
                         batch.ack()
-                    if batch.is_overdue():
+                    if batch.is_replaced():
                         return
 
 

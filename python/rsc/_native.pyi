@@ -72,25 +72,22 @@ class Message:
 
 @final
 class Batch:
-    """Deliveries that are settled together. A result of `False` means `is_interrupted`."""
+    """Deliveries that are settled together. A result of `False` means that it was discarded."""
 
     def messages(self) -> list[Message]: ...
     def is_interrupted(self) -> bool:
         """Returns whether a shard was lost, a drain timed out or the handler timed out."""
 
-    def is_running(self) -> bool:
-        """Returns whether the batch's handler has yet to return."""
+    def confirm_cancellation(self) -> None:
+        """Reports that the handler has been asked to stop, or cannot be asked.
 
-    def mark_overdue(self) -> bool:
-        """Marks the batch and returns `True` if its handler has outlived its timeout or shard."""
-
-    def is_overdue(self) -> bool: ...
-    def abandon_if_lost(self) -> None:
-        """Stops delaying a handoff or rejoin, once a shard is lost or its drain has timed out.
-
-        The keys stay blocked in this process until the handler returns.
+        If its call is not cancelled yet, this takes effect when it is.
         """
 
+    def is_replaced(self) -> bool:
+        """Returns whether a new worker must take the handler's place. It is final once settled."""
+
+    def is_settled(self) -> bool: ...
     def ack(self) -> bool: ...
     def fail(
         self, error: str, is_permanent: bool, has_traceback: bool
@@ -125,8 +122,11 @@ class Consumer:
 
     def has_failed(self) -> bool: ...
     def started(self) -> Operation[bool]: ...
-    def receive(self, max: int, in_order: bool, for_handler: bool) -> Operation[list[Batch]]:
-        """Gives one batch for a handler, or else one per message. Try again if there is none."""
+    def receive(self, max: int, in_order: bool) -> Operation[list[Batch]]:
+        """Gives one batch per message. Try again if there is none."""
+
+    def receive_for_handler(self, max: int) -> Operation[list[Batch]]:
+        """Gives at most one batch, to which `handler_timeout` applies."""
 
     def calls_available(self) -> Operation[bool]:
         """Gives `False` once the consumer has stopped."""
@@ -140,8 +140,6 @@ class Consumer:
         tuple[str | None, bool, str, float, list[tuple[str, int | None, int, bool, int, bool]]]
         | None
     ]: ...
-    def suspend(self, reason: str) -> None: ...
-    def resume(self) -> None: ...
     def stop(self) -> None: ...
     def stopped(self) -> Operation[tuple[list[int], list[int], list[int], bool]]: ...
 

@@ -1,64 +1,22 @@
 //! Messages, and the deliveries that Python settles together.
 
-use std::ops::Deref;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyString};
-use rsc_client::consumer::{self, BoxError, Declined, Delivery, Interrupted, KeyGuard, KeyOwner, Permanent};
+use rsc_client::consumer::{self, BoxError, Declined, Delivery, Interrupted, Permanent};
 
 use crate::error::Failure;
 use crate::logs;
 use crate::process::{Local, LogEntry, Process};
-
-/// A handler that is still running this many leases after losing its shard is overdue. The coordinator
-/// counts a slightly longer lease than the consumer, so one would not be enough.
-const LEASES_UNTIL_OVERDUE: u32 = 2;
+use crate::validity::{Confirmation, Validity};
 
 /// The stream and group of a consumer, for its log events.
 pub(crate) struct GroupName {
     pub(crate) stream: String,
     pub(crate) group: String,
-}
-
-/// Decides whether a batch may still be acknowledged.
-#[derive(Default)]
-pub(crate) struct Validity {
-    /// `None` unless the batch belongs to a handler.
-    timer: Option<HandlerTimer>,
-    /// Stays set even if the lease is renewed, because a handler that saw `is_current` fail may
-    /// have returned without doing its work.
-    is_cancelled: AtomicBool,
-}
-
-#[derive(Clone, Copy)]
-struct HandlerTimer {
-    started_at: Instant,
-    timeout: Duration,
-}
-
-impl Validity {
-    /// Returns the handler's timeout if it has been exceeded.
-    fn exceeded_timeout(&self) -> Option<Duration> {
-        self.timer.filter(|timer| timer.started_at.elapsed() >= timer.timeout).map(|timer| timer.timeout)
-    }
-
-    fn check<'m>(
-        &self,
-        mut messages: impl Iterator<Item = &'m consumer::Message>,
-    ) -> Result<(), Interrupted> {
-        if self.is_cancelled.load(Ordering::Relaxed) || !messages.all(consumer::Message::is_current) {
-            self.is_cancelled.store(true, Ordering::Relaxed);
-            return Err(Interrupted::Cancelled);
-        }
-        match self.exceeded_timeout() {
-            Some(timeout) => Err(Interrupted::TimedOut(timeout)),
-            None => Ok(()),
-        }
-    }
 }
 
 /// Its data stays readable in a forked child. Dropping it only releases memory.
@@ -142,22 +100,72 @@ impl Message {
 
     fn is_current(&self) -> Result<bool, Failure> {
         self.process.check()?;
-        Ok(self.validity.check([&self.message].into_iter()).is_ok())
+        Ok(self.validity.is_current(&self.message))
     }
 }
 
-/// Deliveries on their way to Python. If the `receive` is cancelled, they are put back uncounted.
+/// The messages of an unsettled batch.
+pub(crate) enum Work {
+    /// A message that the application has pulled.
+    Pulled(Delivery),
+    /// The call of a handler.
+    Handler {
+        call: consumer::Call,
+        /// Set once the handler has been asked to stop, or from the start if it cannot be asked.
+        confirmation: Option<Confirmation>,
+    },
+}
+
+impl Work {
+    fn messages(&self) -> impl Iterator<Item = &consumer::Message> {
+        let (pulled, call) = match self {
+            Work::Pulled(delivery) => (Some(&**delivery), None),
+            Work::Handler { call, .. } => (None, Some(call)),
+        };
+        pulled.into_iter().chain(call.into_iter().flat_map(consumer::Call::messages))
+    }
+
+    fn control(&self) -> Option<&consumer::CallControl> {
+        match self {
+            Work::Pulled(_) => None,
+            Work::Handler { call, .. } => Some(call.control()),
+        }
+    }
+
+    fn are_messages_current(&self) -> bool {
+        self.messages().all(consumer::Message::is_current)
+    }
+
+    fn may_start(&self) -> bool {
+        self.are_messages_current() && self.control().is_none_or(|control| control.cancellation().is_none())
+    }
+
+    pub(crate) fn end(self, result: Result<(), BoxError>) {
+        match self {
+            Work::Pulled(delivery) => Delivery::settle_batch(vec![delivery], result),
+            Work::Handler { call, .. } => call.end(result),
+        }
+    }
+
+    fn release(self) {
+        match self {
+            Work::Pulled(delivery) => delivery.release(),
+            Work::Handler { call, .. } => call.release(),
+        }
+    }
+}
+
+/// Messages on their way to Python. If the `receive` is cancelled, they are put back uncounted.
 pub(crate) struct Received {
     pub(crate) process: &'static Process,
     pub(crate) name: Arc<GroupName>,
-    pub(crate) deliveries: Vec<Delivery>,
-    /// The consumer and its handler timeout, unless the application pulls the messages itself.
-    pub(crate) handler: Option<(KeyOwner, Duration)>,
+    /// One element for each batch.
+    pub(crate) work: Vec<Work>,
 }
 
 impl Drop for Received {
     fn drop(&mut self) {
-        self.deliveries.drain(..).for_each(Delivery::release);
+        self.work.drain(..).for_each(Work::release);
     }
 }
 
@@ -165,21 +173,10 @@ impl Received {
     /// Returns one batch for a handler, or else one per delivery. The result may be empty.
     fn into_batches(mut self) -> Vec<Batch> {
         // Python may have waited a long time for the GIL.
-        if !self.deliveries.iter().all(|delivery| delivery.is_current()) {
+        if !self.work.iter().all(Work::may_start) {
             return Vec::new();
         }
-        let deliveries = std::mem::take(&mut self.deliveries);
-        let Some((owner, timeout)) = self.handler else {
-            return deliveries.into_iter().map(|delivery| Batch::pulled(&self, delivery)).collect();
-        };
-        if let Some(keys) = self.process.running_keys.acquire(owner, deliveries.iter().map(Deref::deref)) {
-            return vec![Batch::for_handler(&self, deliveries, keys, timeout)];
-        }
-        // Splitting a batch lets its other keys proceed.
-        let reason = "another handler in this process is running the same key";
-        let error = if deliveries.len() > 1 { reason.into() } else { Declined.while_key_is_running().into() };
-        Delivery::settle_batch(deliveries, Err(error));
-        Vec::new()
+        std::mem::take(&mut self.work).into_iter().map(|work| Batch::new(&self, work)).collect()
     }
 }
 
@@ -197,79 +194,31 @@ impl<'py> IntoPyObject<'py> for Received {
 #[pyclass(frozen, module = "rsc._native")]
 pub(crate) struct Batch {
     name: Arc<GroupName>,
-    unsettled: Local<Arc<Mutex<Unsettled>>>,
+    /// `None` once the batch is settled.
+    unsettled: Local<Arc<Mutex<Option<Work>>>>,
     validity: Arc<Validity>,
-    /// Whether the handler's worker has been replaced.
-    is_overdue: AtomicBool,
-}
-
-#[derive(Default)]
-pub(crate) struct Unsettled {
-    /// Set until the handler returns, even if the deliveries are abandoned before that.
-    keys: Option<KeyGuard>,
-    deliveries: Vec<Delivery>,
-    /// When a check first found that a shard of the deliveries was lost.
-    lost_at: Option<Instant>,
-}
-
-impl Unsettled {
-    /// Gives up the deliveries of a handler that has not returned. Its keys stay blocked in this process.
-    pub(crate) fn abandon(&mut self) {
-        if let Some(keys) = &mut self.keys {
-            keys.block_for_all();
-        }
-        let deliveries = std::mem::take(&mut self.deliveries);
-        Delivery::settle_batch(deliveries, Err(Interrupted::Cancelled.into()));
-    }
-
-    /// Returns whether a shard was lost so long ago that the coordinator no longer holds it back.
-    ///
-    /// Until then, a rejoin would let another consumer start the running handler's key earlier.
-    fn is_long_lost(&mut self) -> bool {
-        let Some(lost) = self.deliveries.iter().find(|delivery| delivery.lease_remaining().is_zero()) else {
-            self.lost_at = None;
-            return false;
-        };
-        self.lost_at.get_or_insert_with(Instant::now).elapsed()
-            >= lost.lease_duration() * LEASES_UNTIL_OVERDUE
-    }
 }
 
 impl Batch {
-    fn pulled(source: &Received, delivery: Delivery) -> Self {
-        Batch::new(source, Unsettled { deliveries: vec![delivery], ..Unsettled::default() }, None)
-    }
-
-    fn for_handler(source: &Received, deliveries: Vec<Delivery>, keys: KeyGuard, timeout: Duration) -> Self {
-        let timer = HandlerTimer { started_at: Instant::now(), timeout };
-        Batch::new(source, Unsettled { keys: Some(keys), deliveries, lost_at: None }, Some(timer))
-    }
-
-    fn new(source: &Received, unsettled: Unsettled, timer: Option<HandlerTimer>) -> Self {
-        let unsettled = Arc::new(Mutex::new(unsettled));
+    fn new(source: &Received, work: Work) -> Self {
+        let validity = Arc::new(Validity::new(work.control().cloned()));
+        let unsettled = Arc::new(Mutex::new(Some(work)));
         source.process.exit.add_batch(&unsettled);
-        Batch {
-            name: Arc::clone(&source.name),
-            unsettled: Local::new(source.process, unsettled),
-            validity: Arc::new(Validity { timer, ..Validity::default() }),
-            is_overdue: AtomicBool::new(false),
-        }
+        Batch { name: Arc::clone(&source.name), unsettled: Local::new(source.process, unsettled), validity }
     }
 
-    fn take(&self) -> Result<Vec<Delivery>, Failure> {
-        let Unsettled { keys, deliveries, .. } = std::mem::take(&mut *self.unsettled.get()?.lock());
-        drop(keys);
-        Ok(deliveries)
+    fn take(&self) -> Result<Option<Work>, Failure> {
+        Ok(self.unsettled.get()?.lock().take())
     }
 
     /// Applies `result` and returns `true`, unless the batch was interrupted.
     fn settle(&self, result: Result<(), BoxError>) -> Result<bool, Failure> {
-        let deliveries = self.take()?;
-        let Err(interrupted) = self.validity.check(deliveries.iter().map(Deref::deref)) else {
-            Delivery::settle_batch(deliveries, result);
+        let Some(work) = self.take()? else { return Ok(false) };
+        let Err(interrupted) = self.validity.check(work.are_messages_current()) else {
+            work.end(result);
             return Ok(true);
         };
-        if let Some(first) = deliveries.first() {
+        if let Some(first) = work.messages().next() {
             let is_raised = |error: &BoxError| !error.is::<Declined>() && !error.is::<Interrupted>();
             match result {
                 Ok(()) => tracing::warn!(
@@ -289,7 +238,7 @@ impl Batch {
                 Err(_) => {}
             }
         }
-        Delivery::settle_batch(deliveries, Err(interrupted.into()));
+        work.end(Err(interrupted.into()));
         Ok(false)
     }
 }
@@ -297,50 +246,31 @@ impl Batch {
 #[pymethods]
 impl Batch {
     fn messages(&self) -> Result<Vec<Message>, Failure> {
-        let convert = |delivery: &Delivery| {
-            Message::new(self.unsettled.process, (**delivery).clone(), Arc::clone(&self.validity))
+        let convert = |message: &consumer::Message| {
+            Message::new(self.unsettled.process, message.clone(), Arc::clone(&self.validity))
         };
-        Ok(self.unsettled.get()?.lock().deliveries.iter().map(convert).collect())
+        Ok(self.unsettled.get()?.lock().iter().flat_map(Work::messages).map(convert).collect())
     }
 
     fn is_interrupted(&self) -> Result<bool, Failure> {
-        let unsettled = self.unsettled.get()?.lock();
-        Ok(self.validity.check(unsettled.deliveries.iter().map(Deref::deref)).is_err())
+        let are_messages_current = self.unsettled.get()?.lock().iter().all(Work::are_messages_current);
+        Ok(self.validity.check(are_messages_current).is_err() || self.validity.cancellation().is_some())
     }
 
-    fn is_running(&self) -> Result<bool, Failure> {
-        Ok(self.unsettled.get()?.lock().keys.is_some())
-    }
-
-    fn mark_overdue(&self) -> Result<bool, Failure> {
-        // Settling takes the same lock, so a worker that checks `is_overdue` afterwards sees the mark.
-        let mut unsettled = self.unsettled.get()?.lock();
-        if self.validity.exceeded_timeout().is_none() && !unsettled.is_long_lost() {
-            return Ok(false);
-        }
-        let Some(first) = unsettled.deliveries.first() else { return Ok(false) };
-        self.is_overdue.store(true, Ordering::Relaxed);
-        tracing::warn!(
-            stream = self.name.stream,
-            group = self.name.group,
-            shard = first.stream_key(),
-            key = first.printable_key(),
-            id = first.id(),
-            "handler is overdue and cannot be stopped; its key is blocked and its worker is replaced"
-        );
-        Ok(true)
-    }
-
-    fn is_overdue(&self) -> bool {
-        self.is_overdue.load(Ordering::Relaxed)
-    }
-
-    fn abandon_if_lost(&self) -> Result<(), Failure> {
-        let mut unsettled = self.unsettled.get()?.lock();
-        if !unsettled.deliveries.iter().all(|delivery| delivery.is_current()) {
-            unsettled.abandon();
+    fn confirm_cancellation(&self) -> Result<(), Failure> {
+        if let Some(Work::Handler { call, confirmation }) = &mut *self.unsettled.get()?.lock() {
+            let runtime = &self.unsettled.process.runtime;
+            *confirmation = Some(Confirmation::new(call.control().clone(), &self.validity, runtime));
         }
         Ok(())
+    }
+
+    fn is_replaced(&self) -> bool {
+        self.validity.is_replaced()
+    }
+
+    fn is_settled(&self) -> Result<bool, Failure> {
+        Ok(self.unsettled.get()?.lock().is_none())
     }
 
     fn ack(&self) -> Result<bool, Failure> {
@@ -369,8 +299,10 @@ impl Batch {
     }
 
     fn release(&self) -> Result<(), Failure> {
-        self.validity.is_cancelled.store(true, Ordering::Relaxed);
-        self.take()?.into_iter().for_each(Delivery::release);
+        self.validity.interrupt();
+        if let Some(work) = self.take()? {
+            work.release();
+        }
         Ok(())
     }
 }

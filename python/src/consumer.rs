@@ -1,15 +1,13 @@
 //! The consumer, on the client's pull API.
 
 use std::future::ready;
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use pyo3::prelude::*;
-use rsc_client::consumer::{self, AckMode, ConsumerBuilder, KeyOwner, Order, Receiver, ShardHealth};
+use rsc_client::consumer::{self, AckMode, ConsumerBuilder, Order, Receiver, ShardHealth};
 
-use crate::batch::{GroupName, Received};
+use crate::batch::{GroupName, Received, Work};
 use crate::callbacks::{Call, Calls};
 use crate::error::Failure;
 use crate::exit::ExitDelay;
@@ -18,21 +16,19 @@ use crate::operation::Operation;
 use crate::process::{Local, Process};
 use crate::settings::{Connection, apply, connect};
 
-static NEXT_CONSUMER: AtomicU64 = AtomicU64::new(0);
-
 #[derive(FromPyObject)]
 #[pyo3(from_item_all)]
 struct Settings {
     connection: Connection,
     group: String,
     concurrency: u32,
-    handler_timeout: Duration,
     order: String,
     ack_mode: String,
     /// The names of the callbacks that are set.
     callbacks: Vec<String>,
     member_id: Option<String>,
     key_field: Option<String>,
+    handler_timeout: Option<Duration>,
     retry_for: Option<Duration>,
     max_deliveries: Option<u64>,
     read_ahead: Option<usize>,
@@ -47,11 +43,10 @@ struct Settings {
 
 impl Settings {
     fn builder(self, calls: &Calls) -> ConsumerBuilder {
-        let order = self.order();
+        let order = if self.order == "shard" { Order::Shard } else { Order::Key };
         let mut builder = connect!(consumer::Consumer::builder(), self.connection, "rsc-consumer")
             .group(self.group)
             .concurrency(self.concurrency)
-            .handler_timeout(self.handler_timeout)
             .order(order)
             .ack_mode(match self.ack_mode.as_str() {
                 "auto" => AckMode::Auto,
@@ -60,22 +55,8 @@ impl Settings {
             });
         apply!(builder, self, member_id, retry_for, max_deliveries, read_ahead, max_buffer_bytes);
         apply!(builder, self, max_connections, retry_delay, max_retry_delay, drain_timeout, stalled_after);
-        apply!(builder, self, key_field, handoff_wait);
+        apply!(builder, self, key_field, handoff_wait, handler_timeout);
         calls.rebalances(builder, &self.callbacks)
-    }
-
-    fn order(&self) -> Order {
-        if self.order == "shard" { Order::Shard } else { Order::Key }
-    }
-
-    fn owner(&self) -> KeyOwner {
-        let Connection { stream, redis, .. } = &self.connection;
-        let group = (&redis.urls, &redis.sentinel_master, redis.database, stream, &self.group);
-        KeyOwner {
-            group: BuildHasherDefault::<DefaultHasher>::default().hash_one(group),
-            consumer: NEXT_CONSUMER.fetch_add(1, Ordering::Relaxed),
-            order: self.order(),
-        }
     }
 }
 
@@ -83,7 +64,6 @@ impl Settings {
 pub(crate) struct Consumer {
     lifecycle: Local<Lifecycle<Receiver>>,
     calls: Local<Calls>,
-    handler: (KeyOwner, Duration),
     name: Arc<GroupName>,
 }
 
@@ -96,13 +76,35 @@ fn closed() -> Failure {
     Failure::new("ClosedError", "the consumer is stopped")
 }
 
+impl Consumer {
+    /// Runs `receive` once the consumer has started. It gives `None` if the consumer is stopping.
+    fn receive_with<R>(
+        &self,
+        receive: impl FnOnce(Receiver) -> R + Send + 'static,
+    ) -> Result<Operation, Failure>
+    where
+        R: Future<Output = Option<Vec<Work>>> + Send,
+    {
+        let mut lifecycle = self.lifecycle.get()?.clone();
+        let process = self.lifecycle.process;
+        let name = Arc::clone(&self.name);
+        Ok(Operation::poll_or_spawn(process, async move {
+            let receiver = lifecycle.started().await?.ok_or_else(closed)?;
+            let work = receive(receiver.clone()).await;
+            if work.is_none() && !lifecycle.is_stopping() {
+                receiver.consumer().terminated().await?;
+            }
+            Ok(Received { process, name, work: work.ok_or_else(closed)? })
+        }))
+    }
+}
+
 #[pymethods]
 impl Consumer {
     #[new]
     fn new(py: Python<'_>, settings: Settings) -> PyResult<Self> {
         let process = Process::get(py)?;
         let calls = Calls::new(process);
-        let handler = (settings.owner(), settings.handler_timeout);
         let name =
             Arc::new(GroupName { stream: settings.connection.stream.clone(), group: settings.group.clone() });
         let forwarded = calls.clone();
@@ -130,12 +132,7 @@ impl Consumer {
             }
             Ok(report)
         });
-        Ok(Consumer {
-            lifecycle: Local::new(process, lifecycle),
-            calls: Local::new(process, calls),
-            handler,
-            name,
-        })
+        Ok(Consumer { lifecycle: Local::new(process, lifecycle), calls: Local::new(process, calls), name })
     }
 
     fn has_failed(&self) -> Result<bool, Failure> {
@@ -147,20 +144,19 @@ impl Consumer {
         Ok(Operation::spawn(self.lifecycle.process, async move { Ok(lifecycle.started().await?.is_some()) }))
     }
 
-    fn receive(&self, max: usize, in_order: bool, for_handler: bool) -> Result<Operation, Failure> {
-        let mut lifecycle = self.lifecycle.get()?.clone();
-        let process = self.lifecycle.process;
-        let handler = for_handler.then_some(self.handler);
-        let name = Arc::clone(&self.name);
-        Ok(Operation::poll_or_spawn(process, async move {
-            let receiver = lifecycle.started().await?.ok_or_else(closed)?;
+    fn receive(&self, max: usize, in_order: bool) -> Result<Operation, Failure> {
+        self.receive_with(move |receiver| async move {
             let deliveries =
                 if in_order { receiver.receive_in_order(max).await } else { receiver.receive(max).await };
-            if deliveries.is_none() && !lifecycle.is_stopping() {
-                receiver.consumer().terminated().await?;
-            }
-            Ok(Received { process, name, deliveries: deliveries.ok_or_else(closed)?, handler })
-        }))
+            Some(deliveries?.into_iter().map(Work::Pulled).collect())
+        })
+    }
+
+    fn receive_for_handler(&self, max: usize) -> Result<Operation, Failure> {
+        self.receive_with(move |receiver| async move {
+            let call = receiver.receive_call(max).await?;
+            Some(vec![Work::Handler { call, confirmation: None }])
+        })
     }
 
     fn calls_available(&self) -> Result<Operation, Failure> {
@@ -205,20 +201,6 @@ impl Consumer {
             let shards: Vec<_> = health.shards.into_iter().map(fields_of).collect();
             Ok(Some((not_ready_reason, is_ok, description, lease_remaining, shards)))
         }))
-    }
-
-    fn suspend(&self, reason: String) -> Result<(), Failure> {
-        if let Some(receiver) = self.lifecycle.get()?.client() {
-            receiver.consumer().suspend(reason);
-        }
-        Ok(())
-    }
-
-    fn resume(&self) -> Result<(), Failure> {
-        if let Some(receiver) = self.lifecycle.get()?.client() {
-            receiver.consumer().resume();
-        }
-        Ok(())
     }
 
     fn stop(&self) -> Result<(), Failure> {

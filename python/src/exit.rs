@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use pyo3::prelude::*;
+use rsc_client::consumer::Interrupted;
 use tokio::sync::watch;
 
-use crate::batch::Unsettled;
+use crate::batch::Work;
 use crate::process::Process;
 
 /// How long the exit waits for the consumers to leave their groups.
@@ -21,7 +22,7 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub(crate) struct Exit {
     /// All batches that may be unsettled.
-    batches: Mutex<Vec<Weak<Mutex<Unsettled>>>>,
+    batches: Mutex<Vec<Weak<Mutex<Option<Work>>>>>,
     has_python_ended: watch::Sender<bool>,
 }
 
@@ -37,7 +38,7 @@ impl ExitDelay {
 
 impl Exit {
     /// Has the exit cancel `batch`, unless it is settled by then.
-    pub(crate) fn add_batch(&self, batch: &Arc<Mutex<Unsettled>>) {
+    pub(crate) fn add_batch(&self, batch: &Arc<Mutex<Option<Work>>>) {
         let mut batches = self.batches.lock();
         if batches.len() == batches.capacity() {
             batches.retain(|batch| batch.strong_count() > 0);
@@ -56,7 +57,10 @@ impl Exit {
         self.has_python_ended.send_replace(true);
         let batches = std::mem::take(&mut *self.batches.lock());
         for batch in batches.iter().filter_map(Weak::upgrade) {
-            batch.lock().abandon();
+            let unsettled = batch.lock().take();
+            if let Some(work) = unsettled {
+                work.end(Err(Interrupted::Cancelled.into()));
+            }
         }
         self.has_python_ended.closed().await;
     }

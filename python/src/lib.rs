@@ -22,6 +22,7 @@ mod operation;
 mod process;
 mod producer;
 mod settings;
+mod validity;
 
 #[pyo3::pymodule(gil_used = true)]
 mod _native {

@@ -7,7 +7,6 @@ use std::sync::OnceLock;
 
 use parking_lot::Mutex;
 use pyo3::prelude::*;
-use rsc_client::consumer::RunningKeys;
 use tokio::runtime::{Builder, Handle};
 
 use crate::error::Failure;
@@ -30,7 +29,6 @@ pub(crate) struct Process {
     pub(crate) direct: Notifier,
     pub(crate) logs: Mailbox<Logs>,
     pub(crate) metrics: Registry,
-    pub(crate) running_keys: RunningKeys,
     pub(crate) exit: Exit,
     child: OnceLock<Box<Process>>,
 }
@@ -59,7 +57,6 @@ impl Process {
             direct: Notifier::new()?,
             logs: Mailbox::new()?,
             metrics: Registry::default(),
-            running_keys: RunningKeys::default(),
             exit: Exit::default(),
             child: OnceLock::new(),
         });

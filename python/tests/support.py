@@ -76,11 +76,16 @@ class Stream:
     def dead_letters(self) -> list[dict[bytes, bytes]]:
         return [fields for _, fields in self.redis.xrange(f"{self.name}:{self.group}:dlq")]
 
+    def _monitor(self, resource: str) -> Any:
+        stream = self.api.replace("/streams/", "/monitoring/streams/")
+        return http(f"{stream}/groups/{self.group}/{resource}")
+
+    def key_states(self) -> dict[str, str]:
+        """Returns the state of each blocked key."""
+        return {row["key"]: row["state"] for row in self._monitor("pending")["keys"]}
+
     def member_rows(self) -> dict[str, Any]:
-        url = (
-            self.api.replace("/streams/", "/monitoring/streams/") + f"/groups/{self.group}/members"
-        )
-        return {member["memberId"]: member for member in http(url)["members"]}
+        return {member["memberId"]: member for member in self._monitor("members")["members"]}
 
     def members(self) -> dict[str, str]:
         """Returns the state of each member."""

@@ -63,7 +63,9 @@ def test_tutorial_leads_from_a_handler_to_a_redriven_message(servers: Servers) -
         return subprocess.check_output(command, shell=True, env=variables, text=True)
 
     def start_consumer(source: str) -> Program:
-        return Program(*servers.spawn(sys.executable, "-u", "-c", source))
+        # Buffer lines as a terminal does. With `-u`, the words that two threads print can mix.
+        setup = "import sys; sys.stdout.reconfigure(line_buffering=True, write_through=False)\n"
+        return Program(*servers.spawn(sys.executable, "-c", setup + source))
 
     def stop(consumer: Program) -> None:
         consumer.process.send_signal(signal.SIGTERM)

@@ -330,10 +330,33 @@ def test_hung_handler_delays_only_its_key(stream: Stream, kind: str) -> None:
 
     with running(getattr(stream, kind)(handler_timeout=0.2), hanging.handler(kind)):
         wait_until(lambda: "a" in hanging.calls)
+        wait_until(lambda: stream.key_states() == {"hang": "OVERDUE"})
         assert hanging.calls == ["hang", "a"]
         hanging.resume.set()
         wait_until(stream.is_consumed)
     assert hanging.calls == ["hang", "a", "hang", "hang"]
+
+
+def test_replaces_a_hung_handler_once_a_thread_can_be_started(
+    stream: Stream, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    stream.publish(["hang", "a"])
+    hanging = Hanging()
+
+    def refuse(_: threading.Thread) -> None:
+        raise RuntimeError("can't start new thread")
+
+    def handle(message: rsc.Message) -> None:
+        if not hanging.calls:
+            monkeypatch.setattr(threading.Thread, "start", refuse)
+        hanging.handler("consumer")(message)
+
+    with running(stream.consumer(handler_timeout=0.2), handle):
+        wait_until(lambda: "failed to start a thread" in caplog.text)
+        monkeypatch.undo()
+        wait_until(lambda: "a" in hanging.calls)
+        hanging.resume.set()
+        wait_until(stream.is_consumed)
 
 
 def test_handoff_waits_for_a_handler_only_within_its_timeout(
@@ -373,22 +396,6 @@ def test_hung_handler_does_not_keep_its_consumer_from_rejoining(
         assert not health.is_ok and "hung handlers: 1" in health.description
         hanging.resume.set()
         wait_until(stream.is_consumed)
-
-
-def test_releases_its_shards_while_too_many_handlers_hang(stream: Stream) -> None:
-    stream.publish([f"hang-{index}" for index in range(10)] + ["a"])
-    hanging = Hanging()
-    consumer = stream.consumer(member_id="m", handler_timeout=0.1)
-
-    with running(consumer, hanging.handler("consumer")):
-        wait_until(lambda: "a" in hanging.calls)
-        assert consumer.owned_shards == [0]
-        stream.publish(["hang-10"])
-        wait_until(lambda: stream.has_left("m"))
-        assert "more than 10 handlers" in consumer.health().description
-        hanging.resume.set()
-        wait_until(stream.is_consumed)
-        wait_until(lambda: consumer.health().is_ok)
 
 
 @pytest.mark.parametrize("cause", ["timeout", "loss"])
