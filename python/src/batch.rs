@@ -11,7 +11,7 @@ use rsc_client::consumer::{self, BoxError, Declined, Delivery, Interrupted, Perm
 use crate::error::Failure;
 use crate::logs;
 use crate::process::{Local, LogEntry, Process};
-use crate::validity::{Confirmation, Validity};
+use crate::validity::Validity;
 
 /// The stream and group of a consumer, for its log events.
 pub(crate) struct GroupName {
@@ -109,18 +109,14 @@ pub(crate) enum Work {
     /// A message that the application has pulled.
     Pulled(Delivery),
     /// The call of a handler.
-    Handler {
-        call: consumer::Call,
-        /// Set once the handler has been asked to stop, or from the start if it cannot be asked.
-        confirmation: Option<Confirmation>,
-    },
+    Handler(consumer::Call),
 }
 
 impl Work {
     fn messages(&self) -> impl Iterator<Item = &consumer::Message> {
         let (pulled, call) = match self {
             Work::Pulled(delivery) => (Some(&**delivery), None),
-            Work::Handler { call, .. } => (None, Some(call)),
+            Work::Handler(call) => (None, Some(call)),
         };
         pulled.into_iter().chain(call.into_iter().flat_map(consumer::Call::messages))
     }
@@ -128,7 +124,7 @@ impl Work {
     fn control(&self) -> Option<&consumer::CallControl> {
         match self {
             Work::Pulled(_) => None,
-            Work::Handler { call, .. } => Some(call.control()),
+            Work::Handler(call) => Some(call.control()),
         }
     }
 
@@ -143,14 +139,14 @@ impl Work {
     pub(crate) fn end(self, result: Result<(), BoxError>) {
         match self {
             Work::Pulled(delivery) => Delivery::settle_batch(vec![delivery], result),
-            Work::Handler { call, .. } => call.end(result),
+            Work::Handler(call) => call.end(result),
         }
     }
 
     fn release(self) {
         match self {
             Work::Pulled(delivery) => delivery.release(),
-            Work::Handler { call, .. } => call.release(),
+            Work::Handler(call) => call.release(),
         }
     }
 }
@@ -258,10 +254,8 @@ impl Batch {
     }
 
     fn confirm_cancellation(&self) -> Result<(), Failure> {
-        if let Some(Work::Handler { call, confirmation }) = &mut *self.unsettled.get()?.lock() {
-            let runtime = &self.unsettled.process.runtime;
-            *confirmation = Some(Confirmation::new(call.control().clone(), &self.validity, runtime));
-        }
+        self.unsettled.process.check()?;
+        self.validity.confirm_cancellation();
         Ok(())
     }
 

@@ -155,7 +155,7 @@ impl Consumer {
     fn receive_for_handler(&self, max: usize) -> Result<Operation, Failure> {
         self.receive_with(move |receiver| async move {
             let call = receiver.receive_call(max).await?;
-            Some(vec![Work::Handler { call, confirmation: None }])
+            Some(vec![Work::Handler(call)])
         })
     }
 

@@ -26,7 +26,7 @@ pub struct ConsumerArguments {
     key_field: Option<String>,
     /// Time after which a handler is cancelled and counts as failed
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = humantime::parse_duration, help_heading = CONSUMING)]
-    pub handler_timeout: Duration,
+    handler_timeout: Duration,
     /// How long a handler may keep running after SIGTERM or SIGINT; give the process 10 s more to exit
     #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = humantime::parse_duration, help_heading = CONSUMING)]
     drain_timeout: Duration,
@@ -92,7 +92,7 @@ enum AckModeArg {
 
 impl ConsumerArguments {
     /// Returns the value of `--order`.
-    pub fn order(&self) -> Order {
+    fn order(&self) -> Order {
         match self.order {
             OrderArg::Key => Order::Key,
             OrderArg::Shard => Order::Shard,

@@ -157,15 +157,16 @@ impl Consumer {
         will: Option<WillConnector>,
         callbacks: Callbacks,
     ) -> Self {
-        let mut tasks = None;
+        let mut unstarted = None;
         let consumer = Consumer(Arc::new_cyclic(|inner| {
             let listener = listener(callbacks, Weak::clone(inner));
-            let tasks = tasks.insert(runtime::Tasks::new(process, context, coordinator, listener));
-            Inner { member: Arc::clone(&tasks.member), runtime: Some(runtime) }
+            let unstarted =
+                unstarted.insert(runtime::UnstartedMember::new(process, context, coordinator, listener));
+            Inner { member: Arc::clone(&unstarted.member), runtime: Some(runtime) }
         }));
         // Only now can a callback find the consumer.
-        if let Some(tasks) = tasks {
-            tasks.spawn(will);
+        if let Some(unstarted) = unstarted {
+            unstarted.spawn(will);
         }
         consumer
     }

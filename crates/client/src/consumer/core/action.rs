@@ -1,4 +1,4 @@
-//! What the core tells its driver to do.
+//! The outputs of the core, which its driver executes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use rsc_protocol::FencingToken;
 use thiserror::Error;
 
-use super::event::{CallId, Ticket};
+use super::event::{CallId, CallKind, Ticket};
 use super::lease::Lease;
 use super::notice::Notice;
 use super::process::ConsumerId;
@@ -92,6 +92,7 @@ pub enum Cancellation {
 #[derive(Debug)]
 pub struct Delivered {
     pub ticket: Ticket,
+    pub kind: CallKind,
     pub session: SessionId,
     pub entry: Arc<Entry>,
     pub fencing_token: Option<FencingToken>,

@@ -35,7 +35,7 @@ pub(super) struct Rules {
 
 /// The messages that have the same outcome.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Company {
+pub(super) struct OutcomeScope {
     pub(super) messages: usize,
     pub(super) keys: usize,
     /// Whether this message is the first of them, and so stands for all in the log.
@@ -64,21 +64,21 @@ pub(super) enum DeadLetterResult {
 #[derive(Debug)]
 pub(super) struct Attempt {
     pub(super) taken: Taken,
-    pub(super) call: schedule::Call,
+    pub(super) call: schedule::StartedBatch,
     /// Whether the message is the first of its call, whose success stands for that of the batch.
     leads_call: bool,
     started_at: Duration,
 }
 
-impl Company {
-    /// Returns the company of the first of `attempts`.
+impl OutcomeScope {
+    /// Returns the scope as it applies to the first of `attempts`.
     pub(super) fn of<'a>(attempts: impl Iterator<Item = &'a Attempt>) -> Self {
-        let mut company = Company { messages: 0, keys: 0, is_first: true };
+        let mut scope = OutcomeScope { messages: 0, keys: 0, is_first: true };
         for attempt in attempts {
-            company.messages += 1;
-            company.keys += usize::from(attempt.taken.is_first);
+            scope.messages += 1;
+            scope.keys += usize::from(attempt.taken.is_first);
         }
-        company
+        scope
     }
 }
 
@@ -123,7 +123,7 @@ impl Rules {
 }
 
 impl Attempt {
-    pub(super) fn new(taken: Taken, call: schedule::Call) -> Self {
+    pub(super) fn new(taken: Taken, call: schedule::StartedBatch) -> Self {
         Attempt { taken, call, leads_call: false, started_at: Duration::ZERO }
     }
 
@@ -165,7 +165,7 @@ impl Attempt {
     pub(super) fn end(
         &mut self,
         outcome: &Outcome,
-        company: Company,
+        scope: OutcomeScope,
         rules: &Rules,
         scheduler: &mut Scheduler,
         report: &mut impl FnMut(Notice),
@@ -181,20 +181,20 @@ impl Attempt {
             Outcome::Declined(delay) => {
                 count_as(HandlerOutcome::Cancelled);
                 report(self.put_back_notice("the handler declined it".into()));
-                self.decline(*delay, company, scheduler)
+                self.decline(*delay, scope, scheduler)
             }
             // The error may concern only one of the messages, so it counts for none of them.
             Outcome::Failed { error, .. } | Outcome::Interrupted(error) | Outcome::Crashed(error)
-                if company.messages > 1 =>
+                if scope.messages > 1 =>
             {
-                if company.is_first {
+                if scope.is_first {
                     let entry = Arc::clone(&self.taken.slot.entry);
-                    let consequence = Consequence::SplitBatch(company.messages);
+                    let consequence = Consequence::SplitBatch(scope.messages);
                     report(Notice::Failed(
                         FailedAttempt { entry, error: Arc::clone(error), consequence }.into(),
                     ));
                 }
-                self.limit_next_batch(company.messages.div_ceil(2), scheduler);
+                self.limit_next_batch(scope.messages.div_ceil(2), scheduler);
                 Next::Settle(IMMEDIATELY)
             }
             Outcome::Interrupted(reason) => {
@@ -228,10 +228,10 @@ impl Attempt {
         Next::Settle(Disposition::Ack)
     }
 
-    fn decline(&mut self, delay: Duration, company: Company, scheduler: &mut Scheduler) -> Next {
+    fn decline(&mut self, delay: Duration, scope: OutcomeScope, scheduler: &mut Scheduler) -> Next {
         // The keys fall due together. In one batch again, they would all be declined for as long as any
         // one of them is.
-        if company.keys > 1 && self.taken.is_first {
+        if scope.keys > 1 && self.taken.is_first {
             self.limit_next_batch(1, scheduler);
         } else if self.call.has_retries {
             scheduler.reset_retry_batches();

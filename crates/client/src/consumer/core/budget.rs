@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::session::{SessionId, Task};
 
 /// How long a read waits for free memory before it may exceed the budget for an idle handler.
-const PATIENCE: Duration = Duration::from_millis(50);
+const MAX_STALL: Duration = Duration::from_millis(50);
 /// A read is sized so that messages of this many bytes would just fit into the budget.
 const LARGE_MESSAGE: usize = 512 << 10;
 const MIN_READ_SIZE: usize = 8;
@@ -85,18 +85,18 @@ impl Budget {
     /// Returns the waiting loader that would get its reservation now.
     pub(super) fn next_to_serve(&self, demand: Demand) -> Option<Loader> {
         let first = *self.waiting.front()?;
-        let is_starving = demand.has_idle_handlers && demand.now >= self.stalled_since + PATIENCE;
+        let is_starving = demand.has_idle_handlers && demand.now >= self.stalled_since + MAX_STALL;
         (self.used(demand.buffered) < self.limit || is_starving).then_some(first)
     }
 
-    /// Notes whether memory has become free. Returns when a waiting loader's patience ends, if it has not.
+    /// Notes whether memory has become free. Returns when a waiting loader may exceed the budget, if it may not yet.
     pub(super) fn observe(&mut self, demand: Demand) -> Option<Duration> {
         let used = self.used(demand.buffered);
         if used < std::mem::replace(&mut self.last_used, used) {
             self.stalled_since = demand.now;
         }
-        let patience_ends_at = self.stalled_since + PATIENCE;
-        (!self.waiting.is_empty() && demand.now < patience_ends_at).then_some(patience_ends_at)
+        let stall_ends_at = self.stalled_since + MAX_STALL;
+        (!self.waiting.is_empty() && demand.now < stall_ends_at).then_some(stall_ends_at)
     }
 }
 

@@ -8,10 +8,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rsc_protocol::hash::key_hash;
-
 use super::action::{Action, Cancellation, Delivered};
-use super::attempt::{Attempt, Company, IMMEDIATELY, Next, REQUEUE_DELAY};
+use super::attempt::{Attempt, IMMEDIATELY, Next, OutcomeScope, REQUEUE_DELAY};
 use super::event::{CallId, CallKind, FailureKind, Outcome, Ticket};
 use super::lease::Phase;
 use super::notice::{HandlerOutcome, Notice, Work};
@@ -19,7 +17,6 @@ use super::process::OverdueMessage;
 use super::request::{Answer, Request};
 use super::schedule::{BatchLimits, Disposition, ShardId, StoredCount};
 use super::session::{self, Session, Sessions, Task};
-use super::settings::Order;
 use super::step::Step;
 use super::stored_attempts::StoredAttempts;
 
@@ -143,20 +140,19 @@ impl Calls {
     ) {
         let Some(call) = self.calls.get_mut(&id) else { return };
         let Stage::Storing { requests } = call.stage else { return };
-        let is_in_shard = |attempt: &mut Attempt| attempt.taken.shard() == shard;
+        let in_shard = call
+            .attempts
+            .iter_mut()
+            .filter(|attempt| attempt.as_ref().is_some_and(|attempt| attempt.taken.shard() == shard));
         match answer {
             Ok(_) => {
-                for attempt in
-                    call.attempts.iter_mut().flatten().filter(|attempt| attempt.taken.shard() == shard)
-                {
-                    attempt.taken.slot.stored_count = StoredCount::Started;
-                }
+                in_shard.flatten().for_each(|attempt| attempt.taken.slot.stored_count = StoredCount::Started)
             }
             Err(failure) => {
-                if let Some(session) = sessions.with_messages_mut(shard) {
+                if let Some(session) = sessions.by_shard_id_mut(shard) {
                     session.context(step).report_failure(Work::StoreAttempts, failure, false);
                 }
-                for attempt in call.attempts.iter_mut().filter_map(|attempt| attempt.take_if(is_in_shard)) {
+                for attempt in in_shard.filter_map(Option::take) {
                     complete(step, sessions, attempt, Next::Settle(Disposition::Retry(REQUEUE_DELAY)));
                 }
             }
@@ -173,9 +169,19 @@ impl Calls {
 
     /// Starts a prepared call with those of its messages that may still be processed.
     pub(super) fn on_handler_ready(&mut self, step: &mut Step<'_>, sessions: &mut Sessions, id: CallId) {
+        let must_wait = |attempt: &Attempt| {
+            step.consumer
+                .scheduler
+                .shard(attempt.taken.shard())
+                .buffer
+                .waits_for_overdue_call(&attempt.taken.slot)
+        };
+        if self.calls.get(&id).is_some_and(|call| call.attempts().any(must_wait)) {
+            return self.put_back(step, sessions, id);
+        }
         let Some(mut call) = self.calls.remove(&id) else { return };
         for attempt in std::mem::take(&mut call.attempts).into_iter().flatten() {
-            let Some(session) = sessions.with_messages_mut(attempt.taken.shard()) else { continue };
+            let Some(session) = sessions.by_shard_id_mut(attempt.taken.shard()) else { continue };
             let mut context = session.context(step);
             if context.may_process(attempt.id()) {
                 call.attempts.push(Some(attempt));
@@ -218,7 +224,7 @@ impl Calls {
     fn put_back(&mut self, step: &mut Step<'_>, sessions: &mut Sessions, id: CallId) {
         let Some(call) = self.calls.remove(&id) else { return };
         for attempt in call.attempts.into_iter().flatten() {
-            if let Some(session) = sessions.with_messages_mut(attempt.taken.shard()) {
+            if let Some(session) = sessions.by_shard_id_mut(attempt.taken.shard()) {
                 session::settle(&mut session.context(step), attempt, IMMEDIATELY);
             }
         }
@@ -227,16 +233,18 @@ impl Calls {
     /// Stops the call's keys in the whole process, because the call may outlive its shard.
     pub(super) fn on_cancellation_delivered(&mut self, step: &mut Step<'_>, sessions: &Sessions, id: CallId) {
         let Some(call) = self.calls.get_mut(&id) else { return };
-        let Stage::Overdue(overdue @ Overdue { asked_at: None, .. }) = &mut call.stage else { return };
+        let Stage::Overdue(overdue) = &mut call.stage else { return };
+        if overdue.asked_at.is_some() {
+            return;
+        }
         overdue.asked_at = Some(step.now);
         let settings = &step.consumer.settings;
         let messages = call.attempts().filter_map(|attempt| {
-            let key_hash = attempt.taken.slot.entry.key().map(key_hash);
             Some(OverdueMessage {
                 group_hash: settings.group_hash,
-                shard: sessions.with_messages(attempt.taken.shard())?.state.index,
-                key_hash,
-                is_in_shard_order: key_hash.is_none() || settings.order == Order::Shard,
+                shard: sessions.by_shard_id(attempt.taken.shard())?.state.index,
+                key: attempt.taken.slot.entry.key().map(Arc::from),
+                order: settings.order,
             })
         });
         let messages = messages.filter(|_| !mutant!(OverdueKeyFreed)).collect();
@@ -253,17 +261,17 @@ impl Calls {
         outcome: &Outcome,
     ) {
         let attempt_of = |ticket: &Ticket| self.calls.get(&ticket.call)?.attempts.get(ticket.index)?.as_ref();
-        let mut company = match tickets {
-            [_] => Company { messages: 1, keys: 1, is_first: true },
-            _ => Company::of(tickets.iter().filter_map(attempt_of)),
+        let mut scope = match tickets {
+            [_] => OutcomeScope { messages: 1, keys: 1, is_first: true },
+            _ => OutcomeScope::of(tickets.iter().filter_map(attempt_of)),
         };
         for ticket in tickets {
             let Some(call) = self.calls.get_mut(&ticket.call) else { continue };
             if let Some(attempt) = call.attempts.get_mut(ticket.index).and_then(Option::take) {
                 // A handler that was asked to stop may have returned without doing its work.
                 let imposed = call.imposed_outcome();
-                end_attempt(step, sessions, attempt, imposed.as_ref().unwrap_or(outcome), company);
-                company.is_first = false;
+                end_attempt(step, sessions, attempt, imposed.as_ref().unwrap_or(outcome), scope);
+                scope.is_first = false;
             }
             call.open_tickets = call.open_tickets.saturating_sub(1);
             if call.open_tickets == 0 {
@@ -333,10 +341,10 @@ impl Calls {
         if has_lost_shard && step.now < let_go_at {
             return self.review_no_later_than(let_go_at);
         }
-        let mut company = Company::of(call.attempts());
+        let mut scope = OutcomeScope::of(call.attempts());
         for attempt in call.attempts.iter_mut().filter_map(Option::take) {
-            end_attempt(step, sessions, attempt, &overdue.reason.into(), company);
-            company.is_first = false;
+            end_attempt(step, sessions, attempt, &overdue.reason.into(), scope);
+            scope.is_first = false;
         }
     }
 
@@ -374,7 +382,7 @@ impl Call {
     }
 
     fn sessions<'a>(&'a self, sessions: &'a Sessions) -> impl Iterator<Item = (&'a Attempt, &'a Session)> {
-        self.attempts().filter_map(|attempt| Some((attempt, sessions.with_messages(attempt.taken.shard())?)))
+        self.attempts().filter_map(|attempt| Some((attempt, sessions.by_shard_id(attempt.taken.shard())?)))
     }
 
     /// Returns whether the leases of all its messages let the application go on.
@@ -418,7 +426,7 @@ impl Call {
         }
         self.stage = Stage::Storing { requests: by_shard.len() };
         for (shard, stored) in by_shard {
-            if let Some(session) = sessions.with_messages_mut(shard) {
+            if let Some(session) = sessions.by_shard_id_mut(shard) {
                 session.context(step).send(Task::Call(id), Request::StoreAttempts(stored));
             }
         }
@@ -428,13 +436,14 @@ impl Call {
     fn start(&mut self, step: &mut Step<'_>, sessions: &Sessions, id: CallId) {
         self.stage = Stage::Running { since: step.now, is_reported_slow: false };
         for (index, attempt) in self.attempts.iter_mut().flatten().enumerate() {
-            let Some(session) = sessions.with_messages(attempt.taken.shard()) else { continue };
+            let Some(session) = sessions.by_shard_id(attempt.taken.shard()) else { continue };
             attempt.start(index == 0, step.now);
             self.open_tickets += 1;
             step.consumer.touch(session.state.id);
             let slot = &attempt.taken.slot;
             step.actions.push(Action::Deliver(Delivered {
                 ticket: Ticket { call: id, index },
+                kind: self.kind,
                 session: session.state.id,
                 entry: Arc::clone(&slot.entry),
                 fencing_token: session.state.lease().fencing_token,
@@ -448,10 +457,9 @@ impl Call {
     fn check_running(&mut self, step: &mut Step<'_>, sessions: &Sessions, id: CallId, since: Duration) {
         let stalled_after = step.consumer.settings.stalled_after;
         let timeout = step.consumer.settings.handler_timeout;
-        if let Stage::Running { is_reported_slow: is_reported_slow @ false, .. } = &mut self.stage
-            && step.now >= since + stalled_after
-        {
-            *is_reported_slow = true;
+        let is_unreported = matches!(self.stage, Stage::Running { is_reported_slow: false, .. });
+        if is_unreported && step.now >= since + stalled_after {
+            self.stage = Stage::Running { since, is_reported_slow: true };
             for attempt in self.attempts().filter(|attempt| attempt.taken.is_first) {
                 report(step, sessions, attempt, Notice::SlowCall(Arc::clone(&attempt.taken.slot.entry)));
             }
@@ -506,9 +514,9 @@ fn end_attempt(
     sessions: &mut Sessions,
     mut attempt: Attempt,
     outcome: &Outcome,
-    company: Company,
+    scope: OutcomeScope,
 ) {
-    let Some(session) = sessions.with_messages_mut(attempt.taken.shard()) else { return };
+    let Some(session) = sessions.by_shard_id_mut(attempt.taken.shard()) else { return };
     let mut context = session.context(step);
     if matches!(outcome, Outcome::Handled) && !context.may_store_result(attempt.id()) {
         context.report(Notice::AttemptEnded(HandlerOutcome::Done, attempt.elapsed(context.now)));
@@ -518,18 +526,18 @@ fn end_attempt(
     let shard = context.session.index;
     let rules = context.consumer.rules(context.now);
     let mut report = |notice| context.actions.push(Action::Report { shard, notice });
-    let next = attempt.end(outcome, company, &rules, &mut context.consumer.scheduler, &mut report);
+    let next = attempt.end(outcome, scope, &rules, &mut context.consumer.scheduler, &mut report);
     session.complete(step, attempt, next);
 }
 
 fn complete(step: &mut Step<'_>, sessions: &mut Sessions, attempt: Attempt, next: Next) {
-    if let Some(session) = sessions.with_messages_mut(attempt.taken.shard()) {
+    if let Some(session) = sessions.by_shard_id_mut(attempt.taken.shard()) {
         session.complete(step, attempt, next);
     }
 }
 
 fn report(step: &mut Step<'_>, sessions: &Sessions, attempt: &Attempt, notice: Notice) {
-    if let Some(session) = sessions.with_messages(attempt.taken.shard()) {
+    if let Some(session) = sessions.by_shard_id(attempt.taken.shard()) {
         step.actions.push(Action::Report { shard: session.state.index, notice });
     }
 }

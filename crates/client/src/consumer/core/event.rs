@@ -1,4 +1,4 @@
-//! What a driver tells the core.
+//! The inputs of the core, with which a driver says what has happened.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -91,7 +91,7 @@ pub enum Obstacle {
     Redis,
 }
 
-/// Who runs a call.
+/// The kind of application code that runs a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallKind {
     /// A handler, which has `handler_timeout` and is cancelled with its lease.

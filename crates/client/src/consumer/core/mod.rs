@@ -6,7 +6,7 @@
 //!
 //! 1. Nothing here does I/O, takes a lock or reads a clock. Random numbers come from a seed.
 //! 2. A driver decides nothing. It turns an action into I/O, and the result into an event.
-//! 3. Every task looks at the current state to find its work, so no event has to name what it wakes.
+//! 3. After an event, every task of the sessions that it has touched looks for work. No task wakes another.
 //!
 //! | Module | Decides |
 //! | --- | --- |
@@ -54,7 +54,10 @@ mod session;
 mod settings;
 mod step;
 mod stored_attempts;
+#[cfg(test)]
+mod tests;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 pub use self::action::{Action, Callback, Cancellation, Delivered};
@@ -88,8 +91,6 @@ pub struct ConsumerCore {
     consumer: Shared,
     sessions: Sessions,
     calls: Calls,
-    /// The [`Process::overdue_version`] that the sessions have followed.
-    overdue_version: u64,
     /// When a waiting handler asks again for work that it could not start.
     ask_again_at: Option<Duration>,
     /// The time of the last [`Action::WakeAt`], until its tick.
@@ -103,7 +104,6 @@ impl ConsumerCore {
             consumer: Shared::new(process.add_consumer(), settings),
             sessions: Sessions::default(),
             calls: Calls::default(),
-            overdue_version: process.overdue_version,
             ask_again_at: None,
             wakes_at: None,
         }
@@ -119,15 +119,15 @@ impl ConsumerCore {
         process: &mut Process,
         actions: &mut Vec<Action>,
     ) {
-        let ConsumerCore { consumer, sessions, calls, overdue_version, ask_again_at, wakes_at } = self;
+        let ConsumerCore { consumer, sessions, calls, ask_again_at, wakes_at } = self;
         let step = &mut Step { now, consumer, process, actions };
         if matches!(event, Event::Tick) {
             *wakes_at = None;
         }
-        follow_overdue_keys(step, sessions, overdue_version);
+        follow_overdue_keys(step, sessions);
         let has_refused_handler = apply(step, sessions, calls, event) == Applied::HandlerWaits;
-        follow_overdue_keys(step, sessions, overdue_version);
-        let patience_ends_at = advance_sessions(step, sessions, calls);
+        follow_overdue_keys(step, sessions);
+        let stall_ends_at = advance_sessions(step, sessions, calls);
 
         ask_again_at.take_if(|due| *due <= now);
         if step.consumer.idle_handlers > 0 && step.consumer.scheduler.has_work() {
@@ -138,7 +138,8 @@ impl ConsumerCore {
                 ask_again_at.get_or_insert(now + RECHECK_INTERVAL);
             }
         }
-        let timers = [sessions.next_timer(), calls.review_at, *ask_again_at, patience_ends_at];
+        let next_timeout = step.consumer.scheduler.next_timeout();
+        let timers = [sessions.next_timer(), calls.review_at, next_timeout, *ask_again_at, stall_ends_at];
         if let Some(due) = timers.into_iter().flatten().min()
             && wakes_at.is_none_or(|announced| due < announced)
         {
@@ -163,6 +164,7 @@ fn apply(step: &mut Step<'_>, sessions: &mut Sessions, calls: &mut Calls, event:
             step.consumer.instance_id = Some(instance_id.to_owned());
         }
         Event::Tick => {
+            step.consumer.scheduler.end_timed_out(step.now);
             sessions.touch_due(step);
             if calls.has_waiting_suspect || calls.review_at.is_some_and(|due| due <= step.now) {
                 calls.review(step, sessions);
@@ -226,10 +228,16 @@ fn terminate(step: &mut Step<'_>, sessions: &mut Sessions) {
     sessions.iter_mut().for_each(|session| session.lose(step));
 }
 
-fn follow_overdue_keys(step: &mut Step<'_>, sessions: &mut Sessions, followed_version: &mut u64) {
-    if std::mem::replace(followed_version, step.process.overdue_version) != step.process.overdue_version {
-        sessions.iter_mut().for_each(|session| session.follow_overdue_keys(step));
+/// Tells the sessions if the overdue calls of the process have changed.
+fn follow_overdue_keys(step: &mut Step<'_>, sessions: &mut Sessions) {
+    if step.consumer.overdue_version == step.process.overdue_version {
+        return;
     }
+    let overdue = step.process.overdue_keys(step.consumer.settings.group_hash);
+    let added = overdue.added_since(&step.consumer.overdue);
+    step.consumer.overdue = Arc::new(overdue);
+    step.consumer.overdue_version = step.process.overdue_version;
+    sessions.iter_mut().for_each(|session| session.follow_overdue_keys(step, &added));
 }
 
 /// Advances the sessions that the event has touched, and those for which it has freed memory.
@@ -247,10 +255,10 @@ fn advance_sessions(step: &mut Step<'_>, sessions: &mut Sessions, calls: &mut Ca
             continue;
         }
         let demand = step.consumer.demand(step.now);
-        let patience_ends_at = step.consumer.budget.observe(demand);
+        let stall_ends_at = step.consumer.budget.observe(demand);
         match step.consumer.budget.next_to_serve(demand) {
             Some(loader) if last_served.replace(loader) != Some(loader) => step.consumer.touch(loader.0),
-            _ => return patience_ends_at,
+            _ => return stall_ends_at,
         }
     }
 }

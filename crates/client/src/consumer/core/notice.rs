@@ -60,7 +60,7 @@ pub enum Notice {
 
     /// The shard was released with this many retained keys.
     KeysRetained(usize),
-    /// `succeeded` of the key's messages were handled in vain.
+    /// `succeeded` of the key's messages were handled, but cannot be acknowledged.
     RetainedKeyLost {
         id: EntryId,
         reason: &'static str,
@@ -113,7 +113,7 @@ pub struct FailedAttempt {
     pub consequence: Consequence,
 }
 
-/// What follows from a failure.
+/// The step that follows a failure.
 #[derive(Debug)]
 pub enum Consequence {
     Retry {

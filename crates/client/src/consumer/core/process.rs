@@ -7,11 +7,13 @@
 //! All consumers of a process must use the same clock.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::action::Action;
 use super::event::CallId;
 use super::schedule::{Occupancy, OverdueKeys};
+use super::settings::Order;
 
 /// Identifies a consumer within its process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -21,20 +23,20 @@ pub struct ConsumerId(u64);
 pub(super) type ProcessCall = (ConsumerId, CallId);
 
 /// A message of an overdue call.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 pub(super) struct OverdueMessage {
     /// See [`Settings::group_hash`](super::Settings::group_hash).
     pub(super) group_hash: u64,
     pub(super) shard: u32,
-    pub(super) key_hash: Option<u32>,
-    pub(super) is_in_shard_order: bool,
+    pub(super) key: Option<Arc<[u8]>>,
+    pub(super) order: Order,
 }
 
 /// The state that the consumers of a process share.
 #[derive(Debug, Default)]
 pub struct Process {
     added: u64,
-    /// What each consumer is running, with the time at which that stops counting. One that hangs or has
+    /// The calls of each consumer, with the time at which they stop counting. One that hangs or has
     /// stopped therefore cannot hold up the others for ever.
     consumers: Vec<(ConsumerId, Occupancy)>,
     /// The suspects that want a turn. The first one has it.
@@ -116,15 +118,11 @@ impl Process {
         actions.extend(self.others(call.0).map(|(id, _)| Action::WakeConsumer(*id)));
     }
 
-    /// Returns what must not start in a shard of the group.
-    pub(super) fn overdue_keys(&self, group_hash: u64, shard: u32) -> OverdueKeys {
+    /// Returns the messages of the group's overdue calls.
+    pub(super) fn overdue_keys(&self, group_hash: u64) -> OverdueKeys {
         let mut keys = OverdueKeys::default();
         for message in self.overdue.values().flatten().filter(|message| message.group_hash == group_hash) {
-            keys.key_hashes.extend(message.key_hash);
-            if message.shard == shard {
-                keys.is_in_shard = true;
-                keys.stops_shard |= message.is_in_shard_order;
-            }
+            keys.add(message.shard, message.key.as_ref(), message.order);
         }
         keys
     }

@@ -1,4 +1,4 @@
-//! What a driver can ask the core, for heartbeats, health reports and the shutdown.
+//! Describes the core's state to its driver, for heartbeats, health reports and the shutdown.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

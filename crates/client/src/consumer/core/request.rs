@@ -85,7 +85,7 @@ pub struct OwnerCheck {
     pub new_count: u64,
 }
 
-/// What `owner.lua` does as the shard's owner.
+/// The step that `owner.lua` takes as the shard's owner.
 #[derive(Clone, Debug)]
 pub enum OwnerStep {
     /// Reads the records of retained keys. After this, no former owner can add any. `Records`.
@@ -153,7 +153,7 @@ pub enum Reply {
     MissingRecords(Vec<String>),
 }
 
-/// What Redis had directly after a read.
+/// The state of the shard directly after a read.
 #[derive(Debug)]
 pub struct ReadCheck {
     pub first_pending: Option<EntryId>,

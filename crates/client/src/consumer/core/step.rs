@@ -9,7 +9,7 @@ use super::attempt::Rules;
 use super::budget::{Budget, Demand};
 use super::lease::Membership;
 use super::process::{ConsumerId, Process};
-use super::schedule::Scheduler;
+use super::schedule::{OverdueKeys, Scheduler};
 use super::session::{SessionEnd, SessionId};
 use super::settings::Settings;
 use crate::state::Jitter;
@@ -35,6 +35,9 @@ pub(super) struct Shared {
     /// The bytes of the dead letters sent past `maxmemory` since Redis last had room for one.
     pub(super) dead_letter_overdraft: usize,
     pub(super) has_reported_keyless: bool,
+    /// The group's overdue calls, as of the [`Process::overdue_version`] beside them.
+    pub(super) overdue: Arc<OverdueKeys>,
+    pub(super) overdue_version: u64,
     /// The sessions that may have something to do before the event is finished.
     pub(super) touched: Vec<SessionId>,
 }
@@ -56,6 +59,8 @@ impl Shared {
             stop_outcomes: BTreeMap::new(),
             dead_letter_overdraft: 0,
             has_reported_keyless: false,
+            overdue: Arc::default(),
+            overdue_version: 0,
             touched: Vec::new(),
             settings,
         }

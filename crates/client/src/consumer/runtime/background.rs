@@ -1,27 +1,28 @@
 //! Executes those of the core's actions that wait: its timer, its requests and the application's callbacks.
 
 use std::collections::HashMap;
-use std::panic::AssertUnwindSafe;
-use std::pin::pin;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::oneshot;
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, Sleep, sleep};
 
 use super::callbacks::{Interrupted, run_isolated};
 use super::member::Member;
-use crate::consumer::core::{Callback, Event, Request, RequestId, SessionId};
+use crate::consumer::core::{CallId, Callback, Event, Request, RequestId, SessionId};
 use crate::consumer::io::arrivals::Subscription;
 use crate::consumer::io::shard::ShardIo;
+
+/// Timers stop while the machine is suspended but the core's clock does not, so tick regularly.
+const MAX_SLEEP: Duration = Duration::from_secs(1);
 
 /// Work for the background task. Most variants are the core's actions of the same name.
 pub(super) enum Job {
     WakeAt(Duration),
-    /// Another consumer of the process has woken this one.
+    /// The timer has expired, or another consumer of the process has woken this one.
     Tick,
     Send(RequestId, Box<Request>, Arc<ShardIo>),
     Abort(RequestId),
@@ -29,10 +30,16 @@ pub(super) enum Job {
     CancelCallback(SessionId),
     StartWatching(SessionId, Arc<ShardIo>),
     StopWatching(SessionId),
+    /// A call was cancelled whose handler cannot be asked to stop.
+    ConfirmCancellation(CallId),
+    /// The core has panicked.
+    AbortMember,
 }
 
 struct Background {
     member: Arc<Member>,
+    timer: Pin<Box<Sleep>>,
+    is_timer_set: bool,
     /// Each task returns its request, if it has one.
     tasks: JoinSet<Option<RequestId>>,
     requests: HashMap<RequestId, AbortHandle>,
@@ -51,54 +58,46 @@ struct Watched {
 pub(super) async fn run(member: Arc<Member>, mut jobs: UnboundedReceiver<Job>) {
     let mut background = Background {
         member,
+        timer: Box::pin(sleep(Duration::ZERO)),
+        is_timer_set: false,
         tasks: JoinSet::new(),
         requests: HashMap::new(),
         callbacks: HashMap::new(),
         watched: HashMap::new(),
     };
-    while AssertUnwindSafe(background.work(&mut jobs)).catch_unwind().await.is_err() {
-        background.abort_member();
+    loop {
+        tokio::select! {
+            Some(job) = jobs.recv() => background.start(job),
+            Some(ended) = background.tasks.join_next() => match ended {
+                Ok(Some(request)) => drop(background.requests.remove(&request)),
+                Err(error) if error.is_panic() => background.start(Job::AbortMember),
+                Ok(None) | Err(_) => {}
+            },
+            () = &mut background.timer, if background.is_timer_set => {
+                background.is_timer_set = false;
+                background.start(Job::Tick);
+            }
+        }
     }
 }
 
 impl Background {
-    async fn work(&mut self, jobs: &mut UnboundedReceiver<Job>) {
-        let mut timer = pin!(sleep(Duration::ZERO));
-        let mut is_timer_set = false;
-        loop {
-            tokio::select! {
-                job = jobs.recv() => match job {
-                    Some(Job::WakeAt(time)) => {
-                        let delay = time.saturating_sub(self.member.context.clock.now());
-                        timer.as_mut().reset(Instant::now() + delay);
-                        is_timer_set = true;
-                    }
-                    Some(job) => self.start(job),
-                    None => return,
-                },
-                Some(ended) = self.tasks.join_next() => match ended {
-                    Ok(Some(request)) => drop(self.requests.remove(&request)),
-                    Err(error) if error.is_panic() => self.abort_member(),
-                    Ok(None) | Err(_) => {}
-                },
-                () = &mut timer, if is_timer_set => {
-                    is_timer_set = false;
-                    self.member.driver.handle(Event::Tick);
-                }
-            }
-        }
-    }
-
-    /// If the member kept sending heartbeats after a panic, it could own a shard that it never reads.
-    fn abort_member(&self) {
-        log!(error, self.member.context.group, "shard task panicked; aborting member");
-        self.member.abort();
-    }
-
     fn start(&mut self, job: Job) {
         let member = &self.member;
         match job {
-            Job::WakeAt(_) | Job::Tick => member.driver.handle(Event::Tick),
+            Job::WakeAt(time) => {
+                let delay = time.saturating_sub(member.context.clock.now());
+                self.timer.as_mut().reset(Instant::now() + delay.min(MAX_SLEEP));
+                self.is_timer_set = true;
+            }
+            Job::Tick => member.driver.handle(Event::Tick),
+            Job::ConfirmCancellation(call) => member.driver.handle(Event::CancellationDelivered(call)),
+            Job::AbortMember if member.is_terminated() => {}
+            // If the member kept sending heartbeats, it could own a shard that it never reads.
+            Job::AbortMember => {
+                log!(error, member.context.group, member = member.id(), "consumer panicked; aborting member");
+                member.abort();
+            }
             Job::Send(id, request, shard) => {
                 let driver = Arc::clone(&member.driver);
                 let arrivals = self.watched.get(&id.session).map(|watched| Arc::clone(&watched.arrivals));

@@ -6,6 +6,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::callbacks::Interrupted;
@@ -29,6 +30,8 @@ struct Signal {
     driver: Weak<Driver>,
     call: CallId,
     cancellation: OnceLock<Cancellation>,
+    /// Whether the cancellation is confirmed, possibly in advance.
+    is_confirmed: Mutex<bool>,
     is_replaced: AtomicBool,
     changed: Notify,
 }
@@ -78,6 +81,7 @@ impl CallControl {
             driver: Arc::downgrade(driver),
             call,
             cancellation: OnceLock::new(),
+            is_confirmed: Mutex::new(false),
             is_replaced: AtomicBool::new(false),
             changed: Notify::new(),
         }))
@@ -104,12 +108,23 @@ impl CallControl {
         self.wait_for(Self::cancellation).await
     }
 
-    /// Reports that the handler has been asked to stop, or cannot be asked. It does nothing before the call
-    /// is cancelled, after it has ended, or when it is repeated.
+    /// Reports that the handler has been asked to stop.
+    ///
+    /// For a handler that cannot be asked, call it when the call starts. It then takes effect with the
+    /// cancellation, if there ever is one.
     pub fn confirm_cancellation(&self) {
-        if let Some(driver) = self.0.driver.upgrade() {
+        *self.0.is_confirmed.lock() = true;
+        if self.is_asked_to_stop()
+            && let Some(driver) = self.0.driver.upgrade()
+        {
             driver.handle(Event::CancellationDelivered(self.0.call));
         }
+    }
+
+    /// Returns whether the call is cancelled, and that is [confirmed](Self::confirm_cancellation).
+    #[must_use]
+    pub fn is_asked_to_stop(&self) -> bool {
+        *self.0.is_confirmed.lock() && self.0.cancellation.get().is_some()
     }
 
     /// Returns whether another handler has to take this one's place, because it has not stopped.

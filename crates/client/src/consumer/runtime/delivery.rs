@@ -37,7 +37,7 @@ pub struct ShardLost {
     pub id: String,
 }
 
-/// What a receiver is waiting for. Dropping it tells the core that the receiver was cancelled.
+/// The wait of a receiver. Dropping it tells the core that the receiver was cancelled.
 struct Waiting<'a> {
     driver: &'a Arc<Driver>,
     awaited: Option<Awaited>,
@@ -68,12 +68,12 @@ pub(super) async fn receive(driver: &Arc<Driver>, limits: BatchLimits, kind: Cal
         // This notices a stop from now on. A wake-up for work leaves a permit if nothing waits for it.
         let has_work = pin!(driver.has_work.notified());
         let has_waited = waiting.awaited.take() == Some(Awaited::Work);
-        let mut handout = driver.handle_for(kind, Event::HandlerFree { limits, kind, has_waited });
+        let mut handout = driver.ask(Event::HandlerFree { limits, kind, has_waited });
         if let Some((call, prepared)) = handout.reservation.take() {
             waiting.awaited = Some(Awaited::Preparation(call));
             let _ = prepared.await;
             waiting.awaited = None;
-            handout = driver.handle_for(kind, Event::HandlerReady(call));
+            handout = driver.ask(Event::HandlerReady(call));
         } else if handout.deliveries.is_empty() {
             waiting.awaited = Some(Awaited::Work);
             if handout.is_closed {

@@ -2,6 +2,7 @@
 //!
 //! An action that needs to wait becomes a job of the [background task](super::background).
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use foldhash::HashMap;
@@ -19,7 +20,7 @@ use super::notices;
 use super::process::SharedProcess;
 use crate::consumer::context::Context;
 use crate::consumer::core::{
-    Action, CallId, CallKind, ConsumerCore, Delivered, Event, Membership, Notice, SessionId,
+    Action, CallId, CallKind, ConsumerCore, Delivered, Event, Membership, SessionId,
 };
 use crate::consumer::io::shard::ShardIo;
 use crate::consumer::lease::ShardLease;
@@ -48,7 +49,7 @@ struct State {
     reservations: HashMap<CallId, oneshot::Sender<()>>,
 }
 
-/// What an event has brought the handler that sent it.
+/// The result of an event for the handler that sent it.
 #[derive(Default)]
 pub(super) struct Handout {
     pub(super) deliveries: Vec<Delivery>,
@@ -107,22 +108,28 @@ impl Driver {
 
     /// Passes an event that no handler has sent.
     pub(super) fn handle(self: &Arc<Self>, event: Event<'_>) {
-        self.handle_for(CallKind::Pull, event);
+        self.ask(event);
     }
 
-    /// Passes an event, and returns what it has brought a handler of this kind.
-    pub(super) fn handle_for(self: &Arc<Self>, kind: CallKind, event: Event<'_>) -> Handout {
+    /// Passes an event, and returns what it has brought the handler that sent it.
+    pub(super) fn ask(self: &Arc<Self>, event: Event<'_>) -> Handout {
         let mut handout = Handout::default();
         let mut reports = SmallVec::<[_; 1]>::new();
         let mut state = self.state.lock();
         self.follow(&mut state, &event);
         let mut actions = std::mem::take(&mut state.actions);
-        {
+        let handled = catch_unwind(AssertUnwindSafe(|| {
             let mut process = self.process.state.lock();
             state.core.handle(self.context.clock.now(), event, &mut process, &mut actions);
+        }));
+        if handled.is_err() {
+            self.start(Job::AbortMember);
         }
         for action in actions.drain(..) {
-            reports.extend(self.execute(&mut state, action, kind, &mut handout));
+            match action {
+                Action::Report { shard, notice } => reports.push((shard, notice)),
+                action => self.execute(&mut state, action, &mut handout),
+            }
         }
         state.actions = actions;
         handout.is_closed = state.core.is_closed();
@@ -151,15 +158,9 @@ impl Driver {
         }
     }
 
-    fn deliver(
-        self: &Arc<Self>,
-        state: &mut State,
-        kind: CallKind,
-        delivered: Delivered,
-        handout: &mut Handout,
-    ) {
-        let Delivered { ticket, session, entry, fencing_token, delivery_count, last_error } = delivered;
-        let Some(shard) = state.sessions.get(&session) else { return };
+    fn deliver(self: &Arc<Self>, state: &mut State, delivered: Delivered, handout: &mut Handout) {
+        let Delivered { ticket, kind, session, entry, fencing_token, delivery_count, last_error } = delivered;
+        let shard = &state.sessions[&session];
         let message =
             Message { lease: Arc::clone(&shard.lease), entry, fencing_token, delivery_count, last_error };
         if delivery_count > 1 {
@@ -173,16 +174,10 @@ impl Driver {
         }
     }
 
-    /// Executes an action, unless it is a report. That is returned with its shard.
-    fn execute(
-        self: &Arc<Self>,
-        state: &mut State,
-        action: Action,
-        kind: CallKind,
-        handout: &mut Handout,
-    ) -> Option<(u32, Notice)> {
+    /// Executes an action other than a report. The core names only sessions that it has added.
+    fn execute(self: &Arc<Self>, state: &mut State, action: Action, handout: &mut Handout) {
         let context = &self.context;
-        let shard_of = |session: SessionId| state.sessions.get(&session).cloned();
+        let shard_of = |session: SessionId| Arc::clone(&state.sessions[&session]);
         match action {
             Action::WakeAt(time) => self.start(Job::WakeAt(time)),
             Action::WakeConsumer(consumer) => self.process.wake(consumer),
@@ -192,16 +187,17 @@ impl Driver {
                 let lease = ShardLease::new(Arc::clone(&context.lease), shard, key, *lease);
                 state.sessions.insert(session, Arc::new(ShardIo::new(Arc::clone(context), lease)));
             }
-            Action::UpdateLease(session, lease) => shard_of(session)?.lease.update(*lease),
+            Action::UpdateLease(session, lease) => shard_of(session).lease.update(*lease),
             Action::RunCallback(session, callback) => {
-                self.start(Job::RunCallback(session, callback, shard_of(session)?))
+                self.start(Job::RunCallback(session, callback, shard_of(session)))
             }
             Action::CancelCallback(session) => self.start(Job::CancelCallback(session)),
-            Action::StartWatching(session) => self.start(Job::StartWatching(session, shard_of(session)?)),
+            Action::StartWatching(session) => self.start(Job::StartWatching(session, shard_of(session))),
             Action::StopWatching(session) => {
                 self.start(Job::StopWatching(session));
                 self.endings.send_replace(());
             }
+            // The heartbeat loop then asks for the progress of all drains.
             Action::Release(_) => self.command(Command::ReportDrains),
             Action::HandoffEnded => self.endings.send_replace(()),
             Action::RemoveSession(session) => drop(state.sessions.remove(&session)),
@@ -209,23 +205,30 @@ impl Driver {
             Action::StayOut(true) => self.command(Command::TooManyOverdue),
             Action::StayOut(false) => self.command(Command::Rejoin),
 
-            Action::Send(id, request) => self.start(Job::Send(id, request, shard_of(id.session)?)),
+            Action::Send(id, request) => self.start(Job::Send(id, request, shard_of(id.session))),
             Action::Abort(id) => self.start(Job::Abort(id)),
 
-            Action::Deliver(delivered) => self.deliver(state, kind, delivered, handout),
+            Action::Deliver(delivered) => self.deliver(state, delivered, handout),
             Action::Reserve(call) => {
                 let (sender, prepared) = oneshot::channel();
                 state.reservations.insert(call, sender);
                 handout.reservation = Some((call, prepared));
             }
-            Action::Prepared(call) => state.reservations.remove(&call)?.send(()).ok()?,
+            // The handler wakes up when its sender is dropped.
+            Action::Prepared(call) => drop(state.reservations.remove(&call)),
             Action::WakeHandler => self.has_work.notify_one(),
-            Action::Cancel(call, reason) => state.calls.get(&call)?.cancel(reason),
-            Action::ReplaceHandler(call) => state.calls.get(&call)?.replace(),
+            Action::Cancel(call, reason) => {
+                if let Some(control) = state.calls.get(&call) {
+                    control.cancel(reason);
+                    if control.is_asked_to_stop() {
+                        self.start(Job::ConfirmCancellation(call));
+                    }
+                }
+            }
+            Action::ReplaceHandler(call) => state.calls.get(&call).into_iter().for_each(CallControl::replace),
 
-            Action::Report { shard, notice } => return Some((shard, notice)),
+            Action::Report { .. } => {}
         }
-        None
     }
 
     fn start(&self, job: Job) {

@@ -104,7 +104,7 @@ struct HeartbeatLoop<'a> {
     incarnation: &'a Incarnation,
     /// The sequence of the last heartbeat, or the one to start from.
     sequence: &'a mut u64,
-    /// What the core was last told.
+    /// The lease and the timing that the core was last given.
     membership: &'a mut Membership,
     state: ConsumerState,
     termination: Option<Termination>,

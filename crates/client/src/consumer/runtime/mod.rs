@@ -32,13 +32,13 @@ use crate::transport::coordinator::CoordinatorClient;
 use crate::transport::will::WillConnector;
 
 /// A member whose tasks have yet to start.
-pub(super) struct Tasks {
+pub(super) struct UnstartedMember {
     pub(super) member: Arc<Member>,
     jobs: UnboundedReceiver<Job>,
     commands: UnboundedReceiver<Command>,
 }
 
-impl Tasks {
+impl UnstartedMember {
     pub(super) fn new(
         process: Arc<SharedProcess>,
         context: Context,
@@ -48,11 +48,11 @@ impl Tasks {
         let (job_sender, jobs) = unbounded_channel();
         let (command_sender, commands) = unbounded_channel();
         let driver = Driver::new(Arc::new(context), process, job_sender, command_sender);
-        Tasks { member: Arc::new(Member::new(driver, coordinator, listener)), jobs, commands }
+        UnstartedMember { member: Arc::new(Member::new(driver, coordinator, listener)), jobs, commands }
     }
 
     pub(super) fn spawn(self, will: Option<WillConnector>) {
-        let Tasks { member, jobs, commands } = self;
+        let UnstartedMember { member, jobs, commands } = self;
         let runtime = &member.context.background;
         runtime.spawn(background::run(Arc::clone(&member), jobs));
         runtime.spawn(heartbeat::run(Arc::clone(&member), will, commands));

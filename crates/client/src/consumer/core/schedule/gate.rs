@@ -3,8 +3,10 @@
 //! call in this process (protocol: "Overdue calls").
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use foldhash::HashSet;
+use rsc_protocol::hash::key_hash;
 use rsc_protocol::monitoring::EntryId;
 
 use crate::consumer::core::Order;
@@ -13,15 +15,44 @@ use crate::state::{Admission, Watermarks};
 /// Messages that a former owner has retained, each with the [hash](rsc_protocol::hash::key_hash) of its key.
 pub(crate) type RetainedMessages = BTreeMap<EntryId, u32>;
 
-/// The overdue calls of the process, as they affect one shard.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+/// The messages of a group's overdue calls in this process.
+#[derive(Debug, Default)]
 pub(crate) struct OverdueKeys {
-    /// The hashes of their keys in all shards, because a resize can move a key.
-    pub(crate) key_hashes: BTreeSet<u32>,
-    /// Whether one of them has a message of this shard.
-    pub(crate) is_in_shard: bool,
-    /// Whether such a message runs in shard order.
-    pub(crate) stops_shard: bool,
+    /// They wait in every shard, because a resize can move a key.
+    keys: BTreeSet<Arc<[u8]>>,
+    key_hashes: HashSet<u32>,
+    shards: BTreeMap<u32, OverdueInShard>,
+}
+
+/// The overdue messages of one shard. Each variant stops more than the previous one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum OverdueInShard {
+    #[default]
+    None,
+    /// They also stop the messages that run in shard order.
+    WithKeys,
+    /// One of them runs in shard order, and so stops the whole shard.
+    InShardOrder,
+}
+
+impl OverdueKeys {
+    pub(crate) fn add(&mut self, shard: u32, key: Option<&Arc<[u8]>>, order: Order) {
+        self.keys.extend(key.cloned());
+        self.key_hashes.extend(key.map(|key| key_hash(key)));
+        let is_in_shard_order = key.is_none() || order == Order::Shard;
+        let added = if is_in_shard_order { OverdueInShard::InShardOrder } else { OverdueInShard::WithKeys };
+        let in_shard = self.shards.entry(shard).or_default();
+        *in_shard = added.max(*in_shard);
+    }
+
+    /// Returns the keys that `earlier` lacks.
+    pub(crate) fn added_since(&self, earlier: &OverdueKeys) -> Vec<Arc<[u8]>> {
+        self.keys.difference(&earlier.keys).cloned().collect()
+    }
+
+    pub(super) fn in_shard(&self, shard: u32) -> OverdueInShard {
+        self.shards.get(&shard).copied().unwrap_or_default()
+    }
 }
 
 #[derive(Clone, Debug, Default)]
@@ -31,7 +62,8 @@ pub(super) struct Gate {
     pub(super) running_elsewhere: RetainedMessages,
     /// The keys of those messages, and of the ones that have yet to be claimed.
     retained_keys: HashSet<u32>,
-    pub(super) overdue: OverdueKeys,
+    pub(super) overdue: Arc<OverdueKeys>,
+    pub(super) overdue_in_shard: OverdueInShard,
     order: Order,
 }
 
@@ -48,14 +80,14 @@ impl Gate {
 
     /// Returns whether a message of this epoch may start whatever its key is, which saves hashing it.
     pub(super) fn passes_all_keys(&self, epoch: u64) -> bool {
-        let has_overdue = self.overdue.is_in_shard || !self.overdue.key_hashes.is_empty();
+        let has_overdue = !self.overdue.shards.is_empty();
         self.retained_keys.is_empty() && !has_overdue && self.watermarks.passes_all_keys(epoch)
     }
 
     /// Decides about a message with this hash of its key, and this epoch.
     pub(super) fn admit_hash(&self, key_hash: Option<u32>, epoch: u64) -> Admission {
         let admission = self.watermarks.admit_hash(key_hash, epoch);
-        if admission == Admission::ShardWaits || self.overdue.stops_shard {
+        if admission == Admission::ShardWaits || self.overdue_in_shard == OverdueInShard::InShardOrder {
             return Admission::ShardWaits;
         }
         if !self.waits_for_former_owner(key_hash) && !self.waits_for_overdue_call(key_hash) {
@@ -72,9 +104,12 @@ impl Gate {
     }
 
     pub(super) fn waits_for_overdue_call(&self, key_hash: Option<u32>) -> bool {
-        let overdue = &self.overdue;
-        let has_same_key = key_hash.is_some_and(|key_hash| overdue.key_hashes.contains(&key_hash));
-        has_same_key || overdue.stops_shard || (overdue.is_in_shard && self.own_key(key_hash).is_none())
+        let has_same_key = key_hash.is_some_and(|key_hash| self.overdue.key_hashes.contains(&key_hash));
+        match self.overdue_in_shard {
+            OverdueInShard::None => has_same_key,
+            OverdueInShard::WithKeys => has_same_key || self.own_key(key_hash).is_none(),
+            OverdueInShard::InShardOrder => true,
+        }
     }
 
     /// Returns the hash of a message's key, unless the message runs in shard order.

@@ -363,7 +363,7 @@ impl KeyQueue {
         true
     }
 
-    /// Records the result for a message from [`Self::take`].
+    /// Applies the result for a message from [`Self::take`].
     ///
     /// A message moves to `finished` only after all earlier ones. If one of those is retried, the
     /// message is handed out again after it, whatever its own result was.
@@ -397,7 +397,7 @@ impl KeyQueue {
             self.taken.pop_front();
             ledger.remove(&slot);
             finished.push(slot.entry.position);
-            self.record_progress();
+            self.note_progress();
         }
         if self.taken.contains(&None) {
             return None;
@@ -426,10 +426,10 @@ impl KeyQueue {
         self.taken.clear();
         self.discards_results = false;
         self.unschedule();
-        self.record_progress();
+        self.note_progress();
     }
 
-    fn record_progress(&mut self) {
+    fn note_progress(&mut self) {
         self.window = self.window.saturating_add(1);
         self.has_just_waited = false;
     }
@@ -469,7 +469,7 @@ impl KeyQueue {
         if !mutant!(CountDeleted) {
             ledger.parked -= 1;
         }
-        self.record_progress();
+        self.note_progress();
         true
     }
 
@@ -494,7 +494,7 @@ impl KeyQueue {
         }
         if position == 0 {
             self.unschedule();
-            self.record_progress();
+            self.note_progress();
         }
     }
 
@@ -538,6 +538,10 @@ impl KeyQueue {
             Some(slot) => Some(slot.admission(gate)),
             None => Some(self.parked.front()?.admission(gate)),
         }
+    }
+
+    pub(super) fn is_stopped_by(&self, gate: &Gate) -> bool {
+        self.admission(gate) != Some(Admission::Start)
     }
 
     /// Returns the first message, if it has failed.

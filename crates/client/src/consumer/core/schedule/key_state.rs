@@ -24,7 +24,7 @@ pub(super) enum KeyState {
     Held,
 }
 
-/// What a key needs next in order to run. It gets them in this order.
+/// The next thing that a key needs before it can run. It gets them in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Wait {
     /// The end of its delay.

@@ -8,7 +8,7 @@
 //! | [`scheduler`] | Which key a free handler gets. Start reading here |
 //! | [`lane`] | Which lane's turn it is |
 //! | [`rotation`], [`fair_queue`] | Which key's turn it is within a lane |
-//! | [`calls`], [`batch`] | How many retries may run, and which messages may run together |
+//! | [`running`], [`batch`] | How many retries may run, and which messages may run together |
 //! | [`shard`] | How much a shard reads, and when it acknowledges |
 //! | [`buffer`], [`key_queue`], [`key_state`] | Which keys are ready, and which messages are parked |
 //! | [`evidence`] | Whether a crash can be blamed on its message |
@@ -18,7 +18,7 @@
 
 mod batch;
 mod buffer;
-mod calls;
+
 mod evidence;
 mod fair_queue;
 mod gate;
@@ -28,6 +28,7 @@ mod lane;
 mod ledger;
 mod retained_call;
 mod rotation;
+mod running;
 mod scheduler;
 mod shard;
 #[cfg(test)]
@@ -37,10 +38,10 @@ mod slot;
 
 pub use self::batch::BatchLimits;
 pub(crate) use self::buffer::{FetchPlan, QueueId};
-pub(crate) use self::calls::Call;
 pub(crate) use self::gate::{OverdueKeys, RetainedMessages};
 pub(crate) use self::key_queue::Disposition;
 pub(crate) use self::retained_call::CallResult;
+pub(crate) use self::running::StartedBatch;
 pub(crate) use self::scheduler::{Occupancy, ReadPlan, Scheduler, ShardId, Taken};
 pub use self::shard::Progress;
 pub(crate) use self::shard::Shard;

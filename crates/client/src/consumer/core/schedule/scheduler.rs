@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use super::batch::{Batch, BatchLimits, SLOW_CALL};
 use super::buffer::{LaneChange, QueueId};
-use super::calls::{Call, Calls};
 use super::evidence::Evidence;
 use super::fair_queue::{FairQueue, Start};
 use super::key_queue::{Disposition, Settlement};
 use super::lane::{Debts, Lane, PerLane};
 use super::rotation::Rotation;
+use super::running::{RunningBatches, StartedBatch};
 use super::shard::Shard;
 use super::slot::{Slot, StoredCount};
 use crate::consumer::core::Settings;
@@ -111,7 +111,7 @@ pub(crate) struct Scheduler {
     debts: Debts,
     /// The length of each lane's last call.
     last_call_of: PerLane<Duration>,
-    calls: Calls,
+    calls: RunningBatches,
     /// Whether nothing may start before the first key of [`Lane::Retry`], which has to run alone.
     awaits_lone_call: bool,
     /// The size that every batch of retries may have. Each one that is handled doubles it, so that a
@@ -123,7 +123,7 @@ pub(crate) struct Scheduler {
 impl Scheduler {
     pub(crate) fn new(settings: Arc<Settings>) -> Self {
         Scheduler {
-            calls: Calls::new(settings.concurrency as usize),
+            calls: RunningBatches::new(settings.concurrency as usize),
             settings,
             shards: Vec::new(),
             open_shards: 0,
@@ -276,10 +276,8 @@ impl Scheduler {
         are_neighbors_idle: bool,
         now: Duration,
         hand_out: impl FnMut(Taken),
-    ) -> Option<Call> {
-        while let Some(call) = self.calls.end_overdue(self.settings.handler_timeout, now) {
-            self.end_call(&call, now);
-        }
+    ) -> Option<StartedBatch> {
+        self.end_timed_out(now);
         self.calls.observe_receivers(free_handlers, now);
         let lane = self.next_lane(now)?;
         let may_run_alone = (self.calls.is_empty() && are_neighbors_idle) || mutant!(StartBesideOthers);
@@ -294,6 +292,18 @@ impl Scheduler {
         }
         self.debts.start_call(lane, batch.expected_time);
         Some(self.calls.start(lane, &batch, now))
+    }
+
+    /// Stops counting the calls that have reached `handler_timeout`.
+    pub(crate) fn end_timed_out(&mut self, now: Duration) {
+        while let Some(call) = self.calls.end_timed_out(self.settings.handler_timeout, now) {
+            self.end_call(&call, now);
+        }
+    }
+
+    /// Returns when [`Self::end_timed_out`] is next due.
+    pub(crate) fn next_timeout(&self) -> Option<Duration> {
+        Some(self.calls.oldest_start()? + self.settings.handler_timeout)
     }
 
     fn next_lane(&mut self, now: Duration) -> Option<Lane> {
@@ -366,7 +376,13 @@ impl Scheduler {
     }
 
     /// Applies the result for a message of `call`. Its slot must have the history of this attempt.
-    pub(crate) fn settle(&mut self, call: &Call, taken: Taken, disposition: Disposition, now: Duration) {
+    pub(crate) fn settle(
+        &mut self,
+        call: &StartedBatch,
+        taken: Taken,
+        disposition: Disposition,
+        now: Duration,
+    ) {
         let Taken { key, slot, .. } = taken;
         // Its receiver was cancelled. Redis has it as running alone, so it would be blamed for the
         // crash of any other message.
@@ -385,7 +401,7 @@ impl Scheduler {
         }
     }
 
-    fn end_call(&mut self, call: &Call, now: Duration) {
+    fn end_call(&mut self, call: &StartedBatch, now: Duration) {
         let elapsed = call.elapsed(now);
         self.last_call_of[call.lane] = elapsed;
         self.debts.end_call(call.lane, call.expected_time, elapsed);

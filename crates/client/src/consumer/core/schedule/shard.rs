@@ -11,7 +11,7 @@ use rsc_protocol::pending::{FailingKeys, MAX_REPORTED_KEYS};
 
 use super::batch::Batch;
 use super::buffer::{Buffer, FetchPlan, QueueId, Removal};
-use super::gate::Gate;
+use super::gate::{Gate, OverdueKeys};
 use super::key_queue::Settlement;
 use super::lane::{Lane, PerLane};
 use super::retained_call::RetainedCall;
@@ -159,6 +159,11 @@ impl Shard {
             || self.retained_calls.values().flat_map(RetainedCall::ids).any(|retained| retained == id)
     }
 
+    /// See [`Buffer::set_overdue`].
+    pub(crate) fn set_overdue(&mut self, overdue: &Arc<OverdueKeys>, added: &[Arc<[u8]>]) {
+        self.buffer.set_overdue(overdue, self.index, added);
+    }
+
     /// Like [`Self::clear`], but the running messages become [`Self::retained_calls`].
     pub(crate) fn retain_running(&mut self) {
         self.retained_calls = self.buffer.retain_handed_out();
@@ -210,7 +215,7 @@ impl Shard {
         })
     }
 
-    /// Records the result for a message from [`Self::take`].
+    /// Applies the result for a message from [`Self::take`].
     pub(super) fn settle(&mut self, queue_id: QueueId, settlement: Settlement, now: Duration) {
         self.progress.running -= 1;
         self.progress.handled_at = now;
@@ -305,7 +310,7 @@ impl Shard {
             if self.is_retained(id) {
                 continue;
             }
-            if self.skips.record_skip(id, now) {
+            if self.skips.add(id, now) {
                 new_skips.push(id);
             }
             if let Some(queue_id) = self.buffer.queue_of(id) {

@@ -33,7 +33,7 @@ impl Skips {
     }
 
     /// Returns whether the skip is new.
-    pub(super) fn record_skip(&mut self, id: EntryId, now: Duration) -> bool {
+    pub(super) fn add(&mut self, id: EntryId, now: Duration) -> bool {
         self.skipped.insert(id, now).is_none()
     }
 

@@ -31,7 +31,7 @@ pub(super) struct Drain {
     has_failed_to_retain: bool,
 }
 
-/// What a drain waits for. The steps follow each other in this order.
+/// The step that a drain is in. The steps follow each other in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     AwaitingCalls,
@@ -142,9 +142,8 @@ impl Drain {
         }
         match self.state {
             State::AwaitingAcknowledgements => self.finish(context),
-            State::BackingOff { until } if has_timed_out(context) || context.has_reached(until) => {
-                self.finish(context)
-            }
+            State::BackingOff { .. } if has_timed_out(context) => Some(end(context, SessionEnd::Abandoned)),
+            State::BackingOff { until } if context.has_reached(until) => self.finish(context),
             _ => None,
         }
     }
@@ -173,19 +172,16 @@ impl Drain {
 
     /// Ends the drain or stores its records, once everything else is acknowledged.
     fn finish(&mut self, context: &mut Context<'_>) -> Option<Drained> {
-        let is_acknowledged = context.shard().in_flight() == 0;
-        if has_timed_out(context) {
-            context.set_phase(Phase::Revoked);
-            return Some(Drained::Ended(SessionEnd::Abandoned));
-        }
-        if !is_acknowledged {
-            return None;
+        if context.shard().in_flight() > 0 {
+            return has_timed_out(context).then(|| end(context, SessionEnd::Abandoned));
         }
         let Some(handoff) = &self.handoff else {
             // After a process pause, the membership may not have noticed the expiry yet.
-            let end = if context.has_lease() { SessionEnd::Drained } else { SessionEnd::Abandoned };
-            context.set_phase(Phase::Revoked);
-            return Some(Drained::Ended(end));
+            let is_abandoned = has_timed_out(context) || !context.has_lease();
+            return Some(end(
+                context,
+                if is_abandoned { SessionEnd::Abandoned } else { SessionEnd::Drained },
+            ));
         };
         let records = handoff.records(context);
         fence::send(context, Task::Drain, OwnerStep::StoreRecords(records));
@@ -233,6 +229,11 @@ impl Drain {
         handoff.start_leases(context, sent_at);
         Some(Drained::Retained(handoff))
     }
+}
+
+fn end(context: &mut Context<'_>, end: SessionEnd) -> Drained {
+    context.set_phase(Phase::Revoked);
+    Drained::Ended(end)
 }
 
 /// Returns whether the drain's time has ended, and no call is left that keeps the shard.

@@ -29,7 +29,7 @@ pub(super) struct Fetcher {
     max_messages: usize,
 }
 
-/// What the fetcher waits for. A plan is chosen before the corrections, so that it has no message that was
+/// The step that the fetcher is in. A plan is chosen before the corrections, so that it has no message that was
 /// parked after them.
 #[derive(Debug)]
 enum State {

@@ -4,7 +4,7 @@
 //! outlives its session's ownership and even the membership, so it needs neither the member's lease
 //! nor the owner's entry in the fence. Its only authority is that its records still exist.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use rsc_protocol::backoff::Backoff;
@@ -47,8 +47,8 @@ struct Key {
     key_hash: u32,
     /// Never empty.
     ids: Vec<EntryId>,
-    /// When the record is no longer renewed, because the call should have ended.
-    overdue_at: Duration,
+    /// The time by which the call should have ended.
+    renewed_until: Duration,
 }
 
 #[derive(Debug)]
@@ -69,7 +69,7 @@ impl Handoff {
             queue_id: *queue_id,
             key_hash: call.key_hash,
             ids: call.ids().collect(),
-            overdue_at: call.running_since + time_limit,
+            renewed_until: call.running_since + time_limit,
         });
         let mut keys: Vec<Key> = calls.collect();
         // The order of the calls is random, and a simulation must be repeatable.
@@ -154,7 +154,7 @@ impl Handoff {
         for (record_id, key) in &self.keys {
             if !context.may_store_result(key.ids[0]) {
                 expired.push(record_id.clone());
-            } else if context.now >= key.overdue_at && context.may_process(key.ids[0]) {
+            } else if context.now >= key.renewed_until && context.may_process(key.ids[0]) {
                 context.change_lease().update_retained(&key.ids, |lease| lease.is_cancelled = true);
             }
         }
@@ -213,6 +213,7 @@ impl Handoff {
             self.state = State::BackingOff { until: context.now + self.backoff.next_delay() };
             return;
         };
+        let missing: BTreeSet<String> = missing.into_iter().collect();
         self.backoff.reset();
         self.renew_at = sent_at + self.lease / RENEWALS_PER_LEASE;
         for record_id in &finished {

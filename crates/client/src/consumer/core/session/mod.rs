@@ -32,6 +32,7 @@ mod sweep;
 mod table;
 mod takeover;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use rsc_protocol::AssignedShard;
@@ -58,7 +59,7 @@ use super::lease::{Lease, Phase};
 use super::notice::Notice;
 use super::request::{Answer, RequestId};
 use super::schedule::ShardId;
-use super::step::Step;
+use super::step::{Shared, Step};
 use crate::state::Watermarks;
 
 /// How long `on_assigned` may keep running after its member has terminated.
@@ -151,7 +152,7 @@ impl Session {
             end: SessionEnd::Abandoned,
         };
         let mut session = Session { state, tasks };
-        session.follow_overdue_keys(step);
+        session.follow_overdue_keys(step, &[]);
         session
     }
 
@@ -225,10 +226,10 @@ impl Session {
         }
     }
 
-    /// Stops the keys that have an overdue call in the process, and no others.
-    pub(super) fn follow_overdue_keys(&mut self, step: &mut Step<'_>) {
-        let overdue = step.process.overdue_keys(step.consumer.settings.group_hash, self.state.index);
-        self.context(step).update_shard(|shard| shard.buffer.set_overdue(overdue));
+    /// Stops the keys that have an overdue call in the process, of which `added` are new.
+    pub(super) fn follow_overdue_keys(&mut self, step: &mut Step<'_>, added: &[Arc<[u8]>]) {
+        let overdue = Arc::clone(&step.consumer.overdue);
+        self.context(step).update_shard(|shard| shard.set_overdue(&overdue, added));
     }
 
     /// Takes the next step of a message whose attempt has ended.
@@ -363,9 +364,10 @@ impl Tasks {
     }
 
     fn advance_drain(&mut self, context: &mut Context<'_>) {
+        let is_loading = self.is_loading();
         let Some(drain) = &mut self.drain else { return };
         let has_checked = drain.enforce_deadline(context, self.acks.unaccepted_since);
-        if !self.reader.is_idle() || !self.fetcher.is_idle() {
+        if is_loading {
             if context.lease().cancelled_at.is_none() {
                 return;
             }
@@ -476,13 +478,17 @@ impl Tasks {
     }
 }
 
-/// Returns whether the consumer is stopping, and a handler has ignored its cancellation.
+/// Returns from when a handler of the session is stuck, if the consumer is stopping and has cancelled it.
 ///
 /// The shutdown does not wait for such a handler, but its key must not run elsewhere beside it.
+fn stuck_from(session: &SessionState, consumer: &Shared) -> Option<Duration> {
+    let has_calls = consumer.scheduler.shard(session.id.shard).progress.running > 0;
+    let cancelled_at = session.lease().cancelled_at.filter(|_| has_calls && consumer.is_closed())?;
+    Some(cancelled_at + STUCK_AFTER)
+}
+
 fn has_stuck_handler(context: &mut Context<'_>) -> bool {
-    let Some(cancelled_at) = context.lease().cancelled_at else { return false };
-    let is_running = context.consumer.is_closed() && context.shard().progress.running > 0;
-    is_running && context.has_reached(cancelled_at + STUCK_AFTER)
+    stuck_from(context.session, context.consumer).is_some_and(|time| context.has_reached(time))
 }
 
 fn note_stop_outcome(context: &mut Context<'_>, end: SessionEnd) {

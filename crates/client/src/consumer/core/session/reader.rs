@@ -59,8 +59,8 @@ pub(super) struct Reader {
     growth: usize,
     /// Whether the next read is the first one or follows one that returned messages.
     expects_messages: bool,
-    /// The code of the last failure, if nothing has succeeded since. It is empty without a reply.
-    last_error_code: Option<String>,
+    /// The last failure, if nothing has succeeded since.
+    last_error: Option<ErrorKind>,
     /// All pending messages up to this ID were read by us or seen in a full scan.
     known_up_to: EntryId,
     /// The last ID that a read has returned. Redis returns it again only if it has lost that read.
@@ -73,7 +73,7 @@ pub(super) struct Reader {
     warn_at: Duration,
 }
 
-/// What the reader waits for.
+/// The step that the reader is in.
 #[derive(Debug)]
 enum State {
     Idle,
@@ -107,6 +107,13 @@ enum State {
     ReadingCursor,
     AwaitingMessage,
     CheckingAwaited(AwaitedCheck),
+}
+
+/// The part of a failure that tells a new problem from a repeated one.
+#[derive(Debug, PartialEq, Eq)]
+enum ErrorKind {
+    Unavailable,
+    Rejected { code: String },
 }
 
 /// A way to load messages.
@@ -149,7 +156,7 @@ impl Reader {
             batch_size: 1,
             growth: 4,
             expects_messages: true,
-            last_error_code: None,
+            last_error: None,
             known_up_to: EntryId::MIN,
             last_read: EntryId::MIN,
             cursor: None,
@@ -333,7 +340,7 @@ impl Reader {
     fn finish_work(&mut self, context: &mut Context<'_>) {
         context.release_memory(Task::Reader);
         self.backoff.reset();
-        self.last_error_code = None;
+        self.last_error = None;
     }
 
     /// Applies the answer that `state` was waiting for. The reader stays idle unless it sends another request.
@@ -535,8 +542,10 @@ impl Reader {
     }
 
     fn wait_for_new_messages(&mut self, context: &mut Context<'_>) {
+        if context.lease().phase != Phase::Reading {
+            return;
+        }
         match self.cursor {
-            _ if context.lease().phase != Phase::Reading => {}
             Some(_) => self.await_message(context),
             None => self.send(context, Request::ReadCursor, State::ReadingCursor),
         }
@@ -568,12 +577,12 @@ impl Reader {
         if context.lease().phase != Phase::Reading {
             return;
         }
-        let code = match &failure {
-            CommandError::Rejected(server_error) => server_error.code.clone(),
-            CommandError::NotSent(_) | CommandError::Unknown(_) => String::new(),
+        let kind = match &failure {
+            CommandError::Rejected(error) => ErrorKind::Rejected { code: error.code.clone() },
+            CommandError::NotSent(_) | CommandError::Unknown(_) => ErrorKind::Unavailable,
         };
-        let is_repeat = self.last_error_code.as_ref() == Some(&code);
-        self.last_error_code = Some(code);
+        let is_repeat = self.last_error.as_ref() == Some(&kind);
+        self.last_error = Some(kind);
         context.report_failure(Work::Read, failure, is_repeat);
         let delay = context.consumer.random.spread(self.backoff.next_delay());
         self.state = State::BackingOff { until: context.now + delay };
@@ -583,8 +592,8 @@ impl Reader {
 /// Reports once that `concurrency` has no effect within a shard whose messages lack a key.
 fn report_keyless(context: &mut Context<'_>, slots: &[Slot]) {
     let expects_keys = context.settings().order == Order::Key && context.settings().concurrency > 1;
-    let is_news = expects_keys && !context.consumer.has_reported_keyless;
-    if is_news && slots.iter().any(|slot| slot.entry.key().is_none()) {
+    let may_report = expects_keys && !context.consumer.has_reported_keyless;
+    if may_report && slots.iter().any(|slot| slot.entry.key().is_none()) {
         context.consumer.has_reported_keyless = true;
         context.report(Notice::KeylessMessage);
     }

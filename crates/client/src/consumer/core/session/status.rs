@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use rsc_redis::ReplicationError;
 
-use super::{STUCK_AFTER, Session, SessionId, Stage};
+use super::{Session, SessionId, Stage, stuck_from};
 use crate::consumer::core::lease::Phase;
 use crate::consumer::core::schedule::Progress;
 use crate::consumer::core::step::Shared;
@@ -54,10 +54,9 @@ impl Session {
 
     /// Returns whether the session only waits for a handler that has ignored its cancellation.
     pub(in crate::consumer::core) fn is_stuck(&self, consumer: &Shared, now: Duration) -> bool {
-        let lease = self.state.lease();
-        let is_past_grace = lease.cancelled_at.is_some_and(|cancelled_at| now >= cancelled_at + STUCK_AFTER);
+        let has_stuck_handler = stuck_from(&self.state, consumer).is_some_and(|time| now >= time);
         let has_notified = matches!(self.tasks.stage, Stage::Notified | Stage::Ended);
-        is_past_grace && has_notified && lease.phase != Phase::Lost && self.has_calls(consumer)
+        has_stuck_handler && has_notified && self.state.lease().phase != Phase::Lost
     }
 
     fn has_calls(&self, consumer: &Shared) -> bool {

@@ -27,7 +27,7 @@ pub(in crate::consumer::core) struct Sessions {
 #[derive(Debug)]
 struct Entry {
     session: Session,
-    /// Its element of `timers`. That only ever moves forward, because an early tick does no harm.
+    /// Its element of `timers`. It is never postponed, because an early tick does no harm.
     timer: Option<Duration>,
 }
 
@@ -42,19 +42,19 @@ impl Sessions {
     }
 
     pub(in crate::consumer::core) fn get(&self, id: SessionId) -> Option<&Session> {
-        self.with_messages(id.shard).filter(|session| session.state.id == id)
+        self.by_shard_id(id.shard).filter(|session| session.state.id == id)
     }
 
     pub(in crate::consumer::core) fn get_mut(&mut self, id: SessionId) -> Option<&mut Session> {
-        self.with_messages_mut(id.shard).filter(|session| session.state.id == id)
+        self.by_shard_id_mut(id.shard).filter(|session| session.state.id == id)
     }
 
     /// Returns the session whose messages have this ID in the scheduler.
-    pub(in crate::consumer::core) fn with_messages(&self, shard: ShardId) -> Option<&Session> {
+    pub(in crate::consumer::core) fn by_shard_id(&self, shard: ShardId) -> Option<&Session> {
         Some(&self.entries.get(shard.0)?.as_ref()?.session)
     }
 
-    pub(in crate::consumer::core) fn with_messages_mut(&mut self, shard: ShardId) -> Option<&mut Session> {
+    pub(in crate::consumer::core) fn by_shard_id_mut(&mut self, shard: ShardId) -> Option<&mut Session> {
         Some(&mut self.entries.get_mut(shard.0)?.as_mut()?.session)
     }
 
@@ -163,7 +163,9 @@ impl Sessions {
             if session.is_removable(step.consumer) {
                 self.remove(step, id);
             }
-            self.of_shard(index).filter(|other| *other > id).for_each(|later| step.consumer.touch(later));
+            let is_waiting =
+                |other: &SessionId| self.get(*other).is_some_and(|other| other.tasks.stage == Stage::Waiting);
+            self.of_shard(index).filter(is_waiting).for_each(|waiting| step.consumer.touch(waiting));
         }
         has_lease_changed
     }

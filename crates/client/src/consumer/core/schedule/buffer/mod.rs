@@ -21,10 +21,12 @@ use std::cmp::Reverse;
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, BinaryHeap, VecDeque};
 use std::hash::BuildHasher;
+use std::sync::Arc;
 use std::time::Duration;
 
 use foldhash::HashMap;
 use foldhash::quality::RandomState;
+use rsc_protocol::hash::key_hash;
 use rsc_protocol::monitoring::EntryId;
 
 pub(crate) use self::fetch::FetchPlan;
@@ -32,6 +34,7 @@ use super::batch::Batch;
 use super::fair_queue::Start;
 use super::gate::{Gate, OverdueKeys, RetainedMessages};
 use super::key_queue::{KeyQueue, NextStep, Settlement};
+use super::key_state::KeyState;
 use super::lane::Lane;
 use super::ledger::Ledger;
 use super::retained_call::RetainedCall;
@@ -99,6 +102,8 @@ pub(crate) struct Buffer {
     /// messages. With more keys than a read has messages, no key would otherwise ever be found busy.
     remembered: HashMap<QueueId, Duration>,
     gate: Gate,
+    /// False if no queue waits at the gate for an overdue call.
+    may_have_overdue: bool,
     pub(super) ledger: Ledger,
     /// The number of queues that [lack memory](KeyQueue::lacks_memory).
     queues_lacking_memory: usize,
@@ -119,6 +124,7 @@ impl Buffer {
             has_unread: false,
             remembered: HashMap::default(),
             gate,
+            may_have_overdue: false,
             ledger: Ledger::new(share, max_window),
             queues_lacking_memory: 0,
             hasher: RandomState::default(),
@@ -240,6 +246,7 @@ impl Buffer {
                 self.lane_changes.push(LaneChange::Join(lane, queue_id, queue.start_in(lane)));
             }
         }
+        self.may_have_overdue |= queue.state() == KeyState::Overdue { since: None };
         if !queue.parked.is_empty() {
             self.ledger.parked_queues += 1;
             self.queues_lacking_memory += usize::from(queue.lacks_memory());
@@ -323,12 +330,34 @@ impl Buffer {
         self.apply_gate();
     }
 
-    /// Stops the keys of the process's overdue calls, and lets those of the ended ones continue.
-    pub(crate) fn set_overdue(&mut self, overdue: OverdueKeys) {
-        if self.gate.overdue != overdue {
-            self.gate.overdue = overdue;
-            self.apply_gate();
+    /// Stops the keys of the process's overdue calls, of which `added` are new, and lets the others continue.
+    ///
+    /// Every shard hears of every such call, so this visits all keys only if the change can affect them.
+    pub(super) fn set_overdue(&mut self, overdue: &Arc<OverdueKeys>, shard: u32, added: &[Arc<[u8]>]) {
+        self.gate.overdue = Arc::clone(overdue);
+        let in_shard = overdue.in_shard(shard);
+        if std::mem::replace(&mut self.gate.overdue_in_shard, in_shard) != in_shard {
+            return self.apply_gate();
         }
+        let stopped: Vec<QueueId> = added.iter().map(|key| Some(self.hasher.hash_one(&**key))).collect();
+        for queue_id in stopped.into_iter().chain([None]) {
+            if self.queues.get(&queue_id).is_some_and(|queue| queue.is_stopped_by(&self.gate)) {
+                self.withdraw(queue_id);
+                self.reschedule(queue_id);
+            }
+        }
+        if std::mem::take(&mut self.may_have_overdue) {
+            // Those that are still stopped set the flag again.
+            for queue_id in self.select(|queue| queue.state() == KeyState::Overdue { since: None }) {
+                self.reschedule(queue_id);
+            }
+        }
+        self.admit();
+    }
+
+    /// Returns whether a message must not start because of an overdue call.
+    pub(crate) fn waits_for_overdue_call(&self, slot: &Slot) -> bool {
+        self.gate.waits_for_overdue_call(slot.entry.key().map(key_hash))
     }
 
     /// See [`KeyQueue::mark_overdue`].
@@ -346,7 +375,7 @@ impl Buffer {
     /// Holds and frees the buffered messages after the gate has changed.
     fn apply_gate(&mut self) {
         if !mutant!(KeepReadyWhenHeld) {
-            for queue_id in self.select(|queue| queue.admission(&self.gate) != Some(Admission::Start)) {
+            for queue_id in self.select(|queue| queue.is_stopped_by(&self.gate)) {
                 self.withdraw(queue_id);
             }
         }
@@ -386,7 +415,7 @@ impl Buffer {
         true
     }
 
-    /// Records the result for a message from [`Self::take`]. See [`KeyQueue::settle`].
+    /// Applies the result for a message from [`Self::take`]. See [`KeyQueue::settle`].
     pub(super) fn settle(
         &mut self,
         queue_id: QueueId,

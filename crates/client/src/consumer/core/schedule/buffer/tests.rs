@@ -277,28 +277,29 @@ fn message_that_is_pending_again_passes_those_that_a_lower_watermark_holds() {
 
 #[test]
 fn overdue_call_stops_what_its_delivery_would() {
-    let of_key =
-        |is_in_shard| OverdueKeys { key_hashes: [key_hash(b"a")].into(), is_in_shard, stops_shard: false };
-    let without_key = OverdueKeys { is_in_shard: true, stops_shard: true, ..OverdueKeys::default() };
-    // The messages, the overdue call, those that start beside it, and the one that is reported.
-    let cases: [(_, _, &[u64], &[u64]); 5] = [
-        ("ab", of_key(true), &[1], &[0]),
-        ("ab", of_key(false), &[1], &[0]),
-        ("-b", of_key(true), &[], &[0]),
-        ("-b", of_key(false), &[0], &[]),
-        ("ba", without_key, &[], &[0]),
+    let call = |shard, key: Option<&[u8]>| {
+        let mut overdue = OverdueKeys::default();
+        overdue.add(shard, key.map(Arc::from).as_ref(), Order::Key);
+        Arc::new(overdue)
+    };
+    // The messages of the shard 0, the overdue call, those that start beside it, and those that are reported.
+    let cases: [(_, _, &[u64], &[u64]); 6] = [
+        ("ab", call(0, Some(b"a")), &[1], &[0]),
+        ("ab", call(1, Some(b"a")), &[1], &[0]),
+        ("-b", call(0, Some(b"a")), &[], &[0]),
+        ("-b", call(1, Some(b"a")), &[0], &[]),
+        ("ba", call(0, None), &[], &[0, 1]),
+        ("ba", call(1, None), &[0, 1], &[]),
     ];
     for (keys, overdue, started, reported) in cases {
-        let mut shard = Shard::new("", Watermarks::default());
-        shard.buffer.set_overdue(overdue);
-        shard.messages = Shard::new(keys, Watermarks::default()).messages;
-        (0..2).for_each(|number| shard.push(number));
+        let mut shard = Shard::new(keys, Watermarks::default());
+        shard.buffer.set_overdue(&overdue, 0, &overdue.added_since(&OverdueKeys::default()));
         shard.take(1, started);
         let (_, rows) = shard.buffer.report(Duration::ZERO);
         assert!(rows.iter().all(|row| row.state == KeyState::Overdue), "{keys}: {rows:?}");
         assert_eq!(Vec::from_iter(rows.iter().map(|row| row.id.milliseconds)), reported, "{keys}");
 
-        shard.buffer.set_overdue(OverdueKeys::default());
+        shard.buffer.set_overdue(&Arc::default(), 0, &[]);
         assert_eq!(shard.buffer.report(Duration::ZERO).0, 0, "{keys}");
     }
 }

@@ -6,7 +6,7 @@ use rand::RngExt;
 
 use super::workload::{Number, millis, number_of, pick, seconds};
 use super::world::{Event, World};
-use crate::consumer::core::attempt::{Attempt, Company, DeadLetterResult, IMMEDIATELY, Next, Rules};
+use crate::consumer::core::attempt::{Attempt, DeadLetterResult, IMMEDIATELY, Next, OutcomeScope, Rules};
 use crate::consumer::core::schedule::{self, Disposition, StoredCount, Taken};
 use crate::consumer::core::{FailureKind, Outcome};
 
@@ -24,7 +24,7 @@ impl World {
     }
 
     /// Passes a batch to an idle receiver.
-    pub(super) fn deliver(&mut self, call: schedule::Call, taken: Vec<Taken>) {
+    pub(super) fn deliver(&mut self, call: schedule::StartedBatch, taken: Vec<Taken>) {
         self.oracle.start(&Vec::from_iter(taken.iter().map(|taken| &taken.slot)), self.now);
         let mut attempts: Vec<Attempt> = taken.into_iter().map(|taken| Attempt::new(taken, call)).collect();
         if attempts[0].taken.slot.is_final() {
@@ -79,16 +79,16 @@ impl World {
     /// Settles the messages of a call that has returned.
     pub(super) fn settle_batch(&mut self, attempts: Vec<Attempt>) {
         let outcome = self.draw_outcome(&attempts);
-        let mut company = Company::of(attempts.iter());
+        let mut scope = OutcomeScope::of(attempts.iter());
         for mut attempt in attempts {
             let next = match &outcome {
-                Some(outcome) => attempt.end(outcome, company, &self.rules(), &mut self.scheduler, &mut drop),
+                Some(outcome) => attempt.end(outcome, scope, &self.rules(), &mut self.scheduler, &mut drop),
                 None => {
                     attempt.taken.slot.stored_count = StoredCount::Started;
                     Next::Settle(IMMEDIATELY)
                 }
             };
-            company.is_first = false;
+            scope.is_first = false;
             match next {
                 Next::Settle(disposition) => self.settle(attempt, disposition),
                 Next::DeadLetter => self.after_round_trip(Event::DeadLetterAnswered(attempt)),

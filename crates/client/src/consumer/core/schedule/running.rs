@@ -10,7 +10,7 @@ use super::lane::Lane;
 /// A batch that was handed out. Each of its messages passes it to
 /// [`Scheduler::settle`](super::Scheduler::settle).
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Call {
+pub(crate) struct StartedBatch {
     pub(crate) number: u64,
     pub(super) lane: Lane,
     pub(super) started_at: Duration,
@@ -22,7 +22,7 @@ pub(crate) struct Call {
     pub(crate) is_alone: bool,
 }
 
-impl Call {
+impl StartedBatch {
     pub(super) fn elapsed(&self, now: Duration) -> Duration {
         now.saturating_sub(self.started_at)
     }
@@ -34,8 +34,8 @@ impl Call {
 }
 
 #[derive(Debug)]
-struct RunningCall {
-    call: Call,
+struct RunningBatch {
+    call: StartedBatch,
     unsettled: usize,
 }
 
@@ -59,23 +59,23 @@ struct Observation {
 }
 
 #[derive(Debug)]
-pub(super) struct Calls {
+pub(super) struct RunningBatches {
     /// By their number, so the oldest is first.
-    running: BTreeMap<u64, RunningCall>,
+    running: BTreeMap<u64, RunningBatch>,
     pub(super) started: u64,
     /// The number of running calls of [`Lane::Retry`].
     retries: usize,
     handlers: Handlers,
 }
 
-impl Calls {
+impl RunningBatches {
     pub(super) fn new(concurrency: usize) -> Self {
         let handlers = if concurrency > 1 {
             Handlers::Configured(concurrency)
         } else {
             Handlers::Observed(Observation::default())
         };
-        Calls { running: BTreeMap::new(), started: 0, retries: 0, handlers }
+        RunningBatches { running: BTreeMap::new(), started: 0, retries: 0, handlers }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -119,9 +119,9 @@ impl Calls {
         self.retries < limit || mutant!(RetriesTakeAllHandlers)
     }
 
-    pub(super) fn start(&mut self, lane: Lane, batch: &Batch, now: Duration) -> Call {
+    pub(super) fn start(&mut self, lane: Lane, batch: &Batch, now: Duration) -> StartedBatch {
         self.started += 1;
-        let call = Call {
+        let call = StartedBatch {
             number: self.started,
             lane,
             started_at: now,
@@ -130,13 +130,13 @@ impl Calls {
             has_retries: batch.has_retries,
             is_alone: batch.needs_to_run_alone,
         };
-        self.running.insert(call.number, RunningCall { call, unsettled: batch.len });
+        self.running.insert(call.number, RunningBatch { call, unsettled: batch.len });
         self.retries += usize::from(lane == Lane::Retry);
         call
     }
 
     /// Counts one message of `call` as settled. Returns the call if that ends it.
-    pub(super) fn settle_message(&mut self, call: &Call) -> Option<Call> {
+    pub(super) fn settle_message(&mut self, call: &StartedBatch) -> Option<StartedBatch> {
         let running = self.running.get_mut(&call.number)?;
         running.unsettled -= 1;
         if running.unsettled > 0 {
@@ -145,10 +145,15 @@ impl Calls {
         self.end(call.number)
     }
 
+    /// Returns when the oldest running call started.
+    pub(super) fn oldest_start(&self) -> Option<Duration> {
+        self.running.first_key_value().map(|(_, running)| running.call.started_at)
+    }
+
     /// Ends and returns a call that has run for `timeout`, if there is one.
     ///
     /// A handler that never returns must stop neither the retries nor a message that has to run alone.
-    pub(super) fn end_overdue(&mut self, timeout: Duration, now: Duration) -> Option<Call> {
+    pub(super) fn end_timed_out(&mut self, timeout: Duration, now: Duration) -> Option<StartedBatch> {
         let (number, oldest) = self.running.first_key_value()?;
         if oldest.call.elapsed(now) < timeout {
             return None;
@@ -156,8 +161,8 @@ impl Calls {
         self.end(*number)
     }
 
-    fn end(&mut self, number: u64) -> Option<Call> {
-        let RunningCall { call, .. } = self.running.remove(&number)?;
+    fn end(&mut self, number: u64) -> Option<StartedBatch> {
+        let RunningBatch { call, .. } = self.running.remove(&number)?;
         self.retries -= usize::from(call.lane == Lane::Retry);
         Some(call)
     }

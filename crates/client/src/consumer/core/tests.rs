@@ -1,0 +1,246 @@
+//! Tests single rules of the core in virtual time, on a Redis that has only new messages and never fails.
+//!
+//! The stream world of `rsc-simulation` tests the core under faults.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::retained::RetainedKeys;
+use rsc_protocol::{AssignedShard, envelope};
+
+use super::*;
+use crate::state::Watermarks;
+
+const SECOND: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A consumer with the shard 0, in which the message `N-0` has the Nth key.
+struct Fixture {
+    core: ConsumerCore,
+    keys: Vec<char>,
+    read: usize,
+    owner: String,
+    wakes_at: Option<Duration>,
+    /// The requests and callbacks that have no answer yet, because they take no time.
+    events: VecDeque<Event<'static>>,
+    /// All other actions.
+    actions: Vec<Action>,
+}
+
+#[derive(Default)]
+struct World {
+    now: Duration,
+    process: Process,
+    consumers: BTreeMap<usize, Fixture>,
+}
+
+impl World {
+    /// Adds a consumer that reads one message for each of `keys`, and returns its number.
+    fn start(&mut self, keys: &str) -> usize {
+        let settings = Settings { concurrency: 2, handler_timeout: TIMEOUT, ..Settings::default() };
+        let fixture = Fixture {
+            core: ConsumerCore::new(settings, &mut self.process),
+            keys: keys.chars().collect(),
+            read: 0,
+            owner: String::new(),
+            wakes_at: None,
+            events: VecDeque::new(),
+            actions: Vec::new(),
+        };
+        let number = self.consumers.len();
+        self.consumers.insert(number, fixture);
+        let membership = Membership { expires_at: 1_000 * SECOND, ..Membership::default() };
+        self.handle(number, Event::MembershipChanged(membership));
+        let shard = AssignedShard { shard_index: 0, fencing_token: None };
+        self.handle(number, Event::ShardAssigned { shard, watermarks: &Watermarks::default() });
+        number
+    }
+
+    /// Passes an event and all that follow from it at once, and returns the remaining actions.
+    fn handle(&mut self, consumer: usize, event: Event<'_>) -> Vec<Action> {
+        let fixture = self.consumers.get_mut(&consumer).unwrap();
+        fixture.handle(self.now, event, &mut self.process);
+        while let Some(event) = fixture.events.pop_front() {
+            fixture.handle(self.now, event, &mut self.process);
+        }
+        std::mem::take(&mut fixture.actions)
+    }
+
+    /// Passes every tick that a consumer asks for during `time`, and returns the actions.
+    fn wait(&mut self, consumer: usize, time: Duration) -> Vec<Action> {
+        let end = self.now + time;
+        let mut actions = Vec::new();
+        while let Some(due) = self.consumers[&consumer].wakes_at.filter(|due| *due <= end) {
+            self.now = self.now.max(due);
+            self.consumers.get_mut(&consumer).unwrap().wakes_at = None;
+            actions.extend(self.handle(consumer, Event::Tick));
+        }
+        self.now = end;
+        actions
+    }
+
+    fn ask(&mut self, consumer: usize, kind: CallKind) -> Vec<Action> {
+        let limits = BatchLimits { messages: 1, per_key: 1 };
+        self.handle(consumer, Event::HandlerFree { limits, kind, has_waited: false })
+    }
+
+    /// Returns the ticket that a free handler gets, after any preparation.
+    fn take(&mut self, consumer: usize, kind: CallKind) -> Option<Ticket> {
+        let actions = self.ask(consumer, kind);
+        match prepared(&actions) {
+            Some(call) => ticket(&self.handle(consumer, Event::HandlerReady(call))),
+            None => ticket(&actions),
+        }
+    }
+
+    fn end(&mut self, consumer: usize, ticket: Ticket, outcome: &Outcome) {
+        self.handle(consumer, Event::CallEnded { messages: &[ticket], outcome });
+    }
+
+    /// Lets the first attempt of the next message fail.
+    fn fail(&mut self, consumer: usize) {
+        let ticket = self.take(consumer, CallKind::Pull).unwrap();
+        self.end(consumer, ticket, &Outcome::Failed { error: "failed".into(), kind: FailureKind::Error });
+    }
+
+    /// Starts a call that times out and ignores that, without telling the core that it was asked to stop.
+    fn time_out(&mut self, consumer: usize) -> Ticket {
+        let ticket = self.take(consumer, CallKind::Handler).unwrap();
+        let actions = self.wait(consumer, TIMEOUT);
+        assert!(actions.iter().any(|action| matches!(action, Action::Cancel(_, Cancellation::TimedOut(_)))));
+        ticket
+    }
+}
+
+impl Fixture {
+    fn handle(&mut self, now: Duration, event: Event<'_>, process: &mut Process) {
+        let mut actions = Vec::new();
+        self.core.handle(now, event, process, &mut actions);
+        for action in actions {
+            match action {
+                Action::WakeAt(time) => self.wakes_at = Some(time),
+                Action::RunCallback(session, _) => self.events.push_back(Event::CallbackEnded(session)),
+                Action::Send(id, request) => {
+                    let reply = self.reply(&request);
+                    self.events.extend(reply.map(|reply| Event::Answered(id, Ok(reply))));
+                }
+                action => self.actions.push(action),
+            }
+        }
+    }
+
+    fn reply(&mut self, request: &Request) -> Option<Reply> {
+        let reply = match request {
+            Request::AwaitMessage { .. } => return None,
+            Request::AsOwner(check, step) => {
+                self.owner = format!("{}:{}", check.name, check.new_count);
+                match step {
+                    OwnerStep::TakeOver => Reply::Records(RetainedKeys::default()),
+                    _ => Reply::Done,
+                }
+            }
+            Request::Read { count, .. } => {
+                let numbers = self.read + 1..=self.keys.len().min(self.read + count);
+                self.read = *numbers.end();
+                let check = ReadCheck { first_pending: None, owner: self.owner.clone().into_bytes() };
+                Reply::Read { entries: numbers.map(|number| self.entry(number)).collect(), check: Ok(check) }
+            }
+            Request::Claim(messages) => {
+                Reply::Entries(messages.iter().map(|(id, _)| self.entry(id.milliseconds as usize)).collect())
+            }
+            Request::LookUpPending(ids) => {
+                let row = |id: &EntryId| PendingEntry { id: *id, consumer: String::new(), idle: 0, count: 1 };
+                Reply::Pending(ids.iter().map(row).collect())
+            }
+            Request::ListPending { .. } => Reply::Pending(Vec::new()),
+            Request::ReadSkips => Reply::Ids(Vec::new()),
+            Request::ReadCursor => Reply::Cursor(Some(EntryId::MIN)),
+            _ => Reply::Done,
+        };
+        Some(reply)
+    }
+
+    fn entry(&self, number: usize) -> Entry {
+        let key = (envelope::KEY.into(), self.keys[number - 1].to_string().into_bytes());
+        Entry::new(format!("{number}-0"), vec![key]).unwrap()
+    }
+}
+
+fn ticket(actions: &[Action]) -> Option<Ticket> {
+    actions.iter().find_map(|action| match action {
+        Action::Deliver(delivered) => Some(delivered.ticket),
+        _ => None,
+    })
+}
+
+fn prepared(actions: &[Action]) -> Option<CallId> {
+    actions.iter().find_map(|action| match action {
+        Action::Prepared(call) => Some(*call),
+        _ => None,
+    })
+}
+
+fn wakes_handler(actions: &[Action]) -> bool {
+    actions.iter().any(|action| matches!(action, Action::WakeHandler))
+}
+
+#[test]
+fn retry_that_never_ends_stops_other_retries_only_until_the_timeout() {
+    let mut world = World::default();
+    let consumer = world.start("ab");
+    world.fail(consumer);
+    world.fail(consumer);
+    world.wait(consumer, SECOND);
+    // Two handlers have room for one retry.
+    assert!(world.take(consumer, CallKind::Pull).is_some());
+    assert_eq!(world.take(consumer, CallKind::Pull), None);
+
+    assert!(!wakes_handler(&world.wait(consumer, TIMEOUT - SECOND)));
+    assert!(wakes_handler(&world.wait(consumer, SECOND)));
+}
+
+#[test]
+fn overdue_call_stops_its_key_in_another_consumer_until_it_ends() {
+    let mut world = World::default();
+    let first = world.start("a");
+    let second = world.start("ab");
+    let overdue = world.time_out(first);
+    world.handle(first, Event::CancellationDelivered(overdue.call));
+
+    assert!(world.take(second, CallKind::Handler).is_some());
+    assert_eq!(world.take(second, CallKind::Handler), None);
+    world.end(first, overdue, &Outcome::Handled);
+    assert!(wakes_handler(&world.handle(second, Event::Tick)));
+}
+
+#[test]
+fn prepared_call_does_not_start_beside_a_call_that_has_become_overdue() {
+    let mut world = World::default();
+    let first = world.start("a");
+    let second = world.start("a");
+    world.fail(second);
+    let overdue = world.time_out(first);
+    world.handle(second, Event::Tick);
+    let call = prepared(&world.ask(second, CallKind::Handler)).unwrap();
+
+    world.handle(first, Event::CancellationDelivered(overdue.call));
+    assert_eq!(ticket(&world.handle(second, Event::HandlerReady(call))), None);
+}
+
+#[test]
+fn late_success_counts_only_if_the_handler_was_not_asked_to_stop() {
+    for was_asked in [false, true] {
+        let mut world = World::default();
+        let consumer = world.start("a");
+        let overdue = world.time_out(consumer);
+        if was_asked {
+            world.handle(consumer, Event::CancellationDelivered(overdue.call));
+        }
+        let is_replaced = |action: &Action| matches!(action, Action::ReplaceHandler(_));
+        assert_eq!(world.wait(consumer, SECOND).iter().any(is_replaced), was_asked);
+        world.end(consumer, overdue, &Outcome::Handled);
+        world.wait(consumer, SECOND);
+        assert_eq!(world.take(consumer, CallKind::Handler).is_some(), was_asked);
+    }
+}
