@@ -77,14 +77,16 @@ impl SeenRecords {
     }
 }
 
-/// Returns whether it is certain that no handler runs for any of `shards` (protocol: "Free shards").
-///
-/// An owner stores its records before it releases a shard, so they must be read after `group`.
+/// Reads the records of `shards`, and returns whether they [are free](Group::are_free).
 ///
 /// # Errors
 /// Fails if the records cannot be read.
 pub async fn are_free(storage: &Storage, group: &Group, shards: &ShardSet) -> Result<bool, StoreError> {
-    Ok(group.are_released(shards) && poll_all(storage, &group.key, shards).await?.is_empty())
+    if !group.are_released(shards) {
+        return Ok(false);
+    }
+    let retained = poll_all(storage, &group.key, shards).await?;
+    Ok(group.are_free(shards, retained.values().map(Arc::as_ref)))
 }
 
 /// Like [`poll`], for several shards.

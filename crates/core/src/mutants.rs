@@ -115,6 +115,8 @@ define_mutants! {
     RemovedShardsNotMeasured,
     /// The watermark stays up after a seek.
     SeekKeepsWatermark,
+    /// A shard counts as free although it has retained keys.
+    SeekIgnoresRecords,
     /// The scan for held keys walks only pending messages.
     UndeliveredNotWalked,
     /// The scan reads the last delivered ID again between its two walks.

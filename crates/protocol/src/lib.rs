@@ -4,6 +4,21 @@
 //! sections of `docs/protocol.md`. Fields marked "extension" are additions to the base protocol,
 //! which other implementations may omit.
 
+/// Whether the named rule is deliberately broken. Always false without the `mutants` feature.
+#[cfg(feature = "mutants")]
+macro_rules! mutant {
+    ($name:ident) => {
+        $crate::mutants::is_active($crate::mutants::Mutant::$name)
+    };
+}
+
+#[cfg(not(feature = "mutants"))]
+macro_rules! mutant {
+    ($name:ident) => {
+        false
+    };
+}
+
 pub mod admin;
 pub mod audit;
 pub mod auth;
@@ -22,6 +37,8 @@ pub mod keys;
 pub mod lag;
 pub mod memory;
 pub mod monitoring;
+#[cfg(feature = "mutants")]
+pub mod mutants;
 pub mod names;
 #[cfg(feature = "openapi")]
 mod openapi;

@@ -92,14 +92,15 @@ struct Watched {
 impl ExpiryWatch {
     /// Notes the records in a reply. `now` must be from after the reply arrived.
     pub fn observe(&mut self, retained: &RetainedKeys, now: Duration) {
-        self.records.retain(|record_id, watched| {
-            retained.0.get(record_id).is_some_and(|record| record.stamp == watched.stamp)
-        });
+        self.records.retain(|record_id, _| retained.0.contains_key(record_id));
         for (record_id, record) in &retained.0 {
-            self.records.entry(record_id.clone()).or_insert_with(|| Watched {
-                stamp: record.stamp.clone(),
-                expires_at: now.saturating_add(Duration::from_millis(record.lease_ms)),
-            });
+            let expires_at = now.saturating_add(Duration::from_millis(record.lease_ms));
+            let first_seen = || Watched { stamp: record.stamp.clone(), expires_at };
+            let watched = self.records.entry(record_id.clone()).or_insert_with(first_seen);
+            if watched.stamp != record.stamp && !mutant!(ExpiryIgnoresStamp) {
+                watched.expires_at = expires_at;
+            }
+            watched.stamp.clone_from(&record.stamp);
         }
     }
 

@@ -1,6 +1,7 @@
 //! Queries and changes of a group's [`Controls`] (protocol: "Group controls").
 
 use rsc_protocol::controls::{Controls, Pause, Seek};
+use rsc_protocol::retained::RetainedKeys;
 use rsc_protocol::{ShardSet, Timestamp};
 
 use super::group::Group;
@@ -83,6 +84,18 @@ impl Group {
     #[must_use]
     pub fn are_released(&self, shards: &ShardSet) -> bool {
         !self.is_correcting() && self.grants_from.is_none() && self.shards_in_use(shards).is_empty()
+    }
+
+    /// Returns whether it is certain that no handler runs for any of `shards` (protocol: "Free shards").
+    ///
+    /// An owner stores its records before it releases a shard, so `records` must be read after this group.
+    #[must_use]
+    pub fn are_free<'a>(
+        &self,
+        shards: &ShardSet,
+        mut records: impl Iterator<Item = &'a RetainedKeys>,
+    ) -> bool {
+        self.are_released(shards) && (records.all(RetainedKeys::is_empty) || mutant!(SeekIgnoresRecords))
     }
 }
 

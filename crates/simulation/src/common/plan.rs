@@ -15,6 +15,7 @@ pub(crate) const RESIZE_MUTANTS: &[CoreMutant] = &[
     CoreMutant::FencesNotRaised,
     CoreMutant::RemovedShardsNotMeasured,
     CoreMutant::SeekKeepsWatermark,
+    CoreMutant::SeekIgnoresRecords,
     CoreMutant::UndeliveredNotWalked,
     CoreMutant::CursorReadAgain,
     CoreMutant::FenceReadAfterWalk,

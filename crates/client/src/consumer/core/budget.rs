@@ -86,7 +86,8 @@ impl Budget {
     pub(super) fn next_to_serve(&self, demand: Demand) -> Option<Loader> {
         let first = *self.waiting.front()?;
         let is_starving = demand.has_idle_handlers && demand.now >= self.stalled_since + MAX_STALL;
-        (self.used(demand.buffered) < self.limit || is_starving).then_some(first)
+        let may_exceed_limit = is_starving && !mutant!(WaitingMessagesBuffered);
+        (self.used(demand.buffered) < self.limit || may_exceed_limit).then_some(first)
     }
 
     /// Notes whether memory has become free. Returns when a waiting loader may exceed the budget, if it may not yet.

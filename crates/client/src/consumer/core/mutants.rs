@@ -42,6 +42,10 @@ pub enum Mutant {
     /// A free handler never waits for a read or fetch.
     NeverWait,
 
+    /// A message starts although its epoch is above the watermark.
+    WatermarkIgnored,
+    /// Messages that wait for the watermark stay in memory, and keep the other shards from reading.
+    WaitingMessagesBuffered,
     /// A new owner ignores the records of retained keys.
     RecordsIgnored,
     /// A record's lease counts from the reply instead of the request.
@@ -50,8 +54,6 @@ pub enum Mutant {
     KeyFreedBeforeClaim,
     /// A shard is released before its records are stored.
     ReleasedBeforeStore,
-    /// A new owner reads new messages before it has claimed the pending ones.
-    ReadBeforeClaim,
     /// A reader overlooks the messages that a delayed read has taken.
     LateReadIgnored,
     /// A session goes on although Redis has lost its acknowledgements.

@@ -43,7 +43,7 @@ struct Suffix {
 
 impl StoredAttempts {
     /// The stored attempts of a message that was just read for the first time.
-    pub(crate) const READ: StoredAttempts = StoredAttempts { count: 1, suffix: None, idle_ms: 0 };
+    pub const READ: StoredAttempts = StoredAttempts { count: 1, suffix: None, idle_ms: 0 };
 
     /// Returns the stored attempts of a message that has no running attempt.
     pub(crate) fn waiting(attempts: &Attempts, policy: &RetryPolicy, now: Duration) -> Self {

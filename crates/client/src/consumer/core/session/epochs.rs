@@ -16,7 +16,7 @@ use crate::state::Admission;
 /// wait, in which case the epochs need to be [verified](verify).
 pub(super) fn assign(context: &Context<'_>, slots: &mut [Slot]) -> bool {
     for slot in &mut *slots {
-        slot.epoch = slot.entry.epoch();
+        slot.epoch = if mutant!(WatermarkIgnored) { 0 } else { slot.entry.epoch() };
     }
     slots.iter().any(|slot| stops_shard(context, slot))
 }

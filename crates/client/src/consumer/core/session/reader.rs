@@ -147,7 +147,7 @@ impl Reader {
             state: State::Idle,
             has_taken_over: false,
             miscounted: Vec::new(),
-            scan: (!mutant!(ReadBeforeClaim)).then(PendingScan::full),
+            scan: Some(PendingScan::full()),
             sweep: Sweep::new(context),
             has_just_swept: false,
             retained: RetainedWatch::new(),

@@ -169,7 +169,7 @@ impl Buffer {
         while let Some((queue_id, arrival)) = self.arrivals.front() {
             let shard_waits = arrival.admission(&self.gate) == Admission::ShardWaits;
             if shard_waits || !self.may_enter(*queue_id, arrival.id()) {
-                if shard_waits || self.ledger.parked > 0 {
+                if (shard_waits || self.ledger.parked > 0) && !mutant!(WaitingMessagesBuffered) {
                     self.park_arrivals();
                 }
                 return;
