@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use rsc_client::state::{
-    Action, ConsumerState, Event, Identity, Settings, ShardState, Termination, Watermarks,
-};
+use rsc_client::state::{Action, ConsumerState, Event, Identity, Settings, ShardState, Termination};
 use rsc_protocol::{CapacityReport, HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, Status};
 
+use super::clock::{Clock, millis};
 use super::legacy_client::{ClientMutants, LegacyClient};
 use super::plan::Timing;
 
@@ -65,9 +64,7 @@ pub(crate) struct Process {
     pub(crate) alive: bool,
     pub(crate) paused_until: i64,
     pub(crate) partitioned_until: i64,
-    started_at: i64,
-    /// Clock drift in parts per million.
-    fast_ppm: i64,
+    clock: Clock,
     /// For each shard in use, when the response that started it was decided.
     pub(crate) started: BTreeMap<u32, i64>,
     /// Models a stuck message handler.
@@ -100,7 +97,6 @@ impl Process {
         mutants: ClientMutants,
     ) -> Self {
         let instance = format!("i{number}");
-        let millis = |millis: i64| Duration::from_millis(u64::try_from(millis).unwrap_or(0));
         let machine = if kind == ClientKind::Old {
             Machine::Legacy(Box::new(LegacyClient::new(member, instance.clone(), timing, mutants)))
         } else {
@@ -129,8 +125,7 @@ impl Process {
             alive: true,
             paused_until: 0,
             partitioned_until: 0,
-            started_at,
-            fast_ppm,
+            clock: Clock { started_at, fast_ppm },
             started: BTreeMap::new(),
             never_drains: false,
             version_offset: 0,
@@ -142,33 +137,11 @@ impl Process {
         }
     }
 
-    /// Returns the local time in microseconds since the process started.
-    fn clock(&self, at: i64) -> i64 {
-        (at - self.started_at) * (1_000_000 + self.fast_ppm) / 1_000
-    }
-
-    /// Returns the local time since the process started.
-    pub(crate) fn duration(&self, at: i64) -> Duration {
-        Duration::from_micros(u64::try_from(self.clock(at)).unwrap_or(0))
-    }
-
-    /// Converts local microseconds to simulated time, rounding up.
-    fn instant(&self, micros: i64) -> i64 {
-        self.started_at + micros * 1_000 / (1_000_000 + self.fast_ppm) + 1
-    }
-
-    /// Returns the simulated time at which the local clock reaches `due`.
-    ///
-    /// Must round up: a process woken too early would request the same wake-up forever.
-    fn reaches(&self, due: Duration) -> i64 {
-        self.instant(i64::try_from(due.as_nanos().div_ceil(1_000)).unwrap_or(i64::MAX / 2_000))
-    }
-
     #[must_use]
     pub(crate) fn wakes_at(&self) -> Option<i64> {
         match &self.machine {
-            Machine::Current(consumer) => Some(self.reaches(consumer.next_wakeup()?)),
-            Machine::Legacy(client) => client.wakes_at().map(|at| self.instant(at)),
+            Machine::Current(consumer) => Some(self.clock.reaches(consumer.next_wakeup()?)),
+            Machine::Legacy(client) => client.wakes_at().map(|at| self.clock.instant(at)),
         }
     }
 
@@ -195,22 +168,15 @@ impl Process {
             return Vec::new();
         }
         match &self.machine {
-            Machine::Current(consumer) if consumer.may_read(self.duration(at)) => consumer
+            Machine::Current(consumer) if consumer.may_read(self.clock.read(at)) => consumer
                 .shards()
                 .filter(|(_, work)| *work != ShardState::Drained)
                 .map(|(shard, work)| (shard, work == ShardState::Reading))
                 .collect(),
             Machine::Current(_) => Vec::new(),
-            Machine::Legacy(client) => client.reads(self.clock(at)).map(|shard| (shard, true)).collect(),
-        }
-    }
-
-    /// Returns the watermarks that the process has adopted.
-    #[must_use]
-    pub(crate) fn watermarks(&self) -> Watermarks {
-        match &self.machine {
-            Machine::Current(consumer) => consumer.watermarks().clone(),
-            Machine::Legacy(_) => Watermarks::default(),
+            Machine::Legacy(client) => {
+                client.reads(self.clock.micros(at)).map(|shard| (shard, true)).collect()
+            }
         }
     }
 
@@ -248,7 +214,7 @@ impl Process {
     }
 
     pub(crate) fn leave(&mut self, at: i64) -> Vec<Effect> {
-        let now = self.duration(at);
+        let now = self.clock.read(at);
         if let Machine::Current(consumer) = &self.machine
             && self.kind == ClientKind::Bare
             && !consumer.may_read(now)
@@ -270,8 +236,8 @@ impl Process {
         event: Event,
         on_legacy: impl FnOnce(&mut LegacyClient, i64) -> Option<HeartbeatRequest>,
     ) -> Vec<Effect> {
-        let now = self.clock(at);
-        let duration = self.duration(at);
+        let now = self.clock.micros(at);
+        let duration = self.clock.read(at);
         let mut effects = Vec::new();
         match &mut self.machine {
             Machine::Current(consumer) => {
@@ -324,26 +290,6 @@ impl Process {
                 request.metadata_version += self.version_offset;
             }
             ClientKind::Broken => {}
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::common::rng::Rng;
-
-    #[test]
-    fn never_wakes_before_timer_is_due() {
-        let timing = Timing::random(&mut Rng::new(1));
-        for fast_ppm in -50..5_000 {
-            let process =
-                Process::new("a", ClientKind::Full, 0, 7, 0, fast_ppm, &timing, ClientMutants::default());
-            for at in (1_000..1_100).map(|at| process.duration(at)) {
-                for due in [at, at + Duration::from_nanos(1), at + Duration::from_nanos(999)] {
-                    assert!(process.duration(process.reaches(due)) >= due, "{fast_ppm} ppm, {due:?}");
-                }
-            }
         }
     }
 }

@@ -86,6 +86,8 @@ pub(crate) fn new_grants(before: &Group, after: &Group) -> Vec<(u32, String)> {
 }
 
 /// A new target assignment does not restart the rebalance timeout (protocol: "Shard handoff").
+///
+/// A release does, if the member has requested its timeout.
 fn drain_deadline_is_fixed(before: &Group, after: &Group, violations: &mut Vec<String>) {
     for (id, member) in after.live_members() {
         let same = before.members.get(id).filter(|former| {
@@ -94,6 +96,8 @@ fn drain_deadline_is_fixed(before: &Group, after: &Group, violations: &mut Vec<S
         if let Some(former) = same
             && let (Some(then), Some(now)) = (former.rebalance_deadline_at, member.rebalance_deadline_at)
             && then != now
+            && (member.requested_rebalance_timeout_ms.is_none()
+                || former.ownership().minus(&member.ownership()).is_empty())
         {
             violations.push(format!("fixed-drain-deadline: the deadline of {id} moved from {then} to {now}"));
         }

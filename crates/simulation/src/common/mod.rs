@@ -1,6 +1,7 @@
 //! Components shared by both worlds.
 
 pub mod actor;
+pub(crate) mod clock;
 pub(crate) mod consumer;
 pub(crate) mod host;
 pub(crate) mod invariants;

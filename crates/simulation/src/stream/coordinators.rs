@@ -20,7 +20,7 @@ use crate::common::redis::Redis;
 #[derive(Debug)]
 pub(crate) enum Sender {
     Consumer {
-        process: usize,
+        consumer: usize,
         request: Arc<HeartbeatRequest>,
     },
     Driver {
@@ -233,6 +233,7 @@ impl ActorWorld for StreamWorld {
         if after.shard_count < before.shard_count {
             self.partition_other_coordinator(id.coordinator);
         }
+        self.check_drains_end(after);
         self.observe_ordering(group, before, after);
         if !after.provisioning_pending && !self.groups[group].is_admitted {
             self.admit(group);
@@ -241,10 +242,10 @@ impl ActorWorld for StreamWorld {
 
     fn on_reply(&mut self, id: ActorId, to: Sender, reply: Option<Response>, _: Option<&Decided>) {
         match (to, reply) {
-            (Sender::Consumer { process, request }, Some(Response::Heartbeat(response))) => {
-                self.respond(process, &request.request_id, Some(*response));
+            (Sender::Consumer { consumer, request }, Some(Response::Heartbeat(response))) => {
+                self.respond(consumer, &request.request_id, Some(*response));
             }
-            (Sender::Consumer { process, request }, _) => self.respond(process, &request.request_id, None),
+            (Sender::Consumer { consumer, request }, _) => self.respond(consumer, &request.request_id, None),
             (Sender::Detached, _) => {}
             (Sender::Driver { call_id }, reply) => {
                 self.on_step_result(id.coordinator, call_id, reply.is_some())

@@ -2,13 +2,16 @@
 
 use std::collections::BTreeSet;
 
+use super::consumer::Consumer;
 use super::world::{Event, GROUPS, MAX_SHARDS, MEMBERS, StreamWorld};
 
 #[derive(Clone, Copy, Debug)]
 enum Disruption {
     MemberStarts,
     MemberLeaves,
+    MemberSuspended,
     MemberPartitioned,
+    MemberLosesRedis,
     MemberCrashes,
     MemberPauses,
     AllMembersLeave,
@@ -24,6 +27,7 @@ enum Disruption {
     AllGroupsRolledBack,
     KeyLost,
     FenceLost,
+    ShardFailsOver,
 }
 
 impl StreamWorld {
@@ -37,11 +41,13 @@ impl StreamWorld {
         let choices = [
             (5, Disruption::MemberStarts),
             (3, Disruption::MemberLeaves),
+            (1, Disruption::MemberSuspended),
             (1, Disruption::AllMembersLeave),
             (3, Disruption::MessagesDeleted),
             (1, Disruption::StreamTrimmed),
             (1, Disruption::RedisGroupDestroyed),
             (when(faults.network(), 3), Disruption::MemberPartitioned),
+            (when(faults.network(), 2), Disruption::MemberLosesRedis),
             (when(faults.network(), 4), Disruption::ProducerPartitioned),
             (when(faults.crash(), 2), Disruption::PoisonDeleted),
             (when(faults.crash(), 4), Disruption::MemberCrashes),
@@ -53,6 +59,7 @@ impl StreamWorld {
             (when(self.params.loses_writes, 3), Disruption::AllGroupsRolledBack),
             (when(self.params.loses_writes, 2), Disruption::KeyLost),
             (when(self.params.loses_writes, 2), Disruption::FenceLost),
+            (when(self.params.has_shard_failovers, 12), Disruption::ShardFailsOver),
         ];
         if let Some(disruption) = self.rng.weighted(&choices) {
             self.inject(disruption);
@@ -88,10 +95,13 @@ impl StreamWorld {
         }
     }
 
-    fn random_process(&mut self) -> Option<usize> {
-        let running: Vec<usize> =
-            (0..self.processes.len()).filter(|index| !self.processes[*index].is_stopped()).collect();
-        if running.is_empty() { None } else { Some(running[self.rng.below(running.len())]) }
+    /// Picks a member, or a consumer that has left its group and still has retained keys.
+    fn random_consumer(&mut self) -> Option<usize> {
+        let is_working =
+            |consumer: &Consumer| !consumer.core.is_terminated() || consumer.core.has_retained_keys();
+        let working = self.live_consumers().filter(|(_, consumer)| is_working(consumer));
+        let working: Vec<usize> = working.map(|(index, _)| index).collect();
+        working.get(self.rng.below(working.len())).copied()
     }
 
     fn inject(&mut self, disruption: Disruption) {
@@ -103,10 +113,9 @@ impl StreamWorld {
             }
             Disruption::AllMembersLeave => {
                 let group = self.rng.below(GROUPS.len());
-                for index in 0..self.processes.len() {
-                    if self.readers[index].group == group && !self.processes[index].is_stopped() {
-                        self.leave(index);
-                    }
+                let members = self.members().filter(|(_, consumer)| consumer.group == group);
+                for index in members.map(|(index, _)| index).collect::<Vec<_>>() {
+                    self.inject_into_consumer(index, Disruption::MemberLeaves);
                 }
             }
             Disruption::CoordinatorCrashes => {
@@ -133,13 +142,12 @@ impl StreamWorld {
                 self.partition_producer(index);
             }
             Disruption::PoisonDeleted => {
-                if let Some(index) = self.random_process() {
-                    let in_flight = self.readers[index].in_flight.clone();
-                    self.inject_into_process(index, Disruption::MemberCrashes);
-                    self.log(|_| format!("its in-flight messages are deleted: {in_flight:?}"));
-                    for (shard, id) in
-                        in_flight.iter().flat_map(|(shard, ids)| ids.iter().map(|id| (*shard, *id)))
-                    {
+                if let Some(index) = self.random_consumer() {
+                    let running = self.consumers[index].calls.values().flat_map(|call| &call.messages);
+                    let running: Vec<_> = running.map(|message| (message.shard, message.id)).collect();
+                    self.crash_process(index);
+                    self.log(|_| format!("its running messages are deleted: {running:?}"));
+                    for (shard, id) in running {
                         self.streams.delete(shard, id);
                         self.ledger.deleted(id);
                     }
@@ -168,13 +176,14 @@ impl StreamWorld {
                 }
             }
             Disruption::FenceLost => self.lose_fence(),
+            Disruption::ShardFailsOver => self.fail_over_shard(),
             Disruption::KeyLost => {
                 let group = self.rng.below(GROUPS.len());
                 self.inject_loss(|world| world.lose_key(group));
             }
             _ => {
-                if let Some(index) = self.random_process() {
-                    self.inject_into_process(index, disruption);
+                if let Some(index) = self.random_consumer() {
+                    self.inject_into_consumer(index, disruption);
                 }
             }
         }
@@ -226,50 +235,42 @@ impl StreamWorld {
         }
     }
 
-    fn leave(&mut self, index: usize) {
-        self.log(|_| format!("process {index} starts leaving"));
-        self.processes[index].is_leaving = true;
-        let effects = self.processes[index].leave(self.now);
-        self.apply_effects(index, effects);
-    }
-
-    fn inject_into_process(&mut self, index: usize, disruption: Disruption) {
-        let at = self.now;
+    fn inject_into_consumer(&mut self, index: usize, disruption: Disruption) {
+        let process = self.consumers[index].process;
         let lease = self.params.timing.lease;
+        let length = self.rng.between(1, 3 * lease);
+        let is_paused = self.processes[process].paused_until > self.now;
         match disruption {
-            Disruption::MemberLeaves => self.leave(index),
+            Disruption::MemberLeaves | Disruption::MemberSuspended if is_paused => {}
+            Disruption::MemberLeaves => self.begin_stop(index),
+            Disruption::MemberSuspended => self.suspend_consumer(index, length / 2),
+            Disruption::MemberLosesRedis => {
+                let outage = self.rng.between(lease / 2, 2 * lease);
+                self.cut_off_from_redis(index, outage);
+            }
             Disruption::MemberPartitioned => {
-                let length = self.rng.between(1, 3 * lease);
-                self.log(|_| format!("process {index} is partitioned for {length}"));
-                self.processes[index].partitioned_until = at + length;
+                self.log(|_| format!("process {process} is partitioned for {length}"));
+                self.processes[process].partitioned_until = self.now + length;
             }
             Disruption::MemberPauses => {
-                let length = self.rng.between(1, 3 * lease);
-                self.log(|_| format!("process {index} pauses for {length}"));
-                self.processes[index].paused_until = at + length;
+                self.log(|_| format!("process {process} pauses for {length}"));
+                self.processes[process].paused_until = self.now + length;
             }
-            _ => {
-                self.log(|_| format!("process {index} crashes"));
-                self.processes[index].alive = false;
-                let group = self.readers[index].group;
-                let member = MEMBERS.iter().position(|one| *one == self.processes[index].member).unwrap_or(0);
-                let delay = self.rng.between(0, lease);
-                if self.rng.chance(0.6) {
-                    self.schedule(at + delay, Event::StartMember { group, member });
-                }
-            }
+            _ => self.crash_process(index),
         }
     }
 
-    /// Starts a member that has no running process. Returns `false` if there is none.
+    /// Returns the consumers that run as this member of the group.
+    fn instances_of(&self, group: usize, member: usize) -> Vec<usize> {
+        let instances =
+            self.members().filter(|(_, consumer)| consumer.group == group && consumer.member_index == member);
+        instances.map(|(index, _)| index).collect()
+    }
+
+    /// Starts a member that has no running consumer. Returns `false` if there is none.
     pub(crate) fn start_missing_member(&mut self, group: usize) -> bool {
-        let runs = |world: &Self, member: &str| {
-            (0..world.processes.len()).any(|index| {
-                let process = &world.processes[index];
-                world.readers[index].group == group && process.member == member && !process.is_stopped()
-            })
-        };
-        let missing: Vec<usize> = (0..MEMBERS.len()).filter(|member| !runs(self, MEMBERS[*member])).collect();
+        let missing: Vec<usize> =
+            (0..MEMBERS.len()).filter(|member| self.instances_of(group, *member).is_empty()).collect();
         if missing.is_empty() || !self.groups[group].exists {
             return false;
         }
@@ -331,10 +332,13 @@ impl StreamWorld {
             self.log(|world| format!("group {} of shard {shard} is destroyed", world.name(group)));
             if let Some(stream) = self.streams.keys.get_mut(&shard) {
                 stream.groups.remove(&group);
+                stream.checkpoints.clear();
                 // The recreated group also delivers messages that a seek has skipped.
                 stream.messages.iter().for_each(|id| self.order.exempt(*id));
             }
             self.destroyed.push((shard, group));
+            self.handling.destroyed.insert((group, shard));
+            self.observe_lost_state(shard);
         }
     }
 
@@ -348,24 +352,19 @@ impl StreamWorld {
         }
         for process in &mut self.processes {
             process.partitioned_until = 0;
-            process.never_drains = false;
+            process.offline_until = 0;
         }
+        // Only `max_deliveries` is sure to end the crashes within the time for converging.
+        self.poison_message.take_if(|_| self.params.max_deliveries.is_none());
         for group in 0..GROUPS.len() {
             self.restore(group);
-            for member in MEMBERS {
-                let mut running: Vec<usize> = (0..self.processes.len())
-                    .filter(|index| {
-                        let process = &self.processes[*index];
-                        self.readers[*index].group == group
-                            && process.member == member
-                            && !process.is_stopped()
-                    })
-                    .collect();
-                running.pop();
-                running.into_iter().for_each(|index| self.processes[index].alive = false);
+            for member in 0..MEMBERS.len() {
+                let mut duplicates = self.instances_of(group, member);
+                duplicates.pop();
+                duplicates.into_iter().for_each(|index| self.crash_process(index));
             }
         }
-        let running = self.processes.iter().filter(|process| !process.is_stopped());
+        let running = self.processes.iter().filter(|process| process.is_alive);
         let of_processes = running.map(|process| process.paused_until);
         let of_coordinators = self.coordinators.iter().map(|coordinator| coordinator.paused_until);
         of_processes.chain(of_coordinators).max().unwrap_or(0).max(self.now)

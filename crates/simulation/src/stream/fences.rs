@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-use rsc_client::state::{Admission, Watermarks};
 use rsc_core::resize::used_shard_limit;
 use rsc_core::{Group, ScanReply, ScanRequest, ScannedMessage, ShardFence, ShardSet};
 use rsc_protocol::monitoring::EntryId;
@@ -101,13 +100,6 @@ impl Streams {
             key_hash: self.key_hashes.get(&id).copied(),
         }));
         reply
-    }
-
-    /// Decides whether a message may start. A stamp counts only if the shard's fence confirms it.
-    pub(crate) fn admit(&self, shard: u32, id: u64, watermarks: &Watermarks) -> Admission {
-        let fence = self.keys.get(&shard).map_or(0, |stream| stream.fence.epoch());
-        let stamp = self.stamps.get(&id).copied().filter(|stamp| *stamp <= fence);
-        watermarks.admit_hash(self.key_hashes.get(&id).copied(), stamp.unwrap_or(0))
     }
 
     /// Undoes the last raise of the fence, as a failover does. Returns the later messages, which the

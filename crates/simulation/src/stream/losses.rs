@@ -131,9 +131,10 @@ impl StreamWorld {
             stream.before_raise = None;
             stream.owners.clear();
             stream.retained.clear();
-            self.jobs.lose_records(shard);
+            stream.checkpoints.clear();
             // Consumers take a stamp above the shard fence for a copy, and stop waiting.
             stream.messages.iter().for_each(|id| self.order.exempt(*id));
+            self.observe_lost_state(shard);
             self.on_fence_lost(layout);
             self.log(|_| format!("REDIS LOSES THE KEY of fence {shard}"));
         }

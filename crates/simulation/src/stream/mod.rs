@@ -1,29 +1,31 @@
 //! The stream world: resizing a stream with several groups under faults (protocol: "Resizing").
 //!
-//! The engine, the group transactions, the resize planner, and the consumer and producer state
-//! machines are production code. Redis (including the shard streams), the resize driver, the
-//! network and operators are modelled. The main invariants are that no message is lost, that
-//! every migration finishes, and that each key keeps its order.
+//! The engine, the group transactions, the resize planner, the consumer's core and the clients' state
+//! machines are production code. Redis (including the shard streams), the resize driver, the network,
+//! applications and operators are modelled. The main invariants are that no message is lost, that every
+//! migration finishes, and that each key keeps its order and has one handler at a time.
 
 #[cfg(test)]
 mod conformance;
-mod consumers;
+mod consumer;
 mod coordinators;
 mod driver;
 mod faults;
 mod fences;
+mod handling;
 mod ledger;
 mod losses;
+mod network;
 mod operator;
 mod order;
 pub mod plan;
 mod producers;
 mod publishing;
-mod records;
 mod redis_ops;
 pub mod report;
-mod retained;
+mod requests;
 pub mod run;
+mod shard_failover;
 mod streams;
 mod tasks;
 mod world;

@@ -1,8 +1,14 @@
 //! The inputs of a run of the stream world.
 
+use std::time::Duration;
+
+use rsc_client::consumer::core::Order;
+use rsc_client::consumer::core::mutants::Mutant as ConsumerMutant;
 use rsc_core::ScanLimits;
 use rsc_core::mutants::Mutant as CoreMutant;
+use rsc_protocol::mutants::Mutant as ProtocolMutant;
 
+use crate::common::clock::millis;
 use crate::common::plan::{FaultMix, RESIZE_MUTANTS, Timing};
 use crate::common::rng::Rng;
 
@@ -39,24 +45,8 @@ pub enum StreamModelMutant {
     PreviousFenceNotRaised,
     /// A producer resends rejected messages behind newer ones.
     RejectedSentLast,
-    /// Consumers process messages above the watermark.
-    WatermarkIgnored,
-    /// Messages that wait for the watermark use the buffer space of other shards.
-    WaitingMessagesBuffered,
     /// A consumer adopts the epoch of a key watermark one response before its held keys.
     EpochAdoptedFirst,
-    /// A new owner ignores the records of retained keys.
-    RecordsIgnored,
-    /// An expired record is removed although its stamp has changed.
-    ExpiryIgnoresStamp,
-    /// A record's lease counts from the reply instead of the request.
-    RecordLeaseFromReply,
-    /// A new owner frees the key of a finished record before it claims the message.
-    KeyFreedBeforeClaim,
-    /// A shard is released before its records are stored.
-    ReleasedBeforeStore,
-    /// A seek moves the cursor of a shard that has records.
-    SeekIgnoresRecords,
 }
 
 impl StreamModelMutant {
@@ -77,23 +67,36 @@ impl StreamModelMutant {
         StreamModelMutant::OlderLayoutAppended,
         StreamModelMutant::PreviousFenceNotRaised,
         StreamModelMutant::RejectedSentLast,
-        StreamModelMutant::WatermarkIgnored,
-        StreamModelMutant::WaitingMessagesBuffered,
         StreamModelMutant::EpochAdoptedFirst,
-        StreamModelMutant::RecordsIgnored,
-        StreamModelMutant::ExpiryIgnoresStamp,
-        StreamModelMutant::RecordLeaseFromReply,
-        StreamModelMutant::KeyFreedBeforeClaim,
-        StreamModelMutant::ReleasedBeforeStore,
-        StreamModelMutant::SeekIgnoresRecords,
     ];
 }
+
+/// The mutants of the consumer's core that this world detects. The others concern its scheduler, which has
+/// a simulation of its own.
+const CONSUMER_MUTANTS: &[ConsumerMutant] = &[
+    ConsumerMutant::WatermarkIgnored,
+    ConsumerMutant::WaitingMessagesBuffered,
+    ConsumerMutant::RecordsIgnored,
+    ConsumerMutant::RecordLeaseFromReply,
+    ConsumerMutant::KeyFreedBeforeClaim,
+    ConsumerMutant::ReleasedBeforeStore,
+    ConsumerMutant::LateReadIgnored,
+    ConsumerMutant::LostWritesIgnored,
+    ConsumerMutant::UnansweredAckForgotten,
+    ConsumerMutant::CrashCountsAsFailure,
+    ConsumerMutant::NoDrainDeadline,
+    ConsumerMutant::OverdueKeyFreed,
+];
 
 /// A deliberately disabled safety rule that the stream world must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StreamMutant {
     /// A rule in `rsc-core`.
     Core(CoreMutant),
+    /// A rule in the consumer's core.
+    Consumer(ConsumerMutant),
+    /// A rule in `rsc-protocol`.
+    Protocol(ProtocolMutant),
     /// A rule in a simulated component.
     Model(StreamModelMutant),
 }
@@ -103,7 +106,25 @@ impl StreamMutant {
     #[must_use]
     pub fn all() -> Vec<StreamMutant> {
         let core = RESIZE_MUTANTS.iter().copied().map(StreamMutant::Core);
-        core.chain(StreamModelMutant::ALL.iter().copied().map(StreamMutant::Model)).collect()
+        let consumer = CONSUMER_MUTANTS.iter().copied().map(StreamMutant::Consumer);
+        let protocol = [StreamMutant::Protocol(ProtocolMutant::ExpiryIgnoresStamp)];
+        let model = StreamModelMutant::ALL.iter().copied().map(StreamMutant::Model);
+        core.chain(consumer).chain(protocol).chain(model).collect()
+    }
+
+    /// Switches this mutant of the production code on for the current thread, and all others off.
+    pub(crate) fn activate(mutant: Option<StreamMutant>) {
+        rsc_core::mutants::activate(None);
+        rsc_client::consumer::core::mutants::activate(None);
+        rsc_protocol::mutants::activate(None);
+        match mutant {
+            Some(StreamMutant::Core(mutant)) => rsc_core::mutants::activate(Some(mutant)),
+            Some(StreamMutant::Consumer(mutant)) => {
+                rsc_client::consumer::core::mutants::activate(Some(mutant))
+            }
+            Some(StreamMutant::Protocol(mutant)) => rsc_protocol::mutants::activate(Some(mutant)),
+            Some(StreamMutant::Model(_)) | None => {}
+        }
     }
 
     /// Returns the name used on the command line.
@@ -111,6 +132,8 @@ impl StreamMutant {
     pub fn name(self) -> String {
         match self {
             StreamMutant::Core(mutant) => format!("{mutant:?}"),
+            StreamMutant::Consumer(mutant) => format!("{mutant:?}"),
+            StreamMutant::Protocol(mutant) => format!("{mutant:?}"),
             StreamMutant::Model(mutant) => format!("{mutant:?}"),
         }
     }
@@ -146,11 +169,10 @@ impl StreamPlan {
         Parameters::random(&mut self.rng(), self).blocked_from.is_some()
     }
 
-    /// Returns whether the run has long jobs and `handoff_wait`, as every second thousand seeds do.
-    ///
-    /// Does not use the RNG, so the other runs keep their schedules.
+    /// Returns whether the run has long jobs, hung handlers, limits on retries and `handoff_wait`, as every
+    /// second thousand seeds do.
     #[must_use]
-    pub fn retains_keys(&self) -> bool {
+    pub fn has_long_jobs(&self) -> bool {
         self.seed / 1_000 % 2 == 1
     }
 
@@ -181,7 +203,8 @@ pub(crate) struct Parameters {
     pub(crate) is_sticky: bool,
     /// Interval between driver passes.
     pub(crate) tick: i64,
-    /// Whether claiming drops pending entries of deleted messages. The Rust client always does.
+    /// Whether consumers drop the pending entries of deleted messages. The Rust client always does, so
+    /// otherwise Redis ignores that, as if it served another client.
     pub(crate) drops_dangling: bool,
     /// Off in some runs with all faults, because lost writes disable several checks.
     pub(crate) loses_writes: bool,
@@ -202,6 +225,14 @@ pub(crate) struct Parameters {
     /// The first message of the blocked key after this time keeps failing.
     pub(crate) blocked_from: Option<i64>,
     pub(crate) scan_limits: ScanLimits,
+    /// Whether shards lose their consumers' latest writes.
+    pub(crate) has_shard_failovers: bool,
+    /// The first message after this time crashes the process of its handler.
+    pub(crate) poison_from: Option<i64>,
+    /// This option and the next two are the same for all consumers.
+    pub(crate) order: Order,
+    pub(crate) max_deliveries: Option<u64>,
+    pub(crate) retry_for: Option<Duration>,
 }
 
 impl Parameters {
@@ -210,6 +241,10 @@ impl Parameters {
     /// It is `raised` if no shard fence can hide the effect, and no test of key order needs the time.
     pub(crate) fn lease_fault(&self, normal: f64, raised: f64) -> f64 {
         if self.has_only_plain_producers { raised } else { normal }
+    }
+
+    pub(crate) fn has_retry_limit(&self) -> bool {
+        self.max_deliveries.is_some() || self.retry_for.is_some()
     }
 
     pub(crate) fn random(rng: &mut Rng, plan: &StreamPlan) -> Self {
@@ -242,6 +277,11 @@ impl Parameters {
             task_interval: if rng.chance(0.5) { timing.heartbeat / 2 } else { timing.lease * 2 },
             blocked_from: None,
             scan_limits: ScanLimits::default(),
+            has_shard_failovers: plan.faults != FaultMix::None && rng.chance(0.4),
+            poison_from: None,
+            order: Order::Key,
+            max_deliveries: None,
+            retry_for: None,
             loses_writes,
             timing,
         };
@@ -252,6 +292,19 @@ impl Parameters {
             params.scan_limits.keys = if rng.chance(0.3) { 2 } else { params.scan_limits.keys };
             params.scan_limits.page = 2 + rng.below(8);
         }
+        // The blocked key has to keep failing, while the other keys of its shard go on.
+        if plan.has_long_jobs() && params.blocked_from.is_none() {
+            params.choose_failure_handling(rng, plan.faults);
+        }
         params
+    }
+
+    fn choose_failure_handling(&mut self, rng: &mut Rng, faults: FaultMix) {
+        let timing = &self.timing;
+        self.order = if rng.chance(0.1) { Order::Shard } else { Order::Key };
+        self.max_deliveries = rng.chance(0.4).then(|| rng.between(1, 5).unsigned_abs());
+        self.retry_for = rng.chance(0.3).then(|| millis(rng.between(1, timing.lease)));
+        self.poison_from =
+            (faults.crash() && rng.chance(0.4)).then(|| rng.between(0, timing.fault_period / 2));
     }
 }

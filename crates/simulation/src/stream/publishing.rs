@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use rsc_client::state::{Batch, BatchOutcome, ProducerEvent};
-use rsc_protocol::hash::key_hash;
 use rsc_protocol::ordering::ShardLayout;
 
 use super::plan::StreamModelMutant;
@@ -69,15 +68,19 @@ impl StreamWorld {
         self.ledger.added(id, shard, producer, self.now);
         self.order.added(id, publish_id);
         // A message without a key would wait for the blocked key, and has no order to check.
-        let may_lack_key = self.plan.retains_keys() && self.params.blocked_from.is_none() && stamp.is_none();
+        let may_lack_key = self.plan.has_long_jobs() && self.params.blocked_from.is_none() && stamp.is_none();
         let lacks_key = may_lack_key && self.rng.chance(0.1);
         if let Some(key) = self.order.key_of_publish(publish_id).filter(|_| !lacks_key) {
-            self.streams.key_hashes.insert(id, key_hash(&partition_key(key)));
+            self.streams.set_key(id, partition_key(key));
             let is_due = self.faults_enabled && self.params.blocked_from.is_some_and(|from| from <= self.now);
             if key == BLOCKED_KEY && is_due {
                 self.failing_message.get_or_insert(id);
             }
         }
+        if self.faults_enabled && self.params.poison_from.is_some_and(|from| from <= self.now) {
+            self.poison_message.get_or_insert(id);
+        }
+        self.announce_message(shard);
         // Only a shard fence that has lost a raise accepts this message.
         let stream = &self.streams.keys[&shard];
         if stream.fence.epoch() < stream.highest_epoch {

@@ -58,7 +58,7 @@ impl StreamWorld {
                 let reply = self.streams.scan(shard, group, &request);
                 if self.faults_enabled && self.rng.chance(0.3) {
                     // A delayed read moves the cursor before the scan's next request.
-                    self.streams.read(shard, group, usize::MAX, 4);
+                    self.streams.read(shard, group, "former-owner", 4, self.now);
                 }
                 RedisReply::Scan(shard, request, reply)
             }
@@ -68,7 +68,7 @@ impl StreamWorld {
                 RedisReply::Done
             }
             Op::PollRetained { group, shard, expired } => {
-                RedisReply::Retained(shard, self.poll_records(group, shard, &expired))
+                RedisReply::Retained(shard, self.streams.poll_records(shard, group, &expired))
             }
             Op::Provision { group, shard } => {
                 self.streams.create_group(shard, group);
@@ -101,6 +101,7 @@ impl StreamWorld {
         self.log(|world| format!("the cursor of {} in shard {shard} moves to {cursor}", world.name(group)));
         self.check_free(group, shard);
         self.order.restart(group);
+        self.handling.restart(group, shard);
         for id in &self.streams.keys[&shard].messages {
             if *id <= cursor {
                 self.ledger.acknowledged(*id, group);
@@ -151,7 +152,7 @@ impl StreamWorld {
         }
         self.streams.keys.remove(&shard);
         // A drained shard can have a job only if its message was deleted.
-        self.jobs.lose_records(shard);
+        self.observe_lost_state(shard);
         self.counts.deletions += 1;
         self.log(|_| format!("the key of shard {shard} is deleted"));
         if self.faults_enabled && self.rng.chance(self.params.lease_fault(0.3, 0.7)) {

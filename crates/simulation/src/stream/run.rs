@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use rsc_protocol::admin::GroupState;
 use serde::{Deserialize, Serialize};
 
+use super::consumer::MAX_CALL_LEASES;
 use super::plan::{StreamMutant, StreamPlan};
 use super::producers::BLOCKED_KEY;
-use super::retained::MAX_JOB_LENGTH;
 use super::world::{GROUPS, StreamWorld};
 use crate::common::actor::{ActorWorld, TxnCounts};
 use crate::common::plan::FaultMix;
@@ -59,6 +59,20 @@ pub struct Counters {
     pub expired_records: u64,
     /// Times a seek waited for a retained job.
     pub seeks_delayed: u64,
+    /// Sessions that started over because they found lost writes.
+    pub restarted_sessions: u64,
+    /// Times a consumer found messages that another read had taken.
+    pub late_reads: u64,
+    /// Drains and handoffs that cancelled their handlers.
+    pub drain_timeouts: u64,
+    /// Calls that ignored their cancellation until their handlers were replaced.
+    pub overdue_calls: u64,
+    /// Times a consumer reached `max_overdue`.
+    pub overdue_limits: u64,
+    /// Crashes that a message caused.
+    pub poison_crashes: u64,
+    /// Dead letters stored.
+    pub dead_letters: u64,
 }
 
 impl Counters {
@@ -86,6 +100,13 @@ impl Counters {
         self.retained_acks += other.retained_acks;
         self.expired_records += other.expired_records;
         self.seeks_delayed += other.seeks_delayed;
+        self.restarted_sessions += other.restarted_sessions;
+        self.late_reads += other.late_reads;
+        self.drain_timeouts += other.drain_timeouts;
+        self.overdue_calls += other.overdue_calls;
+        self.overdue_limits += other.overdue_limits;
+        self.poison_crashes += other.poison_crashes;
+        self.dead_letters += other.dead_letters;
     }
 }
 
@@ -108,11 +129,7 @@ pub struct StreamOutcome {
 #[must_use]
 pub fn run_stream(plan: StreamPlan, with_trace: bool) -> StreamOutcome {
     let mut world = StreamWorld::new(plan, with_trace);
-    let mutant = match plan.mutant {
-        Some(StreamMutant::Core(fault)) => Some(fault),
-        _ => None,
-    };
-    rsc_core::mutants::activate(mutant);
+    StreamMutant::activate(plan.mutant);
     let faults_end = world.params.timing.fault_period;
     world.run_until(faults_end);
     let mut convergence_ms = 0;
@@ -131,11 +148,12 @@ pub fn run_stream(plan: StreamPlan, with_trace: bool) -> StreamOutcome {
         convergence_ms = world.now - runs_at;
         world.counts.stranded = u64::try_from(world.ledger.unacknowledged().count()).unwrap_or(0);
     }
-    rsc_core::mutants::activate(None);
+    StreamMutant::activate(None);
     match world.order.verify(|id| world.ledger.is_deleted(id)) {
         Ok(checked) => world.counts.order_checked = checked,
         Err(message) => world.report_violation(message),
     }
+    world.check_newest_last();
     world.counts.losses = u64::try_from(world.losses).unwrap_or(0);
     world.counts.published = u64::try_from(world.ledger.len()).unwrap_or(0);
     StreamOutcome {
@@ -157,7 +175,7 @@ fn converge(world: &mut StreamWorld, quiet_from: i64, unmet: fn(&StreamWorld) ->
         + 2 * (params.routing_ttl + margin)
         + 2 * params.timing.convergence_bound()
         + 2 * params.timing.lease
-        + if world.plan.retains_keys() { (MAX_JOB_LENGTH + 1) * params.timing.lease } else { 0 };
+        + if world.plan.has_long_jobs() { (MAX_CALL_LEASES + 1) * params.timing.lease } else { 0 };
     let step = params.timing.heartbeat / 2;
     while world.violation.is_none() {
         let until = world.now + step;
@@ -185,10 +203,8 @@ fn converge(world: &mut StreamWorld, quiet_from: i64, unmet: fn(&StreamWorld) ->
 fn restart_members(world: &mut StreamWorld) -> bool {
     let mut starts = false;
     for group in 0..GROUPS.len() {
-        let stays = (0..world.processes.len()).any(|index| {
-            let process = &world.processes[index];
-            world.readers[index].group == group && !process.is_stopped() && !process.is_leaving
-        });
+        let stays =
+            world.members().any(|(_, consumer)| consumer.group == group && !consumer.core.is_closed());
         if !stays {
             starts |= world.start_missing_member(group);
         }
@@ -200,6 +216,12 @@ fn restart_members(world: &mut StreamWorld) -> bool {
 fn unmet_condition(world: &StreamWorld) -> Option<String> {
     let stored = world.stored();
     let groups: Vec<rsc_core::Group> = stored.iter().map(|stored| stored.group.clone()).collect();
+    let count = groups.first().map_or(0, |group| group.shard_count);
+    if let Some(unmet) =
+        unread_message(world, "crash-loop-ends", count, |id| world.poison_message == Some(id))
+    {
+        return Some(unmet);
+    }
     for group in &groups {
         if let Some(seek) = &group.controls.seek {
             return Some(format!("seeks-end: {} is still running in {}", seek.seek_id, group.key));
@@ -220,7 +242,6 @@ fn unmet_condition(world: &StreamWorld) -> Option<String> {
             ));
         }
     }
-    let count = groups.first().map_or(0, |group| group.shard_count);
     let now = world.groups[0].redis.time(world.now);
     if !world.plan_next(&groups, now, &BTreeMap::new(), &world.streams.fences(count.max(1))).is_settled() {
         return Some("migrations-end: the planner has actions left".to_owned());
@@ -237,7 +258,17 @@ fn unmet_condition(world: &StreamWorld) -> Option<String> {
             }
         }
     }
-    unread_message(world, "message-lost", count, |_| true)
+    unread_message(world, "message-lost", count, |_| true).or_else(|| unfinished_repeat(world, count))
+}
+
+/// Returns a message that a group has yet to acknowledge again, after Redis has lost its acknowledgement.
+fn unfinished_repeat(world: &StreamWorld, count: u32) -> Option<String> {
+    world.streams.keys.range(..count).find_map(|(shard, stream)| {
+        let mut groups = (0..GROUPS.len()).filter(|group| world.groups[*group].is_admitted);
+        let (group, id) =
+            groups.find_map(|group| Some((world.name(group), stream.oldest_unacknowledged(group)?)))?;
+        Some(format!("repeats-end: {group} has not acknowledged message {id} of shard {shard} again"))
+    })
 }
 
 /// Returns a message that has not finished although the failing message does not have its key.

@@ -1,10 +1,32 @@
 //! A model of Redis Streams: entries, consumer group cursors and pending lists.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::rc::Rc;
 
 use rsc_core::ShardFence;
 use rsc_core::resize::DrainCheck;
+use rsc_protocol::hash::key_hash;
 use rsc_protocol::retained::RetainedKeys;
+
+use super::requests::Owner;
+use super::shard_failover::Checkpoint;
+
+/// An entry of a group's pending list.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Pending {
+    pub(crate) consumer: Rc<str>,
+    /// The delivery count.
+    pub(crate) count: u64,
+    /// The time from which it counts as idle.
+    pub(crate) delivered_at: i64,
+}
+
+impl Pending {
+    /// Returns whether a consumer has stored an attempt in it, but not its end (protocol: "Retries").
+    pub(crate) fn is_stored_as_running(&self) -> bool {
+        self.consumer.contains(":running")
+    }
+}
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ConsumerGroup {
@@ -12,8 +34,8 @@ pub(crate) struct ConsumerGroup {
     pub(crate) delivered: u64,
     /// The `entries-read` counter of `XINFO GROUPS`.
     read: u64,
-    /// The consumer of each pending entry.
-    pub(crate) pending: BTreeMap<u64, usize>,
+    /// By message ID.
+    pub(crate) pending: BTreeMap<u64, Pending>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -28,10 +50,12 @@ pub(crate) struct Stream {
     pub(crate) before_raise: Option<(ShardFence, u64)>,
     /// The highest epoch that the shard fence has had. It is above the fence after a lost write.
     pub(crate) highest_epoch: u64,
-    /// The session in the shard fence's `owner:` field, by group index.
-    pub(crate) owners: BTreeMap<usize, u64>,
+    /// The shard fence's `owner:` field, by group index.
+    pub(crate) owners: BTreeMap<usize, Owner>,
     /// The shard fence's `retained:` field, by group index.
     pub(crate) retained: BTreeMap<usize, RetainedKeys>,
+    /// The states to which a failover can return, oldest first.
+    pub(crate) checkpoints: Vec<Checkpoint>,
 }
 
 impl Stream {
@@ -47,7 +71,7 @@ impl Stream {
         pending.or(self.messages.get(self.messages.partition_point(|id| *id <= delivered))).copied()
     }
 
-    fn has_entries_after(&self, id: u64) -> bool {
+    pub(crate) fn has_entries_after(&self, id: u64) -> bool {
         self.messages.last().is_some_and(|last| *last > id)
     }
 }
@@ -70,8 +94,12 @@ pub(crate) struct Streams {
     pub(crate) keys: BTreeMap<u32, Stream>,
     /// The `rsc-epoch` of the messages that have one, by ID.
     pub(crate) stamps: BTreeMap<u64, u64>,
-    /// The hash of the `rsc-key` of the messages that have one, by ID.
+    /// The `rsc-key` of the messages that have one, by ID.
+    pub(crate) partition_keys: BTreeMap<u64, Vec<u8>>,
+    /// The hashes of those keys.
     pub(crate) key_hashes: BTreeMap<u64, u32>,
+    /// The group and the message ID of each dead letter.
+    pub(crate) dead_letters: Vec<(usize, u64)>,
     pub(crate) last_id: u64,
 }
 
@@ -86,6 +114,23 @@ impl Streams {
         Some(self.last_id)
     }
 
+    pub(crate) fn set_key(&mut self, id: u64, key: Vec<u8>) {
+        self.key_hashes.insert(id, key_hash(&key));
+        self.partition_keys.insert(id, key);
+    }
+
+    pub(crate) fn exists(&self, shard: u32, id: u64) -> bool {
+        self.keys.get(&shard).is_some_and(|stream| stream.contains(id))
+    }
+
+    pub(crate) fn group(&self, shard: u32, group: usize) -> Option<&ConsumerGroup> {
+        self.keys.get(&shard)?.groups.get(&group)
+    }
+
+    pub(crate) fn group_mut(&mut self, shard: u32, group: usize) -> Option<&mut ConsumerGroup> {
+        self.keys.get_mut(&shard)?.groups.get_mut(&group)
+    }
+
     /// `XGROUP CREATE key group 0 MKSTREAM`.
     pub(crate) fn create_group(&mut self, shard: u32, group: usize) {
         self.keys.entry(shard).or_default().groups.entry(group).or_default();
@@ -93,11 +138,18 @@ impl Streams {
 
     #[must_use]
     pub(crate) fn has_group(&self, shard: u32, group: usize) -> bool {
-        self.keys.get(&shard).is_some_and(|stream| stream.groups.contains_key(&group))
+        self.group(shard, group).is_some()
     }
 
     /// `XREADGROUP … >` with `COUNT count`.
-    pub(crate) fn read(&mut self, shard: u32, group: usize, consumer: usize, count: usize) -> Vec<u64> {
+    pub(crate) fn read(
+        &mut self,
+        shard: u32,
+        group: usize,
+        consumer: &str,
+        count: usize,
+        now: i64,
+    ) -> Vec<u64> {
         let Some(stream) = self.keys.get_mut(&shard) else { return Vec::new() };
         let Some(cursor) = stream.groups.get_mut(&group) else { return Vec::new() };
         let from = stream.messages.partition_point(|id| *id <= cursor.delivered);
@@ -105,40 +157,14 @@ impl Streams {
         for id in &ids {
             cursor.delivered = *id;
             cursor.read += 1;
-            cursor.pending.insert(*id, consumer);
+            cursor.pending.insert(*id, Pending { consumer: consumer.into(), count: 1, delivered_at: now });
         }
         ids
     }
 
-    /// Claims all pending entries that the consumer is not already processing.
-    pub(crate) fn claim(
-        &mut self,
-        shard: u32,
-        group: usize,
-        consumer: usize,
-        in_flight: Option<&BTreeSet<u64>>,
-        drops_dangling: bool,
-    ) -> Vec<u64> {
-        let Some(stream) = self.keys.get_mut(&shard) else { return Vec::new() };
-        let messages = &stream.messages;
-        let Some(cursor) = stream.groups.get_mut(&group) else { return Vec::new() };
-        let has = |id: &u64| in_flight.is_some_and(|ids| ids.contains(id));
-        let exists = |id: &u64| messages.binary_search(id).is_ok();
-        if drops_dangling {
-            cursor.pending.retain(|id, _| has(id) || exists(id));
-        }
-        let free = cursor.pending.iter_mut().filter(|(id, _)| !has(id) && exists(id));
-        free.map(|(id, owner)| {
-            *owner = consumer;
-            *id
-        })
-        .collect()
-    }
-
     /// `XACK`.
     pub(crate) fn ack(&mut self, shard: u32, group: usize, id: u64) {
-        let cursor = self.keys.get_mut(&shard).and_then(|stream| stream.groups.get_mut(&group));
-        if let Some(cursor) = cursor {
+        if let Some(cursor) = self.group_mut(shard, group) {
             cursor.pending.remove(&id);
         }
     }
@@ -149,6 +175,7 @@ impl Streams {
         let Some(cursor) = stream.groups.get_mut(&group) else { return false };
         let unread = stream.messages.iter().filter(|id| **id > to).count() as u64;
         *cursor = ConsumerGroup { delivered: to, read: stream.added - unread, pending: BTreeMap::new() };
+        stream.checkpoints.clear();
         true
     }
 

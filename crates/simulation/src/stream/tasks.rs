@@ -4,15 +4,17 @@
 //! so the engine has to reject every outdated result.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 use std::time::Duration;
 
 use rsc_core::{CURSOR_MOVE_WINDOW_MS, Command, ControlChange, Group, KeyOrder, KeyScan, ShardFence};
 use rsc_protocol::controls::Seek;
+use rsc_protocol::retained::RetainedKeys;
 
 use super::coordinators::{Coordinator, Sender};
-use super::plan::StreamModelMutant;
 use super::world::{Caller, Event, GROUPS, Op, RedisReply, StreamWorld};
 use crate::common::actor::ActorWorld;
+use crate::common::redis::Snapshot;
 
 const MOVE_WINDOW_MS: i64 = CURSOR_MOVE_WINDOW_MS.cast_signed();
 
@@ -25,9 +27,11 @@ enum Work {
     Scan {
         ordering: KeyOrder,
     },
-    /// Reads the records of a seek's shards, and makes the `moves` if there are none.
+    /// Reads the records of a seek's shards, and makes the `moves` if the shards are free.
     CheckFree {
-        seek_id: String,
+        seek: Seek,
+        stored: Rc<Snapshot>,
+        records: Vec<RetainedKeys>,
         moves: Vec<Op>,
     },
     MoveCursors {
@@ -106,16 +110,18 @@ impl StreamWorld {
         if stored.group.ready_seek() != Some(seek) {
             return None;
         }
-        let seek_id = seek.seek_id.clone();
-        if !self.plan.retains_keys() || self.plan.has_mutant(StreamModelMutant::SeekIgnoresRecords) {
-            return Some((Work::MoveCursors { seek_id }, moves.collect()));
-        }
         let poll = |&shard| {
             let watch = self.coordinators[coordinator].expiry.get(&(group, shard));
             let expired = watch.map(|watch| watch.expired(self.elapsed())).unwrap_or_default();
             Op::PollRetained { group, shard, expired }
         };
-        Some((Work::CheckFree { seek_id, moves: moves.collect() }, seek.cursors.keys().map(poll).collect()))
+        let work = Work::CheckFree {
+            seek: seek.clone(),
+            stored: Rc::clone(stored),
+            records: Vec::new(),
+            moves: moves.collect(),
+        };
+        Some((work, seek.cursors.keys().map(poll).collect()))
     }
 
     fn elapsed(&self) -> Duration {
@@ -147,12 +153,7 @@ impl StreamWorld {
                 }
             }
             (_, Some(RedisReply::Done)) => {}
-            (_, Some(RedisReply::Retained(_, records))) => {
-                if !records.is_empty() {
-                    self.counts.seeks_delayed += 1;
-                    tasks.remove(&group);
-                }
-            }
+            (Work::CheckFree { records, .. }, Some(RedisReply::Retained(_, found))) => records.push(found),
             _ => {
                 tasks.remove(&group);
             }
@@ -201,8 +202,14 @@ impl StreamWorld {
                 let ordering = ordering.clone();
                 return self.continue_scan(coordinator, group, ordering);
             }
-            Work::CheckFree { seek_id, moves } => {
-                let work = Work::MoveCursors { seek_id: seek_id.clone() };
+            Work::CheckFree { seek, stored, records, .. }
+                if !stored.group.are_free(&seek.shards(), records.iter()) =>
+            {
+                self.counts.seeks_delayed += 1;
+                None
+            }
+            Work::CheckFree { seek, moves, .. } => {
+                let work = Work::MoveCursors { seek_id: seek.seek_id.clone() };
                 let moves = std::mem::take(moves);
                 return self.send_calls(coordinator, group, work, moves);
             }

@@ -10,18 +10,17 @@ use rsc_core::{KeyOrder, Migration, ScanReply, ScanRequest, ShardFence};
 use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::retained::{ExpiredRecord, RetainedKeys};
 use rsc_protocol::routing::ProducerRouting;
-use rsc_protocol::{GroupKey, HeartbeatRequest, HeartbeatResponse};
+use rsc_protocol::{GroupKey, HeartbeatRequest};
 
-use super::consumers::Reader;
+use super::consumer::{Arrival, Consumer, ConsumerEvent, Process};
 use super::coordinators::Coordinator;
+use super::handling::Handling;
 use super::ledger::Ledger;
 use super::order::OrderCheck;
 use super::plan::{Parameters, StreamModelMutant, StreamPlan};
 use super::producers::ProducerProcess;
-use super::retained::{Jobs, RetainedEvent};
 use super::streams::{DrainCheckRules, Streams};
 use crate::common::actor::{ActorEvent, ActorId, ActorWorld};
-use crate::common::consumer::Process;
 use crate::common::queue::EventQueue;
 use crate::common::redis::{Redis, Snapshot};
 use crate::common::rng::Rng;
@@ -32,6 +31,8 @@ pub(crate) const GROUPS: [&str; 3] = ["billing", "audit", "search"];
 pub(crate) const MEMBERS: [&str; 3] = ["a", "b", "c"];
 /// The highest shard count that an operator requests.
 pub(crate) const MAX_SHARDS: u32 = 7;
+/// More events than this within one millisecond mean that something loops without waiting.
+const MAX_SIMULTANEOUS_EVENTS: usize = 20_000;
 
 /// One group's state in Redis.
 #[derive(Debug)]
@@ -158,16 +159,11 @@ pub(crate) enum Event {
     RedisReply { caller: Caller, coordinator: usize, generation: u64, rpc: u64, now: i64, reply: RedisReply },
     TimedOut { caller: Caller, coordinator: usize, generation: u64, rpc: u64 },
     Actor(ActorId, ActorEvent),
-    Request { coordinator: usize, process: usize, request: Arc<HeartbeatRequest> },
-    Response { process: usize, request_id: String, response: Option<Box<HeartbeatResponse>> },
+    Request { coordinator: usize, consumer: usize, request: Arc<HeartbeatRequest> },
     Drive { coordinator: usize, generation: u64, timer: u64 },
     RunTasks { coordinator: usize, generation: u64 },
-    Wake { process: usize, timer: u64 },
-    Drained { process: usize, shard: u32 },
-    Poll { process: usize },
-    Processed { process: usize, shard: u32, id: u64 },
-    Acknowledge { process: usize, shard: u32, id: u64 },
-    Retained(RetainedEvent),
+    Consumer(usize, ConsumerEvent),
+    Arrival(Arrival),
     Publish { producer: usize },
     PublishOne { producer: usize, key: usize },
     ProducerWakes { producer: usize, timer: u64 },
@@ -203,11 +199,10 @@ pub(crate) struct StreamWorld {
     /// The stream mutex: token and expiry.
     pub(crate) lock: Option<(String, i64)>,
     pub(crate) coordinators: Vec<Coordinator>,
-    /// All consumer processes, including stopped ones.
+    /// The processes of all consumers, including those that have ended.
     pub(crate) processes: Vec<Process>,
-    /// Indexed like `processes`.
-    pub(crate) readers: Vec<Reader>,
-    pub(crate) jobs: Jobs,
+    pub(crate) consumers: Vec<Consumer>,
+    pub(crate) handling: Handling,
     pub(crate) producers: Vec<ProducerProcess>,
     /// When migrations were first activated.
     pub(crate) activated_at: BTreeMap<String, i64>,
@@ -217,7 +212,9 @@ pub(crate) struct StreamWorld {
     pub(crate) destroyed: Vec<(u32, usize)>,
     /// The message that fails in every group, until the other keys have finished.
     pub(crate) failing_message: Option<u64>,
-    /// Number of times Redis lost writes.
+    /// The message that crashes the process of its handler.
+    pub(crate) poison_message: Option<u64>,
+    /// Number of times Redis lost metadata writes.
     pub(crate) losses: usize,
     pub(crate) faults_enabled: bool,
     /// The first invariant violation.
@@ -248,13 +245,14 @@ impl StreamWorld {
             lock: None,
             coordinators: Vec::new(),
             processes: Vec::new(),
-            readers: Vec::new(),
-            jobs: Jobs::default(),
+            consumers: Vec::new(),
+            handling: Handling::default(),
             producers: Vec::new(),
             activated_at: BTreeMap::new(),
             lost_deletions: Vec::new(),
             destroyed: Vec::new(),
             failing_message: None,
+            poison_message: None,
             losses: 0,
             faults_enabled: true,
             violation: None,
@@ -372,9 +370,14 @@ impl StreamWorld {
 
     /// Processes all events before `until`, stopping at the first violation.
     pub(crate) fn run_until(&mut self, until: i64) {
+        let mut simultaneous = 0;
         while self.violation.is_none()
             && let Some((at, event)) = self.events.pop_before(until)
         {
+            simultaneous = if at == self.now { simultaneous + 1 } else { 0 };
+            if simultaneous > MAX_SIMULTANEOUS_EVENTS {
+                self.report_violation(format!("time-passes: a loop keeps scheduling {event:?}"));
+            }
             self.now = at;
             match self.resume_time(&event) {
                 Some(later) => self.schedule(later, event),
@@ -386,12 +389,7 @@ impl StreamWorld {
     /// If the event's target is paused, returns when it resumes.
     fn resume_time(&self, event: &Event) -> Option<i64> {
         let paused_until = match event {
-            Event::Response { process, .. }
-            | Event::Wake { process, .. }
-            | Event::Drained { process, .. }
-            | Event::Poll { process }
-            | Event::Processed { process, .. } => self.processes[*process].paused_until,
-            Event::Retained(event) => self.processes[event.process()?].paused_until,
+            Event::Consumer(consumer, _) => self.process_of(*consumer).paused_until,
             Event::RedisReply { coordinator, .. }
             | Event::TimedOut { coordinator, .. }
             | Event::Request { coordinator, .. }
@@ -452,12 +450,14 @@ impl StreamWorld {
             Event::RunTasks { coordinator, .. } => self.run_tasks(coordinator),
             Event::Actor(id, event) => self.handle_actor_event(id, event),
             Event::Drive { coordinator, timer, .. } => self.drive(coordinator, timer),
-            Event::Request { coordinator, process, request } => {
-                self.receive_heartbeat(coordinator, process, request)
+            Event::Request { coordinator, consumer, request } => {
+                self.receive_heartbeat(coordinator, consumer, request)
             }
             Event::StartCoordinator { coordinator } => self.start_coordinator(coordinator),
             Event::Restore { group } => self.restore(group),
-            Event::Retained(event) => self.retained_event(event),
+            Event::StartMember { group, member } => self.start_consumer(group, member),
+            Event::Consumer(consumer, event) => self.consumer_event(consumer, event),
+            Event::Arrival(arrival) => self.on_arrival(arrival),
             Event::Disrupt => self.disrupt(),
             Event::Failover => self.fail_over(),
             Event::Operate => self.operate(),
@@ -471,7 +471,6 @@ impl StreamWorld {
             | Event::SendBatch { .. }
             | Event::Append { .. }
             | Event::Appended { .. } => self.producer_event(event),
-            event => self.reader_event(event),
         }
     }
 }

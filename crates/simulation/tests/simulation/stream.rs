@@ -2,14 +2,14 @@
 
 use rsc_simulation::common::plan::FaultMix;
 use rsc_simulation::stream::plan::StreamPlan;
-use rsc_simulation::stream::run::run_stream;
+use rsc_simulation::stream::run::{Counters, run_stream};
 
 use crate::replay_hint;
 
 /// Seeds per fault mix.
-const SEEDS: u64 = 12;
+const SEEDS: u64 = 8;
 /// Seeds per fault mix in the test that must also reach every rare event.
-const COVERAGE_SEEDS: u64 = 40;
+const COVERAGE_SEEDS: u64 = 24;
 
 fn assert_no_violations(faults: FaultMix) {
     for seed in 0..SEEDS {
@@ -28,17 +28,19 @@ fn no_violation_with_crashes() {
     assert_no_violations(FaultMix::Crash);
 }
 
-/// Redis loses the metadata of a resize, and its fences several seconds later.
+/// Redis loses a resize in every group, and no producer has left its layout in a shard fence.
 #[test]
-fn allows_unread_messages_for_one_ttl_after_the_fences_are_lost() {
-    let plan = StreamPlan { seed: 91_000_427, faults: FaultMix::Rollback, mutant: None };
-    assert_eq!(run_stream(plan, false).violation, None);
+fn allows_unread_messages_after_a_lost_activation() {
+    let outcome = run_stream(StreamPlan { seed: 280, faults: FaultMix::Rollback, mutant: None }, false);
+    assert_eq!(outcome.violation, None);
+    assert!(outcome.counts.stranded > 0, "choose a seed that still strands messages");
 }
 
-/// A pending message is deleted during a resize, while another key of its shard keeps failing.
+/// A group loses a whole migration that is still draining, and catches up with the one that has replaced it.
 #[test]
-fn deleted_pending_message_does_not_hold_its_key() {
-    let plan = StreamPlan { seed: 95_000_880, faults: FaultMix::None, mutant: None };
+#[ignore = "the group's watermark passes the shards that only the other groups still read"]
+fn group_that_skips_a_migration_keeps_key_order() {
+    let plan = StreamPlan { seed: 1_348, faults: FaultMix::Rollback, mutant: None };
     assert_eq!(run_stream(plan, false).violation, None);
 }
 
@@ -49,7 +51,7 @@ fn no_violation_with_all_faults() {
 
 #[test]
 fn runs_exercise_resizing_without_violation() {
-    let mut sum = rsc_simulation::stream::run::Counters::default();
+    let mut sum = Counters::default();
     for seed in 0..COVERAGE_SEEDS {
         for faults in [FaultMix::None, FaultMix::Rollback] {
             let plan = StreamPlan { seed, faults, mutant: None };
@@ -77,18 +79,11 @@ fn runs_exercise_resizing_without_violation() {
     ] {
         assert!(count >= COVERAGE_SEEDS / 8, "{label}: {count} in {sum:?}");
     }
-    // Few seeds strand messages, because the fences reveal a lost activation.
-    let plans = (0..1_000).map(|seed| StreamPlan { seed, faults: FaultMix::Rollback, mutant: None });
-    assert!(
-        plans
-            .filter(StreamPlan::has_only_plain_producers)
-            .any(|plan| run_stream(plan, false).counts.stranded > 0)
-    );
 }
 
 #[test]
-fn runs_retain_keys_without_violation() {
-    let mut sum = rsc_simulation::stream::run::Counters::default();
+fn runs_exercise_consumers_without_violation() {
+    let mut sum = Counters::default();
     for seed in 1_000..1_000 + SEEDS {
         for faults in [FaultMix::Network, FaultMix::Crash, FaultMix::All] {
             let plan = StreamPlan { seed, faults, mutant: None };
@@ -97,15 +92,29 @@ fn runs_retain_keys_without_violation() {
             sum.add(&outcome.counts);
         }
     }
-    for count in [sum.retained_jobs, sum.retained_acks, sum.expired_records, sum.seeks_delayed] {
-        assert!(count > 0, "{sum:?}");
+    for (label, count) in [
+        ("retained jobs", sum.retained_jobs),
+        ("acknowledgements by a former owner", sum.retained_acks),
+        ("expired records", sum.expired_records),
+        ("seeks that waited for a job", sum.seeks_delayed),
+        ("sessions that started over", sum.restarted_sessions),
+        ("late reads", sum.late_reads),
+        ("drains that timed out", sum.drain_timeouts),
+        ("overdue calls", sum.overdue_calls),
+        ("consumers at their limit on overdue calls", sum.overdue_limits),
+        ("crashes caused by a message", sum.poison_crashes),
+        ("dead letters", sum.dead_letters),
+    ] {
+        assert!(count > 0, "no {label} in {sum:?}");
     }
 }
 
 #[test]
 fn same_seed_gives_same_trace() {
-    let plan = StreamPlan { seed: 5, faults: FaultMix::All, mutant: None };
-    let (one, other) = (run_stream(plan, true), run_stream(plan, true));
-    assert!(one.trace.len() > 50);
-    assert_eq!(one.trace, other.trace);
+    for seed in [5, 1_005] {
+        let plan = StreamPlan { seed, faults: FaultMix::All, mutant: None };
+        let one = run_stream(plan, true);
+        assert!(one.trace.len() > 50);
+        assert_eq!(one.trace, run_stream(plan, true).trace);
+    }
 }

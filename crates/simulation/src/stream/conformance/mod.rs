@@ -1,23 +1,26 @@
-//! Gives the model of the shard scripts and a real Redis the same random operations.
+//! Gives the model of a shard and a real Redis the same random operations.
 //!
 //! The model's message `N` has the entry ID `N-0` in Redis.
 
+mod requests;
+
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rsc_core::{ScanRequest, ShardSet};
 use rsc_protocol::GroupKey;
-use rsc_protocol::hash::key_hash;
 use rsc_protocol::keys::{fence_key, shard_key};
 use rsc_protocol::ordering::{PUBLISH_LUA, ShardLayout};
 use rsc_store::{DrainStatus, Fences, RedisSettings, RedisStore, StreamAdmin};
 use rsc_testkit::RedisServer;
 
+use self::requests::PlainConnection;
 use super::fences::entry_id;
 use super::streams::{DrainCheckRules, Streams};
 use crate::common::rng::Rng;
 
 const SEEDS: u64 = 30;
-const STEPS: usize = 120;
+const STEPS: usize = 200;
 const GROUPS: [&str; 2] = ["a", "b"];
 const KEYS: [&str; 3] = ["x", "y", "z"];
 
@@ -26,6 +29,7 @@ struct Pair<'a> {
     model: Streams,
     redis: &'a RedisServer,
     store: &'a RedisStore,
+    connection: &'a PlainConnection,
     stream: String,
     key: String,
     rng: Rng,
@@ -37,10 +41,10 @@ impl Pair<'_> {
     async fn step(&mut self, step: usize) {
         let group = self.rng.below(GROUPS.len());
         // Epochs tend to rise, but older layouts keep arriving.
-        let epoch = 1 + step / 20 + self.rng.below(3);
+        let epoch = 1 + step / 33 + self.rng.below(3);
         let shard_count = 1 + u32::try_from(epoch % 4).unwrap();
         let layout = ShardLayout { epoch: epoch as u64, shard_count, previous_shard_count: 2 };
-        match self.rng.below(12) {
+        match self.rng.below(20) {
             0 => self.create_group(group),
             1 | 2 => self.publish(layout),
             3 => self.add_unstamped(),
@@ -49,7 +53,8 @@ impl Pair<'_> {
             7 => self.delete(),
             8 | 9 => self.raise_and_read(layout, group).await,
             10 => self.scan(group).await,
-            _ => self.check_drained(group).await,
+            11 => self.check_drained(group).await,
+            _ => self.consumer_request(group).await,
         }
     }
 
@@ -82,7 +87,7 @@ impl Pair<'_> {
             assert_eq!(details.first(), Some(&newer.epoch.to_string()), "{:#?}", self.trace);
             "FENCED"
         } else if let Some(id) = self.model.add(0, Some(epoch)) {
-            self.model.key_hashes.insert(id, key_hash(key.as_bytes()));
+            self.model.set_key(id, key.into());
             "OK"
         } else {
             "NO_STREAM"
@@ -98,7 +103,7 @@ impl Pair<'_> {
 
     fn read(&mut self, group: usize) {
         if self.model.has_group(0, group) {
-            self.model.read(0, group, 0, 4);
+            self.model.read(0, group, "c", 4, 0);
             let key = self.key.clone();
             self.exec(&["XREADGROUP", "GROUP", GROUPS[group], "c", "COUNT", "4", "STREAMS", &key, ">"]);
         }
@@ -166,12 +171,14 @@ async fn model_and_scripts_agree_on_random_operations() {
     settings.connection.connect_timeout = Duration::from_secs(20);
     settings.mutex_ttl = Duration::from_secs(600);
     let store = RedisStore::new(&settings).unwrap();
+    let connection = PlainConnection(Mutex::new(redis.blocking_connection()));
     for seed in 0..SEEDS {
         let stream = format!("seed-{seed}");
         let mut pair = Pair {
             model: Streams::default(),
             redis: &redis,
             store: &store,
+            connection: &connection,
             key: shard_key(&stream, 0),
             stream,
             rng: Rng::new(seed),

@@ -1,0 +1,212 @@
+//! Carries a consumer's requests to Redis, and the replies back.
+//!
+//! A request that has timed out or was aborted can still arrive. A failover that undoes a write which the
+//! replicas have not confirmed is the same as a lost request, because the core acts on no such reply.
+
+use std::rc::Rc;
+
+use rsc_client::consumer::core::{Answer, Event, Reply, Request, RequestId};
+use rsc_protocol::monitoring::EntryId;
+use rsc_redis::{CommandError, ErrorDetail};
+
+use super::ConsumerEvent;
+use crate::common::clock::to_millis;
+use crate::stream::requests::Client;
+use crate::stream::world::{self, StreamWorld};
+
+/// The event that ends a request.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Awaited {
+    Reply,
+    /// The reply that says that this message's dead letter is stored.
+    DeadLetter(u64),
+    /// The shard's next message.
+    Message {
+        shard: u32,
+    },
+}
+
+/// A request that reaches Redis.
+#[derive(Debug)]
+pub(crate) struct Arrival {
+    consumer: usize,
+    shard: u32,
+    id: RequestId,
+    request: Box<Request>,
+    /// The delay of the reply, or `None` if the consumer does not get it in time.
+    reply_delay: Option<i64>,
+}
+
+impl StreamWorld {
+    pub(super) fn send_request(&mut self, consumer: usize, id: RequestId, request: Box<Request>) {
+        let now = self.local_time(consumer);
+        let state = &mut self.consumers[consumer];
+        let member_expiry = state.member_expiry();
+        let (Some(awaited), Some(session)) = (state.requests.get_mut(&id), state.sessions.get(&id.session))
+        else {
+            return;
+        };
+        let shard = session.shard;
+        match &*request {
+            Request::AwaitMessage { after, poll, max } => {
+                let is_watched = state.options.watches_shards;
+                let limit = to_millis(if is_watched { *max } else { *poll.min(max) });
+                return self.await_message(consumer, id, shard, is_watched.then_some(*after), limit);
+            }
+            Request::AddDeadLetter(letter) => {
+                *awaited = Awaited::DeadLetter(letter.entry.position.milliseconds)
+            }
+            _ => {}
+        }
+        if request.send_deadline(&session.lease, member_expiry).is_some_and(|deadline| now >= deadline) {
+            return self.fail_request(consumer, id, 0, CommandError::NotSent);
+        }
+        self.transmit(Arrival { consumer, shard, id, request, reply_delay: None });
+    }
+
+    fn transmit(&mut self, mut arrival: Arrival) {
+        let Arrival { consumer, id, .. } = arrival;
+        let timeout = to_millis(self.consumers[consumer].options.core.command_timeout);
+        let outage = self.process_of(consumer).offline_until - self.now;
+        if outage > 0 && self.rng.chance(0.7) {
+            let delay = self.rng.between(0, timeout);
+            return self.fail_request(consumer, id, delay, CommandError::NotSent);
+        }
+        // The kernel retransmits what was sent during an outage.
+        let request_delay = self.packet_delay(timeout).map(|delay| delay + outage.max(0));
+        let reply_delay = self.reply_delay_for(&arrival, timeout);
+        let is_in_time = request_delay.zip(reply_delay).is_some_and(|(there, back)| there + back < timeout);
+        if is_in_time {
+            arrival.reply_delay = reply_delay;
+        } else {
+            self.fail_request(consumer, id, timeout, CommandError::Unknown);
+        }
+        if let Some(delay) = request_delay {
+            self.schedule(self.now + delay, world::Event::Arrival(arrival));
+        }
+    }
+
+    /// Returns the delay of a request or a reply, or `None` if it is lost.
+    fn packet_delay(&mut self, timeout: i64) -> Option<i64> {
+        let max = match self.rng.below(100) {
+            _ if !self.has_bad_network() => self.params.latency,
+            0 => return None,
+            1 => 2 * self.params.timing.lease,
+            2 | 3 => timeout,
+            _ => self.params.latency,
+        };
+        Some(self.rng.between(0, max))
+    }
+
+    /// Sometimes makes the renewal of a record the last, slow reply before an outage.
+    fn reply_delay_for(&mut self, arrival: &Arrival, timeout: i64) -> Option<i64> {
+        let is_renewal = matches!(*arrival.request, Request::UpdateRecords(_));
+        if is_renewal && self.has_bad_network() && self.rng.chance(0.1) {
+            let length = self.rng.between(self.params.timing.lease, 2 * self.params.timing.lease);
+            self.cut_off_from_redis(arrival.consumer, length);
+            return Some(self.rng.between(timeout / 2, timeout));
+        }
+        self.packet_delay(timeout)
+    }
+
+    /// Makes Redis unreachable for the process of `consumer`. Its heartbeats go on.
+    pub(crate) fn cut_off_from_redis(&mut self, consumer: usize, length: i64) {
+        let process = self.consumers[consumer].process;
+        self.log(|_| format!("process {process} cannot reach Redis for {length}"));
+        self.processes[process].offline_until = self.now + length;
+    }
+
+    fn fail_request(
+        &mut self,
+        consumer: usize,
+        id: RequestId,
+        delay: i64,
+        kind: fn(rsc_redis::RedisClientError) -> CommandError,
+    ) {
+        self.schedule_for(consumer, delay, ConsumerEvent::Answered(id, Err(kind(unavailable()))));
+    }
+
+    /// Waits for at most `limit`, or until the shard has a message after `after`, if that is given.
+    fn await_message(
+        &mut self,
+        consumer: usize,
+        id: RequestId,
+        shard: u32,
+        after: Option<EntryId>,
+        limit: i64,
+    ) {
+        let arrived = |has_arrived| ConsumerEvent::Answered(id, Ok(Reply::Arrived(has_arrived)));
+        let stream = self.streams.keys.get(&shard);
+        if after.zip(stream).is_some_and(|(after, stream)| stream.has_entries_after(after.milliseconds)) {
+            return self.schedule_for(consumer, 1, arrived(true));
+        }
+        if after.is_some() {
+            self.consumers[consumer].requests.insert(id, Awaited::Message { shard });
+        }
+        self.schedule_for(consumer, limit + 1, arrived(false));
+    }
+
+    /// Wakes the consumers that wait for a message of this shard.
+    pub(crate) fn announce_message(&mut self, shard: u32) {
+        let mut waiting = Vec::new();
+        for (index, consumer) in self.live_consumers() {
+            let is_online = self.processes[consumer.process].offline_until <= self.now;
+            for (id, awaited) in consumer.requests.iter().filter(|_| is_online) {
+                if matches!(awaited, Awaited::Message { shard: watched } if *watched == shard) {
+                    waiting.push((index, *id));
+                }
+            }
+        }
+        for (consumer, id) in waiting {
+            let delay = self.rng.between(0, self.params.latency);
+            self.schedule_for(consumer, delay, ConsumerEvent::Answered(id, Ok(Reply::Arrived(true))));
+        }
+    }
+
+    /// Runs a request in Redis.
+    pub(crate) fn on_arrival(&mut self, arrival: Arrival) {
+        let Arrival { consumer, shard, id, request, reply_delay } = arrival;
+        let group = self.consumers[consumer].group;
+        let name = Rc::from(self.consumers[consumer].options.core.consumer_name.as_str());
+        let client = Client { shard, group, name, now: self.now, drops_dangling: self.params.drops_dangling };
+        let before = self.checkpoint(shard, group);
+        let mut answer = self.streams.answer(&client, &request);
+        self.observe_request(consumer, shard, &request, before.as_ref());
+        self.keep_checkpoint(shard, before);
+
+        // The connection can break between the replies of a pipeline.
+        if let Ok(Reply::Read { check, .. }) = &mut answer
+            && self.has_bad_network()
+            && self.rng.chance(0.01)
+        {
+            *check = Err(CommandError::Unknown(unavailable()));
+        }
+        if let Some(delay) = reply_delay {
+            self.schedule_for(consumer, delay, ConsumerEvent::Answered(id, answer));
+        }
+    }
+
+    pub(super) fn on_answer(&mut self, consumer: usize, id: RequestId, answer: Answer) {
+        let Some(awaited) = self.consumers[consumer].requests.remove(&id) else { return };
+        match (awaited, &answer) {
+            (Awaited::DeadLetter(message), Ok(_)) => {
+                self.observe_dead_letter_reply(consumer, id.session, message)
+            }
+            (_, Err(error)) => self.log(|world| {
+                let shard = world.consumers[consumer].sessions.get(&id.session).map(|session| session.shard);
+                let reason = match error {
+                    CommandError::NotSent(_) => "was not sent",
+                    CommandError::Rejected(_) => "was rejected",
+                    CommandError::Unknown(_) => "has timed out",
+                };
+                format!("         a request of consumer {consumer} for shard {shard:?} {reason}")
+            }),
+            _ => {}
+        }
+        self.tell_core(consumer, Event::Answered(id, answer));
+    }
+}
+
+fn unavailable() -> rsc_redis::RedisClientError {
+    ErrorDetail::other("the simulated network has failed").unavailable()
+}

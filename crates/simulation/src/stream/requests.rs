@@ -1,0 +1,229 @@
+//! A model of what Redis does for each request of the consumer's core. Every request is atomic.
+//!
+//! The simulated operators neither skip messages nor read reports, so the model stores neither.
+
+use std::rc::Rc;
+
+use rsc_client::consumer::core::{
+    Answer, Entry, OwnerCheck, OwnerStep, PendingEntry, ReadCheck, RecordUpdate, Reply, Request,
+    StoredAttempts,
+};
+use rsc_protocol::envelope;
+use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::retained::{ExpiredRecord, RetainedKeys};
+use rsc_redis::{CommandError, ServerError, SettingNameStyle};
+
+use super::fences::entry_id;
+use super::streams::{ConsumerGroup, Pending, Streams};
+use crate::common::clock::to_millis;
+
+/// The sender of a request.
+#[derive(Debug)]
+pub(crate) struct Client {
+    pub(crate) shard: u32,
+    pub(crate) group: usize,
+    /// The consumer name, without a suffix.
+    pub(crate) name: Rc<str>,
+    /// The time at which Redis runs the request.
+    pub(crate) now: i64,
+    /// See [`Parameters::drops_dangling`](super::plan::Parameters::drops_dangling).
+    pub(crate) drops_dangling: bool,
+}
+
+/// The value of a fence's `owner:` field.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Owner {
+    name: String,
+    count: u64,
+}
+
+impl Streams {
+    pub(crate) fn answer(&mut self, client: &Client, request: &Request) -> Answer {
+        let Client { shard, group, .. } = *client;
+        Ok(match request {
+            Request::AsOwner(check, step) => self.as_owner(client, check, step)?,
+            Request::Read { count, known_up_to } => self.read_and_check(client, *count, *known_up_to)?,
+            Request::ReadCursor => {
+                let stream = self.keys.get(&shard).ok_or_else(|| rejection("ERR no such key"))?;
+                Reply::Cursor(stream.groups.get(&group).map(|cursor| entry_id(cursor.delivered)))
+            }
+            Request::ListPending { after, last, min_idle, count } => {
+                let is_listed = |row: &PendingEntry| {
+                    *after < row.id && row.id <= *last && row.idle >= to_millis(*min_idle)
+                };
+                Reply::Pending(self.pending_rows(client)?.filter(is_listed).take(*count).collect())
+            }
+            Request::LookUpPending(ids) if ids.is_empty() => Reply::Pending(Vec::new()),
+            Request::LookUpPending(ids) => {
+                Reply::Pending(self.pending_rows(client)?.filter(|row| ids.contains(&row.id)).collect())
+            }
+            Request::Claim(messages) => {
+                let claimed = self.claim(client, messages)?;
+                Reply::Entries(claimed.into_iter().map(|id| self.entry(id)).collect())
+            }
+            Request::StoreAttempts(messages) => self.claim(client, messages).map(|_| Reply::Done)?,
+            Request::FindDeleted(ids) => {
+                Reply::Ids(ids.iter().copied().filter(|id| !self.exists(shard, id.milliseconds)).collect())
+            }
+            Request::AcknowledgeDeleted(ids) if client.drops_dangling => self.acknowledge(client, ids),
+            Request::ReadEpoch => Reply::Epoch(
+                self.keys.get(&shard).and_then(|stream| stream.fence.layout).map(|layout| layout.epoch),
+            ),
+            Request::ReadSkips => Reply::Ids(Vec::new()),
+            Request::AddDeadLetter(letter) => {
+                self.dead_letters.push((group, letter.entry.position.milliseconds));
+                Reply::Done
+            }
+            Request::UpdateRecords(update) => self.update_records(client, update)?,
+            Request::AwaitMessage { .. } => Reply::Arrived(false),
+            Request::AcknowledgeDeleted(_) | Request::CheckPermissions | Request::CheckReplicas(_) => {
+                Reply::Done
+            }
+        })
+    }
+
+    pub(crate) fn entry(&self, id: u64) -> Entry {
+        let key = self.partition_keys.get(&id).map(|key| (envelope::KEY.into(), key.clone()));
+        let epoch =
+            self.stamps.get(&id).map(|epoch| (envelope::EPOCH.into(), epoch.to_string().into_bytes()));
+        Entry::from_parts(format!("{id}-0"), entry_id(id), key.into_iter().chain(epoch).collect())
+    }
+
+    fn require_group(&self, client: &Client) -> Result<&ConsumerGroup, CommandError> {
+        self.group(client.shard, client.group)
+            .ok_or_else(|| rejection("NOGROUP No such key or consumer group"))
+    }
+
+    fn pending_rows(&self, client: &Client) -> Result<impl Iterator<Item = PendingEntry>, CommandError> {
+        Ok(self.require_group(client)?.pending.iter().map(|(id, pending)| PendingEntry {
+            id: entry_id(*id),
+            consumer: pending.consumer.to_string(),
+            idle: client.now - pending.delivered_at,
+            count: pending.count,
+        }))
+    }
+
+    fn read_and_check(&mut self, client: &Client, count: usize, known_up_to: EntryId) -> Answer {
+        let ids = self.read(client.shard, client.group, &client.name, count, client.now);
+        let mut pending = self.require_group(client)?.pending.keys().map(|id| entry_id(*id));
+        let check = ReadCheck {
+            first_pending: pending.find(|id| *id > known_up_to),
+            owner: self.owner_field(client),
+        };
+        Ok(Reply::Read { entries: ids.into_iter().map(|id| self.entry(id)).collect(), check: Ok(check) })
+    }
+
+    /// Runs `XCLAIM`, and returns the messages that are pending and exist.
+    fn claim(
+        &mut self,
+        client: &Client,
+        messages: &[(EntryId, StoredAttempts)],
+    ) -> Result<Vec<u64>, CommandError> {
+        let mut claimed = Vec::new();
+        for (id, stored) in messages {
+            let id = id.milliseconds;
+            let is_pending = self.require_group(client)?.pending.contains_key(&id);
+            if !self.exists(client.shard, id) {
+                if client.drops_dangling {
+                    self.ack(client.shard, client.group, id);
+                }
+            } else if is_pending && let Some(cursor) = self.group_mut(client.shard, client.group) {
+                let consumer = stored.consumer_name(&client.name).into();
+                let delivered_at = client.now - stored.idle_ms.cast_signed();
+                cursor.pending.insert(id, Pending { consumer, count: stored.count, delivered_at });
+                claimed.push(id);
+            }
+        }
+        Ok(claimed)
+    }
+
+    fn acknowledge(&mut self, client: &Client, ids: &[EntryId]) -> Reply {
+        ids.iter().for_each(|id| self.ack(client.shard, client.group, id.milliseconds));
+        Reply::Done
+    }
+
+    fn owner(&self, client: &Client) -> Option<&Owner> {
+        self.keys.get(&client.shard)?.owners.get(&client.group)
+    }
+
+    pub(crate) fn owner_field(&self, client: &Client) -> Vec<u8> {
+        self.owner(client)
+            .map(|owner| format!("{}:{}", owner.name, owner.count).into_bytes())
+            .unwrap_or_default()
+    }
+
+    /// Runs `owner.lua` and its step.
+    fn as_owner(&mut self, client: &Client, check: &OwnerCheck, step: &OwnerStep) -> Answer {
+        let own_count = self.owner(client).filter(|owner| owner.name == check.name).map(|owner| owner.count);
+        if own_count.is_none_or(|count| count < check.confirmed_count) {
+            let value = self.owner_field(client);
+            if value != check.expected {
+                return Ok(Reply::OtherOwner(value));
+            }
+            self.require_group(client)?;
+        }
+        let reply = match step {
+            OwnerStep::TakeOver => Reply::Records(self.poll_records(client.shard, client.group, &[])),
+            OwnerStep::Acknowledge(ids) => self.acknowledge(client, ids),
+            OwnerStep::StoreReport { .. } => Reply::Done,
+            OwnerStep::StoreRecords(added) => {
+                self.records_mut(client)?.0.extend(added.0.clone());
+                Reply::Done
+            }
+            OwnerStep::PollRecords(expired) => {
+                self.require_group(client)?;
+                Reply::Records(self.poll_records(client.shard, client.group, expired))
+            }
+        };
+        let owner = Owner { name: check.name.clone(), count: check.new_count.max(own_count.unwrap_or(0)) };
+        self.keys.entry(client.shard).and_modify(|stream| drop(stream.owners.insert(client.group, owner)));
+        Ok(reply)
+    }
+
+    fn records_mut(&mut self, client: &Client) -> Result<&mut RetainedKeys, CommandError> {
+        self.require_group(client)?;
+        Ok(self.keys.entry(client.shard).or_default().retained.entry(client.group).or_default())
+    }
+
+    /// Runs `update_retained.lua`.
+    fn update_records(&mut self, client: &Client, update: &RecordUpdate) -> Answer {
+        let mut missing = Vec::new();
+        let records = self.records_mut(client)?;
+        for record_id in &update.renew {
+            match records.0.get_mut(record_id) {
+                Some(record) => record.stamp.clone_from(&update.stamp),
+                None => missing.push(record_id.clone()),
+            }
+        }
+        for (record_id, result) in &update.finish {
+            if self.records_mut(client)?.0.remove(record_id).is_some() {
+                self.acknowledge(client, &result.acknowledge);
+                self.claim(client, &result.store_attempts)?;
+            } else {
+                missing.push(record_id.clone());
+            }
+        }
+        Ok(Reply::MissingRecords(missing))
+    }
+
+    /// Removes the expired records unless their stamps have changed, and returns the others.
+    pub(crate) fn poll_records(
+        &mut self,
+        shard: u32,
+        group: usize,
+        expired: &[ExpiredRecord],
+    ) -> RetainedKeys {
+        let stored = self.keys.get_mut(&shard).and_then(|stream| stream.retained.get_mut(&group));
+        let Some(records) = stored else { return RetainedKeys::default() };
+        for ExpiredRecord { record_id, stamp } in expired {
+            if records.0.get(record_id).is_some_and(|record| record.stamp == *stamp) {
+                records.0.remove(record_id);
+            }
+        }
+        records.clone()
+    }
+}
+
+fn rejection(message: &str) -> CommandError {
+    CommandError::Rejected(ServerError::parse(message.to_owned(), SettingNameStyle::default()))
+}
