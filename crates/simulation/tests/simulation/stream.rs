@@ -36,6 +36,13 @@ fn allows_unread_messages_after_a_lost_activation() {
     assert!(outcome.counts.stranded > 0, "choose a seed that still strands messages");
 }
 
+/// A shard's first owner claims the messages of a client that uses no fence, and Redis loses its takeover.
+#[test]
+fn key_ends_with_its_newest_message_after_the_first_takeover_is_lost() {
+    let plan = StreamPlan { seed: 723, faults: FaultMix::Network, mutant: None };
+    assert_eq!(run_stream(plan, false).violation, None);
+}
+
 /// A group loses a whole migration that is still draining, and catches up with the one that has replaced it.
 #[test]
 #[ignore = "the group's watermark passes the shards that only the other groups still read"]

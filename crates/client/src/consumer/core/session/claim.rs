@@ -138,6 +138,7 @@ impl Claim {
         }
         let is_foreign = |slot: &&Slot| self.foreign.binary_search(&slot.entry.position).is_ok();
         let foreign = self.claimed.iter().filter(is_foreign).count();
+        context.session.fence.has_claimed_foreign |= foreign > 0;
         context.report(Notice::MessagesClaimed { foreign, own: self.claimed.len() - foreign });
         Ok(Some(std::mem::take(&mut self.claimed)))
     }

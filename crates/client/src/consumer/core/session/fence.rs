@@ -29,6 +29,10 @@ pub(super) struct Fence {
     sent_count: u64,
     /// Whether the entry has been found missing since the reader last looked.
     pub(super) was_missing: bool,
+    /// Whether the fence named no owner before this one.
+    is_first_owner: bool,
+    /// Whether the session has claimed a message that another consumer had left pending.
+    pub(super) has_claimed_foreign: bool,
     /// Whether the session has to start over, because Redis has lost writes.
     pub(super) has_lost_writes: bool,
 }
@@ -39,7 +43,7 @@ pub(super) enum Comparison {
     Current,
     /// Another client has deleted the fence, or Redis has lost everything since the first takeover.
     Missing,
-    /// It has another owner or a lower count.
+    /// It has another owner or a lower count, or its absence may hide lost acknowledgements.
     Outdated,
 }
 
@@ -47,13 +51,24 @@ impl Fence {
     /// Creates an entry with a random number as its name.
     pub(super) fn new(number: u64) -> Self {
         let name = format!("{number:016x}");
-        Fence { name, confirmed_count: 0, sent_count: 0, was_missing: false, has_lost_writes: false }
+        Fence {
+            name,
+            confirmed_count: 0,
+            sent_count: 0,
+            was_missing: false,
+            is_first_owner: false,
+            has_claimed_foreign: false,
+            has_lost_writes: false,
+        }
     }
 
     /// Compares a value of the owner's field that was read after Redis had confirmed `count`.
     pub(super) fn compare(&self, value: &[u8], count: u64) -> Comparison {
         if value.is_empty() {
-            return Comparison::Missing;
+            // If Redis loses the first takeover, it also loses the later reads, and repeating them shows that.
+            // Messages that were pending before the takeover only become pending again.
+            let may_hide_loss = self.is_first_owner && self.has_claimed_foreign;
+            return if may_hide_loss { Comparison::Outdated } else { Comparison::Missing };
         }
         let parts = std::str::from_utf8(value).ok().and_then(|value| value.split_once(':'));
         let is_current = parts.is_some_and(|(name, stored)| {
@@ -121,7 +136,7 @@ pub(super) fn on_answer(
         return Some(Err(CommandError::NotSent(ErrorDetail::other("the lease has ended").unavailable())));
     }
     match fence.compare(&value, check.confirmed_count) {
-        _ if check.confirmed_count == 0 => {}
+        _ if check.confirmed_count == 0 => fence.is_first_owner = value.is_empty(),
         Comparison::Outdated if !mutant!(LostWritesIgnored) => {
             fence.has_lost_writes = true;
             return None;
