@@ -188,8 +188,10 @@ impl StreamWorld {
         let group = self.consumers[consumer].group;
         self.order.processed(group, id, self.streams.stamps.get(&id).copied());
         let shard = self.consumers[consumer].sessions[&session].shard;
-        if self.is_protected(consumer, session, id) {
-            let key = (group, shard, self.streams.key_hashes.get(&id).copied());
+        let key = (group, shard, self.streams.key_hashes.get(&id).copied());
+        // A call whose record may be lost can end after newer ones. It counts only as a repeat of the newest.
+        let is_newest = self.handling.keys.get(&key).is_some_and(|history| history.newest == id);
+        if is_newest || self.is_protected(consumer, session, id) {
             let history = self.handling.keys.entry(key).or_default();
             *history = KeyHistory { last: id, newest: history.newest.max(id) };
         }

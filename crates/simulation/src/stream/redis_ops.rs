@@ -73,6 +73,7 @@ impl StreamWorld {
             Op::Provision { group, shard } => {
                 self.streams.create_group(shard, group);
                 self.destroyed.retain(|one| *one != (shard, group));
+                self.deliver_late_deletion(shard, now);
                 RedisReply::Done
             }
             Op::CheckDrained { shard, coordinated } => {
@@ -88,9 +89,19 @@ impl StreamWorld {
             {
                 RedisReply::TooLate
             }
-            Op::Delete { shard, coordinated, .. } => {
+            Op::Delete { shard, coordinated, before } => {
+                self.deletions.insert(shard, (coordinated.clone(), before));
                 RedisReply::DrainCheck(shard, self.delete(shard, &coordinated))
             }
+        }
+    }
+
+    /// Lets a delayed copy of a shard's last deletion arrive at the worst time: when the shard is back and
+    /// still empty.
+    fn deliver_late_deletion(&mut self, shard: u32, now: i64) {
+        let Some((coordinated, before)) = self.deletions.get(&shard).cloned() else { return };
+        if self.plan.faults.network() && now >= before {
+            self.execute(Op::Delete { shard, coordinated, before });
         }
     }
 

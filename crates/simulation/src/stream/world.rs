@@ -208,6 +208,8 @@ pub(crate) struct StreamWorld {
     pub(crate) activated_at: BTreeMap<String, i64>,
     /// Shards whose deletion was lost from every group's metadata.
     pub(crate) lost_deletions: Vec<u32>,
+    /// The groups and the deadline of each shard's last deletion, of which a copy may still be on its way.
+    pub(crate) deletions: BTreeMap<u32, (Vec<(usize, String)>, i64)>,
     /// The (shard, group) pairs whose Redis consumer group was destroyed.
     pub(crate) destroyed: Vec<(u32, usize)>,
     /// The message that fails in every group, until the other keys have finished.
@@ -250,6 +252,7 @@ impl StreamWorld {
             producers: Vec::new(),
             activated_at: BTreeMap::new(),
             lost_deletions: Vec::new(),
+            deletions: BTreeMap::new(),
             destroyed: Vec::new(),
             failing_message: None,
             poison_message: None,

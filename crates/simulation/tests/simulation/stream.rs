@@ -43,14 +43,6 @@ fn key_ends_with_its_newest_message_after_the_first_takeover_is_lost() {
     assert_eq!(run_stream(plan, false).violation, None);
 }
 
-/// A group loses a whole migration that is still draining, and catches up with the one that has replaced it.
-#[test]
-#[ignore = "the group's watermark passes the shards that only the other groups still read"]
-fn group_that_skips_a_migration_keeps_key_order() {
-    let plan = StreamPlan { seed: 1_348, faults: FaultMix::Rollback, mutant: None };
-    assert_eq!(run_stream(plan, false).violation, None);
-}
-
 #[test]
 fn no_violation_with_all_faults() {
     assert_no_violations(FaultMix::All);

@@ -32,8 +32,8 @@ const ROUTING_LEASE_CASES: &[Case] = &[
     ("RoutingFromMemory", "", Network, 11),
     ("ProducerLeaseFromReceipt", "", Network, 135),
     ("PublishedAfterLease", "", Network, 115),
-    ("LateDeletion", "", Network, 723),
-    ("NoPublishMargin", "", Network, 0),
+    ("LateDeletion", "", Network, 663),
+    ("NoPublishMargin", "", Network, 115),
 ];
 
 const KEY_ORDER_CASES: &[Case] = &[
