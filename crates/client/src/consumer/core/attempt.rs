@@ -271,6 +271,12 @@ impl Attempt {
         self.retry(delay, earlier, report)
     }
 
+    /// Returns the failure that the attempt will end with, for the reports until it does.
+    pub(super) fn expected_failure(&self, error: Arc<str>, rules: &Rules) -> Failure {
+        let failing_time = FailingTime::running_from(self.failing_for(rules), rules.now);
+        Failure { error, is_final: false, failing_time }
+    }
+
     /// Applies a crash of the process that ran the handler, which this one has survived.
     fn crash(&mut self, error: Arc<str>, rules: &Rules, report: &mut impl FnMut(Notice)) -> Next {
         let failing_for = self.failing_for(rules);

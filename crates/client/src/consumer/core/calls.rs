@@ -23,9 +23,6 @@ use super::stored_attempts::StoredAttempts;
 /// How long a handler may take to end once it has been asked to. Until then, it keeps its place among the
 /// `concurrency` handlers, so that its cleanup does not run beside one call too many.
 const CANCELLATION_GRACE: Duration = Duration::from_secs(1);
-/// A call that has not timed out keeps its member from rejoining for this many leases after it has lost its
-/// shard. The coordinator holds the shard back for a little more than one, and a rejoin would end that.
-const LEASES_UNTIL_REJOIN: u32 = 2;
 
 #[derive(Debug, Default)]
 pub(super) struct Calls {
@@ -73,7 +70,6 @@ enum Stage {
 #[derive(Clone, Copy, Debug)]
 struct Overdue {
     reason: Cancellation,
-    cancelled_at: Duration,
     times_out_at: Duration,
     /// When the handler was asked to stop. One that blocks its thread or event loop has not been, so its
     /// own outcome still counts, and nothing else changes for it.
@@ -238,6 +234,12 @@ impl Calls {
             return;
         }
         overdue.asked_at = Some(step.now);
+        // A batch's timeout counts for none of its messages.
+        if let (Cancellation::TimedOut(_), [Some(attempt)]) = (overdue.reason, &call.attempts[..]) {
+            let failure =
+                attempt.expected_failure(overdue.reason.to_string().into(), &step.consumer.rules(step.now));
+            step.consumer.scheduler.show_failure(&attempt.taken, failure);
+        }
         let settings = &step.consumer.settings;
         let messages = call.attempts().filter_map(|attempt| {
             Some(OverdueMessage {
@@ -330,19 +332,15 @@ impl Calls {
             }
         }
         let overdue = *overdue;
-        // A stopping consumer needs no shards, so it keeps the keys from all others for as long as it can.
-        if step.consumer.stopping_since.is_some() || call.may_go_on(sessions) {
-            return;
-        }
-        let rejoin_at = overdue.cancelled_at + step.consumer.membership.lease * LEASES_UNTIL_REJOIN;
-        let let_go_at = rejoin_at.min(overdue.times_out_at);
-        let has_lost_shard =
-            call.sessions(sessions).any(|(_, session)| session.state.lease().phase == Phase::Lost);
-        if has_lost_shard && step.now < let_go_at {
+        let Some(let_go_at) = call.keeps_shards_until(step, sessions, overdue.times_out_at) else { return };
+        if step.now < let_go_at {
             return self.review_no_later_than(let_go_at);
         }
         let mut scope = OutcomeScope::of(call.attempts());
         for attempt in call.attempts.iter_mut().filter_map(Option::take) {
+            if let Some(session) = sessions.by_shard_id_mut(attempt.taken.shard()) {
+                session.note_abandoned_call();
+            }
             end_attempt(step, sessions, attempt, &overdue.reason.into(), scope);
             scope.is_first = false;
         }
@@ -388,6 +386,31 @@ impl Call {
     /// Returns whether the leases of all its messages let the application go on.
     fn may_go_on(&self, sessions: &Sessions) -> bool {
         self.sessions(sessions).all(|(attempt, session)| session.state.lease().may_process(attempt.id()))
+    }
+
+    /// Returns until when an overdue call keeps its shards from moving on, or `None` if none of them has to.
+    ///
+    /// Each case ends with the call's timeout, because the shards' other keys wait meanwhile.
+    fn keeps_shards_until(
+        &self,
+        step: &Step<'_>,
+        sessions: &Sessions,
+        times_out_at: Duration,
+    ) -> Option<Duration> {
+        let phases = || self.sessions(sessions).map(|(_, session)| session.state.lease().phase);
+        if phases().all(|phase| phase == Phase::Reading) {
+            return None;
+        }
+        let protects_key_until = if step.consumer.stopping_since.is_some() {
+            // The consumer needs no shards, and the call will end with its process.
+            Duration::MAX
+        } else if phases().any(|phase| phase == Phase::Lost) {
+            // A rejoin would let the coordinator reassign the shard earlier.
+            step.consumer.coordinator_expiry
+        } else {
+            step.now
+        };
+        Some(protects_key_until.min(times_out_at))
     }
 
     fn prepare(&mut self, step: &mut Step<'_>, sessions: &mut Sessions, id: CallId) {
@@ -470,8 +493,7 @@ impl Call {
             CallKind::Handler if step.now >= times_out_at => Cancellation::TimedOut(timeout),
             CallKind::Handler | CallKind::Pull => return,
         };
-        let overdue =
-            Overdue { reason, cancelled_at: step.now, times_out_at, asked_at: None, is_replaced: false };
+        let overdue = Overdue { reason, times_out_at, asked_at: None, is_replaced: false };
         self.stage = Stage::Overdue(overdue);
         self.attempts().for_each(|attempt| step.consumer.scheduler.mark_overdue(&attempt.taken));
         step.actions.push(Action::Cancel(id, reason));

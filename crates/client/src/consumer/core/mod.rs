@@ -174,7 +174,7 @@ fn apply(step: &mut Step<'_>, sessions: &mut Sessions, calls: &mut Calls, event:
         Event::MembershipChanged(_) | Event::ShardAssigned { .. }
             if step.consumer.terminated_at.is_some() => {}
         Event::MembershipChanged(membership) => {
-            step.consumer.membership = membership;
+            step.consumer.set_membership(membership);
             sessions.touch_all(step.consumer);
         }
         Event::ShardsConfirmed { shards, watermarks } => {

@@ -21,6 +21,8 @@ pub(super) struct Shared {
     pub(super) settings: Arc<Settings>,
     pub(super) instance_id: Option<String>,
     pub(super) membership: Membership,
+    /// When the member's last lease ends as the coordinator counts it, even if the member has lost it earlier.
+    pub(super) coordinator_expiry: Duration,
     pub(super) scheduler: Scheduler,
     pub(super) budget: Budget,
     pub(super) random: Jitter,
@@ -49,6 +51,7 @@ impl Shared {
             id,
             instance_id: None,
             membership: Membership::default(),
+            coordinator_expiry: Duration::ZERO,
             scheduler: Scheduler::new(Arc::clone(&settings)),
             budget: Budget::new(settings.max_buffer_bytes),
             random: Jitter::new(&settings.consumer_name),
@@ -63,6 +66,14 @@ impl Shared {
             overdue_version: 0,
             touched: Vec::new(),
             settings,
+        }
+    }
+
+    pub(super) fn set_membership(&mut self, membership: Membership) {
+        self.membership = membership;
+        if !membership.expires_at.is_zero() {
+            // The member's lease is 90% of the coordinator's (ADR 0003).
+            self.coordinator_expiry = membership.expires_at.saturating_add(membership.lease / 9);
         }
     }
 

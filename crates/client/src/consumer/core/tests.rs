@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::pending::{KeyState, ShardReport};
 use rsc_protocol::retained::RetainedKeys;
 use rsc_protocol::{AssignedShard, envelope};
 
@@ -21,6 +22,8 @@ struct Fixture {
     keys: Vec<char>,
     read: usize,
     owner: String,
+    /// The last report that was stored.
+    report: String,
     wakes_at: Option<Duration>,
     /// The requests and callbacks that have no answer yet, because they take no time.
     events: VecDeque<Event<'static>>,
@@ -44,6 +47,7 @@ impl World {
             keys: keys.chars().collect(),
             read: 0,
             owner: String::new(),
+            report: String::new(),
             wakes_at: None,
             events: VecDeque::new(),
             actions: Vec::new(),
@@ -137,6 +141,10 @@ impl Fixture {
                 self.owner = format!("{}:{}", check.name, check.new_count);
                 match step {
                     OwnerStep::TakeOver => Reply::Records(RetainedKeys::default()),
+                    OwnerStep::StoreReport { report, .. } => {
+                        self.report.clone_from(report);
+                        Reply::Done
+                    }
                     _ => Reply::Done,
                 }
             }
@@ -179,6 +187,10 @@ fn prepared(actions: &[Action]) -> Option<CallId> {
         Action::Prepared(call) => Some(*call),
         _ => None,
     })
+}
+
+fn releases(actions: &[Action]) -> bool {
+    actions.iter().any(|action| matches!(action, Action::Release(_)))
 }
 
 fn wakes_handler(actions: &[Action]) -> bool {
@@ -243,4 +255,67 @@ fn late_success_counts_only_if_the_handler_was_not_asked_to_stop() {
         world.wait(consumer, SECOND);
         assert_eq!(world.take(consumer, CallKind::Handler).is_some(), was_asked);
     }
+}
+
+#[test]
+fn call_that_has_timed_out_is_reported_as_failing() {
+    let mut world = World::default();
+    let consumer = world.start("a");
+    let overdue = world.time_out(consumer);
+    world.handle(consumer, Event::CancellationDelivered(overdue.call));
+    world.wait(consumer, 2 * SECOND);
+
+    let report = ShardReport::decode(world.consumers[&consumer].report.as_bytes()).unwrap();
+    assert_eq!(report.keys[0].state, KeyState::Overdue);
+    assert_eq!(report.keys[0].last_error.as_deref(), Some("timed out after 10s"));
+    assert_eq!(report.failing.map(|failing| failing.count), Some(1));
+}
+
+#[test]
+fn stopping_consumer_keeps_the_shard_of_an_overdue_call_only_until_its_timeout() {
+    let mut world = World::default();
+    let consumer = world.start("a");
+    let ticket = world.take(consumer, CallKind::Handler).unwrap();
+    world.handle(consumer, Event::StopRequested);
+    world.handle(consumer, Event::ShardRevoked { shard: 0, obstacle: Some(Obstacle::Suspension) });
+    world.handle(consumer, Event::CancellationDelivered(ticket.call));
+
+    assert!(!releases(&world.wait(consumer, TIMEOUT - SECOND)));
+    assert!(releases(&world.wait(consumer, SECOND)));
+}
+
+#[test]
+fn call_that_has_timed_out_delays_neither_a_stop_nor_the_other_calls() {
+    let mut world = World::default();
+    let consumer = world.start("ab");
+    let overdue = world.time_out(consumer);
+    world.handle(consumer, Event::CancellationDelivered(overdue.call));
+    let other = world.take(consumer, CallKind::Handler).unwrap();
+    world.handle(consumer, Event::StopRequested);
+    world.handle(consumer, Event::ShardRevoked { shard: 0, obstacle: None });
+
+    let actions = world.wait(consumer, 5 * SECOND);
+    assert!(!releases(&actions) && !actions.iter().any(|action| matches!(action, Action::Cancel(..))));
+    assert!(releases(
+        &world.handle(consumer, Event::CallEnded { messages: &[other], outcome: &Outcome::Handled })
+    ));
+    assert_eq!(world.consumers[&consumer].core.stop_outcomes()[&0], SessionEnd::Abandoned);
+}
+
+#[test]
+fn overdue_call_delays_a_rejoin_only_while_the_coordinator_holds_its_shard() {
+    let mut world = World::default();
+    let consumer = world.start("a");
+    let ticket = world.take(consumer, CallKind::Handler).unwrap();
+    // The member is fenced while 4 s are left of a lease that the coordinator counts as 10 s.
+    let membership = Membership { expires_at: 4 * SECOND, lease: 9 * SECOND, ..Membership::default() };
+    world.handle(consumer, Event::MembershipChanged(membership));
+    world.handle(consumer, Event::MembershipChanged(Membership { expires_at: Duration::ZERO, ..membership }));
+    world.handle(consumer, Event::ShardLost { shard: 0 });
+    world.handle(consumer, Event::CancellationDelivered(ticket.call));
+
+    world.wait(consumer, 5 * SECOND - Duration::from_millis(1));
+    assert!(world.consumers[&consumer].core.obstacle_to_rejoin().is_some());
+    world.wait(consumer, Duration::from_millis(1));
+    assert!(world.consumers[&consumer].core.obstacle_to_rejoin().is_none());
 }

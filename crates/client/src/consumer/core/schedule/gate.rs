@@ -103,6 +103,12 @@ impl Gate {
         }
     }
 
+    /// Returns whether a message waits for an overdue call, and not also for the watermark.
+    pub(super) fn waits_only_for_overdue_call(&self, key_hash: Option<u32>, epoch: u64) -> bool {
+        self.waits_for_overdue_call(key_hash)
+            && self.watermarks.admit_hash(key_hash, epoch) == Admission::Start
+    }
+
     pub(super) fn waits_for_overdue_call(&self, key_hash: Option<u32>) -> bool {
         let has_same_key = key_hash.is_some_and(|key_hash| self.overdue.key_hashes.contains(&key_hash));
         match self.overdue_in_shard {

@@ -14,7 +14,7 @@ use super::key_state::{KeyState, LastAttempt, Wait};
 use super::lane::Lane;
 use super::ledger::Ledger;
 use super::retained_call::RetainedCall;
-use super::slot::{FailedMessage, Parked, Pool, Slot, StoredCount};
+use super::slot::{FailedMessage, Failure, Parked, Pool, Slot, StoredCount};
 use crate::state::Admission;
 
 /// A key is *busy* once its unbroken backlog has used this much handler time.
@@ -144,6 +144,14 @@ impl KeyQueue {
         }
     }
 
+    /// Gives the first message a failure while its call is overdue. [`Self::settle`] replaces it.
+    pub(super) fn show_failure(&mut self, failure: Failure) {
+        if let (KeyState::Overdue { since: Some(_) }, Some(first)) = (self.state, self.slots.front_mut()) {
+            first.failure = Some(failure.into());
+            first.is_declined = false;
+        }
+    }
+
     /// Splits off a queue of the messages that are handed out, if any, which discards their results.
     ///
     /// It keeps the key's later messages waiting until the handler returns.
@@ -223,8 +231,10 @@ impl KeyQueue {
         let Some(admission) = self.admission(gate) else { return NextStep::Remove };
         if admission != Admission::Start {
             self.park_all(ledger);
-            let key_hash = self.parked.front().and_then(|parked| parked.key_hash);
-            let is_overdue = gate.waits_for_overdue_call(key_hash);
+            let is_overdue = self
+                .parked
+                .front()
+                .is_some_and(|first| gate.waits_only_for_overdue_call(first.key_hash, first.epoch));
             self.state = if is_overdue { KeyState::Overdue { since: None } } else { KeyState::Held };
             return NextStep::Nothing;
         }

@@ -14,7 +14,7 @@ use super::lane::{Debts, Lane, PerLane};
 use super::rotation::Rotation;
 use super::running::{RunningBatches, StartedBatch};
 use super::shard::Shard;
-use super::slot::{Slot, StoredCount};
+use super::slot::{Failure, Slot, StoredCount};
 use crate::consumer::core::Settings;
 use crate::state::Watermarks;
 
@@ -373,6 +373,11 @@ impl Scheduler {
     /// Notes that the call of a message has been cancelled.
     pub(crate) fn mark_overdue(&mut self, taken: &Taken) {
         self.update(taken.key.shard, |shard| shard.buffer.mark_overdue(taken.key.queue));
+    }
+
+    /// Has a message that is handed out reported with this failure, until it is [settled](Self::settle).
+    pub(crate) fn show_failure(&mut self, taken: &Taken, failure: Failure) {
+        self.update(taken.key.shard, |shard| shard.buffer.show_failure(taken.key.queue, failure));
     }
 
     /// Applies the result for a message of `call`. Its slot must have the history of this attempt.

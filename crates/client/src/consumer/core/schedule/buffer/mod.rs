@@ -38,7 +38,7 @@ use super::key_state::KeyState;
 use super::lane::Lane;
 use super::ledger::Ledger;
 use super::retained_call::RetainedCall;
-use super::slot::{Isolation, Parked, Slot};
+use super::slot::{Failure, Isolation, Parked, Slot};
 use crate::state::{Admission, Watermarks};
 
 /// The buffer remembers the handler time of one key for each multiple of this size in its share.
@@ -364,6 +364,13 @@ impl Buffer {
     pub(super) fn mark_overdue(&mut self, queue_id: QueueId) {
         if let Some(queue) = self.queues.get_mut(&queue_id) {
             queue.mark_overdue();
+        }
+    }
+
+    /// See [`KeyQueue::show_failure`].
+    pub(super) fn show_failure(&mut self, queue_id: QueueId, failure: Failure) {
+        if let Some(queue) = self.queues.get_mut(&queue_id) {
+            queue.show_failure(failure);
         }
     }
 

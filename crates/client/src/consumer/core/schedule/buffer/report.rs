@@ -95,7 +95,8 @@ impl Buffer {
     /// Returns the first message, if it has no queue yet because the whole shard waits for an overdue call.
     fn shard_behind_overdue_call(&self) -> Option<Candidate<'_>> {
         let Some((_, Arrival::Parked(first))) = self.arrivals.front() else { return None };
-        let is_waiting = self.queues.is_empty() && self.gate.waits_for_overdue_call(first.key_hash);
+        let is_waiting =
+            self.queues.is_empty() && self.gate.waits_only_for_overdue_call(first.key_hash, first.epoch);
         is_waiting.then(|| Candidate {
             id: first.id,
             state: pending::KeyState::Overdue,
