@@ -413,6 +413,20 @@ async fn sigterm_drains_requests_and_publishes_until_they_end() {
 }
 
 #[tokio::test]
+async fn sidecar_leaves_its_group_before_it_exits_beside_an_overdue_request() {
+    let forwarding = Forwarding { fixture: Fixture::with_lease(1, 600_000).await, port: free_port() };
+    forwarding.publish("job", json!(["hold"])).await;
+    let _application = forwarding.start_application();
+    let mut sidecar = forwarding.start_sidecar(&["--drain-timeout=100ms"]);
+    forwarding.requests(1).await;
+    sidecar.signal(Signal::TERM);
+    assert_eq!(finish(sidecar).await.0, Some(3));
+
+    let _successor = forwarding.start_sidecar(&[]);
+    assert_eq!(deliveries(&forwarding.requests(2).await, "job"), [1, 2]);
+}
+
+#[tokio::test]
 async fn shard_moves_at_sigterm_while_a_request_retains_its_key() {
     let forwarding = Forwarding::new().await;
     forwarding.publish("job", json!(["hold"])).await;

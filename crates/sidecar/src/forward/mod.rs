@@ -24,8 +24,9 @@ use rsc_client::consumer::{
 };
 use rsc_protocol::Status;
 use rsc_protocol::names::check_stream_prefix;
+use tokio::sync::SetOnce;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use url::Url;
 
 use self::application::{Application, WAITING};
@@ -36,6 +37,8 @@ use super::secret::{SECRET_ENV, Secret};
 
 /// The delay before a stream whose member was rejected gets a new consumer.
 const RESTART_DELAY: Duration = Duration::from_secs(5);
+/// How long the exit waits for a member to leave, after its overdue requests have been closed.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The forwarded streams.
 pub(super) struct Forwarder {
@@ -51,6 +54,8 @@ struct Route {
     url: Url,
     application: Arc<Application>,
     consumer: Mutex<Option<Consumer>>,
+    /// Set when the process is about to exit, which closes the overdue requests.
+    exiting: SetOnce<()>,
 }
 
 impl Forwarder {
@@ -89,6 +94,7 @@ impl Forwarder {
                 url,
                 application,
                 consumer: Mutex::default(),
+                exiting: SetOnce::new(),
             }));
         }
         Ok(Forwarder { routes, applications, health })
@@ -137,8 +143,8 @@ impl Forwarder {
 
     /// Finishes the running deliveries and releases all shards.
     pub(super) async fn stop(&self) -> Vec<StopReport> {
-        let consumers: Vec<Consumer> = self.routes.iter().filter_map(|route| route.consumer()).collect();
-        join_all(consumers.iter().map(Consumer::stop)).await
+        let reports = join_all(self.routes.iter().map(|route| route.stop())).await;
+        reports.into_iter().flatten().collect()
     }
 }
 
@@ -195,8 +201,20 @@ impl Route {
         tokio::select! {
             () = exchange.abandon() => {}
             () = confirming => {}
+            _ = self.exiting.wait() => {}
         }
         Err(interruption.into())
+    }
+
+    /// Stops the consumer, if there is one.
+    async fn stop(&self) -> Option<StopReport> {
+        let consumer = self.consumer()?;
+        consumer.stop().await;
+        // An overdue request keeps its shard until the process exits. The sidecar has no will, so the
+        // shard would then stay unread for a lease, unless the member leaves first.
+        let _ = self.exiting.set(());
+        let _ = timeout(LEAVE_TIMEOUT, consumer.terminated()).await;
+        Some(consumer.stop().await)
     }
 
     fn consumer(&self) -> Option<Consumer> {

@@ -338,9 +338,6 @@ impl Calls {
         }
         let mut scope = OutcomeScope::of(call.attempts());
         for attempt in call.attempts.iter_mut().filter_map(Option::take) {
-            if let Some(session) = sessions.by_shard_id_mut(attempt.taken.shard()) {
-                session.note_abandoned_call();
-            }
             end_attempt(step, sessions, attempt, &overdue.reason.into(), scope);
             scope.is_first = false;
         }
@@ -388,29 +385,23 @@ impl Call {
         self.sessions(sessions).all(|(attempt, session)| session.state.lease().may_process(attempt.id()))
     }
 
-    /// Returns until when an overdue call keeps its shards from moving on, or `None` if none of them has to.
-    ///
-    /// Each case ends with the call's timeout, because the shards' other keys wait meanwhile.
+    /// Returns when the shards of an overdue call move on without it, or `None` while they do not.
     fn keeps_shards_until(
         &self,
         step: &Step<'_>,
         sessions: &Sessions,
         times_out_at: Duration,
     ) -> Option<Duration> {
-        let phases = || self.sessions(sessions).map(|(_, session)| session.state.lease().phase);
-        if phases().all(|phase| phase == Phase::Reading) {
+        // A stopping consumer needs no shards, and the call will end with its process.
+        if step.consumer.stopping_since.is_some() || self.may_go_on(sessions) {
             return None;
         }
-        let protects_key_until = if step.consumer.stopping_since.is_some() {
-            // The consumer needs no shards, and the call will end with its process.
-            Duration::MAX
-        } else if phases().any(|phase| phase == Phase::Lost) {
+        if self.sessions(sessions).any(|(_, session)| session.state.lease().phase == Phase::Lost) {
             // A rejoin would let the coordinator reassign the shard earlier.
-            step.consumer.coordinator_expiry
+            Some(step.consumer.coordinator_expiry.min(times_out_at))
         } else {
-            step.now
-        };
-        Some(protects_key_until.min(times_out_at))
+            Some(step.now)
+        }
     }
 
     fn prepare(&mut self, step: &mut Step<'_>, sessions: &mut Sessions, id: CallId) {

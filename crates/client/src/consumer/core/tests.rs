@@ -272,34 +272,17 @@ fn call_that_has_timed_out_is_reported_as_failing() {
 }
 
 #[test]
-fn stopping_consumer_keeps_the_shard_of_an_overdue_call_only_until_its_timeout() {
+fn stopping_consumer_keeps_the_shard_until_its_overdue_call_ends() {
     let mut world = World::default();
     let consumer = world.start("a");
-    let ticket = world.take(consumer, CallKind::Handler).unwrap();
-    world.handle(consumer, Event::StopRequested);
-    world.handle(consumer, Event::ShardRevoked { shard: 0, obstacle: Some(Obstacle::Suspension) });
-    world.handle(consumer, Event::CancellationDelivered(ticket.call));
-
-    assert!(!releases(&world.wait(consumer, TIMEOUT - SECOND)));
-    assert!(releases(&world.wait(consumer, SECOND)));
-}
-
-#[test]
-fn call_that_has_timed_out_delays_neither_a_stop_nor_the_other_calls() {
-    let mut world = World::default();
-    let consumer = world.start("ab");
     let overdue = world.time_out(consumer);
     world.handle(consumer, Event::CancellationDelivered(overdue.call));
-    let other = world.take(consumer, CallKind::Handler).unwrap();
     world.handle(consumer, Event::StopRequested);
     world.handle(consumer, Event::ShardRevoked { shard: 0, obstacle: None });
 
-    let actions = world.wait(consumer, 5 * SECOND);
-    assert!(!releases(&actions) && !actions.iter().any(|action| matches!(action, Action::Cancel(..))));
-    assert!(releases(
-        &world.handle(consumer, Event::CallEnded { messages: &[other], outcome: &Outcome::Handled })
-    ));
-    assert_eq!(world.consumers[&consumer].core.stop_outcomes()[&0], SessionEnd::Abandoned);
+    assert!(!releases(&world.wait(consumer, 100 * SECOND)));
+    let ended = Event::CallEnded { messages: &[overdue], outcome: &Outcome::Handled };
+    assert!(releases(&world.handle(consumer, ended)));
 }
 
 #[test]

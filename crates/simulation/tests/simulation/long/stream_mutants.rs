@@ -58,19 +58,19 @@ const HELD_KEY_CASES: &[Case] = &[
 
 const RETAINED_KEY_CASES: &[Case] = &[
     ("RecordsIgnored", "one-handler", Network, 1_005),
-    ("ExpiryIgnoresStamp", "one-handler", NoFaults, 1_000),
-    ("RecordLeaseFromReply", "one-handler", Network, 1_262),
+    ("ExpiryIgnoresStamp", "one-handler", NoFaults, 1_010),
+    ("RecordLeaseFromReply", "one-handler", Network, 1_218),
     ("KeyFreedBeforeClaim", "key-order", Network, 1_007),
-    ("ReleasedBeforeStore", "one-handler", Network, 1_031),
+    ("ReleasedBeforeStore", "one-handler", Network, 1_046),
     ("SeekIgnoresRecords", "seek-when-free", NoFaults, 1_002),
 ];
 
 const CONSUMER_CASES: &[Case] = &[
     ("LateReadIgnored", "key-order", Network, 1_006),
     ("LostWritesIgnored", "newest-last", Crash, 1_116),
-    ("UnansweredAckForgotten", "handled-once", Network, 1_001),
+    ("UnansweredAckForgotten", "handled-once", Network, 1_002),
     ("CrashCountsAsFailure", "crash-loop-ends", Crash, 1_000),
-    ("NoDrainDeadline", "drain-ends", NoFaults, 1_032),
+    ("NoDrainDeadline", "drain-ends", NoFaults, 1_084),
     ("OverdueKeyFreed", "overdue-key-waits", NoFaults, 1_006),
 ];
 

@@ -64,8 +64,6 @@ pub(in crate::consumer::core) struct SessionState {
     /// Why replicas did not confirm the last read, claim or acknowledgement that Redis executed.
     pub(super) unconfirmed: Option<ReplicationError>,
     pub(super) has_reported_deletion: bool,
-    /// Whether the shard moves on beside an overdue call, so that the session does not end as drained.
-    pub(super) has_abandoned_call: bool,
 }
 
 impl SessionState {
@@ -82,7 +80,6 @@ impl SessionState {
             report_at: now,
             unconfirmed: None,
             has_reported_deletion: false,
-            has_abandoned_call: false,
         }
     }
 

@@ -82,7 +82,7 @@ pub struct SessionId {
 pub enum SessionEnd {
     /// All in-flight work finished, or was retained.
     Drained,
-    /// The shard was lost, its drain timed out, or it has moved on beside an overdue call.
+    /// The shard was lost or its drain timed out.
     Abandoned,
 }
 
@@ -174,7 +174,6 @@ impl Session {
             return false;
         }
         *context.change_lease() = Lease::new(shard.fencing_token);
-        context.session.has_abandoned_call = false;
         context.set_phase(Phase::Reading);
         true
     }
@@ -202,11 +201,6 @@ impl Session {
         if obstacle.is_some() {
             context.cancel_handlers();
         }
-    }
-
-    /// Notes that an overdue call no longer keeps the shard, if that is moving.
-    pub(super) fn note_abandoned_call(&mut self) {
-        self.state.has_abandoned_call |= self.state.lease().phase != Phase::Reading;
     }
 
     /// Cancels the handlers of a drain or a handoff.
@@ -400,10 +394,7 @@ impl Tasks {
     fn advance_handoff(&mut self, context: &mut Context<'_>) {
         let Some(handoff) = &mut self.handoff else { return };
         let end = handoff.advance(context);
-        if end == Some(SessionEnd::Abandoned)
-            || context.session.has_abandoned_call
-            || has_stuck_handler(context)
-        {
+        if end == Some(SessionEnd::Abandoned) || has_stuck_handler(context) {
             self.end = SessionEnd::Abandoned;
             note_stop_outcome(context, self.end);
         }
@@ -451,9 +442,6 @@ impl Tasks {
             context.actions.push(Action::CancelCallback(id));
         }
         if self.stage == Stage::Working && (has_stopped_work || has_stuck_handler(context)) {
-            if context.session.has_abandoned_call {
-                self.end = SessionEnd::Abandoned;
-            }
             note_stop_outcome(context, self.end);
             if self.end == SessionEnd::Drained {
                 context.report(Notice::ShardDrained);
