@@ -9,7 +9,7 @@ use crate::consumer::core::lease::Phase;
 use crate::consumer::core::schedule::Progress;
 use crate::consumer::core::step::Shared;
 
-/// The state of a session that is [active](Session::is_active).
+/// The state of a session that has not ended, or has lost a shard whose calls are still running.
 #[derive(Clone, Debug)]
 pub struct SessionStatus {
     pub id: SessionId,
