@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use smallvec::SmallVec;
+
 use super::action::{Action, Cancellation, Delivered};
 use super::attempt::{Attempt, IMMEDIATELY, Next, OutcomeScope, REQUEUE_DELAY};
 use super::event::{CallId, CallKind, FailureKind, Outcome, Ticket};
@@ -35,12 +37,15 @@ pub(super) struct Calls {
     replaced: usize,
 }
 
+/// Most calls have one message, which then needs no allocation.
+type Attempts = SmallVec<[Option<Attempt>; 1]>;
+
 #[derive(Debug)]
 struct Call {
     kind: CallKind,
     stage: Stage,
     /// By the index of their tickets. An element is `None` once its message has left the call.
-    attempts: Vec<Option<Attempt>>,
+    attempts: Attempts,
     /// The tickets that the application has yet to return.
     open_tickets: usize,
     /// False if the reserved handler no longer waits for the call.
@@ -510,10 +515,10 @@ impl From<Cancellation> for Outcome {
 }
 
 /// Takes the next batch from the scheduler. It has at least one attempt.
-fn take_from_scheduler(step: &mut Step<'_>, limits: BatchLimits) -> Option<(CallId, Vec<Option<Attempt>>)> {
+fn take_from_scheduler(step: &mut Step<'_>, limits: BatchLimits) -> Option<(CallId, Attempts)> {
     let Step { now, consumer, process, actions } = step;
     let are_others_idle = process.are_others_idle(consumer.id, *now);
-    let mut messages = smallvec::SmallVec::<[_; 1]>::new();
+    let mut messages = SmallVec::<[_; 1]>::new();
     let free_handlers = consumer.idle_handlers + 1;
     let call =
         consumer.scheduler.take(limits, free_handlers, are_others_idle, *now, |taken| messages.push(taken));

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::Mutex;
+use smallvec::SmallVec;
 use tokio::sync::Notify;
 
 use super::callbacks::Interrupted;
@@ -18,7 +19,7 @@ use crate::consumer::message::{BoxError, Message};
 /// The messages of one call. Dropping it counts as a failure of each.
 pub struct Call {
     /// Never empty.
-    deliveries: Vec<Delivery>,
+    deliveries: SmallVec<[Delivery; 1]>,
     control: CallControl,
 }
 

@@ -89,7 +89,7 @@ pub(super) async fn receive(driver: &Arc<Driver>, limits: BatchLimits, kind: Cal
 
 /// Like [`receive`], for an application that pulls its messages.
 pub(crate) async fn pull(driver: &Arc<Driver>, limits: BatchLimits) -> Option<Vec<Delivery>> {
-    Some(receive(driver, limits, CallKind::Pull).await?.deliveries)
+    Some(receive(driver, limits, CallKind::Pull).await?.deliveries.into_vec())
 }
 
 /// Describes a handler's result to the core.

@@ -52,7 +52,7 @@ struct State {
 /// The result of an event for the handler that sent it.
 #[derive(Default)]
 pub(super) struct Handout {
-    pub(super) deliveries: Vec<Delivery>,
+    pub(super) deliveries: SmallVec<[Delivery; 1]>,
     /// Set with the deliveries of a [`CallKind::Handler`].
     pub(super) control: Option<CallControl>,
     /// A call that is being prepared, and the signal that it is.
