@@ -250,9 +250,11 @@ impl Shard {
         now < self.expected_until[lane] && can_ask()
     }
 
-    /// Returns whether delaying the acknowledgements would hold up reading or collect no more.
+    /// Returns whether delaying the acknowledgements would collect no more, or more than one read brings.
+    ///
+    /// Each acknowledgement makes room for a read of its own size, so an earlier one makes both smaller.
     pub(crate) fn is_ack_due(&self) -> bool {
-        self.finished.len() * 2 >= self.settings.read_ahead || self.buffer.bytes() == 0
+        self.finished.len() >= self.settings.read_ahead || self.buffer.bytes() == 0
     }
 
     /// Returns the finished messages, which stay in flight until [`Self::acknowledged`].
