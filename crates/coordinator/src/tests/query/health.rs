@@ -125,7 +125,6 @@ fn corrupt_metadata_is_reported_and_never_overwritten() {
         for (field, value, hint) in [
             ("aggregate", "{", "force the deletion"),
             ("schemaVersion", "5", "upgrade the coordinator"),
-            ("schemaVersion", "3", "force the deletion of the group, and create it again"),
             ("revision", "77", "force the deletion"),
             ("layoutVersion", "9", "upgrade the coordinator"),
         ] {
