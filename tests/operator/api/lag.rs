@@ -406,11 +406,14 @@ async fn sampler_stays_within_its_budget() {
     let redis = RedisServer::start();
     let daemon =
         daemon(&redis).set("lag", "sample-interval", "1ms").set("lag", "max-reads-per-second", "100").start();
-    let started = Instant::now();
     daemon.api().create_stream("orders", 20).await;
     // Each shard costs two XINFO calls, which Redis 6.2 counts together.
     let reads = || redis.call_count("xinfo|stream") + redis.call_count("xinfo") / 2;
-    wait_until("100 shards were read", async || reads() >= 100).await;
+    let started = Instant::now();
+    // Creating the shards has read them too.
+    let earlier_reads = reads();
+    wait_until("100 shards were read", async || reads() >= earlier_reads + 100).await;
+    // Eight shards are read at once and paid for afterwards, and 20 ms of the budget can be saved up.
     assert!(started.elapsed().as_millis() >= 850, "{:?}", started.elapsed());
 }
 
