@@ -238,17 +238,22 @@ fn behind_a_proxy(timeout: f64, until: f64, retry_after: Option<Duration>) -> Ve
 
 #[test]
 fn adapts_long_poll_to_proxy_timeout() {
-    let requested = behind_a_proxy(1.6, 3_000.0, None);
+    let requested = behind_a_proxy(1.6, 45.0, None);
     let failed = requested.iter().filter(|(_, wait)| *wait > 1.6).count();
     assert_eq!(failed, 2, "the limit is learned after two failures");
     assert!(requested.iter().skip(6).all(|(_, wait)| (wait - 0.8).abs() < 0.01), "{:?}", &requested[..12]);
-    // The learned limit expires after an hour.
-    let requested = behind_a_proxy(1.6, 7_000.0, None);
-    assert_eq!(requested.iter().filter(|(_, wait)| *wait > 1.6).count(), 4);
     // A very short limit disables long polling.
-    let requested = behind_a_proxy(0.5, 300.0, None);
+    let requested = behind_a_proxy(0.5, 45.0, None);
     assert!(requested.iter().skip(6).all(|(_, wait)| *wait == 0.0), "{:?}", &requested[..12]);
-    assert!(requested.len() < 110, "{}", requested.len());
+    assert!(requested.len() < 22, "{}", requested.len());
+}
+
+#[test]
+fn full_long_polls_resume_within_a_minute_of_two_failures() {
+    for timeout in [0.01, 1.6] {
+        let requested = behind_a_proxy(timeout, 60.0, None);
+        assert_eq!(requested.iter().filter(|(_, wait)| *wait > 1.6).count(), 3 + usize::from(timeout > 1.0));
+    }
 }
 
 #[test]

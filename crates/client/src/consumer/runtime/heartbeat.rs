@@ -118,6 +118,8 @@ struct HeartbeatLoop<'a> {
     was_group_missing: bool,
     /// The number of `RETRY` responses in a row.
     retries: u64,
+    /// Whether the log says that long polls are limited.
+    has_logged_poll_limit: bool,
 }
 
 impl<'a> HeartbeatLoop<'a> {
@@ -136,6 +138,7 @@ impl<'a> HeartbeatLoop<'a> {
             membership,
             termination: None,
             in_flight: Fuse::terminated(),
+            has_logged_poll_limit: false,
             logged_error: None,
             logged_reason: String::new(),
             was_group_missing: false,
@@ -402,6 +405,7 @@ impl<'a> HeartbeatLoop<'a> {
         let member = self.member;
         let sent_at = self.context.clock.now();
         *self.sequence = request.sequence.unwrap_or(*self.sequence);
+        self.log_poll_limit(sent_at);
         self.incarnation.on_request(&mut request);
         request.shard_progress =
             member.sessions().iter().filter_map(|session| shard_progress(self.context, session)).collect();
@@ -416,6 +420,20 @@ impl<'a> HeartbeatLoop<'a> {
             Completed { request, sent_at, result }
         };
         self.in_flight = call.boxed().fuse();
+    }
+
+    fn log_poll_limit(&mut self, now: Duration) {
+        let is_limited = self.state.limits_long_polls(now);
+        if is_limited && !self.has_logged_poll_limit {
+            log!(
+                warn,
+                self.context.group,
+                member = self.member.id(),
+                hint = "if this repeats, raise the timeout of the proxy in front of the coordinators",
+                "long polls went unanswered; takeovers may be slower for up to a minute"
+            );
+        }
+        self.has_logged_poll_limit = is_limited;
     }
 
     fn update_metrics(&self) {

@@ -1,7 +1,7 @@
 //! Chooses the long-poll duration (protocol: "Long polling").
 //!
 //! A proxy may time out sooner than the coordinator's limit. After two consecutive long polls fail
-//! without a response, the duration drops to half of what the last one lasted.
+//! without a response, the duration drops to half of what the last one lasted, for a while.
 
 use std::time::Duration;
 
@@ -11,7 +11,9 @@ use super::requests::InFlight;
 
 /// One failure does not indicate a proxy timeout: the coordinator may simply have crashed.
 const MAX_UNANSWERED: u32 = 2;
-const LEARNED_LIMIT_TTL: Duration = Duration::from_secs(3_600);
+/// Two crashes of the coordinator look like a proxy's timeout too, and without long polls every takeover
+/// waits for a heartbeat. Behind such a proxy, trying again costs only two failed heartbeats.
+const LEARNED_LIMIT_TTL: Duration = Duration::from_secs(45);
 /// Polls shorter than the heartbeat interval divided by this would only add traffic.
 const MIN_WAIT_DIVISOR: u32 = 4;
 
@@ -45,12 +47,14 @@ impl LongPoll {
         self.offered = max_wait;
     }
 
+    /// Returns the limit that follows from recent failures, if there is one.
+    pub(crate) fn learned_limit(&self, now: Duration) -> Option<Duration> {
+        self.learned_limit.filter(|(_, until)| now < *until).map(|(limit, _)| limit)
+    }
+
     /// Returns the duration of the next long poll, or zero for a plain heartbeat.
     pub(crate) fn max_wait(&self, now: Duration, interval: Duration) -> Duration {
-        let learned_limit = self
-            .learned_limit
-            .filter(|(_, until)| now < *until)
-            .map_or(Duration::MAX, |(learned_limit, _)| learned_limit);
+        let learned_limit = self.learned_limit(now).unwrap_or(Duration::MAX);
         let max_wait = self.allowed.min(self.offered).min(interval).min(learned_limit);
         if max_wait < interval / MIN_WAIT_DIVISOR { Duration::ZERO } else { max_wait }
     }

@@ -419,6 +419,12 @@ impl ConsumerState {
         }
     }
 
+    /// Returns whether long polls are shortened or suspended, because some have recently gone unanswered.
+    #[must_use]
+    pub fn limits_long_polls(&self, now: Duration) -> bool {
+        self.long_poll.learned_limit(now).is_some()
+    }
+
     /// Returns the heartbeat timeout, excluding `waitMs`.
     #[must_use]
     pub fn response_timeout(&self) -> Duration {
