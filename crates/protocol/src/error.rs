@@ -172,10 +172,11 @@ error_codes! {
     /// If this is frequent, two coordinators are competing for a busy group or another program is
     /// writing its key. Heartbeats get HTTP 200 with `RETRY` instead.
     StateVersionConflict = ("STATE_VERSION_CONFLICT", 409, Retry),
-    /// A last will arrived through a proxy, which can close the connection while the member lives.
+    /// A last will may have arrived through a proxy, which can close the connection while the member lives.
     ///
     /// The member works as usual, but after a crash its shards wait for the lease. Let it connect
-    /// to the coordinators directly, and exempt their port from a service mesh.
+    /// to the coordinators directly, and exempt their port from a service mesh. If the message names
+    /// TCP timestamps, set `net.ipv4.tcp_timestamps` to 1 on both hosts. The check for a proxy needs them.
     ConnectionNotDirect = ("CONNECTION_NOT_DIRECT", 409, CallOperator),
     /// The body exceeds 1 MiB per 10,000 of `streams.max-shard-count`, or 16 KiB for a login.
     ///

@@ -16,7 +16,7 @@ use crate::http::extract::body::JsonBody;
 use crate::http::extract::names::MemberPath;
 use crate::http::extract::source::connection;
 use crate::http::state::AppState;
-use crate::services::connections::FinWatch;
+use crate::services::connections::{FinWatch, NotDirect};
 
 /// Holds a member's will. The response has an empty body that lasts as long as the will.
 ///
@@ -30,14 +30,13 @@ pub(crate) async fn will(
     if !state.accepts_wills {
         return Err(ApiError::new(ErrorCode::NotFound, "wills are turned off (server.wills)"));
     }
-    let watch =
-        http.conn_data::<Rc<FinWatch>>().filter(|watch| watch.matches_segment_size(request.segment_size));
+    let segment_size = request.segment_size;
     let will = state.coordinator.accept_will(path.group, path.member_id, request)?;
-    let Some((connection, watch)) = connection(&http).zip(watch) else {
-        let message =
-            "the will's connection does not have the member's TCP segment size, so it may be a proxy's";
-        return Err(ApiError::new(ErrorCode::ConnectionNotDirect, message));
+    let refuse = |reason: NotDirect| ApiError::new(ErrorCode::ConnectionNotDirect, reason.to_string());
+    let Some((connection, watch)) = connection(&http).zip(http.conn_data::<Rc<FinWatch>>()) else {
+        return Err(refuse(NotDirect::OtherSegmentSize));
     };
+    watch.check_direct(segment_size).map_err(refuse)?;
     connection.hold_will();
     let fin = watch.arm();
     let (response_end, response_ended) = oneshot::channel::<Infallible>();

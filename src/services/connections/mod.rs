@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 pub(crate) use connection::{ActiveRequest, OpenConnection, READ_SIZE};
-pub(crate) use will::{FinWatch, WatchedSocket};
+pub(crate) use will::{FinWatch, NotDirect, WatchedSocket};
 
 /// The bytes that the connections of one [`Pool`] may hold.
 const POOL_BYTES: usize = 96 << 20;

@@ -20,6 +20,18 @@ use tokio::sync::oneshot;
 /// The kernel reports the segment size without the TCP timestamp option, if that is in use.
 const TIMESTAMP_OPTION_BYTES: u32 = 12;
 
+/// The reason why a connection is not known to end in the member's own socket.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum NotDirect {
+    #[error("the will's connection does not have the member's TCP segment size, so it may be a proxy's")]
+    OtherSegmentSize,
+    #[error(
+        "the will's connection has no TCP timestamps; they are off on the member's or the coordinator's host \
+         (net.ipv4.tcp_timestamps), or a firewall removes them"
+    )]
+    NoTimestamps,
+}
+
 /// Watches a connection for the FIN of its peer.
 pub(crate) struct FinWatch {
     /// The segment size when the connection was accepted.
@@ -33,9 +45,16 @@ impl FinWatch {
         FinWatch { segment_size, waiter: RefCell::new(None), has_ended: Cell::new(false) }
     }
 
-    /// Returns whether a socket with this segment size can be the connection's other end.
-    pub(crate) fn matches_segment_size(&self, segment_size: u32) -> bool {
-        self.segment_size == segment_size
+    /// Checks that the member's socket, which has this segment size, is the connection's other end.
+    pub(crate) fn check_direct(&self, segment_size: u32) -> Result<(), NotDirect> {
+        if self.segment_size != segment_size {
+            return Err(NotDirect::OtherSegmentSize);
+        }
+        // Without timestamps, the sizes on both sides of a relay would be the same too.
+        if segment_size == SEGMENT_SIZE {
+            return Err(NotDirect::NoTimestamps);
+        }
+        Ok(())
     }
 
     /// Returns a receiver that gets a value if the next event on the connection is a FIN.
@@ -73,8 +92,8 @@ impl WatchedSocket {
     /// Wraps a socket that was just accepted. Later, the kernel may report another segment size.
     pub(crate) fn new(socket: TcpStream) -> Self {
         let options = SockRef::from(&socket);
-        // Without timestamps, the sizes on both sides of such a relay would be the same.
-        let will_size = options.tcp_mss().ok().filter(|size| *size == SEGMENT_SIZE - TIMESTAMP_OPTION_BYTES);
+        let will_sizes = [SEGMENT_SIZE - TIMESTAMP_OPTION_BYTES, SEGMENT_SIZE];
+        let will_size = options.tcp_mss().ok().filter(|size| will_sizes.contains(size));
         // Nothing else would close the will of a host that has vanished.
         let keepalive =
             TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE).with_retries(KEEPALIVE_PROBES);
@@ -149,5 +168,22 @@ impl AsyncWrite for WatchedSocket {
             watch.end(false);
         }
         Pin::new(&mut self.socket).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_timestamps_are_told_from_a_relay() {
+        for (accepted, of_member, expected) in [
+            (601, 601, Ok(())),
+            (613, 613, Err(NotDirect::NoTimestamps)),
+            (601, 613, Err(NotDirect::OtherSegmentSize)),
+            (613, 601, Err(NotDirect::OtherSegmentSize)),
+        ] {
+            assert_eq!(FinWatch::new(accepted).check_direct(of_member), expected);
+        }
     }
 }
