@@ -64,6 +64,11 @@ export interface ConsumerOptions extends ConnectionOptions {
   drainTimeout?: Duration;
   /** How long a shard that moves waits for running handlers. After that, only their own keys wait. */
   handoffWait?: Duration;
+  /**
+   * Whether other consumers take over as soon as this process ends (true). Set it to `false` if a handler's
+   * work can outlive the process, as in a child process. They then wait for the lease (15 s).
+   */
+  will?: boolean;
   /** Whether the messages of a key (the default) or of a whole shard are handled one at a time. */
   order?: "key" | "shard";
   /** The field with the key of messages that other producers, such as Debezium, have written. */
@@ -82,7 +87,8 @@ export interface ConsumerOptions extends ConnectionOptions {
   stalledAfter?: Duration;
 }
 
-type Kind = "string" | "number" | "duration";
+/** An option of the kind `"switch"` is on by default, and has a flag that turns it off. */
+type Kind = "string" | "number" | "duration" | "switch";
 type Kinds<Options> = Record<Exclude<keyof Options, keyof ConnectionOptions>, Kind>;
 
 export const PRODUCER_OPTIONS: Kinds<ProducerOptions> = {
@@ -99,6 +105,7 @@ export const CONSUMER_OPTIONS: Kinds<ConsumerOptions> = {
   maxRetryDelay: "duration",
   drainTimeout: "duration",
   handoffWait: "duration",
+  will: "switch",
   order: "string",
   keyField: "string",
   memberId: "string",
@@ -143,7 +150,8 @@ export class Settings {
     for (const [name, value] of Object.entries(others)) {
       if (!Object.hasOwn(allKinds, name)) throw new ConfigError(`unknown option ${name}`);
       const flag = `--${name.replace(/[A-Z]/g, (letter) => `-${letter.toLowerCase()}`)}`;
-      this.#set(flag, name, value, allKinds[name]);
+      if (allKinds[name] === "switch") this.#setSwitch(flag, name, value);
+      else this.#set(flag, name, value, allKinds[name]);
     }
     if (coordinator === undefined) {
       this.#setEach("--coordinator", "RSC_COORDINATOR", requireVariable("RSC_COORDINATOR", "coordinator"));
@@ -204,6 +212,11 @@ export class Settings {
     const list: unknown[] = [values].flat();
     if (list.length === 0 || values === "") throw new ConfigError(`${name}: a URL is required`);
     for (const value of list) this.#set(flag, name, checkText(name, value));
+  }
+
+  #setSwitch(flag: string, name: string, value: unknown): void {
+    if (value !== undefined && typeof value !== "boolean") throw new TypeError(`${name} must be a boolean`);
+    if (value === false) this.flags.push(flag.replace("--", "--no-"));
   }
 
   #set(flag: string, name: string, value: unknown, kind: Kind = "string"): void {

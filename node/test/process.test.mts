@@ -64,7 +64,7 @@ async function startPair(
   await first.printed("started a 1");
   const second = startWorker(context, "second");
   await waitFor(async () => (await members()).length === 2);
-  if (config === LONG_LEASE) {
+  if (config === LONG_LEASE && options.will !== false) {
     await waitFor(async () =>
       (await members()).some((member) => member.memberId === "first" && member.hasWill),
     );
@@ -138,6 +138,14 @@ for (const [name, setup, kill] of deaths) {
     await waitFor(() => hasEnded(pair.sidecar));
   });
 }
+
+test("with will: false, the keys wait for the lease after a crash", async (context) => {
+  const { second, node, sidecar } = await startPair(context, { options: { will: false } });
+  process.kill(node, "SIGKILL");
+  await waitFor(() => hasEnded(sidecar));
+  await sleep(QUIET_MS);
+  assert.deepEqual(second.lines, []);
+});
 
 test("the child's death rejects run, and frees a key only when its handler has ended", async (context) => {
   const { first, second, sidecar } = await startPair(context);

@@ -124,8 +124,9 @@ class AsyncConsumer(BaseConsumer[Result]):
             await self.start()
         return self
 
-    async def __aexit__(self, *_: object) -> None:
+    async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         with contextlib.suppress(ForkError):
+            self._on_block_left(error)
             await self.close()
 
     def __aiter__(self) -> Self:

@@ -12,7 +12,7 @@ from . import _bridge, _native
 from . import _checks as check
 from ._checks import Duration, Path
 from ._client import Client
-from ._message import Delivery, Shard, caller, fail, pulled
+from ._message import Delivery, Shard, caller, describe, fail, is_crash, pulled
 from ._settings import Credentials, RedisSettings, Urls, connection
 from ._tracing import GroupName
 from .errors import ClosedError, Declined
@@ -124,6 +124,7 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
         ack_mode: Literal["xack", "xackdel", "auto"] = "xack",
         drain_timeout: Duration | None = None,
         handoff_wait: Duration | None = None,
+        will: bool = True,
         read_ahead: int | None = None,
         max_buffer_bytes: int | None = None,
         max_connections: int | None = None,
@@ -165,6 +166,9 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
             handoff_wait: How long a shard that moves to another consumer waits for running
                 handlers, 0 or more. After that, only their own keys wait for them, and
                 `on_revoked` does not. Default: the whole shard waits until they end.
+            will: Whether other consumers take over as soon as this process ends. Set it to `False`
+                if a handler's work can outlive the process, as in a `spawn` process pool. They
+                then wait for the lease (15 s).
             read_ahead: The limit of buffered messages per shard. Default: 128, growing to 10000.
             max_buffer_bytes: The memory limit for messages (64 MiB).
             max_connections: The limit per Redis node (512). A cluster needs one per shard.
@@ -193,6 +197,7 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
             "callbacks": list(self._callbacks),
             "max_deliveries": check.optional_count("max_deliveries", max_deliveries),
             "ack_mode": check.choice("ack_mode", ack_mode, "xack", "xackdel", "auto"),
+            "will": check.instance("will", will, bool),
             "read_ahead": check.optional_count("read_ahead", read_ahead, high=10_000),
             "max_buffer_bytes": check.optional_count("max_buffer_bytes", max_buffer_bytes),
             "max_connections": check.optional_count("max_connections", max_connections, low=2),
@@ -265,6 +270,9 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
         """Settles the batch of a handler that raised `error`."""
         if isinstance(error, UnrunnableError | SystemExit | KeyboardInterrupt):
             self._fatal = self._fatal or error
+            if isinstance(error, SystemExit) and is_crash(error):
+                # This precedes the stop, after which no attempt counts as a crash.
+                batch.crash(describe(error))
             self.stop()
             batch.cancel()
             return
@@ -281,16 +289,31 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
     def _note_replaced(self, batch: _native.Batch) -> None:
         self._replaced = [*self._overdue_batches(), batch]
 
+    def _callers_batches(self) -> list[_native.Batch]:
+        """Returns the batches of the deliveries that the calling thread or task has to settle."""
+        deliveries = (reference() for reference in self._deliveries.valuerefs())
+        return [
+            delivery._batch
+            for delivery in deliveries
+            if delivery and delivery._batch and delivery._owner == caller() and not delivery.outcome
+        ]
+
+    def _on_block_left(self, error: BaseException | None) -> None:
+        """Counts a crash for the unsettled deliveries of a `with` block that `error` has ended.
+
+        Otherwise one message could end one consumer after another, without ever being blamed.
+        """
+        if error and is_crash(error):
+            for batch in self._callers_batches():
+                batch.crash(describe(error))
+
     def _begin_close(self) -> _native.Consumer | None:
         """Stops the consumer, and returns it if the caller should wait for the drain."""
         self._is_closed = True
         self.stop()
         # The caller cannot settle these while it waits.
-        for reference in self._deliveries.valuerefs():
-            delivery = reference()
-            if delivery and delivery._owner == caller() and not delivery.outcome:
-                assert delivery._batch
-                delivery._batch.release()
+        for batch in self._callers_batches():
+            batch.release()
         return None if self._is_abandoned or current.get(None) is self._native else self._native
 
     def _health(self, report: NativeHealth | None) -> ConsumerHealth:

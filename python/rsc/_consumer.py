@@ -128,8 +128,9 @@ class Consumer(BaseConsumer[None]):
             self.start()
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         with contextlib.suppress(ForkError):
+            self._on_block_left(error)
             self.close()
 
     def __iter__(self) -> Self:

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import itertools
+import signal
 import threading
 import time
 import traceback
@@ -395,7 +396,10 @@ class Delivery(Message):
             elif isinstance(error, Exception):
                 self.fail(error)
             elif batch := self._settle("fail"):
-                batch.cancel()
+                if is_crash(error):
+                    batch.crash(describe(error))
+                else:
+                    batch.cancel()
 
 
 def received(raw: _native.Message) -> Message:
@@ -450,6 +454,17 @@ def _is_permanent(error: BaseException | str) -> bool:
         if earlier is not None:
             unvisited.append(earlier)
     return False
+
+
+def is_crash(error: BaseException) -> bool:
+    """Returns whether `error`, if it ends the process, may have been caused by a message."""
+    if not isinstance(error, SystemExit):
+        return isinstance(error, Exception)
+    # A signal handler can call `sys.exit` in the middle of any code of the main thread.
+    handlers = map(signal.getsignal, signal.valid_signals())
+    handler_code = {getattr(handler, "__code__", None) for handler in handlers}
+    frames = traceback.walk_tb(error.__traceback__)
+    return not any(frame.f_code in handler_code for frame, _ in frames)
 
 
 def describe(error: BaseException | str) -> str:

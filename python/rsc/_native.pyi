@@ -96,6 +96,9 @@ class Batch:
 
     def decline(self, seconds: float | None) -> bool: ...
     def cancel(self) -> bool: ...
+    def crash(self, error: str) -> bool:
+        """Counts a crash of the process, unless the consumer has been asked to stop."""
+
     def release(self) -> None: ...
 
 @final

@@ -292,6 +292,10 @@ impl Batch {
         self.settle(Err(Interrupted::Cancelled.into()))
     }
 
+    fn crash(&self, error: String) -> Result<bool, Failure> {
+        self.settle(Err(Interrupted::Crashed(error).into()))
+    }
+
     fn release(&self) -> Result<(), Failure> {
         self.validity.interrupt();
         if let Some(work) = self.take()? {

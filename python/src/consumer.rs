@@ -26,6 +26,7 @@ struct Settings {
     ack_mode: String,
     /// The names of the callbacks that are set.
     callbacks: Vec<String>,
+    will: bool,
     member_id: Option<String>,
     key_field: Option<String>,
     handler_timeout: Option<Duration>,
@@ -56,6 +57,9 @@ impl Settings {
         apply!(builder, self, member_id, retry_for, max_deliveries, read_ahead, max_buffer_bytes);
         apply!(builder, self, max_connections, retry_delay, max_retry_delay, drain_timeout, stalled_after);
         apply!(builder, self, key_field, handoff_wait, handler_timeout);
+        if !self.will {
+            builder = builder.without_will();
+        }
         calls.rebalances(builder, &self.callbacks)
     }
 }

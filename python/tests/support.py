@@ -69,6 +69,11 @@ class Stream:
             self.redis.xpending(key, group or self.group)["pending"] for key, _ in self._groups()
         )
 
+    def stored_attempts(self) -> list[str]:
+        """Returns the end of the consumer name of each pending message in the first shard."""
+        rows = self.redis.xpending_range(f"{self.name}:0", self.group, "-", "+", 100)
+        return [row["consumer"].decode().rpartition(":")[2] for row in rows]
+
     def is_consumed(self) -> bool:
         """Returns whether every message has been delivered and acknowledged."""
         return self._testing.is_consumed()

@@ -349,6 +349,57 @@ def test_child_of_a_c_fork_does_not_handle_signals_for_the_parent(
     assert output == "status -15\nstatus 0\n"
 
 
+EXITS = {
+    "handler": "consumer.run(lambda _: sys.exit(1))",
+    "batch": "consumer.run_batches(lambda _: sys.exit(1))",
+    "async": "asyncio.run(rsc.AsyncConsumer(*ARGS, **URLS).run(lambda _: sys.exit(1)))",
+    "delivery": "with consumer, next(consumer): sys.exit(1)",
+    "unsettled": "with consumer: delivery = next(consumer); raise ValueError",
+}
+
+
+@pytest.mark.parametrize("place", EXITS)
+def test_exit_during_a_message_counts_as_a_crash(
+    servers: Servers, stream: Stream, place: str
+) -> None:
+    stream.publish("a")
+    source = f"consumer = rsc.Consumer(*ARGS, **URLS)\n{EXITS[place]}"
+    Program.start(servers, stream, source).finish(1)
+    assert stream.stored_attempts() == ["waiting-1-1"]
+
+
+def test_exit_from_a_signal_handler_is_no_crash(servers: Servers, stream: Stream) -> None:
+    stream.publish("a")
+    source = """
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+        with rsc.Consumer(*ARGS, **URLS) as consumer, next(consumer):
+            signal.raise_signal(signal.SIGTERM)
+    """
+    Program.start(servers, stream, source).finish(1)
+    assert stream.stored_attempts() == ["waiting-1"]
+
+
+def test_kill_after_sigterm_is_no_crash(
+    servers: Servers, new_stream: Callable[..., Stream]
+) -> None:
+    stream = new_stream(lease=SHORT_LEASE)
+    stream.publish("a")
+    program = Program.start(servers, stream, PROGRAMS["sync"])
+    program.wait_for("started")
+    program.process.terminate()
+    wait_until(lambda: stream.stored_attempts() == ["stopping"])
+    program.process.kill()
+    with stream.consumer() as consumer, next(consumer):
+        assert stream.stored_attempts() == ["running-1-0-0-1"]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="wills need Linux")
+def test_will_can_be_turned_off(stream: Stream) -> None:
+    with stream.consumer(member_id="without", will=False), stream.consumer(member_id="with"):
+        wait_until(lambda: stream.member_rows().get("with", {}).get("hasWill"))
+        assert not stream.member_rows()["without"].get("hasWill")
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="wills need Linux")
 def test_will_outlives_one_forked_child_and_waits_for_another(
     servers: Servers, stream: Stream

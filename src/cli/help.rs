@@ -51,6 +51,7 @@ const ADVANCED_OPTIONS: &[&str] = &[
     "drain-timeout",
     "handoff-wait",
     "member-id",
+    "no-will",
     "max-deliveries",
     "retry-delay",
     "max-retry-delay",

@@ -32,6 +32,17 @@ impl Backoff {
         self.initial.saturating_mul(2_u32.saturating_pow(retries)).min(self.max)
     }
 
+    /// Returns the sum of the sequence's first `count` delays.
+    #[must_use]
+    pub fn total(&self, count: u64) -> Duration {
+        let count = u32::try_from(count).unwrap_or(u32::MAX);
+        // The factor of `delay_after` has stopped growing by then.
+        let growing = count.min(u32::BITS);
+        let of_growing = (0..growing).map(|retries| self.delay_after(retries));
+        let of_rest = self.delay_after(growing).saturating_mul(count - growing);
+        of_growing.fold(of_rest, Duration::saturating_add)
+    }
+
     /// Returns the number of delays since the start or the last reset.
     #[must_use]
     pub fn retries(&self) -> u32 {

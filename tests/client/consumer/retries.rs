@@ -327,7 +327,7 @@ mod crashes {
         let is_done = async || dead_letters(&redis).len() >= 8 && pending_entries(&redis, 0).await.is_empty();
         let crashes = crash_loop(&redis, builder, |number| number % 20 == 3, is_done).await;
         assert_eq!(dead_letters(&redis), Vec::from_iter((3..160).step_by(20)));
-        assert!(crashes <= 3 * 8, "{crashes}");
+        assert!(crashes <= 5 * 8, "{crashes}");
     }
 
     #[tokio::test]
@@ -369,22 +369,22 @@ mod crashes {
 
     /// Stores an attempt of a consumer that no longer exists, whose wait is over.
     fn add_suspect(redis: &RedisServer, id: &str, name: &str) {
-        redis.exec(&["XCLAIM", "orders:0", "g", name, "0", id, "FORCE", "IDLE", "60000", "RETRYCOUNT", "5"]);
+        redis.exec(&["XCLAIM", "orders:0", "g", name, "0", id, "FORCE", "IDLE", "300000", "RETRYCOUNT", "5"]);
         redis.exec(&["XGROUP", "SETID", "orders:0", "g", id]);
     }
 
     #[tokio::test]
     async fn crashes_are_blamed_on_a_message_only_if_others_have_succeeded() {
         let (redis, daemon, _stream, log) = setup_with(1, short_lease).await;
-        let ids = add_keyed(&redis, ["in an outage", "fatal"]).await;
-        add_suspect(&redis, &ids[0], "dead:running-4-4");
-        add_suspect(&redis, &ids[1], "dead:running-4-4-1");
+        let ids = add_keyed(&redis, ["fatal", "in an outage"]).await;
+        add_suspect(&redis, &ids[0], "dead:running-4-4-1");
+        add_suspect(&redis, &ids[1], "dead:waiting-5-5");
         let builder = consumer_builder(&daemon, &redis, &log, "a").retry_for(HOUR);
         let receiver = builder.subscribe().await.unwrap();
         let delivery = receiver.receive(10).await.unwrap().remove(0);
-        assert_eq!((number(&delivery), dead_letters(&redis)), (0, vec![1]));
+        assert_eq!((number(&delivery), dead_letters(&redis)), (1, vec![0]));
         // A dead letter is no success.
-        assert!(pending_entries(&redis, 0).await[0].1.ends_with(":running-4-4"));
+        assert!(pending_entries(&redis, 0).await.last().unwrap().1.ends_with(":running-5-5"));
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -419,10 +419,10 @@ mod crashes {
     async fn polling_records_only_the_suspect_that_it_then_gets() {
         let (redis, daemon, _stream, log) = setup(1).await;
         let ids = add_keyed(&redis, ["a", "b"]).await;
-        redis.exec(&["XREADGROUP", "GROUP", "g", "dead", "STREAMS", "orders:0", ">"]);
-        redis.exec(&["XCLAIM", "orders:0", "g", "dead:running", "0", &ids[0], &ids[1], "RETRYCOUNT", "1"]);
-        let receiver =
-            consumer_builder(&daemon, &redis, &log, "a").max_deliveries(2).subscribe().await.unwrap();
+        for id in &ids {
+            add_suspect(&redis, id, "dead:waiting-3-3");
+        }
+        let receiver = consumer_builder(&daemon, &redis, &log, "a").subscribe().await.unwrap();
         wait_until("both are claimed", async || {
             receiver.consumer().health().await.shards.first().is_some_and(|shard| shard.in_flight == 2)
         })

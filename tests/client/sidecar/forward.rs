@@ -291,7 +291,7 @@ async fn does_not_reuse_a_connection_that_the_application_may_be_closing() {
 #[tokio::test]
 async fn is_a_member_only_while_the_application_listens() {
     let forwarding = Forwarding::new().await;
-    let _sidecar = forwarding.start_sidecar(&["--max-deliveries", "2"]);
+    let _sidecar = forwarding.start_sidecar(&[]);
     forwarding.fixture.wait_for_status("/readyz", "cannot connect to the application").await;
     assert!(forwarding.fixture.members().await.is_empty());
 
@@ -307,35 +307,12 @@ async fn is_a_member_only_while_the_application_listens() {
         forwarding.start_application().wait().await;
         forwarding.wait_for_member("EXPIRED").await;
     }
-    let _application = forwarding.start_application();
-    wait_until("it is dead-lettered", async || forwarding.dead_letters().await.contains_key("poison")).await;
-    // On a busy machine the port can close so late that the first crash counts as a failure. A single
-    // crash on the last delivery then earns one more.
-    let counts = deliveries(&forwarding.requests(2).await, "poison");
-    assert!(counts == [1, 2] || counts == [1, 2, 3], "{counts:?}");
+    assert_eq!(deliveries(&forwarding.requests(2).await, "poison"), [1, 2]);
 }
 
+/// A failure would dead-letter both messages, because they have one delivery each.
 #[tokio::test]
-async fn crash_of_the_application_dead_letters_only_its_cause() {
-    let forwarding = Forwarding::new().await;
-    forwarding.publish("innocent", json!(["hold"])).await;
-    let application = forwarding.start_application();
-    let _sidecar = forwarding.start_sidecar(&["--max-deliveries", "1"]);
-    forwarding.requests(1).await;
-    forwarding.publish("poison", json!(["crash"])).await;
-    application.wait().await;
-    forwarding.wait_for_member("EXPIRED").await;
-
-    let mut application = forwarding.start_application();
-    forwarding.requests(3).await;
-    application.signal(Signal::USR2);
-    application.wait().await;
-    wait_until_acked(&forwarding.fixture.redis, 1).await;
-    assert_eq!(Vec::from_iter(forwarding.dead_letters().await.into_keys()), ["poison"]);
-}
-
-#[tokio::test]
-async fn crash_is_not_blamed_on_another_stream() {
+async fn crash_of_the_application_is_no_failure_of_any_stream() {
     let forwarding = Forwarding::new().await;
     let redis = &forwarding.fixture.redis;
     Stream::create(&forwarding.fixture.daemon.api(), "other", 1, &["g"]).await;
@@ -348,17 +325,9 @@ async fn crash_is_not_blamed_on_another_stream() {
     application.wait().await;
     forwarding.wait_for_member("EXPIRED").await;
 
-    // The two messages run in either order, and the application restarts after the poison.
-    let mut application = forwarding.start_application();
-    forwarding.requests(3).await;
-    application.signal(Signal::USR2);
-    application.wait().await;
-    wait_until("the poison is dead-lettered", async || redis.exists("other:g:dlq")).await;
-    let mut application = forwarding.start_application();
-    forwarding.requests(4).await;
-    application.signal(Signal::USR2);
-    wait_until_acked(redis, 1).await;
-    assert_eq!(forwarding.dead_letters().await, BTreeMap::new());
+    let pending = pending_entries(redis, 0).await;
+    assert!(pending[0].1.ends_with(":waiting-1-1"), "{pending:?}");
+    assert!(!redis.exists("orders:g:dlq") && !redis.exists("other:g:dlq"));
 }
 
 #[tokio::test]

@@ -38,6 +38,9 @@ pub struct ConsumerArguments {
     /// crash [default: host name plus a random suffix]
     #[arg(long, value_name = "ID", help_heading = CONSUMING)]
     member_id: Option<String>,
+    /// After a crash, keep the shards until the lease ends; use it if a handler's work can outlive the process
+    #[arg(long, help_heading = CONSUMING)]
+    pub no_will: bool,
     /// Move a message to STREAM:GROUP:dlq once it has been failing for this long, such as 1h
     /// [default: no limit]
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration, help_heading = FAILURES)]
@@ -127,6 +130,9 @@ impl ConsumerArguments {
         }
         if let Some(path) = &connection.coordinator.coordinator_ca_file {
             builder = builder.coordinator_ca_file(path);
+        }
+        if self.no_will {
+            builder = builder.without_will();
         }
         if let Some(id) = &self.member_id {
             builder = builder.member_id(id);

@@ -277,7 +277,7 @@ impl ConsumerBuilder {
     /// Choose a time that outlasts an outage of whatever the handler depends on, such as an hour. Time
     /// that the message spends behind its key, paused or [declined](struct@super::Declined) does not
     /// count, and a handoff can only make it longer. A message that crashes the process is dead-lettered
-    /// sooner, after five crashes in a row, if other messages succeed meanwhile (protocol: "Retries").
+    /// sooner, after five crashes in a row, if other messages succeed meanwhile (protocol: "Crashes").
     ///
     /// Dead letters go to the stream `{stream}:{group}:dlq`, with their source, attempts and last error.
     pub fn retry_for(mut self, duration: Duration) -> Self {
@@ -285,14 +285,14 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Dead-letters a message after this many unsuccessful deliveries. Default: no limit.
+    /// Dead-letters a message after this many failed deliveries. Default: no limit.
     ///
     /// Prefer [`retry_for`](Self::retry_for): with the default delays, an outage of one second uses up
     /// three deliveries of every message. This limit also costs each delivery a round trip to Redis.
     /// If both are set, the first one that is reached applies.
     ///
-    /// A crash counts as a delivery. If only the last delivery crashes, the message gets one more, while
-    /// nothing else runs.
+    /// Only the message's own failures count. One that keeps crashing the process is dead-lettered after at
+    /// least five crashes in a row (protocol: "Crashes").
     pub fn max_deliveries(mut self, max_deliveries: u64) -> Self {
         self.options.core.max_deliveries = Some(max_deliveries);
         self

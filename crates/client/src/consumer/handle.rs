@@ -229,6 +229,14 @@ impl Consumer {
         self.member().begin_stop();
     }
 
+    /// Like [`begin_stop`](Self::begin_stop), for a consumer whose handlers ran in a process that has ended.
+    ///
+    /// Unless a stop was requested before, calls that end with [`Interrupted::Crashed`](super::Interrupted)
+    /// still count as crashes.
+    pub fn begin_stop_after_crash(&self) {
+        self.member().begin_stop_after_crash();
+    }
+
     /// Finishes the running handlers, releases all shards and leaves the group.
     ///
     /// With [`handoff_wait`](super::ConsumerBuilder::handoff_wait), the member leaves first, and this then

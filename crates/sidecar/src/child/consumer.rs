@@ -18,18 +18,31 @@ use super::parent::{Call, Parent};
 const BLOCKED_AFTER: Duration = Duration::from_secs(5);
 
 /// The access of the parent's requests to a consumer, which may still be starting.
-#[derive(Default)]
 pub(super) struct Control {
+    /// See [`ConsumerSettings::may_outlive_parent`](super::settings::ConsumerSettings::may_outlive_parent).
+    pub(super) may_outlive_parent: bool,
     consumer: OnceLock<Consumer>,
     is_stopping: watch::Sender<bool>,
 }
 
 impl Control {
+    pub(super) fn new(may_outlive_parent: bool) -> Self {
+        Control { may_outlive_parent, consumer: OnceLock::new(), is_stopping: watch::Sender::default() }
+    }
+
     pub(super) fn stop(&self) {
         self.is_stopping.send_replace(true);
         if let Some(consumer) = self.consumer.get() {
             consumer.begin_stop();
         }
+    }
+
+    /// Stops the consumer because the parent has ended.
+    pub(super) fn stop_after_crash(&self) {
+        if let Some(consumer) = self.consumer.get() {
+            consumer.begin_stop_after_crash();
+        }
+        self.stop();
     }
 
     pub(super) fn not_ready_reason(&self) -> Option<String> {

@@ -139,13 +139,13 @@ impl Child {
     }
 
     fn consume(&mut self, id: u64, group: String, settings: Settings) {
-        let builder = match settings.into_consumer(group, self.wills.clone()) {
-            Ok(builder) => builder,
+        let settings = match settings.into_consumer(group, self.wills.clone()) {
+            Ok(settings) => settings,
             Err(failure) => return self.parent.reply(id, Err(failure)),
         };
-        let control = Arc::new(Control::default());
+        let control = Arc::new(Control::new(settings.may_outlive_parent));
         self.clients.lock().insert(id, Client::Consumer(Arc::clone(&control)));
-        let running = consumer::run(id, builder, control, Arc::clone(&self.parent));
+        let running = consumer::run(id, settings.builder, control, Arc::clone(&self.parent));
         let clients = Arc::clone(&self.clients);
         self.consumers.spawn(async move {
             running.await;
@@ -217,9 +217,15 @@ impl Child {
     async fn finish(mut self) {
         // A dead handler's message should not be written after those of its key's next owner.
         self.producer_requests.shutdown().await;
+        let may_outlive_parent =
+            |client: &Client| matches!(client, Client::Consumer(control) if control.may_outlive_parent);
+        if self.clients.lock().values().any(may_outlive_parent) {
+            // That consumer's shards must wait for the lease. The end of this process executes the others' wills.
+            return;
+        }
         for client in self.clients.lock().values() {
             if let Client::Consumer(control) = client {
-                control.stop();
+                control.stop_after_crash();
             }
         }
         self.parent.end_all_calls();

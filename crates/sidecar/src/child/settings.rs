@@ -54,12 +54,18 @@ struct ProducerFlags {
     connection: ConnectionArguments,
 }
 
+pub(super) struct ConsumerSettings {
+    pub(super) builder: ConsumerBuilder,
+    /// Whether the work of its handlers can go on after the parent has ended.
+    pub(super) may_outlive_parent: bool,
+}
+
 impl Settings {
     pub(super) fn into_consumer(
         self,
         group: String,
         wills: Option<Arc<SharedWills>>,
-    ) -> Result<ConsumerBuilder, Failure> {
+    ) -> Result<ConsumerSettings, Failure> {
         let ConsumerFlags { concurrency, consumer, connection } = self.parse_flags()?;
         connection.check().map_err(|error| Failure::new("ConfigError", error))?;
         let mut builder = consumer.builder(&connection, CLIENT_NAME)?;
@@ -71,7 +77,8 @@ impl Settings {
             Some(wills) => builder.share_will(move |socket| Ok(Box::new(wills.share(socket.into())?))),
             None => builder.without_will(),
         };
-        Ok(builder.stream(self.stream).group(group).concurrency(concurrency))
+        let builder = builder.stream(self.stream).group(group).concurrency(concurrency);
+        Ok(ConsumerSettings { builder, may_outlive_parent: consumer.no_will })
     }
 
     pub(super) fn into_producer(self) -> Result<ProducerBuilder, Failure> {

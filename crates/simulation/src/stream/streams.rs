@@ -24,7 +24,7 @@ pub(crate) struct Pending {
 impl Pending {
     /// Returns whether a consumer has stored an attempt in it, but not its end (protocol: "Retries").
     pub(crate) fn is_stored_as_running(&self) -> bool {
-        self.consumer.contains(":running")
+        self.consumer.contains(":running") || self.consumer.contains(":stopping")
     }
 }
 

@@ -7,6 +7,7 @@ use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::EARLIER_ERROR;
 
 use super::event::{FailureKind, Outcome};
+use super::evidence::{Evidence, ProcessMessage};
 use super::notice::{Consequence, FailedAttempt, HandlerOutcome, Notice};
 use super::retry::{Attempts, RetryPolicy};
 use super::schedule::{
@@ -20,6 +21,8 @@ pub(super) const REQUEUE_DELAY: Duration = Duration::from_millis(100);
 const RESEND_DELAY: Duration = Duration::from_secs(1);
 /// The error of an attempt that ended with a crash of another process.
 const CRASH_ERROR: &str = "the process crashed while handling the message";
+/// The error of an attempt that counts as a crash, although a requested stop has ended it.
+const STOP_ERROR: &str = "the process keeps being stopped while handling the message";
 
 /// Puts a message back, to be handed out again at once.
 pub(super) const IMMEDIATELY: Disposition = Disposition::Retry(Duration::ZERO);
@@ -31,6 +34,8 @@ pub(super) struct Rules {
     pub(super) now: Duration,
     /// See [`Membership::clock_origin`](super::Membership::clock_origin).
     pub(super) clock_origin: Duration,
+    /// Whether the application has asked the consumer to stop.
+    pub(super) is_stop_requested: bool,
 }
 
 /// The messages that have the same outcome.
@@ -95,12 +100,9 @@ impl Rules {
     /// Derives the last error and the isolation of a claimed message from its attempts in other sessions.
     ///
     /// Returns a notice if its crashes have made it a dead letter.
-    pub(super) fn inherit_attempts(&self, slot: &mut Slot, scheduler: &mut Scheduler) -> Option<Notice> {
+    pub(super) fn inherit_attempts(&self, slot: &mut Slot) -> Option<Notice> {
         let id = slot.entry.position;
-        if slot.attempts.crashes > 0 {
-            scheduler.evidence.add_crash(id);
-        }
-        if self.policy.must_run_alone(&slot.attempts) {
+        if slot.attempts.must_run_alone() {
             slot.blame_for_crash(CRASH_ERROR.into(), self.min_failing_time(id, &slot.attempts), &self.policy);
         } else if slot.attempts.failures() > 0 {
             let failing_time = FailingTime::stopped_at(self.min_failing_time(id, &slot.attempts));
@@ -137,14 +139,13 @@ impl Attempt {
     }
 
     /// Notes how other messages have fared since this one's last attempt, if that ended with a crash.
-    pub(super) fn weigh_evidence(&mut self, rules: &Rules, scheduler: &Scheduler) {
-        let id = self.id();
+    pub(super) fn weigh_evidence(&mut self, rules: &Rules, evidence: &Evidence, message: ProcessMessage) {
         let attempts = &mut self.taken.slot.attempts;
         if attempts.crashes == 0 {
             return;
         }
         let crashed_at = attempts.retry_at.saturating_sub(rules.policy.delay_after(attempts));
-        if let Some(are_succeeding) = scheduler.evidence.are_others_succeeding(id, crashed_at) {
+        if let Some(are_succeeding) = evidence.are_others_succeeding(message, crashed_at) {
             attempts.set_others_succeed(are_succeeding);
         }
     }
@@ -183,10 +184,26 @@ impl Attempt {
                 report(self.put_back_notice("the handler declined it".into()));
                 self.decline(*delay, scope, scheduler)
             }
-            // The error may concern only one of the messages, so it counts for none of them.
-            Outcome::Failed { error, .. } | Outcome::Interrupted(error) | Outcome::Crashed(error)
-                if scope.messages > 1 =>
+            Outcome::Interrupted(reason) | Outcome::Crashed(reason)
+                if rules.is_stop_requested && !self.taken.slot.attempts.is_next_stop_a_crash() =>
             {
+                count_as(HandlerOutcome::Cancelled);
+                report(self.put_back_notice(Arc::clone(reason)));
+                self.taken.slot.attempts.add_stop();
+                Next::Settle(Disposition::Retry(REQUEUE_DELAY))
+            }
+            Outcome::Interrupted(_) if rules.is_stop_requested => {
+                count_as(HandlerOutcome::Failed);
+                self.crash(STOP_ERROR.into(), rules, report)
+            }
+            // The next owner would not learn of a split batch, so a crash counts for all of its messages.
+            Outcome::Crashed(error) => {
+                count_as(HandlerOutcome::Failed);
+                self.limit_next_batch(1, scheduler);
+                self.crash(Arc::clone(error), rules, report)
+            }
+            // The error may concern only one of the messages, so it counts for none of them.
+            Outcome::Failed { error, .. } | Outcome::Interrupted(error) if scope.messages > 1 => {
                 if scope.is_first {
                     let entry = Arc::clone(&self.taken.slot.entry);
                     let consequence = Consequence::SplitBatch(scope.messages);
@@ -204,12 +221,6 @@ impl Attempt {
                 // The handler may have done part of its work.
                 self.taken.slot.attempts.add_interruption();
                 Next::Settle(Disposition::Retry(REQUEUE_DELAY))
-            }
-            Outcome::Crashed(error) => {
-                count_as(HandlerOutcome::Failed);
-                self.limit_next_batch(1, scheduler);
-                scheduler.evidence.add_crash(self.id());
-                self.crash(Arc::clone(error), rules, report)
             }
             Outcome::Failed { error, kind } => {
                 count_as(HandlerOutcome::from(*kind));

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use rsc_protocol::monitoring::EntryId;
 use smallvec::SmallVec;
 
 use super::action::{Action, Cancellation, Delivered};
@@ -17,6 +18,7 @@ use super::lease::Phase;
 use super::notice::{HandlerOutcome, Notice, Work};
 use super::process::OverdueMessage;
 use super::request::{Answer, Request};
+use super::retry;
 use super::schedule::{BatchLimits, Disposition, ShardId, StoredCount};
 use super::session::{self, Session, Sessions, Task};
 use super::step::Step;
@@ -96,6 +98,19 @@ impl Calls {
             && !consumer.is_closed()
             && !self.is_at_overdue_limit(consumer.settings.max_overdue)
             && !step.process.has_other_lone_call(consumer.id, step.now)
+    }
+
+    /// Returns, for each shard, the messages whose attempt Redis may count as running.
+    pub(super) fn started_attempts(&self) -> BTreeMap<ShardId, Vec<(EntryId, retry::Attempts)>> {
+        let mut by_shard: BTreeMap<ShardId, Vec<_>> = BTreeMap::new();
+        let started = self.calls.values().filter(|call| !matches!(call.stage, Stage::AwaitingTurn { .. }));
+        for attempt in started.flat_map(Call::attempts) {
+            by_shard
+                .entry(attempt.taken.shard())
+                .or_default()
+                .push((attempt.id(), attempt.taken.slot.attempts));
+        }
+        by_shard
     }
 
     /// Starts or reserves a call for a free handler, and returns whether there was one.
@@ -438,9 +453,22 @@ impl Call {
         let rules = step.consumer.rules(step.now);
         let mut by_shard: BTreeMap<ShardId, Vec<_>> = BTreeMap::new();
         for attempt in self.attempts.iter_mut().flatten().filter(|attempt| !attempt.is_stored()) {
-            attempt.weigh_evidence(&rules, &step.consumer.scheduler);
+            if let Some(session) = sessions.by_shard_id_mut(attempt.taken.shard()) {
+                let context = session.context(step);
+                attempt.weigh_evidence(
+                    &rules,
+                    &context.process.evidence,
+                    context.process_message(attempt.id()),
+                );
+            }
             attempt.taken.slot.stored_count = StoredCount::Unknown;
-            let stored = StoredAttempts::running(&attempt.taken.slot.attempts);
+            let attempts = &attempt.taken.slot.attempts;
+            // A suspect can get its turn after a stop was requested.
+            let stored = if rules.is_stop_requested {
+                StoredAttempts::stopping(attempts)
+            } else {
+                StoredAttempts::running(attempts)
+            };
             by_shard.entry(attempt.taken.shard()).or_default().push((attempt.id(), stored));
         }
         self.stage = Stage::Storing { requests: by_shard.len() };
@@ -540,6 +568,9 @@ fn end_attempt(
         context.report(Notice::AttemptEnded(HandlerOutcome::Done, attempt.elapsed(context.now)));
         context.report(Notice::Unacknowledged { messages: 1, reason: "lease expired" });
         return session::settle(&mut context, attempt, IMMEDIATELY);
+    }
+    if matches!(outcome, Outcome::Crashed(_)) {
+        context.process.evidence.add_crash(context.process_message(attempt.id()));
     }
     let shard = context.session.index;
     let rules = context.consumer.rules(context.now);

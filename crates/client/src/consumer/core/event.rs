@@ -46,6 +46,9 @@ pub enum Event<'a> {
     Suspended,
     /// The application has asked the consumer to stop. The member's shards are revoked separately.
     StopRequested,
+    /// The process that runs the handlers has ended. The consumer stops as after [`Event::StopRequested`],
+    /// but its calls count as crashed.
+    ApplicationCrashed,
     /// The member has left its group for good. Retained calls go on.
     Left,
     /// The member was rejected, or the consumer was dropped. All work ends, as if the process had crashed.

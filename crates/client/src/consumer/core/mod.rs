@@ -13,7 +13,7 @@
 //! | `session` | What a shard reads, claims and acknowledges, and when it is released |
 //! | `schedule` | The state of each key, which key runs next, and which messages stay in memory |
 //! | `calls` | When a call starts, when it is cancelled, and what becomes of an overdue one |
-//! | `attempt`, `retry` | What follows from the outcome of an attempt, and who is to blame for a crash |
+//! | `attempt`, `retry`, `evidence` | What follows from the outcome of an attempt, and who is to blame for a crash |
 //! | `stored_attempts` | What the next owner learns of a message's attempts |
 //! | `process` | What the consumers of one process may do beside each other |
 //! | `lease`, `budget` | Until when a message may be processed, and when there is memory to read it |
@@ -41,6 +41,7 @@ mod attempt;
 mod budget;
 mod calls;
 mod event;
+mod evidence;
 mod lease;
 #[cfg(any(test, feature = "mutants"))]
 pub mod mutants;
@@ -184,8 +185,19 @@ fn apply(step: &mut Step<'_>, sessions: &mut Sessions, calls: &mut Calls, event:
         Event::ShardRevoked { shard, obstacle } => sessions.revoke(step, shard, obstacle),
         Event::ShardLost { shard } => sessions.lose(step, shard),
         Event::Suspended => sessions.iter_mut().for_each(|session| session.cancel_handlers(step)),
+        // The first reason to stop is the one that counts.
+        Event::StopRequested | Event::ApplicationCrashed if step.consumer.stopping_since.is_some() => {}
         Event::StopRequested => {
-            step.consumer.stopping_since.get_or_insert(step.now);
+            step.consumer.stopping_since = Some(step.now);
+            step.consumer.is_stop_requested = true;
+            let mut started = calls.started_attempts();
+            for session in sessions.iter_mut() {
+                let started = started.remove(&session.state.id.shard).unwrap_or_default();
+                session.store_stop_notice(step, started);
+            }
+        }
+        Event::ApplicationCrashed => {
+            step.consumer.stopping_since = Some(step.now);
             sessions.touch_all(step.consumer);
         }
         Event::Left => terminate(step, sessions),

@@ -1,7 +1,8 @@
 //! The rules that span all consumers of a process.
 //!
 //! - A crash ends the handlers of every stream, so a message runs alone only if the other consumers run
-//!   nothing either, and the suspects of a crash take turns among all of them (protocol: "Retries").
+//!   nothing either, and the suspects of a crash take turns among all of them. Likewise, a success in any
+//!   stream shows that the process does not crash on every message (protocol: "Crashes").
 //! - An overdue call keeps its key from starting in every consumer of its group (protocol: "Overdue calls").
 //!
 //! All consumers of a process must use the same clock.
@@ -12,6 +13,7 @@ use std::time::Duration;
 
 use super::action::Action;
 use super::event::CallId;
+use super::evidence::Evidence;
 use super::schedule::{Occupancy, OverdueKeys};
 use super::settings::Order;
 
@@ -41,6 +43,7 @@ pub struct Process {
     consumers: Vec<(ConsumerId, Occupancy)>,
     /// The suspects that want a turn. The first one has it.
     suspects: VecDeque<ProcessCall>,
+    pub(super) evidence: Evidence,
     overdue: BTreeMap<ProcessCall, Vec<OverdueMessage>>,
     /// Rises with every change of `overdue`.
     pub(super) overdue_version: u64,

@@ -170,6 +170,10 @@ impl Request {
             Request::Read { .. } => lease.shard_expiry(member_expiry).saturating_sub(READ_MARGIN),
             Request::CheckReplicas(id) => lease.message_expiry(*id, member_expiry),
             Request::AddDeadLetter(letter) => lease.message_expiry(letter.entry.position, member_expiry),
+            // These can be retained messages, whose leases outlive the shard's.
+            Request::StoreAttempts(messages) => {
+                messages.iter().map(|(id, _)| lease.message_expiry(*id, member_expiry)).min()?
+            }
             // The script is harmless however late it arrives.
             Request::UpdateRecords(_) => return None,
             _ => lease.shard_expiry(member_expiry),

@@ -1,22 +1,29 @@
-//! Decides when a message is retried, and when it is dead-lettered (protocol: "Retries").
+//! Decides when a message is retried, and when it is dead-lettered (protocol: "Retries" and "Crashes").
 //!
 //! Everything here follows from a message's [`Attempts`], which Redis keeps in its pending entry. A
 //! shard's next owner therefore comes to the same decisions as the previous one.
 
+use std::num::NonZeroU16;
 use std::time::Duration;
 
 use rsc_protocol::backoff::Backoff;
 
-/// A message waits for one lease once the process has crashed during this many of its attempts in a row.
-/// Otherwise it would end one consumer after another, faster than they restart.
-const CRASHES_UNTIL_WAIT: u8 = 2;
-/// A message runs alone after this many.
-const CRASHES_UNTIL_ALONE: u8 = 3;
-/// With a limit, this many crashes in a row dead-letter a message. It ran alone in the last two, so
-/// that one crash with another cause is not enough.
-pub(crate) const MAX_CRASHES: u8 = CRASHES_UNTIL_ALONE + 2;
-/// [`Attempts::interrupted`] stops at this number, because each value is a consumer name in Redis.
-pub(crate) const MAX_INTERRUPTED: u8 = 99;
+/// A message waits for at least a lease once the process has crashed during this many of its attempts in a
+/// row. Otherwise it would end one consumer after another, faster than they restart.
+const CRASHES_UNTIL_WAIT: u16 = 2;
+/// That wait doubles with each further crash, up to this.
+const MAX_CRASH_WAIT: Duration = Duration::from_secs(300);
+/// A message runs alone after this many crashes in a row.
+const CRASHES_UNTIL_ALONE: u16 = 3;
+/// A message is blamed for this many crashes while it ran alone, so that one crash with another cause is
+/// not enough.
+const LONE_CRASHES_UNTIL_BLAME: u16 = 2;
+/// Of the attempts in a row that a requested stop ends, this one and all later ones count as crashes. A
+/// message can be the reason why a health check restarts its process.
+const STOPS_UNTIL_CRASH: u16 = 10;
+/// Further cancellations count as failures, because each value of [`Attempts::interrupted`] is a consumer
+/// name in Redis. Crashes and stops need no such limit, because they are far apart.
+const MAX_INTERRUPTED: u16 = 99;
 /// For this long after they fall due, suspects run one at a time. The next crash then counts only for the
 /// one that causes it, so the others need not wait for a lease.
 ///
@@ -30,13 +37,15 @@ const STEPS_PER_DELAY: u32 = 5;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Attempts {
     pub(crate) count: u64,
-    /// How many of them ended without a failure, because they were cancelled or the process crashed.
-    pub(crate) interrupted: u8,
+    /// How many of them ended without a failure, because they were cancelled or the process ended.
+    pub(crate) interrupted: u16,
     /// How many of the latest ones in a row ended with a crash.
-    pub(crate) crashes: u8,
-    /// Whether other messages were last seen to succeed between those. Otherwise the process may be
-    /// crashing on every message, for example because its database is down.
-    pub(crate) others_succeed: bool,
+    pub(crate) crashes: u16,
+    /// The number of those crashes since which other messages have been succeeding. With `None`, the process
+    /// may be crashing on every message, for example because its database is down.
+    pub(crate) others_succeed_since: Option<NonZeroU16>,
+    /// How many of the latest ones were ended by a requested stop. Crashes do not break that row.
+    pub(crate) stops: u16,
     /// The time on the consumer's clock before which the next attempt must not start.
     pub(crate) retry_at: Duration,
 }
@@ -49,32 +58,54 @@ impl Attempts {
     pub(crate) fn add_failure(&mut self) {
         self.count = self.count.saturating_add(1);
         self.crashes = 0;
-        self.others_succeed = false;
+        self.others_succeed_since = None;
+        self.stops = 0;
     }
 
-    /// Counts an attempt that ended with neither a failure nor a crash.
+    /// Counts an attempt that ended with neither a failure, a crash nor a stop.
     pub(crate) fn add_interruption(&mut self) {
         self.add_failure();
-        self.interrupted = (self.interrupted + 1).min(MAX_INTERRUPTED);
+        if self.interrupted < MAX_INTERRUPTED {
+            self.interrupted += 1;
+        }
     }
 
     pub(crate) fn add_crash(&mut self) {
         self.count = self.count.saturating_add(1);
-        // Unless other messages succeed, the crashes stop one short of a dead letter. Further ones
-        // count as failures, so that `retry_for` still ends them.
-        if self.crashes >= MAX_CRASHES - 1 && !self.others_succeed {
-            return;
-        }
-        self.interrupted = (self.interrupted + 1).min(MAX_INTERRUPTED);
-        self.crashes = (self.crashes + 1).min(MAX_CRASHES);
+        self.interrupted = self.interrupted.saturating_add(1);
+        self.crashes = self.crashes.saturating_add(1);
     }
 
-    /// Notes how other messages fare. Once they succeed, this one can be blamed after two more crashes.
+    /// Returns whether the next attempt counts as a crash even if a requested stop ends it.
+    pub(crate) fn is_next_stop_a_crash(&self) -> bool {
+        self.stops >= STOPS_UNTIL_CRASH - 1
+    }
+
+    /// Counts an attempt that a requested stop has ended, and that does not count as a crash.
+    pub(crate) fn add_stop(&mut self) {
+        self.count = self.count.saturating_add(1);
+        self.interrupted = self.interrupted.saturating_add(1);
+        self.stops = self.stops.saturating_add(1);
+    }
+
+    /// Notes how other messages have fared since the last crash.
     pub(crate) fn set_others_succeed(&mut self, others_succeed: bool) {
-        let did_succeed = std::mem::replace(&mut self.others_succeed, others_succeed);
-        if others_succeed && !did_succeed {
-            self.crashes = self.crashes.min(CRASHES_UNTIL_ALONE);
+        if !others_succeed {
+            self.others_succeed_since = None;
+        } else if self.others_succeed_since.is_none() {
+            self.others_succeed_since = NonZeroU16::new(self.crashes);
         }
+    }
+
+    /// Returns whether nothing else may run beside the next attempt, so that a crash can be blamed on it.
+    pub(crate) fn must_run_alone(&self) -> bool {
+        self.crashes >= CRASHES_UNTIL_ALONE
+    }
+
+    /// Returns whether the message has crashed the process often enough to be blamed, while it ran alone
+    /// and after its first `earlier_crashes`.
+    fn has_crashed_alone_since(&self, earlier_crashes: u16) -> bool {
+        self.crashes.saturating_sub(earlier_crashes.max(CRASHES_UNTIL_ALONE)) >= LONE_CRASHES_UNTIL_BLAME
     }
 
     /// Returns for how much longer the message takes turns with other suspects, whose last attempts also
@@ -100,24 +131,23 @@ pub(crate) struct RetryPolicy {
 }
 
 impl RetryPolicy {
+    fn failure_delays(&self) -> Backoff {
+        Backoff::new(self.first_delay, self.max_delay)
+    }
+
+    fn crash_waits(&self) -> Backoff {
+        Backoff::new(self.lease, MAX_CRASH_WAIT.max(self.lease))
+    }
+
     /// Returns the full delay after a message has failed this many times.
     pub(crate) fn delay(&self, failures: u64) -> Duration {
         let Some(retries) = failures.checked_sub(1) else { return Duration::ZERO };
-        Backoff::new(self.first_delay, self.max_delay).delay_after(retries.try_into().unwrap_or(u32::MAX))
+        self.failure_delays().delay_after(retries.try_into().unwrap_or(u32::MAX))
     }
 
     /// Returns the sum of the full delays after this many failures.
     pub(crate) fn total_delay(&self, failures: u64) -> Duration {
-        let mut total = Duration::ZERO;
-        for failure in 1..=failures {
-            let delay = self.delay(failure);
-            if delay == self.max_delay {
-                let remaining = u32::try_from(failures - failure + 1).unwrap_or(u32::MAX);
-                return total.saturating_add(delay.saturating_mul(remaining));
-            }
-            total += delay;
-        }
-        total
+        self.failure_delays().total(failures)
     }
 
     /// Returns the time of the retry after a failure at `now`.
@@ -139,9 +169,16 @@ impl RetryPolicy {
             delay
         } else if attempts.crashes < CRASHES_UNTIL_WAIT || self.gives_up_after_crash(attempts) {
             Duration::ZERO
-        } else {
+        } else if self.has_limit() && attempts.others_succeed_since.is_some() {
+            // The next crashes lead to a dead letter, so a longer wait would prevent none of them.
             delay.max(self.lease)
+        } else {
+            delay.max(self.crash_waits().delay_after((attempts.crashes - CRASHES_UNTIL_WAIT).into()))
         }
+    }
+
+    fn has_limit(&self) -> bool {
+        self.max_deliveries.is_some() || self.retry_for.is_some()
     }
 
     /// Returns the least time that a message has been failing once it has waited after each failure.
@@ -153,28 +190,27 @@ impl RetryPolicy {
 
     /// Returns whether to dead-letter a message whose attempt has just failed.
     pub(crate) fn gives_up_after_failure(&self, attempts: &Attempts, failing_for: Duration) -> bool {
-        self.max_deliveries.is_some_and(|max| attempts.count >= max)
+        self.max_deliveries.is_some_and(|max| attempts.failures() >= max)
             || self.retry_for.is_some_and(|max| failing_for >= max)
     }
 
     /// Returns whether to dead-letter a message because of its crashes.
     ///
-    /// That implies that [`must_run_alone`](Self::must_run_alone) held for the last of them.
+    /// That implies that it [ran alone](Attempts::must_run_alone) in the last of them.
     pub(crate) fn gives_up_after_crash(&self, attempts: &Attempts) -> bool {
-        let has_limit = self.max_deliveries.is_some() || self.retry_for.is_some();
-        let has_used_deliveries = self.max_deliveries.is_some_and(|max| attempts.count >= max);
-        let ran_alone = attempts.crashes > CRASHES_UNTIL_ALONE;
-        let has_used_time =
-            || self.retry_for.is_some_and(|max| self.min_failing_time(attempts.failures()) >= max);
-        (has_limit && attempts.crashes >= MAX_CRASHES)
-            || (has_used_deliveries && attempts.crashes >= 2)
-            || (ran_alone && has_used_time())
-    }
-
-    /// Returns whether nothing else may run beside the next attempt, so that a crash can be blamed on it.
-    pub(crate) fn must_run_alone(&self, attempts: &Attempts) -> bool {
-        let is_last_delivery = self.max_deliveries.is_some_and(|max| attempts.count.saturating_add(1) >= max);
-        attempts.crashes >= CRASHES_UNTIL_ALONE || (attempts.crashes > 0 && is_last_delivery)
+        if !attempts.has_crashed_alone_since(0) {
+            return false;
+        }
+        if attempts.others_succeed_since.is_some_and(|since| attempts.has_crashed_alone_since(since.get())) {
+            return self.has_limit();
+        }
+        // The cause may be an outage, which `retry_for` is there to outlast.
+        if let Some(retry_for) = self.retry_for {
+            let waited = self.crash_waits().total((attempts.crashes - CRASHES_UNTIL_WAIT).into());
+            return self.min_failing_time(attempts.failures()).saturating_add(waited) >= retry_for;
+        }
+        let own_attempts = attempts.failures().saturating_add(attempts.crashes.into());
+        self.max_deliveries.is_some_and(|max| own_attempts >= max)
     }
 }
 
@@ -213,57 +249,80 @@ mod tests {
         assert_eq!(failed.takes_turns_for(failed.retry_at), Duration::ZERO);
     }
 
+    const HOUR: Duration = Duration::from_secs(3_600);
+
+    /// Returns the wait after each crash of a message that crashes every attempt, until it is dead-lettered
+    /// or has crashed 500 times.
+    fn crash_waits(policy: &RetryPolicy, mut attempts: Attempts, others_succeed: bool) -> Vec<Duration> {
+        let mut waits = Vec::new();
+        while waits.len() < 500 && !policy.gives_up_after_crash(&attempts) {
+            let ran_alone = attempts.must_run_alone();
+            attempts.set_others_succeed(others_succeed);
+            attempts.add_crash();
+            assert!(ran_alone || !policy.gives_up_after_crash(&attempts), "{policy:?}: {attempts:?}");
+            waits.push(policy.delay_after(&attempts));
+        }
+        waits
+    }
+
     #[test]
-    fn gives_up_only_after_a_crash_while_running_alone() {
-        let hour = Some(Duration::from_secs(3_600));
-        for (retry_for, max_deliveries, earlier_failures, expected_crashes) in [
-            (None, None, 0, None),
-            (hour, None, 0, Some(5)),
-            (hour, None, 50, Some(5)),
-            (None, Some(1), 0, Some(2)),
-            (None, Some(3), 0, Some(3)),
-            (None, Some(3), 2, Some(2)),
-            (None, Some(100), 0, Some(5)),
-        ] {
+    fn either_limit_gives_up_after_five_crashes_while_others_succeed() {
+        for (retry_for, max_deliveries, earlier_failures) in
+            [(Some(HOUR), None, 0), (Some(HOUR), None, 3), (None, Some(1), 0), (None, Some(100), 2)]
+        {
             let policy = RetryPolicy { retry_for, max_deliveries, ..DEFAULTS };
-            let mut attempts = Attempts { count: earlier_failures, ..Attempts::default() };
-            let crashes = (1..200).find(|_| {
-                let ran_alone = policy.must_run_alone(&attempts);
-                attempts.others_succeed = attempts.crashes > 0;
-                attempts.add_crash();
-                let gives_up = policy.gives_up_after_crash(&attempts);
-                assert!(ran_alone || !gives_up, "{policy:?}: {attempts:?}");
-                gives_up
-            });
-            assert_eq!(crashes, expected_crashes, "{policy:?}");
+            let attempts = Attempts { count: earlier_failures, ..Attempts::default() };
+            let expected = [Duration::ZERO, DEFAULTS.lease, DEFAULTS.lease, DEFAULTS.lease, Duration::ZERO];
+            assert_eq!(crash_waits(&policy, attempts, true), expected, "{policy:?}");
+        }
+    }
+
+    #[test]
+    fn wait_doubles_up_to_five_minutes_unless_a_dead_letter_is_near() {
+        for (retry_for, others_succeed) in [(None, true), (None, false), (Some(HOUR), false)] {
+            let policy = RetryPolicy { retry_for, ..DEFAULTS };
+            let waits = crash_waits(&policy, Attempts::default(), others_succeed);
+            let expected = [0, 13_500, 27_000, 54_000, 108_000, 216_000, 300_000, 300_000];
+            assert_eq!(waits[..8], expected.map(Duration::from_millis), "{policy:?}");
+            assert_eq!(waits.len() == 500, retry_for.is_none());
         }
     }
 
     #[test]
     fn process_that_crashes_on_every_message_dead_letters_none_before_retry_for() {
-        for retry_for in [60, 600, 3_600, 36_000].map(Duration::from_secs) {
-            let policy = RetryPolicy { retry_for: Some(retry_for), ..DEFAULTS };
-            let mut attempts = Attempts::default();
-            let mut waited = Duration::ZERO;
-            while !policy.gives_up_after_crash(&attempts) {
-                waited += policy.delay_after(&attempts);
-                assert!(waited < retry_for * 2 + Duration::from_secs(120), "{retry_for:?}");
-                attempts.add_crash();
+        for retry_for in [60, 600, 3_600, 86_400].map(Duration::from_secs) {
+            for max_deliveries in [None, Some(1)] {
+                let policy = RetryPolicy { retry_for: Some(retry_for), max_deliveries, ..DEFAULTS };
+                let waited: Duration = crash_waits(&policy, Attempts::default(), false).into_iter().sum();
+                assert!((retry_for..retry_for + MAX_CRASH_WAIT).contains(&waited), "{waited:?}: {policy:?}");
             }
-            assert!(waited >= retry_for, "{waited:?} of {retry_for:?}");
         }
     }
 
     #[test]
-    fn one_crash_after_an_outage_is_not_enough() {
-        let policy = RetryPolicy { retry_for: Some(Duration::from_secs(3_600)), ..DEFAULTS };
+    fn crashes_use_up_max_deliveries_only_once_they_are_the_messages_own() {
+        for (max_deliveries, crashes) in [(1, 5), (3, 5), (8, 8)] {
+            let policy = RetryPolicy { max_deliveries: Some(max_deliveries), ..DEFAULTS };
+            assert_eq!(crash_waits(&policy, Attempts::default(), false).len(), crashes);
+        }
+
+        let policy = RetryPolicy { max_deliveries: Some(2), ..DEFAULTS };
         let mut attempts = Attempts::default();
-        (0..10).for_each(|_| attempts.add_crash());
+        attempts.add_crash();
+        attempts.add_stop();
+        attempts.add_interruption();
         let gives_up = [(); 2].map(|()| {
-            attempts.set_others_succeed(true);
-            attempts.add_crash();
-            policy.gives_up_after_crash(&attempts)
+            attempts.add_failure();
+            policy.gives_up_after_failure(&attempts, Duration::ZERO)
         });
         assert_eq!(gives_up, [false, true]);
+    }
+
+    #[test]
+    fn one_crash_after_an_outage_is_not_enough() {
+        let policy = RetryPolicy { retry_for: Some(HOUR), ..DEFAULTS };
+        let mut attempts = Attempts::default();
+        (0..10).for_each(|_| attempts.add_crash());
+        assert_eq!(crash_waits(&policy, attempts, true).len(), 2);
     }
 }

@@ -30,6 +30,8 @@ pub(super) struct Shared {
     /// The handlers that wait for messages.
     pub(super) idle_handlers: usize,
     pub(super) stopping_since: Option<Duration>,
+    /// Whether the consumer stops because the application has asked for that, and not because it has crashed.
+    pub(super) is_stop_requested: bool,
     /// When the member left its group for good, or was aborted.
     pub(super) terminated_at: Option<Duration>,
     /// How each shard has last ended since the consumer was [closed](Self::is_closed).
@@ -58,6 +60,7 @@ impl Shared {
             sent_requests: 0,
             idle_handlers: 0,
             stopping_since: None,
+            is_stop_requested: false,
             terminated_at: None,
             stop_outcomes: BTreeMap::new(),
             dead_letter_overdraft: 0,
@@ -91,7 +94,12 @@ impl Shared {
 
     pub(super) fn rules(&self, now: Duration) -> Rules {
         let policy = self.settings.retry_policy(self.membership.lease);
-        Rules { policy, now, clock_origin: self.membership.clock_origin }
+        Rules {
+            policy,
+            now,
+            clock_origin: self.membership.clock_origin,
+            is_stop_requested: self.is_stop_requested,
+        }
     }
 
     pub(super) fn demand(&self, now: Duration) -> Demand {

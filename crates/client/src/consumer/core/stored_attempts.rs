@@ -6,20 +6,19 @@
 //! | Value | Meaning |
 //! | --- | --- |
 //! | Delivery count | The attempts that have started |
-//! | Consumer name | Whether the last one is still running, and how many were interrupted |
+//! | Consumer name | The [`Stage`] of the last one, and how the others ended |
 //! | Idle time | The part of the retry delay that has passed |
 //!
 //! `XREADGROUP` sets the count to 1 even if the message never reaches a handler. With `max_deliveries`,
 //! that 1 counts for nothing and every attempt is stored. Otherwise it stands for the first attempt,
 //! which saves a healthy message a round trip.
 
+use std::fmt;
+use std::num::NonZeroU16;
 use std::time::Duration;
 
-use crate::consumer::core::retry::{Attempts, MAX_CRASHES, MAX_INTERRUPTED, RetryPolicy};
+use crate::consumer::core::retry::{Attempts, RetryPolicy};
 use crate::consumer::entries::PendingEntry;
-
-const WAITING: &str = "waiting";
-const RUNNING: &str = "running";
 
 /// The values of a pending entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,14 +30,27 @@ pub struct StoredAttempts {
     pub idle_ms: u64,
 }
 
-/// The end of a consumer name, such as `:waiting` or `:running-2-1`. A further `-1` stands for
-/// [`Attempts::others_succeed`].
+/// The end of a consumer name, such as `:waiting` or `:running-2-1`.
+///
+/// The numbers are the fields of [`Attempts`] with the same names, in this order. Zeros at the end are left
+/// out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Suffix {
-    is_running: bool,
-    interrupted: u8,
-    crashes: u8,
-    others_succeed: bool,
+    stage: Stage,
+    interrupted: u16,
+    crashes: u16,
+    others_succeed_since: Option<NonZeroU16>,
+    stops: u16,
+}
+
+/// How far a message's last attempt has got.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Stage {
+    Running,
+    /// It is running in a consumer that has been asked to stop.
+    Stopping,
+    /// It has ended.
+    Waiting,
 }
 
 impl StoredAttempts {
@@ -53,59 +65,82 @@ impl StoredAttempts {
         let passed = policy.delay_after(attempts).saturating_sub(attempts.retry_at.saturating_sub(now));
         StoredAttempts {
             count: attempts.count,
-            suffix: Some(Suffix::new(attempts, false)),
+            suffix: Some(Suffix::new(attempts, Stage::Waiting)),
             idle_ms: u64::try_from(passed.as_millis()).unwrap_or(0),
         }
     }
 
     /// Returns the stored attempts of a message whose next attempt is about to start.
     pub(crate) fn running(attempts: &Attempts) -> Self {
-        StoredAttempts {
-            count: attempts.count.saturating_add(1),
-            suffix: Some(Suffix::new(attempts, true)),
-            idle_ms: 0,
-        }
+        StoredAttempts::started(attempts, Stage::Running)
+    }
+
+    /// Returns the stored attempts of a message whose attempt is running, after a stop was requested.
+    pub(crate) fn stopping(attempts: &Attempts) -> Self {
+        StoredAttempts::started(attempts, Stage::Stopping)
+    }
+
+    fn started(attempts: &Attempts, stage: Stage) -> Self {
+        let suffix = Some(Suffix::new(attempts, stage));
+        StoredAttempts { count: attempts.count.saturating_add(1), suffix, idle_ms: 0 }
     }
 
     /// Returns the name under which the consumer `own_name` stores them.
     pub fn consumer_name(&self, own_name: &str) -> String {
-        let Some(Suffix { is_running, interrupted, crashes, others_succeed }) = self.suffix else {
-            return own_name.to_owned();
-        };
-        let state = if is_running { RUNNING } else { WAITING };
-        if interrupted == 0 {
-            format!("{own_name}:{state}")
-        } else if others_succeed {
-            format!("{own_name}:{state}-{interrupted}-{crashes}-1")
-        } else {
-            format!("{own_name}:{state}-{interrupted}-{crashes}")
+        match self.suffix {
+            Some(suffix) => format!("{own_name}:{suffix}"),
+            None => own_name.to_owned(),
+        }
+    }
+}
+
+impl Stage {
+    const ALL: [Stage; 3] = [Stage::Running, Stage::Stopping, Stage::Waiting];
+
+    fn name(self) -> &'static str {
+        match self {
+            Stage::Running => "running",
+            Stage::Stopping => "stopping",
+            Stage::Waiting => "waiting",
         }
     }
 }
 
 impl Suffix {
-    fn new(attempts: &Attempts, is_running: bool) -> Self {
-        let Attempts { interrupted, crashes, others_succeed, .. } = *attempts;
-        Suffix { is_running, interrupted, crashes, others_succeed }
+    fn new(attempts: &Attempts, stage: Stage) -> Self {
+        let Attempts { interrupted, crashes, others_succeed_since, stops, .. } = *attempts;
+        Suffix { stage, interrupted, crashes, others_succeed_since, stops }
     }
 
     fn parse(consumer_name: &str) -> Option<Self> {
         let (_, suffix) = consumer_name.rsplit_once(':')?;
-        let (state, counts) = suffix.split_once('-').unwrap_or((suffix, "0-0"));
-        let (interrupted, crashes) = counts.split_once('-')?;
-        let (crashes, successes) = crashes.split_once('-').unwrap_or((crashes, "0"));
-        [WAITING, RUNNING].contains(&state).then_some(Suffix {
-            is_running: state == RUNNING,
-            interrupted: interrupted.parse::<u8>().ok()?.min(MAX_INTERRUPTED),
-            crashes: crashes.parse::<u8>().ok()?.min(MAX_CRASHES),
-            others_succeed: successes == "1",
+        let mut parts = suffix.split('-');
+        let stage_name = parts.next()?;
+        let mut next_number = || parts.next().unwrap_or("0").parse::<u16>().ok();
+        Some(Suffix {
+            stage: Stage::ALL.into_iter().find(|stage| stage.name() == stage_name)?,
+            interrupted: next_number()?,
+            crashes: next_number()?,
+            others_succeed_since: NonZeroU16::new(next_number()?),
+            stops: next_number()?,
         })
+    }
+}
+
+impl fmt::Display for Suffix {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(self.stage.name())?;
+        let others_succeed_since = self.others_succeed_since.map_or(0, NonZeroU16::get);
+        let numbers = [self.interrupted, self.crashes, others_succeed_since, self.stops];
+        let length = numbers.iter().rposition(|number| *number > 0).map_or(0, |last| last + 1);
+        numbers[..length].iter().try_for_each(|number| write!(formatter, "-{number}"))
     }
 }
 
 /// Returns the attempts of a message that is pending but not in the session of the consumer `own_name`.
 ///
-/// An attempt that is stored as running has ended with a crash, unless it ran in this very consumer.
+/// An attempt that is stored as running has ended with a crash, unless it ran in this very consumer or
+/// that consumer had been asked to stop.
 pub(super) fn attempts_of(
     row: &PendingEntry,
     own_name: &str,
@@ -116,24 +151,31 @@ pub(super) fn attempts_of(
         Some(suffix) => (row.count, suffix),
         // Another client's `XNACK` removes the name after a failure, and the idle time with it.
         None if row.consumer.is_empty() => return Attempts { count: row.count, ..Attempts::default() },
-        None => (row.count.saturating_sub(uncounted_reads(policy)), Suffix::new(&Attempts::default(), true)),
+        None => (
+            row.count.saturating_sub(uncounted_reads(policy)),
+            Suffix::new(&Attempts::default(), Stage::Running),
+        ),
     };
     if count == 0 {
         return Attempts::default();
     }
     let mut attempts = Attempts {
-        count: count - u64::from(suffix.is_running),
+        count: count - u64::from(suffix.stage != Stage::Waiting),
         interrupted: suffix.interrupted,
         crashes: suffix.crashes,
-        others_succeed: suffix.others_succeed,
+        others_succeed_since: suffix.others_succeed_since,
+        stops: suffix.stops,
         retry_at: Duration::ZERO,
     };
-    if !suffix.is_running {
+    if suffix.stage == Stage::Waiting {
         // The idle time is negative if the Redis clock went back.
         let idle = Duration::from_millis(u64::try_from(row.idle).unwrap_or(0));
         attempts.retry_at = now + policy.delay_after(&attempts).saturating_sub(idle);
     } else if is_own(row, own_name) {
         attempts.add_interruption();
+    } else if suffix.stage == Stage::Stopping && !attempts.is_next_stop_a_crash() {
+        attempts.add_stop();
+        attempts.retry_at = now;
     } else if mutant!(CrashCountsAsFailure) {
         attempts.add_failure();
     } else {
@@ -202,13 +244,31 @@ mod tests {
 
     #[test]
     fn second_crash_starts_a_wait_of_one_lease_that_the_next_owner_continues() {
-        let once =
-            Attempts { count: 1, interrupted: 1, crashes: 1, others_succeed: true, ..Attempts::default() };
+        let mut once = Attempts::default();
+        once.add_crash();
+        once.set_others_succeed(true);
         let twice = read_back(StoredAttempts::running(&once), "b:2", &POLICY);
         assert_eq!(twice, Attempts { count: 2, interrupted: 2, crashes: 2, retry_at: POLICY.lease, ..once });
         let handed_off =
             read_back(StoredAttempts::waiting(&twice, &POLICY, Duration::from_secs(3)), "c:3", &POLICY);
         assert_eq!(handed_off, Attempts { retry_at: Duration::from_secs(6), ..twice });
+    }
+
+    #[test]
+    fn stops_leave_the_crashes_alone_until_the_tenth_in_a_row() {
+        let mut attempts = Attempts::default();
+        attempts.add_crash();
+        attempts.add_crash();
+        let mut stop = || {
+            attempts = read_back(StoredAttempts::stopping(&attempts), "b:2", &POLICY);
+            assert_eq!(attempts.failures(), 0);
+            (attempts.crashes, attempts.retry_at.as_secs())
+        };
+        assert_eq!([(); 9].map(|()| stop()), [(2, 0); 9]);
+        assert_eq!([stop(), stop()], [(3, 20), (4, 40)]);
+
+        attempts.add_failure();
+        assert_eq!(read_back(StoredAttempts::stopping(&attempts), "b:2", &POLICY).crashes, 0);
     }
 
     #[test]

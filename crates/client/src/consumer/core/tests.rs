@@ -24,6 +24,9 @@ struct Fixture {
     owner: String,
     /// The last report that was stored.
     report: String,
+    /// The end of the consumer name that was last stored for each message, by its number.
+    stored: BTreeMap<u64, String>,
+    dead_letters: usize,
     wakes_at: Option<Duration>,
     /// The requests and callbacks that have no answer yet, because they take no time.
     events: VecDeque<Event<'static>>,
@@ -34,6 +37,8 @@ struct Fixture {
 #[derive(Default)]
 struct World {
     now: Duration,
+    /// For the consumers that start from now on.
+    max_deliveries: Option<u64>,
     process: Process,
     consumers: BTreeMap<usize, Fixture>,
 }
@@ -41,13 +46,20 @@ struct World {
 impl World {
     /// Adds a consumer that reads one message for each of `keys`, and returns its number.
     fn start(&mut self, keys: &str) -> usize {
-        let settings = Settings { concurrency: 2, handler_timeout: TIMEOUT, ..Settings::default() };
+        let settings = Settings {
+            concurrency: 2,
+            handler_timeout: TIMEOUT,
+            max_deliveries: self.max_deliveries,
+            ..Settings::default()
+        };
         let fixture = Fixture {
             core: ConsumerCore::new(settings, &mut self.process),
             keys: keys.chars().collect(),
             read: 0,
             owner: String::new(),
             report: String::new(),
+            stored: BTreeMap::new(),
+            dead_letters: 0,
             wakes_at: None,
             events: VecDeque::new(),
             actions: Vec::new(),
@@ -108,6 +120,10 @@ impl World {
         self.end(consumer, ticket, &Outcome::Failed { error: "failed".into(), kind: FailureKind::Error });
     }
 
+    fn stored(&self, consumer: usize) -> Vec<&str> {
+        self.consumers[&consumer].stored.values().map(String::as_str).collect()
+    }
+
     /// Starts a call that times out and ignores that, without telling the core that it was asked to stop.
     fn time_out(&mut self, consumer: usize) -> Ticket {
         let ticket = self.take(consumer, CallKind::Handler).unwrap();
@@ -157,6 +173,15 @@ impl Fixture {
             Request::Claim(messages) => {
                 Reply::Entries(messages.iter().map(|(id, _)| self.entry(id.milliseconds as usize)).collect())
             }
+            Request::StoreAttempts(messages) => {
+                self.stored
+                    .extend(messages.iter().map(|(id, stored)| (id.milliseconds, stored.consumer_name(""))));
+                Reply::Done
+            }
+            Request::AddDeadLetter(_) => {
+                self.dead_letters += 1;
+                Reply::Done
+            }
             Request::LookUpPending(ids) => {
                 let row = |id: &EntryId| PendingEntry { id: *id, consumer: String::new(), idle: 0, count: 1 };
                 Reply::Pending(ids.iter().map(row).collect())
@@ -180,6 +205,10 @@ fn ticket(actions: &[Action]) -> Option<Ticket> {
         Action::Deliver(delivered) => Some(delivered.ticket),
         _ => None,
     })
+}
+
+fn crashed() -> Outcome {
+    Outcome::Crashed("crashed".into())
 }
 
 fn prepared(actions: &[Action]) -> Option<CallId> {
@@ -301,4 +330,93 @@ fn overdue_call_delays_a_rejoin_only_while_the_coordinator_holds_its_shard() {
     assert!(world.consumers[&consumer].core.obstacle_to_rejoin().is_some());
     world.wait(consumer, Duration::from_millis(1));
     assert!(world.consumers[&consumer].core.obstacle_to_rejoin().is_none());
+}
+
+#[test]
+fn requested_stop_is_stored_while_the_call_still_runs() {
+    let mut world = World::default();
+    let consumer = world.start("aa");
+    world.take(consumer, CallKind::Handler).unwrap();
+    world.handle(consumer, Event::StopRequested);
+
+    let unstarted = StoredAttempts::waiting(
+        &retry::Attempts::default(),
+        &Settings::default().retry_policy(SECOND),
+        world.now,
+    );
+    assert_eq!(world.stored(consumer), [":stopping", &unstarted.consumer_name("")]);
+}
+
+#[test]
+fn end_of_the_application_is_a_crash_unless_a_stop_was_requested_first() {
+    for (events, expected) in [
+        ([Event::ApplicationCrashed, Event::StopRequested], ":waiting-1-1"),
+        ([Event::StopRequested, Event::ApplicationCrashed], ":waiting-1-0-0-1"),
+    ] {
+        let mut world = World::default();
+        let consumer = world.start("a");
+        let ticket = world.take(consumer, CallKind::Handler).unwrap();
+        for event in events {
+            world.handle(consumer, event);
+        }
+        world.end(consumer, ticket, &crashed());
+        world.handle(consumer, Event::ShardRevoked { shard: 0, obstacle: None });
+        assert_eq!(world.stored(consumer), [expected]);
+    }
+}
+
+#[test]
+fn crash_of_a_batch_counts_for_all_of_its_messages() {
+    let mut world = World::default();
+    let consumer = world.start("ab");
+    let limits = BatchLimits { messages: 2, per_key: 1 };
+    let actions =
+        world.handle(consumer, Event::HandlerFree { limits, kind: CallKind::Handler, has_waited: false });
+    let tickets: Vec<Ticket> = actions.chunks(1).filter_map(ticket).collect();
+    world.handle(consumer, Event::CallEnded { messages: &tickets, outcome: &crashed() });
+    world.handle(consumer, Event::ShardRevoked { shard: 0, obstacle: None });
+    assert_eq!(world.stored(consumer), [":waiting-1-1"; 2]);
+}
+
+#[test]
+fn success_in_another_consumer_of_the_process_counts_against_a_suspect() {
+    for (has_success, expected) in [(false, ":running-1-1"), (true, ":running-1-1-1")] {
+        let mut world = World::default();
+        let crashing = world.start("a");
+        let healthy = world.start("b");
+        let suspect = world.take(crashing, CallKind::Handler).unwrap();
+        world.end(crashing, suspect, &crashed());
+        world.wait(crashing, SECOND);
+        if has_success {
+            let other = world.take(healthy, CallKind::Handler).unwrap();
+            world.end(healthy, other, &Outcome::Handled);
+        }
+        world.take(crashing, CallKind::Handler).unwrap();
+        assert_eq!(world.stored(crashing), [expected]);
+    }
+}
+
+#[test]
+fn one_crash_stops_no_other_key_whatever_the_limit_on_deliveries() {
+    let mut world = World { max_deliveries: Some(1), ..World::default() };
+    let consumer = world.start("ab");
+    let first_attempt = world.take(consumer, CallKind::Handler).unwrap();
+    world.end(consumer, first_attempt, &crashed());
+    world.wait(consumer, SECOND);
+
+    assert!(world.take(consumer, CallKind::Handler).is_some());
+    assert!(world.take(consumer, CallKind::Handler).is_some());
+}
+
+#[test]
+fn consumer_that_survives_the_crashes_dead_letters_their_cause() {
+    let mut world = World { max_deliveries: Some(1), ..World::default() };
+    let consumer = world.start("a");
+    let dead_letters = [(); 5].map(|()| {
+        let attempt = world.take(consumer, CallKind::Handler).unwrap();
+        world.end(consumer, attempt, &crashed());
+        world.wait(consumer, 60 * SECOND);
+        world.consumers[&consumer].dead_letters
+    });
+    assert_eq!(dead_letters, [0, 0, 0, 0, 1]);
 }

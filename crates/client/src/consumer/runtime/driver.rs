@@ -150,7 +150,7 @@ impl Driver {
                 lease.update(&Membership { lease: lease.duration(), ..Membership::default() });
                 self.has_work.notify_waiters();
             }
-            Event::StopRequested => self.has_work.notify_waiters(),
+            Event::StopRequested | Event::ApplicationCrashed => self.has_work.notify_waiters(),
             Event::ReservationDropped(call) => drop(state.reservations.remove(call)),
             // A handler returns all messages of its call together.
             Event::CallEnded { messages: [first, ..], .. } => drop(state.calls.remove(&first.call)),

@@ -95,6 +95,11 @@ impl Member {
         self.send(Command::Leave);
     }
 
+    pub(crate) fn begin_stop_after_crash(&self) {
+        self.driver.handle(Event::ApplicationCrashed);
+        self.send(Command::Leave);
+    }
+
     pub(super) fn is_stopping(&self) -> bool {
         self.driver.inspect(ConsumerCore::is_closed)
     }

@@ -11,7 +11,6 @@
 //! | [`running`], [`batch`] | How many retries may run, and which messages may run together |
 //! | [`shard`] | How much a shard reads, and when it acknowledges |
 //! | [`buffer`], [`key_queue`], [`key_state`] | Which keys are ready, and which messages are parked |
-//! | [`evidence`] | Whether a crash can be blamed on its message |
 //! | [`gate`] | Which keys wait for another shard, a former owner or an overdue call |
 //! | [`retained_call`] | What becomes of a call that outlives its shard's handoff |
 //! | [`slot`], [`ledger`] | What is kept of a message, and how much memory that takes |
@@ -19,7 +18,6 @@
 mod batch;
 mod buffer;
 
-mod evidence;
 mod fair_queue;
 mod gate;
 mod key_queue;

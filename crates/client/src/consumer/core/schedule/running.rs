@@ -13,7 +13,7 @@ use super::lane::Lane;
 pub(crate) struct StartedBatch {
     pub(crate) number: u64,
     pub(super) lane: Lane,
-    pub(super) started_at: Duration,
+    pub(crate) started_at: Duration,
     pub(super) expected_time: Duration,
     messages: usize,
     /// Whether one of its messages was in a batch that was not handled.

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use super::batch::{Batch, BatchLimits, SLOW_CALL};
 use super::buffer::{LaneChange, QueueId};
-use super::evidence::Evidence;
 use super::fair_queue::{FairQueue, Start};
 use super::key_queue::{Disposition, Settlement};
 use super::lane::{Debts, Lane, PerLane};
@@ -117,7 +116,6 @@ pub(crate) struct Scheduler {
     /// The size that every batch of retries may have. Each one that is handled doubles it, so that a
     /// backlog recovers from an outage in full batches.
     retry_batch_size: usize,
-    pub(crate) evidence: Evidence,
 }
 
 impl Scheduler {
@@ -135,7 +133,6 @@ impl Scheduler {
             last_call_of: PerLane::default(),
             awaits_lone_call: false,
             retry_batch_size: 1,
-            evidence: Evidence::default(),
         }
     }
 
@@ -392,9 +389,6 @@ impl Scheduler {
         // Its receiver was cancelled. Redis has it as running alone, so it would be blamed for the
         // crash of any other message.
         self.awaits_lone_call |= call.is_alone && slot.stored_count == StoredCount::Started;
-        if disposition == Disposition::Ack && !slot.is_final() {
-            self.evidence.add_success(call.started_at);
-        }
         let handler_time = call.time_per_message(now).min(self.settings.handler_timeout);
         let settlement = Settlement { slot, disposition, handler_time };
         self.update(key.shard, |shard| {

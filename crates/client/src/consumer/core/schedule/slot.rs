@@ -186,7 +186,7 @@ impl Slot {
         let is_final = policy.gives_up_after_crash(&self.attempts);
         let failing_time = FailingTime::stopped_at(failing_for);
         self.failure = Some(Arc::new(Failure { error, is_final, failing_time }));
-        let must_run_alone = !is_final && policy.must_run_alone(&self.attempts);
+        let must_run_alone = !is_final && self.attempts.must_run_alone();
         self.isolation = if must_run_alone { Isolation::Alone } else { Isolation::BatchOf(1) };
     }
 

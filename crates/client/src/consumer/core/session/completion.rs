@@ -141,6 +141,9 @@ pub(in crate::consumer::core) fn settle(
     disposition: Disposition,
 ) {
     let Attempt { taken, call, .. } = attempt;
+    if disposition == Disposition::Ack && !taken.slot.is_final() {
+        context.process.evidence.add_success(call.started_at);
+    }
     let consumer = &mut *context.consumer;
     consumer.scheduler.settle(&call, taken, disposition, context.now);
     context.process.leave_turns((consumer.id, CallId(call.number)), context.actions);

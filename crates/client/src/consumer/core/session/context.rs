@@ -10,6 +10,7 @@ use super::fence::Fence;
 use crate::consumer::core::action::Action;
 use crate::consumer::core::attempt::Rules;
 use crate::consumer::core::event::CallId;
+use crate::consumer::core::evidence::ProcessMessage;
 use crate::consumer::core::lease::{Lease, Phase};
 use crate::consumer::core::notice::{FailedRequest, Notice, Work};
 use crate::consumer::core::process::Process;
@@ -31,6 +32,8 @@ pub(in crate::consumer::core) enum Task {
     Handoff,
     /// Stores the attempts of a call before it starts.
     Call(CallId),
+    /// Notes a requested stop in the pending entries.
+    StopNotice,
     /// Stores the result of this message before it returns to its queue.
     Completion(EntryId),
 }
@@ -113,6 +116,10 @@ impl<'a> Context<'a> {
 
     pub(super) fn rules(&self) -> Rules {
         self.consumer.rules(self.now)
+    }
+
+    pub(in crate::consumer::core) fn process_message(&self, id: EntryId) -> ProcessMessage {
+        ProcessMessage { shard: self.session.index, id }
     }
 
     /// Returns the shard's messages.

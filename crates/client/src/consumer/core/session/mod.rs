@@ -32,10 +32,12 @@ mod sweep;
 mod table;
 mod takeover;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use rsc_protocol::AssignedShard;
+use rsc_protocol::monitoring::EntryId;
 use rsc_redis::CommandError;
 
 use self::acks::Acknowledger;
@@ -56,10 +58,12 @@ use super::action::{Action, Callback};
 use super::attempt::{Attempt, Next};
 use super::event::{CallId, Obstacle};
 use super::lease::{Lease, Phase};
-use super::notice::Notice;
-use super::request::{Answer, RequestId};
+use super::notice::{Notice, Work};
+use super::request::{Answer, Request, RequestId};
+use super::retry::Attempts;
 use super::schedule::ShardId;
 use super::step::{Shared, Step};
+use super::stored_attempts::StoredAttempts;
 use crate::state::Watermarks;
 
 /// How long `on_assigned` may keep running after its member has terminated.
@@ -232,6 +236,26 @@ impl Session {
         self.context(step).update_shard(|shard| shard.set_overdue(&overdue, added));
     }
 
+    /// Stores that a stop was requested, because a supervisor may kill the process before its calls end. The
+    /// next owner would then count a crash for the `started` attempts, and for the messages that were only read.
+    pub(super) fn store_stop_notice(&mut self, step: &mut Step<'_>, started: Vec<(EntryId, Attempts)>) {
+        let mut context = self.context(step);
+        if started.is_empty() {
+            // The drain follows at once, and stores the attempts itself.
+            return;
+        }
+        let started_ids: BTreeSet<EntryId> = started.iter().map(|(id, _)| *id).collect();
+        let mut waiting = context.shard().buffer.miscounted();
+        waiting.retain(|(id, _)| !started_ids.contains(id));
+        let mut stored: Vec<_> =
+            started.iter().map(|(id, attempts)| (*id, StoredAttempts::stopping(attempts))).collect();
+        stored.extend(context.stored_as_waiting(&waiting));
+        stored.retain(|(id, _)| context.may_store_result(*id));
+        if !stored.is_empty() {
+            context.send(Task::StopNotice, Request::StoreAttempts(stored));
+        }
+    }
+
     /// Takes the next step of a message whose attempt has ended.
     pub(super) fn complete(&mut self, step: &mut Step<'_>, attempt: Attempt, next: Next) {
         let (tasks, mut context) = self.open(step);
@@ -286,6 +310,7 @@ impl Session {
                 let completion = tasks.completions.swap_remove(position);
                 tasks.completions.extend(completion.on_answer(context, answer));
             }
+            Task::StopNotice => context.report_failure(Work::StoreAttempts, answer.err()?, false),
             Task::Call(call) => return Some((call, answer)),
         }
         None

@@ -481,7 +481,10 @@ impl Reader {
     fn accept_claimed(&mut self, context: &mut Context<'_>, mut slots: Vec<Slot>, source: Source) {
         let rules = context.rules();
         for slot in &mut slots {
-            if let Some(notice) = rules.inherit_attempts(slot, &mut context.consumer.scheduler) {
+            if slot.attempts.crashes > 0 {
+                context.process.evidence.add_crash(context.process_message(slot.entry.position));
+            }
+            if let Some(notice) = rules.inherit_attempts(slot) {
                 context.report(notice);
             }
         }

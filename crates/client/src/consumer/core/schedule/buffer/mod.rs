@@ -39,6 +39,7 @@ use super::lane::Lane;
 use super::ledger::Ledger;
 use super::retained_call::RetainedCall;
 use super::slot::{Failure, Isolation, Parked, Slot};
+use crate::consumer::core::retry::Attempts;
 use crate::state::{Admission, Watermarks};
 
 /// The buffer remembers the handler time of one key for each multiple of this size in its share.
@@ -578,17 +579,26 @@ impl Buffer {
         Removal::Removed
     }
 
+    /// Returns the attempts of all messages for which Redis may be out of date, whether in memory or not.
+    pub(crate) fn miscounted(&self) -> Vec<(EntryId, Attempts)> {
+        let mut miscounted = self.ledger.miscounted.clone();
+        miscounted.extend(self.queues.values().flat_map(|queue| &queue.slots).filter_map(Slot::miscount));
+        miscounted.extend(self.arrivals.iter().filter_map(|(_, arrival)| match arrival {
+            Arrival::Loaded(slot) => slot.miscount(),
+            Arrival::Parked(_) => None,
+        }));
+        // The order of the queues is random, and a simulation must be repeatable.
+        miscounted.sort_by_key(|(id, _)| *id);
+        miscounted
+    }
+
     /// Removes all messages. Their attempts join the [miscounted](Self::take_miscounted) ones if Redis is
     /// out of date.
     pub(super) fn clear(&mut self) {
         for queue_id in self.select(|queue| queue.state().lane().is_some()) {
             self.withdraw(queue_id);
         }
-        self.park_arrivals();
-        let mut miscounted = self.take_miscounted();
-        miscounted.extend(self.queues.values().flat_map(|queue| &queue.slots).filter_map(Slot::miscount));
-        // The order of the queues is random, and a simulation must be repeatable.
-        miscounted.sort_by_key(|(id, _)| *id);
+        let miscounted = self.miscounted();
         *self = Buffer {
             lane_changes: std::mem::take(&mut self.lane_changes),
             is_paused: self.is_paused,

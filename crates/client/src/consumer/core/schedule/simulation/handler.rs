@@ -20,7 +20,12 @@ pub(super) struct Call {
 
 impl World {
     pub(super) fn rules(&self) -> Rules {
-        Rules { policy: self.setup.retries, now: self.now, clock_origin: Duration::ZERO }
+        Rules {
+            policy: self.setup.retries,
+            now: self.now,
+            clock_origin: Duration::ZERO,
+            is_stop_requested: false,
+        }
     }
 
     /// Passes a batch to an idle receiver.

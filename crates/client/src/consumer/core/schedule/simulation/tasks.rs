@@ -147,7 +147,7 @@ impl World {
             }
             let mut slot = self.claim(number, self.attempts[number]);
             slot.epoch = self.messages[number].epoch;
-            self.rules().inherit_attempts(&mut slot, &mut self.scheduler);
+            self.rules().inherit_attempts(&mut slot);
             self.oracle.read(&slot);
             self.shards[index].pending.insert(number);
             slots.push(slot);

@@ -1,6 +1,7 @@
 //! The options and messages of a run.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU16;
 use std::time::Duration;
 
 use rand::RngExt;
@@ -237,5 +238,6 @@ fn random_attempts(rng: &mut StdRng, setup: &Setup) -> Attempts {
     let crashes = if setup.has_crashes { pick(rng, &[0, 0, 1, 3, 5]) } else { 0 };
     let count = u64::from(crashes) + rng.random_range(0..3_u64);
     let retry_at = if count == 0 { Duration::ZERO } else { millis(rng.random_range(0..2_000)) };
-    Attempts { count, interrupted: crashes, crashes, others_succeed: crashes > 0, retry_at }
+    let others_succeed_since = NonZeroU16::new(crashes.min(1));
+    Attempts { count, interrupted: crashes, crashes, others_succeed_since, stops: 0, retry_at }
 }

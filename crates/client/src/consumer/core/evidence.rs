@@ -1,12 +1,19 @@
-//! Tells a message that crashes the process from a process that crashes on any message (protocol: "Retries").
+//! Tells a message that crashes the process from a process that crashes on any message (protocol: "Crashes").
 
 use std::time::Duration;
 
 use rsc_protocol::monitoring::EntryId;
 
-/// The latest successes and crashes among a consumer's messages.
+/// Tells the messages of a process apart. Those of two streams can be equal, which hides one of two crashes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct ProcessMessage {
+    pub(super) shard: u32,
+    pub(super) id: EntryId,
+}
+
+/// The latest successes and crashes among the messages of a process.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Evidence {
+pub(super) struct Evidence {
     /// The latest start of a call that has handled a message.
     last_success: Option<Duration>,
     crashed_since: Crashed,
@@ -17,7 +24,7 @@ pub(crate) struct Evidence {
 enum Crashed {
     #[default]
     None,
-    One(EntryId),
+    One(ProcessMessage),
     Several,
 }
 
@@ -27,15 +34,19 @@ impl Evidence {
         self.crashed_since = Crashed::None;
     }
 
-    pub(crate) fn add_crash(&mut self, id: EntryId) {
-        let is_only_one = self.crashed_since == Crashed::None || self.crashed_since == Crashed::One(id);
-        self.crashed_since = if is_only_one { Crashed::One(id) } else { Crashed::Several };
+    pub(super) fn add_crash(&mut self, message: ProcessMessage) {
+        let is_only_one = self.crashed_since == Crashed::None || self.crashed_since == Crashed::One(message);
+        self.crashed_since = if is_only_one { Crashed::One(message) } else { Crashed::Several };
     }
 
-    /// Returns whether the messages other than `id` are succeeding, or `None` if nothing is known of them
-    /// since `id` crashed at `crashed_at`.
-    pub(crate) fn are_others_succeeding(&self, id: EntryId, crashed_at: Duration) -> Option<bool> {
-        if self.crashed_since != Crashed::None && self.crashed_since != Crashed::One(id) {
+    /// Returns whether the messages other than `message` are succeeding, or `None` if nothing is known of them
+    /// since `message` crashed at `crashed_at`.
+    pub(super) fn are_others_succeeding(
+        &self,
+        message: ProcessMessage,
+        crashed_at: Duration,
+    ) -> Option<bool> {
+        if self.crashed_since != Crashed::None && self.crashed_since != Crashed::One(message) {
             return Some(false);
         }
         // An earlier call may have succeeded only because an outage had not begun.
@@ -49,8 +60,8 @@ mod tests {
 
     #[test]
     fn success_counts_only_after_the_crash_and_until_another_message_crashes() {
-        let suspect = EntryId::MIN;
-        let other = EntryId::MAX;
+        let suspect = ProcessMessage { shard: 0, id: EntryId::MIN };
+        let other = ProcessMessage { shard: 1, ..suspect };
         let crashed_at = Duration::from_secs(10);
         let mut evidence = Evidence::default();
         evidence.add_success(crashed_at / 2);
