@@ -14,6 +14,7 @@ mod key_search;
 mod load;
 mod member;
 mod messages;
+mod parked_takeover;
 mod process;
 mod reads;
 mod sidecar;
@@ -77,6 +78,11 @@ enum Command {
     },
     /// Check how long messages wait after their consumer is killed.
     Takeover(Program),
+    /// Check how long healthy keys wait when shards with many parked messages get a new owner.
+    ParkedTakeover(parked_takeover::Options),
+    /// The consumer process that `parked-takeover` starts.
+    #[command(hide = true)]
+    ParkingConsumer { coordinator: String, redis: String },
     /// Check that consumers which join after a resize share the backlog from before it.
     AddedConsumers(Program),
     /// Check that blocked keys leave the other keys their rate, before and after a resize.
@@ -180,6 +186,8 @@ fn main() -> anyhow::Result<()> {
         Command::Reads { program, groups } => reads::run(&program, groups),
         Command::Isolation { program, seconds } => isolation::run(&program, Duration::from_secs(seconds)),
         Command::Takeover(program) => takeover::run(&program),
+        Command::ParkedTakeover(options) => parked_takeover::run(&options),
+        Command::ParkingConsumer { coordinator, redis } => parked_takeover::consume(&coordinator, &redis),
         Command::AddedConsumers(program) => added_consumers::run(&program),
         Command::BlockedKeys(program) => blocked_keys::run(&program),
         Command::BusyKey(program) => busy_key::run(&program),
