@@ -105,7 +105,7 @@ impl Budget {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Demand {
     pub(super) now: Duration,
-    /// The bytes in all buffers.
+    /// The bytes of all buffers that count against the limit.
     pub(super) buffered: usize,
     pub(super) has_idle_handlers: bool,
 }

@@ -33,8 +33,14 @@ pub enum Mutant {
     NeverBusy,
     /// A key's backlog ends when its queue runs empty, although it has unread messages.
     ForgetBacklogTime,
-    /// A key that could keep up with its traffic gets no more time than a busy one.
-    NoCatchingUp,
+    /// The backlog lane gives all of its time to its fair queue.
+    FairQueueAlone,
+    /// The backlog lane gives all of its time to the keys with the least waiting work.
+    LeastWorkAlone,
+    /// The keys that wait for a retry use the same memory as busy ones.
+    RetriesShareWindows,
+    /// The keys with the least waiting work are not fetched before the others.
+    FetchInOrderOfAsking,
     /// Any number of retries may run at once.
     RetriesTakeAllHandlers,
     /// A quick retry shares its batch with one that times out.

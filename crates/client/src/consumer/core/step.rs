@@ -103,7 +103,7 @@ impl Shared {
     }
 
     pub(super) fn demand(&self, now: Duration) -> Demand {
-        Demand { now, buffered: self.scheduler.bytes(), has_idle_handlers: self.idle_handlers > 0 }
+        Demand { now, buffered: self.scheduler.charged_bytes(), has_idle_handlers: self.idle_handlers > 0 }
     }
 
     /// Returns when handlers are cancelled because the consumer is stopping, if it is.

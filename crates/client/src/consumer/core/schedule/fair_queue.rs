@@ -3,6 +3,9 @@
 //! With one call each, a key that takes 300 ms would limit all others to three calls a second. This is
 //! weighted fair queueing: the virtual time is the handler time that each waiting key has been due so
 //! far, and a key goes when that has covered the cost of its last call.
+//!
+//! An equal share among many keys can be less than a healthy key's own rate, so that it never catches up.
+//! The queue therefore has a second order, by waiting work. Each [`Turn`] follows one of the two.
 
 use std::collections::BTreeMap;
 use std::hash::Hash;
@@ -13,24 +16,52 @@ use foldhash::HashMap;
 /// Where a key joins a [`FairQueue`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Start {
-    /// After each other key has been due this much handler time, which is the cost of its turn.
-    After(Duration),
+    /// After each other key has been due the `cost` of its turn, or after the keys with less `work`.
+    After { cost: Duration, work: Duration },
     /// Ahead of all other keys.
     First,
 }
 
+/// The order that selects the next key of a [`FairQueue`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Turn {
+    /// The key whose cost is covered first.
+    #[default]
+    Fair,
+    /// The key that had the least waiting work when it joined.
+    LeastWork,
+}
+
+impl Turn {
+    pub(super) fn other(self) -> Self {
+        match self {
+            Turn::Fair => Turn::LeastWork,
+            Turn::LeastWork => Turn::Fair,
+        }
+    }
+}
+
+/// A key's place in one of the two orders.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Position {
-    virtual_time: Duration,
-    /// Orders the keys with the same virtual time.
+    /// Its virtual time, or its waiting work.
+    time: Duration,
+    /// Orders the keys with the same time.
     sequence: i64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct WaitingKey {
+    by_virtual_time: Position,
+    by_work: Position,
     cost: Duration,
 }
 
 #[derive(Debug)]
 pub(super) struct FairQueue<K> {
-    keys: BTreeMap<Position, K>,
-    positions: HashMap<K, Position>,
+    keys: HashMap<K, WaitingKey>,
+    by_virtual_time: BTreeMap<Position, K>,
+    by_work: BTreeMap<Position, K>,
     virtual_time: Duration,
     pushes: i64,
 }
@@ -38,8 +69,9 @@ pub(super) struct FairQueue<K> {
 impl<K> Default for FairQueue<K> {
     fn default() -> Self {
         FairQueue {
-            keys: BTreeMap::new(),
-            positions: HashMap::default(),
+            keys: HashMap::default(),
+            by_virtual_time: BTreeMap::new(),
+            by_work: BTreeMap::new(),
             virtual_time: Duration::ZERO,
             pushes: 0,
         }
@@ -49,42 +81,49 @@ impl<K> Default for FairQueue<K> {
 impl<K: Copy + Eq + Hash> FairQueue<K> {
     /// Adds a key, or moves it if it is already waiting.
     pub(super) fn push(&mut self, key: K, start: Start) {
+        self.remove(key);
         self.pushes += 1;
-        let position = match start {
-            Start::After(cost) => {
-                Position { virtual_time: self.virtual_time + cost, sequence: self.pushes, cost }
-            }
+        let waiting = match start {
+            Start::After { cost, work } => WaitingKey {
+                by_virtual_time: Position { time: self.virtual_time + cost, sequence: self.pushes },
+                by_work: Position { time: work, sequence: self.pushes },
+                cost,
+            },
             Start::First => {
-                Position { virtual_time: Duration::ZERO, sequence: -self.pushes, cost: Duration::ZERO }
+                let first = Position { time: Duration::ZERO, sequence: -self.pushes };
+                WaitingKey { by_virtual_time: first, by_work: first, cost: Duration::ZERO }
             }
         };
-        if let Some(previous) = self.positions.insert(key, position) {
-            self.keys.remove(&previous);
-        }
-        self.keys.insert(position, key);
+        self.keys.insert(key, waiting);
+        self.by_virtual_time.insert(waiting.by_virtual_time, key);
+        self.by_work.insert(waiting.by_work, key);
     }
 
-    pub(super) fn front(&self) -> Option<K> {
-        self.keys.first_key_value().map(|(_, key)| *key)
+    pub(super) fn is_empty(&self) -> bool {
+        self.keys.is_empty()
     }
 
-    /// Removes the first key, whose call starts, and divides its cost among the waiting keys.
-    pub(super) fn start_front(&mut self) {
-        let waiting = u32::try_from(self.keys.len()).unwrap_or(u32::MAX);
-        if let Some((position, key)) = self.keys.pop_first() {
-            self.positions.remove(&key);
-            self.virtual_time += position.cost / waiting;
+    /// Returns the keys in the order of `turn`.
+    pub(super) fn keys(&self, turn: Turn) -> impl Iterator<Item = K> {
+        let order = match turn {
+            Turn::Fair => &self.by_virtual_time,
+            Turn::LeastWork => &self.by_work,
+        };
+        order.values().copied()
+    }
+
+    /// Removes a key whose call starts. The cost of a fair turn is divided among the waiting keys.
+    pub(super) fn start(&mut self, key: K, turn: Turn) {
+        if let (Some(waiting), Turn::Fair) = (self.keys.get(&key), turn) {
+            self.virtual_time += waiting.cost / u32::try_from(self.keys.len()).unwrap_or(u32::MAX);
         }
+        self.remove(key);
     }
 
     pub(super) fn remove(&mut self, key: K) {
-        if let Some(position) = self.positions.remove(&key) {
-            self.keys.remove(&position);
+        if let Some(waiting) = self.keys.remove(&key) {
+            self.by_virtual_time.remove(&waiting.by_virtual_time);
+            self.by_work.remove(&waiting.by_work);
         }
-    }
-
-    #[cfg(test)]
-    pub(super) fn keys(&self) -> impl Iterator<Item = K> {
-        self.keys.values().copied()
     }
 }

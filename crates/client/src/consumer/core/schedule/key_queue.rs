@@ -19,10 +19,6 @@ use crate::state::Admission;
 
 /// A key is *busy* once its unbroken backlog has used this much handler time.
 pub(super) const BUSY_AFTER: Duration = Duration::from_millis(500);
-/// A key counts as still receiving messages for this long after its last one.
-const ACTIVE_FOR: Duration = Duration::from_secs(5);
-/// A key that could keep up with its own traffic pays at most this part of its turn's cost.
-const CATCH_UP_COST: f64 = 0.01;
 
 /// The next step for a message that was handed out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,25 +39,6 @@ pub(super) struct Settlement {
     pub(super) handler_time: Duration,
 }
 
-/// Whether a key is still receiving messages, as of its last call.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Activity {
-    JustReceived,
-    /// It has received none since the call that ended at this time.
-    QuietSince(Duration),
-    Inactive,
-}
-
-impl Activity {
-    fn after_call(self, now: Duration) -> Self {
-        match self {
-            Activity::JustReceived => Activity::QuietSince(now),
-            Activity::QuietSince(since) if now.saturating_sub(since) < ACTIVE_FOR => self,
-            Activity::QuietSince(_) | Activity::Inactive => Activity::Inactive,
-        }
-    }
-}
-
 /// The buffer's task after [`KeyQueue::schedule`].
 #[derive(Clone, Copy, Debug)]
 pub(super) enum NextStep {
@@ -77,8 +54,10 @@ pub(super) enum NextStep {
 #[derive(Debug)]
 pub(super) struct KeyQueue {
     state: KeyState,
-    /// Whether the queue is in the buffer's list of queues to fetch for.
-    pub(super) is_in_fetch_list: bool,
+    /// The pool in whose list of queues to fetch for the buffer has put this one.
+    pub(super) listed_in: Option<Pool>,
+    /// The pool among whose [windows](super::ledger::Usage::windows) the buffer has counted this one's.
+    pub(super) counted_in: Option<Pool>,
     /// False once the key has been blocked, held or in another lane. It lasts until the queue is empty.
     pub(super) is_fresh: bool,
     /// Whether no message has finished since the key was last blocked or held.
@@ -89,7 +68,6 @@ pub(super) struct KeyQueue {
     pub(super) last_call: Duration,
     /// The last message's part of its call.
     last_message_time: Duration,
-    activity: Activity,
     pub(super) slots: VecDeque<Slot>,
     /// The later messages, in ID order.
     pub(super) parked: VecDeque<Parked>,
@@ -108,13 +86,13 @@ impl KeyQueue {
     pub(super) fn new(has_key: bool, backlog_time: Duration) -> Self {
         KeyQueue {
             state: KeyState::Queued(Wait::Payload),
-            is_in_fetch_list: false,
+            listed_in: None,
+            counted_in: None,
             is_fresh: true,
             has_just_waited: false,
             backlog_time,
             last_call: Duration::ZERO,
             last_message_time: Duration::ZERO,
-            activity: Activity::JustReceived,
             slots: VecDeque::new(),
             parked: VecDeque::new(),
             taken: VecDeque::new(),
@@ -175,7 +153,6 @@ impl KeyQueue {
 
     /// Appends a message, and parks it unless its turn can come soon.
     pub(super) fn push(&mut self, mut slot: Slot, gate: &Gate, ledger: &mut Ledger) {
-        self.activity = Activity::JustReceived;
         let is_held = slot.admission(gate) != Admission::Start;
         self.is_fresh &= !is_held;
         let follows_parked = !self.parked.is_empty() && !mutant!(PassParked);
@@ -185,7 +162,7 @@ impl KeyQueue {
             true
         } else {
             self.slots.len() < self.window_len(slot.entry.size, ledger)
-                && ledger.try_move_to_window(&mut slot)
+                && ledger.try_move_to(self.pool(), &mut slot)
         };
         if stays_in_memory {
             self.slots.push_back(slot);
@@ -196,7 +173,6 @@ impl KeyQueue {
 
     /// Appends a message that is already parked.
     pub(super) fn push_parked(&mut self, parked: Parked, gate: &Gate) {
-        self.activity = Activity::JustReceived;
         self.is_fresh &= parked.admission(gate) == Admission::Start;
         self.insert_parked(parked);
     }
@@ -220,7 +196,22 @@ impl KeyQueue {
 
     /// Returns how many messages of `size` bytes the key may have in memory, including the running ones.
     fn window_len(&self, size: usize, ledger: &Ledger) -> usize {
-        self.window.min(ledger.window_limit(size) + self.taken.len())
+        self.window.min(ledger.window_limit(self.pool(), size) + self.taken.len())
+    }
+
+    /// Returns the pool that the key's window belongs in.
+    pub(super) fn pool(&self) -> Pool {
+        let is_repeated = match self.slots.front() {
+            Some(slot) => slot.is_repeated(),
+            None => self.parked.front().is_some_and(Parked::is_repeated),
+        };
+        if is_repeated && !mutant!(RetriesShareWindows) { Pool::Retry } else { Pool::Window }
+    }
+
+    /// Returns whether the key has parked messages, and is neither blocked nor held.
+    pub(super) fn needs_window(&self) -> bool {
+        let is_waiting = self.state.waits_for_time() || self.state.waits_at_gate();
+        !self.parked.is_empty() && !is_waiting
     }
 
     /// Chooses the key's state after a change, unless it waits for its time, a handler or its call.
@@ -268,12 +259,13 @@ impl KeyQueue {
         }
     }
 
-    /// Takes the key's messages out of the read-ahead, so that the reader goes on to other keys. Those
+    /// Moves the key's messages to the pool of its window, so that the reader goes on to other keys. Those
     /// beyond the window are parked. None of them may be handed out.
     fn leave_fresh_lane(&mut self, ledger: &mut Ledger) {
         self.is_fresh = false;
         let Some(first) = self.slots.front() else { return };
-        if first.pool == Pool::Window || !self.has_key {
+        let pool = self.pool();
+        if first.pool == pool || !self.has_key {
             return;
         }
         if let Some(batch_limit) = first.batch_limit() {
@@ -282,7 +274,7 @@ impl KeyQueue {
         let window_len = self.window_len(first.entry.size, ledger);
         let mut kept = 0;
         for slot in self.slots.iter_mut().take(window_len) {
-            if !ledger.try_move_to_window(slot) {
+            if !ledger.try_move_to(pool, slot) {
                 break;
             }
             kept += 1;
@@ -291,32 +283,20 @@ impl KeyQueue {
     }
 
     /// Returns where the key joins the fair queue of its lane.
-    pub(super) fn start_in(&self, lane: Lane) -> Start {
+    pub(super) fn start_in_lane(&self) -> Start {
         // It has had its turn, but the receiver was cancelled.
         if self.slots.front().is_some_and(|slot| slot.stored_count == StoredCount::Started) {
             return Start::First;
         }
-        if mutant!(CountCalls) {
-            return Start::After(Duration::from_millis(1));
-        }
-        // An equal share among many busy keys can be less than a healthy key's own rate. Once it had
-        // fallen behind, it would then never catch up.
-        let load = self.load_factor();
-        let can_catch_up = lane == Lane::Backlog && self.activity != Activity::Inactive && load < 1.0;
-        if can_catch_up && !mutant!(NoCatchingUp) {
-            return Start::After(self.last_call.mul_f64(load * CATCH_UP_COST));
-        }
-        Start::After(self.last_call)
+        let cost = if mutant!(CountCalls) { Duration::from_millis(1) } else { self.last_call };
+        Start::After { cost, work: self.waiting_work() }
     }
 
-    /// Returns the part of one handler that the key needs, at the rate at which its queued messages were
-    /// published. An entry ID has the time of publishing.
-    fn load_factor(&self) -> f64 {
-        let last_loaded = self.slots.back().map(|slot| slot.entry.position);
-        let last_id = self.parked.back().map(|parked| parked.id).or(last_loaded);
-        let Some((first_id, last_id)) = self.first_id().zip(last_id) else { return 0.0 };
-        let span = Duration::from_millis(last_id.milliseconds.saturating_sub(first_id.milliseconds).max(1));
-        self.last_message_time.div_duration_f64(span) * (self.len() - 1) as f64
+    /// Returns the handler time that the key's messages need, if each takes as long as the last one.
+    ///
+    /// It is zero for a key that has had no call, because only a call can show what the key needs.
+    pub(super) fn waiting_work(&self) -> Duration {
+        self.last_message_time.saturating_mul(u32::try_from(self.len()).unwrap_or(u32::MAX))
     }
 
     /// Parks all messages of a key that has to wait for its time or at the gate.
@@ -382,14 +362,12 @@ impl KeyQueue {
     pub(super) fn settle(
         &mut self,
         settlement: Settlement,
-        now: Duration,
         ledger: &mut Ledger,
         finished: &mut Vec<EntryId>,
     ) -> Option<Duration> {
         let Settlement { slot, disposition, handler_time } = settlement;
         let mut taken = self.slots.iter_mut().zip(&mut self.taken);
         let (stored, result) = taken.find(|(stored, _)| stored.entry.position == slot.entry.position)?;
-        self.activity = self.activity.after_call(now);
         self.last_message_time = handler_time;
         self.last_call += handler_time;
         if !slot.is_retry() {
@@ -453,17 +431,19 @@ impl KeyQueue {
         let size = self.parked.front().map_or(0, Parked::size);
         let free = self.window_len(size, ledger).saturating_sub(self.slots.len());
         // Wait until half of the window is free, to keep fetches large.
-        let is_due = !self.state.waits_for_time() && free * 2 >= self.window.min(ledger.window_limit(size));
+        let is_half_free = free * 2 >= self.window.min(ledger.window_limit(self.pool(), size));
+        let is_due = is_half_free && !self.state.waits_for_time();
         let count = if is_due { free } else { 0 };
         self.parked.iter().take(count).take_while(|parked| parked.admission(gate) == Admission::Start)
     }
 
-    /// Takes a fetched message into memory, unless the key has had to wait since it was requested.
-    pub(super) fn load(&mut self, slot: Slot, ledger: &mut Ledger) {
+    /// Takes a fetched message into `pool`, unless the key has had to wait or has changed pools since.
+    pub(super) fn load(&mut self, slot: Slot, pool: Pool, ledger: &mut Ledger) {
         let is_next = self.parked.front().is_some_and(|parked| parked.id == slot.entry.position);
-        let is_wanted = is_next && !self.state.waits_for_time() && self.slots.len() < self.window;
+        let has_room = pool == self.pool() && self.slots.len() < self.window;
+        let is_wanted = is_next && has_room && !self.state.waits_for_time();
         if is_wanted && let Some(parked) = self.parked.pop_front() {
-            self.slots.push_back(ledger.unpark(parked, slot));
+            self.slots.push_back(ledger.unpark(parked, slot, pool));
             if self.parked.is_empty() {
                 self.parked.shrink_to_fit();
             }

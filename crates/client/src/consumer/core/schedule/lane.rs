@@ -3,6 +3,8 @@
 use std::ops::{Index, IndexMut};
 use std::time::Duration;
 
+use super::fair_queue::Turn;
+
 /// The most handler time that the other lanes are owed because of calls in [`Lane::Fresh`]. Without this
 /// limit, healthy keys would pay for another key's long job.
 const MAX_FRESH_DEBT: Duration = Duration::from_secs(1);
@@ -89,6 +91,41 @@ impl Debts {
         let floor = self.0[Lane::Fresh].saturating_sub(MAX_FRESH_DEBT);
         for other in [Lane::Backlog, Lane::Retry] {
             self.0[other] = self.0[other].max(floor);
+        }
+    }
+}
+
+/// The handler time that each kind of turn has used in [`Lane::Backlog`]. They get half each.
+///
+/// With fair turns alone, a healthy key never catches up beside many busy ones. With the least work
+/// alone, a long backlog never moves among short ones.
+#[derive(Debug, Default)]
+pub(super) struct BacklogTurns {
+    fair: Duration,
+    least_work: Duration,
+}
+
+impl BacklogTurns {
+    pub(super) fn next_turn(&self) -> Turn {
+        let is_fair = self.fair <= self.least_work || mutant!(FairQueueAlone);
+        if is_fair && !mutant!(LeastWorkAlone) { Turn::Fair } else { Turn::LeastWork }
+    }
+
+    /// Charges a call that starts with the time that it is `expected` to take.
+    pub(super) fn start_call(&mut self, turn: Turn, expected: Duration) {
+        *self.used_by(turn) += expected;
+    }
+
+    /// Replaces the `expected` time of a call with the `actual` one.
+    pub(super) fn end_call(&mut self, turn: Turn, expected: Duration, actual: Duration) {
+        let used = self.used_by(turn);
+        *used = (*used + actual).saturating_sub(expected);
+    }
+
+    fn used_by(&mut self, turn: Turn) -> &mut Duration {
+        match turn {
+            Turn::Fair => &mut self.fair,
+            Turn::LeastWork => &mut self.least_work,
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use rsc_protocol::monitoring::EntryId;
 
-use super::slot::{Parked, Pool, Slot};
+use super::slot::{Parked, PerPool, Pool, Slot};
 use crate::consumer::core::retry::Attempts;
 
 /// A queue with parked messages needs about as much memory as this many of them.
@@ -13,6 +13,10 @@ const QUEUE_WEIGHT: usize = 10;
 pub(super) struct Usage {
     pub(super) messages: usize,
     pub(super) bytes: usize,
+    /// The number of windows that divide the pool. A key that is blocked or held has none.
+    pub(super) windows: usize,
+    /// Whether a key's first message is waiting for the pool's memory to become free.
+    pub(super) is_fetch_waiting: bool,
 }
 
 #[derive(Debug, Default)]
@@ -21,14 +25,10 @@ pub(super) struct Ledger {
     pub(super) share: usize,
     /// The most messages in one key's window.
     pub(super) max_window: usize,
-    pub(super) read_ahead: Usage,
-    pub(super) windows: Usage,
-    long_calls: Usage,
+    pub(super) pools: PerPool<Usage>,
     pub(super) parked: usize,
     /// The number of queues that have parked messages.
     pub(super) parked_queues: usize,
-    /// Whether a key's first message is waiting for window memory to become free.
-    pub(super) is_fetch_waiting: bool,
     /// The attempts of parked messages for which Redis is still out of date.
     pub(super) miscounted: Vec<(EntryId, Attempts)>,
 }
@@ -40,7 +40,16 @@ impl Ledger {
 
     /// Returns the memory that the loaded messages use, in bytes.
     pub(super) fn bytes(&self) -> usize {
-        self.read_ahead.bytes + self.windows.bytes + self.long_calls.bytes
+        let pools = [Pool::ReadAhead, Pool::Window, Pool::Retry, Pool::LongCall];
+        pools.into_iter().map(|pool| self.pools[pool].bytes).sum()
+    }
+
+    /// Returns the bytes that count against the shard's share and the consumer's budget.
+    ///
+    /// A retry that is larger than its pool can wait long for its turn. The excess does not count, because
+    /// it would stop the other keys for that time.
+    pub(super) fn charged_bytes(&self) -> usize {
+        self.bytes() - self.pools[Pool::Retry].bytes.saturating_sub(self.share_of(Pool::Retry))
     }
 
     /// Returns what the shard counts towards the consumer's limit on parked messages.
@@ -48,25 +57,37 @@ impl Ledger {
         self.parked + self.parked_queues * QUEUE_WEIGHT
     }
 
-    /// Returns the bytes for the windows of the keys that are not fresh. The rest is for reading ahead.
+    /// Returns the bytes for all windows. The rest is for reading ahead.
     pub(super) fn window_share(&self) -> usize {
         self.share / 2
     }
 
-    /// Returns how many messages of `size` bytes a window may have, so that every key's window fits.
-    pub(super) fn window_limit(&self, size: usize) -> usize {
-        let bytes_per_key = self.window_share() / self.parked_queues.max(1);
+    /// Returns the bytes for the windows of one pool. Retries get half, which they lend while there are none.
+    pub(super) fn share_of(&self, pool: Pool) -> usize {
+        let retries = &self.pools[Pool::Retry];
+        let has_retries = retries.windows > 0 || retries.messages > 0;
+        if pool == Pool::Retry || has_retries { self.window_share() / 2 } else { self.window_share() }
+    }
+
+    /// Returns how many messages of `size` bytes a window may have, so that all windows of `pool` fit.
+    pub(super) fn window_limit(&self, pool: Pool, size: usize) -> usize {
+        let bytes_per_key = self.share_of(pool) / self.pools[pool].windows.max(1);
         (bytes_per_key / size.max(1)).clamp(1, self.max_window)
     }
 
+    /// Returns the number of messages in all windows.
+    pub(super) fn window_messages(&self) -> usize {
+        Pool::FETCHED.into_iter().map(|pool| self.pools[pool].messages).sum()
+    }
+
     pub(super) fn add(&mut self, slot: &Slot) {
-        let usage = self.usage(slot.pool);
+        let usage = &mut self.pools[slot.pool];
         usage.messages += 1;
         usage.bytes += slot.entry.size;
     }
 
     pub(super) fn remove(&mut self, slot: &Slot) {
-        let usage = self.usage(slot.pool);
+        let usage = &mut self.pools[slot.pool];
         usage.messages -= 1;
         usage.bytes -= slot.entry.size;
     }
@@ -77,12 +98,13 @@ impl Ledger {
         self.add(slot);
     }
 
-    /// Moves a message to [`Pool::Window`] if it fits, and returns whether it is there now.
-    pub(super) fn try_move_to_window(&mut self, slot: &mut Slot) -> bool {
-        if !self.is_fetch_waiting && self.windows.bytes + slot.entry.size <= self.window_share() {
-            self.move_to(Pool::Window, slot);
+    /// Moves a message to a window in `pool` if it fits, and returns whether it is there now.
+    pub(super) fn try_move_to(&mut self, pool: Pool, slot: &mut Slot) -> bool {
+        let usage = &self.pools[pool];
+        if !usage.is_fetch_waiting && usage.bytes + slot.entry.size <= self.share_of(pool) {
+            self.move_to(pool, slot);
         }
-        slot.pool == Pool::Window
+        slot.pool == pool
     }
 
     /// Drops the payload of a message that was [added](Self::add).
@@ -94,18 +116,10 @@ impl Ledger {
     }
 
     /// Combines a parked message with the result of fetching it.
-    pub(super) fn unpark(&mut self, parked: Parked, fetched: Slot) -> Slot {
-        let slot = parked.restore(fetched);
+    pub(super) fn unpark(&mut self, parked: Parked, fetched: Slot, pool: Pool) -> Slot {
+        let slot = parked.restore(fetched, pool);
         self.parked -= 1;
         self.add(&slot);
         slot
-    }
-
-    fn usage(&mut self, pool: Pool) -> &mut Usage {
-        match pool {
-            Pool::ReadAhead => &mut self.read_ahead,
-            Pool::Window => &mut self.windows,
-            Pool::LongCall => &mut self.long_calls,
-        }
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::batch::Batch;
+use super::fair_queue::Turn;
 use super::key_queue::BUSY_AFTER;
 use super::lane::Lane;
 
@@ -13,6 +14,7 @@ use super::lane::Lane;
 pub(crate) struct StartedBatch {
     pub(crate) number: u64,
     pub(super) lane: Lane,
+    pub(super) turn: Turn,
     pub(crate) started_at: Duration,
     pub(super) expected_time: Duration,
     messages: usize,
@@ -119,11 +121,12 @@ impl RunningBatches {
         self.retries < limit || mutant!(RetriesTakeAllHandlers)
     }
 
-    pub(super) fn start(&mut self, lane: Lane, batch: &Batch, now: Duration) -> StartedBatch {
+    pub(super) fn start(&mut self, lane: Lane, turn: Turn, batch: &Batch, now: Duration) -> StartedBatch {
         self.started += 1;
         let call = StartedBatch {
             number: self.started,
             lane,
+            turn,
             started_at: now,
             expected_time: batch.expected_time,
             messages: batch.len,

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use super::batch::{Batch, BatchLimits, SLOW_CALL};
 use super::buffer::{LaneChange, QueueId};
-use super::fair_queue::{FairQueue, Start};
+use super::fair_queue::{FairQueue, Start, Turn};
 use super::key_queue::{Disposition, Settlement};
-use super::lane::{Debts, Lane, PerLane};
+use super::lane::{BacklogTurns, Debts, Lane, PerLane};
 use super::rotation::Rotation;
 use super::running::{RunningBatches, StartedBatch};
 use super::shard::Shard;
@@ -101,13 +101,14 @@ pub(crate) struct Scheduler {
     open_shards: usize,
     /// The sum of the shards' parked weights.
     parked_weight: usize,
-    /// The memory that the shards' loaded messages use, in bytes.
-    bytes: usize,
+    /// The sum of the shards' [charged bytes](super::ledger::Ledger::charged_bytes).
+    charged_bytes: usize,
     /// The shards that have a ready key in [`Lane::Fresh`].
     rotation: Rotation<ShardId>,
     /// The ready keys of the other two lanes.
     pub(super) fair_queues: PerLane<FairQueue<KeyId>>,
     debts: Debts,
+    backlog_turns: BacklogTurns,
     /// The length of each lane's last call.
     last_call_of: PerLane<Duration>,
     calls: RunningBatches,
@@ -126,10 +127,11 @@ impl Scheduler {
             shards: Vec::new(),
             open_shards: 0,
             parked_weight: 0,
-            bytes: 0,
+            charged_bytes: 0,
             rotation: Rotation::default(),
             fair_queues: PerLane::default(),
             debts: Debts::default(),
+            backlog_turns: BacklogTurns::default(),
             last_call_of: PerLane::default(),
             awaits_lone_call: false,
             retry_batch_size: 1,
@@ -177,6 +179,7 @@ impl Scheduler {
         for entry in &mut self.shards {
             entry.shard.buffer.ledger.share = share;
         }
+        self.charged_bytes = self.shards().map(|shard| shard.buffer.ledger.charged_bytes()).sum();
     }
 
     pub(crate) fn shard(&self, id: ShardId) -> &Shard {
@@ -187,11 +190,11 @@ impl Scheduler {
     pub(crate) fn update<T>(&mut self, id: ShardId, change: impl FnOnce(&mut Shard) -> T) -> T {
         let entry = &mut self.shards[id.0];
         self.parked_weight -= entry.shard.buffer.ledger.parked_weight();
-        self.bytes -= entry.shard.buffer.bytes();
+        self.charged_bytes -= entry.shard.buffer.ledger.charged_bytes();
         let result = change(&mut entry.shard);
         let buffer = &mut entry.shard.buffer;
         self.parked_weight += buffer.ledger.parked_weight();
-        self.bytes += buffer.bytes();
+        self.charged_bytes += buffer.ledger.charged_bytes();
 
         for change in buffer.lane_changes.drain(..) {
             match change {
@@ -217,7 +220,12 @@ impl Scheduler {
 
     /// Returns the memory that the loaded messages use, in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        self.bytes
+        self.shards().map(|shard| shard.buffer.bytes()).sum()
+    }
+
+    /// Returns the part of [`Self::bytes`] that counts against `max_buffer_bytes`.
+    pub(crate) fn charged_bytes(&self) -> usize {
+        self.charged_bytes
     }
 
     /// Returns what a shard's reader may do.
@@ -257,8 +265,8 @@ impl Scheduler {
     fn has_work_in(&self, lane: Lane) -> bool {
         match lane {
             Lane::Fresh => !self.rotation.is_empty(),
-            Lane::Backlog => self.fair_queues[lane].front().is_some(),
-            Lane::Retry => self.fair_queues[lane].front().is_some() && self.calls.has_room_for_retry(),
+            Lane::Backlog => !self.fair_queues[lane].is_empty(),
+            Lane::Retry => !self.fair_queues[lane].is_empty() && self.calls.has_room_for_retry(),
         }
     }
 
@@ -277,9 +285,10 @@ impl Scheduler {
         self.end_timed_out(now);
         self.calls.observe_receivers(free_handlers, now);
         let lane = self.next_lane(now)?;
+        let turn = if lane == Lane::Backlog { self.backlog_turns.next_turn() } else { Turn::Fair };
         let may_run_alone = (self.calls.is_empty() && are_neighbors_idle) || mutant!(StartBesideOthers);
         let mut batch = Batch::new(limits, self.retry_batch_size, may_run_alone);
-        self.fill(&mut batch, lane, now, hand_out);
+        self.fill(&mut batch, lane, turn, now, hand_out);
         self.awaits_lone_call = batch.waits_to_run_alone();
         if batch.len == 0 {
             return None;
@@ -288,7 +297,10 @@ impl Scheduler {
             self.calls.observe_last_receiver(now);
         }
         self.debts.start_call(lane, batch.expected_time);
-        Some(self.calls.start(lane, &batch, now))
+        if lane == Lane::Backlog {
+            self.backlog_turns.start_call(turn, batch.expected_time);
+        }
+        Some(self.calls.start(lane, turn, &batch, now))
     }
 
     /// Stops counting the calls that have reached `handler_timeout`.
@@ -308,7 +320,7 @@ impl Scheduler {
             return None;
         }
         // The message that was to run alone may have been skipped or revoked.
-        self.awaits_lone_call &= self.fair_queues[Lane::Retry].front().is_some();
+        self.awaits_lone_call &= !self.fair_queues[Lane::Retry].is_empty();
         if self.awaits_lone_call {
             return Some(Lane::Retry);
         }
@@ -316,6 +328,7 @@ impl Scheduler {
             // A handler is left over, so no lane has had less than it wanted.
             if !Lane::ALL.into_iter().any(|lane| self.is_expected(lane, now)) {
                 self.debts = Debts::default();
+                self.backlog_turns = BacklogTurns::default();
             }
             return None;
         };
@@ -340,9 +353,16 @@ impl Scheduler {
     }
 
     /// Adds one key of `lane` after another to `batch`, until it accepts no more or the lane is empty.
-    fn fill(&mut self, batch: &mut Batch, lane: Lane, now: Duration, mut hand_out: impl FnMut(Taken)) {
+    fn fill(
+        &mut self,
+        batch: &mut Batch,
+        lane: Lane,
+        turn: Turn,
+        now: Duration,
+        mut hand_out: impl FnMut(Taken),
+    ) {
         while !batch.is_full()
-            && let Some(key) = self.next_key(lane, now)
+            && let Some(key) = self.next_key(lane, turn, now)
         {
             let hand_out = |slot, is_first| hand_out(Taken { key, slot, is_first });
             if !self.update(key.shard, |shard| shard.take(key.queue, batch, now, hand_out)) {
@@ -353,14 +373,14 @@ impl Scheduler {
                 return;
             }
             if lane != Lane::Fresh {
-                self.fair_queues[lane].start_front();
+                self.fair_queues[lane].start(key, turn);
             }
         }
     }
 
-    fn next_key(&mut self, lane: Lane, now: Duration) -> Option<KeyId> {
+    fn next_key(&mut self, lane: Lane, turn: Turn, now: Duration) -> Option<KeyId> {
         if lane != Lane::Fresh {
-            return self.fair_queues[lane].front();
+            return self.fair_queues[lane].keys(turn).next();
         }
         let shard = self.rotation.current(now)?;
         let queue = self.shard(shard).buffer.next_fresh()?;
@@ -404,6 +424,9 @@ impl Scheduler {
         let elapsed = call.elapsed(now);
         self.last_call_of[call.lane] = elapsed;
         self.debts.end_call(call.lane, call.expected_time, elapsed);
+        if call.lane == Lane::Backlog {
+            self.backlog_turns.end_call(call.turn, call.expected_time, elapsed);
+        }
     }
 
     pub(crate) fn occupancy(&self, now: Duration) -> Occupancy {

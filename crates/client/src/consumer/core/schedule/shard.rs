@@ -16,7 +16,7 @@ use super::key_queue::Settlement;
 use super::lane::{Lane, PerLane};
 use super::retained_call::RetainedCall;
 use super::skips::{Cause, Skips};
-use super::slot::Slot;
+use super::slot::{Pool, Slot};
 use crate::consumer::core::{Order, Settings};
 use crate::state::Watermarks;
 
@@ -104,7 +104,7 @@ impl Shard {
     pub(super) fn room_to_read(&self, has_idle_handlers: bool) -> usize {
         let Settings { read_ahead, max_buffered, .. } = *self.settings;
         let buffered =
-            self.in_flight().saturating_sub(self.progress.running + self.buffer.ledger.windows.messages);
+            self.in_flight().saturating_sub(self.progress.running + self.buffer.ledger.window_messages());
         let acks_keep_up = self.finished.len() <= read_ahead / 2;
         // Wait until half a batch is free, to keep reads large. Read past it only to find other
         // keys for idle handlers.
@@ -180,17 +180,14 @@ impl Shard {
     pub(crate) fn plan_fetch(&mut self, max: usize) -> FetchPlan {
         // Handlers must not get far ahead of the acknowledgements.
         let max = if self.finished.len() > self.settings.read_ahead { 0 } else { max };
-        let plan = self.buffer.plan_fetch(max);
-        self.buffer.ledger.is_fetch_waiting = plan.lacks_memory;
-        if plan.messages.is_empty() {
-            self.buffer.finish_fetch(&plan, Vec::new());
-        }
-        plan
+        self.buffer.plan_fetch(max)
     }
 
     /// Takes in the messages of `plan` that are still pending, in its order.
     pub(crate) fn finish_fetch(&mut self, plan: &FetchPlan, fetched: Vec<Slot>) {
-        self.expected_until[Lane::Backlog] = Duration::ZERO;
+        if plan.pool == Pool::Window {
+            self.expected_until[Lane::Backlog] = Duration::ZERO;
+        }
         for id in self.buffer.finish_fetch(plan, fetched) {
             self.tracked_ids.remove(&id);
         }
@@ -232,7 +229,7 @@ impl Shard {
     pub(super) fn expect_more(&mut self, lane: Lane, now: Duration) {
         let is_expected = match lane {
             Lane::Fresh => self.buffer.has_unread(),
-            Lane::Backlog => self.buffer.needs_fetch(),
+            Lane::Backlog => self.buffer.needs_fetch_into(Pool::Window),
             Lane::Retry => false,
         };
         if is_expected {
@@ -245,7 +242,7 @@ impl Shard {
         let can_ask = || match lane {
             // Acknowledgements that are in flight make room.
             Lane::Fresh => self.room_to_read(true) > 0 || !self.finished.is_empty(),
-            Lane::Backlog | Lane::Retry => !self.buffer.ledger.is_fetch_waiting,
+            Lane::Backlog | Lane::Retry => !self.buffer.ledger.pools[Pool::Window].is_fetch_waiting,
         };
         now < self.expected_until[lane] && can_ask()
     }

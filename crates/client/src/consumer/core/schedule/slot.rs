@@ -1,5 +1,6 @@
 //! The two forms of an unfinished message: in memory and parked.
 
+use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -88,15 +89,41 @@ pub(crate) struct FailedMessage {
 
 /// The part of a shard's memory that a message counts towards.
 ///
-/// Reading and fetching may each always hold one message, so neither can starve the other.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Each pool may always hold one message, so none can starve another.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Pool {
     /// The messages that the reader waits for before it reads more.
+    #[default]
     ReadAhead,
     /// The messages that were fetched again, or whose key is not fresh. The reader goes on past these.
     Window,
+    /// The same for the keys that wait for a retry. There can be thousands, and their turns are far apart.
+    Retry,
     /// The messages of long calls. Nothing waits for their bytes to become free.
     LongCall,
+}
+
+impl Pool {
+    /// The pools into which parked messages are fetched.
+    pub(super) const FETCHED: [Pool; 2] = [Pool::Window, Pool::Retry];
+}
+
+/// One value for each pool.
+#[derive(Debug, Default)]
+pub(super) struct PerPool<T>([T; 4]);
+
+impl<T> Index<Pool> for PerPool<T> {
+    type Output = T;
+
+    fn index(&self, pool: Pool) -> &T {
+        &self.0[pool as usize]
+    }
+}
+
+impl<T> IndexMut<Pool> for PerPool<T> {
+    fn index_mut(&mut self, pool: Pool) -> &mut T {
+        &mut self.0[pool as usize]
+    }
 }
 
 /// A message that is pending in Redis but not in memory.
@@ -163,6 +190,11 @@ impl Slot {
         self.failure.is_some() || self.isolation != Isolation::None
     }
 
+    /// Returns whether the message is a [retry](Self::is_retry), or was declined.
+    pub(super) fn is_repeated(&self) -> bool {
+        self.is_retry() || self.is_declined
+    }
+
     pub(super) fn last_attempt(&self) -> LastAttempt {
         last_attempt(self.is_declined, self.failure.as_deref())
     }
@@ -210,7 +242,7 @@ impl Slot {
 impl Parked {
     /// Keeps what the consumer must know of a message without its payload.
     pub(super) fn new(slot: &Slot) -> Self {
-        let has_history = slot.attempts.count > 0 || slot.is_retry() || slot.is_declined;
+        let has_history = slot.attempts.count > 0 || slot.is_repeated();
         let history = has_history.then(|| History {
             attempts: slot.attempts,
             failure: slot.failure.as_ref().map(shorten),
@@ -228,9 +260,9 @@ impl Parked {
     }
 
     /// Combines the message with the result of fetching it.
-    pub(super) fn restore(self, mut fetched: Slot) -> Slot {
+    pub(super) fn restore(self, mut fetched: Slot, pool: Pool) -> Slot {
         fetched.epoch = self.epoch;
-        fetched.pool = Pool::Window;
+        fetched.pool = pool;
         if let Some(history) = self.history {
             fetched.failure = history.failure;
             fetched.is_declined = history.is_declined;
@@ -246,6 +278,13 @@ impl Parked {
     /// Returns the memory that the message needs once it is fetched, in bytes.
     pub(super) fn size(&self) -> usize {
         self.size as usize
+    }
+
+    /// See [`Slot::is_repeated`].
+    pub(super) fn is_repeated(&self) -> bool {
+        self.history.as_ref().is_some_and(|history| {
+            history.failure.is_some() || history.isolation != Isolation::None || history.is_declined
+        })
     }
 
     pub(super) fn last_attempt(&self) -> LastAttempt {

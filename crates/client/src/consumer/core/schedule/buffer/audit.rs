@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use rsc_protocol::monitoring::EntryId;
 
 use super::{Arrival, Buffer, QueueId};
+use crate::consumer::core::schedule::fair_queue::Turn;
 use crate::consumer::core::schedule::key_queue::KeyQueue;
 use crate::consumer::core::schedule::key_state::Wait;
 use crate::consumer::core::schedule::lane::Lane;
@@ -26,8 +27,10 @@ pub(in crate::consumer::core::schedule) fn check(
             Arrival::Parked(message) => parked.push(message),
         }
     }
-    for (pool, usage) in [(Pool::ReadAhead, buffer.ledger.read_ahead), (Pool::Window, buffer.ledger.windows)]
-    {
+    for pool in [Pool::ReadAhead, Pool::Window, Pool::Retry] {
+        let usage = buffer.ledger.pools[pool];
+        let windows = buffer.queues.values().filter(|queue| queue.needs_window() && queue.pool() == pool);
+        assert_eq!(usage.windows, windows.count(), "counter: windows of {pool:?}");
         let sizes = loaded.iter().filter(|slot| slot.pool == pool).map(|slot| slot.entry.size);
         let recount = (sizes.clone().count(), sizes.sum());
         assert_eq!((usage.messages, usage.bytes), recount, "counter: {pool:?}");
@@ -64,7 +67,12 @@ fn check_lists(buffer: &Buffer, waiting_in: impl Fn(Lane) -> Vec<QueueId>) {
     }
     let delayed = buffer.timers.iter().map(|Reverse(timer)| timer.queue_id).collect();
     check_list("timers", delayed, &|queue| queue.state().waits_for_time());
-    check_list("to_fetch", buffer.to_fetch.iter().copied().collect(), &|queue| queue.is_in_fetch_list);
+    for pool in Pool::FETCHED {
+        for turn in [Turn::Fair, Turn::LeastWork] {
+            let listed = buffer.to_fetch.queues[pool].keys(turn).collect();
+            check_list("to_fetch", listed, &|queue| queue.listed_in == Some(pool));
+        }
+    }
     for (id, queue_id) in &buffer.fresh {
         let first = &buffer.queues[queue_id].slots[0];
         assert!(first.entry.position == *id && !first.is_retry(), "list: {id} is not fresh");
@@ -78,7 +86,7 @@ fn check_queue(buffer: &Buffer, queue: &KeyQueue) {
     let is_parked = queue.slots.is_empty() && !queue.parked.is_empty();
     let is_consistent = match queue.state().wait() {
         Some(Wait::Time) => is_parked,
-        Some(Wait::Payload) => may_start && is_parked && queue.is_in_fetch_list,
+        Some(Wait::Payload) => may_start && is_parked && queue.listed_in == Some(queue.pool()),
         Some(Wait::Handler(_)) => may_start && !queue.slots.is_empty(),
         None if queue.state().waits_at_gate() => !may_start && is_parked,
         None => queue.is_handed_out(0),

@@ -29,6 +29,7 @@ use foldhash::quality::RandomState;
 use rsc_protocol::hash::key_hash;
 use rsc_protocol::monitoring::EntryId;
 
+use self::fetch::FetchLists;
 pub(crate) use self::fetch::FetchPlan;
 use super::batch::Batch;
 use super::fair_queue::Start;
@@ -38,7 +39,7 @@ use super::key_state::KeyState;
 use super::lane::Lane;
 use super::ledger::Ledger;
 use super::retained_call::RetainedCall;
-use super::slot::{Failure, Isolation, Parked, Slot};
+use super::slot::{Failure, Isolation, Parked, Pool, Slot};
 use crate::consumer::core::retry::Attempts;
 use crate::state::{Admission, Watermarks};
 
@@ -92,8 +93,7 @@ pub(crate) struct Buffer {
     /// Whether ready queues stay out of their lanes, so that nothing is handed out.
     is_paused: bool,
     timers: BinaryHeap<Reverse<Timer>>,
-    /// The queues that need parked messages, in the order they asked.
-    to_fetch: VecDeque<QueueId>,
+    to_fetch: FetchLists,
     /// Messages that cannot enter their queue until the current queues are empty or the gate
     /// opens. They are either all loaded or all parked.
     arrivals: VecDeque<(QueueId, Arrival)>,
@@ -120,7 +120,7 @@ impl Buffer {
             lane_changes: Vec::new(),
             is_paused: false,
             timers: BinaryHeap::new(),
-            to_fetch: VecDeque::new(),
+            to_fetch: FetchLists::default(),
             arrivals: VecDeque::new(),
             has_unread: false,
             remembered: HashMap::default(),
@@ -138,7 +138,8 @@ impl Buffer {
     pub(super) fn push(&mut self, key: Option<&[u8]>, slot: Slot) {
         let queue_id = key.map(|key| self.hasher.hash_one(key));
         let id = slot.entry.position;
-        let fits = self.ledger.read_ahead.bytes == 0 || self.bytes() + slot.entry.size <= self.ledger.share;
+        let is_first = self.ledger.pools[Pool::ReadAhead].bytes == 0;
+        let fits = is_first || self.ledger.charged_bytes() + slot.entry.size <= self.ledger.share;
         let are_arrivals_parked = matches!(self.arrivals.front(), Some((_, Arrival::Parked(_))));
         // A redelivered message passes the newer ones, which may be waiting for it.
         let index = self.arrivals.partition_point(|(_, other)| other.id() < id);
@@ -223,15 +224,19 @@ impl Buffer {
             }
         };
         let queue = entry.get_mut();
-        // Take the queue out of both counts. It is counted again below, in its new state.
+        // Take the queue out of the counts. It is counted again below, in its new state.
         self.ledger.parked_queues -= usize::from(!queue.parked.is_empty());
         self.queues_lacking_memory -= usize::from(queue.lacks_memory());
+        if let Some(pool) = queue.counted_in.take() {
+            self.ledger.pools[pool].windows -= 1;
+        }
 
         let result = change(queue, &self.gate, &mut self.ledger);
 
         match queue.schedule(&self.gate, &mut self.ledger) {
             NextStep::Nothing => {}
             NextStep::Remove => {
+                self.to_fetch.remove(queue_id, queue);
                 let backlog_time = entry.remove().backlog_time;
                 self.remember(queue_id, backlog_time);
                 return result;
@@ -244,16 +249,20 @@ impl Buffer {
                 self.fresh.insert((first_id, queue_id));
             }
             NextStep::Join(lane, _) => {
-                self.lane_changes.push(LaneChange::Join(lane, queue_id, queue.start_in(lane)));
+                self.lane_changes.push(LaneChange::Join(lane, queue_id, queue.start_in_lane()));
             }
         }
         self.may_have_overdue |= queue.state() == KeyState::Overdue { since: None };
-        if !queue.parked.is_empty() {
-            self.ledger.parked_queues += 1;
-            self.queues_lacking_memory += usize::from(queue.lacks_memory());
-            if !queue.is_in_fetch_list && queue.next_to_fetch(&self.gate, &self.ledger).next().is_some() {
-                queue.is_in_fetch_list = true;
-                self.to_fetch.push_back(queue_id);
+        self.ledger.parked_queues += usize::from(!queue.parked.is_empty());
+        self.queues_lacking_memory += usize::from(queue.lacks_memory());
+        queue.counted_in = queue.needs_window().then(|| queue.pool());
+        if queue.listed_in != queue.counted_in {
+            self.to_fetch.remove(queue_id, queue);
+        }
+        if let Some(pool) = queue.counted_in {
+            self.ledger.pools[pool].windows += 1;
+            if queue.listed_in.is_none() && queue.next_to_fetch(&self.gate, &self.ledger).next().is_some() {
+                self.to_fetch.push(queue_id, queue, pool);
             }
         }
         result
@@ -432,7 +441,7 @@ impl Buffer {
         finished: &mut Vec<EntryId>,
     ) {
         let timer = self.update_queue(queue_id, |queue, _, ledger| {
-            let delay = queue.settle(settlement, now, ledger, finished)?;
+            let delay = queue.settle(settlement, ledger, finished)?;
             Some(Timer { due: now.saturating_add(delay), first_id: queue.first_id(), queue_id })
         });
         self.timers.extend(timer.map(Reverse));
@@ -471,12 +480,13 @@ impl Buffer {
         if self.queues_lacking_memory > 0 {
             return 0;
         }
-        let mut room = ledger.share.saturating_sub(ledger.bytes());
-        if self.needs_fetch() || ledger.windows.messages > 0 {
+        let read_ahead = ledger.pools[Pool::ReadAhead].bytes;
+        let mut room = ledger.share.saturating_sub(ledger.charged_bytes());
+        if self.needs_fetch() || ledger.window_messages() > 0 {
             let read_ahead_share = ledger.share - ledger.window_share();
-            room = room.min(read_ahead_share.saturating_sub(ledger.read_ahead.bytes));
+            room = room.min(read_ahead_share.saturating_sub(read_ahead));
         }
-        (room / size).max(usize::from(ledger.read_ahead.bytes == 0))
+        (room / size).max(usize::from(read_ahead == 0))
     }
 
     /// Returns whether no fresh key is ready, and further reading could find one.
@@ -562,19 +572,11 @@ impl Buffer {
         if queue.is_handed_out(position) {
             return Removal::HandedOut;
         }
-        let is_only_parked = queue.parked.len() == 1 && position == queue.slots.len();
-        if is_only_parked && queue.is_in_fetch_list {
-            // The queue may end before the next fetch. A new one of the same key would be listed twice.
-            self.to_fetch.retain(|other| *other != queue_id);
-        }
         if position == 0 {
             self.withdraw(queue_id);
             self.timers.retain(|Reverse(timer)| timer.queue_id != queue_id || mutant!(KeepDelayOfRemoved));
         }
-        self.update_queue(queue_id, |queue, _, ledger| {
-            queue.is_in_fetch_list &= !is_only_parked;
-            queue.remove(position, ledger);
-        });
+        self.update_queue(queue_id, |queue, _, ledger| queue.remove(position, ledger));
         self.admit();
         Removal::Removed
     }

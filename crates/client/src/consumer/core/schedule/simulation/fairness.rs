@@ -268,16 +268,17 @@ fn keys_catch_up_after_an_outage_beside_slow_busy_keys() {
     }
 }
 
+/// The slow key has less work, so the quick one gets only its part of the fair turns.
 #[test]
 pub(super) fn busy_keys_share_time_rather_than_calls() {
-    let slow = (0..2_000).map(|_| Message::new(0, millis(300)));
-    let quick = (0..2_000).map(|_| Message::new(FIRST_HEALTHY_KEY, millis(10)));
+    let slow = (0..100).map(|_| Message::new(0, millis(300)));
+    let quick = (0..5_000).map(|_| Message::new(FIRST_HEALTHY_KEY, millis(10)));
     let mut world = world(Setup { concurrency: 1, ..Setup::default() }, slow.chain(quick));
     let period = seconds(2)..seconds(20);
     world.run_until(period.end);
     let share = world.handlers_used(&period, is_healthy);
-    // With equally many calls, it would be a thirtieth.
-    assert!((0.45..=0.67).contains(&share), "{share}");
+    // With equally many calls, it would be a thirtieth at most.
+    assert!((0.25..=0.55).contains(&share), "{share}");
 }
 
 #[test]

@@ -62,6 +62,9 @@ impl World {
             let message = &self.messages[number_of(attempt.id())];
             self.now < message.fails_until || (message.fails_once && !attempt.taken.slot.is_retry())
         };
+        if attempts.iter().any(|attempt| self.messages[number_of(attempt.id())].is_declined) {
+            return Some(Outcome::Declined(millis(100)));
+        }
         if attempts.iter().any(fails) {
             return Some(failure(FailureKind::Error));
         }

@@ -11,14 +11,18 @@
 //! | `random` | Tests with random schedules |
 //! | `isolation` | Tests that healthy keys do not wait for other keys' trouble |
 //! | `fairness` | Tests of shares and rates |
+//! | `backlog` | Tests that no key of the backlog lane starves |
+//! | `memory` | Tests that retries leave other keys their memory |
 //! | `mutants` | Seeded mistakes, which those tests must catch |
 //!
 //! A failing schedule prints its seed. Set `TEST_SEED` to replay it.
 
+mod backlog;
 mod fairness;
 mod handler;
 mod isolation;
 mod measure;
+mod memory;
 mod mutants;
 mod oracle;
 mod random;

@@ -118,6 +118,9 @@ impl World {
     }
 
     fn start_read(&mut self, index: usize) {
+        if self.now < self.setup.starts_at {
+            return;
+        }
         let tasks = &mut self.shards[index];
         let plan = self.scheduler.plan_read(tasks.id, self.idle_receivers > 0);
         let may_have_unread = !tasks.unread.is_empty() || self.scheduler.shard(tasks.id).buffer.has_unread();

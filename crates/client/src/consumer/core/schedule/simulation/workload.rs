@@ -50,6 +50,8 @@ pub(super) struct Setup {
     pub(super) is_serial: bool,
     pub(super) order: Order,
     pub(super) round_trip: Duration,
+    /// Nothing is read before this time.
+    pub(super) starts_at: Duration,
     pub(super) read_ahead: usize,
     pub(super) max_buffered: usize,
     /// The bytes that each shard may buffer.
@@ -72,6 +74,7 @@ impl Default for Setup {
             is_serial: false,
             order: Order::Key,
             round_trip: millis(1),
+            starts_at: Duration::ZERO,
             read_ahead: 128,
             max_buffered: 10_000,
             share: 16 << 20,
@@ -118,6 +121,8 @@ pub(super) struct Message {
     pub(super) fails_until: Duration,
     /// Whether its first attempt fails in any case.
     pub(super) fails_once: bool,
+    /// Whether every call with this message is declined.
+    pub(super) is_declined: bool,
     /// The attempts of the shard's previous owner.
     pub(super) inherited: Attempts,
 }
@@ -134,6 +139,7 @@ impl Message {
             handling_time,
             fails_until: Duration::ZERO,
             fails_once: false,
+            is_declined: false,
             inherited: Attempts::default(),
         }
     }

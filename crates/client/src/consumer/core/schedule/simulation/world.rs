@@ -13,6 +13,7 @@ use super::workload::{EpochLimits, Message, Number, Setup, millis, pick, seconds
 use crate::consumer::core::attempt::Attempt;
 use crate::consumer::core::retry::Attempts;
 use crate::consumer::core::schedule::buffer::audit;
+use crate::consumer::core::schedule::fair_queue::Turn;
 use crate::consumer::core::schedule::lane::Lane;
 use crate::consumer::core::schedule::{FetchPlan, Scheduler};
 use crate::state::Watermarks;
@@ -136,7 +137,7 @@ impl World {
         for (index, tasks) in self.shards.iter().enumerate() {
             let shard = self.shard(index);
             let waiting_in = |lane: Lane| {
-                let keys = self.scheduler.fair_queues[lane].keys();
+                let keys = self.scheduler.fair_queues[lane].keys(Turn::Fair);
                 keys.filter(|key| key.shard == tasks.id).map(|key| key.queue).collect()
             };
             let mut ids = audit::check(&shard.buffer, waiting_in);
