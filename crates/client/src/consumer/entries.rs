@@ -7,7 +7,7 @@ use rsc_redis::{RedisClientError, text, unexpected};
 
 /// Estimates of the memory that a buffered message and each of its fields need beyond their data.
 const ENTRY_OVERHEAD: usize = 384;
-const FIELD_OVERHEAD: usize = 80;
+pub(crate) const FIELD_OVERHEAD: usize = 80;
 
 /// A field name and its value.
 pub(crate) type Field = (Vec<u8>, Vec<u8>);
@@ -26,6 +26,8 @@ pub struct Entry {
     key_index: Option<usize>,
     /// The approximate memory use in bytes.
     pub(crate) size: usize,
+    /// False if only the key and the epoch were loaded, so that the message has to be parked.
+    pub(crate) has_payload: bool,
 }
 
 impl Entry {
@@ -39,7 +41,29 @@ impl Entry {
     pub fn from_parts(id: String, position: EntryId, mut fields: Vec<Field>) -> Self {
         let data: usize = fields.iter().map(|(name, value)| name.len() + value.len() + FIELD_OVERHEAD).sum();
         let envelope = fields.extract_if(.., |(name, _)| envelope::is_reserved(name)).collect();
-        Entry { id, position, envelope, fields, key_index: None, size: data + ENTRY_OVERHEAD }
+        Entry {
+            id,
+            position,
+            envelope,
+            fields,
+            key_index: None,
+            size: data + ENTRY_OVERHEAD,
+            has_payload: true,
+        }
+    }
+
+    /// Stands for a message whose fields need `data` bytes once they are loaded.
+    #[must_use]
+    pub fn without_payload(position: EntryId, key: Vec<u8>, epoch: Vec<u8>, data: usize) -> Self {
+        Entry {
+            id: position.to_string(),
+            position,
+            envelope: vec![(envelope::KEY.into(), key), (envelope::EPOCH.into(), epoch)],
+            fields: Vec::new(),
+            key_index: None,
+            size: data.saturating_add(ENTRY_OVERHEAD),
+            has_payload: false,
+        }
     }
 
     /// Takes the key from the last field with this name, unless the message has an `rsc-key`.
@@ -61,7 +85,7 @@ impl Entry {
     }
 
     /// Returns the epoch of the layout that routed the message, or 0 if it has none.
-    pub(crate) fn epoch(&self) -> u64 {
+    pub fn epoch(&self) -> u64 {
         let stamp = self.reserved(envelope::EPOCH).and_then(|stamp| str::from_utf8(stamp).ok());
         stamp.and_then(|stamp| stamp.parse().ok()).unwrap_or(0)
     }
@@ -141,6 +165,24 @@ fn entry(value: Value) -> Result<Option<Entry>, RedisClientError> {
         fields.push((bytes(name)?, bytes(value)?));
     }
     Entry::new(text(id)?, fields).map(Some)
+}
+
+/// Parses the reply of `read_keys.lua` for `ids`.
+pub(crate) fn parse_keys(reply: Value, ids: &[EntryId]) -> Result<Vec<Option<Entry>>, RedisClientError> {
+    let mut values = sequence(reply)?.into_iter();
+    let mut entries = Vec::with_capacity(ids.len());
+    for id in ids {
+        let (Some(size), Some(key), Some(epoch)) = (values.next(), values.next(), values.next()) else {
+            break;
+        };
+        let size = usize::try_from(integer(&size)?).unwrap_or_default();
+        let (key, epoch) = (bytes(key)?, bytes(epoch)?);
+        entries.push((size > 0).then(|| Entry::without_payload(*id, key, epoch, size)));
+    }
+    if entries.is_empty() && !ids.is_empty() {
+        return Err(unexpected("expected the key of a message"));
+    }
+    Ok(entries)
 }
 
 /// Parses the extended form of an `XPENDING` reply.

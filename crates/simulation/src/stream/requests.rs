@@ -61,6 +61,9 @@ impl Streams {
                 let claimed = self.claim(client, messages)?;
                 Reply::Entries(claimed.into_iter().map(|id| self.entry(id)).collect())
             }
+            Request::ReadKeys { ids, .. } => {
+                Reply::Keys(ids.iter().map(|id| self.without_payload(shard, id.milliseconds)).collect())
+            }
             Request::StoreAttempts(messages) => self.claim(client, messages).map(|_| Reply::Done)?,
             Request::FindDeleted(ids) => {
                 Reply::Ids(ids.iter().copied().filter(|id| !self.exists(shard, id.milliseconds)).collect())
@@ -87,6 +90,13 @@ impl Streams {
         let epoch =
             self.stamps.get(&id).map(|epoch| (envelope::EPOCH.into(), epoch.to_string().into_bytes()));
         Entry::from_parts(format!("{id}-0"), entry_id(id), key.into_iter().chain(epoch).collect())
+    }
+
+    /// Returns what `read_keys.lua` finds of a message.
+    fn without_payload(&self, shard: u32, id: u64) -> Option<Entry> {
+        let key = self.partition_keys.get(&id).filter(|_| self.exists(shard, id))?;
+        let epoch = self.stamps.get(&id).map(u64::to_string).unwrap_or_default();
+        Some(Entry::without_payload(entry_id(id), key.clone(), epoch.into_bytes(), key.len()))
     }
 
     fn require_group(&self, client: &Client) -> Result<&ConsumerGroup, CommandError> {

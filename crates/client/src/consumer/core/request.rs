@@ -55,6 +55,8 @@ pub enum Request {
     Claim(Vec<(EntryId, StoredAttempts)>),
     /// Like [`Request::Claim`], without loading the messages. `Done`.
     StoreAttempts(Vec<(EntryId, StoredAttempts)>),
+    /// Runs `read_keys.lua` for these messages, which must be in ID order. `Keys`.
+    ReadKeys { ids: Vec<EntryId>, key_field: Option<String> },
     /// Lists those of the messages that the shard does not have. `Ids`.
     FindDeleted(Vec<EntryId>),
     /// Acknowledges deleted messages, which needs no fence. `Done`.
@@ -146,6 +148,9 @@ pub enum Reply {
     /// In ID order.
     Pending(Vec<PendingEntry>),
     Entries(Vec<Entry>),
+    /// An entry [without its payload](Entry::without_payload) for each of the first messages, and for at
+    /// least one. It is `None` if the message is deleted, has no key or is meant for another group.
+    Keys(Vec<Option<Entry>>),
     Ids(Vec<EntryId>),
     /// `None` if the shard has no fence.
     Epoch(Option<u64>),

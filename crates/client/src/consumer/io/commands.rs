@@ -76,6 +76,13 @@ impl Commands {
         command
     }
 
+    pub(super) fn read_keys(&self, ids: &[EntryId], key_field: Option<&str>) -> Cmd {
+        let mut command = ::redis::cmd("EVAL");
+        command.arg(&*scripts::READ_KEYS).arg(1).arg(&self.shard).arg(self.group.consumer_group());
+        command.arg(key_field.unwrap_or_default()).arg(entries::FIELD_OVERHEAD).arg(ids);
+        command
+    }
+
     /// Builds the acknowledgement that the consumer's `ack_mode` asks for.
     pub(crate) fn acknowledge(&self, ids: &[EntryId]) -> Cmd {
         let mut command = self.on_group(if self.uses_xackdel { "XACKDEL" } else { "XACK" });

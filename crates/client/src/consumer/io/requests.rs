@@ -62,6 +62,11 @@ pub async fn execute(connection: &impl Connection, commands: &Commands, request:
             }
             Ok(Reply::Entries(claimed))
         }
+        Request::ReadKeys { ids, key_field } => {
+            let script = commands.read_keys(ids, key_field.as_deref());
+            let reply = only_reply(shard.pipeline(ConnectionRole::Bulk, &[script]).await)?;
+            Ok(Reply::Keys(entries::parse_keys(reply, ids).map_err(CommandError::Unknown)?))
+        }
         Request::StoreAttempts(messages) => {
             for chunk in messages.chunks(MAX_ATTEMPTS_PER_ROUND_TRIP) {
                 for reply in shard.pipeline(ConnectionRole::Default, &commands.store_attempts(chunk)).await {

@@ -20,6 +20,7 @@ pub(super) static UPDATE_RECORDS: Script =
     Script::new(|| join(&[RETAINED_LUA, include_str!("lua/update_retained.lua")]));
 pub(super) static PRUNE_SKIPS: Script =
     Script::new(|| join(&[SKIPS_LUA, include_str!("lua/prune_skips.lua")]));
+pub(super) static READ_KEYS: Script = Script::new(|| join(&[include_str!("lua/read_keys.lua")]));
 pub(super) static WRITE_WHEN_FULL: Script = Script::new(|| join(&[include_str!("lua/write_when_full.lua")]));
 pub(super) static REMOVE_CONSUMER: Script = Script::new(|| join(&[include_str!("lua/remove_consumer.lua")]));
 

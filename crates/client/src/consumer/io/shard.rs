@@ -59,9 +59,10 @@ impl ShardIo {
         let answer = self.send(request, arrivals).await;
         let activity = &self.context.redis_activity;
         match (&answer, request) {
-            (Ok(_), Request::Read { .. } | Request::Claim(_) | Request::ReadEpoch) => {
-                activity.record_success()
-            }
+            (
+                Ok(_),
+                Request::Read { .. } | Request::Claim(_) | Request::ReadKeys { .. } | Request::ReadEpoch,
+            ) => activity.record_success(),
             (Ok(_), Request::AsOwner(_, OwnerStep::PollRecords(_))) => activity.record_success(),
             (Err(failure), _) if !is_shard_missing(failure) => activity.record_failure(),
             _ => {}

@@ -96,7 +96,7 @@ impl Pair<'_> {
     }
 
     fn random_request(&mut self, client: &Client) -> Request {
-        match self.rng.below(22) {
+        match self.rng.below(24) {
             0 | 1 => Request::Read { count: 1 + self.rng.below(4), known_up_to: self.random_id() },
             2 => Request::ReadCursor,
             3 => Request::ListPending {
@@ -119,6 +119,7 @@ impl Pair<'_> {
                 is_forced: self.rng.chance(0.5),
             }),
             13..=15 => Request::UpdateRecords(self.random_update()),
+            16 | 17 => Request::ReadKeys { ids: self.random_ids(), key_field: None },
             _ => Request::AsOwner(self.random_check(client), self.random_step()),
         }
     }
@@ -201,6 +202,10 @@ fn describe(answer: Answer) -> String {
         Ok(Reply::Entries(mut entries)) => {
             entries.sort_by_key(|entry| entry.position);
             format!("claimed {:?}", keys(&entries))
+        }
+        Ok(Reply::Keys(entries)) => {
+            let describe = |entry: &Entry| (entry.position, entry.key().map(<[u8]>::to_vec), entry.epoch());
+            format!("keys {:?}", Vec::from_iter(entries.iter().map(|entry| entry.as_ref().map(describe))))
         }
         Ok(Reply::Pending(mut rows)) => {
             rows.iter_mut().for_each(|row| row.idle /= IDLE_UNIT_MS.cast_signed());

@@ -3,6 +3,9 @@
 //! A message needs claiming if a previous owner left it, or if the reply to our read was lost. We use
 //! `XPENDING` and `XCLAIM` because `XAUTOCLAIM` would also claim our own in-flight messages and does not
 //! return delivery counts.
+//!
+//! Most of a long pending list is parked at once, and new messages are read only after it. A full scan
+//! therefore [reads keys](KeyRead) first, and leaves such messages for the fetcher to claim.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -14,12 +17,14 @@ use super::context::{Context, Task};
 use crate::consumer::core::notice::Notice;
 use crate::consumer::core::request::{Reply, Request, wrong_reply};
 use crate::consumer::core::retry::Attempts;
-use crate::consumer::core::schedule::Slot;
+use crate::consumer::core::schedule::{Slot, StoredCount};
 use crate::consumer::core::stored_attempts::{self, StoredAttempts};
 use crate::consumer::entries::{Entry, PendingEntry};
 
 /// The number of rows per `XPENDING` call.
 const PAGE_SIZE: usize = 128;
+/// The most rows that a page has in addition, for messages that need no claim.
+const MAX_EXTRA_ROWS: usize = 384;
 
 /// A cursor over the shard's pending entries list.
 #[derive(Clone, Copy, Debug)]
@@ -31,6 +36,8 @@ pub(super) struct PendingScan {
     /// Whether it has reached the end of the list.
     pub(super) is_complete: bool,
     min_idle: Duration,
+    /// How many rows of the next page may be expected to need no claim.
+    extra_rows: usize,
 }
 
 impl PendingScan {
@@ -41,22 +48,26 @@ impl PendingScan {
 
     /// Scans the messages after `after` that have been idle for at least `min_idle`.
     pub(super) fn idle(min_idle: Duration, after: EntryId) -> Self {
-        PendingScan { after, skipped: 0, is_complete: false, min_idle }
+        PendingScan { after, skipped: 0, is_complete: false, min_idle, extra_rows: 0 }
     }
 
     /// Returns the request for the next page of a scan that ends with the ID `last`.
     pub(super) fn next_page(&self, last: EntryId) -> Request {
-        Request::ListPending { after: self.after, last, min_idle: self.min_idle, count: PAGE_SIZE }
+        Request::ListPending { after: self.after, last, min_idle: self.min_idle, count: self.page_size() }
+    }
+
+    fn page_size(&self) -> usize {
+        PAGE_SIZE + self.extra_rows
     }
 
     /// Advances through a page, and returns up to `max` rows to claim.
     pub(super) fn select(
         &mut self,
         context: &Context<'_>,
-        page: Vec<PendingEntry>,
+        page: &[PendingEntry],
         max: usize,
     ) -> Vec<PendingEntry> {
-        let is_last_page = page.len() < PAGE_SIZE;
+        let is_last_page = page.len() < self.page_size();
         let mut selected = Vec::new();
         for row in page {
             let may_claim = context.shard().may_claim(row.id);
@@ -65,13 +76,103 @@ impl PendingScan {
             }
             self.after = row.id;
             if may_claim {
-                selected.push(row);
+                selected.push(row.clone());
             } else {
                 self.skipped += 1;
             }
         }
         self.is_complete = is_last_page;
         selected
+    }
+}
+
+/// The reading of a page's keys, which shows the messages that need no claim yet.
+///
+/// Those are the ones that would be parked behind others of their key, and have had no attempt. Nothing
+/// has to be stored for them, so they stay pending under the name of the consumer that read them.
+///
+/// A claim also has the replicas confirm a message's read. The takeover has done that only for the
+/// messages that were pending before it, so all later ones are claimed.
+#[derive(Debug)]
+pub(super) struct KeyRead {
+    /// The scan after all of `rows`.
+    scan: PendingScan,
+    rows: Vec<PendingEntry>,
+    /// The messages whose keys were requested, in order.
+    ids: Vec<EntryId>,
+    max_claims: usize,
+}
+
+/// The messages that a scan takes from a page.
+#[derive(Debug)]
+pub(super) struct Selection {
+    /// The scan after those messages.
+    pub(super) scan: PendingScan,
+    pub(super) to_claim: Vec<PendingEntry>,
+    /// The messages that are parked without a claim.
+    pub(super) unclaimed: Vec<Slot>,
+}
+
+impl KeyRead {
+    /// Requests the keys of a page, of which up to `max_claims` messages may be claimed.
+    ///
+    /// Returns `None` if all of its messages have to be claimed anyway.
+    pub(super) fn start(
+        context: &mut Context<'_>,
+        mut scan: PendingScan,
+        page: &[PendingEntry],
+        max_claims: usize,
+        takeover_sent_at: Duration,
+    ) -> Option<Self> {
+        if context.shard().buffer.parked() == 0 {
+            return None;
+        }
+        let rows = scan.select(context, page, max_claims + scan.extra_rows);
+        let policy = context.rules().policy;
+        let own_name = &context.settings().consumer_name;
+        let owned_for = context.now.saturating_sub(takeover_sent_at);
+        let may_stay_unclaimed = |row: &&PendingEntry| {
+            let idle = Duration::from_millis(u64::try_from(row.idle).unwrap_or(0));
+            let attempts = stored_attempts::attempts_of(row, own_name, &policy, context.now);
+            idle > owned_for && attempts == Attempts::default()
+        };
+        let ids: Vec<EntryId> = rows.iter().filter(may_stay_unclaimed).map(|row| row.id).collect();
+        if ids.is_empty() {
+            return None;
+        }
+        let key_field = context.settings().key_field.clone();
+        context.send(Task::Reader, Request::ReadKeys { ids: ids.clone(), key_field });
+        Some(KeyRead { scan, rows, ids, max_claims })
+    }
+
+    /// Selects the first rows, as far as their keys were read and their claims are allowed.
+    pub(super) fn finish(self, context: &mut Context<'_>, keys: Vec<Option<Entry>>) -> Selection {
+        let KeyRead { mut scan, rows, ids, max_claims } = self;
+        let first_unread = ids.get(keys.len()).copied();
+        let mut keys = ids.into_iter().zip(keys).peekable();
+        let (mut to_claim, mut unclaimed) = (Vec::new(), Vec::new());
+        let mut last_selected = EntryId::MIN;
+        for row in rows {
+            let entry = keys.next_if(|(id, _)| *id == row.id).and_then(|(_, entry)| entry);
+            let buffer = &context.shard().buffer;
+            let parked = entry.filter(|entry| entry.key().is_some_and(|key| buffer.is_parking(key)));
+            if first_unread == Some(row.id) || (parked.is_none() && to_claim.len() == max_claims) {
+                scan.after = last_selected;
+                scan.is_complete = false;
+                break;
+            }
+            last_selected = row.id;
+            match parked {
+                Some(entry) => {
+                    let is_foreign = !stored_attempts::is_own(&row, &context.settings().consumer_name);
+                    context.session.fence.has_claimed_foreign |= is_foreign;
+                    unclaimed.push(Slot::new(entry, Attempts::default(), StoredCount::Exact));
+                }
+                None => to_claim.push(row),
+            }
+        }
+        scan.extra_rows = (unclaimed.len() * 2).min(MAX_EXTRA_ROWS);
+        Selection { scan, to_claim, unclaimed }
     }
 }
 

@@ -9,7 +9,7 @@ use rsc_protocol::backoff::Backoff;
 use rsc_protocol::monitoring::EntryId;
 use rsc_redis::CommandError;
 
-use super::claim::{self, Claim, PendingScan};
+use super::claim::{self, Claim, KeyRead, PendingScan, Selection};
 use super::context::{Context, Task};
 use super::epochs::{self, Awaited, AwaitedCheck};
 use super::fence::{self, Comparison};
@@ -42,6 +42,8 @@ pub(super) struct Reader {
     state: State,
     /// Whether the shard's fence rejects the acknowledgements of former owners.
     has_taken_over: bool,
+    /// When the last takeover began.
+    takeover_sent_at: Duration,
     /// The attempts of messages that the session has dropped. They are stored before a scan finds them.
     miscounted: Vec<(EntryId, Attempts)>,
     /// A scan of all pending messages. It must complete before new ones are read, to keep their order.
@@ -97,6 +99,7 @@ enum State {
         scan: PendingScan,
         count: usize,
     },
+    ReadingKeys(KeyRead),
     Claiming(Claim, Source),
     /// `confirmed_count` is that of the fence before the read.
     Reading {
@@ -133,8 +136,8 @@ enum List {
 /// Where the reader has found messages.
 #[derive(Debug)]
 enum Source {
-    /// On a page of `scan`, which selected this many `rows`.
-    Pending { list: List, scan: PendingScan, rows: usize },
+    /// On a page of `scan`, which selected this many `rows` to claim. It also had the `unclaimed` messages.
+    Pending { list: List, scan: PendingScan, rows: usize, unclaimed: Vec<Slot> },
     /// Among those whose records are gone. These others have yet to be claimed.
     Ended { remaining: Vec<PendingEntry> },
     /// `has_unread` says that the read stopped before the shard's end.
@@ -146,6 +149,7 @@ impl Reader {
         Reader {
             state: State::Idle,
             has_taken_over: false,
+            takeover_sent_at: Duration::ZERO,
             miscounted: Vec::new(),
             scan: Some(PendingScan::full()),
             sweep: Sweep::new(context),
@@ -259,6 +263,7 @@ impl Reader {
             return context.wake_at(context.now + RECHECK_INTERVAL);
         }
         if !self.has_taken_over {
+            self.takeover_sent_at = context.now;
             self.state = State::TakingOver(Takeover::start(context));
             return;
         }
@@ -384,14 +389,12 @@ impl Reader {
                 rows.retain(|row| context.shard().may_claim(row.id));
                 self.claim_ended(context, rows);
             }
-            (State::Listing { list, mut scan, count }, Ok(Reply::Pending(page))) => {
-                let rows = scan.select(context, page, count);
-                let source = Source::Pending { list, scan, rows: rows.len() };
-                if rows.is_empty() {
-                    self.push(context, Vec::new(), source);
-                } else {
-                    self.state = State::Claiming(Claim::of_rows(context, Task::Reader, &rows), source);
-                }
+            (State::Listing { list, scan, count }, Ok(Reply::Pending(page))) => {
+                self.on_page(context, list, scan, &page, count);
+            }
+            (State::ReadingKeys(read), Ok(Reply::Keys(keys))) => {
+                let selection = read.finish(context, keys);
+                self.claim_selection(context, List::FullScan, selection);
             }
             (State::Claiming(mut claim, source), Ok(reply)) => match claim.on_reply(context, reply)? {
                 Some(slots) => self.accept_claimed(context, slots, source),
@@ -413,6 +416,35 @@ impl Reader {
             _ => return Err(wrong_reply()),
         }
         Ok(())
+    }
+
+    /// Goes on with a page of `scan`, from which up to `count` messages may be claimed.
+    fn on_page(
+        &mut self,
+        context: &mut Context<'_>,
+        list: List,
+        mut scan: PendingScan,
+        page: &[PendingEntry],
+        count: usize,
+    ) {
+        if matches!(list, List::FullScan)
+            && let Some(read) = KeyRead::start(context, scan, page, count, self.takeover_sent_at)
+        {
+            self.state = State::ReadingKeys(read);
+            return;
+        }
+        let to_claim = scan.select(context, page, count);
+        self.claim_selection(context, list, Selection { scan, to_claim, unclaimed: Vec::new() });
+    }
+
+    fn claim_selection(&mut self, context: &mut Context<'_>, list: List, selection: Selection) {
+        let Selection { scan, to_claim, unclaimed } = selection;
+        let source = Source::Pending { list, scan, rows: to_claim.len(), unclaimed };
+        if to_claim.is_empty() {
+            self.accept_claimed(context, Vec::new(), source);
+        } else {
+            self.state = State::Claiming(Claim::of_rows(context, Task::Reader, &to_claim), source);
+        }
     }
 
     /// Claims the next page of what former owners have left pending, or else frees their keys.
@@ -478,7 +510,11 @@ impl Reader {
         self.miscounted.extend(slots.iter().filter_map(Slot::miscount));
     }
 
-    fn accept_claimed(&mut self, context: &mut Context<'_>, mut slots: Vec<Slot>, source: Source) {
+    fn accept_claimed(&mut self, context: &mut Context<'_>, mut slots: Vec<Slot>, mut source: Source) {
+        if let Source::Pending { unclaimed, .. } = &mut source {
+            slots.append(unclaimed);
+            slots.sort_by_key(|slot| slot.entry.position);
+        }
         let rules = context.rules();
         for slot in &mut slots {
             if slot.attempts.crashes > 0 {
@@ -499,7 +535,7 @@ impl Reader {
     fn accept(&mut self, context: &mut Context<'_>, mut slots: Vec<Slot>, source: Source) {
         if !slots.is_empty() {
             self.expects_messages = true;
-            self.grow_batch(context, slots.len());
+            self.grow_batch(context, slots.iter().filter(|slot| slot.entry.has_payload).count());
             context.session.read_at = context.now;
             report_keyless(context, &slots);
         }
@@ -513,7 +549,7 @@ impl Reader {
     /// Buffers messages, and goes on with the work that has found them.
     fn push(&mut self, context: &mut Context<'_>, slots: Vec<Slot>, source: Source) {
         match source {
-            Source::Pending { list: List::FullScan, scan, rows } => {
+            Source::Pending { list: List::FullScan, scan, rows, .. } => {
                 self.scan = (!scan.is_complete).then_some(scan);
                 self.known_up_to = self.known_up_to.max(scan.after);
                 self.expects_messages = true;

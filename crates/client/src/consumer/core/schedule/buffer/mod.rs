@@ -134,7 +134,7 @@ impl Buffer {
 
     /// Appends a message that is ordered by `key`, or by its position in the shard if there is none.
     ///
-    /// Parks the message if it would take the buffer beyond its share.
+    /// Parks the message if it lacks its payload, or would take the buffer beyond its share.
     pub(super) fn push(&mut self, key: Option<&[u8]>, slot: Slot) {
         let queue_id = key.map(|key| self.hasher.hash_one(key));
         let id = slot.entry.position;
@@ -144,7 +144,7 @@ impl Buffer {
         // A redelivered message passes the newer ones, which may be waiting for it.
         let index = self.arrivals.partition_point(|(_, other)| other.id() < id);
         self.ledger.add(&slot);
-        let arrival = if fits && (index == 0 || !are_arrivals_parked) {
+        let arrival = if slot.entry.has_payload && fits && (index == 0 || !are_arrivals_parked) {
             Arrival::Loaded(slot)
         } else {
             self.park_arrivals();
@@ -152,6 +152,11 @@ impl Buffer {
         };
         self.arrivals.insert(index, (queue_id, arrival));
         self.admit();
+    }
+
+    /// Returns whether a key has parked messages, behind which its next one would be parked too.
+    pub(crate) fn is_parking(&self, key: &[u8]) -> bool {
+        self.queues.get(&Some(self.hasher.hash_one(key))).is_some_and(|queue| !queue.parked.is_empty())
     }
 
     pub(super) fn has_unread(&self) -> bool {
