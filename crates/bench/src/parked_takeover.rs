@@ -56,7 +56,7 @@ enum Cause {
 /// A consumer process, which is killed on drop. It prints the keys that it has handled.
 struct Owner(Child);
 
-struct Bench<'a> {
+struct Setup<'a> {
     rsc: &'a Path,
     deployment: Deployment,
     coordinator: String,
@@ -73,42 +73,42 @@ pub(crate) fn run(options: &Options) -> Result<()> {
 }
 
 fn measure(options: &Options, size: usize) -> Result<()> {
-    let bench = Bench::start(&options.program.rsc)?;
-    bench.run_rsc(&["create", STREAM, GROUP, "--shards", &options.shards.to_string()])?;
-    let producer = Producer::builder().coordinator(&bench.coordinator).credentials(credentials());
+    let setup = Setup::start(&options.program.rsc)?;
+    setup.run_rsc(&["create", STREAM, GROUP, "--shards", &options.shards.to_string()])?;
+    let producer = Producer::builder().coordinator(&setup.coordinator).credentials(credentials());
     let producer =
-        bench.runtime.block_on(producer.redis(bench.deployment.redis.url()).stream(STREAM).start())?;
+        setup.runtime.block_on(producer.redis(setup.deployment.redis.url()).stream(STREAM).start())?;
     let blocked =
         (0..options.messages as usize).map(|index| format!("{BLOCKED_PREFIX}{}", index % BLOCKED_KEYS));
-    bench.publish(&producer, &blocked.collect::<Vec<_>>(), size)?;
-    let mut owner = bench.start_owner()?;
-    bench.pass_healthy_keys(&producer, &mut owner, "first")?;
+    setup.publish(&producer, &blocked.collect::<Vec<_>>(), size)?;
+    let mut owner = setup.start_owner()?;
+    setup.pass_healthy_keys(&producer, &mut owner, "first")?;
 
-    let redis_pid = bench.deployment.redis.pid();
+    let redis_pid = setup.deployment.redis.pid();
     for cause in [Cause::Deploy, Cause::Crash] {
-        bench.wait_for_will();
+        setup.wait_for_will();
         let cpu_before = process::cpu(redis_pid)?;
-        let sent_before = bench.deployment.stat("total_net_output_bytes")?;
+        let sent_before = setup.deployment.stat("total_net_output_bytes")?;
         let started = Instant::now();
         owner.end(cause)?;
         let ended_after = started.elapsed();
-        owner = bench.start_owner()?;
-        bench.pass_healthy_keys(&producer, &mut owner, &format!("{cause:?}"))?;
+        owner = setup.start_owner()?;
+        setup.pass_healthy_keys(&producer, &mut owner, &format!("{cause:?}"))?;
         let wait = started.elapsed();
         let cpu = process::cpu(redis_pid)?.saturating_sub(cpu_before);
-        let megabytes = (bench.deployment.stat("total_net_output_bytes")? - sent_before) / 1_000_000;
+        let megabytes = (setup.deployment.stat("total_net_output_bytes")? - sent_before) / 1_000_000;
         println!("| {size} B | {cause:?} | {wait:.2?} | {ended_after:.0?} | {cpu:.2?} | {megabytes} MB |");
         targets::within(&format!("{cause:?} with parked messages of {size} B"), wait, TARGET);
     }
     Ok(())
 }
 
-impl<'a> Bench<'a> {
+impl<'a> Setup<'a> {
     fn start(rsc: &'a Path) -> Result<Self> {
         let deployment = Deployment::start(Server::Coordinators(rsc, 1))?;
         let port = deployment.ports.first().context("no coordinator is running")?;
         let coordinator = format!("http://127.0.0.1:{port}");
-        Ok(Bench { rsc, deployment, coordinator, runtime: Runtime::new()? })
+        Ok(Setup { rsc, deployment, coordinator, runtime: Runtime::new()? })
     }
 
     fn run_rsc(&self, arguments: &[&str]) -> Result<Vec<u8>> {

@@ -176,7 +176,8 @@ pub(crate) fn parse_keys(reply: Value, ids: &[EntryId]) -> Result<Vec<Option<Ent
             break;
         };
         let size = usize::try_from(integer(&size)?).unwrap_or_default();
-        let (key, epoch) = (bytes(key)?, bytes(epoch)?);
+        let key = bytes(key)?;
+        let epoch = bytes(epoch)?;
         entries.push((size > 0).then(|| Entry::without_payload(*id, key, epoch, size)));
     }
     if entries.is_empty() && !ids.is_empty() {

@@ -150,7 +150,8 @@ impl KeyRead {
         let KeyRead { mut scan, rows, ids, max_claims } = self;
         let first_unread = ids.get(keys.len()).copied();
         let mut keys = ids.into_iter().zip(keys).peekable();
-        let (mut to_claim, mut unclaimed) = (Vec::new(), Vec::new());
+        let mut to_claim = Vec::new();
+        let mut unclaimed = Vec::new();
         let mut last_selected = EntryId::MIN;
         for row in rows {
             let entry = keys.next_if(|(id, _)| *id == row.id).and_then(|(_, entry)| entry);

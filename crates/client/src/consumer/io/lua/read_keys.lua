@@ -8,8 +8,8 @@
 -- message that is deleted, has no key or is meant for another group.
 
 local FIRST_ID = 4
--- Redis copies each payload into the script and serves nobody else meanwhile, so the script ends once it
--- has read this many bytes.
+-- Redis copies each payload into the script and serves no other client meanwhile, so the script ends
+-- once it has read this many bytes.
 local MAX_BYTES = 2097152
 local MAX_ENTRIES_PER_READ = 16
 

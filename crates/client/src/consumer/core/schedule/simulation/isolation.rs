@@ -129,7 +129,8 @@ fn catch_up_beside_busy_keys(setup: Setup, keys: usize, interval: Duration) {
         ..Message::new(index % keys, call)
     });
     let until_busy = millis(500) * keys.div_ceil(setup.concurrency) as u32;
-    let since = until_busy * 4 + seconds(10);
+    // With half of one handler, it needs four seconds to make up for each second of waiting.
+    let since = until_busy * 5 + seconds(10);
     let end = since + seconds(5);
     let steady =
         healthy_traffic(1, call, end).map(|message| Message { handling_time: millis(20), ..message });

@@ -65,7 +65,9 @@ fn fresh_keys_do_not_wait_behind_large_retries() {
         size: if index % 500 < 450 { 500 } else { 2 << 20 },
         ..Message::new(FIRST_HEALTHY_KEY + index, QUICK_CALL)
     });
-    let mut world = world(setup(4), timeouts(2_000, 100_000).chain(fresh));
+    let retries = timeouts(2_000, 1 << 20)
+        .map(|message| if message.route < 1_000 { Message { size: 500, ..message } } else { message });
+    let mut world = world(setup(4), retries.chain(fresh));
     world.run_until(end);
     let wait = world.longest_healthy_wait(Duration::ZERO);
     println!("fresh keys wait {wait:?}");
