@@ -173,7 +173,8 @@ impl KeyQueue {
 
     /// Appends a message that is already parked.
     pub(super) fn push_parked(&mut self, parked: Parked, gate: &Gate) {
-        self.is_fresh &= parked.admission(gate) == Admission::Start;
+        // The reader stops for a fresh key's parked messages, and a retry can wait long for memory.
+        self.is_fresh &= parked.admission(gate) == Admission::Start && !parked.is_repeated();
         self.insert_parked(parked);
     }
 

@@ -176,6 +176,16 @@ fn retry_parks_only_its_key() {
 }
 
 #[test]
+fn claimed_retry_that_does_not_fit_lets_the_reader_go_on() {
+    let mut shard = Shard::new("a", Watermarks::default());
+    let entry = entries::Entry::new("1-0".to_owned(), vec![(vec![], vec![0; SHARE])]).unwrap();
+    let mut retry = Slot::new(entry, Attempts::default(), StoredCount::Exact);
+    retry.isolation = Isolation::BatchOf(1);
+    shard.buffer.push(Some(b"b"), retry);
+    assert!(shard.buffer.parked() == 1 && shard.buffer.room_for(1) > 0);
+}
+
+#[test]
 fn rate_limited_key_fetches_each_message_only_a_few_times() {
     let mut shard = Shard::new(&"a".repeat(200), Watermarks::default());
     for number in 0..200 {
