@@ -60,7 +60,10 @@ export interface ConsumerOptions extends ConnectionOptions {
   retryDelay?: Duration;
   /** The longest delay after a failure (30 s). */
   maxRetryDelay?: Duration;
-  /** How long handlers may run once the consumer is stopping (20 s). Give the process 10 s more to exit. */
+  /**
+   * How long handlers may run once the consumer is stopping (20 s, or `handlerTimeout` with `handoffWait`).
+   * Give the process 10 s more to exit.
+   */
   drainTimeout?: Duration;
   /** How long a shard that moves waits for running handlers. After that, only their own keys wait. */
   handoffWait?: Duration;

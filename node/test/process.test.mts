@@ -120,6 +120,31 @@ test("a handler that outlasts the drain keeps its key until it returns", async (
   await second.printed("started a 2");
 });
 
+test("with handoffWait, such a handler keeps only its key", async (context) => {
+  const options = { handoffWait: "0s", drainTimeout: "100ms" };
+  const { orders, first, second } = await startPair(context, { config: SHORT_LEASE, options });
+  first.signalGroup("SIGTERM");
+  await first.printed("stopped");
+  await orders.publish("b", "other");
+  await second.printed("started b 1");
+  await sleep(5 * QUIET_MS);
+  assert.deepEqual(second.lines, ["started b 1"]);
+  first.release();
+  assert.equal(await first.exitCode(), 0);
+  await second.printed("started a 2");
+});
+
+test("a retained key continues after kill -9 of both processes", async (context) => {
+  const { orders, first, second } = await startPair(context, { options: { handoffWait: "0s" } });
+  first.signalGroup("SIGTERM");
+  await orders.publish("b", "other");
+  await second.printed("started b 1");
+  const killedAt = performance.now();
+  first.signalGroup("SIGKILL");
+  await second.printed("started a 2");
+  context.diagnostic(`${Math.round(performance.now() - killedAt)} ms`);
+});
+
 type Pair = Awaited<ReturnType<typeof startPair>>;
 const deaths: [string, Parameters<typeof startPair>[1], (pair: Pair) => unknown][] = [
   ["kill -9 of Node, without a will", { config: NO_WILLS }, ({ node }) => process.kill(node, "SIGKILL")],

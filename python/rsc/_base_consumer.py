@@ -161,8 +161,8 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
                 that outlasts an outage of your database, such as an hour. Default: no limit.
             max_deliveries: Dead-letters a message after this many failures. Prefer `retry_for`.
             ack_mode: `xackdel` deletes acknowledged messages, and `auto` does so if Redis can.
-            drain_timeout: How long handlers may run once the consumer is stopping (20 s).
-                Give the process 10 s more to exit.
+            drain_timeout: How long handlers may run once the consumer is stopping (20 s, or
+                `handler_timeout` with `handoff_wait`). Give the process 10 s more to exit.
             handoff_wait: How long a shard that moves to another consumer waits for running
                 handlers, 0 or more. After that, only their own keys wait for them, and
                 `on_revoked` does not. Default: the whole shard waits until they end.

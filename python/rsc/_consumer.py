@@ -55,7 +55,7 @@ class Consumer(BaseConsumer[None]):
         a new thread takes its place.
 
         A handler that outlasts `drain_timeout` is still running when this returns. Its shard moves
-        when it returns or the process exits.
+        when it returns or the process exits. With `handoff_wait`, only its key waits for that.
 
         As in a `ThreadPoolExecutor`, the threads inherit no context variables from the caller, and
         each keeps its own between calls.

@@ -110,6 +110,22 @@ def test_shard_moves_at_a_signal_while_a_handler_retains_its_key(
         assert (following.key, following.data, following.delivery_count) == ("a", 1, 1)
 
 
+def test_kill_frees_a_retained_key(servers: Servers, new_stream: Callable[..., Stream]) -> None:
+    stream = new_stream(lease=60)
+    stream.publish("ab")
+    source = PROGRAMS["sync"].replace("**URLS", "**URLS, handoff_wait=0")
+    program = Program.start(servers, stream, PRELUDE + source)
+    program.wait_for("started")
+    program.process.terminate()
+
+    with stream.consumer() as successor:
+        successor.receive(timeout=30)[0].ack()
+        program.process.kill()
+        [delivery] = successor.receive(timeout=10)
+        assert (delivery.key, delivery.delivery_count) == ("a", 2)
+    program.finish(-signal.SIGKILL)
+
+
 @pytest.mark.parametrize("api", PROGRAMS)
 def test_second_ctrl_c_does_not_wait_for_the_handler(
     servers: Servers, stream: Stream, api: str
@@ -182,8 +198,9 @@ def test_shard_moves_as_soon_as_a_thread_that_outlasts_the_drain_has_ended(
 
 
 def test_exit_frees_the_retained_key_of_a_thread_that_outlasts_the_drain(
-    servers: Servers, stream: Stream
+    servers: Servers, new_stream: Callable[..., Stream]
 ) -> None:
+    stream = new_stream(lease=SHORT_LEASE)
     stream.publish("a")
     prelude = STUCK_PRELUDE.replace("drain_timeout=0.1", "drain_timeout=1, handoff_wait=0")
     program = Program.start(servers, stream, prelude + STUCK_PROGRAMS["handler"])
@@ -193,7 +210,7 @@ def test_exit_frees_the_retained_key_of_a_thread_that_outlasts_the_drain(
 
     with stream.consumer() as successor:
         wait_until(lambda: successor.owned_shards)
-        assert successor.receive(timeout=0.5) == []
+        assert successor.receive(timeout=2 * SHORT_LEASE) == []
         (servers.directory / "exit").touch()
         program.finish()
         assert successor.receive(timeout=10)[0].delivery_count == 2

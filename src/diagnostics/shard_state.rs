@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use rsc_coordinator::GroupSnapshot;
 use rsc_core::{Group, Hold, Member};
 use rsc_protocol::diagnostics::{ShardRow, ShardState};
+use rsc_protocol::retained::Record;
 use rsc_protocol::{ShardSet, Timestamp};
 
 use super::deadlines::{Deadlines, hold_deadline};
@@ -64,7 +65,7 @@ fn classify(snapshot: &GroupSnapshot, drain_deadline: impl Fn(&str) -> Option<Ti
                 .cloned(),
             hold_cause: hold.map(|hold| hold.cause),
             in_flight: match retained {
-                Some(_) => Some(records().map(|record| record.ids.len() as u64).sum()),
+                Some(_) => Some(records().flat_map(Record::running).map(|key| key.ids.len() as u64).sum()),
                 None => revoking.map(|revoking| revoking.in_flight),
             },
             until: match state {

@@ -24,6 +24,7 @@ use crate::group::shared::Shared;
 use crate::handle::inbox::{CloseReason, Wake, Work};
 use crate::handle::message::{ActorEnded, Envelope, WatchStream};
 use crate::handle::registry::GroupHandle;
+use crate::handle::wills::WillsElsewhere;
 use crate::storage::watermark::Measurement;
 
 /// The group is reported as unhealthy after more consecutive lock timeouts than this.
@@ -44,6 +45,7 @@ pub(crate) struct GroupActor {
     /// The actix timer for the scheduler's next wake-up.
     wakeup: Option<(Instant, SpawnHandle)>,
     peer_poll: Option<SpawnHandle>,
+    wills_elsewhere: WillsElsewhere,
     task: Option<RunningTask>,
     /// The state of the current wait after a resize, which outlives the tasks that measure it.
     measurement: Option<Arc<Mutex<Measurement>>>,
@@ -91,6 +93,7 @@ impl GroupActor {
                 scheduler: Scheduler::default(),
                 wakeup: None,
                 peer_poll: None,
+                wills_elsewhere: WillsElsewhere::default(),
                 task: None,
                 measurement: None,
                 stream_check: StreamCheck::NotRequested,
@@ -249,10 +252,9 @@ impl GroupActor {
         }
         let settings = &self.shared.storage.settings;
         // A peer that serves no heartbeats may still hold a member's will.
-        let is_will_elsewhere = || {
-            let reported = self.handle.status.stats().members_with_will;
-            reported > 0 && reported > self.shared.wills.count(&self.group)
-        };
+        let group = state.cache.last_seen().map(|seen| &seen.group);
+        let mut is_will_elsewhere =
+            || group.is_some_and(|group| self.wills_elsewhere.is_any(group, &self.shared.wills));
         if state.long_polls.is_empty()
             || !(state.has_active_peer(settings, Instant::now()) || is_will_elsewhere())
         {

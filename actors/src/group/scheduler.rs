@@ -81,11 +81,6 @@ impl Scheduler {
         stats.in_txn = false;
         stats.own_lease = self.own_lease;
         stats.exists = state.cache.last_seen().is_some();
-        // A lease renewal must not cost a pass over the members, and leaves the revision as it is.
-        let revision_before = stats.version.as_ref().map(|version| version.revision);
-        if let Some(group) = group.filter(|group| Some(group.store_revision) != revision_before) {
-            stats.members_with_will = group.live_members().filter(|(_, member)| member.has_will).count();
-        }
         stats.version = state.cache.version().cloned();
         stats.metadata_version = group.map(|group| group.metadata_version);
         stats.has_members = group.map_or(stats.has_members, |group| group.live_members().next().is_some());

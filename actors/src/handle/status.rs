@@ -82,8 +82,6 @@ pub struct ActorStats {
     pub(crate) own_lease: Option<Duration>,
     /// When the version poll last selected the group.
     pub(crate) poll_started: Option<Instant>,
-    /// The number of live members that report a will, on this instance or another.
-    pub(crate) members_with_will: usize,
     pub(crate) metadata_version: Option<MetadataVersion>,
     pub(crate) last_transaction_at: Option<Timestamp>,
     pub(crate) last_transaction_duration: Option<Duration>,

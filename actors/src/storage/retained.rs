@@ -121,7 +121,7 @@ pub async fn poll(storage: &Storage, group: &GroupKey, shard: u32) -> Result<Arc
     }
     match messages.remove_expired(group, shard, &expired).await {
         Ok(remaining) => {
-            tracing::info!(%group, shard, keys = expired.len(), "retained keys were not renewed in time");
+            tracing::info!(%group, shard, records = expired.len(), "retained keys were not renewed in time");
             let remaining = Arc::new(remaining);
             storage.retained.observe(group, shard, &remaining);
             Ok(remaining)
@@ -133,6 +133,39 @@ pub async fn poll(storage: &Storage, group: &GroupKey, shard: u32) -> Result<Arc
     }
 }
 
+/// Removes the records of the incarnations whose processes have ended (protocol: "Executing a will").
+///
+/// Returns whether none of their records is left.
+///
+/// # Errors
+/// Fails if a shard cannot be read or written, but only after it has tried all others.
+pub async fn remove_left_by(
+    storage: &Storage,
+    group: &Group,
+    instance_ids: &BTreeSet<String>,
+) -> Result<bool, StoreError> {
+    let Some(messages) = storage.store.message_store() else { return Ok(true) };
+    let has_ended = |instance_id: &str| instance_ids.contains(instance_id);
+    let remove_from = |shard| async move {
+        let left = messages.retained(&group.key, shard).await?.left_by(has_ended);
+        if left.is_empty() {
+            return Ok(true);
+        }
+        let remaining = Arc::new(messages.remove_expired(&group.key, shard, &left).await?);
+        storage.retained.observe(&group.key, shard, &remaining);
+        // The last renewal of a process can arrive after its will.
+        let is_done = remaining.left_by(has_ended).is_empty();
+        if is_done {
+            tracing::info!(group = %group.key, shard, "freed the retained keys of a process that has ended");
+        }
+        Ok(is_done)
+    };
+    let shards: Vec<u32> = group.read_set().iter().collect();
+    let results: Vec<Result<bool, StoreError>> =
+        stream::iter(shards).map(remove_from).buffer_unordered(MAX_CONCURRENT_READS).collect().await;
+    results.into_iter().try_fold(true, |are_all_done, is_done| Ok(is_done? && are_all_done))
+}
+
 /// Describes the jobs, as in `2 retained jobs of member "a" in shards 0-1`. Returns `None` if there are none.
 #[must_use]
 pub fn describe(retained: &RetainedShards, shards: &ShardSet) -> Option<String> {
@@ -140,7 +173,7 @@ pub fn describe(retained: &RetainedShards, shards: &ShardSet) -> Option<String> 
     let mut members = BTreeSet::new();
     let mut occupied = ShardSet::new();
     for (shard, records) in retained.iter().filter(|(shard, _)| shards.contains(**shard)) {
-        jobs += records.0.len() as u64;
+        jobs += records.running().count() as u64;
         members.extend(records.0.values().map(|record| &record.member_id));
         occupied.insert(*shard);
     }

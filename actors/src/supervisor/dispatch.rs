@@ -175,9 +175,9 @@ impl Actors {
         reject(CoordinatorError::new(ErrorCode::GroupNotReady, message).with_retry_hint())
     }
 
-    /// Notes that this instance holds a will of `group`, until the result is dropped.
-    pub fn hold_will(&self, group: GroupKey) -> HeldWill {
-        self.shared.wills.add(group)
+    /// Notes that this instance holds the will of an incarnation, until the result is dropped.
+    pub fn hold_will(&self, group: GroupKey, instance_id: String) -> HeldWill {
+        self.shared.wills.add(group, instance_id)
     }
 
     /// Registers the current thread as one that submits heartbeats. Call once per thread.

@@ -31,6 +31,7 @@ use crate::resize::drain::DrainChecker;
 use crate::resize::fence_check::FenceCheck;
 use crate::resize::watcher::Watches;
 use crate::stream::stream_lock::StreamLocks;
+use crate::will::EndedProcesses;
 
 /// A handle to the coordinator. Cheap to clone and usable from any thread.
 ///
@@ -46,6 +47,7 @@ pub struct Coordinator {
     routing: Arc<Routing>,
     pub(crate) sampler: Arc<Sampler>,
     health: Arc<Health>,
+    pub(crate) ended_processes: Arc<EndedProcesses>,
     #[cfg(test)]
     pub(crate) hooks: Arc<crate::tests::Hooks>,
 }
@@ -142,6 +144,7 @@ impl Coordinator {
             routing,
             sampler,
             health,
+            ended_processes: Arc::default(),
             #[cfg(test)]
             hooks,
         }

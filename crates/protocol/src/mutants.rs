@@ -7,6 +7,8 @@ use std::cell::Cell;
 pub enum Mutant {
     /// The record of a retained key expires although its stamp has changed.
     ExpiryIgnoresStamp,
+    /// A will also removes the records of other incarnations.
+    WillFreesAnyRecord,
 }
 
 thread_local! {

@@ -3,18 +3,21 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::monitoring::EntryId;
 
-/// Defines the Lua functions `read_records` and `write_records`, which access the [`RetainedKeys`].
+/// Defines the Lua functions that access the [`RetainedKeys`].
 pub const RETAINED_LUA: &str = include_str!("retained.lua");
 
 /// The script that removes expired records and returns the others. `poll_retained.lua` describes its
 /// interface.
 pub const POLL_RETAINED_LUA: &str = concat!(include_str!("retained.lua"), include_str!("poll_retained.lua"));
 
-/// A key whose messages are still in a handler of the shard's former owner.
+const KEYS_PER_DIGIT: usize = 4;
+
+/// A key whose messages were in a handler when their shard moved.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RetainedKey {
@@ -22,48 +25,150 @@ pub struct RetainedKey {
     pub key_hash: u32,
     /// The running messages, in order.
     pub ids: Vec<EntryId>,
-    /// The member that runs them. It may have left the group.
+}
+
+/// The keys that a member retained when it released a shard, and their lease.
+///
+/// `keys` and `ended` are stored apart from the rest, so that a renewal rewrites neither of them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Record {
+    /// The member that runs the handlers. It may have left the group.
     pub member_id: String,
+    /// The member's incarnation, whose will removes the record.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub instance_id: Option<String>,
     /// The milliseconds after which a record whose stamp has not changed may be removed.
     pub lease_ms: u64,
     /// A random text that every renewal replaces.
     pub stamp: String,
+    /// The keys, including those that have ended. The list never changes.
+    #[serde(skip)]
+    pub keys: Vec<RetainedKey>,
+    /// The keys that are no longer retained.
+    #[serde(skip)]
+    pub ended: EndedKeys,
+}
+
+impl Record {
+    /// Returns the keys whose handlers may still be running.
+    pub fn running(&self) -> impl Iterator<Item = &RetainedKey> {
+        let keys = self.keys.iter().enumerate();
+        keys.filter(|(position, _)| !self.ended.contains(*position)).map(|(_, key)| key)
+    }
+}
+
+/// A set of positions in [`Record::keys`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EndedKeys {
+    /// The number of positions. A record's set only grows, so this tells the newer of two sets.
+    pub count: usize,
+    /// Each hexadecimal digit stands for four positions, of which the first is its lowest bit.
+    bits: String,
+}
+
+impl EndedKeys {
+    /// Returns whether the key at `position` has ended.
+    #[must_use]
+    pub fn contains(&self, position: usize) -> bool {
+        self.digit_of(position) & bit_of(position) != 0
+    }
+
+    /// Adds the key at `position`.
+    pub fn insert(&mut self, position: usize) {
+        self.count += usize::from(!self.contains(position));
+        let digit = self.digit_of(position) | bit_of(position);
+        let index = position / KEYS_PER_DIGIT;
+        while self.bits.len() <= index {
+            self.bits.push('0');
+        }
+        self.bits.replace_range(index..=index, &format!("{digit:x}"));
+    }
+
+    fn digit_of(&self, position: usize) -> u32 {
+        let digit = self.bits.as_bytes().get(position / KEYS_PER_DIGIT);
+        digit.and_then(|digit| char::from(*digit).to_digit(16)).unwrap_or(0)
+    }
+}
+
+fn bit_of(position: usize) -> u32 {
+    1 << (position % KEYS_PER_DIGIT)
+}
+
+impl FromIterator<usize> for EndedKeys {
+    fn from_iter<I: IntoIterator<Item = usize>>(positions: I) -> Self {
+        let mut ended = EndedKeys::default();
+        positions.into_iter().for_each(|position| ended.insert(position));
+        ended
+    }
 }
 
 /// The records of a shard's retained keys, by their random IDs.
 ///
-/// They are stored in the field `retained:<consumerGroup>` of the shard's fence. The field is absent or
-/// `{}` while there is no record.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct RetainedKeys(pub BTreeMap<String, RetainedKey>);
+/// They are stored in the fields `retained:`, `retained-ended:` and `retained-keys:` of the shard's fence,
+/// each followed by the consumer group. A field is absent or `{}` while there is no record.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RetainedKeys(pub BTreeMap<String, Record>);
 
 impl RetainedKeys {
-    /// Parses the field. An empty or invalid value has no records, and invalid records are left out.
+    /// Parses the three fields. An empty or invalid value has no entries, and invalid entries are left out.
     #[must_use]
-    pub fn decode(json: &[u8]) -> Self {
-        let stored: BTreeMap<String, serde_json::Value> = serde_json::from_slice(json).unwrap_or_default();
-        let parse = |(record_id, record)| Some((record_id, serde_json::from_value(record).ok()?));
-        RetainedKeys(stored.into_iter().filter_map(parse).collect())
+    pub fn decode(records: &[u8], ended: &[u8], keys: &[u8]) -> Self {
+        let mut records: BTreeMap<String, Record> = decode_field(records);
+        let mut ended = decode_field(ended);
+        let mut keys = decode_field(keys);
+        for (record_id, record) in &mut records {
+            record.ended = ended.remove(record_id).unwrap_or_default();
+            record.keys = keys.remove(record_id).unwrap_or_default();
+        }
+        RetainedKeys(records)
     }
 
-    /// Returns the JSON to store.
-    #[must_use]
-    pub fn encode(&self) -> String {
-        serde_json::to_string(self).unwrap_or_default()
-    }
-
-    /// Returns whether no key is retained.
+    /// Returns whether there is no record.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Returns the record that has this message.
-    #[must_use]
-    pub fn find(&self, id: EntryId) -> Option<&RetainedKey> {
-        self.0.values().find(|record| record.ids.contains(&id))
+    /// Returns the keys whose handlers may still be running, each with its record.
+    pub fn running(&self) -> impl Iterator<Item = (&Record, &RetainedKey)> {
+        self.0.values().flat_map(|record| record.running().map(move |key| (record, key)))
     }
+
+    /// Returns the [running](Self::running) key that has this message.
+    #[must_use]
+    pub fn find(&self, id: EntryId) -> Option<(&Record, &RetainedKey)> {
+        self.running().find(|(_, key)| key.ids.contains(&id))
+    }
+
+    /// Adopts the result of a later read that has left out the [`Record::keys`].
+    pub fn update(&mut self, mut later: RetainedKeys) {
+        for (record_id, record) in &mut later.0 {
+            record.keys = self.0.remove(record_id).map(|earlier| earlier.keys).unwrap_or_default();
+        }
+        *self = later;
+    }
+
+    /// Returns the records of the incarnations whose processes have ended.
+    #[must_use]
+    pub fn left_by(&self, has_ended: impl Fn(&str) -> bool) -> Vec<ExpiredRecord> {
+        self.0
+            .iter()
+            .filter(|(_, record)| {
+                record.instance_id.as_deref().is_some_and(&has_ended) || mutant!(WillFreesAnyRecord)
+            })
+            .map(|(record_id, record)| ExpiredRecord {
+                record_id: record_id.clone(),
+                stamp: record.stamp.clone(),
+            })
+            .collect()
+    }
+}
+
+fn decode_field<T: DeserializeOwned>(json: &[u8]) -> BTreeMap<String, T> {
+    let stored: BTreeMap<String, serde_json::Value> = serde_json::from_slice(json).unwrap_or_default();
+    let parse = |(record_id, entry)| Some((record_id, serde_json::from_value(entry).ok()?));
+    stored.into_iter().filter_map(parse).collect()
 }
 
 /// A record that [`POLL_RETAINED_LUA`] removes, unless its stamp has changed.
@@ -71,7 +176,7 @@ impl RetainedKeys {
 pub struct ExpiredRecord {
     /// The record's ID.
     pub record_id: String,
-    /// The stamp that has not changed for the record's lease.
+    /// The stamp that it was last seen with.
     pub stamp: String,
 }
 
@@ -123,10 +228,15 @@ mod tests {
     use super::*;
 
     fn stamped(stamp: &str) -> RetainedKeys {
-        let json = format!(
-            r#"{{"bad": 1, "a": {{"keyHash": 7, "ids": ["1-0"], "memberId": "m", "leaseMs": 10000, "stamp": "{stamp}"}}}}"#
-        );
-        RetainedKeys::decode(json.as_bytes())
+        let json = format!(r#"{{"bad": 1, "a": {{"memberId": "m", "leaseMs": 10000, "stamp": "{stamp}"}}}}"#);
+        RetainedKeys::decode(json.as_bytes(), b"", b"")
+    }
+
+    #[test]
+    fn ended_keys_take_one_bit_each() {
+        let ended = EndedKeys::from_iter([9, 0, 3]);
+        assert_eq!(serde_json::to_string(&ended).unwrap(), r#"{"count":3,"bits":"902"}"#);
+        assert_eq!((0..100).filter(|position| ended.contains(*position)).collect::<Vec<_>>(), [0, 3, 9]);
     }
 
     #[test]
@@ -139,7 +249,7 @@ mod tests {
         assert_eq!(watch.expired(second(14)), []);
         assert_eq!(watch.expired(second(15)), [ExpiredRecord { record_id: "a".into(), stamp: "y".into() }]);
 
-        watch.observe(&RetainedKeys::decode(b""), second(16));
+        watch.observe(&RetainedKeys::default(), second(16));
         assert_eq!(watch.expired(second(16)), []);
     }
 }

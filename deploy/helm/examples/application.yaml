@@ -20,8 +20,8 @@ spec:
       labels:
         app.kubernetes.io/name: billing
     spec:
-      # --drain-timeout (5 min), 10 s to leave the group, 20 s for the running publish requests, and
-      # 10 s for the application.
+      # --handler-timeout (5 min), 10 s to leave the group, 20 s for the running publish requests,
+      # and 10 s for the application.
       terminationGracePeriodSeconds: 340
       automountServiceAccountToken: false
       enableServiceLinks: false
@@ -59,7 +59,6 @@ spec:
             # A request of up to 5 min finishes during a rollout, and only its own key waits for it.
             - --handoff-wait=1s
             - --handler-timeout=5m
-            - --drain-timeout=5m
             - --status-listen=0.0.0.0:9100
           # The application's .env file from `rsc init`.
           envFrom:

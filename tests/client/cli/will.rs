@@ -99,6 +99,51 @@ async fn will_survives_restarts_of_a_coordinator_with_tls_and_passwords() {
     assert_takeover(&fixture, owner, "PROCESS_ENDED").await;
 }
 
+/// Starts `command` with a job of `key`, and lets it leave its group while it retains that key.
+async fn retain(fixture: &Fixture, mut command: Command, key: &str) -> ChildGuard {
+    let number = fixture.events("delivered").len() + 1;
+    fixture.redis.command::<String>(&["XADD", "orders:0", "*", "rsc-key", key]).await;
+    let mut owner = spawn(command.args(["--handoff-wait", "0s"]));
+    delivery(fixture, number).await;
+    wait_for_will(fixture, "owner").await;
+    owner.signal(Signal::TERM);
+    wait_until("the owner has left", async || member(fixture, "owner").await["state"] == "EXPIRED").await;
+    owner
+}
+
+#[tokio::test]
+async fn will_frees_only_the_retained_keys_of_its_own_incarnation() {
+    let fixture = Fixture::new(1).await;
+    let owner = || command(&fixture, &fixture.daemon.url(), "owner");
+    let mut first = retain(&fixture, owner(), "first").await;
+    let _second = retain(&fixture, owner(), "second").await;
+    let _third = spawn(owner().args(["--concurrency", "2"]));
+    fixture.assert_stays_active("owner").await;
+    assert_eq!(fixture.events("delivered").len(), 2);
+
+    first.signal(Signal::KILL);
+    assert_eq!(delivery(&fixture, 3).await["id"], delivery(&fixture, 1).await["id"]);
+    fixture.assert_stays_active("owner").await;
+    assert_eq!(fixture.events("delivered").len(), 3);
+}
+
+#[tokio::test]
+async fn will_of_a_member_that_has_left_moves_to_another_coordinator() {
+    let fixture = Fixture::new(1).await;
+    let mut coordinators = [(); 2].map(|()| Daemon::redis(&fixture.redis).long_lease().start());
+    let mut owner = command(&fixture, &coordinators[0].url(), "owner");
+    owner.args(["--coordinator", &coordinators[1].url()]);
+    let mut owner = retain(&fixture, owner, "job").await;
+    let _standby = spawn(&mut command(&fixture, &fixture.daemon.url(), "standby"));
+
+    let holds_will = async |daemon: &Daemon| daemon.api().metric("rsc_wills").await == 1.0;
+    let holder = usize::from(holds_will(&coordinators[1]).await);
+    coordinators[holder].kill();
+    wait_until("the will has moved", async || holds_will(&coordinators[1 - holder]).await).await;
+    owner.signal(Signal::KILL);
+    assert_eq!(delivery(&fixture, 2).await["member"], "standby");
+}
+
 #[tokio::test]
 async fn sidecar_has_no_will() {
     let fixture = Fixture::new(1).await;

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::StreamExt;
 use rsc_client::consumer::{
     BoxError, Consumer, ConsumerBuilder, Delivery, Message, Order, Permanent, Receiver,
 };
@@ -72,7 +73,7 @@ impl Fixture {
 
     fn records(&self) -> RetainedKeys {
         let json: Option<Vec<u8>> = self.redis.query(&["HGET", FENCE, "retained:g"]);
-        RetainedKeys::decode(&json.unwrap_or_default())
+        RetainedKeys::decode(&json.unwrap_or_default(), b"", b"")
     }
 
     /// Waits until the only record has had this many new stamps.
@@ -175,15 +176,45 @@ async fn each_key_of_a_batch_continues_when_its_messages_have_a_result() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn crash_of_the_old_owner_frees_the_key_after_a_lease() {
+async fn dropped_consumer_cancels_its_job_and_retains_the_key_until_that_ends() {
     let test = Fixture::new(short_lease).await;
     let (a, job) = test.retain_job(test.retaining()).await;
     let _b = test.take_over(test.builder("b"), 2).await;
     drop(a);
     job.lost().await;
-    assert!(job.ack().is_err());
+    // This takes longer than a lease.
+    test.wait_for_renewals(12).await;
+    assert_eq!(test.log.numbers(), [2]);
+    drop(job);
     test.wait_for(1).await;
     assert_eq!(test.log.deliveries(), [(2, 1), (0, 2), (1, 1)]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn polls_renewals_and_results_do_not_rewrite_the_keys() {
+    const KEYS: usize = 2_000;
+    let test = Fixture::new(short_lease).await;
+    let script = "for i = 1, ARGV[1] do redis.call('XADD', KEYS[1], '*', 'rsc-key', i, 'number', i) end";
+    test.redis.exec(&["EVAL", script, "1", "orders:0", &KEYS.to_string()]);
+    let a = test.retaining().subscribe().await.unwrap();
+    let mut jobs = Vec::new();
+    while jobs.len() < KEYS {
+        jobs.extend(a.receive(KEYS).await.unwrap());
+    }
+    a.consumer().begin_stop();
+    let _b = test.take_over(test.builder("b"), 0).await;
+
+    let monitor = redis::Client::open(test.redis.url()).unwrap().get_async_monitor().await.unwrap();
+    let mut commands = monitor.into_on_message::<String>();
+    test.wait_for_renewals(2).await;
+    jobs.pop().unwrap().ack().unwrap();
+    test.wait_for_renewals(2).await;
+    test.redis.exec(&["ECHO", "done"]);
+    while let Some(command) = commands.next().await.filter(|command| !command.contains("\"ECHO\"")) {
+        let is_rewrite =
+            command.contains("lua] \"HSET\"") && command.contains("\"retained") && command.len() > KEYS / 2;
+        assert!(!is_rewrite, "{command}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -197,6 +228,8 @@ async fn job_is_cancelled_before_its_record_can_expire() {
     assert!(!job.is_current() && job.lease_remaining().is_zero());
     job.lost().await;
     assert_eq!(a.consumer().stop().await.abandoned, [0]);
+    test.wait_for(1).await;
+    assert_eq!(test.log.deliveries(), [(2, 1), (0, 2), (1, 1)]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -232,7 +265,7 @@ async fn timeouts_cancel_a_retained_handler_and_free_its_key_at_once() {
     }
 }
 
-/// The record of a handler that hangs expires, but its own consumer knows better.
+/// A record can be lost while its handler hangs, but its own consumer knows better.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shard_that_returns_runs_other_keys_but_not_that_of_a_hanging_handler() {
     let test = Fixture::new(short_lease).await;
@@ -243,7 +276,9 @@ async fn shard_that_returns_runs_other_keys_but_not_that_of_a_hanging_handler() 
     wait_until("the key is retained", async || !test.records().is_empty()).await;
     test.control("resume", json!({})).await;
     job.lost().await;
-    wait_until("the record expires", async || test.records().is_empty()).await;
+    // This takes longer than a lease.
+    test.wait_for_renewals(12).await;
+    test.redis.exec(&["HDEL", FENCE, "retained:g"]);
     wait_for_heartbeats(a.consumer(), 1).await;
 
     test.add("other", 2).await;

@@ -401,7 +401,7 @@ async fn shard_moves_at_sigterm_while_a_request_retains_its_key() {
     forwarding.publish("job", json!(["hold"])).await;
     forwarding.publish("job", json!([])).await;
     let mut application = forwarding.start_application();
-    let mut stopping = forwarding.start_sidecar(&["--handoff-wait=0s", "--drain-timeout=5m"]);
+    let mut stopping = forwarding.start_sidecar(&["--handoff-wait=0s"]);
     forwarding.requests(1).await;
     stopping.signal(Signal::TERM);
     forwarding.wait_for_member("EXPIRED").await;
@@ -417,6 +417,27 @@ async fn shard_moves_at_sigterm_while_a_request_retains_its_key() {
     assert_eq!(deliveries(&requests, "job"), [1, 1]);
     assert_ne!(requests[0]["body"]["id"], requests[2]["body"]["id"]);
     wait_until_acked(&forwarding.fixture.redis, 1).await;
+}
+
+#[tokio::test]
+async fn sidecar_stays_while_an_overdue_request_retains_its_key() {
+    let forwarding = Forwarding::new().await;
+    forwarding.publish("job", json!(["hold"])).await;
+    let mut application = forwarding.start_application();
+    let mut stopping = forwarding.start_sidecar(&["--handoff-wait=0s", "--drain-timeout=100ms"]);
+    forwarding.requests(1).await;
+    stopping.signal(Signal::TERM);
+    let is_given_up = async || forwarding.fixture.stderr().contains("still running after the drain timeout");
+    wait_until("the stop has given up", is_given_up).await;
+
+    let _successor = forwarding.start_sidecar(&[]);
+    forwarding.publish("other", json!([])).await;
+    assert_eq!(forwarding.requests(2).await[1]["body"]["key"], "other");
+    assert!(!stopping.has_exited());
+
+    application.signal(Signal::USR2);
+    assert_eq!(finish(stopping).await.0, Some(3));
+    assert_eq!(deliveries(&forwarding.requests(3).await, "job"), [1, 2]);
 }
 
 #[tokio::test]

@@ -41,9 +41,9 @@ impl Fixture {
 
     fn retain(&self, id: &str, lease_ms: u64) {
         let stamp = format!("stamp-{lease_ms}");
-        let record =
-            json!({"keyHash": 1, "ids": [id], "memberId": "old", "leaseMs": lease_ms, "stamp": stamp});
-        self.redis.exec(&["HSET", &fence_key("orders", 0), FIELD, &json!({"r": record}).to_string()]);
+        let records = json!({"r": {"memberId": "old", "leaseMs": lease_ms, "stamp": stamp}}).to_string();
+        let keys = json!({"r": [{"keyHash": 1, "ids": [id]}]}).to_string();
+        self.redis.exec(&["HSET", &fence_key("orders", 0), FIELD, &records, "retained-keys:g", &keys]);
     }
 
     fn has_records(&self) -> bool {

@@ -28,8 +28,9 @@ pub struct ConsumerArguments {
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = humantime::parse_duration, help_heading = CONSUMING)]
     handler_timeout: Duration,
     /// How long a handler may keep running after SIGTERM or SIGINT; give the process 10 s more to exit
-    #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = humantime::parse_duration, help_heading = CONSUMING)]
-    drain_timeout: Duration,
+    /// [default: 20s, or --handler-timeout if --handoff-wait is set]
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration, help_heading = CONSUMING)]
+    drain_timeout: Option<Duration>,
     /// How long a shard that moves waits for running handlers; after that, only their own keys wait
     /// [default: until they end]
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration, help_heading = CONSUMING)]
@@ -117,7 +118,6 @@ impl ConsumerArguments {
             .handler_timeout(self.handler_timeout)
             .retry_delay(self.retry_delay)
             .max_retry_delay(self.max_retry_delay)
-            .drain_timeout(self.drain_timeout)
             .stalled_after(self.stalled_after)
             .command_timeout(self.command_timeout)
             .ack_mode(match self.ack_mode {
@@ -142,6 +142,9 @@ impl ConsumerArguments {
         }
         if let Some(messages) = self.read_ahead {
             builder = builder.read_ahead(messages);
+        }
+        if let Some(duration) = self.drain_timeout {
+            builder = builder.drain_timeout(duration);
         }
         if let Some(duration) = self.handoff_wait {
             builder = builder.handoff_wait(duration);

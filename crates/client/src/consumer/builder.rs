@@ -233,14 +233,15 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Sets how long a handler may keep running once the consumer is stopping. Default: 20 s.
+    /// Sets how long a handler may keep running once the consumer is stopping. Default: 20 s, or
+    /// [`handler_timeout`](Self::handler_timeout) if [`handoff_wait`](Self::handoff_wait) is set.
     ///
-    /// Give the process 10 s more to exit. The default thus fits the grace period of Kubernetes.
+    /// Give the process 10 s more to exit. The 20 s thus fit the grace period of Kubernetes.
     ///
     /// After that the handler is cancelled and its message stays pending. It does not apply when a
     /// shard moves between running consumers; see [`handler_timeout`](Self::handler_timeout).
     pub fn drain_timeout(mut self, duration: Duration) -> Self {
-        self.options.core.drain_timeout = duration;
+        self.options.core.drain_timeout = Some(duration);
         self
     }
 
@@ -249,7 +250,8 @@ impl ConsumerBuilder {
     ///
     /// After that the shard moves, and each running handler *retains* its key: the new owner processes
     /// all other keys, and continues with that key once the handler has ended. This also applies when
-    /// the consumer is stopping (protocol: "Retained keys").
+    /// the consumer is stopping (protocol: "Retained keys"). A handler that ignores its cancellation retains
+    /// its key too, for up to the rebalance timeout.
     ///
     /// A shard still waits for a message without a key, and with [`Order::Shard`].
     /// [`on_revoked`](Self::on_revoked) can run before a retained handler has ended.

@@ -38,7 +38,8 @@ pub(super) type Callbacks = HashMap<Callback, Arc<dyn Fn(Shard) -> BoxFuture<'st
 /// A running consumer. Clones refer to the same consumer.
 ///
 /// Call [`stop`](Self::stop) to shut down gracefully. Dropping the last clone loses the shards.
-/// They are reassigned only when the process ends or the lease expires.
+/// They are reassigned only when the process ends or the lease expires. A handler that has retained its key
+/// is cancelled, and keeps the key until it ends.
 #[derive(Clone)]
 pub struct Consumer(Arc<Inner>);
 
@@ -246,7 +247,8 @@ impl Consumer {
     /// threads. Concurrent calls wait for the same shutdown.
     ///
     /// A handler that cannot be cancelled, or an unsettled delivery, keeps its shard after this returns.
-    /// The member leaves when it ends, unless the consumer has been dropped by then.
+    /// The member leaves when it ends, unless the consumer has been dropped by then. With `handoff_wait`, it
+    /// keeps only its key, for up to the rebalance timeout.
     ///
     /// A handler or callback may call this directly, but not through a task that it awaits. The
     /// shutdown does not wait for that caller, and a handler's message stays pending.
@@ -268,8 +270,7 @@ impl Consumer {
     pub async fn terminated(&self) -> Result<(), MemberRejected> {
         let member = self.member();
         let member_id = self.member_id().to_owned();
-        let termination = member.terminated().await;
-        member.handoffs_ended().await;
+        let termination = member.work_ended().await;
         if let Termination::Rejected { status, reason } = termination {
             return Err(MemberRejected::Protocol { member_id, status, reason });
         }
@@ -277,6 +278,12 @@ impl Consumer {
             Some(cause) => Err(MemberRejected::Credentials { member_id, cause }),
             None => Ok(()),
         }
+    }
+
+    /// Waits until no handler retains its key, which can be later than [`stop`](Self::stop) returns.
+    #[doc(hidden)]
+    pub async fn retained_keys_ended(&self) {
+        self.member().handoffs_ended().await;
     }
 
     /// Runs until the process receives SIGTERM or SIGINT, then stops.
@@ -330,7 +337,7 @@ impl Inner {
     async fn drain_and_leave(&self) -> StopReport {
         let mut drain_timed_out = false;
         let deadline = async {
-            let limit = self.member.context.options.core.drain_timeout.saturating_add(SHUTDOWN_GRACE);
+            let limit = self.member.context.options.core.drain_timeout().saturating_add(SHUTDOWN_GRACE);
             drain_timed_out = timeout(limit, sessions_ended(&self.member, |_| true)).await.is_err();
             if !drain_timed_out {
                 sleep(LEAVE_TIMEOUT).await;
@@ -357,11 +364,9 @@ impl Inner {
 
     /// Waits until the results of retained handlers are stored. `drain_timeout` cancels those handlers.
     async fn wait_for_retained_handlers(&self) {
-        let deadline =
-            self.member.driver.inspect(ConsumerCore::stop_deadline).unwrap_or_default() + SHUTDOWN_GRACE;
-        let _ =
-            timeout(deadline.saturating_sub(self.member.context.clock.now()), self.member.handoffs_ended())
-                .await;
+        let deadline = self.member.driver.inspect(ConsumerCore::stop_deadline).unwrap_or_default();
+        let remaining = deadline.saturating_sub(self.member.context.clock.now());
+        let _ = timeout(remaining + SHUTDOWN_GRACE, self.member.handoffs_ended()).await;
     }
 
     fn report(&self) -> StopReport {
@@ -394,9 +399,11 @@ impl Drop for Inner {
         let member = Arc::clone(&self.member);
         // Wait for `on_lost` on another thread, because `drop` may run in an async context.
         let thread = std::thread::Builder::new().name("rsc-shutdown".to_owned()).spawn(move || {
-            let _ = runtime
-                .handle()
-                .block_on(async { timeout(SHUTDOWN_GRACE, sessions_ended(&member, |_| true)).await });
+            runtime.handle().block_on(async {
+                let _ = timeout(SHUTDOWN_GRACE, sessions_ended(&member, |_| true)).await;
+                // The runtime renews the records of the handlers that ignore their cancellation.
+                member.handoffs_ended().await;
+            });
         });
         if let Err(error) = thread {
             log!(error, self.member.context.group, %error, "failed to spawn the shutdown thread; skipping on_lost callbacks");

@@ -31,10 +31,10 @@ impl Options {
     pub(crate) fn clamp_durations(&mut self) {
         let core = &mut self.core;
         core.handoff_wait = core.handoff_wait.map(|wait| wait.min(MAX_DURATION));
+        core.drain_timeout = core.drain_timeout.map(|timeout| timeout.min(MAX_DURATION));
         for duration in [
             &mut core.handler_timeout,
             &mut core.retry_delay,
-            &mut core.drain_timeout,
             &mut core.max_retry_delay,
             &mut core.stalled_after,
             &mut core.command_timeout,

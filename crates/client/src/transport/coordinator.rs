@@ -143,6 +143,11 @@ impl CoordinatorClient {
         self.affinity.current()
     }
 
+    /// Moves on to the next instance, if `instance` is still in use.
+    pub(crate) fn fail_over(&self, instance: usize) {
+        self.affinity.fail_over(instance, Instant::now());
+    }
+
     /// Starts the request that leaves a will with the instance in use, with the heartbeats' credentials.
     pub(crate) async fn will_request(
         &self,

@@ -81,7 +81,7 @@ impl Target {
         row: Option<&KeyReport>,
         retained: &RetainedKeys,
     ) -> Self {
-        let retained_by = retained.find(id).map(|record| record.member_id.as_str());
+        let retained_by = retained.find(id).map(|(record, _)| record.member_id.as_str());
         let is_reported = owner.is_some() && row.is_some_and(|row| row.state.is_in_handler());
         Target {
             message: SkippedMessage {
@@ -236,7 +236,7 @@ fn first_attempt_of(
     // The report of a retained message has no key.
     let has_key = |row: &&KeyReport| {
         row.key.as_ref() == Some(&reported_key)
-            || retained.find(row.id).is_some_and(|record| record.key_hash == hash)
+            || retained.find(row.id).is_some_and(|(_, retained)| retained.key_hash == hash)
     };
     let mut running = rows.values().filter(|row| row.state.is_in_handler() && !is_blocking(row));
     running.find(has_key).map(|row| row.id)

@@ -33,8 +33,8 @@ impl RetainedJobs {
                 let first_seen = known.copied().unwrap_or(sample.at);
                 jobs.first_seen.insert(record_id.clone(), first_seen);
                 if sample.at - first_seen < sample.group.longest_job {
-                    jobs.running
-                        .extend(record.ids.iter().map(|id| ((*shard, *id), record.member_id.clone())));
+                    let ids = record.running().flat_map(|key| &key.ids);
+                    jobs.running.extend(ids.map(|id| ((*shard, *id), record.member_id.clone())));
                 }
             }
         }

@@ -191,9 +191,8 @@ async fn list_shard(
 /// Returns the first message and the member of as many retained keys as a response can list.
 fn oldest_jobs(retained: &RetainedKeys) -> BTreeMap<EntryId, &str> {
     let jobs: BTreeMap<EntryId, &str> = retained
-        .0
-        .values()
-        .filter_map(|record| Some((*record.ids.first()?, record.member_id.as_str())))
+        .running()
+        .filter_map(|(record, key)| Some((*key.ids.first()?, record.member_id.as_str())))
         .collect();
     jobs.into_iter().take(MAX_ROWS).collect()
 }

@@ -210,6 +210,8 @@ impl Route {
     async fn stop(&self) -> Option<StopReport> {
         let consumer = self.consumer()?;
         consumer.stop().await;
+        // The application outlives this process, so an exit would free a retained key beside its handler.
+        consumer.retained_keys_ended().await;
         // An overdue request keeps its shard until the process exits. The sidecar has no will, so the
         // shard would then stay unread for a lease, unless the member leaves first.
         let _ = self.exiting.set(());

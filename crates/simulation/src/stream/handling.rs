@@ -76,11 +76,15 @@ impl StreamWorld {
 
     /// Returns whether a running message keeps other processes away from its key.
     ///
-    /// An overdue call does so only until its shard's drain or its record has run out of time.
+    /// An overdue call does so until its shard's drain has run out of time, or for as long as it is retained.
     fn holds_key(&self, consumer: usize, call: &Call, message: &CallMessage) -> bool {
         let session = self.consumers[consumer].sessions.get(&message.session);
-        let may_go_on = session.is_some_and(|session| session.lease.may_process(entry_id(message.id)));
-        (may_go_on || !call.is_overdue) && self.is_protected(consumer, message.session, message.id)
+        let id = entry_id(message.id);
+        let may_go_on = session.is_some_and(|session| session.lease.may_process(id));
+        let is_retained =
+            session.is_some_and(|session| !session.lease.is_owned() && session.lease.protects_overdue(id));
+        (may_go_on || is_retained || !call.is_overdue)
+            && self.is_protected(consumer, message.session, message.id)
     }
 
     /// Returns each running message with its consumer and call.
@@ -224,7 +228,7 @@ impl StreamWorld {
                 Some(pending) if pending != former => self.observe_claim(consumer, *id, former, pending),
                 Some(_) => {}
                 None => {
-                    self.counts.retained_acks += u64::from(matches!(request, Request::UpdateRecords(_)));
+                    self.counts.retained_acks += u64::from(matches!(request, Request::UpdateRecord(_)));
                     self.observe_acknowledgement(group, shard, *id);
                 }
             }

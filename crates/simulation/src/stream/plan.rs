@@ -107,7 +107,8 @@ impl StreamMutant {
     pub fn all() -> Vec<StreamMutant> {
         let core = RESIZE_MUTANTS.iter().copied().map(StreamMutant::Core);
         let consumer = CONSUMER_MUTANTS.iter().copied().map(StreamMutant::Consumer);
-        let protocol = [StreamMutant::Protocol(ProtocolMutant::ExpiryIgnoresStamp)];
+        let protocol = [ProtocolMutant::ExpiryIgnoresStamp, ProtocolMutant::WillFreesAnyRecord]
+            .map(StreamMutant::Protocol);
         let model = StreamModelMutant::ALL.iter().copied().map(StreamMutant::Model);
         core.chain(consumer).chain(protocol).chain(model).collect()
     }

@@ -10,7 +10,7 @@ use rsc_client::consumer::core::{
 };
 use rsc_protocol::envelope;
 use rsc_protocol::monitoring::EntryId;
-use rsc_protocol::retained::{ExpiredRecord, RetainedKeys};
+use rsc_protocol::retained::{ExpiredRecord, Record, RetainedKeys};
 use rsc_redis::{CommandError, ServerError, SettingNameStyle};
 
 use super::fences::entry_id;
@@ -77,7 +77,7 @@ impl Streams {
                 self.dead_letters.push((group, letter.entry.position.milliseconds));
                 Reply::Done
             }
-            Request::UpdateRecords(update) => self.update_records(client, update)?,
+            Request::UpdateRecord(update) => self.update_record(client, update)?,
             Request::AwaitMessage { .. } => Reply::Arrived(false),
             Request::AcknowledgeDeleted(_) | Request::CheckPermissions | Request::CheckReplicas(_) => {
                 Reply::Done
@@ -176,13 +176,17 @@ impl Streams {
             OwnerStep::TakeOver => Reply::Records(self.poll_records(client.shard, client.group, &[])),
             OwnerStep::Acknowledge(ids) => self.acknowledge(client, ids),
             OwnerStep::StoreReport { .. } => Reply::Done,
-            OwnerStep::StoreRecords(added) => {
-                self.records_mut(client)?.0.extend(added.0.clone());
+            OwnerStep::StoreRecord { record_id, record } => {
+                let records = &mut self.records_mut(client)?.0;
+                let ended = records.remove(record_id).map(|stored| stored.ended).unwrap_or_default();
+                records.insert(record_id.clone(), Record { ended, ..record.clone() });
                 Reply::Done
             }
             OwnerStep::PollRecords(expired) => {
                 self.require_group(client)?;
-                Reply::Records(self.poll_records(client.shard, client.group, expired))
+                let mut records = self.poll_records(client.shard, client.group, expired);
+                records.0.values_mut().for_each(|record| record.keys.clear());
+                Reply::Records(records)
             }
         };
         let owner = Owner { name: check.name.clone(), count: check.new_count.max(own_count.unwrap_or(0)) };
@@ -195,25 +199,23 @@ impl Streams {
         Ok(self.keys.entry(client.shard).or_default().retained.entry(client.group).or_default())
     }
 
-    /// Runs `update_retained.lua`.
-    fn update_records(&mut self, client: &Client, update: &RecordUpdate) -> Answer {
-        let mut missing = Vec::new();
-        let records = self.records_mut(client)?;
-        for record_id in &update.renew {
-            match records.0.get_mut(record_id) {
-                Some(record) => record.stamp.clone_from(&update.stamp),
-                None => missing.push(record_id.clone()),
-            }
+    /// Runs `update_record.lua`.
+    fn update_record(&mut self, client: &Client, update: &RecordUpdate) -> Answer {
+        let Some(mut record) = self.records_mut(client)?.0.remove(&update.record_id) else {
+            return Ok(Reply::RecordExisted(false));
+        };
+        for (_, result) in update.results.iter().filter(|(position, _)| !record.ended.contains(**position)) {
+            self.acknowledge(client, &result.acknowledge);
+            self.claim(client, &result.store_attempts)?;
         }
-        for (record_id, result) in &update.finish {
-            if self.records_mut(client)?.0.remove(record_id).is_some() {
-                self.acknowledge(client, &result.acknowledge);
-                self.claim(client, &result.store_attempts)?;
-            } else {
-                missing.push(record_id.clone());
-            }
+        if update.ended.count > record.ended.count {
+            record.ended = update.ended.clone();
         }
-        Ok(Reply::MissingRecords(missing))
+        record.stamp.clone_from(&update.stamp);
+        if !update.is_last {
+            self.records_mut(client)?.0.insert(update.record_id.clone(), record);
+        }
+        Ok(Reply::RecordExisted(true))
     }
 
     /// Removes the expired records unless their stamps have changed, and returns the others.

@@ -59,8 +59,7 @@ impl PendingMessages for RedisStore {
     async fn retained(&self, group: &GroupKey, shard: u32) -> Result<RetainedKeys, StoreError> {
         let fence = fence_key(group.stream_prefix(), shard);
         let reply = self.run_bulk(&SCRIPTS.retained_keys, &[&fence], &[group.consumer_group()]).await?;
-        let json = optional(reply, bytes)?.ok_or_else(|| damaged_fence(&fence))?;
-        Ok(RetainedKeys::decode(&json))
+        optional(reply, parse_records)?.ok_or_else(|| damaged_fence(&fence))
     }
 
     async fn remove_expired(
@@ -76,7 +75,7 @@ impl PendingMessages for RedisStore {
             arguments.extend([record_id.as_str(), stamp.as_str()]);
         }
         let reply = self.run_bulk(&SCRIPTS.poll_retained, &[&key, &fence], &arguments).await?;
-        Ok(RetainedKeys::decode(&bytes(reply)?))
+        parse_records(reply)
     }
 
     async fn add_dead_letter(&self, key: &str, fields: NewMessage) -> Result<EntryId, StoreError> {
@@ -123,4 +122,9 @@ impl PendingMessages for RedisStore {
             other => Err(unexpected(&format!("unknown skip status {other:?}"))),
         }
     }
+}
+
+fn parse_records(reply: redis::Value) -> Result<RetainedKeys, StoreError> {
+    let [records, ended, keys] = row(reply)?;
+    Ok(RetainedKeys::decode(&bytes(records)?, &bytes(ended)?, &bytes(keys)?))
 }

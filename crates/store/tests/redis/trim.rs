@@ -212,6 +212,8 @@ async fn destroying_a_group_removes_only_its_fields_from_the_fence() {
         "failures:billing",
         "skip:billing",
         "retained:billing",
+        "retained-ended:billing",
+        "retained-keys:billing",
         "skip:mail",
     ] {
         server.exec(&["HSET", FENCE, field, "x"]);

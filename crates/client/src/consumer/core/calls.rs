@@ -26,7 +26,7 @@ use super::stored_attempts::StoredAttempts;
 
 /// How long a handler may take to end once it has been asked to. Until then, it keeps its place among the
 /// `concurrency` handlers, so that its cleanup does not run beside one call too many.
-const CANCELLATION_GRACE: Duration = Duration::from_secs(1);
+pub(super) const CANCELLATION_GRACE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(super) struct Calls {
@@ -285,7 +285,11 @@ impl Calls {
         let attempt_of = |ticket: &Ticket| self.calls.get(&ticket.call)?.attempts.get(ticket.index)?.as_ref();
         let mut scope = match tickets {
             [_] => OutcomeScope { messages: 1, keys: 1, is_first: true },
-            _ => OutcomeScope::of(tickets.iter().filter_map(attempt_of)),
+            // Some messages of an overdue batch may have left it, but its outcome is still that of a batch.
+            _ => OutcomeScope {
+                messages: tickets.len(),
+                ..OutcomeScope::of(tickets.iter().filter_map(attempt_of))
+            },
         };
         for ticket in tickets {
             let Some(call) = self.calls.get_mut(&ticket.call) else { continue };
@@ -356,8 +360,13 @@ impl Calls {
         if step.now < let_go_at {
             return self.review_no_later_than(let_go_at);
         }
-        let mut scope = OutcomeScope::of(call.attempts());
-        for attempt in call.attempts.iter_mut().filter_map(Option::take) {
+        let mut scope = OutcomeScope { messages: call.open_tickets, ..OutcomeScope::of(call.attempts()) };
+        let may_retain = step.consumer.settings.handoff_wait.is_some();
+        for slot in &mut call.attempts {
+            let Some(attempt) = slot.take_if(|attempt| !(may_retain && is_protected(sessions, attempt)))
+            else {
+                continue;
+            };
             end_attempt(step, sessions, attempt, &overdue.reason.into(), scope);
             scope.is_first = false;
         }
@@ -577,6 +586,12 @@ fn end_attempt(
     let mut report = |notice| context.actions.push(Action::Report { shard, notice });
     let next = attempt.end(outcome, scope, &rules, &mut context.consumer.scheduler, &mut report);
     session.complete(step, attempt, next);
+}
+
+/// See [`Lease::protects_overdue`](super::Lease::protects_overdue).
+fn is_protected(sessions: &Sessions, attempt: &Attempt) -> bool {
+    let session = sessions.by_shard_id(attempt.taken.shard());
+    session.is_some_and(|session| session.state.lease().protects_overdue(attempt.id()))
 }
 
 fn complete(step: &mut Step<'_>, sessions: &mut Sessions, attempt: Attempt, next: Next) {

@@ -51,7 +51,8 @@ pub enum Event<'a> {
     ApplicationCrashed,
     /// The member has left its group for good. Retained calls go on.
     Left,
-    /// The member was rejected, or the consumer was dropped. All work ends, as if the process had crashed.
+    /// The member was rejected, or the consumer was dropped. Its shards are lost, and all calls are
+    /// cancelled. A retained one keeps its key until it ends.
     Aborted,
     /// The application's callback for the session has returned, or was cancelled.
     CallbackEnded(SessionId),

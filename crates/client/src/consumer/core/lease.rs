@@ -4,6 +4,7 @@
 //! against the clock, so a lease ends on time even if the core has not heard of the time yet.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use rsc_protocol::FencingToken;
@@ -73,24 +74,41 @@ pub struct Lease {
     pub fencing_token: Option<FencingToken>,
     /// When the time for draining ended, which cancels all handlers, including retained ones.
     pub(super) cancelled_at: Option<Duration>,
+    /// Whether the shard's overdue calls can no longer keep their keys from other consumers.
+    pub(super) has_given_up_overdue: bool,
     /// The messages whose handlers go on after the shard is released.
-    pub(super) retained: BTreeMap<EntryId, RetainedLease>,
+    /// Each has the position of its key. Copies share the map, because every result causes a copy.
+    pub(super) retained: Arc<BTreeMap<EntryId, usize>>,
+    /// The states of the retained keys, by their positions.
+    pub(super) retained_keys: Vec<Retained>,
+    /// The end of their record's lease, which replaces the member's once the shard is
+    /// [revoked](Phase::Revoked). `None` until the record is stored.
+    pub(super) record_expires_at: Option<Duration>,
 }
 
-/// The lease of a retained message, which replaces the member's once the shard is [revoked](Phase::Revoked).
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct RetainedLease {
-    /// `None` until its record is stored, and after the record is removed or lost.
-    pub(super) expires_at: Option<Duration>,
-    /// Whether the handler has run out of time. Its result can still be stored.
-    pub(super) is_cancelled: bool,
+/// The state of a retained key. The states follow each other in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Retained {
+    Running,
+    /// The handler has run out of time. Its result can still be stored.
+    Cancelled,
+    /// Its result is stored, or its record is lost.
+    Ended,
 }
 
 impl Lease {
     /// Creates the lease of a shard that has just been assigned.
     #[must_use]
     pub fn new(fencing_token: Option<FencingToken>) -> Self {
-        Lease { phase: Phase::Reading, fencing_token, cancelled_at: None, retained: BTreeMap::new() }
+        Lease {
+            phase: Phase::Reading,
+            fencing_token,
+            cancelled_at: None,
+            has_given_up_overdue: false,
+            retained: Arc::default(),
+            retained_keys: Vec::new(),
+            record_expires_at: None,
+        }
     }
 
     /// Returns until when the shard's messages may be read, claimed and acknowledged.
@@ -115,8 +133,16 @@ impl Lease {
     /// Returns whether the application may go on with a message until its [expiry](Self::message_expiry).
     #[must_use]
     pub fn may_process(&self, id: EntryId) -> bool {
-        let is_running = |lease: &RetainedLease| lease.expires_at.is_some() && !lease.is_cancelled;
-        self.cancelled_at.is_none() && (self.is_owned() || self.retained.get(&id).is_some_and(is_running))
+        let is_retained =
+            || self.record_expires_at.is_some() && self.retained_state(id) == Some(Retained::Running);
+        self.cancelled_at.is_none() && (self.is_owned() || is_retained())
+    }
+
+    /// Returns whether a consumer with `handoff_wait` keeps an overdue message's key from other consumers,
+    /// by owning its shard or by retaining it.
+    #[must_use]
+    pub fn protects_overdue(&self, id: EntryId) -> bool {
+        !self.has_given_up_overdue && (self.is_owned() || self.record_expiry(id).is_some())
     }
 
     /// Returns whether the shard is being read or drained.
@@ -129,14 +155,13 @@ impl Lease {
         self.phase == Phase::Revoked && !self.retained.is_empty()
     }
 
-    /// Returns the expiry of a retained message whose record is neither removed nor known to be lost.
+    /// Returns the expiry of a retained message, unless its result is stored or its record is lost.
     pub(super) fn record_expiry(&self, id: EntryId) -> Option<Duration> {
-        self.retained.get(&id)?.expires_at
+        let state = self.retained_state(id)?;
+        self.record_expires_at.filter(|_| state != Retained::Ended)
     }
 
-    pub(super) fn update_retained(&mut self, ids: &[EntryId], update: impl Fn(&mut RetainedLease)) {
-        for id in ids {
-            self.retained.entry(*id).and_modify(&update);
-        }
+    fn retained_state(&self, id: EntryId) -> Option<Retained> {
+        self.retained_keys.get(*self.retained.get(&id)?).copied()
     }
 }

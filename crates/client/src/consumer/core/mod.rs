@@ -203,7 +203,7 @@ fn apply(step: &mut Step<'_>, sessions: &mut Sessions, calls: &mut Calls, event:
         Event::Left => terminate(step, sessions),
         Event::Aborted => {
             terminate(step, sessions);
-            sessions.iter_mut().for_each(|session| session.abandon_handoff(step));
+            sessions.iter_mut().for_each(|session| session.cancel_handlers(step));
             calls.drop_unstarted(step, sessions);
         }
         Event::CallbackEnded(session) => {

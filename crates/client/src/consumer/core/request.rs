@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rsc_protocol::monitoring::EntryId;
-use rsc_protocol::retained::{ExpiredRecord, RetainedKeys};
+use rsc_protocol::retained::{EndedKeys, ExpiredRecord, Record, RetainedKeys};
 use rsc_redis::{CommandError, unexpected};
 
 use super::lease::Lease;
@@ -70,8 +70,8 @@ pub enum Request {
     CheckReplicas(EntryId),
     /// `Done`.
     AddDeadLetter(DeadLetter),
-    /// Runs `update_retained.lua`. `MissingRecords`.
-    UpdateRecords(RecordUpdate),
+    /// Runs `update_record.lua`. `RecordExisted`.
+    UpdateRecord(RecordUpdate),
 }
 
 /// The condition under which `owner.lua` takes its step (protocol: "Fenced acknowledgements").
@@ -96,9 +96,10 @@ pub enum OwnerStep {
     Acknowledge(Vec<EntryId>),
     /// Replaces the encoded report, and the list of failures if there is one. `Done`.
     StoreReport { report: String, failures: Option<String> },
-    /// Adds records to those of earlier owners. `Done`.
-    StoreRecords(RetainedKeys),
-    /// Removes these records unless their stamps have changed, and reads the others. `Records`.
+    /// Adds a record to those of earlier owners. `Done`.
+    StoreRecord { record_id: String, record: Record },
+    /// Removes these records unless their stamps have changed, and reads the others without their
+    /// [keys](Record::keys). `Records`.
     PollRecords(Vec<ExpiredRecord>),
 }
 
@@ -112,14 +113,17 @@ pub struct DeadLetter {
     pub is_forced: bool,
 }
 
-/// Changes to the records of retained keys. A record that does not exist is left alone.
-#[derive(Clone, Debug, Default)]
+/// The renewal of a record, and the results of its keys that have ended since the last one.
+#[derive(Clone, Debug)]
 pub struct RecordUpdate {
+    pub record_id: String,
     pub stamp: String,
-    /// The IDs of the records that get `stamp`.
-    pub renew: Vec<String>,
-    /// The records to remove, each with the results to store first.
-    pub finish: BTreeMap<String, RecordResult>,
+    /// The results by the positions of their keys. Those of keys that Redis lists as ended are ignored.
+    pub results: BTreeMap<usize, RecordResult>,
+    /// All keys that have ended, so that none stays retained if Redis has lost an earlier update.
+    pub ended: EndedKeys,
+    /// Whether no other key is left, so that the record is removed.
+    pub is_last: bool,
 }
 
 /// The results of a retained key's messages.
@@ -154,8 +158,8 @@ pub enum Reply {
     Ids(Vec<EntryId>),
     /// `None` if the shard has no fence.
     Epoch(Option<u64>),
-    /// The IDs of the records that do not exist.
-    MissingRecords(Vec<String>),
+    /// If the record did not exist, nothing has changed.
+    RecordExisted(bool),
 }
 
 /// The state of the shard directly after a read.
@@ -180,7 +184,7 @@ impl Request {
                 messages.iter().map(|(id, _)| lease.message_expiry(*id, member_expiry)).min()?
             }
             // The script is harmless however late it arrives.
-            Request::UpdateRecords(_) => return None,
+            Request::UpdateRecord(_) => return None,
             _ => lease.shard_expiry(member_expiry),
         };
         Some(deadline)
@@ -196,7 +200,7 @@ impl Request {
             | Request::Claim(_)
             | Request::CheckReplicas(_)
             | Request::AddDeadLetter(_)
-            | Request::UpdateRecords(_) => true,
+            | Request::UpdateRecord(_) => true,
             _ => false,
         }
     }

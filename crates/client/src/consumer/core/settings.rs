@@ -4,6 +4,9 @@ use std::time::Duration;
 
 use super::retry::RetryPolicy;
 
+/// With the 10 s that a shutdown needs afterwards, this fits the grace period of Kubernetes.
+const DEFAULT_DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
+
 /// The messages that are processed one at a time, in order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Order {
@@ -41,7 +44,8 @@ pub struct Settings {
     pub max_retry_delay: Duration,
     pub retry_for: Option<Duration>,
     pub max_deliveries: Option<u64>,
-    pub drain_timeout: Duration,
+    /// Without a value, [`Self::drain_timeout`] chooses one.
+    pub drain_timeout: Option<Duration>,
     pub handoff_wait: Option<Duration>,
     pub stalled_after: Duration,
     pub command_timeout: Duration,
@@ -66,7 +70,7 @@ impl Default for Settings {
             max_retry_delay: Duration::from_secs(30),
             retry_for: None,
             max_deliveries: None,
-            drain_timeout: Duration::from_secs(20),
+            drain_timeout: None,
             handoff_wait: None,
             stalled_after: Duration::from_secs(30),
             command_timeout: Duration::from_secs(2),
@@ -86,9 +90,18 @@ impl Settings {
         }
     }
 
+    /// Returns how long a handler may keep running once the consumer is stopping.
+    ///
+    /// With `handoff_wait`, no shard waits for the handler, so by default it gets its full time.
+    #[must_use]
+    pub fn drain_timeout(&self) -> Duration {
+        let default = if self.handoff_wait.is_some() { self.handler_timeout } else { DEFAULT_DRAIN_TIMEOUT };
+        self.drain_timeout.unwrap_or(default)
+    }
+
     /// Returns the longest time that a running handler may keep a shard from being released.
     #[must_use]
     pub fn longest_drain(&self) -> Duration {
-        self.handler_timeout.max(self.drain_timeout)
+        self.handler_timeout.max(self.drain_timeout())
     }
 }

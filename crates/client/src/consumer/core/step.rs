@@ -108,7 +108,7 @@ impl Shared {
 
     /// Returns when handlers are cancelled because the consumer is stopping, if it is.
     pub(super) fn stop_deadline(&self) -> Option<Duration> {
-        Some(self.stopping_since? + self.settings.drain_timeout)
+        Some(self.stopping_since? + self.settings.drain_timeout())
     }
 }
 

@@ -15,6 +15,7 @@ use crate::state::Watermarks;
 
 const SECOND: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(10);
+const REBALANCE_TIMEOUT: Duration = Duration::from_secs(200);
 
 /// A consumer with the shard 0, in which the message `N-0` has the Nth key.
 struct Fixture {
@@ -39,6 +40,7 @@ struct World {
     now: Duration,
     /// For the consumers that start from now on.
     max_deliveries: Option<u64>,
+    handoff_wait: Option<Duration>,
     process: Process,
     consumers: BTreeMap<usize, Fixture>,
 }
@@ -50,6 +52,7 @@ impl World {
             concurrency: 2,
             handler_timeout: TIMEOUT,
             max_deliveries: self.max_deliveries,
+            handoff_wait: self.handoff_wait,
             ..Settings::default()
         };
         let fixture = Fixture {
@@ -66,7 +69,11 @@ impl World {
         };
         let number = self.consumers.len();
         self.consumers.insert(number, fixture);
-        let membership = Membership { expires_at: 1_000 * SECOND, ..Membership::default() };
+        let membership = Membership {
+            expires_at: 1_000 * SECOND,
+            rebalance_timeout: REBALANCE_TIMEOUT,
+            ..Membership::default()
+        };
         self.handle(number, Event::MembershipChanged(membership));
         let shard = AssignedShard { shard_index: 0, fencing_token: None };
         self.handle(number, Event::ShardAssigned { shard, watermarks: &Watermarks::default() });
@@ -186,6 +193,7 @@ impl Fixture {
                 let row = |id: &EntryId| PendingEntry { id: *id, consumer: String::new(), idle: 0, count: 1 };
                 Reply::Pending(ids.iter().map(row).collect())
             }
+            Request::UpdateRecord(_) => Reply::RecordExisted(true),
             Request::ListPending { .. } => Reply::Pending(Vec::new()),
             Request::ReadSkips => Reply::Ids(Vec::new()),
             Request::ReadCursor => Reply::Cursor(Some(EntryId::MIN)),
@@ -312,6 +320,56 @@ fn stopping_consumer_keeps_the_shard_until_its_overdue_call_ends() {
     assert!(!releases(&world.wait(consumer, 100 * SECOND)));
     let ended = Event::CallEnded { messages: &[overdue], outcome: &Outcome::Handled };
     assert!(releases(&world.handle(consumer, ended)));
+}
+
+#[test]
+fn overdue_call_retains_its_key_until_it_ends_or_the_rebalance_timeout_does() {
+    // The drain cancels its handlers before the longer wait is over.
+    for handoff_wait in [SECOND, 60 * SECOND] {
+        for (is_stopping, call_ends) in [(false, false), (false, true), (true, false), (true, true)] {
+            let mut world = World { handoff_wait: Some(handoff_wait), ..World::default() };
+            let consumer = world.start("a");
+            let overdue = world.time_out(consumer);
+            world.handle(consumer, Event::CancellationDelivered(overdue.call));
+            if is_stopping {
+                world.handle(consumer, Event::StopRequested);
+            }
+            world.handle(consumer, Event::ShardRevoked { shard: 0, obstacle: None });
+            assert!(releases(&world.wait(consumer, 2 * TIMEOUT)));
+            if is_stopping {
+                world.handle(consumer, Event::Aborted);
+            }
+
+            world.wait(consumer, REBALANCE_TIMEOUT - 2 * TIMEOUT - SECOND);
+            assert!(world.consumers[&consumer].core.has_retained_keys());
+            if call_ends {
+                world.end(consumer, overdue, &Outcome::Handled);
+            } else {
+                world.wait(consumer, Membership::default().lease + 2 * SECOND);
+            }
+            assert!(!world.consumers[&consumer].core.has_retained_keys());
+        }
+    }
+}
+
+#[test]
+fn overdue_call_does_not_keep_its_shard_if_redis_is_unusable() {
+    let mut world = World { handoff_wait: Some(SECOND), ..World::default() };
+    let consumer = world.start("a");
+    let overdue = world.time_out(consumer);
+    world.handle(consumer, Event::CancellationDelivered(overdue.call));
+    world.handle(consumer, Event::ShardRevoked { shard: 0, obstacle: Some(Obstacle::Redis) });
+    assert!(releases(&world.wait(consumer, 2 * SECOND)));
+    assert!(!world.consumers[&consumer].core.has_retained_keys());
+}
+
+#[test]
+fn drain_timeout_defaults_to_the_handler_timeout_with_handoff_wait() {
+    let default = Settings::default();
+    assert_eq!(default.drain_timeout(), 20 * SECOND);
+    let retaining = Settings { handoff_wait: Some(SECOND), ..default };
+    assert_eq!(retaining.drain_timeout(), retaining.handler_timeout);
+    assert_eq!(Settings { drain_timeout: Some(SECOND), ..retaining }.drain_timeout(), SECOND);
 }
 
 #[test]

@@ -148,7 +148,7 @@ impl Commands {
             OwnerStep::TakeOver => &scripts::TAKE_OVER,
             OwnerStep::Acknowledge(_) => &scripts::ACKNOWLEDGE,
             OwnerStep::StoreReport { .. } => &scripts::STORE_REPORT,
-            OwnerStep::StoreRecords(_) => &scripts::STORE_RECORDS,
+            OwnerStep::StoreRecord { .. } => &scripts::STORE_RECORD,
             OwnerStep::PollRecords(_) => &scripts::POLL_RECORDS,
         });
         command.arg(self.field(OWNER_FIELD_PREFIX)).arg(&check.expected);
@@ -162,8 +162,8 @@ impl Commands {
                     command.arg(self.field(FAILURES_FIELD_PREFIX)).arg(failures);
                 }
             }
-            OwnerStep::StoreRecords(records) => {
-                command.arg(records.encode());
+            OwnerStep::StoreRecord { record_id, record } => {
+                command.arg(record_id).arg(json!(record).to_string()).arg(json!(record.keys).to_string());
             }
             OwnerStep::PollRecords(expired) => {
                 for record in expired {
@@ -174,12 +174,17 @@ impl Commands {
         command
     }
 
-    pub(super) fn update_records(&self, update: &RecordUpdate) -> Cmd {
-        let finish =
-            update.finish.iter().map(|(record_id, result)| (record_id, self.result_as_words(result)));
-        let finish: BTreeMap<_, _> = finish.collect();
-        let mut command = self.script(&scripts::UPDATE_RECORDS);
-        command.arg(json!({ "stamp": update.stamp, "renew": update.renew, "finish": finish }).to_string());
+    pub(super) fn update_record(&self, update: &RecordUpdate) -> Cmd {
+        let encode =
+            |(position, result)| json!({ "position": position, "commands": self.result_as_words(result) });
+        let changes = json!({
+            "stamp": update.stamp,
+            "results": update.results.iter().map(encode).collect::<Vec<_>>(),
+            "ended": update.ended,
+            "isLast": update.is_last,
+        });
+        let mut command = self.script(&scripts::UPDATE_RECORD);
+        command.arg(&update.record_id).arg(changes.to_string());
         command
     }
 

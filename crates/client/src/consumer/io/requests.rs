@@ -91,11 +91,10 @@ pub async fn execute(connection: &impl Connection, commands: &Commands, request:
                 connection.send(ConnectionRole::Bulk, &key, &[commands.add_dead_letter(letter)]).await;
             only_reply(replies).map(|_| Reply::Done)
         }
-        Request::UpdateRecords(update) => {
-            let missing = ::redis::from_redis_value(shard.send(&commands.update_records(update)).await?);
-            let malformed = |_| CommandError::Unknown(unexpected("malformed reply about retained keys"));
-            Ok(Reply::MissingRecords(missing.map_err(malformed)?))
-        }
+        Request::UpdateRecord(update) => match shard.send(&commands.update_record(update)).await? {
+            Value::Int(existed) => Ok(Reply::RecordExisted(existed == 1)),
+            _ => Err(malformed_records()),
+        },
         Request::CheckPermissions | Request::CheckReplicas(_) | Request::AwaitMessage { .. } => {
             Err(CommandError::NotSent(unexpected("the request is not one of plain commands")))
         }
@@ -123,8 +122,10 @@ impl<C: Connection> Shard<'_, C> {
         match (self.send(&script).await, step) {
             (Ok(Value::BulkString(value)), _) => Ok(Reply::OtherOwner(value)),
             (Ok(reply), OwnerStep::TakeOver | OwnerStep::PollRecords(_)) => match reply.as_sequence() {
-                Some([Value::BulkString(json)]) => Ok(Reply::Records(RetainedKeys::decode(json))),
-                _ => Ok(Reply::Records(RetainedKeys::default())),
+                Some([Value::BulkString(records), Value::BulkString(ended), Value::BulkString(keys)]) => {
+                    Ok(Reply::Records(RetainedKeys::decode(records, ended, keys)))
+                }
+                _ => Err(malformed_records()),
             },
             (Ok(_), _) => Ok(Reply::Done),
             // Another client has overwritten the fence.
@@ -175,6 +176,10 @@ impl<C: Connection> Shard<'_, C> {
 
 pub(super) fn only_reply(mut replies: Vec<Result<Value, CommandError>>) -> Result<Value, CommandError> {
     replies.pop().unwrap_or_else(|| Err(CommandError::missing_reply()))
+}
+
+fn malformed_records() -> CommandError {
+    CommandError::Unknown(unexpected("malformed reply about retained keys"))
 }
 
 fn parse_pending(reply: Result<Value, CommandError>) -> Result<Vec<PendingEntry>, CommandError> {

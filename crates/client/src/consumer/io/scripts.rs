@@ -9,15 +9,16 @@ const OWNER: &str = include_str!("lua/owner.lua");
 
 pub(super) type Script = LazyLock<String>;
 
-pub(super) static TAKE_OVER: Script = Script::new(|| join(&[OWNER, include_str!("lua/take_over.lua")]));
+pub(super) static TAKE_OVER: Script =
+    Script::new(|| join(&[RETAINED_LUA, OWNER, include_str!("lua/take_over.lua")]));
 pub(super) static ACKNOWLEDGE: Script = Script::new(|| join(&[OWNER, include_str!("lua/acknowledge.lua")]));
 pub(super) static STORE_REPORT: Script = Script::new(|| join(&[OWNER, include_str!("lua/store_report.lua")]));
-pub(super) static STORE_RECORDS: Script =
-    Script::new(|| join(&[RETAINED_LUA, OWNER, include_str!("lua/store_records.lua")]));
+pub(super) static STORE_RECORD: Script =
+    Script::new(|| join(&[RETAINED_LUA, OWNER, include_str!("lua/store_record.lua")]));
 pub(super) static POLL_RECORDS: Script =
     Script::new(|| join(&[RETAINED_LUA, OWNER, include_str!("lua/poll_records.lua")]));
-pub(super) static UPDATE_RECORDS: Script =
-    Script::new(|| join(&[RETAINED_LUA, include_str!("lua/update_retained.lua")]));
+pub(super) static UPDATE_RECORD: Script =
+    Script::new(|| join(&[RETAINED_LUA, include_str!("lua/update_record.lua")]));
 pub(super) static PRUNE_SKIPS: Script =
     Script::new(|| join(&[SKIPS_LUA, include_str!("lua/prune_skips.lua")]));
 pub(super) static READ_KEYS: Script = Script::new(|| join(&[include_str!("lua/read_keys.lua")]));

@@ -238,7 +238,7 @@ impl<'a> HeartbeatLoop<'a> {
                 ?rebalance_timeout,
                 cancelled_after = ?membership.max_drain_time(),
                 handler_timeout = ?options.handler_timeout,
-                drain_timeout = ?options.drain_timeout,
+                drain_timeout = ?options.drain_timeout(),
                 hint = "lower these timeouts, or raise the group's with rsc settings --rebalance-timeout, \
                         which coordination.max-group-rebalance-timeout limits",
                 "rebalance timeout is too short; a handoff or shutdown can cancel a running handler"

@@ -161,6 +161,13 @@ impl Member {
         self.driver.wait_until(|core| !core.has_retained_keys()).await;
     }
 
+    /// Waits until the member has terminated, and no key is retained.
+    pub(crate) async fn work_ended(&self) -> Termination {
+        let termination = self.terminated().await;
+        self.handoffs_ended().await;
+        termination
+    }
+
     pub(crate) async fn terminated(&self) -> Termination {
         let mut receiver = self.termination.subscribe();
         let termination = receiver.wait_for(Option::is_some).await;
@@ -178,7 +185,7 @@ impl Member {
         self.end(if reason == Termination::Left { Event::Left } else { Event::Aborted }, reason);
     }
 
-    /// Stops all work as if the process had crashed.
+    /// Loses all shards and cancels all handlers, including retained ones.
     pub(crate) fn abort(&self) {
         self.end(Event::Aborted, Termination::Left);
     }

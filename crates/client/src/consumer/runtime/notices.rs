@@ -81,8 +81,8 @@ fn log_notice(context: &Context, shard: &str, notice: Notice) {
             metrics.unacknowledged(succeeded);
             log!(warn, group, shard, %id, reason, "retained key lost; its messages may be redelivered");
         }
-        Notice::RecordsExpired(keys) => {
-            log!(warn, group, shard, keys, "former owner stopped renewing its retained keys")
+        Notice::RecordsExpired(records) => {
+            log!(warn, group, shard, records, "former owner stopped renewing its retained keys")
         }
     }
 }

@@ -18,7 +18,8 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(600);
 
-/// Starts the task that keeps the will until the member terminates. Call it before the first heartbeat.
+/// Starts the task that keeps the will until the member has terminated and retains no key. Call it before
+/// the first heartbeat.
 pub(super) fn spawn(member: &Arc<Member>, incarnation: &Arc<Incarnation>, connector: WillConnector) {
     let keeper = WillKeeper {
         member: Arc::clone(member),
@@ -31,7 +32,7 @@ pub(super) fn spawn(member: &Arc<Member>, incarnation: &Arc<Incarnation>, connec
     let member = Arc::clone(member);
     tokio::spawn(async move {
         tokio::select! {
-            _ = member.terminated() => {}
+            _ = member.work_ended() => {}
             () = keeper.run() => {}
         }
     });
@@ -74,6 +75,10 @@ impl WillKeeper {
                 // The heartbeats report an outage. Only a failure that lasts is news.
                 Err(error) if backoff.delay_after(backoff.retries()) == MAX_BACKOFF => self.warn_once(&error),
                 Err(error) => log!(debug, self.member.context.group, %error, "failed to register the will"),
+            }
+            if self.member.is_terminated() {
+                // No heartbeat finds another instance any more.
+                self.member.coordinator.fail_over(instance);
             }
             tokio::select! {
                 () = sleep(jitter(backoff.next_delay(), rand::random())) => {}

@@ -381,9 +381,11 @@ fn raises_a_lower_bound_only_if_the_error_of_the_redis_counters_is_known() {
 
 /// Returns the last round's problems, if member `m` retains message 5 of shard 0 before round `until`.
 fn problems_retaining(group: SampledGroup, rounds: u64, until: u64) -> Vec<(ProblemKind, String)> {
-    let json = br#"{"r": {"keyHash": 1, "ids": ["5-0"], "memberId": "m", "leaseMs": 1, "stamp": ""}}"#;
-    let retained =
-        |round| (round < until).then(|| (0, Arc::new(RetainedKeys::decode(json)))).into_iter().collect();
+    let records = br#"{"r": {"memberId": "m", "leaseMs": 1, "stamp": ""}}"#;
+    let keys = br#"{"r": [{"keyHash": 1, "ids": ["5-0"]}]}"#;
+    let retained = |round| {
+        (round < until).then(|| (0, Arc::new(RetainedKeys::decode(records, b"", keys)))).into_iter().collect()
+    };
     let script = |_| [at(5, &[5])];
     kinds(&sample_retaining(group, rounds, |_| Wait::default(), |_| BTreeMap::new(), retained, script))
 }

@@ -14,7 +14,7 @@ use rsc_client::consumer::io::{Commands, Connection, execute};
 use rsc_protocol::GroupKey;
 use rsc_protocol::keys::{dead_letter_key, fence_key};
 use rsc_protocol::monitoring::EntryId;
-use rsc_protocol::retained::{ExpiredRecord, RetainedKey, RetainedKeys};
+use rsc_protocol::retained::{EndedKeys, ExpiredRecord, Record, RetainedKey};
 use rsc_redis::{CommandError, ConnectionRole, ServerError, SettingNameStyle};
 use rsc_store::PendingMessages;
 
@@ -28,6 +28,7 @@ const CONSUMERS: [&str; 2] = ["c", "d"];
 const OWNERS: [&str; 2] = ["first", "second"];
 const RECORDS: [&str; 3] = ["p", "q", "r"];
 const STAMPS: [&str; 2] = ["s", "t"];
+const KEYS_PER_RECORD: usize = 6;
 
 /// Sends each command by itself.
 pub(super) struct PlainConnection(pub(super) Mutex<redis::Connection>);
@@ -53,7 +54,7 @@ impl Pair<'_> {
         assert_eq!(real, expected, "{:#?}", self.trace);
 
         // A claim drops the entry of a deleted message only from Redis 7 on, so consumers do it themselves.
-        if matches!(request, Request::Claim(_) | Request::StoreAttempts(_) | Request::UpdateRecords(_)) {
+        if matches!(request, Request::Claim(_) | Request::StoreAttempts(_) | Request::UpdateRecord(_)) {
             let deleted = (0..=self.model.last_id).filter(|id| !self.model.exists(0, *id));
             self.send(&client, &Request::AcknowledgeDeleted(deleted.map(entry_id).collect())).await;
         }
@@ -118,7 +119,7 @@ impl Pair<'_> {
                 error: "failed".into(),
                 is_forced: self.rng.chance(0.5),
             }),
-            13..=15 => Request::UpdateRecords(self.random_update()),
+            13..=15 => Request::UpdateRecord(self.random_update()),
             16 | 17 => Request::ReadKeys { ids: self.random_ids(), key_field: None },
             _ => Request::AsOwner(self.random_check(client), self.random_step()),
         }
@@ -146,14 +147,16 @@ impl Pair<'_> {
                 stamp: self.pick(&STAMPS),
             }]),
             _ => {
-                let record = RetainedKey {
-                    key_hash: u32::MAX,
-                    ids: vec![self.random_id()],
+                let random_key = |_| RetainedKey { key_hash: u32::MAX, ids: vec![self.random_id()] };
+                let record = Record {
+                    keys: (0..KEYS_PER_RECORD).map(random_key).collect(),
                     member_id: "member".to_owned(),
+                    instance_id: Some("instance".to_owned()),
                     lease_ms: 5_000,
                     stamp: self.pick(&STAMPS),
+                    ended: EndedKeys::default(),
                 };
-                OwnerStep::StoreRecords(RetainedKeys(BTreeMap::from([(self.pick(&RECORDS), record)])))
+                OwnerStep::StoreRecord { record_id: self.pick(&RECORDS), record }
             }
         }
     }
@@ -161,9 +164,11 @@ impl Pair<'_> {
     fn random_update(&mut self) -> RecordUpdate {
         let result = RecordResult { acknowledge: self.random_ids(), store_attempts: self.random_attempts() };
         RecordUpdate {
+            record_id: self.pick(&RECORDS),
             stamp: self.pick(&STAMPS),
-            renew: vec![self.pick(&RECORDS)],
-            finish: BTreeMap::from([(self.pick(&RECORDS), result)]),
+            results: BTreeMap::from([(self.rng.below(KEYS_PER_RECORD), result)]),
+            ended: (0..KEYS_PER_RECORD).filter(|_| self.rng.chance(0.5)).collect(),
+            is_last: self.rng.chance(0.2),
         }
     }
 

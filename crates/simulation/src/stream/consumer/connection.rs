@@ -100,7 +100,7 @@ impl StreamWorld {
 
     /// Sometimes makes the renewal of a record the last, slow reply before an outage.
     fn reply_delay_for(&mut self, arrival: &Arrival, timeout: i64) -> Option<i64> {
-        let is_renewal = matches!(*arrival.request, Request::UpdateRecords(_));
+        let is_renewal = matches!(*arrival.request, Request::UpdateRecord(_));
         if is_renewal && self.has_bad_network() && self.rng.chance(0.1) {
             let length = self.rng.between(self.params.timing.lease, 2 * self.params.timing.lease);
             self.cut_off_from_redis(arrival.consumer, length);

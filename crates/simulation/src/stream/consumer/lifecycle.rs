@@ -80,7 +80,8 @@ impl StreamWorld {
         self.tell_core(consumer, Event::StopRequested);
         self.wake_all_workers(consumer);
         self.command(consumer, Command::Leave);
-        let limit = to_millis(self.consumers[consumer].options.core.drain_timeout) + self.params.timing.lease;
+        let limit =
+            to_millis(self.consumers[consumer].options.core.drain_timeout()) + self.params.timing.lease;
         self.schedule_for(consumer, limit, ConsumerEvent::StopTimesOut);
     }
 
@@ -94,7 +95,32 @@ impl StreamWorld {
         self.wake_all_workers(consumer);
         let process = self.consumers[consumer].process;
         if self.consumers.iter().all(|other| other.process != process || other.has_stopped) {
-            self.processes[process].is_alive = false;
+            self.end_process(process);
+        }
+    }
+
+    /// Every second process has wills. The records of the others have to expire.
+    fn end_process(&mut self, process: usize) {
+        self.processes[process].is_alive = false;
+        for consumer in 0..self.consumers.len() {
+            if self.consumers[consumer].process == process && process.is_multiple_of(2) {
+                self.schedule(self.now + self.params.latency, world::Event::Will { consumer });
+            }
+        }
+    }
+
+    /// Frees only retained keys. The simulation in [`crate::group`] covers what a will does to shards.
+    pub(crate) fn execute_will(&mut self, consumer: usize) {
+        let group = self.consumers[consumer].group;
+        let shards: Vec<u32> = self.streams.keys.keys().copied().collect();
+        for shard in shards {
+            let records = self.streams.poll_records(shard, group, &[]);
+            let left =
+                records.left_by(|instance_id| instance_id == self.consumers[consumer].member.instance_id);
+            if !left.is_empty() {
+                self.log(|_| format!("the will of consumer {consumer} removes {left:?} from shard {shard}"));
+                self.streams.poll_records(shard, group, &left);
+            }
         }
     }
 
@@ -122,7 +148,7 @@ impl StreamWorld {
         self.log(|_| format!("process {process} crashes"));
         let members = self.members().filter(|(_, member)| member.process == process);
         let members: Vec<_> = members.map(|(_, member)| (member.group, member.member_index)).collect();
-        self.processes[process].is_alive = false;
+        self.end_process(process);
         for (group, member) in members {
             if self.faults_enabled && self.rng.chance(0.6) {
                 let at = self.now + self.rng.between(0, self.params.timing.lease);

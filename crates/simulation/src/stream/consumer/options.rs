@@ -71,7 +71,7 @@ impl StreamWorld {
             max_retry_delay: millis(rng.between(lease / 2, lease)),
             retry_for: self.params.retry_for,
             max_deliveries: self.params.max_deliveries,
-            drain_timeout: millis(rng.between(lease / 4, 2 * lease)),
+            drain_timeout: Some(millis(rng.between(lease / 4, 2 * lease))),
             command_timeout: millis(rng.between(lease / 8, lease / 2)),
             ..Settings::default()
         };

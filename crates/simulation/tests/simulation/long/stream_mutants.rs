@@ -59,19 +59,20 @@ const HELD_KEY_CASES: &[Case] = &[
 const RETAINED_KEY_CASES: &[Case] = &[
     ("RecordsIgnored", "one-handler", Network, 1_005),
     ("ExpiryIgnoresStamp", "one-handler", NoFaults, 1_010),
-    ("RecordLeaseFromReply", "one-handler", Network, 1_218),
+    ("WillFreesAnyRecord", "one-handler", NoFaults, 1_005),
+    ("RecordLeaseFromReply", "one-handler", Network, 1_142),
     ("KeyFreedBeforeClaim", "key-order", Network, 1_007),
-    ("ReleasedBeforeStore", "one-handler", Network, 1_046),
-    ("SeekIgnoresRecords", "seek-when-free", NoFaults, 1_002),
+    ("ReleasedBeforeStore", "one-handler", Network, 1_012),
+    ("SeekIgnoresRecords", "seek-when-free", NoFaults, 1_007),
 ];
 
 const CONSUMER_CASES: &[Case] = &[
-    ("LateReadIgnored", "key-order", Network, 1_006),
-    ("LostWritesIgnored", "newest-last", Crash, 1_116),
+    ("LateReadIgnored", "key-order", Network, 1_007),
+    ("LostWritesIgnored", "newest-last", Crash, 1_009),
     ("UnansweredAckForgotten", "handled-once", Network, 1_002),
     ("CrashCountsAsFailure", "crash-loop-ends", Crash, 1_000),
-    ("NoDrainDeadline", "drain-ends", NoFaults, 1_084),
-    ("OverdueKeyFreed", "overdue-key-waits", NoFaults, 1_006),
+    ("NoDrainDeadline", "drain-ends", NoFaults, 1_053),
+    ("OverdueKeyFreed", "overdue-key-waits", NoFaults, 1_002),
 ];
 
 /// Asserts that each mutant violates its invariant in one of the runs that are `is_suitable`.

@@ -16,6 +16,6 @@ end
 if redis.call('TYPE', KEYS[2]).ok == 'hash' then
   local group = ARGV[1]
   redis.call('HDEL', KEYS[2], 'owner:' .. group, 'report:' .. group, 'failures:' .. group, 'skip:' .. group,
-    'retained:' .. group)
+    'retained:' .. group, 'retained-ended:' .. group, 'retained-keys:' .. group)
 end
 return 1

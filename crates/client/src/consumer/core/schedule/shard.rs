@@ -51,6 +51,8 @@ pub(crate) struct Shard {
     pub(crate) progress: Progress,
     /// The calls that go on while the shard moves. Once there are any, the shard gets no more messages.
     pub(crate) retained_calls: HashMap<QueueId, RetainedCall>,
+    /// The retained calls that have ended since their handoff last took this list.
+    pub(crate) ended_retained_calls: Vec<QueueId>,
     /// Finished messages that Redis has not yet confirmed, in the order they finished.
     finished: Vec<EntryId>,
     /// All messages in `buffer`, including the parked ones, and in `finished`.
@@ -73,6 +75,7 @@ impl Shard {
             index,
             progress: Progress { handled_at: now, ..Progress::default() },
             retained_calls: HashMap::default(),
+            ended_retained_calls: Vec::new(),
             finished: Vec::new(),
             tracked_ids: HashSet::default(),
             skips: Skips::default(),
@@ -217,7 +220,8 @@ impl Shard {
         self.progress.running -= 1;
         self.progress.handled_at = now;
         if let Some(call) = self.retained_calls.get_mut(&queue_id) {
-            return call.settle(settlement.slot, settlement.disposition);
+            call.settle(settlement.slot, settlement.disposition);
+            return self.ended_retained_calls.extend((!call.is_running()).then_some(queue_id));
         }
         self.buffer.settle(queue_id, settlement, now, &mut self.finished);
         for (id, cause) in self.skips.take_deferred(queue_id) {

@@ -159,6 +159,13 @@ impl<'a> Context<'a> {
         may_cancel
     }
 
+    /// Lets the keys of the shard's overdue calls move on without them.
+    pub(super) fn give_up_overdue_calls(&mut self) {
+        if !self.lease().has_given_up_overdue {
+            self.change_lease().has_given_up_overdue = true;
+        }
+    }
+
     /// Returns for how much longer the shard's messages may be read, claimed and acknowledged.
     pub(super) fn lease_remaining(&self) -> Duration {
         self.lease().shard_expiry(self.consumer.membership.expires_at).saturating_sub(self.now)

@@ -2,6 +2,7 @@
 //!
 //! A drain waits for the running calls, lets go of the other messages, including those that wait for a
 //! retry, and waits for the acknowledgements. After `handoff_wait`, the calls retain their keys instead.
+//! With that option, so do the calls that ignore their cancellation.
 
 use std::time::Duration;
 
@@ -11,9 +12,10 @@ use super::fence;
 use super::handoff::Handoff;
 use super::reader::Reader;
 use crate::consumer::core::RECHECK_INTERVAL;
+use crate::consumer::core::calls::CANCELLATION_GRACE;
 use crate::consumer::core::lease::Phase;
 use crate::consumer::core::notice::{Notice, Work};
-use crate::consumer::core::request::{Answer, OwnerStep, Request, is_shard_missing};
+use crate::consumer::core::request::{Answer, Request, is_shard_missing};
 
 /// How long a handoff waits for acknowledgements once no handler is running.
 const HANDOFF_ACK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -26,7 +28,7 @@ pub(super) struct Drain {
     lacks_redis: bool,
     /// When to compute the deadline again, which visits every key.
     check_at: Duration,
-    /// The calls that retain their keys, until their records are stored.
+    /// The calls that retain their keys, until their record is stored.
     handoff: Option<Handoff>,
     has_failed_to_retain: bool,
 }
@@ -37,10 +39,10 @@ enum State {
     AwaitingCalls,
     StoringAttempts,
     AwaitingAcknowledgements,
-    StoringRecords {
+    StoringRecord {
         sent_at: Duration,
     },
-    /// Storing the records has failed.
+    /// Storing the record has failed.
     BackingOff {
         until: Duration,
     },
@@ -89,7 +91,20 @@ impl Drain {
         if has_timed_out && context.cancel_handlers() {
             context.report(Notice::DrainTimedOut);
         }
+        if context.lease().cancelled_at.is_some() && self.has_no_time_to_retain(context) {
+            context.give_up_overdue_calls();
+        }
         true
+    }
+
+    /// Returns whether the shard must move on, although its overdue calls have not retained their keys.
+    fn has_no_time_to_retain(&self, context: &Context<'_>) -> bool {
+        let membership = &context.consumer.membership;
+        // If Redis fails, the shard's other keys must not wait longer than after a crash.
+        let is_failing = |handoff: &Handoff| context.now >= handoff.began_at + membership.lease;
+        self.lacks_redis
+            || self.handoff.as_ref().is_some_and(is_failing)
+            || context.now >= self.since.saturating_add(membership.max_drain_time())
     }
 
     fn deadline(&self, context: &Context<'_>, unaccepted_since: Option<Duration>) -> Duration {
@@ -134,7 +149,7 @@ impl Drain {
             if context.shard().progress.running == 0 {
                 context.update_shard(|shard| shard.clear());
             } else if may_retain && self.is_handoff_due(context) {
-                self.handoff = Some(Handoff::begin(context));
+                self.handoff = Some(Handoff::begin(context, self.since));
             } else {
                 return None;
             }
@@ -149,10 +164,15 @@ impl Drain {
     }
 
     fn is_handoff_due(&self, context: &Context<'_>) -> bool {
-        let has_waited = context.settings().handoff_wait.is_some_and(|wait| context.now >= self.since + wait);
-        has_waited
+        let Some(wait) = context.settings().handoff_wait else { return false };
+        let due = match context.lease().cancelled_at {
+            // A handler that obeys its cancellation needs no record.
+            Some(cancelled_at) => cancelled_at + CANCELLATION_GRACE,
+            None => self.since + wait,
+        };
+        context.now >= due
             && context.has_lease()
-            && context.lease().cancelled_at.is_none()
+            && !context.lease().has_given_up_overdue
             && context.shard().buffer.may_retain()
     }
 
@@ -170,7 +190,7 @@ impl Drain {
         }
     }
 
-    /// Ends the drain or stores its records, once everything else is acknowledged.
+    /// Ends the drain or stores its record, once everything else is acknowledged.
     fn finish(&mut self, context: &mut Context<'_>) -> Option<Drained> {
         if context.shard().in_flight() > 0 {
             return has_timed_out(context).then(|| end(context, SessionEnd::Abandoned));
@@ -183,22 +203,22 @@ impl Drain {
                 if is_abandoned { SessionEnd::Abandoned } else { SessionEnd::Drained },
             ));
         };
-        let records = handoff.records(context);
-        fence::send(context, Task::Drain, OwnerStep::StoreRecords(records));
-        self.state = State::StoringRecords { sent_at: context.now };
+        let step = handoff.store_record(context);
+        fence::send(context, Task::Drain, step);
+        self.state = State::StoringRecord { sent_at: context.now };
         if mutant!(ReleasedBeforeStore) { self.release(context, context.now) } else { None }
     }
 
-    /// Gives up the storing of records under a name that the session no longer has.
+    /// Gives up the storing of the record under a name that the session no longer has.
     pub(super) fn start_over(&mut self, context: &mut Context<'_>) {
-        if matches!(self.state, State::StoringRecords { .. }) {
+        if matches!(self.state, State::StoringRecord { .. }) {
             context.abort(Task::Drain);
             self.state = State::AwaitingAcknowledgements;
         }
     }
 
     pub(super) fn on_answer(&mut self, context: &mut Context<'_>, answer: Answer) -> Option<Drained> {
-        let State::StoringRecords { sent_at } = self.state else {
+        let State::StoringRecord { sent_at } = self.state else {
             self.state = State::AwaitingAcknowledgements;
             if let Err(failure) = answer {
                 context.report_failure(Work::StoreAttempts, failure, false);
@@ -222,11 +242,11 @@ impl Drain {
         None
     }
 
-    /// Ends the session's ownership, after the records that were sent at `sent_at` are stored.
+    /// Ends the session's ownership, after the record that was sent at `sent_at` is stored.
     fn release(&mut self, context: &mut Context<'_>, sent_at: Duration) -> Option<Drained> {
         let handoff = self.handoff.take()?;
         context.set_phase(Phase::Revoked);
-        handoff.start_leases(context, sent_at);
+        handoff.start_lease(context, sent_at);
         Some(Drained::Retained(handoff))
     }
 }

@@ -96,7 +96,7 @@ pub(super) fn send(context: &mut Context<'_>, task: Task, step: OwnerStep) {
     let fence = &mut context.session.fence;
     let new_count = match step {
         OwnerStep::Acknowledge(_) | OwnerStep::PollRecords(_) => fence.sent_count + 1,
-        OwnerStep::TakeOver | OwnerStep::StoreRecords(_) => fence.confirmed_count.max(1),
+        OwnerStep::TakeOver | OwnerStep::StoreRecord { .. } => fence.confirmed_count.max(1),
         // A count that replicas have not confirmed would make a harmless failover look like a loss.
         OwnerStep::StoreReport { .. } => fence.confirmed_count,
     };

@@ -222,14 +222,6 @@ impl Session {
         }
     }
 
-    /// Ends the leases of the retained keys.
-    pub(super) fn abandon_handoff(&mut self, step: &mut Step<'_>) {
-        let (tasks, mut context) = self.open(step);
-        if let Some(handoff) = &mut tasks.handoff {
-            handoff.abandon(&mut context);
-        }
-    }
-
     /// Stops the keys that have an overdue call in the process, of which `added` are new.
     pub(super) fn follow_overdue_keys(&mut self, step: &mut Step<'_>, added: &[Arc<[u8]>]) {
         let overdue = Arc::clone(&step.consumer.overdue);
@@ -419,7 +411,7 @@ impl Tasks {
     fn advance_handoff(&mut self, context: &mut Context<'_>) {
         let Some(handoff) = &mut self.handoff else { return };
         let end = handoff.advance(context);
-        if end == Some(SessionEnd::Abandoned) || has_stuck_handler(context) {
+        if end == Some(SessionEnd::Abandoned) || context.lease().cancelled_at.is_some() {
             self.end = SessionEnd::Abandoned;
             note_stop_outcome(context, self.end);
         }

@@ -377,7 +377,7 @@ impl Reader {
             (State::StoringAttempts, Ok(_)) => {}
             (State::PollingRecords, Ok(Reply::Records(records))) => {
                 context.session.read_at = context.now;
-                self.retained.observe(context, &records);
+                self.retained.on_polled(context, records);
             }
             (State::ReadingSkips, Ok(Reply::Ids(skipped))) => {
                 reporter::apply_skips(context, skipped);

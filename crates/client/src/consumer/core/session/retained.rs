@@ -24,9 +24,11 @@ const MAX_EXPIRED_PER_POLL: usize = 1_000;
 /// The keys of a shard that former owners have retained.
 #[derive(Debug)]
 pub(super) struct RetainedWatch {
+    /// The records as they were last read.
+    records: RetainedKeys,
     /// The messages whose handlers may still be running.
     running: RetainedMessages,
-    /// The messages whose records are gone. Their keys wait until the pending ones are claimed.
+    /// The messages that are no longer retained. Their keys wait until the pending ones are claimed.
     ended: RetainedMessages,
     expiry: ExpiryWatch,
     /// The records that the last poll was to remove.
@@ -38,6 +40,7 @@ pub(super) struct RetainedWatch {
 impl RetainedWatch {
     pub(super) fn new() -> Self {
         RetainedWatch {
+            records: RetainedKeys::default(),
             running: RetainedMessages::new(),
             ended: RetainedMessages::new(),
             expiry: ExpiryWatch::default(),
@@ -59,20 +62,28 @@ impl RetainedWatch {
         fence::send(context, Task::Reader, OwnerStep::PollRecords(self.expired.clone()));
     }
 
-    /// Holds the keys of `records`, which Redis has just returned, and notes which records are gone.
-    pub(super) fn observe(&mut self, context: &mut Context<'_>, records: &RetainedKeys) {
+    /// Applies the reply to a poll. The takeover has read the keys, because no record is added after it.
+    pub(super) fn on_polled(&mut self, context: &mut Context<'_>, polled: RetainedKeys) {
+        let mut records = std::mem::take(&mut self.records);
+        records.update(polled);
+        self.observe(context, records);
+    }
+
+    /// Holds the keys of `records`, which Redis has just returned, and notes which keys have ended.
+    pub(super) fn observe(&mut self, context: &mut Context<'_>, records: RetainedKeys) {
         let removed =
             self.expired.drain(..).filter(|record| !records.0.contains_key(&record.record_id)).count();
         if removed > 0 {
             context.report(Notice::RecordsExpired(removed));
         }
-        self.expiry.observe(records, context.now);
+        self.expiry.observe(&records, context.now);
         self.poll_at = context.now + self.poll_interval.next_delay();
 
         let mut running = running_in_this_consumer(context);
-        for record in records.0.values().filter(|_| !mutant!(RecordsIgnored)) {
-            running.extend(record.ids.iter().map(|id| (*id, record.key_hash)));
+        for (_, key) in records.running().filter(|_| !mutant!(RecordsIgnored)) {
+            running.extend(key.ids.iter().map(|id| (*id, key.key_hash)));
         }
+        self.records = records;
         if running != self.running {
             self.ended.extend(std::mem::replace(&mut self.running, running));
             self.ended.retain(|id, _| !self.running.contains_key(id));
@@ -80,7 +91,7 @@ impl RetainedWatch {
         }
     }
 
-    /// Returns the messages whose records are gone, in order.
+    /// Returns the messages that are no longer retained, in order.
     pub(super) fn ended(&self) -> impl Iterator<Item = EntryId> {
         self.ended.keys().copied()
     }
@@ -100,8 +111,8 @@ impl RetainedWatch {
 
 /// Returns the shard's messages that earlier sessions have retained, and that have no result.
 ///
-/// A delivery that the application has pulled outlives its record. Other consumers cannot know that, but
-/// this one must not run the key beside it.
+/// A delivery that the application has pulled can outlive its record. Other consumers cannot know that,
+/// but this one must not run the key beside it.
 fn running_in_this_consumer(context: &Context<'_>) -> RetainedMessages {
     let mut running = RetainedMessages::new();
     for earlier in context.consumer.scheduler.shards().filter(|shard| shard.index == context.session.index) {

@@ -43,7 +43,7 @@ impl Takeover {
                 Ok(Some(Takeover::NamingOwner))
             }
             (Takeover::NamingOwner, Ok(Reply::Records(records))) => {
-                retained.observe(context, &records);
+                retained.observe(context, records);
                 context.send(Task::Reader, Request::ReadSkips);
                 Ok(Some(Takeover::ReadingSkips))
             }

@@ -1,6 +1,7 @@
--- Removes the expired records in the step's arguments, and returns the JSON of the others in an
--- array. Follows retained.lua and owner.lua.
+-- Removes the expired records in the step's arguments, and returns the fields of the others. The list
+-- of their keys is left empty, because the owner has it already. Follows retained.lua and owner.lua.
 
 return as_owner(function()
-  return { poll_records(KEYS[1], KEYS[2], ARGV[1], STEP_ARGUMENTS) }
+  remove_expired(STEP_ARGUMENTS)
+  return { read_json(RECORDS), read_json(ENDED_KEYS), '' }
 end)

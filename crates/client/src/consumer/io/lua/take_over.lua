@@ -1,6 +1,6 @@
--- Names the owner, and returns the JSON of the retained keys in an array. Follows owner.lua.
+-- Names the owner, and returns the three fields of the retained keys. Follows retained.lua and owner.lua.
 
 return as_owner(function()
   allow_writes_when_full()
-  return { redis.call('HGET', KEYS[2], 'retained:' .. ARGV[1]) }
+  return { read_json(RECORDS), read_json(ENDED_KEYS), read_json(ALL_KEYS) }
 end)

@@ -618,11 +618,12 @@ impl Buffer {
     /// Returns whether the messages that are handed out may retain their keys.
     ///
     /// Beside one that runs in shard order, the next owner could start nothing anyway. The end of one that
-    /// runs alone must be stored before any other starts, which needs the session.
+    /// runs alone must be stored before any other starts, which needs the session, unless it is overdue.
     pub(crate) fn may_retain(&self) -> bool {
         let mut running = self.queues.iter().filter(|(_, queue)| queue.is_handed_out(0));
         running.all(|(queue_id, queue)| {
-            queue_id.is_some() && queue.slots.front().is_some_and(|slot| slot.isolation != Isolation::Alone)
+            let is_alone = queue.slots.front().is_none_or(|slot| slot.isolation == Isolation::Alone);
+            queue_id.is_some() && (!is_alone || matches!(queue.state(), KeyState::Overdue { .. }))
         })
     }
 
