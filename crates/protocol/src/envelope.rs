@@ -63,4 +63,6 @@ pub mod dead_letter {
     pub const GROUP: &str = "rsc-group";
     /// The error of the last attempt.
     pub const ERROR: &str = "rsc-error";
+    /// The key of a message without `rsc-key`, which its consumer has taken from another field.
+    pub const FIELD_KEY: &str = "rsc-field-key";
 }

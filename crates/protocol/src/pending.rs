@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::key_list::Coverage;
 use crate::monitoring::{EntryId, FieldText};
 use crate::search::MessageRef;
 use crate::selection::{ErrorCount, Selection};
@@ -60,6 +61,12 @@ pub struct ShardReport {
     /// The shard's oldest message, if it has been waiting for nothing but its turn.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queued: Option<QueuedMessage>,
+    /// How far the owner's key list can be relied on. With this field, it promises to follow requests.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_list: Option<Coverage>,
+    /// Whether listed keys may have further messages that the owner has not read yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_unread: bool,
 }
 
 /// The failing keys of one shard (protocol: "Reports").
@@ -218,7 +225,7 @@ pub fn shorten_error(error: &str) -> &str {
     shorten(error, MAX_ERROR_BYTES)
 }
 
-fn shorten(text: &str, max_bytes: usize) -> &str {
+pub(crate) fn shorten(text: &str, max_bytes: usize) -> &str {
     (0..=max_bytes).rev().find_map(|end| text.get(..end)).unwrap_or_default()
 }
 

@@ -1,0 +1,129 @@
+//! The stored requests that a shard's owner carries out (protocol: "Requests").
+
+use std::fmt;
+use std::str::FromStr;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+
+use crate::monitoring::EntryId;
+
+/// Followed by the group, the field of a shard's fence that lists the requests, separated by spaces.
+pub const REQUESTS_FIELD_PREFIX: &str = "requests:";
+/// The most bytes in that list. A longer one is ignored.
+pub const MAX_REQUESTS_BYTES: usize = 64 * 1_024;
+
+/// A request to a shard's owner. Its text identifies it, so storing it twice changes nothing.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum KeyRequest {
+    /// `retry:<id>:<attempts>` makes a message due now.
+    Retry {
+        /// The message.
+        id: EntryId,
+        /// Its delivery count when the request arrived. The request has no effect after a further attempt.
+        attempts: u64,
+    },
+    /// `skip:<last ID>:<key>:<requester>` or `discard:<last ID>:<key>`, with the texts in base64.
+    SkipBacklog(BacklogRequest),
+}
+
+/// A request to finish a key's messages without an attempt.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct BacklogRequest {
+    /// The whole key.
+    pub key: Vec<u8>,
+    /// The shard's last ID when the request was made. Later messages are handled as usual.
+    pub last_id: EntryId,
+    /// What becomes of the messages.
+    pub disposal: Disposal,
+}
+
+/// What becomes of the messages of a [`BacklogRequest`].
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Disposal {
+    /// They are dead-lettered.
+    DeadLetter {
+        /// The name for the dead letters' error.
+        requester: String,
+    },
+    /// They are only acknowledged.
+    Discard,
+}
+
+/// The text is not a request that this version knows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct InvalidRequest;
+
+impl BacklogRequest {
+    /// Returns whether the request applies to the message `id`, which has this key.
+    #[must_use]
+    pub fn covers(&self, id: EntryId, key: Option<&[u8]>) -> bool {
+        id <= self.last_id && key == Some(self.key.as_slice())
+    }
+}
+
+/// Parses a stored list, the oldest request first. Invalid entries are left out.
+#[must_use]
+pub fn parse_requests(list: &str) -> Vec<KeyRequest> {
+    if list.len() > MAX_REQUESTS_BYTES {
+        return Vec::new();
+    }
+    // An entry is removed by its text, so one that is written in another way could never end.
+    let parse = |text: &str| text.parse().ok().filter(|request: &KeyRequest| request.to_string() == text);
+    list.split(' ').filter_map(parse).collect()
+}
+
+impl fmt::Display for KeyRequest {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            KeyRequest::Retry { id, attempts } => write!(formatter, "retry:{id}:{attempts}"),
+            KeyRequest::SkipBacklog(BacklogRequest { key, last_id, disposal }) => {
+                let key = STANDARD.encode(key);
+                match disposal {
+                    Disposal::DeadLetter { requester } => {
+                        write!(formatter, "skip:{last_id}:{key}:{}", STANDARD.encode(requester))
+                    }
+                    Disposal::Discard => write!(formatter, "discard:{last_id}:{key}"),
+                }
+            }
+        }
+    }
+}
+
+impl FromStr for KeyRequest {
+    type Err = InvalidRequest;
+
+    fn from_str(text: &str) -> Result<Self, InvalidRequest> {
+        let parse_id = |id: &str| id.parse().map_err(|_| InvalidRequest);
+        let decode = |text: &str| STANDARD.decode(text).map_err(|_| InvalidRequest);
+        let backlog = |last_id, key, disposal| {
+            Ok(KeyRequest::SkipBacklog(BacklogRequest { key: decode(key)?, last_id: parse_id(last_id)?, disposal }))
+        };
+        match text.split(':').collect::<Vec<_>>()[..] {
+            ["retry", id, attempts] => {
+                Ok(KeyRequest::Retry { id: parse_id(id)?, attempts: attempts.parse().map_err(|_| InvalidRequest)? })
+            }
+            ["skip", last_id, key, requester] => {
+                let requester = String::from_utf8(decode(requester)?).map_err(|_| InvalidRequest)?;
+                backlog(last_id, key, Disposal::DeadLetter { requester })
+            }
+            ["discard", last_id, key] => backlog(last_id, key, Disposal::Discard),
+            _ => Err(InvalidRequest),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn list_keeps_only_the_entries_that_can_be_removed_by_their_text() {
+        let valid = ["retry:5-1:3", "skip:7-0:/yA6:YW5u", "discard:7-0:YQ=="];
+        let list = format!("{} retry:05-1:3 pause:1-0 discard:7-0:! ", valid.join(" "));
+        let requests = parse_requests(&list);
+        assert_eq!(requests.iter().map(KeyRequest::to_string).collect::<Vec<_>>(), valid);
+        let KeyRequest::SkipBacklog(backlog) = &requests[1] else { panic!("{requests:?}") };
+        assert_eq!(backlog.key, b"\xff :");
+    }
+}
