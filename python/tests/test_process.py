@@ -385,10 +385,17 @@ def test_exit_during_a_message_counts_as_a_crash(
     assert stream.stored_attempts() == ["waiting-1-1"]
 
 
-def test_exit_from_a_signal_handler_is_no_crash(servers: Servers, stream: Stream) -> None:
+@pytest.mark.parametrize("handler", ["lambda *_: sys.exit(1)", "functools.partial(reset, 1)"])
+def test_exit_from_a_signal_handler_is_no_crash(servers: Servers, stream: Stream, handler: str) -> None:
     stream.publish("a")
-    source = """
-        signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    source = f"""
+        import functools
+
+        def reset(code, number, frame):
+            signal.signal(number, signal.SIG_IGN)
+            sys.exit(code)
+
+        signal.signal(signal.SIGTERM, {handler})
         with rsc.Consumer(*ARGS, **URLS) as consumer, next(consumer):
             signal.raise_signal(signal.SIGTERM)
     """
