@@ -7,6 +7,7 @@ globals = { "ARGV" }
 local preludes = {
   "crates/client/src/consumer/io/lua/owner.lua",
   "crates/protocol/src/entries_read.lua",
+  "crates/protocol/src/key_list.lua",
   "crates/protocol/src/raise_fence.lua",
   "crates/protocol/src/retained.lua",
   "crates/protocol/src/skips.lua",
@@ -16,6 +17,7 @@ local preludes = {
   "crates/store/src/redis/lua/groups.lua",
   "crates/store/src/redis/lua/large.lua",
   "crates/store/src/redis/lua/measure.lua",
+  "crates/store/src/redis/lua/requests.lua",
   "crates/store/src/redis/lua/retention.lua",
   "crates/store/src/redis/lua/shorten.lua",
 }

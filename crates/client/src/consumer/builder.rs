@@ -200,7 +200,7 @@ impl ConsumerBuilder {
     /// Limits the memory for messages that are read ahead or being processed. Default: 64 MiB.
     ///
     /// The shards share it equally. A message that exceeds its shard's share is read on its own.
-    /// Each shard may also hold one retry beyond the limit, if that exceeds a quarter of its share.
+    /// Retries that exceed a quarter of their shard's share can use about as much memory again.
     /// Redis cannot limit a reply by size, so a sudden increase in message size briefly exceeds it.
     ///
     /// The backlog of a blocked or busy key stays in Redis. The consumer keeps about 100 bytes for each

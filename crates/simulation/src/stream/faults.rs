@@ -28,6 +28,7 @@ enum Disruption {
     KeyLost,
     FenceLost,
     ShardFailsOver,
+    OperatorRequest,
 }
 
 impl StreamWorld {
@@ -44,6 +45,7 @@ impl StreamWorld {
             (1, Disruption::MemberSuspended),
             (1, Disruption::AllMembersLeave),
             (3, Disruption::MessagesDeleted),
+            (3, Disruption::OperatorRequest),
             (1, Disruption::StreamTrimmed),
             (1, Disruption::RedisGroupDestroyed),
             (when(faults.network(), 3), Disruption::MemberPartitioned),
@@ -153,6 +155,7 @@ impl StreamWorld {
                     }
                 }
             }
+            Disruption::OperatorRequest => self.make_request(),
             Disruption::MessagesDeleted => self.delete_messages(),
             Disruption::StreamTrimmed | Disruption::RedisGroupDestroyed => self.alter_stream(disruption),
             Disruption::OneGroupRolledBack => {

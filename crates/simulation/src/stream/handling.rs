@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rsc_client::consumer::core::{Order, Outcome, Phase, Request, SessionId};
 use rsc_core::{Group, Termination};
+use rsc_protocol::key_requests::{BacklogRequest, Disposal};
 
 use super::consumer::{Call, CallMessage, HandlerKind};
 use super::fences::entry_id;
@@ -23,6 +24,8 @@ pub(crate) struct Handling {
     /// The groups and shards whose Redis consumer group was destroyed. A session may not notice that, because
     /// the fence stays as it is.
     pub(crate) destroyed: BTreeSet<(usize, u32)>,
+    /// Every request to skip a backlog that was ever made, by group and shard.
+    pub(crate) backlog_requests: BTreeMap<(usize, u32), Vec<BacklogRequest>>,
 }
 
 #[derive(Debug, Default)]
@@ -210,8 +213,10 @@ impl StreamWorld {
         before: Option<&Checkpoint>,
     ) {
         let group = self.consumers[consumer].group;
-        if let Request::AddDeadLetter(letter) = request {
-            self.check_dead_letter(group, letter.entry.position.milliseconds);
+        if let Request::AddDeadLetters { letters, .. } = request {
+            for letter in letters {
+                self.check_dead_letter(group, shard, letter.entry.position.milliseconds);
+            }
         }
         let (Some(before), Some(after)) = (before, self.streams.group(shard, group)) else { return };
         if before.cursor.pending == after.pending {
@@ -249,7 +254,12 @@ impl StreamWorld {
 
     fn observe_acknowledgement(&mut self, group: usize, shard: u32, id: u64) {
         self.ledger.acknowledged(id, group);
-        let is_finished = self.handling.history(group, id).handled_in.is_some()
+        let is_discarded = self.disposals(group, shard, id).any(|disposal| *disposal == Disposal::Discard);
+        if is_discarded {
+            self.observe_discard(group, shard, id);
+        }
+        let is_finished = is_discarded
+            || self.handling.history(group, id).handled_in.is_some()
             || self.streams.dead_letters.contains(&(group, id));
         if !is_finished && self.streams.exists(shard, id) {
             let group = self.name(group);
@@ -257,12 +267,27 @@ impl StreamWorld {
         }
     }
 
-    /// Checks that a dead letter follows a failure, or a crash while it ran alone (protocol: "Retries").
-    fn check_dead_letter(&mut self, group: usize, id: u64) {
+    /// Returns what the operators have asked to become of a message.
+    fn disposals(&self, group: usize, shard: u32, id: u64) -> impl Iterator<Item = &Disposal> {
+        let key = self.streams.partition_keys.get(&id).map(Vec::as_slice);
+        let requests = self.handling.backlog_requests.get(&(group, shard)).into_iter().flatten();
+        requests.filter(move |request| request.covers(entry_id(id), key)).map(|request| &request.disposal)
+    }
+
+    fn observe_discard(&mut self, group: usize, shard: u32, id: u64) {
+        self.counts.discarded += 1;
+        // The key may now end with an older message that was repeated.
+        self.handling.keys.remove(&(group, shard, self.streams.key_hashes.get(&id).copied()));
+    }
+
+    /// Checks that a dead letter follows a failure, a crash while it ran alone, or a request.
+    fn check_dead_letter(&mut self, group: usize, shard: u32, id: u64) {
+        let is_requested = self.disposals(group, shard, id).any(|disposal| *disposal != Disposal::Discard);
+        self.counts.skipped += u64::from(is_requested);
         self.counts.dead_letters += 1;
         self.log(|world| format!("{} dead-letters message {id}", world.name(group)));
         let history = self.handling.history(group, id);
-        if !history.has_failed && !history.was_left_alone {
+        if !history.has_failed && !history.was_left_alone && !is_requested {
             let group = self.name(group);
             self.report_violation(format!("dead-letter-has-cause: {group} dead-letters message {id}"));
         }

@@ -13,6 +13,7 @@ mod driver;
 mod faults;
 mod fences;
 mod handling;
+mod key_requests;
 mod ledger;
 mod losses;
 mod network;

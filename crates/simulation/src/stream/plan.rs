@@ -86,6 +86,7 @@ const CONSUMER_MUTANTS: &[ConsumerMutant] = &[
     ConsumerMutant::CrashCountsAsFailure,
     ConsumerMutant::NoDrainDeadline,
     ConsumerMutant::OverdueKeyFreed,
+    ConsumerMutant::SkipsLaterMessages,
 ];
 
 /// A deliberately disabled safety rule that the stream world must detect.

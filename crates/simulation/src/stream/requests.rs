@@ -1,11 +1,11 @@
 //! A model of what Redis does for each request of the consumer's core. Every request is atomic.
 //!
-//! The simulated operators neither skip messages nor read reports, so the model stores neither.
+//! The simulated operators neither skip single messages nor read reports, so the model stores neither.
 
 use std::rc::Rc;
 
 use rsc_client::consumer::core::{
-    Answer, Entry, OwnerCheck, OwnerStep, PendingEntry, ReadCheck, RecordUpdate, Reply, Request,
+    Answer, Entry, KeyPages, OwnerCheck, OwnerStep, PendingEntry, ReadCheck, RecordUpdate, Reply, Request,
     StoredAttempts,
 };
 use rsc_protocol::envelope;
@@ -72,9 +72,18 @@ impl Streams {
             Request::ReadEpoch => Reply::Epoch(
                 self.keys.get(&shard).and_then(|stream| stream.fence.layout).map(|layout| layout.epoch),
             ),
-            Request::ReadSkips => Reply::Ids(Vec::new()),
-            Request::AddDeadLetter(letter) => {
-                self.dead_letters.push((group, letter.entry.position.milliseconds));
+            Request::ReadRequests { ended } => {
+                let stored = self.keys.get_mut(&shard).and_then(|stream| stream.requests.get_mut(&group));
+                let requests = stored.map(|requests| {
+                    requests.retain(|request| !ended.contains(request));
+                    requests.clone()
+                });
+                Reply::Requests { skipped: Vec::new(), requests: requests.unwrap_or_default() }
+            }
+            Request::ReadKeyList => Reply::KeyList(KeyPages::new()),
+            Request::AddDeadLetters { letters, .. } => {
+                self.dead_letters
+                    .extend(letters.iter().map(|letter| (group, letter.entry.position.milliseconds)));
                 Reply::Done
             }
             Request::UpdateRecord(update) => self.update_record(client, update)?,

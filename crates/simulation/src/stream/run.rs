@@ -73,6 +73,10 @@ pub struct Counters {
     pub poison_crashes: u64,
     /// Dead letters stored.
     pub dead_letters: u64,
+    /// Those of them that a request to skip a backlog covers.
+    pub skipped: u64,
+    /// Acknowledged messages that a request to discard a backlog covers.
+    pub discarded: u64,
 }
 
 impl Counters {
@@ -107,6 +111,8 @@ impl Counters {
         self.overdue_limits += other.overdue_limits;
         self.poison_crashes += other.poison_crashes;
         self.dead_letters += other.dead_letters;
+        self.skipped += other.skipped;
+        self.discarded += other.discarded;
     }
 }
 

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use rsc_core::ShardFence;
 use rsc_core::resize::DrainCheck;
 use rsc_protocol::hash::key_hash;
+use rsc_protocol::key_requests::KeyRequest;
 use rsc_protocol::retained::RetainedKeys;
 
 use super::requests::Owner;
@@ -54,6 +55,8 @@ pub(crate) struct Stream {
     pub(crate) owners: BTreeMap<usize, Owner>,
     /// The shard fence's `retained:` field, by group index.
     pub(crate) retained: BTreeMap<usize, RetainedKeys>,
+    /// The shard fence's `requests:` field, by group index.
+    pub(crate) requests: BTreeMap<usize, Vec<KeyRequest>>,
     /// The states to which a failover can return, oldest first.
     pub(crate) checkpoints: Vec<Checkpoint>,
 }
@@ -175,6 +178,7 @@ impl Streams {
         let Some(cursor) = stream.groups.get_mut(&group) else { return false };
         let unread = stream.messages.iter().filter(|id| **id > to).count() as u64;
         *cursor = ConsumerGroup { delivered: to, read: stream.added - unread, pending: BTreeMap::new() };
+        stream.requests.remove(&group);
         stream.checkpoints.clear();
         true
     }

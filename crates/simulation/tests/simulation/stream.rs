@@ -103,9 +103,18 @@ fn runs_exercise_consumers_without_violation() {
         ("consumers at their limit on overdue calls", sum.overdue_limits),
         ("crashes caused by a message", sum.poison_crashes),
         ("dead letters", sum.dead_letters),
+        ("skipped backlogs", sum.skipped),
+        ("discarded backlogs", sum.discarded),
     ] {
         assert!(count > 0, "no {label} in {sum:?}");
     }
+}
+
+/// Redis loses the read of a message whose call is overdue, and the session then reads it again.
+#[test]
+fn message_that_is_read_again_beside_its_overdue_call_stays_in_its_queue() {
+    let plan = StreamPlan { seed: 1_073, faults: FaultMix::Network, mutant: None };
+    assert_eq!(run_stream(plan, false).violation, None);
 }
 
 #[test]

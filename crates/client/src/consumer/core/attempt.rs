@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use rsc_protocol::key_list::ListedKey;
 use rsc_protocol::monitoring::EntryId;
-use rsc_protocol::pending::EARLIER_ERROR;
+use rsc_protocol::pending::{EARLIER_ERROR, KeyState};
 
 use super::event::{FailureKind, Outcome};
 use super::evidence::{Evidence, ProcessMessage};
@@ -97,17 +98,25 @@ impl Rules {
         slot
     }
 
-    /// Derives the last error and the isolation of a claimed message from its attempts in other sessions.
+    /// Derives the last error and the isolation of a claimed message from its attempts in other sessions,
+    /// and from its row in the shard's key list.
     ///
     /// Returns a notice if its crashes have made it a dead letter.
-    pub(super) fn inherit_attempts(&self, slot: &mut Slot) -> Option<Notice> {
-        let id = slot.entry.position;
+    pub(super) fn inherit_attempts(&self, slot: &mut Slot, row: Option<&ListedKey>) -> Option<Notice> {
+        let listed_time = Duration::from_millis(row.and_then(|row| row.failing_ms).unwrap_or(0));
+        let at_next_attempt = self.min_failing_time(slot.entry.position, &slot.attempts, listed_time);
+        let failing_for = at_next_attempt.saturating_sub(slot.attempts.retry_at.saturating_sub(self.now));
         if slot.attempts.must_run_alone() {
-            slot.blame_for_crash(CRASH_ERROR.into(), self.min_failing_time(id, &slot.attempts), &self.policy);
+            slot.blame_for_crash(CRASH_ERROR.into(), failing_for, &self.policy);
         } else if slot.attempts.failures() > 0 {
-            let failing_time = FailingTime::stopped_at(self.min_failing_time(id, &slot.attempts));
-            let failure = Failure { error: EARLIER_ERROR.into(), is_final: false, failing_time };
-            slot.failure = Some(Arc::new(failure));
+            // An unlisted message may be behind another one of its key, where its time does not count.
+            let failing_time = if row.is_some_and(|row| row.state == KeyState::Failing) {
+                FailingTime::running_from(failing_for, self.now)
+            } else {
+                FailingTime::stopped_at(failing_for)
+            };
+            let error = row.and_then(|row| row.error.as_deref()).unwrap_or(EARLIER_ERROR).into();
+            slot.failure = Some(Arc::new(Failure { error, is_final: false, failing_time }));
             slot.isolation = Isolation::BatchOf(1);
         }
         slot.is_final()
@@ -116,11 +125,12 @@ impl Rules {
 
     /// Returns the least time that a message will have been failing at its next attempt.
     ///
-    /// The message's age limits the result, because another session may have had shorter delays.
-    fn min_failing_time(&self, id: EntryId, attempts: &Attempts) -> Duration {
+    /// `listed_time` is what a former owner has measured. The message's age limits the result, because another
+    /// session may have had shorter delays.
+    fn min_failing_time(&self, id: EntryId, attempts: &Attempts, listed_time: Duration) -> Duration {
         let next_attempt_at = self.clock_origin + self.now.max(attempts.retry_at);
         let age = next_attempt_at.saturating_sub(Duration::from_millis(id.milliseconds));
-        self.policy.min_failing_time(attempts.failures()).min(age)
+        self.policy.min_failing_time(attempts.failures()).max(listed_time).min(age)
     }
 }
 
@@ -354,7 +364,7 @@ impl Attempt {
         let slot = &self.taken.slot;
         match &slot.failure {
             Some(failure) => failure.failing_time.at(rules.now),
-            None => rules.min_failing_time(self.id(), &slot.attempts),
+            None => rules.min_failing_time(self.id(), &slot.attempts, Duration::ZERO),
         }
     }
 

@@ -69,8 +69,8 @@ pub use self::notice::{Consequence, FailedAttempt, FailedRequest, HandlerOutcome
 pub use self::process::{ConsumerId, Process};
 pub(crate) use self::request::is_shard_missing;
 pub use self::request::{
-    Answer, DeadLetter, OwnerCheck, OwnerStep, ReadCheck, RecordResult, RecordUpdate, Reply, Request,
-    RequestId,
+    Answer, DeadLetter, KeyPages, OwnerCheck, OwnerStep, ReadCheck, RecordResult, RecordUpdate, Reply,
+    Request, RequestId,
 };
 pub(crate) use self::retry::RetryPolicy;
 pub use self::schedule::{BatchLimits, Progress};

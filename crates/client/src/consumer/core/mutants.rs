@@ -72,6 +72,8 @@ pub enum Mutant {
     NoDrainDeadline,
     /// The key of an overdue call can start again once its shard has moved.
     OverdueKeyFreed,
+    /// A request to skip a backlog also covers the messages that were published after it.
+    SkipsLaterMessages,
 }
 
 thread_local! {

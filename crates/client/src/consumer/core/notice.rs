@@ -37,6 +37,8 @@ pub enum Notice {
     /// The shard is not read because this many messages are parked.
     ParkedLimit(usize),
     Skipped(EntryId),
+    /// A key's backlog is being skipped, from this message on.
+    SkippingBacklog(Arc<Entry>),
     /// Handled messages whose acknowledgement did not reach Redis in time.
     Unacknowledged {
         messages: usize,

@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use rsc_protocol::key_list::KeyPage;
+use rsc_protocol::key_requests::KeyRequest;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::retained::{EndedKeys, ExpiredRecord, Record, RetainedKeys};
 use rsc_redis::{CommandError, unexpected};
@@ -29,6 +31,9 @@ pub struct RequestId {
 
 /// The result of a request. [`CommandError::Unknown`] means that it may have been executed.
 pub type Answer = Result<Reply, CommandError>;
+
+/// The pages of a shard's key list that have keys, by their numbers.
+pub type KeyPages = BTreeMap<u8, KeyPage>;
 
 /// A request to Redis. Each variant names its [`Reply`].
 #[derive(Clone, Debug)]
@@ -63,13 +68,16 @@ pub enum Request {
     AcknowledgeDeleted(Vec<EntryId>),
     /// Reads the epoch of the shard's fence. `Epoch`.
     ReadEpoch,
-    /// Lists the pending messages that an operator has skipped, and drops the other skips. `Ids`.
-    ReadSkips,
+    /// Drops the `ended` requests and the skips whose messages are not pending, and reads the others.
+    /// `Requests`.
+    ReadRequests { ended: Vec<KeyRequest> },
+    /// `KeyList`.
+    ReadKeyList,
 
     /// Fails if too few replicas are there to confirm the dead letter of this message. `Done`.
     CheckReplicas(EntryId),
-    /// `Done`.
-    AddDeadLetter(DeadLetter),
+    /// Adds all of `letters` or none. With `is_forced`, it does so although Redis is at `maxmemory`. `Done`.
+    AddDeadLetters { letters: Vec<DeadLetter>, is_forced: bool },
     /// Runs `update_record.lua`. `RecordExisted`.
     UpdateRecord(RecordUpdate),
 }
@@ -94,8 +102,8 @@ pub enum OwnerStep {
     TakeOver,
     /// `Done`.
     Acknowledge(Vec<EntryId>),
-    /// Replaces the encoded report, and the list of failures if there is one. `Done`.
-    StoreReport { report: String, failures: Option<String> },
+    /// Replaces the encoded report, and these pages of the key list. `Done`.
+    StoreReport { report: String, pages: Vec<(u8, String)> },
     /// Adds a record to those of earlier owners. `Done`.
     StoreRecord { record_id: String, record: Record },
     /// Removes these records unless their stamps have changed, and reads the others without their
@@ -109,8 +117,6 @@ pub struct DeadLetter {
     pub entry: Arc<Entry>,
     pub deliveries: u64,
     pub error: Arc<str>,
-    /// Whether to store it although Redis is at `maxmemory`.
-    pub is_forced: bool,
 }
 
 /// The renewal of a record, and the results of its keys that have ended since the last one.
@@ -156,6 +162,12 @@ pub enum Reply {
     /// least one. It is `None` if the message is deleted, has no key or is meant for another group.
     Keys(Vec<Option<Entry>>),
     Ids(Vec<EntryId>),
+    /// The skipped messages and the other requests, the oldest first.
+    Requests {
+        skipped: Vec<EntryId>,
+        requests: Vec<KeyRequest>,
+    },
+    KeyList(KeyPages),
     /// `None` if the shard has no fence.
     Epoch(Option<u64>),
     /// If the record did not exist, nothing has changed.
@@ -178,7 +190,9 @@ impl Request {
         let deadline = match self {
             Request::Read { .. } => lease.shard_expiry(member_expiry).saturating_sub(READ_MARGIN),
             Request::CheckReplicas(id) => lease.message_expiry(*id, member_expiry),
-            Request::AddDeadLetter(letter) => lease.message_expiry(letter.entry.position, member_expiry),
+            Request::AddDeadLetters { letters, .. } => {
+                lease.message_expiry(letters.first()?.entry.position, member_expiry)
+            }
             // These can be retained messages, whose leases outlive the shard's.
             Request::StoreAttempts(messages) => {
                 messages.iter().map(|(id, _)| lease.message_expiry(*id, member_expiry)).min()?
@@ -199,7 +213,7 @@ impl Request {
             Request::Read { .. }
             | Request::Claim(_)
             | Request::CheckReplicas(_)
-            | Request::AddDeadLetter(_)
+            | Request::AddDeadLetters { .. }
             | Request::UpdateRecord(_) => true,
             _ => false,
         }

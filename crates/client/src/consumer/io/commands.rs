@@ -5,10 +5,12 @@ use std::collections::BTreeMap;
 use ::redis::{Arg, Cmd};
 use rsc_protocol::GroupKey;
 use rsc_protocol::envelope::{self, dead_letter};
+use rsc_protocol::key_list::page_field;
+use rsc_protocol::key_requests::{KeyRequest, REQUESTS_FIELD_PREFIX};
 use rsc_protocol::keys::{dead_letter_key, fence_key, shard_key};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::OWNER_FIELD_PREFIX;
-use rsc_protocol::pending::{FAILURES_FIELD_PREFIX, REPORT_FIELD_PREFIX, SKIP_FIELD_PREFIX};
+use rsc_protocol::pending::{REPORT_FIELD_PREFIX, SKIP_FIELD_PREFIX};
 use serde_json::json;
 
 use super::scripts::{self, Script};
@@ -143,6 +145,23 @@ impl Commands {
         command
     }
 
+    pub(super) fn requests(&self) -> Cmd {
+        self.fence_field(&self.field(REQUESTS_FIELD_PREFIX))
+    }
+
+    pub(super) fn drop_requests(&self, ended: &[KeyRequest]) -> Cmd {
+        let mut command = self.script(&scripts::DROP_REQUESTS);
+        command.arg(self.field(REQUESTS_FIELD_PREFIX));
+        for request in ended {
+            command.arg(request.to_string());
+        }
+        command
+    }
+
+    pub(super) fn read_key_list(&self) -> Cmd {
+        self.script(&scripts::READ_KEY_LIST)
+    }
+
     pub(super) fn as_owner(&self, check: &OwnerCheck, step: &OwnerStep) -> Cmd {
         let mut command = self.script(match step {
             OwnerStep::TakeOver => &scripts::TAKE_OVER,
@@ -156,10 +175,10 @@ impl Commands {
         match step {
             OwnerStep::TakeOver => {}
             OwnerStep::Acknowledge(ids) => append(&mut command, &self.acknowledge(ids)),
-            OwnerStep::StoreReport { report, failures } => {
+            OwnerStep::StoreReport { report, pages } => {
                 command.arg(self.field(REPORT_FIELD_PREFIX)).arg(report);
-                if let Some(failures) = failures {
-                    command.arg(self.field(FAILURES_FIELD_PREFIX)).arg(failures);
+                for (number, json) in pages {
+                    command.arg(page_field(*number, self.group.consumer_group())).arg(json);
                 }
             }
             OwnerStep::StoreRecord { record_id, record } => {
@@ -199,26 +218,41 @@ impl Commands {
         acks.chain(claims).map(words).collect()
     }
 
-    pub(super) fn add_dead_letter(&self, letter: &DeadLetter) -> Cmd {
+    pub(super) fn add_dead_letters(&self, letters: &[DeadLetter], is_forced: bool) -> Cmd {
         let key = dead_letter_key(&self.group);
-        let mut command = if letter.is_forced {
-            let mut script = ::redis::cmd("EVAL");
-            script.arg(&*scripts::WRITE_WHEN_FULL).arg(1).arg(&key).arg("XADD");
-            script
-        } else {
-            ::redis::cmd("XADD")
-        };
+        // Unlike a script, this takes any number of fields.
+        if let ([letter], false) = (letters, is_forced) {
+            let mut command = ::redis::cmd("XADD");
+            command.arg(key).arg("*");
+            append(&mut command, &self.dead_letter_fields(letter));
+            return command;
+        }
+        let mut script = ::redis::cmd("EVAL");
+        script.arg(&*scripts::ADD_DEAD_LETTERS).arg(1).arg(key).arg(u8::from(is_forced));
+        for letter in letters {
+            let fields = self.dead_letter_fields(letter);
+            script.arg(arguments(&fields).count());
+            append(&mut script, &fields);
+        }
+        script
+    }
+
+    /// Returns the names and values of a dead letter as the arguments of an empty command.
+    fn dead_letter_fields(&self, letter: &DeadLetter) -> Cmd {
         let entry = &letter.entry;
         let error: String = letter.error.chars().take(MAX_ERROR_LENGTH).collect();
-        command.arg(key).arg("*");
-        command.arg(dead_letter::STREAM).arg(&self.shard).arg(dead_letter::ID).arg(&entry.id);
-        command.arg(dead_letter::DELIVERIES).arg(letter.deliveries);
-        command.arg(dead_letter::GROUP).arg(self.group.consumer_group()).arg(dead_letter::ERROR).arg(error);
+        let mut fields = Cmd::new();
+        fields.arg(dead_letter::STREAM).arg(&self.shard).arg(dead_letter::ID).arg(&entry.id);
+        fields.arg(dead_letter::DELIVERIES).arg(letter.deliveries);
+        fields.arg(dead_letter::GROUP).arg(self.group.consumer_group()).arg(dead_letter::ERROR).arg(error);
+        if let Some(key) = entry.key_field_value() {
+            fields.arg(dead_letter::FIELD_KEY).arg(key);
+        }
         let envelope = entry.envelope.iter().filter(|(name, _)| envelope::is_kept_in_dead_letter(name));
         for (name, value) in envelope.chain(&entry.fields) {
-            command.arg(name).arg(value);
+            fields.arg(name).arg(value);
         }
-        command
+        fields
     }
 
     pub(super) fn remove_consumer(&self, name: &str) -> Cmd {

@@ -1,6 +1,8 @@
 //! Turns the core's requests into Redis commands, and their results into its replies.
 
 use ::redis::{Cmd, Value};
+use rsc_protocol::key_list::KeyPage;
+use rsc_protocol::key_requests::{KeyRequest, parse_requests};
 use rsc_protocol::keys::dead_letter_key;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::parse_skips;
@@ -83,12 +85,14 @@ pub async fn execute(connection: &impl Connection, commands: &Commands, request:
             let epoch = rsc_redis::text(shard.send(&commands.fence_field("epoch")).await?);
             Ok(Reply::Epoch(epoch.ok().and_then(|epoch| epoch.parse().ok())))
         }
-        Request::ReadSkips => shard.read_skips().await,
-        Request::AddDeadLetter(letter) => {
+        Request::ReadRequests { ended } => shard.read_requests(ended).await,
+        Request::ReadKeyList => parse_key_list(&shard.send(&commands.read_key_list()).await?),
+        Request::AddDeadLetters { letters, is_forced } => {
             // The longer timeout of this role outlasts a short stall, which would otherwise store a second copy.
             let key = dead_letter_key(&commands.group);
-            let replies =
-                connection.send(ConnectionRole::Bulk, &key, &[commands.add_dead_letter(letter)]).await;
+            let replies = connection
+                .send(ConnectionRole::Bulk, &key, &[commands.add_dead_letters(letters, *is_forced)])
+                .await;
             only_reply(replies).map(|_| Reply::Done)
         }
         Request::UpdateRecord(update) => match shard.send(&commands.update_record(update)).await? {
@@ -163,15 +167,37 @@ impl<C: Connection> Shard<'_, C> {
         Ok(Reply::Ids(deleted))
     }
 
-    async fn read_skips(&self) -> Answer {
-        let stored = self.send(&self.commands.skips()).await?;
-        if !matches!(&stored, Value::BulkString(list) if !list.is_empty()) {
-            return Ok(Reply::Ids(Vec::new()));
+    async fn read_requests(&self, ended: &[KeyRequest]) -> Answer {
+        let commands = self.commands;
+        if !ended.is_empty() {
+            self.send(&commands.drop_requests(ended)).await?;
+        }
+        let pipeline = [commands.skips(), commands.requests()];
+        let mut replies = self.pipeline(ConnectionRole::Default, &pipeline).await.into_iter();
+        let mut next_list = || match replies.next().unwrap_or_else(|| Err(CommandError::missing_reply()))? {
+            Value::BulkString(list) => Ok::<_, CommandError>(list),
+            _ => Ok(Vec::new()),
+        };
+        let has_skips = !next_list()?.is_empty();
+        let requests = parse_requests(&String::from_utf8_lossy(&next_list()?));
+        if !has_skips {
+            return Ok(Reply::Requests { skipped: Vec::new(), requests });
         }
         let skips =
-            rsc_redis::text(self.send(&self.commands.prune_skips()).await?).map_err(CommandError::Unknown)?;
-        Ok(Reply::Ids(parse_skips(&skips).into_keys().collect()))
+            rsc_redis::text(self.send(&commands.prune_skips()).await?).map_err(CommandError::Unknown)?;
+        Ok(Reply::Requests { skipped: parse_skips(&skips).into_keys().collect(), requests })
     }
+}
+
+fn parse_key_list(reply: &Value) -> Answer {
+    let parse_page = |pair: &[Value]| match pair {
+        [Value::Int(number), Value::BulkString(json)] => {
+            Some((u8::try_from(*number).ok()?, KeyPage::decode(json)))
+        }
+        _ => None,
+    };
+    let pages = reply.as_sequence().and_then(|values| values.chunks(2).map(parse_page).collect());
+    pages.map(Reply::KeyList).ok_or_else(|| CommandError::Unknown(unexpected("malformed key list")))
 }
 
 pub(super) fn only_reply(mut replies: Vec<Result<Value, CommandError>>) -> Result<Value, CommandError> {

@@ -2,6 +2,7 @@
 
 use std::sync::LazyLock;
 
+use rsc_protocol::key_list::KEY_LIST_LUA;
 use rsc_protocol::pending::SKIPS_LUA;
 use rsc_protocol::retained::RETAINED_LUA;
 
@@ -22,7 +23,11 @@ pub(super) static UPDATE_RECORD: Script =
 pub(super) static PRUNE_SKIPS: Script =
     Script::new(|| join(&[SKIPS_LUA, include_str!("lua/prune_skips.lua")]));
 pub(super) static READ_KEYS: Script = Script::new(|| join(&[include_str!("lua/read_keys.lua")]));
-pub(super) static WRITE_WHEN_FULL: Script = Script::new(|| join(&[include_str!("lua/write_when_full.lua")]));
+pub(super) static READ_KEY_LIST: Script =
+    Script::new(|| join(&[KEY_LIST_LUA, include_str!("lua/read_key_list.lua")]));
+pub(super) static DROP_REQUESTS: Script = Script::new(|| join(&[include_str!("lua/drop_requests.lua")]));
+pub(super) static ADD_DEAD_LETTERS: Script =
+    Script::new(|| join(&[include_str!("lua/add_dead_letters.lua")]));
 pub(super) static REMOVE_CONSUMER: Script = Script::new(|| join(&[include_str!("lua/remove_consumer.lua")]));
 
 /// Leaves out comments and indentation, because every call sends its script.

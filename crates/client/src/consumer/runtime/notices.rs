@@ -47,6 +47,10 @@ fn log_notice(context: &Context, shard: &str, notice: Notice) {
             log!(warn, group, shard, parked, "too many messages behind blocked keys; the shard waits");
         }
         Notice::Skipped(id) => log!(warn, group, shard, %id, "message skipped by an operator"),
+        Notice::SkippingBacklog(entry) => {
+            let key = printable_key(&entry);
+            log!(warn, group, shard, key, first_id = %entry.id, "skipping a key's backlog on request");
+        }
         Notice::Unacknowledged { messages, reason } => {
             metrics.unacknowledged(messages);
             log!(

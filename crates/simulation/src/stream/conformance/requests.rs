@@ -12,6 +12,7 @@ use rsc_client::consumer::core::{
 };
 use rsc_client::consumer::io::{Commands, Connection, execute};
 use rsc_protocol::GroupKey;
+use rsc_protocol::key_requests::KeyRequest;
 use rsc_protocol::keys::{dead_letter_key, fence_key};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::retained::{EndedKeys, ExpiredRecord, Record, RetainedKey};
@@ -112,13 +113,18 @@ impl Pair<'_> {
             8 => Request::FindDeleted(self.random_ids()),
             9 => Request::AcknowledgeDeleted(vec![self.random_id()]),
             10 => Request::ReadEpoch,
-            11 => Request::ReadSkips,
-            12 => Request::AddDeadLetter(DeadLetter {
-                entry: Arc::new(self.model.entry(self.model.last_id)),
-                deliveries: 1,
-                error: "failed".into(),
-                is_forced: self.rng.chance(0.5),
-            }),
+            11 if self.rng.chance(0.2) => Request::ReadKeyList,
+            11 => {
+                Request::ReadRequests { ended: vec![KeyRequest::Retry { id: self.random_id(), attempts: 1 }] }
+            }
+            12 => {
+                let entry = Arc::new(self.model.entry(self.model.last_id));
+                let letter = DeadLetter { entry, deliveries: 1, error: "failed".into() };
+                Request::AddDeadLetters {
+                    letters: vec![letter; 1 + self.rng.below(3)],
+                    is_forced: self.rng.chance(0.5),
+                }
+            }
             13..=15 => Request::UpdateRecord(self.random_update()),
             16 | 17 => Request::ReadKeys { ids: self.random_ids(), key_field: None },
             _ => Request::AsOwner(self.random_check(client), self.random_step()),
@@ -141,7 +147,7 @@ impl Pair<'_> {
         match self.rng.below(6) {
             0 => OwnerStep::TakeOver,
             1 => OwnerStep::Acknowledge(vec![self.random_id(), self.random_id()]),
-            2 => OwnerStep::StoreReport { report: "{}".to_owned(), failures: None },
+            2 => OwnerStep::StoreReport { report: "{}".to_owned(), pages: Vec::new() },
             3 => OwnerStep::PollRecords(vec![ExpiredRecord {
                 record_id: self.pick(&RECORDS),
                 stamp: self.pick(&STAMPS),

@@ -15,11 +15,11 @@ use crate::stream::requests::Client;
 use crate::stream::world::{self, StreamWorld};
 
 /// The event that ends a request.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(super) enum Awaited {
     Reply,
-    /// The reply that says that this message's dead letter is stored.
-    DeadLetter(u64),
+    /// The reply that says that the dead letters of these messages are stored.
+    DeadLetters(Vec<u64>),
     /// The shard's next message.
     Message {
         shard: u32,
@@ -53,8 +53,10 @@ impl StreamWorld {
                 let limit = to_millis(if is_watched { *max } else { *poll.min(max) });
                 return self.await_message(consumer, id, shard, is_watched.then_some(*after), limit);
             }
-            Request::AddDeadLetter(letter) => {
-                *awaited = Awaited::DeadLetter(letter.entry.position.milliseconds)
+            Request::AddDeadLetters { letters, .. } => {
+                *awaited = Awaited::DeadLetters(
+                    letters.iter().map(|letter| letter.entry.position.milliseconds).collect(),
+                );
             }
             _ => {}
         }
@@ -189,8 +191,10 @@ impl StreamWorld {
     pub(super) fn on_answer(&mut self, consumer: usize, id: RequestId, answer: Answer) {
         let Some(awaited) = self.consumers[consumer].requests.remove(&id) else { return };
         match (awaited, &answer) {
-            (Awaited::DeadLetter(message), Ok(_)) => {
-                self.observe_dead_letter_reply(consumer, id.session, message)
+            (Awaited::DeadLetters(messages), Ok(_)) => {
+                for message in messages {
+                    self.observe_dead_letter_reply(consumer, id.session, message);
+                }
             }
             (_, Err(error)) => self.log(|world| {
                 let shard = world.consumers[consumer].sessions.get(&id.session).map(|session| session.shard);

@@ -1,15 +1,19 @@
 //! Holds the messages that must wait for work outside the shard's buffer: older messages in another
 //! shard (protocol: "Held keys"), a handler of a former owner (protocol: "Retained keys"), or an overdue
 //! call in this process (protocol: "Overdue calls").
+//!
+//! It also keeps those messages from the handlers that an operator has asked to skip (protocol: "Requests").
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use foldhash::HashSet;
 use rsc_protocol::hash::key_hash;
+use rsc_protocol::key_requests::BacklogRequest;
 use rsc_protocol::monitoring::EntryId;
 
 use crate::consumer::core::Order;
+use crate::consumer::entries::Entry;
 use crate::state::{Admission, Watermarks};
 
 /// Messages that a former owner has retained, each with the [hash](rsc_protocol::hash::key_hash) of its key.
@@ -64,7 +68,9 @@ pub(super) struct Gate {
     retained_keys: HashSet<u32>,
     pub(super) overdue: Arc<OverdueKeys>,
     pub(super) overdue_in_shard: OverdueInShard,
-    order: Order,
+    /// The requests to skip backlogs by their keys, the oldest first.
+    backlog_requests: BTreeMap<Vec<u8>, Vec<BacklogRequest>>,
+    pub(super) order: Order,
 }
 
 impl Gate {
@@ -76,6 +82,29 @@ impl Gate {
     pub(super) fn set_retained(&mut self, running: &RetainedMessages, ended: &RetainedMessages) {
         self.running_elsewhere.clone_from(running);
         self.retained_keys = running.values().chain(ended.values()).copied().collect();
+    }
+
+    /// Returns whether a former owner has retained the key, or its messages have yet to be claimed.
+    pub(super) fn is_retained(&self, key_hash: u32) -> bool {
+        self.retained_keys.contains(&key_hash)
+    }
+
+    pub(super) fn set_backlog_requests<'a>(&mut self, requests: impl Iterator<Item = &'a BacklogRequest>) {
+        self.backlog_requests.clear();
+        for request in requests {
+            self.backlog_requests.entry(request.key.clone()).or_default().push(request.clone());
+        }
+    }
+
+    /// Returns the newest request that covers a message.
+    pub(super) fn backlog_request(&self, entry: &Entry) -> Option<&BacklogRequest> {
+        if self.backlog_requests.is_empty() {
+            return None;
+        }
+        let of_key = self.backlog_requests.get(entry.key()?)?;
+        of_key
+            .iter()
+            .rfind(|request| request.covers(entry.position, entry.key()) || mutant!(SkipsLaterMessages))
     }
 
     /// Returns whether a message of this epoch may start whatever its key is, which saves hashing it.

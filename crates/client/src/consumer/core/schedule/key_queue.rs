@@ -5,7 +5,9 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::hash::key_hash;
+use rsc_protocol::monitoring::{EntryId, FieldText};
+use rsc_protocol::pending::shorten_key;
 
 use super::batch::Batch;
 use super::fair_queue::Start;
@@ -79,7 +81,7 @@ pub(super) struct KeyQueue {
     /// False for the messages that run in shard order. Parking those would let the reader find no others.
     has_key: bool,
     /// Whether the messages that are handed out leave the queue whatever their results are.
-    discards_results: bool,
+    pub(super) discards_results: bool,
 }
 
 impl KeyQueue {
@@ -113,6 +115,15 @@ impl KeyQueue {
     /// Ends a delay, or takes the key out of its lane, so that [`Self::schedule`] chooses its next state.
     pub(super) fn unschedule(&mut self) {
         self.wait_for(Wait::Payload);
+    }
+
+    /// Ends the delay of the first message before its time, also for the shard's next owner.
+    pub(super) fn end_delay(&mut self, now: Duration, ledger: &mut Ledger) {
+        if let Some(first) = self.parked.front_mut() {
+            first.make_due(now);
+            ledger.miscounted.push((first.id, first.attempts()));
+        }
+        self.unschedule();
     }
 
     /// Notes that the key's running call has been cancelled.
@@ -217,7 +228,8 @@ impl KeyQueue {
 
     /// Chooses the key's state after a change, unless it waits for its time, a handler or its call.
     pub(super) fn schedule(&mut self, gate: &Gate, ledger: &mut Ledger) -> NextStep {
-        if self.state.wait() != Some(Wait::Payload) && !self.state.waits_at_gate() {
+        let depends_on_gate = self.state.waits_at_gate() || self.state == KeyState::Skipping;
+        if self.state.wait() != Some(Wait::Payload) && !depends_on_gate {
             return NextStep::Nothing;
         }
         let Some(admission) = self.admission(gate) else { return NextStep::Remove };
@@ -228,6 +240,16 @@ impl KeyQueue {
                 .front()
                 .is_some_and(|first| gate.waits_only_for_overdue_call(first.key_hash, first.epoch));
             self.state = if is_overdue { KeyState::Overdue { since: None } } else { KeyState::Held };
+            return NextStep::Nothing;
+        }
+        if self.slots.front().is_some_and(|first| gate.backlog_request(&first.entry).is_some()) {
+            // A full Redis can refuse the dead letters for long, so the reader must not wait for them.
+            self.leave_fresh_lane(ledger);
+            if self.slots.is_empty() {
+                self.wait_for(Wait::Payload);
+            } else {
+                self.state = KeyState::Skipping;
+            }
             return NextStep::Nothing;
         }
         if let Some(first) = self.slots.front().filter(|slot| slot.is_early && !mutant!(StartEarly)) {
@@ -339,7 +361,12 @@ impl KeyQueue {
         }
         for slot in self.slots.iter().take(batch.limits.per_key) {
             let is_first = self.taken.is_empty();
-            let may_start = is_first || (!slot.is_early && slot.admission(gate) == Admission::Start);
+            let may_follow = || {
+                !slot.is_early
+                    && slot.admission(gate) == Admission::Start
+                    && gate.backlog_request(&slot.entry).is_none()
+            };
+            let may_start = is_first || may_follow();
             if !may_start || !batch.try_add(slot, now) {
                 break;
             }
@@ -497,6 +524,40 @@ impl KeyQueue {
         match self.slots.front() {
             Some(slot) => Some(slot.entry.position),
             None => self.parked.front().map(|parked| parked.id),
+        }
+    }
+
+    /// Returns the [hash](key_hash) of the first message's key.
+    pub(super) fn first_key_hash(&self) -> Option<u32> {
+        match self.slots.front() {
+            Some(slot) => slot.entry.key().map(key_hash),
+            None => self.parked.front()?.key_hash,
+        }
+    }
+
+    /// Returns the start of the first message's key, unless it is parked and has had no attempt.
+    pub(super) fn first_key(&self) -> Option<FieldText> {
+        match self.slots.front() {
+            Some(slot) => slot.entry.key().map(shorten_key),
+            None => self.parked.front()?.key().cloned(),
+        }
+    }
+
+    /// Returns the number of messages that have the key of the first one.
+    pub(super) fn len_of_first_key(&self) -> usize {
+        if self.has_key {
+            return self.len();
+        }
+        let first = self.first_key_hash();
+        let loaded = self.slots.iter().map(|slot| slot.entry.key().map(key_hash));
+        loaded.chain(self.parked.iter().map(|parked| parked.key_hash)).filter(|hash| *hash == first).count()
+    }
+
+    /// Returns the time from which the first message may be retried, if it has failed or crashed.
+    pub(super) fn retry_at(&self) -> Duration {
+        match self.slots.front() {
+            Some(slot) => slot.attempts.retry_at,
+            None => self.parked.front().map_or(Duration::ZERO, |parked| parked.attempts().retry_at),
         }
     }
 

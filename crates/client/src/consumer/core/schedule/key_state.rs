@@ -22,6 +22,8 @@ pub(super) enum KeyState {
     Delayed(Wait),
     /// It waits for older messages in another shard, or for a former owner's call.
     Held,
+    /// An operator has asked to skip it, and it waits to be dead-lettered or discarded.
+    Skipping,
 }
 
 /// The next thing that a key needs before it can run. It gets them in this order.
@@ -57,7 +59,7 @@ impl KeyState {
     pub(super) fn wait(self) -> Option<Wait> {
         match self {
             KeyState::Queued(wait) | KeyState::Failing(wait) | KeyState::Delayed(wait) => Some(wait),
-            KeyState::Running { .. } | KeyState::Overdue { .. } | KeyState::Held => None,
+            KeyState::Running { .. } | KeyState::Overdue { .. } | KeyState::Held | KeyState::Skipping => None,
         }
     }
 
@@ -83,7 +85,11 @@ impl KeyState {
         match self {
             KeyState::Running { since } => Some(since),
             KeyState::Overdue { since } => since,
-            KeyState::Queued(_) | KeyState::Failing(_) | KeyState::Delayed(_) | KeyState::Held => None,
+            KeyState::Queued(_)
+            | KeyState::Failing(_)
+            | KeyState::Delayed(_)
+            | KeyState::Held
+            | KeyState::Skipping => None,
         }
     }
 }

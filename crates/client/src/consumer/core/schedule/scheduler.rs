@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::batch::{Batch, BatchLimits, SLOW_CALL};
-use super::buffer::{LaneChange, QueueId};
+use super::buffer::{FetchPlan, LaneChange, QueueId};
 use super::fair_queue::{FairQueue, Start, Turn};
 use super::key_queue::{Disposition, Settlement};
 use super::lane::{BacklogTurns, Debts, Lane, PerLane};
 use super::rotation::Rotation;
 use super::running::{RunningBatches, StartedBatch};
 use super::shard::Shard;
-use super::slot::{Failure, Slot, StoredCount};
+use super::slot::{Failure, Pool, Slot, StoredCount};
 use crate::consumer::core::Settings;
 use crate::state::Watermarks;
 
@@ -226,6 +226,20 @@ impl Scheduler {
     /// Returns the part of [`Self::bytes`] that counts against `max_buffer_bytes`.
     pub(crate) fn charged_bytes(&self) -> usize {
         self.charged_bytes
+    }
+
+    /// Returns whether another shard may load a retry that exceeds its pool.
+    ///
+    /// The excess does not count against `max_buffer_bytes`, so it has a limit of that size to itself.
+    pub(crate) fn has_room_for_large_retry(&self) -> bool {
+        self.bytes() - self.charged_bytes < self.settings.max_buffer_bytes
+    }
+
+    /// Selects up to `max` of a shard's parked messages to fetch. Pass the result to [`Shard::finish_fetch`].
+    pub(crate) fn plan_fetch(&mut self, id: ShardId, max: usize) -> FetchPlan {
+        // Adding up the shards' bytes is worthwhile only for a retry.
+        let has_room = self.shard(id).buffer.needs_fetch_into(Pool::Retry) && self.has_room_for_large_retry();
+        self.update(id, |shard| shard.plan_fetch(max, has_room))
     }
 
     /// Returns what a shard's reader may do.

@@ -179,11 +179,11 @@ impl Shard {
         retained.map(|call| call.running_since).chain(self.buffer.newest_running_since()).max()
     }
 
-    /// Selects up to `max` parked messages to fetch. Pass the result to [`Self::finish_fetch`].
-    pub(crate) fn plan_fetch(&mut self, max: usize) -> FetchPlan {
+    /// See [`Scheduler::plan_fetch`](super::Scheduler::plan_fetch).
+    pub(super) fn plan_fetch(&mut self, max: usize, has_room_for_large_retry: bool) -> FetchPlan {
         // Handlers must not get far ahead of the acknowledgements.
         let max = if self.finished.len() > self.settings.read_ahead { 0 } else { max };
-        self.buffer.plan_fetch(max)
+        self.buffer.plan_fetch(max, has_room_for_large_retry)
     }
 
     /// Takes in the messages of `plan` that are still pending, in its order.
@@ -291,7 +291,8 @@ impl Shard {
         self.buffer.start_over();
         self.finished.clear();
         self.tracked_ids.clear();
-        self.skips.forget_skipped();
+        // Redis lists the skips that it has kept. A message that was found not pending may be read again.
+        self.skips = Skips::default();
         for call in self.retained_calls.values_mut() {
             call.discards_results = true;
         }
@@ -323,6 +324,13 @@ impl Shard {
             }
         }
         new_skips
+    }
+
+    /// Has messages from [`Buffer::next_to_skip`] acknowledged.
+    pub(crate) fn finish_skipped(&mut self, queue_id: QueueId, ids: impl Iterator<Item = EntryId>) {
+        for id in ids {
+            self.remove(queue_id, id, Cause::Skipped);
+        }
     }
 
     /// Returns some of the messages that wait for a retry: the oldest, and other ones in each `round`.

@@ -13,7 +13,7 @@ const SKIP_MEMORY: Duration = Duration::from_secs(30);
 /// Why a message leaves the buffer without having been handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Cause {
-    /// The coordinator has stored its dead letter.
+    /// An operator has skipped it, and any dead letter is stored.
     Skipped,
     /// Another client has acknowledged it.
     NotPending,
@@ -39,11 +39,6 @@ impl Skips {
 
     pub(super) fn was_skipped(&self, id: EntryId) -> bool {
         self.skipped.contains_key(&id)
-    }
-
-    /// Forgets the skips, because Redis may have lost some. It lists the others again.
-    pub(super) fn forget_skipped(&mut self) {
-        self.skipped.clear();
     }
 
     pub(super) fn expire(&mut self, now: Duration) {

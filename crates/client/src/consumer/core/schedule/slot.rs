@@ -83,8 +83,6 @@ pub(crate) struct FailedMessage {
     pub(crate) id: EntryId,
     pub(crate) attempts: u64,
     pub(crate) failure: Arc<Failure>,
-    /// The start of a key from `key_field`. The coordinator can read only an `rsc-key` itself.
-    pub(crate) key_field_value: Option<FieldText>,
 }
 
 /// The part of a shard's memory that a message counts towards.
@@ -143,8 +141,8 @@ struct History {
     failure: Option<Arc<Failure>>,
     is_declined: bool,
     isolation: Isolation,
-    /// See [`FailedMessage::key_field_value`].
-    key_field_value: Option<FieldText>,
+    /// The start of its key, for the reports.
+    key: Option<FieldText>,
 }
 
 impl FailingTime {
@@ -229,13 +227,7 @@ impl Slot {
 
     pub(super) fn failed(&self) -> Option<FailedMessage> {
         let failure = self.failure.clone()?;
-        let key_field_value = self.entry.key_field_value().map(shorten_key);
-        Some(FailedMessage {
-            id: self.entry.position,
-            attempts: self.attempts.count,
-            failure,
-            key_field_value,
-        })
+        Some(FailedMessage { id: self.entry.position, attempts: self.attempts.count, failure })
     }
 }
 
@@ -248,7 +240,7 @@ impl Parked {
             failure: slot.failure.as_ref().map(shorten),
             is_declined: slot.is_declined,
             isolation: slot.isolation,
-            key_field_value: slot.entry.key_field_value().map(shorten_key),
+            key: slot.entry.key().map(shorten_key),
         });
         Parked {
             id: slot.entry.position,
@@ -294,6 +286,18 @@ impl Parked {
         }
     }
 
+    /// Returns the start of its key, if it has had an attempt.
+    pub(super) fn key(&self) -> Option<&FieldText> {
+        self.history.as_ref()?.key.as_ref()
+    }
+
+    /// Lets its next attempt start from `now` on.
+    pub(super) fn make_due(&mut self, now: Duration) {
+        if let Some(history) = &mut self.history {
+            history.attempts.retry_at = history.attempts.retry_at.min(now);
+        }
+    }
+
     pub(super) fn attempts(&self) -> Attempts {
         self.history.as_ref().map(|history| history.attempts).unwrap_or_default()
     }
@@ -304,7 +308,6 @@ impl Parked {
             id: self.id,
             attempts: history.attempts.count,
             failure: history.failure.clone()?,
-            key_field_value: history.key_field_value.clone(),
         })
     }
 }

@@ -17,7 +17,7 @@ use crate::consumer::core::schedule::Disposition;
 
 /// A consumer stores about this many bytes of dead letters in a full Redis. That releases the key
 /// behind a bad message, but a handler that fails every message cannot copy the whole backlog.
-const MAX_OVERDRAFT_BYTES: usize = 4 << 20;
+pub(super) const MAX_OVERDRAFT_BYTES: usize = 4 << 20;
 
 /// A message whose attempt has ended, and that waits for Redis. So does its key.
 #[derive(Debug)]
@@ -128,9 +128,9 @@ fn add_dead_letter(context: &mut Context<'_>, attempt: Attempt, is_forced: bool)
         entry: Arc::clone(&slot.entry),
         deliveries: slot.attempts.count,
         error: attempt::last_error(slot),
-        is_forced,
     };
-    context.send(Task::Completion(attempt.id()), Request::AddDeadLetter(letter));
+    context
+        .send(Task::Completion(attempt.id()), Request::AddDeadLetters { letters: vec![letter], is_forced });
     Completion { attempt, state: State::AddingDeadLetter { is_forced } }
 }
 

@@ -7,6 +7,7 @@ use rsc_redis::{CommandError, ReplicationError};
 
 use super::SessionId;
 use super::fence::Fence;
+use super::key_list::KeyList;
 use crate::consumer::core::action::Action;
 use crate::consumer::core::attempt::Rules;
 use crate::consumer::core::event::CallId;
@@ -28,6 +29,7 @@ pub(in crate::consumer::core) enum Task {
     Fetcher,
     Acknowledger,
     Reporter,
+    Skipper,
     Drain,
     Handoff,
     /// Stores the attempts of a call before it starts.
@@ -64,6 +66,9 @@ pub(in crate::consumer::core) struct SessionState {
     pub(super) read_at: Duration,
     /// The time of the reporter's next round.
     pub(super) report_at: Duration,
+    /// The encoded report that Redis has, or an empty text if that is not known.
+    pub(super) stored_report: String,
+    pub(super) key_list: KeyList,
     /// Why replicas did not confirm the last read, claim or acknowledgement that Redis executed.
     pub(super) unconfirmed: Option<ReplicationError>,
     pub(super) has_reported_deletion: bool,
@@ -81,6 +86,8 @@ impl SessionState {
             wake_at: None,
             read_at: now,
             report_at: now,
+            stored_report: String::new(),
+            key_list: KeyList::default(),
             unconfirmed: None,
             has_reported_deletion: false,
         }

@@ -57,6 +57,12 @@ impl Fetcher {
         {
             self.state = State::Idle;
         }
+        // Other shards may have taken that room during the wait.
+        if matches!(&self.state, State::AwaitingMemory(plan) if plan.has_large_retry)
+            && !context.consumer.scheduler.has_room_for_large_retry()
+        {
+            self.abort(context);
+        }
         let buffer = &context.shard().buffer;
         if self.is_idle() && (buffer.needs_fetch() || buffer.has_miscounted()) && context.has_lease() {
             self.start(context);
@@ -71,7 +77,7 @@ impl Fetcher {
     }
 
     fn start(&mut self, context: &mut Context<'_>) {
-        let plan = context.update_shard(|shard| shard.plan_fetch(self.max_messages));
+        let plan = context.consumer.scheduler.plan_fetch(context.session.id.shard, self.max_messages);
         let miscounted = context.update_shard(|shard| shard.buffer.take_miscounted());
         if miscounted.is_empty() {
             return self.await_memory(plan);

@@ -10,7 +10,8 @@
 //! | [`fetcher`] | Loads parked messages again |
 //! | [`completion`] | Stores a dead letter, or the end of a suspect's attempt |
 //! | [`acks`] | Acknowledges finished messages, through the [`fence`] |
-//! | [`reporter`] | Tells operators about blocked keys, and follows their skips |
+//! | [`reporter`] | Tells operators about blocked keys, also in the [`key_list`], and follows their requests |
+//! | [`skipper`] | Dead-letters or discards a key's backlog |
 //! | [`drain`] | Prepares the release of a revoked shard |
 //! | [`handoff`] | Looks after the calls that go on afterwards |
 
@@ -20,13 +21,14 @@ mod completion;
 mod context;
 mod drain;
 mod epochs;
-mod failure_list;
 mod fence;
 mod fetcher;
 mod handoff;
+mod key_list;
 mod reader;
 mod reporter;
 mod retained;
+mod skipper;
 mod status;
 mod sweep;
 mod table;
@@ -52,6 +54,7 @@ use self::handoff::Handoff;
 pub(crate) use self::reader::MAX_WAIT;
 use self::reader::Reader;
 use self::reporter::Reporter;
+use self::skipper::Skipper;
 pub use self::status::SessionStatus;
 pub(super) use self::table::Sessions;
 use super::action::{Action, Callback};
@@ -125,6 +128,7 @@ struct Tasks {
     fetcher: Fetcher,
     acks: Acknowledger,
     reporter: Reporter,
+    skipper: Skipper,
     completions: Vec<Completion>,
     drain: Option<Drain>,
     handoff: Option<Handoff>,
@@ -150,6 +154,7 @@ impl Session {
             fetcher: Fetcher::new(&context),
             acks: Acknowledger::new(),
             reporter: Reporter::default(),
+            skipper: Skipper::new(),
             completions: Vec::new(),
             drain: None,
             handoff: None,
@@ -279,7 +284,7 @@ impl Session {
         let request = context.session.requests.swap_remove(position);
         let task = request.task;
         // Dead letters may be on another server, and a handoff outlives the ownership.
-        if request.needs_replicas && !matches!(task, Task::Completion(_) | Task::Handoff) {
+        if request.needs_replicas && !matches!(task, Task::Completion(_) | Task::Skipper | Task::Handoff) {
             note_replication(context, &answer);
         }
         let answer = match request.as_owner {
@@ -290,7 +295,8 @@ impl Session {
             Task::Reader => tasks.reader.on_answer(context, answer),
             Task::Fetcher => tasks.fetcher.on_answer(context, answer),
             Task::Acknowledger => tasks.acks.on_answer(context, answer),
-            Task::Reporter => tasks.reporter.on_answer(context, answer),
+            Task::Reporter => tasks.reporter.on_answer(context, answer, &tasks.reader, &mut tasks.skipper),
+            Task::Skipper => tasks.skipper.on_answer(context, answer),
             Task::Drain => {
                 let drained = tasks.drain.as_mut()?.on_answer(context, answer)?;
                 tasks.finish_drain(drained);
@@ -360,7 +366,7 @@ impl Tasks {
         }
         self.acks.advance(context);
         if context.lease().is_owned() {
-            self.reporter.advance(context);
+            self.reporter.advance(context, &self.reader, &self.skipper);
         }
     }
 
@@ -372,12 +378,14 @@ impl Tasks {
         if let Some(next_retry) = context.shard().buffer.next_retry() {
             context.wake_at(next_retry);
         }
+        self.skipper.advance(context);
         self.fetcher.advance(context);
         self.reader.advance(context);
     }
 
+    /// Returns whether an answer is awaited that changes the buffer.
     fn is_loading(&self) -> bool {
-        !self.reader.is_idle() || !self.fetcher.is_idle()
+        !self.reader.is_idle() || !self.fetcher.is_idle() || !self.skipper.is_idle()
     }
 
     fn advance_drain(&mut self, context: &mut Context<'_>) {
@@ -391,6 +399,7 @@ impl Tasks {
             // The next owner treats an unanswered read like any other late read.
             self.reader.abort(context);
             self.fetcher.abort(context);
+            self.skipper.abort(context);
         }
         if let Some(drained) = drain.advance(context, &mut self.reader, has_checked) {
             self.finish_drain(drained);
@@ -439,6 +448,7 @@ impl Tasks {
         context.session.fence = Fence::new(context.consumer.random.next_u64());
         self.fetcher.abort(context);
         self.reporter.abort(context);
+        self.skipper.abort(context);
         context.abort(Task::Acknowledger);
         self.acks = Acknowledger::new();
         if let Some(drain) = &mut self.drain {
@@ -487,6 +497,7 @@ impl Tasks {
         self.stage = Stage::Ended;
         self.acks.stop(context);
         self.reporter.abort(context);
+        self.skipper.abort(context);
         context.consumer.scheduler.close_shard(context.session.id.shard);
         context.actions.push(Action::StopWatching(context.session.id));
         if context.lease().phase == Phase::Revoked {

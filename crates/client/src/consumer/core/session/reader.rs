@@ -85,7 +85,7 @@ enum State {
     StoringAttempts,
     TakingOver(Takeover),
     PollingRecords,
-    /// The next two precede the claim of the messages whose records are gone.
+    /// The next two precede the claim of the messages that are no longer retained.
     ReadingSkips,
     LookingUpEnded,
     AwaitingMemory {
@@ -138,7 +138,7 @@ enum List {
 enum Source {
     /// On a page of `scan`, which selected this many `rows` to claim. It also had the `unclaimed` messages.
     Pending { list: List, scan: PendingScan, rows: usize, unclaimed: Vec<Slot> },
-    /// Among those whose records are gone. These others have yet to be claimed.
+    /// Among those that are no longer retained. These others have yet to be claimed.
     Ended { remaining: Vec<PendingEntry> },
     /// `has_unread` says that the read stopped before the shard's end.
     New { has_unread: bool },
@@ -172,6 +172,21 @@ impl Reader {
     /// Returns whether no read or claim is in progress.
     pub(super) fn is_idle(&self) -> bool {
         matches!(self.state, State::Idle)
+    }
+
+    pub(super) fn has_taken_over(&self) -> bool {
+        self.has_taken_over
+    }
+
+    /// Returns how far the pending messages are claimed, if a scan for them has not finished.
+    pub(super) fn scanned_up_to(&self) -> Option<EntryId> {
+        self.scan.map(|_| self.known_up_to)
+    }
+
+    /// Returns whether the session has seen every message up to `id` that the group has not finished.
+    pub(super) fn has_read_up_to(&self, id: EntryId) -> bool {
+        let last_seen = self.known_up_to.max(self.cursor.unwrap_or(EntryId::MIN));
+        self.has_taken_over && self.scan.is_none() && id <= last_seen
     }
 
     /// Starts the next work, if the reader is free and has any.
@@ -245,7 +260,7 @@ impl Reader {
         // These need no room to read, because the messages that fill the buffer may be waiting for them.
         if self.has_taken_over && self.retained.ended().next().is_some() {
             // A message that was skipped while it was retained must not get another attempt.
-            return self.send(context, Request::ReadSkips, State::ReadingSkips);
+            return self.send(context, Request::ReadRequests { ended: Vec::new() }, State::ReadingSkips);
         }
         if self.has_taken_over && self.retained.next_poll().is_some_and(|due| context.has_reached(due)) {
             if fence::may_raise_count(context) {
@@ -379,8 +394,8 @@ impl Reader {
                 context.session.read_at = context.now;
                 self.retained.on_polled(context, records);
             }
-            (State::ReadingSkips, Ok(Reply::Ids(skipped))) => {
-                reporter::apply_skips(context, skipped);
+            (State::ReadingSkips, Ok(Reply::Requests { skipped, requests })) => {
+                reporter::apply_skips(context, skipped, &requests);
                 // The scan has yet to reach the others, and claims them in their order.
                 let ended = self.retained.ended().filter(|id| *id <= self.known_up_to).collect();
                 self.send(context, Request::LookUpPending(ended), State::LookingUpEnded);
@@ -520,7 +535,10 @@ impl Reader {
             if slot.attempts.crashes > 0 {
                 context.process.evidence.add_crash(context.process_message(slot.entry.position));
             }
-            if let Some(notice) = rules.inherit_attempts(slot) {
+            // Finding the row hashes the key, which most claimed messages do not need.
+            let row =
+                (slot.attempts.count > 0).then(|| context.session.key_list.row_of(&slot.entry)).flatten();
+            if let Some(notice) = rules.inherit_attempts(slot, row) {
                 context.report(notice);
             }
         }
@@ -552,6 +570,10 @@ impl Reader {
             Source::Pending { list: List::FullScan, scan, rows, .. } => {
                 self.scan = (!scan.is_complete).then_some(scan);
                 self.known_up_to = self.known_up_to.max(scan.after);
+                if scan.is_complete {
+                    // Until the next report, the status of the shard's keys is unknown.
+                    context.session.report_at = context.now;
+                }
                 self.expects_messages = true;
                 // Deleted messages count too, so that a trimmed backlog is passed quickly.
                 self.grow_batch(context, rows);

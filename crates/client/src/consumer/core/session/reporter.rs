@@ -1,18 +1,21 @@
-//! Reports a shard's blocked keys, and lets go of the messages that an operator has removed
-//! (protocol: "Blocked keys").
+//! Reports a shard's blocked keys, and follows the skips and requests of operators (protocol: "Blocked keys").
 //!
 //! Both go through the shard's fence, so they need no coordinator and survive a handoff. A shard
 //! without unfinished messages sends nothing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use rsc_protocol::key_list::Coverage;
+use rsc_protocol::key_requests::KeyRequest;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::{QueuedMessage, ShardReport};
 
 use super::context::{Context, Task};
-use super::failure_list::{self, FailureList};
 use super::fence;
+use super::key_list::ListUpdate;
+use super::reader::Reader;
+use super::skipper::{Skipper, backlog_requests};
 use crate::consumer::core::lease::Phase;
 use crate::consumer::core::notice::{Notice, Work};
 use crate::consumer::core::request::{Answer, OwnerStep, Reply, Request, wrong_reply};
@@ -25,9 +28,10 @@ const REPEAT_AFTER: usize = 10;
 #[derive(Debug, Default)]
 pub(super) struct Reporter {
     state: State,
-    /// The encoded report that Redis has. `None` stands for the empty one of the takeover.
-    stored: Option<String>,
-    failures: FailureList,
+    /// The requests of the last round.
+    requests: Vec<KeyRequest>,
+    /// The messages whose requests for a retry have ended since then.
+    retried: BTreeSet<EntryId>,
     rounds: usize,
     /// The oldest message of the previous round, if it was waiting for its turn. Reporting only one that
     /// has waited for a whole round keeps the report of a shard that moves unchanged.
@@ -41,92 +45,133 @@ enum State {
     Idle,
     /// Finds those of the messages waiting for a retry that another client has acknowledged.
     LookingUp(BTreeMap<EntryId, QueueId>),
-    ReadingSkips,
+    ReadingRequests,
     Storing {
-        report: Option<String>,
-        failures: Option<String>,
+        report: String,
+        update: ListUpdate,
     },
 }
 
 impl Reporter {
     /// Starts a round if one is due.
-    pub(super) fn advance(&mut self, context: &mut Context<'_>) {
+    pub(super) fn advance(&mut self, context: &mut Context<'_>, reader: &Reader, skipper: &Skipper) {
         if !matches!(self.state, State::Idle) || !context.has_reached(context.session.report_at) {
             return;
         }
         context.session.report_at = context.now + INTERVAL;
         context.wake_at(context.session.report_at);
-        let is_idle = !context.shard().has_unfinished() && self.stored.is_none() && self.failures.is_empty();
-        if is_idle || is_drained(context) || !context.has_lease() {
+        if !reader.has_taken_over() || self.is_idle(context) || is_drained(context) || !context.has_lease() {
             return;
         }
         self.rounds = self.rounds.wrapping_add(1);
         let retried = context.shard().retried_messages(self.rounds);
         if retried.is_empty() {
-            return self.read_skips(context);
+            return self.read_requests(context, reader, skipper);
         }
         context.send(Task::Reporter, Request::LookUpPending(retried.keys().copied().collect()));
         self.state = State::LookingUp(retried);
+    }
+
+    /// Returns whether the shard has nothing to report, and Redis says so.
+    fn is_idle(&self, context: &Context<'_>) -> bool {
+        !context.shard().has_unfinished()
+            && self.requests.is_empty()
+            && context.session.key_list.is_empty()
+            && context.session.stored_report == empty_report(context, Coverage::Complete).encode()
     }
 
     /// Gives up the round in progress.
     pub(super) fn abort(&mut self, context: &mut Context<'_>) {
         context.abort(Task::Reporter);
         self.state = State::Idle;
+        self.retried.clear();
     }
 
-    pub(super) fn on_answer(&mut self, context: &mut Context<'_>, answer: Answer) {
+    pub(super) fn on_answer(
+        &mut self,
+        context: &mut Context<'_>,
+        answer: Answer,
+        reader: &Reader,
+        skipper: &mut Skipper,
+    ) {
         match (std::mem::take(&mut self.state), answer) {
             (State::LookingUp(mut retried), Ok(Reply::Pending(rows))) => {
                 for row in rows {
                     retried.remove(&row.id);
                 }
                 context.update_shard(|shard| shard.forget(retried));
-                self.read_skips(context);
+                self.read_requests(context, reader, skipper);
             }
-            (State::ReadingSkips, Ok(Reply::Ids(skipped))) => {
-                apply_skips(context, skipped);
+            (State::ReadingRequests, Ok(Reply::Requests { skipped, requests })) => {
+                apply_skips(context, skipped, &requests);
+                skipper.retain_keys(&requests);
+                self.retried = apply_retries(context, &requests);
+                self.requests = requests;
                 // The buffer may have been cleared during this round.
                 if !is_drained(context) {
-                    self.store_if_changed(context);
+                    self.store_if_changed(context, reader);
                 }
             }
-            (State::Storing { report, failures }, Ok(_)) => {
-                self.stored = report;
-                if let Some(failures) = failures {
-                    self.failures.set_stored(failures);
-                }
+            (State::Storing { report, update }, Ok(_)) => {
+                context.session.stored_report = report;
+                context.session.key_list.set_stored(update);
             }
-            (_, answer) => {
-                context.report_failure(Work::Report, answer.err().unwrap_or_else(wrong_reply), false)
+            (state, answer) => {
+                if let State::Storing { update, .. } = state {
+                    context.session.stored_report.clear();
+                    context.session.key_list.set_in_doubt(update);
+                }
+                context.report_failure(Work::Report, answer.err().unwrap_or_else(wrong_reply), false);
             }
         }
     }
 
-    fn read_skips(&mut self, context: &mut Context<'_>) {
-        context.send(Task::Reporter, Request::ReadSkips);
-        self.state = State::ReadingSkips;
+    fn read_requests(&mut self, context: &mut Context<'_>, reader: &Reader, skipper: &Skipper) {
+        let shard = context.shard();
+        // A drain forgets messages that are still pending.
+        let has_seen = |id| context.lease().phase == Phase::Reading && reader.has_read_up_to(id);
+        let has_ended = |request: &&KeyRequest| match request {
+            KeyRequest::Retry { id, .. } => {
+                self.retried.contains(id) || (has_seen(*id) && shard.may_claim(*id))
+            }
+            KeyRequest::SkipBacklog(backlog) => {
+                has_seen(backlog.last_id)
+                    && !shard.buffer.has_backlog(backlog)
+                    && skipper.is_acknowledged(context, backlog)
+            }
+        };
+        let ended = self.requests.iter().filter(has_ended).cloned().collect();
+        context.send(Task::Reporter, Request::ReadRequests { ended });
+        self.state = State::ReadingRequests;
     }
 
-    fn store_if_changed(&mut self, context: &mut Context<'_>) {
+    fn store_if_changed(&mut self, context: &mut Context<'_>, reader: &Reader) {
+        let clock_origin =
+            context.session.key_list.steady_clock_origin(context.consumer.membership.clock_origin);
+        let mut pages = context.shard().buffer.list_keys(context.now, clock_origin);
+        if let Some(last_claimed) = reader.scanned_up_to() {
+            context.session.key_list.keep_unclaimed(&mut pages, last_claimed);
+        }
+        let mut update = context.session.key_list.plan_update(pages);
+        let is_at_parked_limit = context.consumer.scheduler.is_at_parked_limit(context.session.id.shard);
+        let coverage = if is_at_parked_limit || context.shard().buffer.blocks_all_keys(context.now) {
+            Coverage::ShardBlocked
+        } else if update.is_partial || reader.scanned_up_to().is_some() {
+            Coverage::Partial
+        } else {
+            Coverage::Complete
+        };
+        let report = self.report(context, coverage).encode();
+        let pages = std::mem::take(&mut update.encoded);
         let is_repeat_due = self.rounds.is_multiple_of(REPEAT_AFTER);
-        let encoded = self.report(context).encode();
-        let list_failures =
-            || ShardReport { keys: failure_list::rows(context.shard()), ..empty_report(context) };
-        let failures = self.failures.due(&encoded, is_repeat_due, list_failures);
-        let report = (encoded != empty_report(context).encode()).then(|| encoded.clone());
-        if is_repeat_due || report != self.stored || failures.is_some() {
-            fence::send(
-                context,
-                Task::Reporter,
-                OwnerStep::StoreReport { report: encoded, failures: failures.clone() },
-            );
-            self.state = State::Storing { report, failures };
+        if is_repeat_due || report != context.session.stored_report || !pages.is_empty() {
+            fence::send(context, Task::Reporter, OwnerStep::StoreReport { report: report.clone(), pages });
+            self.state = State::Storing { report, update };
         }
     }
 
     /// Returns the blocked and the busiest keys.
-    fn report(&mut self, context: &Context<'_>) -> ShardReport {
+    fn report(&mut self, context: &Context<'_>, coverage: Coverage) -> ShardReport {
         let shard = context.shard();
         let (blocked_keys, keys) = shard.buffer.report(context.now);
         let oldest = shard.buffer.oldest_queued();
@@ -136,28 +181,49 @@ impl Reporter {
             blocked_keys: blocked_keys as u64,
             failing: shard.failing_keys(context.now),
             has_idle_handlers: !keys.is_empty() && context.consumer.idle_handlers > 0,
+            has_unread: !keys.is_empty() && shard.buffer.has_unread(),
             keys,
             queued: oldest.filter(|_| has_waited).map(|id| QueuedMessage { id, started_calls }),
-            ..empty_report(context)
+            ..empty_report(context, coverage)
         }
     }
 }
 
-/// Returns a report that only identifies its author.
-pub(super) fn empty_report(context: &Context<'_>) -> ShardReport {
+/// Returns a report that has no keys.
+pub(super) fn empty_report(context: &Context<'_>, coverage: Coverage) -> ShardReport {
     ShardReport {
         member_id: context.settings().member_id.clone(),
         instance_id: context.consumer.instance_id.clone(),
+        key_list: Some(coverage),
         ..ShardReport::default()
     }
 }
 
-/// Has the messages of a [`Request::ReadSkips`] acknowledged.
-pub(super) fn apply_skips(context: &mut Context<'_>, skipped: Vec<EntryId>) {
+/// Keeps the messages from the handlers that a [`Request::ReadRequests`] has found skipped, singly or with
+/// their key's backlog.
+pub(super) fn apply_skips(context: &mut Context<'_>, skipped: Vec<EntryId>, requests: &[KeyRequest]) {
     let now = context.now;
     for id in context.update_shard(|shard| shard.skip(skipped.into_iter(), now)) {
         context.report(Notice::Skipped(id));
     }
+    context.update_shard(|shard| shard.buffer.set_backlog_requests(backlog_requests(requests), now));
+}
+
+/// Ends the delays that operators have asked to end. Returns the messages whose requests have ended.
+fn apply_retries(context: &mut Context<'_>, requests: &[KeyRequest]) -> BTreeSet<EntryId> {
+    // The newest request for a message counts.
+    let retries: BTreeMap<EntryId, u64> = requests
+        .iter()
+        .filter_map(|request| match request {
+            KeyRequest::Retry { id, attempts } => Some((*id, *attempts)),
+            KeyRequest::SkipBacklog(_) => None,
+        })
+        .collect();
+    if retries.is_empty() {
+        return BTreeSet::new();
+    }
+    let now = context.now;
+    context.update_shard(|shard| shard.buffer.retry_now(&retries, now))
 }
 
 /// A drained shard keeps its last report, whose errors are still of use.

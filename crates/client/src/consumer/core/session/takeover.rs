@@ -1,5 +1,6 @@
 //! The steps that precede a session's first claim and its first read.
 
+use rsc_protocol::key_list::Coverage;
 use rsc_redis::CommandError;
 
 use super::context::{Context, Task};
@@ -16,8 +17,10 @@ pub(super) enum Takeover {
     NamingOwner,
     /// A skipped message must not crash another owner. After the first read, a skip from before a seek
     /// would also match a replayed message.
-    ReadingSkips,
-    /// The report tells the coordinator that the owner follows skips.
+    ReadingRequests,
+    /// The list has the errors of the messages that are about to be claimed.
+    ReadingKeyList,
+    /// The report tells the coordinator that the owner follows skips and requests.
     StoringReport,
 }
 
@@ -44,14 +47,19 @@ impl Takeover {
             }
             (Takeover::NamingOwner, Ok(Reply::Records(records))) => {
                 retained.observe(context, records);
-                context.send(Task::Reader, Request::ReadSkips);
-                Ok(Some(Takeover::ReadingSkips))
+                context.send(Task::Reader, Request::ReadRequests { ended: Vec::new() });
+                Ok(Some(Takeover::ReadingRequests))
             }
-            (Takeover::ReadingSkips, Ok(Reply::Ids(skipped))) => {
-                reporter::apply_skips(context, skipped);
-                let report = reporter::empty_report(context).encode();
-                let failures = Some(String::new());
-                fence::send(context, Task::Reader, OwnerStep::StoreReport { report, failures });
+            (Takeover::ReadingRequests, Ok(Reply::Requests { skipped, requests })) => {
+                reporter::apply_skips(context, skipped, &requests);
+                context.send(Task::Reader, Request::ReadKeyList);
+                Ok(Some(Takeover::ReadingKeyList))
+            }
+            (Takeover::ReadingKeyList, Ok(Reply::KeyList(pages))) => {
+                context.session.key_list.load(pages);
+                context.session.stored_report.clear();
+                let report = reporter::empty_report(context, Coverage::Partial).encode();
+                fence::send(context, Task::Reader, OwnerStep::StoreReport { report, pages: Vec::new() });
                 Ok(Some(Takeover::StoringReport))
             }
             _ => Err(wrong_reply()),

@@ -7,7 +7,7 @@ use rsc_protocol::monitoring::EntryId;
 use super::{Arrival, Buffer, QueueId};
 use crate::consumer::core::schedule::fair_queue::Turn;
 use crate::consumer::core::schedule::key_queue::KeyQueue;
-use crate::consumer::core::schedule::key_state::Wait;
+use crate::consumer::core::schedule::key_state::{KeyState, Wait};
 use crate::consumer::core::schedule::lane::Lane;
 use crate::consumer::core::schedule::slot::{Pool, Slot};
 use crate::state::Admission;
@@ -73,6 +73,8 @@ fn check_lists(buffer: &Buffer, waiting_in: impl Fn(Lane) -> Vec<QueueId>) {
             check_list("to_fetch", listed, &|queue| queue.listed_in == Some(pool));
         }
     }
+    let skipping = buffer.skipping.iter().map(|(_, queue_id)| *queue_id).collect();
+    check_list("skipping", skipping, &|queue| queue.state() == KeyState::Skipping);
     for (id, queue_id) in &buffer.fresh {
         let first = &buffer.queues[queue_id].slots[0];
         assert!(first.entry.position == *id && !first.is_retry(), "list: {id} is not fresh");
@@ -89,6 +91,7 @@ fn check_queue(buffer: &Buffer, queue: &KeyQueue) {
         Some(Wait::Payload) => may_start && is_parked && queue.listed_in == Some(queue.pool()),
         Some(Wait::Handler(_)) => may_start && !queue.slots.is_empty(),
         None if queue.state().waits_at_gate() => !may_start && is_parked,
+        None if queue.state() == KeyState::Skipping => may_start && !queue.slots.is_empty(),
         None => queue.is_handed_out(0),
     };
     assert!(is_consistent, "state: {queue:?}");

@@ -43,6 +43,8 @@ impl FetchLists {
 pub(crate) struct FetchPlan {
     pub(crate) messages: Vec<FetchRequest>,
     pub(crate) bytes: usize,
+    /// Whether it has a retry that exceeds its pool.
+    pub(crate) has_large_retry: bool,
     pub(in crate::consumer::core::schedule) pool: Pool,
     /// The queues of the pool's list that the plan has dealt with.
     queues: Vec<QueueId>,
@@ -76,12 +78,17 @@ impl Buffer {
 
     /// Selects up to `max` parked messages whose turn has come and that fit into memory.
     ///
-    /// Their queues stay listed, so a fetch that fails or is cancelled is planned again.
-    pub(in crate::consumer::core::schedule) fn plan_fetch(&mut self, max: usize) -> FetchPlan {
+    /// Their queues stay listed, so a fetch that fails or is cancelled is planned again. `has_room_for_large_retry`
+    /// allows a retry that exceeds its pool.
+    pub(in crate::consumer::core::schedule) fn plan_fetch(
+        &mut self,
+        max: usize,
+        has_room_for_large_retry: bool,
+    ) -> FetchPlan {
         let mut pools = Pool::FETCHED;
         pools.sort_by_key(|pool| *pool == self.to_fetch.last_pool);
         for pool in pools {
-            let plan = self.plan_fetch_into(pool, max);
+            let plan = self.plan_fetch_into(pool, max, pool != Pool::Retry || has_room_for_large_retry);
             self.ledger.pools[pool].is_fetch_waiting = plan.lacks_memory;
             if !plan.messages.is_empty() {
                 return plan;
@@ -91,7 +98,7 @@ impl Buffer {
         FetchPlan::default()
     }
 
-    fn plan_fetch_into(&self, pool: Pool, max: usize) -> FetchPlan {
+    fn plan_fetch_into(&self, pool: Pool, max: usize, may_exceed: bool) -> FetchPlan {
         let mut plan = FetchPlan { pool, ..FetchPlan::default() };
         for queue_id in self.to_fetch.queues[pool].keys(self.to_fetch.turns[pool]) {
             if plan.messages.len() >= max {
@@ -100,11 +107,12 @@ impl Buffer {
             if let Some(queue) = self.queues.get(&queue_id) {
                 for (index, parked) in queue.next_to_fetch(&self.gate, &self.ledger).enumerate() {
                     let is_needed_first = index == 0 && queue.slots.is_empty();
-                    let fits = self.fits_fetched(queue, pool, plan.bytes + parked.size())
-                        || (is_needed_first
-                            && plan.messages.is_empty()
-                            && self.may_exceed_share(queue, pool));
-                    if fits && plan.messages.len() < max {
+                    let fits = self.fits_fetched(queue, pool, plan.bytes + parked.size());
+                    let may_be_alone = may_exceed && is_needed_first && plan.messages.is_empty();
+                    if (fits || (may_be_alone && self.may_exceed_share(queue, pool)))
+                        && plan.messages.len() < max
+                    {
+                        plan.has_large_retry |= !fits && pool == Pool::Retry;
                         plan.add(queue_id, parked);
                     } else if is_needed_first {
                         // The queue keeps its place, so that smaller messages cannot starve it.

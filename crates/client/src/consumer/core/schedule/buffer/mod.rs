@@ -14,6 +14,7 @@
 pub(super) mod audit;
 mod fetch;
 mod report;
+mod requests;
 #[cfg(test)]
 mod tests;
 
@@ -88,6 +89,8 @@ pub(crate) struct Buffer {
     queues: HashMap<QueueId, KeyQueue>,
     /// The ready queues of [`Lane::Fresh`], in the order of their first messages.
     fresh: BTreeSet<(EntryId, QueueId)>,
+    /// The queues that are [`KeyState::Skipping`], in the same order.
+    skipping: BTreeSet<(EntryId, QueueId)>,
     /// The changes to the other lanes that the scheduler has yet to apply.
     pub(super) lane_changes: Vec<LaneChange>,
     /// Whether ready queues stay out of their lanes, so that nothing is handed out.
@@ -117,6 +120,7 @@ impl Buffer {
         Buffer {
             queues: HashMap::default(),
             fresh: BTreeSet::new(),
+            skipping: BTreeSet::new(),
             lane_changes: Vec::new(),
             is_paused: false,
             timers: BinaryHeap::new(),
@@ -159,7 +163,7 @@ impl Buffer {
         self.queues.get(&Some(self.hasher.hash_one(key))).is_some_and(|queue| !queue.parked.is_empty())
     }
 
-    pub(super) fn has_unread(&self) -> bool {
+    pub(crate) fn has_unread(&self) -> bool {
         self.has_unread
     }
 
@@ -235,6 +239,9 @@ impl Buffer {
         if let Some(pool) = queue.counted_in.take() {
             self.ledger.pools[pool].windows -= 1;
         }
+        if let (KeyState::Skipping, Some(first_id)) = (queue.state(), queue.first_id()) {
+            self.skipping.remove(&(first_id, queue_id));
+        }
 
         let result = change(queue, &self.gate, &mut self.ledger);
 
@@ -256,6 +263,9 @@ impl Buffer {
             NextStep::Join(lane, _) => {
                 self.lane_changes.push(LaneChange::Join(lane, queue_id, queue.start_in_lane()));
             }
+        }
+        if let (KeyState::Skipping, Some(first_id)) = (queue.state(), queue.first_id()) {
+            self.skipping.insert((first_id, queue_id));
         }
         self.may_have_overdue |= queue.state() == KeyState::Overdue { since: None };
         self.ledger.parked_queues += usize::from(!queue.parked.is_empty());
@@ -500,7 +510,7 @@ impl Buffer {
     }
 
     /// Returns whether every new message would have to wait for a parked one, whatever its key.
-    pub(super) fn is_whole_shard_waiting(&self) -> bool {
+    pub(crate) fn is_whole_shard_waiting(&self) -> bool {
         self.ledger.parked > 0
             && (!self.arrivals.is_empty()
                 || self.queues.get(&None).is_some_and(|queue| !queue.parked.is_empty()))
@@ -577,9 +587,10 @@ impl Buffer {
         if queue.is_handed_out(position) {
             return Removal::HandedOut;
         }
-        if position == 0 {
-            self.withdraw(queue_id);
+        if position == 0 && queue.state().waits_for_time() {
             self.timers.retain(|Reverse(timer)| timer.queue_id != queue_id || mutant!(KeepDelayOfRemoved));
+        } else if position == 0 {
+            self.withdraw(queue_id);
         }
         self.update_queue(queue_id, |queue, _, ledger| queue.remove(position, ledger));
         self.admit();

@@ -54,7 +54,7 @@ impl Shard {
     /// Fetches what is due, and takes everything that is ready, at most `per_key` of each key.
     #[track_caller]
     fn take(&mut self, per_key: usize, expected: &[u64]) -> Vec<(QueueId, Slot)> {
-        let plan = self.buffer.plan_fetch(128);
+        let plan = self.buffer.plan_fetch(128, true);
         let message = |request: &FetchRequest| self.messages[request.id.milliseconds as usize].clone();
         self.buffer.finish_fetch(&plan, plan.messages.iter().map(message).collect());
         self.fetches += plan.messages.len();
@@ -255,7 +255,7 @@ fn withdrawn_key_watermark_stops_buffered_messages() {
     shard.settle(&batch[0], Disposition::Ack);
     shard.take(10, &[]);
     shard.buffer.set_watermarks(&holding_a(2));
-    let released = shard.buffer.plan_fetch(128);
+    let released = shard.buffer.plan_fetch(128, true);
     assert_eq!(released.messages.len(), 2);
 }
 

@@ -150,7 +150,7 @@ impl World {
             }
             let mut slot = self.claim(number, self.attempts[number]);
             slot.epoch = self.messages[number].epoch;
-            self.rules().inherit_attempts(&mut slot);
+            self.rules().inherit_attempts(&mut slot, None);
             self.oracle.read(&slot);
             self.shards[index].pending.insert(number);
             slots.push(slot);
@@ -167,10 +167,8 @@ impl World {
         if tasks.is_fetching {
             return;
         }
-        let plan = self.scheduler.update(tasks.id, |shard| {
-            shard.buffer.take_miscounted();
-            shard.plan_fetch(self.setup.read_ahead)
-        });
+        self.scheduler.update(tasks.id, |shard| shard.buffer.take_miscounted());
+        let plan = self.scheduler.plan_fetch(tasks.id, self.setup.read_ahead);
         if !plan.messages.is_empty() {
             tasks.is_fetching = true;
             self.after_round_trip(Event::Fetched { shard: index, plan });

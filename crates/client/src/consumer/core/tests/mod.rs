@@ -2,9 +2,13 @@
 //!
 //! The stream world of `rsc-simulation` tests the core under faults.
 
+mod requests;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use rsc_protocol::key_list::KeyPage;
+use rsc_protocol::key_requests::KeyRequest;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::{KeyState, ShardReport};
 use rsc_protocol::retained::RetainedKeys;
@@ -22,12 +26,19 @@ struct Fixture {
     core: ConsumerCore,
     keys: Vec<char>,
     read: usize,
-    owner: String,
+    /// The owner's field of each session's fence.
+    owners: BTreeMap<SessionId, String>,
     /// The last report that was stored.
     report: String,
     /// The end of the consumer name that was last stored for each message, by its number.
     stored: BTreeMap<u64, String>,
-    dead_letters: usize,
+    /// The numbers of the messages in each batch of dead letters.
+    dead_letters: Vec<Vec<u64>>,
+    acknowledged: Vec<u64>,
+    requests: Vec<KeyRequest>,
+    key_list: KeyPages,
+    /// The messages that a former owner has left pending.
+    pending: Vec<PendingEntry>,
     wakes_at: Option<Duration>,
     /// The requests and callbacks that have no answer yet, because they take no time.
     events: VecDeque<Event<'static>>,
@@ -41,6 +52,12 @@ struct World {
     /// For the consumers that start from now on.
     max_deliveries: Option<u64>,
     handoff_wait: Option<Duration>,
+    order: Order,
+    /// Replaces the default of `max_buffer_bytes`.
+    max_buffer_bytes: Option<usize>,
+    /// What the next consumer finds in its shard.
+    key_list: KeyPages,
+    pending: Vec<PendingEntry>,
     process: Process,
     consumers: BTreeMap<usize, Fixture>,
 }
@@ -52,17 +69,23 @@ impl World {
             concurrency: 2,
             handler_timeout: TIMEOUT,
             max_deliveries: self.max_deliveries,
+            order: self.order,
+            max_buffer_bytes: self.max_buffer_bytes.unwrap_or(Settings::default().max_buffer_bytes),
             handoff_wait: self.handoff_wait,
             ..Settings::default()
         };
         let fixture = Fixture {
             core: ConsumerCore::new(settings, &mut self.process),
             keys: keys.chars().collect(),
-            read: 0,
-            owner: String::new(),
+            read: self.pending.len(),
+            owners: BTreeMap::new(),
             report: String::new(),
             stored: BTreeMap::new(),
-            dead_letters: 0,
+            dead_letters: Vec::new(),
+            acknowledged: Vec::new(),
+            requests: Vec::new(),
+            key_list: std::mem::take(&mut self.key_list),
+            pending: std::mem::take(&mut self.pending),
             wakes_at: None,
             events: VecDeque::new(),
             actions: Vec::new(),
@@ -149,7 +172,7 @@ impl Fixture {
                 Action::WakeAt(time) => self.wakes_at = Some(time),
                 Action::RunCallback(session, _) => self.events.push_back(Event::CallbackEnded(session)),
                 Action::Send(id, request) => {
-                    let reply = self.reply(&request);
+                    let reply = self.reply(id.session, &request);
                     self.events.extend(reply.map(|reply| Event::Answered(id, Ok(reply))));
                 }
                 action => self.actions.push(action),
@@ -157,14 +180,21 @@ impl Fixture {
         }
     }
 
-    fn reply(&mut self, request: &Request) -> Option<Reply> {
+    fn reply(&mut self, session: SessionId, request: &Request) -> Option<Reply> {
         let reply = match request {
             Request::AwaitMessage { .. } => return None,
             Request::AsOwner(check, step) => {
-                self.owner = format!("{}:{}", check.name, check.new_count);
+                self.owners.insert(session, format!("{}:{}", check.name, check.new_count));
                 match step {
                     OwnerStep::TakeOver => Reply::Records(RetainedKeys::default()),
-                    OwnerStep::StoreReport { report, .. } => {
+                    OwnerStep::Acknowledge(ids) => {
+                        self.acknowledged.extend(ids.iter().map(|id| id.milliseconds));
+                        Reply::Done
+                    }
+                    OwnerStep::StoreReport { report, pages } => {
+                        self.key_list.extend(
+                            pages.iter().map(|(number, json)| (*number, KeyPage::decode(json.as_bytes()))),
+                        );
                         self.report.clone_from(report);
                         Reply::Done
                     }
@@ -174,7 +204,8 @@ impl Fixture {
             Request::Read { count, .. } => {
                 let numbers = self.read + 1..=self.keys.len().min(self.read + count);
                 self.read = *numbers.end();
-                let check = ReadCheck { first_pending: None, owner: self.owner.clone().into_bytes() };
+                let check =
+                    ReadCheck { first_pending: None, owner: self.owners[&session].clone().into_bytes() };
                 Reply::Read { entries: numbers.map(|number| self.entry(number)).collect(), check: Ok(check) }
             }
             Request::Claim(messages) => {
@@ -185,8 +216,9 @@ impl Fixture {
                     .extend(messages.iter().map(|(id, stored)| (id.milliseconds, stored.consumer_name(""))));
                 Reply::Done
             }
-            Request::AddDeadLetter(_) => {
-                self.dead_letters += 1;
+            Request::AddDeadLetters { letters, .. } => {
+                self.dead_letters
+                    .push(letters.iter().map(|letter| letter.entry.position.milliseconds).collect());
                 Reply::Done
             }
             Request::LookUpPending(ids) => {
@@ -194,8 +226,12 @@ impl Fixture {
                 Reply::Pending(ids.iter().map(row).collect())
             }
             Request::UpdateRecord(_) => Reply::RecordExisted(true),
-            Request::ListPending { .. } => Reply::Pending(Vec::new()),
-            Request::ReadSkips => Reply::Ids(Vec::new()),
+            Request::ListPending { .. } => Reply::Pending(std::mem::take(&mut self.pending)),
+            Request::ReadRequests { ended } => {
+                self.requests.retain(|request| !ended.contains(request));
+                Reply::Requests { skipped: Vec::new(), requests: self.requests.clone() }
+            }
+            Request::ReadKeyList => Reply::KeyList(self.key_list.clone()),
             Request::ReadCursor => Reply::Cursor(Some(EntryId::MIN)),
             _ => Reply::Done,
         };
@@ -474,7 +510,34 @@ fn consumer_that_survives_the_crashes_dead_letters_their_cause() {
         let attempt = world.take(consumer, CallKind::Handler).unwrap();
         world.end(consumer, attempt, &crashed());
         world.wait(consumer, 60 * SECOND);
-        world.consumers[&consumer].dead_letters
+        world.consumers[&consumer].dead_letters.len()
     });
     assert_eq!(dead_letters, [0, 0, 0, 0, 1]);
+}
+
+/// Every shard has the same message, which is much larger than a shard's share.
+#[test]
+fn large_retries_of_many_shards_have_a_limit_and_all_get_their_turn() {
+    const SHARDS: u32 = 50;
+    const LIMIT: usize = 2_000;
+    let mut world = World { max_buffer_bytes: Some(LIMIT), ..World::default() };
+    let consumer = world.start("a");
+    world.fail(consumer);
+    for shard_index in 1..SHARDS {
+        world.consumers.get_mut(&consumer).unwrap().read = 0;
+        let shard = AssignedShard { shard_index, fencing_token: None };
+        world.handle(consumer, Event::ShardAssigned { shard, watermarks: &Watermarks::default() });
+        world.fail(consumer);
+    }
+    let mut handled = 0;
+    for _ in 0..SHARDS {
+        world.wait(consumer, SECOND);
+        let bytes = world.consumers[&consumer].core.consumer.scheduler.bytes();
+        assert!(bytes <= 2 * LIMIT, "{bytes}");
+        while let Some(retry) = world.take(consumer, CallKind::Handler) {
+            world.end(consumer, retry, &Outcome::Handled);
+            handled += 1;
+        }
+    }
+    assert_eq!(handled, SHARDS);
 }

@@ -1,0 +1,217 @@
+//! Dead-letters or discards the backlog of a key on an operator's request (protocol: "Requests").
+//!
+//! The buffer keeps such a key out of its lane, and the fetcher loads its messages as usual. The skipper
+//! takes the place of the handler, so it needs no free one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use rsc_protocol::backoff::Backoff;
+use rsc_protocol::key_requests::{BacklogRequest, Disposal, KeyRequest};
+use rsc_protocol::monitoring::EntryId;
+use rsc_redis::CommandError;
+
+use super::completion::MAX_OVERDRAFT_BYTES;
+use super::context::{Context, Task};
+use crate::consumer::core::notice::{Notice, Work};
+use crate::consumer::core::request::{Answer, DeadLetter, Reply, Request};
+use crate::consumer::core::schedule::{QueueId, Slot};
+use crate::consumer::entries::Entry;
+
+/// The most bytes of messages in a batch, unless it has only one. Redis stores a batch with one script, and
+/// Lua cannot unpack the fields of a much larger message.
+const MAX_BATCH_BYTES: usize = 256 * 1_024;
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
+
+#[derive(Debug)]
+pub(super) struct Skipper {
+    state: State,
+    backoff: Backoff,
+    /// The bytes of each batch that was stored past `maxmemory`, by its last message. They count towards the
+    /// consumer's overdraft until that message is trimmed.
+    forced: BTreeMap<EntryId, usize>,
+    /// The last message of each key that has left the buffer for the list of acknowledgements.
+    last_skipped: BTreeMap<Vec<u8>, EntryId>,
+}
+
+#[derive(Debug)]
+enum State {
+    Idle,
+    BackingOff {
+        until: Duration,
+    },
+    /// While replicas are away, each resend would add more copies that they do not confirm.
+    CheckingReplicas(Batch),
+    Adding {
+        batch: Batch,
+        is_forced: bool,
+    },
+    /// Finds out whether retention has made up for the forced batches.
+    FindingTrimmed,
+}
+
+/// The first messages of a key. They stay in its queue until their dead letters are stored.
+#[derive(Debug)]
+struct Batch {
+    queue_id: QueueId,
+    /// Never empty.
+    letters: Vec<DeadLetter>,
+}
+
+impl Batch {
+    fn bytes(&self) -> usize {
+        self.letters.iter().map(|letter| letter.entry.size).sum()
+    }
+}
+
+impl Skipper {
+    pub(super) fn new() -> Self {
+        Skipper {
+            state: State::Idle,
+            backoff: Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF),
+            forced: BTreeMap::new(),
+            last_skipped: BTreeMap::new(),
+        }
+    }
+
+    /// Returns whether no dead letter may be on its way.
+    pub(super) fn is_idle(&self) -> bool {
+        !matches!(self.state, State::CheckingReplicas(_) | State::Adding { .. })
+    }
+
+    /// Discards the messages that are ready for that, and starts on the next dead letters.
+    pub(super) fn advance(&mut self, context: &mut Context<'_>) {
+        if let State::BackingOff { until } = self.state
+            && context.has_reached(until)
+        {
+            self.state = State::Idle;
+        }
+        if !context.has_lease() {
+            return;
+        }
+        // A discard must not wait for copies that a full Redis refuses, because it is the way out.
+        while let Some((queue_id, slots, _)) = context.shard().buffer.next_to_skip(is_discard, usize::MAX) {
+            let entries: Vec<_> = slots.into_iter().map(|slot| slot.entry).collect();
+            self.finish(context, queue_id, &entries);
+        }
+        if matches!(self.state, State::Idle)
+            && let Some((queue_id, slots, Disposal::DeadLetter { requester })) =
+                context.shard().buffer.next_to_skip(|disposal| !is_discard(disposal), MAX_BATCH_BYTES)
+        {
+            let letters: Vec<_> = slots.iter().map(|slot| to_dead_letter(slot, &requester)).collect();
+            context.send(Task::Skipper, Request::CheckReplicas(slots[0].entry.position));
+            self.state = State::CheckingReplicas(Batch { queue_id, letters });
+        }
+    }
+
+    /// Gives up the work in progress. Its messages stay in their queue.
+    pub(super) fn abort(&mut self, context: &mut Context<'_>) {
+        context.abort(Task::Skipper);
+        self.state = State::Idle;
+    }
+
+    pub(super) fn on_answer(&mut self, context: &mut Context<'_>, answer: Answer) {
+        match (std::mem::replace(&mut self.state, State::Idle), answer) {
+            (State::CheckingReplicas(batch), Ok(_)) => self.add(context, batch, false),
+            (State::Adding { batch, is_forced }, Ok(_)) => self.on_added(context, &batch, is_forced),
+            (State::Adding { batch, is_forced: false }, Err(CommandError::Rejected(error)))
+                if error.is_out_of_memory()
+                    && context.consumer.dead_letter_overdraft < MAX_OVERDRAFT_BYTES =>
+            {
+                context.consumer.dead_letter_overdraft += batch.bytes();
+                self.add(context, batch, true);
+            }
+            (State::CheckingReplicas(batch) | State::Adding { batch, .. }, Err(failure)) => {
+                if self.backoff.retries() == 0 {
+                    context.report_failure(
+                        Work::DeadLetter(Arc::clone(&batch.letters[0].entry)),
+                        failure,
+                        false,
+                    );
+                }
+                if self.forced.is_empty() {
+                    return self.back_off(context);
+                }
+                context.send(Task::Skipper, Request::FindDeleted(self.forced.keys().copied().collect()));
+                self.state = State::FindingTrimmed;
+            }
+            (State::FindingTrimmed, answer) => {
+                if let Ok(Reply::Ids(trimmed)) = answer {
+                    let freed: usize = trimmed.iter().filter_map(|id| self.forced.remove(id)).sum();
+                    let overdraft = &mut context.consumer.dead_letter_overdraft;
+                    *overdraft = overdraft.saturating_sub(freed);
+                }
+                self.back_off(context);
+            }
+            (State::Idle | State::BackingOff { .. }, _) => {}
+        }
+    }
+
+    fn back_off(&mut self, context: &Context<'_>) {
+        self.state = State::BackingOff { until: context.now + self.backoff.next_delay() };
+    }
+
+    fn add(&mut self, context: &mut Context<'_>, batch: Batch, is_forced: bool) {
+        context.send(Task::Skipper, Request::AddDeadLetters { letters: batch.letters.clone(), is_forced });
+        self.state = State::Adding { batch, is_forced };
+    }
+
+    fn on_added(&mut self, context: &mut Context<'_>, batch: &Batch, is_forced: bool) {
+        self.backoff.reset();
+        let entries: Vec<_> = batch.letters.iter().map(|letter| Arc::clone(&letter.entry)).collect();
+        if is_forced {
+            self.forced.extend(entries.last().map(|last| (last.position, batch.bytes())));
+        } else {
+            context.consumer.dead_letter_overdraft = 0;
+            self.forced.clear();
+        }
+        self.finish(context, batch.queue_id, &entries);
+        for entry in entries {
+            context.report(Notice::DeadLettered(entry));
+        }
+    }
+
+    /// Has consecutive messages of one key acknowledged.
+    fn finish(&mut self, context: &mut Context<'_>, queue_id: QueueId, entries: &[Arc<Entry>]) {
+        context
+            .update_shard(|shard| shard.finish_skipped(queue_id, entries.iter().map(|entry| entry.position)));
+        if let Some(last) = entries.last()
+            && let Some(key) = last.key()
+            && self.last_skipped.insert(key.to_vec(), last.position).is_none()
+        {
+            context.report(Notice::SkippingBacklog(Arc::clone(&entries[0])));
+        }
+    }
+
+    /// Returns whether Redis has confirmed the acknowledgements of all that was skipped for a request.
+    pub(super) fn is_acknowledged(&self, context: &Context<'_>, request: &BacklogRequest) -> bool {
+        self.last_skipped.get(&request.key).is_none_or(|id| !context.shard().unacknowledged().contains(id))
+    }
+
+    /// Forgets the keys for which none of `requests` is.
+    pub(super) fn retain_keys(&mut self, requests: &[KeyRequest]) {
+        let keys: BTreeSet<&Vec<u8>> = backlog_requests(requests).map(|request| &request.key).collect();
+        self.last_skipped.retain(|key, _| keys.contains(key));
+    }
+}
+
+pub(super) fn backlog_requests(requests: &[KeyRequest]) -> impl Iterator<Item = &BacklogRequest> + Clone {
+    requests.iter().filter_map(|request| match request {
+        KeyRequest::SkipBacklog(backlog) => Some(backlog),
+        KeyRequest::Retry { .. } => None,
+    })
+}
+
+fn is_discard(disposal: &Disposal) -> bool {
+    *disposal == Disposal::Discard
+}
+
+fn to_dead_letter(slot: &Slot, requester: &str) -> DeadLetter {
+    let error = match &slot.failure {
+        Some(failure) => format!("skipped by {requester}: {}", failure.error),
+        None => format!("skipped by {requester}"),
+    };
+    DeadLetter { entry: Arc::clone(&slot.entry), deliveries: slot.attempts.count, error: error.into() }
+}

@@ -1,0 +1,173 @@
+//! The key list, and the requests of operators.
+
+use rsc_protocol::key_list::{Coverage, ListedKey};
+use rsc_protocol::key_requests::{BacklogRequest, Disposal};
+
+use super::*;
+
+fn id(number: u64) -> EntryId {
+    EntryId { milliseconds: number, sequence: 0 }
+}
+
+fn copy() -> Disposal {
+    Disposal::DeadLetter { requester: "test".to_owned() }
+}
+
+impl World {
+    /// Stores a request, and waits until the consumer has followed and dropped it, if it can.
+    fn request(&mut self, consumer: usize, request: KeyRequest) {
+        self.consumers.get_mut(&consumer).unwrap().requests.push(request);
+        self.wait(consumer, 3 * SECOND);
+    }
+
+    fn skip_backlog(&mut self, consumer: usize, key: &str, last: u64, disposal: Disposal) {
+        self.request(
+            consumer,
+            KeyRequest::SkipBacklog(BacklogRequest { key: key.into(), last_id: id(last), disposal }),
+        );
+    }
+
+    /// Lets the next message fail until its delay is 30 s.
+    fn fail_for_long(&mut self, consumer: usize) {
+        for _ in 0..7 {
+            self.fail(consumer);
+            self.wait(consumer, 16 * SECOND);
+        }
+        self.fail(consumer);
+    }
+
+    fn listed(&self, consumer: usize, key: &str) -> Option<&ListedKey> {
+        self.consumers[&consumer]
+            .key_list
+            .values()
+            .flat_map(|page| &page.keys)
+            .find(|row| row.is_key(key.as_bytes()))
+    }
+
+    fn coverage(&self, consumer: usize) -> Option<Coverage> {
+        ShardReport::decode(self.consumers[&consumer].report.as_bytes()).unwrap().key_list
+    }
+}
+
+#[test]
+fn key_is_listed_until_it_recovers() {
+    let mut world = World::default();
+    let consumer = world.start("aa");
+    world.fail(consumer);
+    world.wait(consumer, SECOND);
+    let row = world.listed(consumer, "a").unwrap();
+    assert_eq!((row.state, row.attempts, row.waiting), (KeyState::Failing, 1, 2));
+    assert_eq!((row.error.as_deref(), row.due_at), (Some("failed"), Some(250)));
+    assert_eq!(world.coverage(consumer), Some(Coverage::Complete));
+
+    let retry = world.take(consumer, CallKind::Handler).unwrap();
+    world.end(consumer, retry, &Outcome::Handled);
+    world.wait(consumer, SECOND);
+    assert_eq!(world.listed(consumer, "a"), None);
+}
+
+#[test]
+fn blocked_shard_says_nothing_about_its_other_keys() {
+    let mut world = World { order: Order::Shard, ..World::default() };
+    let consumer = world.start("aba");
+    world.fail(consumer);
+    world.wait(consumer, SECOND);
+    assert_eq!(world.listed(consumer, "a").map(|row| row.waiting), Some(2));
+    assert_eq!(world.coverage(consumer), Some(Coverage::ShardBlocked));
+}
+
+#[test]
+fn next_owner_keeps_the_error_and_the_failing_time() {
+    let mut world = World::default();
+    let first = world.start("a");
+    world.fail_for_long(first);
+    world.wait(first, 10 * SECOND);
+    let failing = |world: &World, consumer| {
+        let report = ShardReport::decode(world.consumers[&consumer].report.as_bytes()).unwrap();
+        (report.keys[0].last_error.clone(), report.failing.unwrap().longest_ms / 1_000)
+    };
+    assert_eq!(failing(&world, first), (Some("failed".to_owned()), 122));
+
+    let remaining = world.listed(first, "a").unwrap().due_at.unwrap() - 122_000;
+    let idle = 30_000 - remaining.cast_signed();
+    world.pending = vec![PendingEntry { id: id(1), consumer: "old:waiting".to_owned(), idle, count: 8 }];
+    world.key_list = world.consumers[&first].key_list.clone();
+    let second = world.start("a");
+    world.wait(second, 5 * SECOND);
+    assert_eq!(failing(&world, second), (Some("failed".to_owned()), 127));
+}
+
+#[test]
+fn retry_ends_one_delay_unless_another_attempt_has_started_since() {
+    for (attempts, is_due) in [(8, true), (7, false)] {
+        let mut world = World::default();
+        let consumer = world.start("a");
+        world.fail_for_long(consumer);
+        world.request(consumer, KeyRequest::Retry { id: id(1), attempts });
+        assert_eq!(world.consumers[&consumer].requests, []);
+        assert_eq!(world.take(consumer, CallKind::Handler).is_some(), is_due);
+    }
+}
+
+#[test]
+fn retry_ends_the_delay_of_a_declined_message_once() {
+    let mut world = World::default();
+    let consumer = world.start("a");
+    let decline = |world: &mut World| {
+        let attempt = world.take(consumer, CallKind::Handler).unwrap();
+        world.end(consumer, attempt, &Outcome::Declined(100 * SECOND));
+    };
+    decline(&mut world);
+    world.consumers.get_mut(&consumer).unwrap().requests.push(KeyRequest::Retry { id: id(1), attempts: 0 });
+    world.wait(consumer, SECOND);
+    decline(&mut world);
+    world.wait(consumer, 5 * SECOND);
+    assert_eq!(world.take(consumer, CallKind::Handler), None);
+}
+
+#[test]
+fn backlog_is_skipped_in_order_and_in_batches_without_a_handler() {
+    let mut world = World::default();
+    let consumer = world.start(&format!("{}ba", "a".repeat(1_000)));
+    world.fail(consumer);
+    world.skip_backlog(consumer, "a", 1_001, copy());
+
+    let fixture = &world.consumers[&consumer];
+    assert_eq!(fixture.dead_letters.concat(), Vec::from_iter(1..=1_000));
+    assert!(fixture.dead_letters.len() < 30, "{}", fixture.dead_letters.len());
+    assert_eq!((fixture.acknowledged.len(), fixture.requests.len()), (1_000, 0));
+    // The other key and the later message are left.
+    assert_eq!([(); 3].map(|()| world.take(consumer, CallKind::Pull).is_some()), [true, true, false]);
+}
+
+#[test]
+fn backlog_waits_for_a_running_call() {
+    let mut world = World::default();
+    let consumer = world.start("aaa");
+    let running = world.take(consumer, CallKind::Handler).unwrap();
+    world.skip_backlog(consumer, "a", 3, Disposal::Discard);
+    assert!(world.consumers[&consumer].acknowledged.is_empty());
+
+    world.end(consumer, running, &Outcome::Handled);
+    assert_eq!(world.take(consumer, CallKind::Pull), None);
+    world.wait(consumer, 3 * SECOND);
+    let fixture = &world.consumers[&consumer];
+    assert_eq!(fixture.acknowledged, [1, 2, 3]);
+    assert!(fixture.dead_letters.is_empty() && fixture.requests.is_empty());
+}
+
+#[test]
+fn backlog_in_shard_order_leaves_the_other_keys_to_the_handler() {
+    let mut world = World { order: Order::Shard, ..World::default() };
+    let consumer = world.start("aaba");
+    world.skip_backlog(consumer, "a", 4, copy());
+    assert_eq!(world.consumers[&consumer].dead_letters, [[1, 2]]);
+
+    let limits = BatchLimits { messages: 10, per_key: 10 };
+    let actions =
+        world.handle(consumer, Event::HandlerFree { limits, kind: CallKind::Handler, has_waited: false });
+    let tickets: Vec<Ticket> = actions.chunks(1).filter_map(ticket).collect();
+    assert_eq!(tickets.len(), 1);
+    world.end(consumer, tickets[0], &Outcome::Handled);
+    assert_eq!(world.consumers[&consumer].dead_letters.concat(), [1, 2, 4]);
+}
