@@ -63,7 +63,7 @@ static ASSETS: LazyLock<Vec<Asset>> = LazyLock::new(|| {
         "controls.js" SCRIPT,
         "create.js" SCRIPT, "json.js" SCRIPT, "status.js" SCRIPT, "streams.js" SCRIPT, "dead-letters.js" SCRIPT,
         "pending.js" SCRIPT, "tabs.js" SCRIPT, "urls.js" SCRIPT, "payloads.js" SCRIPT,
-        "key-search.js" SCRIPT, "shard-search.js" SCRIPT,
+        "key.js" SCRIPT, "key-search.js" SCRIPT, "shard-search.js" SCRIPT,
         "base.css" STYLE, "pages.css" STYLE, "map.css" STYLE,
         "icon.svg" IMAGE,
     ]

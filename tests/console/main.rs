@@ -13,6 +13,8 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use rsc_protocol::GroupKey;
+use rsc_protocol::hash::key_hash;
+use rsc_protocol::key_list::{KeyPage, ListedKey, page_field, page_of};
 use rsc_protocol::keys::Keys;
 use rsc_testkit::{Daemon, Proxy, RedisServer};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
@@ -154,6 +156,7 @@ async fn manages_streams_and_messages() {
     manages_stream_data(&mut browser).await;
     skips_and_redrives_a_blocked_message(&mut browser).await;
     selects_messages_by_key_and_error(&mut browser).await;
+    shows_and_operates_one_key(&mut browser).await;
     browser.stop().await;
 }
 
@@ -232,6 +235,23 @@ async fn selects_messages_by_key_and_error(browser: &mut Browser) {
     let daemon = Daemon::redis(&redis).lease(600_000, 600_000).start();
     let execute = async |command: &str| redis.exec(&Vec::from_iter(command.split(' ')));
     browser.run("support", &daemon.url(), execute).await;
+}
+
+/// The script's `list ROW` stores a row of the owner's key list. Its other requests are Redis commands.
+async fn shows_and_operates_one_key(browser: &mut Browser) {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).lease(600_000, 600_000).start();
+    let execute = async |request: &str| {
+        let Some(row) = request.strip_prefix("list ") else {
+            return redis.exec(&Vec::from_iter(request.split(' ')));
+        };
+        let mut row: ListedKey = serde_json::from_str(row).unwrap();
+        row.hash = row.key.as_ref().map(|key| key_hash(&key.0));
+        let field = page_field(page_of(row.hash), "billing");
+        let page = KeyPage { keys: vec![row], is_cut_short: false };
+        redis.exec(&["HSET", "orders:fence:{orders:0}", &field, &page.encode()]);
+    };
+    browser.run("key", &daemon.url(), execute).await;
 }
 
 async fn reports_filling_redis(browser: &mut Browser) {

@@ -6,8 +6,8 @@ import { count, isKnown, plural, time } from "./format.js";
 import { confirmPlan, warnings } from "./actions.js";
 import { canWrite } from "./login.js";
 import { idMillis } from "./model.js";
-import { errorCounts, errorText, fieldsOnRequest, keyText } from "./payloads.js";
-import { groupUrl, queryOf, visit } from "./urls.js";
+import { deadLetterKey, errorCounts, errorText, fieldsOnRequest, keyText } from "./payloads.js";
+import { groupUrl, keyOf, keyParameters, queryOf, visit } from "./urls.js";
 
 const LIMIT = 50;
 const ACTIONS = [
@@ -25,6 +25,10 @@ const COLUMNS = [
   { name: "Error", class: "rest" },
   { name: "Actions", class: "narrow" },
 ];
+
+function parametersOf({ key, error }) {
+  return { ...keyParameters(key), error };
+}
 
 function describeSelection({ key, error, ids }) {
   const parts = [
@@ -50,7 +54,8 @@ function describePlan(plan, done) {
 }
 
 export class DeadLetters {
-  constructor(group, session) {
+  /** Without its form, it shows only what `open` is given. */
+  constructor(group, session, { hasForm = true } = {}) {
     this.group = group;
     this.session = session;
     const input = (name, placeholder) =>
@@ -65,16 +70,17 @@ export class DeadLetters {
     this.heading = h("div", { class: "panel-head" });
     this.counts = h("div");
     this.list = h("div", { class: "dead-letter-list" });
+    const form = h(
+      "form",
+      { class: "line", on: { submit } },
+      h("label", {}, "Key ", this.key),
+      h("label", { class: "wide" }, "Error contains ", this.error),
+      h("button", { type: "submit", class: "main" }, "Show"),
+    );
     this.element = h(
       "div",
       { class: "dead-letters" },
-      h(
-        "form",
-        { class: "line", on: { submit } },
-        h("label", {}, "Key ", this.key),
-        h("label", { class: "wide" }, "Error contains ", this.error),
-        h("button", { type: "submit", class: "main" }, "Show"),
-      ),
+      hasForm ? form : null,
       this.outcome,
       this.heading,
       this.counts,
@@ -83,12 +89,14 @@ export class DeadLetters {
   }
 
   urlOf(selection) {
-    return groupUrl(this.group, "dead-letters", selection);
+    return groupUrl(this.group, "dead-letters", parametersOf(selection));
   }
 
   /** Lists the dead letters that the URL's parameters select. */
-  open({ key = "", error = "" }) {
-    this.key.value = key;
+  open(parameters) {
+    const key = keyOf(parameters);
+    const { error = "" } = parameters;
+    this.key.value = key.base64 ? "" : key;
     this.error.value = error;
     this.selection = { ...(key && { key }), ...(error && { error }) };
     replace(this.outcome);
@@ -114,9 +122,8 @@ export class DeadLetters {
     try {
       let page = { next: after };
       do {
-        page = await get(`${endpoint}?${queryOf({ limit: LIMIT, after: page.next, ...this.selection })}`, {
-          signal,
-        });
+        const query = queryOf({ limit: LIMIT, after: page.next, ...parametersOf(this.selection) });
+        page = await get(`${endpoint}?${query}`, { signal });
         if (page.summary) this.showSummary(page.summary);
       } while (!page.messages.length && page.next);
       this.showPage(page);
@@ -142,7 +149,7 @@ export class DeadLetters {
         h("strong", {}, total || isAtLeast ? number : "No dead letters"),
         this.isSelecting ? [" selected. ", h("a", { href: this.urlOf({}) }, "Show all")] : null,
       ),
-      total ? h("div", { class: "tools" }, this.selectionButtons()) : null,
+      total || isAtLeast ? h("div", { class: "tools" }, this.selectionButtons()) : null,
     );
     const urlOfError = (error) => this.urlOf({ ...this.selection, error });
     replace(this.counts, errorCounts(errors, total, urlOfError));
@@ -160,13 +167,13 @@ export class DeadLetters {
   }
 
   cells(message) {
-    const { id, key, attempts, error } = message;
+    const { id, attempts, error } = message;
     const intro = h("p", { class: "muted" }, `Dead letter ${id}`);
     return [
       time(idMillis(id)),
-      keyText(key, this.group),
+      deadLetterKey(message, this.group),
       isKnown(attempts) ? count(attempts) : h("span", { class: "muted" }, "-"),
-      fieldsOnRequest(errorText(error), message, intro),
+      fieldsOnRequest(this.group, errorText(error), message, intro),
       h("span", { class: "row-actions" }, this.buttons("", { ids: [id] }, { class: "small" })),
     ];
   }

@@ -17,6 +17,7 @@ import { statusOf } from "./status.js";
 import { PollStatus } from "./live.js";
 import { Messages } from "./messages.js";
 import { DeadLetters } from "./dead-letters.js";
+import { KeyTab } from "./key.js";
 import { PendingKeys } from "./pending.js";
 import { Tabs } from "./tabs.js";
 import { groupUrl } from "./urls.js";
@@ -46,6 +47,7 @@ export class GroupPage {
     this.errorBox = h("div", { role: "alert" });
     this.messages = new Messages(this.group);
     this.deadLetters = new DeadLetters(this.group, session);
+    this.keyTab = new KeyTab(this.group, session);
     this.map = new ShardMap(this.tags, {
       onOpen: (shard) => (location.hash = groupUrl(this.group, "messages", { shard })),
     });
@@ -178,6 +180,13 @@ export class GroupPage {
         close: () => this.deadLetters.stop(),
       },
       {
+        id: "key",
+        title: "Key",
+        content: this.keyTab.content,
+        open: (parameters) => this.keyTab.open(parameters),
+        close: () => this.keyTab.close(),
+      },
+      {
         id: "coordination",
         title: "Coordination",
         content: [
@@ -294,6 +303,7 @@ export class GroupPage {
     this.orderWait.update(ordering);
     // Listing the keys reads every shard, so only the overview does it.
     if (!this.tabs.current.id) this.pending.refresh({ signal });
+    this.keyTab.refresh();
     if (lagHistory) this.charts.update(flow, lagHistory);
     this.shardTable.update(flow);
     this.members.update(this.model, assignments);

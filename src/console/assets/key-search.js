@@ -5,7 +5,7 @@ import { get, monitoringPath } from "./api.js";
 import { count, plural, shards, time } from "./format.js";
 import { idMillis } from "./model.js";
 import { errorText, fieldsOnRequest, preview } from "./payloads.js";
-import { groupUrl, queryOf } from "./urls.js";
+import { groupUrl, keyParameters, queryOf } from "./urls.js";
 
 const STATES = {
   UNREAD: ["unread", "off"],
@@ -45,7 +45,7 @@ export class KeySearch {
 
   /** Runs one bounded step of the coordinator's search. */
   step(parameters, limit, signal) {
-    const query = queryOf({ key: this.key, limit, ...parameters });
+    const query = queryOf({ ...keyParameters(this.key), limit, ...parameters });
     return get(`${monitoringPath(this.group, "messages")}?${query}`, { signal });
   }
 
@@ -103,7 +103,7 @@ export class KeySearch {
       return this.hasMore ? null : h("p", { class: "placeholder" }, text);
     }
     const fieldsOf = (message) =>
-      this.fields.get(placeOf(message)) ?? fieldsOnRequest(preview(message), message);
+      this.fields.get(placeOf(message)) ?? fieldsOnRequest(this.group, preview(message), message);
     this.fields = new Map(this.shown.map((message) => [placeOf(message), fieldsOf(message)]));
     const rows = this.shown.map((message) => [
       time(idMillis(message.id)),
@@ -118,7 +118,7 @@ export class KeySearch {
     const { state, keyState, attempts, lastError, deadLetterId } = message;
     const [text, kind] = STATES[state] ?? [state, ""];
     const facts = [keyState?.toLowerCase(), attempts ? plural(attempts, "attempt") : null].filter(Boolean);
-    const deadLetters = groupUrl(this.group, "dead-letters", { key: this.key });
+    const deadLetters = groupUrl(this.group, "dead-letters", keyParameters(this.key));
     return [
       h(
         "span",

@@ -11,7 +11,9 @@ export function fillingNodes(nodes) {
     h("div", { class: "panel-head" }, h("h2", {}, "Redis is filling up")),
     nodes.map(({ message, largestStreams }) => [
       problemLine({ severity: "ERROR", message }),
-      largestStreams.map((stream) => problemLine(stream)),
+      largestStreams.map((stream) =>
+        problemLine(stream, null, { stream: stream.streamPrefix, name: stream.consumerGroup }),
+      ),
     ]),
   );
 }

@@ -7,7 +7,7 @@ import { h, button, replace, setAttribute, setText } from "./dom.js";
 import { parseDuration } from "./format.js";
 import { KeySearch } from "./key-search.js";
 import { ShardSearch } from "./shard-search.js";
-import { groupUrl, visit } from "./urls.js";
+import { groupUrl, keyOf, visit } from "./urls.js";
 
 const LIMIT = 20;
 const FOLLOW_MS = 1_000;
@@ -24,7 +24,8 @@ function bound(input) {
 }
 
 export class Messages {
-  constructor(group) {
+  /** Without its form, it shows only what `open` is given. */
+  constructor(group, { hasForm = true } = {}) {
     this.group = group;
     const input = (name, placeholder) =>
       h("input", { id: `messages-${name}`, type: "text", placeholder, autocomplete: "off" });
@@ -71,7 +72,7 @@ export class Messages {
     this.element = h(
       "div",
       {},
-      form,
+      hasForm ? form : null,
       h("div", { class: "search-status" }, this.bar, this.stopButton, this.note),
       this.errorBox,
       this.result,
@@ -97,9 +98,10 @@ export class Messages {
   /** Starts the search that the URL's parameters describe, which ends the previous one. */
   open(parameters) {
     this.stop();
-    const { key = "", since = "", until = "", order, follow } = parameters;
+    const key = keyOf(parameters);
+    const { since = "", until = "", order, follow } = parameters;
     const shard = /^\d+$/.test(parameters.shard) ? parameters.shard : "";
-    const values = { key, since, until, shard, order: order === "asc" ? order : "" };
+    const values = { key: key.base64 ? "" : key, since, until, shard, order: order === "asc" ? order : "" };
     for (const [name, input] of Object.entries(this.inputs)) input.value = values[name];
     this.follow.checked = Boolean(follow);
     this.enableInputs();

@@ -4,13 +4,21 @@ import { h, button, replace, table } from "./dom.js";
 import { count, plural, time } from "./format.js";
 import { indentJson } from "./json.js";
 import { idMillis } from "./model.js";
-import { groupUrl } from "./urls.js";
+import { keyUrl } from "./urls.js";
 
 const PREVIEW_LENGTH = 400;
+/** The API takes no longer key. */
+const MAX_KEY_BYTES = 4_096;
+/** Lists cut a key to 256 bytes, or to the last whole character within them. A shorter key is complete. */
+const MIN_CUT_KEY_BYTES = 253;
 
 function text(part) {
   if (typeof part === "string") return part;
   return `base64 ${part.base64}`;
+}
+
+function byteLength(part) {
+  return typeof part === "string" ? new TextEncoder().encode(part).length : atob(part.base64).length;
 }
 
 /** Renders the start of a text, with a button that shows the rest. */
@@ -48,13 +56,13 @@ function value(part) {
   return [content, " ", toggle];
 }
 
-function fieldList(message) {
+function fieldList(group, message) {
+  const toRow = ([name, content]) => {
+    const isKey = name === "rsc-key" && byteLength(content) <= MAX_KEY_BYTES;
+    return [h("dt", {}, text(name)), h("dd", {}, isKey ? keyText(content, group) : value(content))];
+  };
   return [
-    h(
-      "dl",
-      { class: "fields" },
-      message.fields.map(([name, content]) => [h("dt", {}, text(name)), h("dd", {}, value(content))]),
-    ),
+    h("dl", { class: "fields" }, message.fields.map(toRow)),
     "omittedBytes" in message
       ? h("p", { class: "muted" }, `Too large to show: ${plural(message.omittedBytes, "byte")} omitted.`)
       : null,
@@ -62,9 +70,9 @@ function fieldList(message) {
 }
 
 /** Renders `summary` on one line, which opens to `intro` and the message's fields. */
-export function fieldsOnRequest(summary, message, intro = null) {
+export function fieldsOnRequest(group, summary, message, intro = null) {
   const details = h("details", { class: "one-line" }, h("summary", {}, summary));
-  details.addEventListener("toggle", () => details.append(h("div", {}, intro, fieldList(message))), {
+  details.addEventListener("toggle", () => details.append(h("div", {}, intro, fieldList(group, message))), {
     once: true,
   });
   return details;
@@ -77,31 +85,51 @@ export function preview(message) {
   return parts.join(" · ").slice(0, PREVIEW_LENGTH) || "Fields";
 }
 
-export function messageTable(caption, messages) {
+export function messageTable(group, caption, messages) {
   const rows = messages.map((message) => [
     [
       h("span", { class: "name" }, message.id),
       message.streamKey ? h("small", { class: "name" }, " ", message.streamKey) : null,
     ],
     time(idMillis(message.id)),
-    fieldList(message),
+    fieldList(group, message),
   ]);
   return table(caption, ["Id", "Time", "Fields"], rows, { class: "cards messages" });
 }
 
-/** Renders a partition key. With a `group`, a text key links to its messages. */
+/** Renders a partition key. With a `group`, it links to its page, so it must be complete. */
 export function keyText(key, group = null) {
   if (key === null || key === undefined) return h("span", { class: "muted" }, "-");
-  if (!group || !key || typeof key !== "string") return h("span", { class: "name key" }, text(key));
-  const href = groupUrl(group, "messages", { key });
-  return h("a", { class: "name key", href, title: "Show the key's messages", "data-key": href }, key);
+  if (!group || !key) return h("span", { class: "name key" }, text(key));
+  const href = keyUrl(group, key);
+  return h("a", { class: "name key", href, title: "Show the key", "data-key": href }, text(key));
 }
 
-export function keyList(keys) {
+/** Returns whether the coordinator may have shortened a key in a list. */
+function mayBeCut(key) {
+  return Boolean(key) && byteLength(key) >= MIN_CUT_KEY_BYTES;
+}
+
+/** Like `keyText`, for a key from a list. If it may be the start of a longer one, it has no link. */
+export function listedKey(key, group) {
+  if (!mayBeCut(key)) return keyText(key, group);
+  return h("span", { title: "The key may be longer. Its message has all of it." }, keyText(key), "…");
+}
+
+/** Renders the key of a dead letter, whose fields have all of it. */
+export function deadLetterKey({ key, fields }, group) {
+  if (!mayBeCut(key)) return keyText(key, group);
+  const [, whole] =
+    fields.findLast(([name]) => name === "rsc-key") ?? fields.find(([name]) => name === "rsc-field-key");
+  if (byteLength(whole) > MAX_KEY_BYTES) return listedKey(key, group);
+  return h("a", { href: keyUrl(group, whole), title: "Show the key" }, keyText(key), "…");
+}
+
+export function keyList(keys, group) {
   return h(
     "ul",
     { class: "inline keys" },
-    keys.map((key) => h("li", {}, keyText(key))),
+    keys.map((key) => h("li", {}, listedKey(key, group))),
   );
 }
 

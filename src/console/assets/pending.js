@@ -6,7 +6,7 @@ import { amount, count, duration, plural } from "./format.js";
 import { confirmPlan, warnings } from "./actions.js";
 import { textField } from "./dialog.js";
 import { canWrite } from "./login.js";
-import { errorCounts, errorText, keyList, keyText, messageTable } from "./payloads.js";
+import { errorCounts, errorText, keyList, listedKey, messageTable } from "./payloads.js";
 import { groupUrl } from "./urls.js";
 
 /** The request reads every shard, so it is repeated less often than the rest of the page. */
@@ -24,19 +24,29 @@ const STATES = {
   DELAYED: ["delayed", "busy", "The last attempt was declined or interrupted."],
   HELD: ["held", "busy", "The message waits for older ones in another shard, after a resize."],
   BUSY: ["busy", "", "The key is moving, but has a long queue."],
+  OK: ["ok", "good", "The key waits for nothing but its turn."],
   UNKNOWN: ["unknown", "", "No consumer reports on this shard. These are its oldest pending messages."],
   SKIPPED: ["skipped", "busy", "The key continues when no handler is running for the message."],
 };
 /** In these states nothing is wrong with the message, so skipping it is not offered. */
 const NOT_AT_FAULT = ["BUSY", "HELD"];
 
-function stateBadge(row) {
-  const [text, kind, title] = STATES[row.isSkipped ? "SKIPPED" : row.state] ?? STATES.UNKNOWN;
-  const retained = row.retainedBy ? [" retained by ", isolated(row.retainedBy)] : null;
-  return h("span", { title }, badge(text, kind), retained);
+/** Renders a key's state. An `explanation` replaces the usual one. */
+export function keyStateBadge(state, explanation = null) {
+  const [text, kind, title] = STATES[state] ?? STATES.UNKNOWN;
+  return h("span", { title: explanation ?? title }, badge(text, kind));
 }
 
-function describeSkip({ dryRun, messages, deadLetterKey, errors, remaining, ...result }) {
+function stateBadge(row) {
+  const retained = row.retainedBy ? [" retained by ", isolated(row.retainedBy)] : null;
+  return h("span", {}, keyStateBadge(row.isSkipped ? "SKIPPED" : row.state), retained);
+}
+
+/** Describes a skip or its plan. With a `group`, the keys are links. */
+export function describeSkip(
+  { dryRun, messages, deadLetterKey, errors, remaining, ...result },
+  group = null,
+) {
   if (!messages.length) return [h("p", {}, "No failing message matches."), warnings(result)];
   const subject = (items) =>
     messages.length === 1 ? `Message ${items[0].id}` : plural(items.length, "message");
@@ -60,7 +70,7 @@ function describeSkip({ dryRun, messages, deadLetterKey, errors, remaining, ...r
     ),
     warnings(result),
     dryRun ? errorCounts(errors, messages.length) : null,
-    dryRun && keys.length ? [h("h3", {}, "Keys"), keyList(keys)] : null,
+    dryRun && keys.length ? [h("h3", {}, "Keys"), keyList(keys, group)] : null,
   ];
 }
 
@@ -115,7 +125,7 @@ export class PendingKeys {
   cells(row) {
     const name = `${row.shardIndex}-${row.id}`;
     return [
-      keyText(row.key, this.group),
+      listedKey(row.key, this.group),
       h("span", { title: row.owner ?? "no owner" }, String(row.shardIndex)),
       button(row.id, () => this.showPayload(row), {
         class: "small",
@@ -141,7 +151,7 @@ export class PendingKeys {
       replace(
         this.detail,
         messages.length
-          ? messageTable("Message", messages)
+          ? messageTable(this.group, "Message", messages)
           : h("p", { class: "placeholder" }, `Message ${id} was trimmed or deleted.`),
       );
     } catch (error) {
@@ -157,7 +167,7 @@ export class PendingKeys {
       text: [
         "The message becomes a dead letter of this group, and the later messages of its key continue without it.",
         h("br", {}),
-        ["Key: ", keyText(row.key), h("br", {})],
+        ["Key: ", listedKey(row.key, this.group), h("br", {})],
         ["State: ", stateBadge(row), h("br", {})],
         row.lastError === null ? null : ["Last error: ", errorText(row.lastError)],
       ],
@@ -186,7 +196,7 @@ export class PendingKeys {
         if (!selection.error && !selection.key) throw new Error("Enter an error or a key.");
         return post(adminPath(this.group, "skip"), { ...body, ...selection });
       },
-      show: describeSkip,
+      show: (plan) => describeSkip(plan, this.group),
       isEmpty: (plan) => !plan.messages.length,
       onDone: (result) => this.showOutcome(result),
     });

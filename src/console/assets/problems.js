@@ -4,6 +4,7 @@ import { h, badge, button, fact, isolated, replace } from "./dom.js";
 import { countdown, elapsed, millis, tick } from "./format.js";
 import { chip } from "./map.js";
 import { problemLabel } from "./model.js";
+import { listedKey } from "./payloads.js";
 import { colourOf } from "./status.js";
 import { groupUrl } from "./urls.js";
 
@@ -23,15 +24,21 @@ function detailsOf({ kind, shards, memberId }) {
 }
 
 /** Renders a problem as one paragraph, after an optional `subject` such as its group. */
-export function problemLine({ severity, message, commonError, hint }, subject = null) {
+export function problemLine({ severity, message, commonError, key, hint }, subject = null, group = null) {
   return h(
     "p",
     { class: severity === "ERROR" ? "error" : "message" },
     subject,
     `${message}.`,
     commonError ? [" ", errorText(commonError)] : null,
+    key ? [" ", keyLine(key, group)] : null,
     hint ? ` Hint: ${hint}.` : null,
   );
+}
+
+/** Renders the key that a problem is about. With a `group`, it is a link. */
+function keyLine(key, group) {
+  return ["Key: ", isolated(listedKey(key, group)), "."];
 }
 
 /** Renders a handler's error, which is untrusted text. */
@@ -65,7 +72,7 @@ export class Problems {
   }
 
   row(problem) {
-    const { kind, severity, memberId, message, commonError, hint, since, until, shards } = problem;
+    const { kind, severity, memberId, message, commonError, key, hint, since, until, shards } = problem;
     const times = [
       since ? fact("for", elapsed(millis(since))) : null,
       until ? fact("ends in at most", countdown(millis(until), "any moment")) : null,
@@ -83,6 +90,7 @@ export class Problems {
       ),
       h("p", { class: "message" }, message),
       commonError ? h("p", { class: "message" }, errorText(commonError)) : null,
+      key ? h("p", { class: "message" }, keyLine(key, this.group)) : null,
       hint ? h("p", { class: "message" }, `Hint: ${hint}.`) : null,
       this.onRepair && kind === "SHARD_MISSING"
         ? button("Repair shards", this.onRepair, { "data-key": `repair-${shards[0].shardIndex}` })

@@ -107,7 +107,7 @@ export class ShardSearch {
   }
 
   render() {
-    if (this.shown.length) return messageTable("Messages", this.shown);
+    if (this.shown.length) return messageTable(this.group, "Messages", this.shown);
     return this.hasMore ? null : h("p", { class: "placeholder" }, describeEmpty(this.page));
   }
 }

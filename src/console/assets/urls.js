@@ -8,6 +8,21 @@ export function groupUrl({ stream, name }, tab = "", parameters = {}) {
   return `#/group/${path(stream, name)}${tab ? `/${tab}` : ""}${query ? `?${query}` : ""}`;
 }
 
+/** Returns the URL of a key's page. */
+export function keyUrl(group, key) {
+  return groupUrl(group, "key", keyParameters(key));
+}
+
+/** Returns the parameters that name a key, which is a string or `{base64}`. The API takes them too. */
+export function keyParameters(key) {
+  return key?.base64 ? { keyBase64: key.base64 } : { key };
+}
+
+/** Returns the key that `parameters` name, or an empty string. */
+export function keyOf({ key = "", keyBase64 }) {
+  return keyBase64 ? { base64: keyBase64 } : key;
+}
+
 /** Encodes the parameters that are neither empty nor missing. */
 export function queryOf(parameters) {
   const isSet = ([, value]) => value !== "" && value !== null && value !== undefined;

@@ -28,8 +28,8 @@ export default async function ({ page, url, ask, until }) {
   const row = await page.getByRole("table", { name: "Blocked and busy keys" }).locator("tbody").innerText();
   assert.match(row, /<b>ada<\/b>[^]*1-0[^]*<i>no-stock<\/i>/);
   const record = { memberId: "<b>old</b>", leaseMs: 600_000, stamp: "s" };
-  const keys = [{ keyHash: 1, ids: ["1-0"] }];
-  await ask(`HSET orders:fence:{orders:0} retained-keys:billing ${JSON.stringify({ record: keys })}`);
+  const retainedKeys = [{ keyHash: 1, ids: ["1-0"] }];
+  await ask(`HSET orders:fence:{orders:0} retained-keys:billing ${JSON.stringify({ record: retainedKeys })}`);
   await ask(`HSET orders:fence:{orders:0} retained:billing ${JSON.stringify({ record })}`);
   await page.locator(".pending-keys").getByText("retained by <b>old</b>").waitFor();
   await ask("HDEL orders:fence:{orders:0} retained:billing");

@@ -1,0 +1,206 @@
+// The page of one key: its status, its messages and dead letters, and what an operator can do about it.
+
+import { h, button, fact, panel, replace } from "./dom.js";
+import { adminPath, get, monitoringPath, post } from "./api.js";
+import { amount, millis, plural, shards, time } from "./format.js";
+import { confirmPlan, warnings } from "./actions.js";
+import { DeadLetters } from "./dead-letters.js";
+import { canWrite } from "./login.js";
+import { Messages } from "./messages.js";
+import { errorText, keyText } from "./payloads.js";
+import { describeSkip, keyStateBadge } from "./pending.js";
+import { keyOf, keyParameters, keyUrl, queryOf, visit } from "./urls.js";
+
+function describeRetry({ dryRun, messages, ...result }) {
+  const text = messages.length
+    ? `${plural(messages.length, "message")} ${dryRun ? "would" : "will"} be retried now.`
+    : "No message of this key waits for another attempt.";
+  return [h("p", {}, text), warnings(result)];
+}
+
+/** `done` is what becomes of the messages, such as `discarded`. */
+function describeBacklog({ dryRun, backlog, ...result }, done) {
+  const { waiting, isLowerBound, isFinished } = backlog;
+  const number =
+    waiting === null
+      ? "An unknown number of messages"
+      : `${isLowerBound ? "At least " : ""}${plural(waiting, "message")}`;
+  const verb = dryRun ? "would be" : !isFinished ? "will be" : waiting === 1 ? "was" : "were";
+  return [h("p", {}, `${number} ${verb} ${done}.`), warnings(result)];
+}
+
+/** Each action posts the key and its own `fields` to its `endpoint`. */
+const ACTIONS = [
+  {
+    name: "Retry now",
+    text: "The key's first message runs now, instead of after its delay. The key keeps its order.",
+    endpoint: "retry",
+    show: describeRetry,
+    isEmpty: (plan) => !plan.messages.length,
+  },
+  {
+    name: "Skip message",
+    text: "The key's first message becomes a dead letter, and its later messages continue without it.",
+    endpoint: "skip",
+    show: describeSkip,
+    isEmpty: (plan) => !plan.messages.length,
+  },
+  {
+    name: "Skip backlog",
+    text: "All of the key's waiting messages become dead letters, in order. Newer ones are handled as usual.",
+    endpoint: "skip",
+    fields: { backlog: true },
+    show: (result) => describeBacklog(result, "dead-lettered"),
+  },
+  {
+    name: "Discard backlog",
+    text: "This group loses all of the key's waiting messages, and keeps no dead letters. This needs a reason.",
+    endpoint: "skip",
+    fields: { backlog: true, discard: true },
+    show: (result) => describeBacklog(result, "discarded"),
+  },
+];
+
+function describeStatus(status) {
+  const { state, reason, waiting, isLowerBound, attempts, lastError } = status;
+  const timeFact = (name, at) => (at ? fact(name, time(millis(at))) : null);
+  const indexes = status.shards.map((shard) => shard.shardIndex).sort((one, other) => one - other);
+  return [
+    h(
+      "dl",
+      { class: "facts" },
+      fact("State", keyStateBadge(state, reason)),
+      fact("Waiting", amount(waiting, { atLeast: isLowerBound, reason })),
+      timeFact("Oldest published", status.oldestPublishedAt),
+      attempts === null ? null : fact("Attempts", amount(attempts)),
+      timeFact("Next attempt", status.nextAttemptAt),
+      indexes.length ? fact("In", shards(indexes)) : null,
+    ),
+    reason ? h("p", { class: "muted" }, `The state is unknown: ${reason}.`) : null,
+    lastError ? h("p", {}, "Last error: ", errorText(lastError)) : null,
+    status.isSkippingBacklog ? h("p", {}, "The key's backlog is being skipped.") : null,
+  ];
+}
+
+/** The panels of one key. */
+class KeyView {
+  constructor(group, session, key) {
+    Object.assign(this, { group, session, key });
+    this.abort = new AbortController();
+    this.status = h("div", { class: "key-status" }, h("p", { class: "placeholder" }, "Loading…"));
+    this.outcome = h("div", { class: "outcome", role: "status" });
+    this.messages = new Messages(group, { hasForm: false });
+    this.deadLetters = new DeadLetters(group, session, { hasForm: false });
+    const buttons = ACTIONS.map((action) =>
+      button(action.name, () => this.confirm(action), {
+        class: action.endpoint === "skip" ? "danger-text" : null,
+      }),
+    );
+    this.panels = [
+      panel(
+        "Key status",
+        [this.outcome, h("p", {}, keyText(key)), this.status],
+        canWrite(session) && buttons,
+      ),
+      panel("Messages of the key", this.messages.element),
+      panel("Dead letters of the key", this.deadLetters.element),
+    ];
+  }
+
+  /** Reads everything again. Only the status follows changes by itself, because the lists are searches. */
+  load() {
+    this.refresh();
+    this.messages.open(keyParameters(this.key));
+    this.deadLetters.open(keyParameters(this.key));
+  }
+
+  stop() {
+    this.abort.abort();
+    this.messages.stop();
+    this.deadLetters.stop();
+  }
+
+  /** Reloads the status. Never rejects. */
+  async refresh() {
+    if (this.isRefreshing) return;
+    this.isRefreshing = true;
+    const endpoint = `${monitoringPath(this.group, "pending")}?${queryOf(keyParameters(this.key))}`;
+    try {
+      const status = await get(endpoint, { signal: this.abort.signal });
+      const renderKey = JSON.stringify(status);
+      if (renderKey !== this.renderKey) replace(this.status, describeStatus(status));
+      this.renderKey = renderKey;
+      const hasSkipEnded = this.isSkippingBacklog && !status.isSkippingBacklog;
+      this.isSkippingBacklog = status.isSkippingBacklog;
+      if (hasSkipEnded) this.load();
+    } catch (error) {
+      this.renderKey = null;
+      replace(this.status, h("p", { class: "muted" }, `Not available: ${error.message}`));
+    }
+    this.isRefreshing = false;
+  }
+
+  confirm({ name, text, endpoint, fields, show, isEmpty }) {
+    confirmPlan({
+      title: name,
+      text: [text, h("br", {}), "Key: ", keyText(this.key)],
+      fields: [],
+      action: name,
+      session: this.session,
+      send: (body) => post(adminPath(this.group, endpoint), { ...body, ...fields, key: this.key }),
+      show,
+      isEmpty,
+      onDone: (result) => {
+        if (this.abort.signal.aborted) return;
+        replace(this.outcome, show(result));
+        this.isSkippingBacklog = result.backlog?.isFinished === false;
+        this.load();
+      },
+    });
+  }
+}
+
+export class KeyTab {
+  constructor(group, session) {
+    Object.assign(this, { group, session });
+    this.input = h("input", {
+      id: "key-key",
+      type: "text",
+      placeholder: "such as a customer's ID",
+      autocomplete: "off",
+    });
+    const submit = (event) => {
+      event.preventDefault();
+      visit(keyUrl(group, this.input.value));
+    };
+    const form = h(
+      "form",
+      { class: "line", on: { submit } },
+      h("label", { class: "wide" }, "Key ", this.input),
+      h("button", { type: "submit", class: "main" }, "Show"),
+    );
+    this.body = h("div", { class: "tab" });
+    this.content = [h("div", { class: "panel" }, form), this.body];
+  }
+
+  /** Shows the key that the URL's parameters name. */
+  open(parameters) {
+    this.close();
+    const key = keyOf(parameters);
+    this.input.value = typeof key === "string" ? key : "";
+    if (!key) return;
+    this.view = new KeyView(this.group, this.session, key);
+    replace(this.body, this.view.panels);
+    this.view.load();
+  }
+
+  close() {
+    this.view?.stop();
+    this.view = null;
+    replace(this.body);
+  }
+
+  refresh() {
+    this.view?.refresh();
+  }
+}

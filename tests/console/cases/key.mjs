@@ -1,0 +1,47 @@
+// The page of a key: the links to it, its status, a redrive and the requests to its owner.
+
+import assert from "node:assert/strict";
+import { createStream, Member, settle } from "../lib/member.mjs";
+
+const FENCE = "orders:fence:{orders:0}";
+const BINARY = { base64: "+/8=" };
+
+export default async function ({ page, url, ask, until }) {
+  await createStream(url, "orders", 1);
+  const member = new Member(url, "worker");
+  await settle(url, [member]);
+  await ask("EVAL redis.call('XADD',KEYS[1],'1-0','rsc-key','\\251\\255','total',5) 1 orders:0");
+  await ask(`XADD orders:0 2-0 rsc-key ${"k".repeat(300)}`);
+  await ask("XREADGROUP GROUP billing worker STREAMS orders:0 >");
+  await ask("EVAL redis.call('XADD',KEYS[1],'*','rsc-error','gone','rsc-field-key','\\251\\255','n',1) 1 orders:billing:dlq");
+  const row = { id: "1-0", state: "FAILING", key: BINARY, attempts: 3 };
+  const keys = [row, { ...row, id: "2-0", key: "k".repeat(256) }].map((item) => ({ ...item, queueLength: 1 }));
+  const report = { memberId: member.id, instanceId: member.instance, keyList: "COMPLETE", keys };
+  await ask(`HSET ${FENCE} report:billing ${JSON.stringify(report)}`);
+  const dialog = page.locator("dialog");
+  const shows = (selector, pattern) => until(`${selector} shows ${pattern}`, async () => pattern.test(await page.locator(selector).innerText()));
+  const confirm = async (opener, plan, action = opener) => {
+    await page.getByRole("button", { name: opener, exact: true }).click();
+    await dialog.getByLabel("Requested by").fill("tester");
+    await dialog.getByLabel("Reason").fill("test");
+    await dialog.getByRole("button", { name: "Show plan" }).click();
+    await shows("dialog .plan", plan);
+    await dialog.getByRole("button", { name: action, exact: true }).click();
+    await dialog.waitFor({ state: "detached" });
+  };
+
+  await page.goto(`${url}/console#/group/orders/billing`);
+  await shows(".pending-keys", /k{256}/);
+  const links = page.locator(".pending-keys a.key");
+  assert.deepEqual(await links.allInnerTexts(), ["base64 +/8="], "a shortened key has no link");
+  await links.click();
+  await shows(".key-status", /State\s+ok/i);
+  await ask(`list ${JSON.stringify({ ...row, waiting: 1, error: "<i>refused</i>" })}`);
+  await shows(".key-status", /failing[^]*Waiting\s+1[^]*<i>refused<\/i>/i);
+  await shows(".key-messages", /1-0[^]*total 5/);
+
+  await confirm("Retry now", /^1 message would be retried/);
+  await confirm("Redrive selected", /^1 dead letter would be redriven/, "Redrive");
+  await confirm("Discard backlog", /1 message would be discarded/);
+  await shows(".key-status", /backlog is being skipped/);
+}
