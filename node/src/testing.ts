@@ -7,16 +7,17 @@ import { setTimeout as sleep } from "node:timers/promises";
 
 import { Consumer, type Handler } from "./consumer.js";
 import { Declined, RejectedError, RscError } from "./errors.js";
+import { Group } from "./group.js";
 import { type Content, decode, encode, type Key, type Message } from "./message.js";
 import { Producer, type Published, type PublishOptions } from "./producer.js";
 import { callRedis, type Server, startCoordinator, startRedis } from "./servers.js";
-import { checkDuration, type ConsumerOptions, type ProducerOptions } from "./settings.js";
+import { checkDuration, type ConsumerOptions, type GroupOptions, type ProducerOptions } from "./settings.js";
 import type { Duration } from "./types.js";
 
 const POLL_MS = 10;
 /** The fields of a dead letter that the application has not published. */
 const METADATA =
-  /^rsc-(key|traceparent|tracestate|only-group|original|epoch|stream|id|deliveries|group|error)$/;
+  /^rsc-(key|traceparent|tracestate|only-group|original|epoch|stream|id|deliveries|group|error|field-key)$/;
 /** One script, because a handler may publish to a shard that has already been checked. */
 const IS_CONSUMED = `
 local function get(list, name)
@@ -35,14 +36,24 @@ for _, key in ipairs(redis.call('KEYS', '*')) do
 end
 return 1`;
 
-type Properties = Pick<Message, "signal" | "id" | "shard" | "deliveryCount" | "fencingToken" | "lastError">;
+type Properties = Pick<
+  Message,
+  "signal" | "id" | "publishedAt" | "shard" | "deliveryCount" | "fencingToken" | "lastError"
+>;
 
 /** Creates the message that a handler would get for this content. It needs no server. */
 export function createMessage<T>(content: Content<T> & Partial<Properties>): Message<T> {
-  const { id = "1-0", shard = 0, deliveryCount = 1, fencingToken = 1, lastError = null } = content;
+  const {
+    id = `${Date.now()}-0`,
+    shard = 0,
+    deliveryCount = 1,
+    fencingToken = 1,
+    lastError = null,
+  } = content;
   const message = { ...encode(content), id, shard, deliveries: deliveryCount, fencingToken };
   const signal = content.signal ?? new AbortController().signal;
-  return decode({ message, lastError, traceparent: null, tracestate: null }, signal);
+  const decoded = decode<T>({ message, lastError, traceparent: null, tracestate: null }, signal);
+  return Object.assign(decoded, { publishedAt: content.publishedAt ?? decoded.publishedAt });
 }
 
 export interface DeploymentOptions {
@@ -169,6 +180,13 @@ class Stream<T = unknown> {
     return consumer;
   }
 
+  /** Returns a new `Group`, to ask about the group's keys and to act on them. */
+  groupClient(options: GroupOptions = {}): Group<T> {
+    const group = new Group<T>(this.name, this.group, { ...this.#servers.urls, ...options });
+    this.#servers.clients.push(group);
+    return group;
+  }
+
   publish(key: Key, data: T, options?: PublishOptions): Promise<Published> {
     return this.#producer.publish(key, data, options);
   }
@@ -241,7 +259,7 @@ function decodeDeadLetter<T>(entry: Buffer[]): Message<T> {
     fields.set(String(entry[index]), isUtf8(value) ? value.toString() : value);
   }
   return createMessage<T>({
-    key: fields.get("rsc-key") ?? "",
+    key: fields.get("rsc-key") ?? fields.get("rsc-field-key") ?? "",
     fields: Object.fromEntries([...fields].filter(([name]) => !METADATA.test(name))),
     id: String(fields.get("rsc-id")),
     shard: Number(String(fields.get("rsc-stream")).split(":").at(-1)),

@@ -26,6 +26,7 @@ from ._checks import Duration, Path
 from ._client import Client
 from ._consumer import Consumer
 from ._fields import NO_DATA, RESERVED_NAMES, Fields, Key
+from ._group import AsyncGroup, Group
 from ._message import Message, describe
 from ._processes import Processes, find_program
 from ._producer import AsyncProducer, Producer, Published
@@ -46,7 +47,7 @@ _STOP_TIMEOUT = 2
 
 # The fields of a dead letter that the application has not published.
 _METADATA = RESERVED_NAMES.union(
-    [b"rsc-stream", b"rsc-id", b"rsc-deliveries", b"rsc-group", b"rsc-error"]
+    [b"rsc-stream", b"rsc-id", b"rsc-deliveries", b"rsc-group", b"rsc-error", b"rsc-field-key"]
 )
 
 # One script, because a handler may publish to a shard that has already been checked.
@@ -213,6 +214,14 @@ class Stream:
         options = {"retry_delay": 0.01, **options}
         return self._client(AsyncConsumer, self.name, self.group, **options)
 
+    def group_client(self, **options: Any) -> Group:
+        """Returns a new `Group`, to ask about the group's keys and to act on them."""
+        return Group(self.name, self.group, **(self._deployment.urls | options))
+
+    def async_group_client(self, **options: Any) -> AsyncGroup:
+        """Like `group_client`, for asyncio."""
+        return AsyncGroup(self.name, self.group, **(self._deployment.urls | options))
+
     def publish(
         self, key: Key, data: object = NO_DATA, *, fields: Fields | None = None
     ) -> Published:
@@ -370,7 +379,7 @@ def _dead_letter(entry: list[bytes]) -> Message:
     fields = dict(zip(entry[::2], entry[1::2], strict=True))
     stream_key = fields[b"rsc-stream"].decode()
     return Message(
-        fields.get(b"rsc-key"),
+        fields.get(b"rsc-key", fields.get(b"rsc-field-key")),
         fields={name: value for name, value in fields.items() if name not in _METADATA},
         id=fields[b"rsc-id"].decode(),
         shard=int(stream_key.rpartition(":")[2]),

@@ -15,5 +15,5 @@ mod tests;
 pub(crate) use assignments::assignments;
 pub(crate) use members::members;
 pub(crate) use problems::problems;
-pub(crate) use responses::{MAX_LISTED_PROBLEMS, add_common_error, add_problems, group_list, summary};
+pub(crate) use responses::{MAX_LISTED_PROBLEMS, add_message_data, add_problems, group_list, summary};
 pub(crate) use shard_state::{readable, shard_states};

@@ -52,16 +52,19 @@ pub(crate) async fn add_problems(coordinator: &Coordinator, list: &mut LagList) 
         .await;
 }
 
-/// Adds the commonest error to a group's `FAILING` problem. The caller must have the `MESSAGES` role.
-pub(crate) fn add_common_error(
+/// Adds the error and the key that a group's problems are about. The caller must have the `MESSAGES` role.
+pub(crate) fn add_message_data(
     coordinator: &Coordinator,
     stream: &str,
     group: &str,
     problems: &mut [Problem],
 ) {
-    if let Some(failing) = problems.iter_mut().find(|problem| problem.kind == ProblemKind::Failing)
-        && let Ok(key) = GroupKey::new(stream, group)
-    {
-        failing.common_error = coordinator.lag().common_error(&key);
+    let Ok(group) = GroupKey::new(stream, group) else { return };
+    for problem in problems {
+        match problem.kind {
+            ProblemKind::Failing => problem.common_error = coordinator.lag().common_error(&group),
+            ProblemKind::RedisFillingUp => problem.key = coordinator.lag().filling_key(&group),
+            _ => {}
+        }
     }
 }

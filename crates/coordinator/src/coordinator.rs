@@ -14,6 +14,7 @@ use tokio::sync::{Notify, mpsc};
 
 use crate::admin::task::AdminTasks;
 use crate::data::DataOperations;
+use crate::data::headroom::Headroom;
 use crate::data::retention_holders::HeldRetention;
 use crate::data::trim_pass::TrimProgress;
 use crate::data::worker::RetentionWorker;
@@ -120,6 +121,7 @@ impl Coordinator {
             skip_copy: tokio::sync::Mutex::default(),
             held: HeldRetention::default(),
             trim_progress: TrimProgress::default(),
+            headroom: Headroom::default(),
         });
         let groups = Arc::new(GroupAdmin {
             storage: Arc::clone(storage),

@@ -50,6 +50,7 @@ impl Job for MemoryCheck {
         let nodes = nodes
             .inspect_err(|error| tracing::debug!(%error, "failed to check the memory of Redis"))
             .unwrap_or_default();
+        self.data.headroom.forget_nodes_with_room(&nodes);
         self.reading.send_replace(nodes.clone());
         self.last_trim = pressure::trim(&self.data, &nodes).await;
     }

@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::monitoring::FieldText;
+
 /// A Redis master that uses at least 90% of its `maxmemory`.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,6 +37,9 @@ pub struct LargeStream {
     /// The group whose backlog or dead letters they are.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub consumer_group: Option<String>,
+    /// The first 256 bytes of the key that has most of that backlog. It needs the `MESSAGES` role.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<FieldText>,
     /// Human-readable description.
     pub message: String,
     /// The remedy.

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::monitoring::FieldText;
 use crate::{ShardSet, Timestamp};
 
 /// Something that keeps a group from processing all of its messages promptly.
@@ -27,6 +28,10 @@ pub struct Problem {
     /// `MESSAGES` role, and health never has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub common_error: Option<String>,
+    /// For `REDIS_FILLING_UP`, the first 256 bytes of the key that has most of the group's backlog. It needs
+    /// the `MESSAGES` role.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<FieldText>,
     /// When it started, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since: Option<Timestamp>,
@@ -47,6 +52,7 @@ impl Problem {
             message,
             hint: None,
             common_error: None,
+            key: None,
             since: None,
             until: None,
         }

@@ -19,14 +19,14 @@ pub use api::drain::{DrainBlocker, DrainStatus, ShardDeletion};
 pub use api::fences::Fences;
 pub use api::manifest::{Manifest, ManifestShard};
 pub use api::node_memory::{NodeMemory, RedisNodes};
-pub use api::pending::{PendingEntry, PendingMessages, ShardPending, SkipOutcome, SkipStep};
+pub use api::pending::{KeyView, PendingEntry, PendingMessages, ShardPending, SkipOutcome, SkipStep};
 pub use api::sample::{
     CounterScope, GroupCounters, GroupSample, SampleOptions, ShardCounters, ShardSample, StreamSample,
 };
 pub use api::shard_usage::{AcknowledgedRange, ShardSize};
 pub use api::stream_data::{
     AppendError, Appended, DeadLetterAction, DeadLetterChange, MAX_COPIED_BYTES, NewMessage,
-    PendingOperation, PendingWork, StreamData, StreamDeletion, StreamSettings,
+    PendingOperation, PendingWork, StreamData, StreamDeletion, StreamSettings, WhenFull,
 };
 pub use api::stream_reads::{
     GroupView, HistoryPage, KeyMatches, MessagePage, MessageRange, ShardView, StreamMessage, StreamReads,

@@ -5,7 +5,7 @@ use actix_web::{HttpRequest, HttpResponse};
 use rsc_protocol::ErrorCode;
 use rsc_protocol::lag::RepairRequest;
 
-use super::monitoring::add_error_if_allowed;
+use super::monitoring::add_message_data_if_allowed;
 use crate::auth::Streams;
 use crate::diagnostics;
 use crate::http::error::ApiError;
@@ -28,13 +28,14 @@ pub(crate) async fn list(
     let limit = query.limit()?;
     let includes =
         move |stream: &str| streams.allows(stream) && wanted.as_ref().is_none_or(|wanted| wanted == stream);
-    let shows_errors = may_see_messages(&request, &state);
+    let shows_message_data = may_see_messages(&request, &state);
     background_json(&state.coordinator, move |coordinator| async move {
-        let mut list = coordinator.lag().list(includes, limit);
+        let mut list = coordinator.lag().list(&includes, limit);
         diagnostics::add_problems(&coordinator, &mut list).await;
-        if shows_errors {
+        if shows_message_data {
+            list.filling_nodes = coordinator.lag().filling_nodes_with_keys(&includes);
             for lag in &mut list.groups {
-                diagnostics::add_common_error(
+                diagnostics::add_message_data(
                     &coordinator,
                     &lag.stream_prefix,
                     &lag.consumer_group,
@@ -61,7 +62,7 @@ pub(crate) async fn group(
         Err(error) => return Err(error.into()),
     };
     lag.problems = diagnostics::problems(snapshot.as_ref(), &lag);
-    add_error_if_allowed(&request, &state, &group, &mut lag.problems);
+    add_message_data_if_allowed(&request, &state, &group, &mut lag.problems);
     Ok(json_response(HttpResponse::Ok(), &lag))
 }
 

@@ -18,10 +18,21 @@ use crate::http::response::{background_json, json_response};
 use crate::http::state::AppState;
 
 /// `GET /monitoring/health`. Always returns 200; use `/readyz` for readiness.
-pub(crate) async fn health(streams: Streams, state: Data<AppState>) -> Result<HttpResponse, ApiError> {
+pub(crate) async fn health(
+    request: HttpRequest,
+    streams: Streams,
+    state: Data<AppState>,
+) -> Result<HttpResponse, ApiError> {
     let shared = state.clone();
-    background_json(&state.coordinator, move |_| async move { Ok(check_health(&shared, &streams).await) })
-        .await
+    let shows_keys = may_see_messages(&request, &state);
+    background_json(&state.coordinator, move |coordinator| async move {
+        let mut health = check_health(&shared, &streams).await;
+        if shows_keys {
+            health.filling_nodes = coordinator.lag().filling_nodes_with_keys(|stream| streams.allows(stream));
+        }
+        Ok(health)
+    })
+    .await
 }
 
 /// `GET /monitoring/compatibility`.
@@ -50,13 +61,13 @@ pub(crate) async fn groups(
     let parameter = |name| query.get(name).map(str::to_owned);
     let query =
         GroupQuery { stream: parameter("stream"), after: parameter("after"), limit: query.optional_limit()? };
-    let shows_errors = may_see_messages(&request, &state);
+    let shows_message_data = may_see_messages(&request, &state);
     background_json(&state.coordinator, move |coordinator| async move {
         let mut list =
             diagnostics::group_list(&coordinator, &query, &|stream| streams.allows(stream)).await?;
-        if shows_errors {
+        if shows_message_data {
             for group in &mut list.groups {
-                diagnostics::add_common_error(
+                diagnostics::add_message_data(
                     &coordinator,
                     &group.stream_prefix,
                     &group.consumer_group,
@@ -77,7 +88,7 @@ pub(crate) async fn summary(
 ) -> Result<HttpResponse, ApiError> {
     let listed = state.coordinator.queries().listed(&group).await?;
     let mut summary = diagnostics::summary(&state.coordinator, listed);
-    add_error_if_allowed(&request, &state, &group, &mut summary.problems);
+    add_message_data_if_allowed(&request, &state, &group, &mut summary.problems);
     Ok(json_response(HttpResponse::Ok(), &summary))
 }
 
@@ -90,7 +101,7 @@ pub(crate) async fn members(
     let snapshot = state.coordinator.queries().snapshot(&group).await?;
     let lag = state.coordinator.lag().summary(&group);
     let mut members = diagnostics::members(&snapshot, &lag);
-    add_error_if_allowed(&request, &state, &group, &mut members.problems);
+    add_message_data_if_allowed(&request, &state, &group, &mut members.problems);
     Ok(json_response(HttpResponse::Ok(), &members))
 }
 
@@ -103,19 +114,19 @@ pub(crate) async fn assignments(
     let snapshot = state.coordinator.queries().verified_snapshot(&group).await?;
     let lag = state.coordinator.lag().summary(&group);
     let mut assignments = diagnostics::assignments(&snapshot, &lag);
-    add_error_if_allowed(&request, &state, &group, &mut assignments.problems);
+    add_message_data_if_allowed(&request, &state, &group, &mut assignments.problems);
     Ok(json_response(HttpResponse::Ok(), &assignments))
 }
 
-/// Adds the commonest error of the group's failing keys, if the caller may see it.
-pub(super) fn add_error_if_allowed(
+/// Adds the error and the key that the group's problems are about, if the caller may see them.
+pub(super) fn add_message_data_if_allowed(
     request: &HttpRequest,
     state: &AppState,
     group: &GroupKey,
     problems: &mut [Problem],
 ) {
     if may_see_messages(request, state) {
-        diagnostics::add_common_error(
+        diagnostics::add_message_data(
             &state.coordinator,
             group.stream_prefix(),
             group.consumer_group(),

@@ -3,7 +3,7 @@
 use reqwest::Method;
 use rsc_protocol::instance::{Health, HealthStatus};
 use rsc_protocol::memory::MemoryHolder;
-use rsc_testkit::{Api, Cli, Daemon, RedisServer, Stream, wait_until};
+use rsc_testkit::{Api, Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable, wait_until};
 use serde_json::{Value, json};
 
 const HEALTH: &str = "/coord/v1/monitoring/health";
@@ -86,6 +86,46 @@ async fn filling_node_shows_in_every_view() {
         api.get(HEALTH).await.parse::<Health>().filling_nodes.is_empty()
     })
     .await;
+}
+
+#[tokio::test]
+async fn key_that_fills_redis_is_named_only_to_those_who_may_see_keys() {
+    let users = "[security]\nusers = [\n\
+        { username = 'root', password = 'pw', roles = ['ADMIN'] },\n\
+        { username = 'viewer', password = 'pw', roles = ['READ'] },\n]\n";
+    let redis = RedisServer::start();
+    let builder = || Daemon::redis(&redis).long_lease().set("lag", "sample-interval", "100ms");
+    let open = builder().start();
+    let stream = Stream::create(&open.api(), "orders", 1, &["billing"]).await;
+    let member = Member::without_instance_id(&open.api(), stream.group(), "m1");
+    heartbeat_until_stable(&open.api(), stream.group(), &mut [member]).await;
+    let secure = builder().secure(users).start();
+    redis.exec(&["XADD", "orders:0", "5-0", "a", "b"]);
+    add(&redis, "orders:0", 10);
+    // The owner has stopped reading, although it has idle handlers.
+    redis.exec(&["XREADGROUP", "GROUP", "billing", "m1", "COUNT", "1000", "STREAMS", "orders:0", ">"]);
+    let row = json!({"id": "5-0", "state": "FAILING", "key": "s3cret", "attempts": 1, "queueLength": 900});
+    let report = json!({"memberId": "m1", "hasIdleHandlers": true, "keys": [row]});
+    redis.exec(&["HSET", "orders:fence:{orders:0}", "report:billing", &report.to_string()]);
+
+    let api = secure.api();
+    let get = async |user: &str, path: &str| {
+        let request = api.request(Method::GET, &format!("/coord/v1/monitoring/{path}"));
+        api.send(request.basic_auth(user, Some("pw"))).await.success().to_string()
+    };
+    let cli = Cli::for_daemon(&open);
+    wait_until("both instances name the key", async || {
+        fill(&redis);
+        get("root", "health").await.contains("s3cret")
+            && cli.run(&["health"]).await.stdout.contains("key: \"s3cret\"")
+    })
+    .await;
+    for path in ["health", "lag", "groups", "streams/orders/groups/billing"] {
+        assert!(get("root", path).await.contains(r#""key":"s3cret""#), "{path}");
+        let text = get("viewer", path).await;
+        assert!(text.contains("--backlog --discard") && !text.contains("s3cret"), "{path}: {text}");
+    }
+    assert!(!secure.log().contains("s3cret"));
 }
 
 #[tokio::test]

@@ -112,6 +112,22 @@ async fn frees_what_a_busy_key_has_worked_off_while_its_backlog_stays_as_long() 
 }
 
 #[tokio::test]
+async fn frees_the_start_of_a_long_backlog_in_the_next_pass() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).set("coordination", "index-refresh-interval", "1h").start();
+    let stream = Stream::create(&daemon.api(), "orders", 1, &["billing", "mail"]).await;
+    let fixture = Fixture { redis, daemon, stream };
+    fixture.handle("orders:0", "A", 1);
+    let backlog = fixture.handle("orders:0", "B", 50_000);
+    fixture.handle("orders:0", "xz", 1);
+    for (round, id) in (0..4).zip(&backlog) {
+        fixture.exec(&format!("XACK orders:0 billing {id}"));
+        fixture.expect("retention orders --window 0s --reason r", 0, &[]).await;
+        wait_until("the message is deleted", async || fixture.length("orders:0") == 50_001 - round).await;
+    }
+}
+
+#[tokio::test]
 async fn memory_pressure_leaves_no_older_message_in_the_shard_that_a_key_has_left() {
     let fixture = Fixture::new().await;
     fixture.handle("orders:1", "Abbb", 1);

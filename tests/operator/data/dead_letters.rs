@@ -1,12 +1,17 @@
 //! `rsc dlq`.
 
 use rsc_protocol::hash::shard_of;
-use rsc_testkit::wait_until;
+use rsc_testkit::{Cli, Daemon, RedisCluster, Stream, wait_until};
 use serde_json::json;
 
 use super::Fixture;
 
 const DLQ: &str = "orders:billing:dlq";
+
+/// Adds `ARGV[1]` dead letters of 1 KB from the shard `ARGV[2]`.
+const ADD_LETTERS: &str = "for i = 1, ARGV[1] do
+    redis.call('XADD', KEYS[1], '*', 'rsc-stream', ARGV[2], 'data', string.rep('x', 1000))
+    end";
 
 impl Fixture {
     /// Returns the fields of each message, with binary values escaped.
@@ -156,10 +161,67 @@ async fn keeps_dead_letters_that_were_not_appended() {
     fixture.exec("DEL orders:1");
     fixture.expect("dlq redrive orders billing --all --reason r", 3, &["orders:1 does not exist"]).await;
     fixture.exec("CONFIG SET maxmemory 1");
-    fixture.expect("dlq redrive orders billing --all --reason r", 5, &["Redis is full"]).await;
+    fixture.expect("dlq redrive orders billing --all --reason r", 3, &["orders:1 does not exist"]).await;
     assert_eq!(fixture.messages(DLQ), ["rsc-stream orders:1 n 1"]);
     assert!(!fixture.redis.exists("redis-stream:coord:streams"), "a failed redrive is not resumed");
     fixture.expect("dlq purge orders billing --all --reason r", 0, &["1 dead letter purged"]).await;
+}
+
+#[tokio::test]
+async fn redrives_the_dead_letters_that_have_filled_redis() {
+    let fixture = Fixture::new().await;
+    fixture.redis.exec(&["EVAL", ADD_LETTERS, "1", DLQ, "20000", "orders:1"]);
+    fixture.exec("CONFIG SET maxmemory 1");
+    fixture.expect("dlq redrive orders billing --all --reason r", 0, &["20000 dead letters redriven"]).await;
+    assert_eq!([fixture.length("orders:1"), fixture.length(DLQ)], [20_000, 0]);
+}
+
+#[tokio::test]
+async fn redrive_to_another_full_node_waits_for_retention_and_stops_without_it() {
+    let cluster = RedisCluster::start();
+    let daemon = Daemon::builder(&["--redis-mode", "cluster", "--redis-url", &cluster.urls()[0]]);
+    let daemon = daemon.long_lease().start();
+    Stream::create(&daemon.api(), "orders", 9, &["billing"]).await;
+    let mut shards = (0..9).map(|shard| format!("orders:{shard}"));
+    let shard = shards.find(|key| cluster.master_of(key) != cluster.master_of(DLQ)).unwrap();
+    cluster.node(cluster.master_of(DLQ)).exec(&["EVAL", ADD_LETTERS, "1", DLQ, "10000", &shard]);
+    let node = cluster.node(cluster.master_of(&shard));
+    node.exec(&["CONFIG", "SET", "maxmemory", "1"]);
+    let length = |key: &str| cluster.command_for::<u64>(key, &["XLEN", key]);
+    let cli = Cli::for_daemon(&daemon);
+    let redrive = || cli.run(&["dlq", "redrive", "orders", "billing", "--all"]);
+
+    // Further redrives get no headroom of their own.
+    let (first, second) = tokio::join!(redrive(), redrive());
+    for stopped in [first, second] {
+        assert!(stopped.stderr.contains("Redis is full: the redrive stopped"), "{stopped:?}");
+    }
+    assert!((1..5_000).contains(&length(&shard)), "{}", length(&shard));
+    assert_eq!(length(&shard) + length(DLQ), 10_000);
+
+    let process = wait_until("the rest is redriven", async || {
+        assert!(length(&shard) < 5_000);
+        node.exec(&["XGROUP", "SETID", &shard, "billing", "$"]);
+        length(DLQ) == 0
+    });
+    let (finished, ()) = tokio::join!(redrive(), process);
+    assert_eq!(finished.code, 0, "{finished:?}");
+}
+
+#[tokio::test]
+async fn selects_by_a_key_from_a_field_and_searches_without_the_mutex() {
+    let fixture = Fixture::new().await;
+    fixture.exec(&format!("XADD {DLQ} 0-1 rsc-stream orders:1 rsc-error e rsc-field-key acme customer acme"));
+    fixture.fill(DLQ, 1_200);
+    fixture.exec(&format!("XADD {DLQ} * rsc-stream orders:0 rsc-error e rsc-field-key acme n 2"));
+    fixture.exec(&format!("XADD {DLQ} * rsc-stream orders:0 rsc-error e n 3 rsc-field-key acme"));
+    fixture.expect("dlq list orders billing --key acme", 0, &["2 dead letters", "acme"]).await;
+    fixture.expect("dlq redrive orders billing --key acme", 0, &["2 dead letters redriven"]).await;
+    assert!(fixture.messages("orders:1")[0].starts_with("customer acme rsc-only-group"));
+    assert!(fixture.messages("orders:0")[0].starts_with("n 2 rsc-only-group"));
+
+    fixture.exec("SET redis-stream:coord:{orders}:stream-mutex other");
+    fixture.expect("dlq redrive orders billing --key acme", 0, &["0 dead letters"]).await;
 }
 
 #[tokio::test]

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use rsc_actors::error::{CoordinatorError, InDoubt, Result};
@@ -14,11 +15,12 @@ use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::{MAX_PUBLISH_FIELDS, ShardLayout};
 use rsc_protocol::selection::Selection;
 use rsc_protocol::streams::{DeadLetterLimit, DeadLetterRequest, DeadLetterResponse};
-use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
+use rsc_protocol::{ErrorCode, GroupKey, Timestamp, pluralize};
 use rsc_store::{
     AppendError, DeadLetterAction, DeadLetterChange, MessagePage, MessageRange, MutexToken, NewMessage,
-    PendingOperation, PendingWork, StreamMessage,
+    PendingOperation, PendingWork, StoreError, StreamMessage, WhenFull,
 };
+use tokio::time::Instant;
 
 use super::selection::{self, ErrorCounts, matches_error, matches_key};
 use super::stream::{failed, too_large_to_copy};
@@ -35,6 +37,10 @@ const BATCH_SIZE: usize = 500;
 const MAX_CONCURRENT_APPENDS: usize = 32;
 /// The most messages that a redrive remembers, to recognize their further dead letters. They take 35 MB.
 const MAX_REMEMBERED: usize = 900_000;
+/// A redrive fails once a full Redis has taken none of its messages for this long. Default retention
+/// reacts sooner.
+const MAX_WAIT_FOR_ROOM: Duration = Duration::from_secs(15);
+const ROOM_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A redriven message goes to the end of its shard.
 const ORDER_WARNING: &str =
     "redriven messages follow any newer messages of their keys, so old values can overwrite new ones";
@@ -58,6 +64,32 @@ impl Parsed<'_> {
 struct Changed {
     ids: Vec<EntryId>,
     error: Option<CoordinatorError>,
+}
+
+impl Changed {
+    fn add(&mut self, other: Changed) {
+        self.ids.extend(other.ids);
+        self.error = self.error.take().or(other.error);
+    }
+
+    fn is_out_of_memory(&self) -> bool {
+        self.error.as_ref().is_some_and(|error| error.code == ErrorCode::RedisOutOfMemory)
+    }
+}
+
+/// How far a change has got.
+struct Progress {
+    /// The dead letters that it has not finished with.
+    rest: Option<MessageRange>,
+    /// The number of dead letters that it has changed.
+    count: u64,
+    published: Published,
+}
+
+impl Progress {
+    fn starting_with(range: MessageRange) -> Self {
+        Progress { rest: Some(range), count: 0, published: Published::default() }
+    }
 }
 
 /// Identifies the message that a dead letter is a copy of.
@@ -168,7 +200,9 @@ pub(super) async fn resume(
 ) -> Result<()> {
     let group = GroupKey::new(prefix, &change.consumer_group).map_err(CoordinatorError::from_validation)?;
     let queue = Queue::open(data, &group).await?;
-    queue.apply(change, token.clone()).await.map(drop)
+    let mut progress = Progress::starting_with(range_of(change));
+    let result = queue.apply(change, token.clone(), &mut progress).await;
+    result.map_err(|error| queue.in_doubt_after(&progress, error))
 }
 
 /// Returns whether `change` covers the dead letter `id`.
@@ -180,7 +214,14 @@ fn selects(change: &DeadLetterChange, id: EntryId, parsed: &Parsed<'_>) -> bool 
 
 fn range_of(change: &DeadLetterChange) -> MessageRange {
     let lowest = *change.ids.first().unwrap_or(&EntryId::MIN);
-    MessageRange { lowest, highest: change.last_id, newest_first: false, limit: BATCH_SIZE }
+    let limit = if change.ids.is_empty() { BATCH_SIZE } else { change.ids.len().min(BATCH_SIZE) };
+    MessageRange { lowest, highest: change.last_id, newest_first: false, limit }
+}
+
+/// Returns the lowest ID above `last_read` that `change` can cover.
+fn next_id(change: &DeadLetterChange, last_read: EntryId) -> Option<EntryId> {
+    let next = last_read.next()?;
+    if change.ids.is_empty() { Some(next) } else { change.ids.range(next..).next().copied() }
 }
 
 impl Queue {
@@ -253,7 +294,7 @@ impl Queue {
     /// Stores `change` as a pending operation, applies it and returns the number of changed dead letters.
     async fn store_and_apply(
         &self,
-        change: DeadLetterChange,
+        mut change: DeadLetterChange,
         requested_by: String,
         reason: String,
     ) -> Result<u64> {
@@ -261,25 +302,82 @@ impl Queue {
             // Rejects an unknown ID before anything is changed.
             self.count(&change, &mut ErrorCounts::default()).await?;
         }
+        let mut progress = Progress::starting_with(range_of(&change));
+        if !change.selection.is_empty() {
+            // Searching a long stream for one key's few dead letters must not occupy the stream mutex.
+            let ids = self.first_selected(&change).await?;
+            let Some(&lowest) = ids.first() else { return Ok(0) };
+            if ids.len() <= BATCH_SIZE {
+                change.ids = ids;
+            }
+            progress.rest = Some(MessageRange { lowest, ..range_of(&change) });
+        }
         let operation =
             PendingOperation { work: PendingWork::DeadLetters(change.clone()), requested_by, reason };
-        let in_doubt = InDoubt::DeadLetters(self.group.clone());
-        let apply = |token| self.apply(&change, token);
-        let result = pending::run(&self.data, self.group.stream_prefix(), &operation, in_doubt, apply).await;
+        let result = self.run(&operation, &change, &mut progress).await;
         metrics::admin_operation(operation.work.name(), &result);
-        result
+        result.map_err(|error| self.in_doubt_after(&progress, error))?;
+        Ok(progress.count)
     }
 
-    /// Changes the selected dead letters that still exist, and returns their number.
-    async fn apply(&self, change: &DeadLetterChange, token: MutexToken) -> Result<u64> {
-        let mut count = 0;
+    /// Returns the IDs of all selected dead letters, or of the oldest ones if they exceed a batch.
+    async fn first_selected(&self, change: &DeadLetterChange) -> Result<BTreeSet<EntryId>> {
+        let mut ids = BTreeSet::new();
         let mut rest = Some(range_of(change));
-        let mut published = Published::default();
-        while let Some(range) = rest {
-            let result = self.change_batch(change, range, &token, &mut count, &mut published).await;
-            rest = result.map_err(|error| if count == 0 { error } else { self.in_doubt(error) })?;
+        while let Some(range) = rest.filter(|_| ids.len() <= BATCH_SIZE) {
+            let (selected, remaining) = self.select(range, change, None).await?;
+            ids.extend(selected.iter().map(|message| message.id));
+            rest = remaining;
         }
-        Ok(count)
+        Ok(ids)
+    }
+
+    /// Applies `change` under the stream mutex. In a full Redis, it releases the mutex while it waits,
+    /// because retention needs it to trim the messages that have been redriven and processed.
+    async fn run(
+        &self,
+        operation: &PendingOperation,
+        change: &DeadLetterChange,
+        progress: &mut Progress,
+    ) -> Result<()> {
+        let prefix = self.group.stream_prefix();
+        let mut deadline = Instant::now() + MAX_WAIT_FOR_ROOM;
+        loop {
+            let count_before = progress.count;
+            let in_doubt = InDoubt::DeadLetters(self.group.clone());
+            let applied = pending::run(&self.data, prefix, operation, in_doubt, |token| {
+                self.apply(change, token, progress)
+            });
+            match applied.await {
+                Err(error) if error.code == ErrorCode::RedisOutOfMemory => {}
+                result => return result,
+            }
+            if progress.count > count_before {
+                deadline = Instant::now() + MAX_WAIT_FOR_ROOM;
+            } else if Instant::now() >= deadline {
+                return Err(no_room(progress.count));
+            }
+            tokio::time::sleep(ROOM_POLL_INTERVAL).await;
+            report_progress();
+        }
+    }
+
+    /// Changes the selected dead letters that still exist.
+    async fn apply(
+        &self,
+        change: &DeadLetterChange,
+        token: MutexToken,
+        progress: &mut Progress,
+    ) -> Result<()> {
+        while let Some(range) = progress.rest {
+            progress.rest = self.change_batch(change, range, &token, progress).await?;
+        }
+        Ok(())
+    }
+
+    /// Marks `error` as in doubt if some dead letters have been changed.
+    fn in_doubt_after(&self, progress: &Progress, error: CoordinatorError) -> CoordinatorError {
+        if progress.count == 0 { error } else { self.in_doubt(error) }
     }
 
     fn in_doubt(&self, error: CoordinatorError) -> CoordinatorError {
@@ -297,7 +395,7 @@ impl Queue {
             return Err(CoordinatorError::terminating());
         }
         let MessagePage { mut messages, more, .. } = self.read(range, action).await?;
-        let lowest = messages.last().filter(|_| more).and_then(|last| last.id.next());
+        let lowest = messages.last().filter(|_| more).and_then(|last| next_id(change, last.id));
         messages.retain(|message| {
             Parsed::of(&self.group, message).is_some_and(|parsed| selects(change, message.id, &parsed))
         });
@@ -310,8 +408,7 @@ impl Queue {
         change: &DeadLetterChange,
         range: MessageRange,
         token: &MutexToken,
-        count: &mut u64,
-        published: &mut Published,
+        progress: &mut Progress,
     ) -> Result<Option<MessageRange>> {
         // Deleting a group does not take the stream mutex.
         if load_group(&self.data.catalog, &self.group).await?.created_at != change.created_at {
@@ -322,13 +419,13 @@ impl Queue {
         stream_lock::renew(&self.data.storage, self.group.stream_prefix(), token).await?;
         let Changed { ids: done, error } = match change.action {
             DeadLetterAction::Redrive if !selected.is_empty() => {
-                self.append_once(selected, published).await?
+                self.append_once(selected, &mut progress.published).await?
             }
             _ => Changed { ids: selected.iter().map(|message| message.id).collect(), error: None },
         };
         // A dead letter is deleted only after Redis has confirmed its copy.
         if !done.is_empty() {
-            *count += done.len() as u64;
+            progress.count += done.len() as u64;
             // Without the mutex, a scale-in may have deleted the shard that has the copy.
             stream_lock::renew(&self.data.storage, self.group.stream_prefix(), token).await?;
             let deleted = self.data.storage.messages()?.delete_messages(&self.key, &done).await;
@@ -397,21 +494,63 @@ impl Queue {
             let reached = self.data.storage.messages()?.shard_times(prefix, &shards).await;
             reached.map_err(failed("reach the shards", prefix))?;
         }
-        let appends: Vec<_> =
-            batches.into_iter().map(|(shard, batch)| self.append_to(shard, routing.layout, batch)).collect();
-        let results: Vec<Changed> =
-            stream::iter(appends).buffered(MAX_CONCURRENT_APPENDS).try_collect().await?;
-        for result in results {
-            changed.ids.extend(result.ids);
-            changed.error = changed.error.or(result.error);
+        let mut results = self.append_batches(&batches, routing.layout, WhenFull::Reject).await?;
+        batches.retain(|shard, _| {
+            results.get(shard).is_some_and(|result| result.ids.is_empty() && result.is_out_of_memory())
+        });
+        if !batches.is_empty() {
+            results.extend(self.append_within_headroom(batches, routing.layout).await?);
+        }
+        for result in results.into_values() {
+            changed.add(result);
         }
         Ok(changed)
     }
 
-    async fn append_to(&self, shard: u32, layout: ShardLayout, batch: ShardBatch) -> Result<Changed> {
+    /// Appends those of the rejected `batches` whose nodes have [headroom](super::headroom) left.
+    async fn append_within_headroom(
+        &self,
+        mut batches: BTreeMap<u32, ShardBatch>,
+        layout: ShardLayout,
+    ) -> Result<BTreeMap<u32, Changed>> {
+        let messages = self.data.storage.messages()?;
+        let headroom = &self.data.headroom;
+        let _turn = headroom.turn.lock().await;
+        // A node that cannot be measured has none.
+        let nodes = messages.memory_by_node().await.unwrap_or_default();
+        batches.retain(|shard, _| {
+            let node = messages.node_of(&shard_key(self.group.stream_prefix(), *shard));
+            let measured = node.and_then(|node| nodes.get_key_value(&node));
+            measured.is_some_and(|(node, memory)| headroom.allows_batch(node, *memory))
+        });
+        self.append_batches(&batches, layout, WhenFull::Exceed).await
+    }
+
+    /// Appends each batch to its shard, and returns the results by shard.
+    async fn append_batches(
+        &self,
+        batches: &BTreeMap<u32, ShardBatch>,
+        layout: ShardLayout,
+        when_full: WhenFull,
+    ) -> Result<BTreeMap<u32, Changed>> {
+        let appends: Vec<_> =
+            batches.iter().map(|(shard, batch)| self.append_to(*shard, layout, batch, when_full)).collect();
+        let results: Vec<Changed> =
+            stream::iter(appends).buffered(MAX_CONCURRENT_APPENDS).try_collect().await?;
+        Ok(batches.keys().copied().zip(results).collect())
+    }
+
+    async fn append_to(
+        &self,
+        shard: u32,
+        layout: ShardLayout,
+        batch: &ShardBatch,
+        when_full: WhenFull,
+    ) -> Result<Changed> {
         let prefix = self.group.stream_prefix();
         let failed = failed("append messages with XADD", prefix);
-        let appended = self.data.storage.messages()?.append(prefix, shard, layout, batch.messages).await;
+        let store = self.data.storage.messages()?;
+        let appended = store.append(prefix, shard, layout, &batch.messages, when_full).await;
         let appended = appended.map_err(|error| self.in_doubt(failed(error)))?;
         let key = shard_key(prefix, shard);
         let stream = rsc_protocol::shell_quote(prefix);
@@ -425,10 +564,27 @@ impl Queue {
                 CoordinatorError::new(ErrorCode::ActiveMigrationExists, message)
                     .with_hint(format!("wait for the repair in rsc migrations {stream}, then redrive again"))
             }
+            // This is expected of every batch in a full Redis, so it is not logged.
+            AppendError::Rejected(StoreError::Rejected(error)) if error.is_out_of_memory() => {
+                CoordinatorError::new(
+                    ErrorCode::RedisOutOfMemory,
+                    format!("Redis has no room in shard {key}"),
+                )
+            }
             AppendError::Rejected(error) => failed(error),
         });
-        Ok(Changed { ids: batch.ids.into_iter().take(appended.count).collect(), error })
+        Ok(Changed { ids: batch.ids.iter().copied().take(appended.count).collect(), error })
     }
+}
+
+fn no_room(count: u64) -> CoordinatorError {
+    let message = format!(
+        "Redis is full: the redrive stopped after {}, because no memory was freed for {} s",
+        pluralize(count, "dead letter"),
+        MAX_WAIT_FOR_ROOM.as_secs()
+    );
+    CoordinatorError::new(ErrorCode::RedisOutOfMemory, message)
+        .with_hint("free memory as rsc health describes, or raise maxmemory, then redrive the rest")
 }
 
 fn too_many_fields(id: EntryId) -> CoordinatorError {

@@ -1,18 +1,24 @@
 //! Operations on a stream's messages and shard keys (protocol: "Stream data").
 //!
-//! Each change but a skip runs under the stream mutex, which keeps the stream's groups and shards fixed.
+//! Each change but a skip or a retry runs under the stream mutex, which keeps the stream's groups and
+//! shards fixed.
 
+mod backlog;
+mod blocked;
 mod dead_letter_list;
 mod dead_letters;
 mod deletion;
+pub(crate) mod headroom;
 mod list;
 mod pending;
 pub(crate) mod pressure;
 mod pressure_plan;
 mod removal;
 mod repair;
+mod requests;
 mod retention;
 pub(crate) mod retention_holders;
+mod retry;
 mod scan;
 pub(crate) mod selection;
 mod skip;
@@ -33,6 +39,7 @@ use rsc_actors::storage::catalog::Catalog;
 use tokio::sync::{Mutex, Notify};
 
 pub use self::dead_letter_list::DeadLetterQuery;
+use self::headroom::Headroom;
 use self::retention_holders::HeldRetention;
 pub use self::skip::SkipResult;
 use self::trim_pass::TrimProgress;
@@ -56,6 +63,7 @@ pub struct DataOperations {
     pub(crate) retention_changed: Notify,
     pub(crate) held: HeldRetention,
     pub(crate) trim_progress: TrimProgress,
+    pub(crate) headroom: Headroom,
     /// Held while a skip has a whole message in memory.
     pub(crate) skip_copy: Mutex<()>,
 }

@@ -4,7 +4,9 @@
 //! first, and deletes those that no group needs. It keeps its position between passes, so that a
 //! million pending messages are not listed again for the few acknowledged ones behind them. A second
 //! sweep follows from the start, a little in each pass, and finds those that have been acknowledged
-//! since. It takes the lead once it has caught up.
+//! since. It takes the lead once it has caught up. That can take minutes in a long backlog, but a
+//! backlog is worked off from its start. So whenever there are fewer pending messages than in the last
+//! pass, a third sweep, the scout, starts over and passes as many pending messages as have gone.
 //!
 //! A sweep also remembers the keys of the pending messages that it has passed, because a key's older
 //! messages must not outlive its newer ones. When such a key turns up with an acknowledged message,
@@ -28,7 +30,7 @@ use rsc_store::{DeliveredMessage, MessageStore, StoreError, TrimScope};
 /// Limits a sweep to about 10 MiB. Further keys are treated like messages without a key.
 const MAX_KEPT_KEYS: usize = 100_000;
 
-/// The two sweeps of a shard.
+/// The sweeps of a shard.
 #[derive(Default)]
 pub(super) struct Sweeps {
     leader: Sweep,
@@ -37,6 +39,11 @@ pub(super) struct Sweeps {
     is_follower_done: bool,
     /// The number of pending messages that the follower may still pass in this pass.
     allowance: u64,
+    scout: Sweep,
+    /// The number of pending messages that the scout may still pass.
+    scout_allowance: u64,
+    /// The pending entries of the shard's groups at the start of the last pass.
+    last_pending: u64,
 }
 
 impl Sweeps {
@@ -57,6 +64,11 @@ impl Sweeps {
         if std::mem::take(&mut self.is_follower_done) {
             self.follower = Sweep::default();
         }
+        let acknowledged = std::mem::replace(&mut self.last_pending, pending).saturating_sub(pending);
+        if acknowledged > 0 {
+            self.scout = Sweep::default();
+            self.scout_allowance = self.scout_allowance.max(acknowledged);
+        }
         self.leader.rewind();
         self.follower.rewind();
     }
@@ -70,7 +82,16 @@ impl Sweeps {
         limit: u64,
         not_after: Option<Timestamp>,
     ) -> Result<Swept, StoreError> {
-        // The follower goes first, because its messages are older.
+        // The sweep with the oldest messages goes first.
+        if self.scout_allowance > 0 && self.scout.passed.last_id < self.follower.passed.last_id {
+            let pending_before = self.scout.passed.pending;
+            let swept = self.scout.advance(store, scope, limit, not_after).await?;
+            let listed = self.scout.passed.pending.saturating_sub(pending_before);
+            self.scout_allowance = if swept.more { self.scout_allowance.saturating_sub(listed) } else { 0 };
+            return Ok(Swept { more: true, ..swept });
+        }
+        self.scout = Sweep::default();
+        self.scout_allowance = 0;
         if self.allowance > 0 {
             let pending_before = self.follower.passed.pending;
             let swept = self.follower.advance(store, scope, limit, not_after).await?;

@@ -76,7 +76,10 @@ impl Failures {
             1 => "fix the cause of the error, or skip the message",
             _ => "fix the cause of the error, and the retries will succeed",
         };
-        let hint = format!("{remedy}; to see keys and errors: rsc pending {}", shell_arguments(key));
+        let names = shell_arguments(key);
+        let hint = format!(
+            "{remedy}; to retry at once: rsc retry {names} --all; to see keys and errors: rsc pending {names}"
+        );
         let problem = Problem::new(ProblemKind::Failing, self.severity, self.shards.clone(), message);
         Problem { since: sample.redis_time.map(|now| now.plus(-millis(elapsed))), ..problem.with_hint(hint) }
     }

@@ -5,7 +5,7 @@
 //! reads, and none unless a node is filling up.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,13 +13,14 @@ use rsc_actors::runtime::Job;
 use rsc_core::ShardSet;
 use rsc_protocol::keys::{dead_letter_key, shard_key};
 use rsc_protocol::lag::Backlog;
-use rsc_protocol::memory::FillingNode;
+use rsc_protocol::memory::{FillingNode, LargeStream};
+use rsc_protocol::monitoring::FieldText;
 use rsc_protocol::problems::{Problem, ProblemKind, Severity};
 use rsc_protocol::{GroupKey, format_bytes};
 use rsc_store::{MessageStore, NodeMemory};
 use tokio::sync::watch;
 
-use super::memory_holders::{self, Contents, RetentionKind, Usage};
+use super::memory_holders::{self, Contents, GroupBacklog, RetentionKind, Usage};
 use super::sampler::{Sample, Sampler};
 use crate::data::DataOperations;
 
@@ -85,6 +86,14 @@ struct Filling {
     streams: HashSet<String>,
 }
 
+impl MemoryReport {
+    /// Returns the fullest node on which a stream has keys, and the stream's largest entry in its list.
+    fn fullest_node_of(&self, prefix: &str) -> Option<(&FillingNode, Option<&LargeStream>)> {
+        let node = &self.filling.iter().find(|node| node.streams.contains(prefix))?.report;
+        Some((node, node.largest_streams.iter().find(|stream| stream.stream_prefix == prefix)))
+    }
+}
+
 impl Sampler {
     /// Returns the memory use of each Redis master, as of the latest report.
     #[must_use]
@@ -94,6 +103,15 @@ impl Sampler {
 
     /// Returns the nodes that are close to `maxmemory`, with the streams that `includes` accepts.
     pub fn filling_nodes(&self, includes: impl Fn(&str) -> bool) -> Vec<FillingNode> {
+        let mut nodes = self.filling_nodes_with_keys(includes);
+        for stream in nodes.iter_mut().flat_map(|node| &mut node.largest_streams) {
+            stream.key = None;
+        }
+        nodes
+    }
+
+    /// Like [`Self::filling_nodes`], with the keys, which only a caller with the `MESSAGES` role may see.
+    pub fn filling_nodes_with_keys(&self, includes: impl Fn(&str) -> bool) -> Vec<FillingNode> {
         let mut nodes: Vec<_> = self.memory.read().filling.iter().map(|node| node.report.clone()).collect();
         for node in &mut nodes {
             node.largest_streams.retain(|stream| includes(&stream.stream_prefix));
@@ -101,14 +119,24 @@ impl Sampler {
         nodes
     }
 
+    /// Returns the key that a group's `REDIS_FILLING_UP` problem is about, if the key is the group's own.
+    ///
+    /// It is message data, which only a caller with the `MESSAGES` role may see.
+    #[must_use]
+    pub fn filling_key(&self, group: &GroupKey) -> Option<FieldText> {
+        let memory = self.memory.read();
+        let (_node, stream) = memory.fullest_node_of(group.stream_prefix())?;
+        stream.filter(|stream| stream.consumer_group.as_deref() == Some(group.consumer_group()))?.key.clone()
+    }
+
     /// Reports the fullest node on which the stream has keys. Names no other stream, because the
     /// caller may lack access to it.
     pub(super) fn memory_problem(&self, prefix: &str) -> Option<Problem> {
         let memory = self.memory.read();
-        let node = &memory.filling.iter().find(|node| node.streams.contains(prefix))?.report;
+        let (node, stream) = memory.fullest_node_of(prefix)?;
         let mut message = node.message.clone();
         let mut hint = "run rsc health to see the largest streams".to_owned();
-        if let Some(stream) = node.largest_streams.iter().find(|stream| stream.stream_prefix == prefix) {
+        if let Some(stream) = stream {
             message = format!("{message}; {}", stream.message);
             hint = format!("{}; {hint}", stream.hint);
         }
@@ -224,8 +252,10 @@ fn shard_usage(
     // A shard has the same size in the sample of every group that knows it.
     let mut sizes = BTreeMap::new();
     let mut backlogs = Vec::new();
-    for (key, sample) in groups {
+    for (group, sample) in groups {
         let mut unacknowledged = Vec::new();
+        // A key that comes from a field can be in several shards.
+        let mut by_key: HashMap<&FieldText, u64> = HashMap::new();
         for (index, state) in &sample.shards {
             let Some(backlog) = state.backlog.filter(|_| is_on_node(&shard_key(prefix, *index))) else {
                 continue;
@@ -235,8 +265,19 @@ fn shard_usage(
             if sample.group.read_set.contains(*index) || state.fault.is_none() {
                 unacknowledged.push(backlog);
             }
+            let activity = sample.activity.get(index);
+            if let Some((key, waiting)) = activity.and_then(|activity| activity.largest_key(&backlog)) {
+                let sum = by_key.entry(key).or_default();
+                *sum = sum.saturating_add(waiting);
+            }
         }
-        backlogs.push((key.clone(), Backlog::sum(unacknowledged)));
+        let backlog = Backlog::sum(unacknowledged);
+        let largest = by_key.into_iter().find(|(_, waiting)| *waiting > backlog.lag / 2);
+        backlogs.push(GroupBacklog {
+            group: group.clone(),
+            backlog,
+            key: largest.map(|(key, _)| key.clone()),
+        });
     }
     if sizes.is_empty() {
         return None;

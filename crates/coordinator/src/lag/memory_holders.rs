@@ -2,6 +2,7 @@
 
 use rsc_protocol::lag::Backlog;
 use rsc_protocol::memory::{LargeStream, MemoryHolder};
+use rsc_protocol::monitoring::FieldText;
 use rsc_protocol::streams::RetentionHolder;
 use rsc_protocol::{GroupKey, format_bytes, pluralize, shell_quote};
 use rsc_store::StreamSettings;
@@ -18,8 +19,16 @@ pub(super) struct Usage {
 
 pub(super) enum Contents {
     /// The shards, with the backlog of each group in them.
-    Shards(Vec<(GroupKey, Backlog)>),
+    Shards(Vec<GroupBacklog>),
     DeadLetters(GroupKey),
+}
+
+/// A group's backlog in the shards of one node.
+pub(super) struct GroupBacklog {
+    pub(super) group: GroupKey,
+    pub(super) backlog: Backlog,
+    /// The start of the key that causes most of it, if one does.
+    pub(super) key: Option<FieldText>,
 }
 
 /// A stream's setting for acknowledged messages.
@@ -45,11 +54,14 @@ impl RetentionKind {
 struct Cause {
     holder: MemoryHolder,
     group: Option<String>,
+    key: Option<FieldText>,
     description: String,
     hint: String,
 }
 
 /// Describes `usage`. `holders` are the groups that hold back the stream's retention.
+///
+/// Of the result, only `key` has message data.
 pub(super) fn explain(usage: &Usage, retention: RetentionKind, holders: &[RetentionHolder]) -> LargeStream {
     let Usage { stream_prefix, length, memory_bytes, contents } = usage;
     let cause = match contents {
@@ -57,6 +69,7 @@ pub(super) fn explain(usage: &Usage, retention: RetentionKind, holders: &[Retent
         Contents::DeadLetters(key) => Cause {
             holder: MemoryHolder::DeadLetters,
             group: Some(key.consumer_group().to_owned()),
+            key: None,
             description: format!("they are dead letters of group {:?}", key.consumer_group()),
             hint: format!("run rsc dlq list {}, then redrive or purge them", shell_arguments(key)),
         },
@@ -69,6 +82,7 @@ pub(super) fn explain(usage: &Usage, retention: RetentionKind, holders: &[Retent
         memory_bytes: *memory_bytes,
         held_by: cause.holder,
         consumer_group: cause.group,
+        key: cause.key,
         message: format!("stream {stream_prefix:?} has {count}{size} on the node: {}", cause.description),
         hint: cause.hint,
     }
@@ -76,18 +90,18 @@ pub(super) fn explain(usage: &Usage, retention: RetentionKind, holders: &[Retent
 
 fn shard_cause(
     usage: &Usage,
-    backlogs: &[(GroupKey, Backlog)],
+    backlogs: &[GroupBacklog],
     retention: RetentionKind,
     holders: &[RetentionHolder],
 ) -> Cause {
     let stream = shell_quote(&usage.stream_prefix);
     let setting = setting_cause(&stream, retention);
-    let behind = backlogs.iter().filter(|(_, backlog)| backlog.lag > 0);
-    let largest = behind.max_by_key(|(_, backlog)| backlog.lag);
-    if let Some((key, backlog)) = largest
-        && (backlog.lag_is_at_least || backlog.lag >= usage.length / 2)
+    let behind = backlogs.iter().filter(|group| group.backlog.lag > 0);
+    let largest = behind.max_by_key(|group| group.backlog.lag);
+    if let Some(largest) = largest
+        && (largest.backlog.lag_is_at_least || largest.backlog.lag >= usage.length / 2)
     {
-        let mut cause = backlog_cause(key, backlog);
+        let mut cause = backlog_cause(largest);
         // Catching up would not free the memory.
         if let Some(setting) = setting {
             cause.description += &format!(", and {}", setting.description);
@@ -106,6 +120,7 @@ fn shard_cause(
         return Cause {
             holder: MemoryHolder::Backlog,
             group: Some(consumer_group.clone()),
+            key: None,
             description: format!("group {consumer_group:?} holds back retention at message {oldest_id}"),
             hint,
         };
@@ -115,27 +130,32 @@ fn shard_cause(
     }
     // Default retention leaves little but the backlogs.
     match largest {
-        Some((key, backlog)) => backlog_cause(key, backlog),
+        Some(largest) => backlog_cause(largest),
         None => Cause {
             holder: MemoryHolder::Nothing,
             group: None,
+            key: None,
             description: "nothing is known to hold them back".to_owned(),
             hint: format!("if the stream does not shrink, run rsc retention {stream}"),
         },
     }
 }
 
-fn backlog_cause(key: &GroupKey, backlog: &Backlog) -> Cause {
-    let group = key.consumer_group();
-    Cause {
-        holder: MemoryHolder::Backlog,
-        group: Some(group.to_owned()),
-        description: format!("group {group:?} has {}", backlog.describe()),
-        hint: format!(
-            "let the group catch up (see rsc describe {}), or delete it if it is no longer needed",
-            shell_arguments(key)
-        ),
-    }
+fn backlog_cause(GroupBacklog { group, backlog, key }: &GroupBacklog) -> Cause {
+    let name = group.consumer_group();
+    let names = shell_arguments(group);
+    let mut description = format!("group {name:?} has {}", backlog.describe());
+    let hint = if key.is_some() {
+        description += ", mostly because of one key";
+        format!(
+            "get that key moving (see rsc pending {names}), or drop its messages with rsc skip {names} \
+             --key KEY --backlog --discard --reason TEXT; without --discard they become dead letters, \
+             which take as much memory"
+        )
+    } else {
+        format!("let the group catch up (see rsc describe {names}), or delete it if it is no longer needed")
+    };
+    Cause { holder: MemoryHolder::Backlog, group: Some(name.to_owned()), key: key.clone(), description, hint }
 }
 
 /// Returns the setting that keeps acknowledged messages although Redis is short of memory.
@@ -154,7 +174,7 @@ fn setting_cause(stream: &str, retention: RetentionKind) -> Option<Cause> {
         ),
     };
     let hint = format!("{action} with rsc retention {stream} --window DURATION");
-    Some(Cause { holder, group: None, description: description.to_owned(), hint })
+    Some(Cause { holder, group: None, key: None, description: description.to_owned(), hint })
 }
 
 #[cfg(test)]
@@ -169,7 +189,7 @@ mod tests {
     fn explained(lag: u64, retention: RetentionKind, holders: &[RetentionHolder]) -> LargeStream {
         let group = |name, lag| {
             let backlog = Backlog { lag, ..Backlog::default() };
-            (GroupKey::new("orders", name).unwrap(), backlog)
+            GroupBacklog { group: GroupKey::new("orders", name).unwrap(), backlog, key: None }
         };
         let contents = Contents::Shards(vec![group("slow", lag), group("fast", lag / 2)]);
         let usage = Usage { stream_prefix: "orders".to_owned(), length: 1_000, memory_bytes: None, contents };

@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rsc_core::ShardSet;
-use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::lag::Backlog;
+use rsc_protocol::monitoring::{EntryId, FieldText};
 use rsc_protocol::pending::{KeyReport, KeyState, ShardReport};
 use tokio::time::Instant;
 
@@ -17,7 +18,7 @@ use super::problems::advances_by_member;
 use super::sampler::Sample;
 use super::shard::{Head, ShardState};
 
-/// A summary of one shard's report, without any message data.
+/// A summary of one shard's report.
 #[derive(Default)]
 pub(super) struct Activity {
     /// The call that has been running for the longest time, of those whose message has not failed.
@@ -28,6 +29,8 @@ pub(super) struct Activity {
     pub(super) head_state: Option<KeyState>,
     /// The most messages that one key has.
     pub(super) longest_queue: u64,
+    /// The start of that key. It is message data, which must stay out of messages and hints.
+    pub(super) longest_key: Option<FieldText>,
     pub(super) has_idle_handlers: bool,
     /// Whether a handler is running for a message that has failed.
     has_running_retry: bool,
@@ -88,11 +91,13 @@ impl Activity {
             Failing { keys, since, oldest_id, reported_at: sample.at }
         });
         let head = rows().find(|row| row.id == head_id);
+        let longest = report.keys.iter().max_by_key(|row| row.queue_length);
         Some(Activity {
             job: jobs.min_by_key(|job| job.since),
             failing,
             head_state: head.map(|row| if is_failing(row) { KeyState::Failing } else { row.state }),
-            longest_queue: report.keys.iter().map(|row| row.queue_length).max().unwrap_or(0),
+            longest_queue: longest.map_or(0, |row| row.queue_length),
+            longest_key: longest.and_then(|row| row.key.clone()),
             has_idle_handlers: report.has_idle_handlers,
             has_running_retry: rows().any(|row| row.state.is_in_handler() && is_failing(row)),
         })
@@ -109,6 +114,15 @@ impl Activity {
         let keys = self.failing.map_or(known.keys, |reported| reported.keys.max(2));
         self.head_state = Some(KeyState::Failing);
         self.failing = Some(Failing { keys, ..known });
+    }
+
+    /// Returns the key with the longest queue, and how much of the shard's `backlog` waits because of it.
+    pub(super) fn largest_key(&self, backlog: &Backlog) -> Option<(&FieldText, u64)> {
+        let queue = self.longest_queue.min(backlog.pending);
+        // An owner with idle handlers has stopped reading because of the messages that it already has.
+        let stops_reading = self.has_idle_handlers && queue > backlog.pending / 2;
+        let waiting = if stops_reading { queue.saturating_add(backlog.unread) } else { queue };
+        Some((self.longest_key.as_ref()?, waiting))
     }
 
     /// Returns whether a handler has run for longer than any job should.
@@ -245,7 +259,7 @@ pub(super) fn apply(
             Some(KeyState::Failing) => false,
             Some(KeyState::Running | KeyState::Overdue) => !activity.is_some_and(Activity::is_hung),
             Some(KeyState::Delayed | KeyState::Held) => true,
-            Some(KeyState::Busy | KeyState::Unknown) | None => {
+            Some(KeyState::Busy | KeyState::Ok | KeyState::Unknown) | None => {
                 // Jobs can follow each other for ever, so they excuse a message that the owner may have
                 // lost only for as long as one may take.
                 let may_wait = started_calls.is_some() || sample.at - head.seen_at < group.rebalance_timeout;

@@ -1,16 +1,12 @@
 //! Parses the entries of a dead-letter stream (protocol: "Dead letters").
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
 
 use rsc_protocol::GroupKey;
 use rsc_protocol::envelope::{self, dead_letter, field};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::search::MessageRef;
 use rsc_store::StreamMessage;
-
-const HEADER_FIELDS: [&str; 5] =
-    [dead_letter::STREAM, dead_letter::ID, dead_letter::DELIVERIES, dead_letter::GROUP, dead_letter::ERROR];
 
 /// The key, the error and the origin of a dead letter's message.
 pub(crate) struct Parsed<'a> {
@@ -29,7 +25,7 @@ impl<'a> Parsed<'a> {
         let (header, original) = split(message);
         let text = |name| str::from_utf8(field(header, name)?).ok();
         is_dead_letter_of(group, message).then(|| Parsed {
-            key: field(original, envelope::KEY),
+            key: field(original, envelope::KEY).or(field(header, dead_letter::FIELD_KEY)),
             error: field(header, dead_letter::ERROR).map(String::from_utf8_lossy),
             shard: field(header, dead_letter::STREAM).and_then(|key| shard_index(group, key)),
             source_id: text(dead_letter::ID).and_then(|id| id.parse().ok()),
@@ -53,10 +49,7 @@ type Fields = [(Vec<u8>, Vec<u8>)];
 
 /// Splits a dead letter into its header and the original fields, which may reuse the header's names.
 pub(crate) fn split(message: &StreamMessage) -> (&Fields, &Fields) {
-    let mut unseen = BTreeSet::from(HEADER_FIELDS.map(str::as_bytes));
-    // The header ends at the first field that is not a header field, or that repeats one.
-    let header = message.fields.iter().take_while(|(name, _)| unseen.remove(&name[..]));
-    message.fields.split_at(header.count())
+    dead_letter::split(&message.fields)
 }
 
 /// Returns the index of `key` if it is a shard of the group's stream.

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use async_trait::async_trait;
 use rsc_core::{RoutingState, ScanReply, ScanRequest, ShardFence, ShardSet, StoreVersion, Tombstone, Write};
 use rsc_protocol::instance::StoreType;
+use rsc_protocol::key_requests::KeyRequest;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::pending::ShardReport;
@@ -15,12 +16,12 @@ use rsc_protocol::retained::{ExpiredRecord, RetainedKeys};
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{
     AccessCheck, AcknowledgedRange, Appended, CountRange, CursorMove, Cursors, DeliveredPage, DrainStatus,
-    Fences, GroupHistory, GroupIndex, GroupStore, HealthCheck, HistoryPage, KeyMatches, LockResult, Manifest,
-    MessagePage, MessageRange, MessageStore, MetadataStore, MutexToken, NewMessage, NodeMemory,
+    Fences, GroupHistory, GroupIndex, GroupStore, HealthCheck, HistoryPage, KeyMatches, KeyView, LockResult,
+    Manifest, MessagePage, MessageRange, MessageStore, MetadataStore, MutexToken, NewMessage, NodeMemory,
     PendingMessages, ProvisionError, ReadResult, RedisNodes, RenewOutcome, ReplicaShortfall, SampleOptions,
     ShardCounters, ShardDeletion, ShardPending, ShardSample, ShardSize, ShardView, SkipOutcome, SkipStep,
     StoreError, StreamAdmin, StreamData, StreamMetadata, StreamReads, StreamSettings, Trim, TrimScope,
-    WriteOutcome,
+    WhenFull, WriteOutcome,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -408,7 +409,7 @@ intercepted! {
     fn preview_stream(key: &str, range: &MessageRange) -> Result<MessagePage, StoreError>;
     fn read_stream(key: &str, range: &MessageRange) -> Result<MessagePage, StoreError>;
     fn append(
-        prefix: &str, shard: u32, layout: ShardLayout, messages: Vec<NewMessage>
+        prefix: &str, shard: u32, layout: ShardLayout, messages: &[NewMessage], when_full: WhenFull
     ) -> Result<Appended, StoreError>;
     fn delete_messages(key: &str, ids: &[EntryId]) -> Result<(), StoreError>;
 }
@@ -456,6 +457,10 @@ intercepted! {
     PendingMessages, inner_messages,
     fn pending(group: &GroupKey, shard: u32, ids: &[EntryId]) -> Result<ShardPending, StoreError>;
     fn blocked(group: &GroupKey, shard: u32) -> Result<Option<ShardReport>, StoreError>;
+    fn key_view(group: &GroupKey, shard: u32, key: &[u8]) -> Result<KeyView, StoreError>;
+    fn add_requests(
+        group: &GroupKey, shard: u32, requests: &[KeyRequest], max_bytes: usize
+    ) -> Result<usize, StoreError>;
     fn retained(group: &GroupKey, shard: u32) -> Result<RetainedKeys, StoreError>;
     fn remove_expired(group: &GroupKey, shard: u32, expired: &[ExpiredRecord]) -> Result<RetainedKeys, StoreError>;
     fn add_dead_letter(key: &str, fields: NewMessage) -> Result<EntryId, StoreError>;

@@ -106,7 +106,8 @@ pub trait StreamData: Send + Sync + 'static {
         prefix: &str,
         shard: u32,
         layout: ShardLayout,
-        messages: Vec<NewMessage>,
+        messages: &[NewMessage],
+        when_full: WhenFull,
     ) -> Result<Appended, StoreError>;
 
     /// Deletes messages from the stream at `key`. `ids` must not be empty.
@@ -115,6 +116,15 @@ pub trait StreamData: Send + Sync + 'static {
 
 /// The fields of a message to append.
 pub type NewMessage = Vec<(Vec<u8>, Vec<u8>)>;
+
+/// The behaviour of [`StreamData::append`] while Redis is at `maxmemory`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WhenFull {
+    /// It writes no message, and reports that Redis has rejected them.
+    Reject,
+    /// It writes the messages. The caller must limit their total size.
+    Exceed,
+}
 
 /// The result of [`StreamData::append`].
 #[derive(Clone, Debug)]

@@ -4,6 +4,7 @@
 
 use std::sync::LazyLock;
 
+use rsc_protocol::key_list::KEY_LIST_LUA;
 use rsc_protocol::lag::ENTRIES_READ_LUA;
 use rsc_protocol::ordering::{PUBLISH_LUA, RAISE_FENCE_LUA};
 use rsc_protocol::pending::SKIPS_LUA;
@@ -70,11 +71,14 @@ scripts! {
     fence: [RAISE_FENCE_LUA, lua!("groups", "drain", "envelope", "fence")].concat().leak(),
     scan: lua!("groups", "drain", "envelope", "scan"),
     pending: [SKIPS_LUA, lua!("groups", "drain", "pending")].concat().leak(),
-    blocked: lua!("blocked"),
+    blocked: [KEY_LIST_LUA, lua!("blocked")].concat().leak(),
+    key_view: [KEY_LIST_LUA, lua!("groups", "drain", "envelope", "requests", "key_view")].concat().leak(),
+    add_requests: lua!("groups", "drain", "envelope", "requests", "add_requests"),
     skip: [SKIPS_LUA, lua!("skip")].concat().leak(),
     retained_keys: lua!("retained_keys"),
     poll_retained: POLL_RETAINED_LUA,
     publish: PUBLISH_LUA,
+    publish_when_full: [lua!("common", "publish_when_full"), PUBLISH_LUA].concat().leak(),
     shard_time: lua!("common", "shard_time"),
     view: [ENTRIES_READ_LUA, lua!("common", "groups", "drain", "large", "measure", "view")].concat().leak(),
     sample: [ENTRIES_READ_LUA, lua!("common", "groups", "drain", "large", "measure", "sample")].concat().leak(),
@@ -85,7 +89,7 @@ scripts! {
     delete_acknowledged: lua!("groups", "drain", "large", "retention", "delete_acknowledged"),
     acknowledged: lua!("common", "groups", "drain", "large", "acknowledged"),
     delete_stream_key: lua!("common", "delete_stream_key"),
-    destroy_group: lua!("common", "destroy_group"),
+    destroy_group: [KEY_LIST_LUA, lua!("common", "destroy_group")].concat().leak(),
     length: lua!("length"),
     acl_probe: lua!("common", "acl_probe"),
     acl_check: lua!("common", "acl_check"),

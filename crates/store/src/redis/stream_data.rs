@@ -16,7 +16,7 @@ use super::scripts::SCRIPTS;
 use super::stream_reads::Oversized;
 use super::trim::{join_ids, parse_delivered, parse_trim};
 use crate::api::shard_usage::{AcknowledgedRange, ShardSize};
-use crate::api::stream_data::{AppendError, Appended, NewMessage, StreamData};
+use crate::api::stream_data::{AppendError, Appended, NewMessage, StreamData, WhenFull};
 use crate::api::stream_reads::{MessagePage, MessageRange};
 use crate::api::trim::{DeliveredPage, Trim, TrimScope};
 use crate::api::types::StoreError;
@@ -114,12 +114,17 @@ impl StreamData for RedisStore {
         prefix: &str,
         shard: u32,
         layout: ShardLayout,
-        messages: Vec<NewMessage>,
+        messages: &[NewMessage],
+        when_full: WhenFull,
     ) -> Result<Appended, StoreError> {
         let key = shard_key(prefix, shard);
         let fence = fence_key(prefix, shard);
         let keys = [key.as_str(), fence.as_str()];
-        let reply = match self.run_bulk(&SCRIPTS.publish, &keys, &publish_arguments(layout, messages)).await {
+        let script = match when_full {
+            WhenFull::Reject => &SCRIPTS.publish,
+            WhenFull::Exceed => &SCRIPTS.publish_when_full,
+        };
+        let reply = match self.run_bulk(script, &keys, &publish_arguments(layout, messages)).await {
             // An error reply means that no message was written.
             Err(error @ StoreError::Rejected(_)) => {
                 return Ok(Appended { count: 0, failure: Some(AppendError::Rejected(error)) });
@@ -151,13 +156,13 @@ impl StreamData for RedisStore {
 }
 
 /// Returns the arguments of `publish.lua`.
-fn publish_arguments(layout: ShardLayout, messages: Vec<NewMessage>) -> Vec<Vec<u8>> {
+fn publish_arguments(layout: ShardLayout, messages: &[NewMessage]) -> Vec<Vec<u8>> {
     let layout = layout_arguments(layout);
     let mut arguments: Vec<Vec<u8>> = layout.into_iter().map(String::into_bytes).collect();
     for fields in messages {
         arguments.push((1 + 2 * fields.len()).to_string().into_bytes());
         arguments.push(b"*".to_vec());
-        arguments.extend(fields.into_iter().flat_map(|(name, value)| [name, value]));
+        arguments.extend(fields.iter().flat_map(|(name, value)| [name.clone(), value.clone()]));
     }
     arguments
 }

@@ -9,7 +9,7 @@ use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::ShardLayout;
 use rsc_store::{
     Fences, PendingMessages, RedisStore, SampleOptions, StoreError, StreamAdmin, StreamData, StreamReads,
-    TrimScope,
+    TrimScope, WhenFull,
 };
 use rsc_testkit::RedisServer;
 
@@ -50,8 +50,8 @@ async fn leaves_junk_in_a_fence_and_a_shard_in_redis() {
     // fence, a sample that includes a large field would make it count as damaged.
     let many_fields =
         "for i = 1, 20000 do redis.call('HSET', KEYS[2], 'owner:' .. i, string.rep('x', 40)) end";
-    let large_fields =
-        "redis.call('HSET', KEYS[2], '', junk, junk, '', 'after:1', junk, 'report:g', junk, 'skip:g', junk)";
+    let large_fields = "redis.call('HSET', KEYS[2], '', junk, junk, '', 'after:1', junk, 'report:g', junk, 'skip:g', junk, \
+         'keys:0:g', junk, 'requests:g', junk)";
     for fill_fence in [many_fields, large_fields] {
         assert_junk_stays_in_redis(fill_fence).await;
     }
@@ -71,6 +71,8 @@ async fn assert_junk_stays_in_redis(fill_fence: &str) {
     assert_eq!(store.scan(&group, 0, &request).await.unwrap().messages[0].key_hash, hash);
     assert_eq!(store.pending(&group, 0, &[]).await.unwrap().count, 1);
     store.blocked(&group, 0).await.unwrap();
+    // The hash of the empty key is 0.
+    store.key_view(&group, 0, b"").await.unwrap();
     let shards = ShardSet::from(0..1);
     store.shard_views("orders", "g", &shards, &shards).await.unwrap();
     assert_eq!(store.shard_counters("orders", &shards).await.unwrap()[&0].groups["g"].pending, 1);
@@ -88,7 +90,7 @@ async fn rejects_a_fence_beyond_its_limits() {
         let (server, store) = setup(script);
         let error = raise(&store).await.unwrap_err().to_string();
         assert!(error.contains("not a valid fence"), "{script}: {error}");
-        store.append("orders", 0, LAYOUT, Vec::new()).await.unwrap();
+        store.append("orders", 0, LAYOUT, &[], WhenFull::Reject).await.unwrap();
         assert_little_was_sent(&server);
     }
 }

@@ -1,8 +1,11 @@
 //! Prints the problems that the coordinator has found. No command derives any of its own.
 
 use rsc_protocol::memory::FillingNode;
+use rsc_protocol::monitoring::FieldText;
+use rsc_protocol::pending::MAX_KEY_BYTES;
 use rsc_protocol::problems::{GroupProblems, Problem, ProblemKind, Severity};
 
+use super::selection::key_text;
 use crate::admin::api::client::Client;
 use crate::admin::error::CommandResult;
 use crate::admin::output::format::{Field, Tone, escaped, toned, wire_name};
@@ -19,16 +22,25 @@ pub(super) fn status(problems: &[Problem]) -> Field {
     toned(wire_name(problem.kind), tone)
 }
 
-/// Returns an escaped line for each problem, which starts with `prefix`, and others for its error and its hint.
+/// Returns an escaped line for each problem, which starts with `prefix`, and others for its details.
 fn lines<'p>(prefix: &str, problems: impl IntoIterator<Item = &'p Problem>) -> Vec<String> {
     let mut lines = Vec::new();
-    for Problem { kind, severity, message, hint, common_error, .. } in problems {
+    for Problem { kind, severity, message, hint, common_error, key, .. } in problems {
         let severity = wire_name(severity).to_lowercase();
         lines.push(escaped(&format!("{severity}: {prefix}{}: {message}", wire_name(kind))));
         lines.extend(common_error.iter().map(|error| escaped(&format!("  commonest error: \"{error}\""))));
+        lines.extend(key.iter().map(|key| format!("  {}", describe_key(key))));
         lines.extend(hint.iter().map(|hint| escaped(&format!("  hint: {hint}"))));
     }
     lines
+}
+
+/// Names the key that a problem is about, as escaped text.
+fn describe_key(key: &FieldText) -> String {
+    // A long key is cut after a whole character, which has up to four bytes.
+    let may_be_cut = key.0.len() + 4 > MAX_KEY_BYTES;
+    let label = if may_be_cut { "key starts with" } else { "key" };
+    escaped(&format!("{label}: \"{}\"", key_text(key)))
 }
 
 /// Describes the problems of the one group that a command is about, as escaped lines.
@@ -59,6 +71,7 @@ pub(super) fn describe_nodes(nodes: &[FillingNode]) -> Vec<String> {
         )));
         for stream in &node.largest_streams {
             lines.push(escaped(&format!("  {}", stream.message)));
+            lines.extend(stream.key.iter().map(|key| format!("    {}", describe_key(key))));
             lines.push(escaped(&format!("    hint: {}", stream.hint)));
         }
     }

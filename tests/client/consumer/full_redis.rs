@@ -1,0 +1,65 @@
+//! One key's backlog fills Redis.
+
+use std::time::{Duration, Instant};
+
+use rsc_client::consumer::Consumer;
+use rsc_testkit::{Cli, Daemon, RedisServer, wait_until};
+
+use crate::support::{add_keyed, consumer_builder, failing_handler, setup_with};
+
+const HOUR: Duration = Duration::from_secs(3_600);
+const BACKLOG: u64 = 4_000;
+
+fn used_memory(redis: &RedisServer) -> u64 {
+    let info: String = redis.query(&["INFO", "memory"]);
+    info.lines().find_map(|line| line.strip_prefix("used_memory:")).unwrap().parse().unwrap()
+}
+
+/// Fills Redis with the backlog of `acme`, which follows the failing message of another key.
+async fn fill() -> (RedisServer, Daemon, Consumer) {
+    let (redis, daemon, _stream, log) =
+        setup_with(1, |daemon| daemon.long_lease().set("lag", "sample-interval", "200ms")).await;
+    add_keyed(&redis, ["other"]).await;
+    let script = "for i = 1, ARGV[1] do
+        redis.call('XADD', KEYS[1], '*', 'rsc-key', 'acme', 'number', 0, 'data', string.rep('x', 8000))
+        end";
+    redis.exec(&["EVAL", script, "1", "orders:0", &BACKLOG.to_string()]);
+    redis.exec(&["CONFIG", "SET", "maxmemory", &(used_memory(&redis) * 9 / 10).to_string()]);
+    let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(HOUR).max_retry_delay(HOUR);
+    let consumer = builder.start(failing_handler(&log, 0)).await.unwrap();
+    let cli = Cli::for_daemon(&daemon);
+    let is_named = async || cli.run(&["health"]).await.stdout.contains("key: \"acme\"");
+    wait_until("health names the key", is_named).await;
+    (redis, daemon, consumer)
+}
+
+async fn skip_backlog(daemon: &Daemon, flags: &[&str]) {
+    let command = [&["skip", "orders", "g", "--key", "acme", "--backlog", "--reason", "r"], flags].concat();
+    let run = Cli::for_daemon(daemon).run(&command).await;
+    assert_eq!(run.code, 0, "{run:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn publishing_resumes_after_a_discard() {
+    let (redis, daemon, _consumer) = fill().await;
+    let mut connection = redis.connection().await;
+    let publish = ::redis::cmd("XADD").arg(&["orders:0", "*", "number", "1"]).to_owned();
+    let mut can_publish = async || publish.query_async::<String>(&mut connection).await.is_ok();
+    assert!(!can_publish().await);
+
+    let start = Instant::now();
+    skip_backlog(&daemon, &["--discard"]).await;
+    wait_until("publishing resumes", can_publish).await;
+    assert!(start.elapsed() < Duration::from_secs(30), "{:?}", start.elapsed());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn copies_of_a_backlog_take_the_room_of_their_originals() {
+    let (redis, daemon, _consumer) = fill().await;
+    let limit = used_memory(&redis) + (16 << 20);
+    let copy = wait_until("all messages are dead letters", async || {
+        assert!(used_memory(&redis) < limit);
+        redis.query::<u64>(&["XLEN", "orders:g:dlq"]) == BACKLOG
+    });
+    tokio::join!(skip_backlog(&daemon, &[]), copy);
+}
