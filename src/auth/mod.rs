@@ -39,6 +39,9 @@ const GENERATED_PASSWORD_LENGTH: usize = 24;
 /// Limit per caller, so that unauthorized callers cannot flood the audit log. The first denial over
 /// the limit is audited too.
 const AUDITED_DENIALS_PER_MINUTE: u32 = 5;
+/// A status page is loaded far more often than its buttons are pressed, so reads of a key have this
+/// many times the limit of mutations.
+const KEY_READS_PER_MUTATION: u32 = 10;
 const TOKEN_CACHE_CAPACITY: u64 = 1_000;
 const GENERATED_USER: &str = "admin";
 const MAX_AUTHORIZATION_BYTES: usize = 8 * 1024;
@@ -121,6 +124,7 @@ pub(crate) struct Authenticator {
     verified_tokens: Cache<String, Caller>,
     failed_logins: LoginLimiter,
     mutations: RateLimiter<String>,
+    key_reads: RateLimiter<String>,
     denials: RateLimiter<String>,
     pub(crate) authenticate_member_api: bool,
     pub(crate) metrics_require_auth: bool,
@@ -171,6 +175,9 @@ impl Authenticator {
             verified_tokens: Cache::new(TOKEN_CACHE_CAPACITY),
             failed_logins: LoginLimiter::per_minute(config.rate_limit.failed_logins_per_minute),
             mutations: RateLimiter::per_minute(config.rate_limit.mutations_per_minute),
+            key_reads: RateLimiter::per_minute(
+                config.rate_limit.mutations_per_minute.saturating_mul(KEY_READS_PER_MUTATION),
+            ),
             denials: RateLimiter::per_minute(AUDITED_DENIALS_PER_MINUTE),
             authenticate_member_api: config.authenticate_member_api && !insecure,
             metrics_require_auth: config.metrics_require_auth && !insecure,
@@ -350,6 +357,14 @@ impl Authenticator {
         address: Option<IpAddr>,
     ) -> Result<(), RateLimited> {
         self.mutations.acquire(rate_limit_key(caller, address))
+    }
+
+    /// Counts a read that only the `KEYS` role allows against the caller's rate limit.
+    ///
+    /// # Errors
+    /// Fails if the limit is exceeded.
+    pub(crate) fn record_key_read(&self, caller: &Caller) -> Result<(), RateLimited> {
+        self.key_reads.acquire(rate_limit_key(caller, None))
     }
 
     /// Issues a token. Returns `None` if the caller is anonymous or signing fails.

@@ -13,6 +13,8 @@ pub(crate) enum Permission {
     Routing,
     /// Read message payloads.
     Messages,
+    /// Ask about one key, and act on its messages.
+    Keys,
 }
 
 impl Permission {
@@ -23,6 +25,7 @@ impl Permission {
             Role::Read | Role::Monitor => matches!(self, Permission::Read | Permission::Routing),
             Role::Member => matches!(self, Permission::Member | Permission::Routing),
             Role::Messages => self == Permission::Messages,
+            Role::Keys => self == Permission::Keys,
         }
     }
 
@@ -50,5 +53,7 @@ mod tests {
         assert_eq!(Permission::Write.roles(), ["ADMIN", "WRITE"]);
         assert_eq!(permissions(Role::Messages), [false; 4]);
         assert_eq!(Permission::Messages.roles(), ["ADMIN", "MESSAGES"]);
+        assert_eq!(permissions(Role::Keys), [false; 4]);
+        assert_eq!(Permission::Keys.roles(), ["ADMIN", "KEYS"]);
     }
 }

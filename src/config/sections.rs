@@ -354,7 +354,8 @@ pub(crate) struct RateLimitConfig {
     /// Limit per IPv4 address or IPv6 /64; 0 disables it. Further attempts are rejected without
     /// checking the password.
     pub(crate) failed_logins_per_minute: u32,
-    /// Limit per user, or per address for anonymous callers; 0 disables it.
+    /// Limit per user, or per address for anonymous callers; 0 disables it. The limit on the reads of
+    /// the `KEYS` role is derived from it.
     pub(crate) mutations_per_minute: u32,
 }
 

@@ -25,11 +25,13 @@ pub(crate) enum Role {
     Member,
     /// Reading message payloads.
     Messages,
+    /// The status, retries, skips and dead letters of one key at a time.
+    Keys,
 }
 
 impl Role {
-    pub(crate) const ALL: [Role; 6] =
-        [Role::Admin, Role::Write, Role::Read, Role::Monitor, Role::Member, Role::Messages];
+    pub(crate) const ALL: [Role; 7] =
+        [Role::Admin, Role::Write, Role::Read, Role::Monitor, Role::Member, Role::Messages, Role::Keys];
 
     pub(crate) fn name(self) -> &'static str {
         match self {
@@ -39,6 +41,7 @@ impl Role {
             Role::Monitor => "MONITOR",
             Role::Member => "MEMBER",
             Role::Messages => "MESSAGES",
+            Role::Keys => "KEYS",
         }
     }
 }

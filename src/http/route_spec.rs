@@ -3,7 +3,7 @@
 use actix_web::HttpRequest;
 use actix_web::http::Method;
 
-use crate::auth::Permission;
+use crate::auth::{Caller, Permission};
 
 /// The name reported for requests that match no route.
 pub(crate) const UNKNOWN: &str = "unknown";
@@ -13,6 +13,7 @@ pub(crate) const WILL: &str = "will";
 pub(crate) const LOGIN: &str = "login";
 pub(crate) const AUDIT: &str = "audit";
 pub(crate) const HISTORY: &str = "history";
+pub(crate) const PENDING: &str = "pending";
 pub(crate) const SEARCH: &str = "search_messages";
 pub(crate) const REDRIVE: &str = "redrive_dead_letters";
 
@@ -26,6 +27,8 @@ pub(crate) struct RouteSpec {
     pub(crate) methods: Vec<Method>,
     pub(crate) access: Access,
     pub(crate) scope: Scope,
+    /// Whether the `KEYS` role may call the route for one key. The handler enforces that limit.
+    pub(crate) is_open_to_keys_role: bool,
     /// The accepted query parameters. `None` accepts any query string.
     pub(crate) query: Option<&'static [&'static str]>,
 }
@@ -39,6 +42,13 @@ impl RouteSpec {
     /// Returns the name of the route that matched `request`, or [`UNKNOWN`].
     pub(crate) fn name_of(request: &HttpRequest) -> &'static str {
         RouteSpec::of(request).map_or(UNKNOWN, |route| route.name)
+    }
+
+    /// Returns whether only the `KEYS` role lets `caller` use the route.
+    pub(crate) fn admits_by_keys_role(&self, method: &Method, caller: &Caller) -> bool {
+        self.is_open_to_keys_role
+            && caller.has_permission(Permission::Keys)
+            && self.access.permission(method).is_some_and(|permission| !caller.has_permission(permission))
     }
 
     /// Returns whether the route reads a page of stream entries, which can be several MiB.

@@ -13,7 +13,9 @@ use super::handlers::{
 };
 use super::middleware::guard::guard;
 use super::openapi::{self, ApiDocs};
-use super::route_spec::{AUDIT, Access, HEARTBEAT, HISTORY, LOGIN, REDRIVE, RouteSpec, SEARCH, Scope, WILL};
+use super::route_spec::{
+    AUDIT, Access, HEARTBEAT, HISTORY, LOGIN, PENDING, REDRIVE, RouteSpec, SEARCH, Scope, WILL,
+};
 
 const STREAM: &str = "/coord/v1/streams/{p}";
 const GROUP: &str = "/coord/v1/streams/{p}/groups/{g}";
@@ -52,13 +54,18 @@ pub(super) fn table() -> Vec<Route> {
         data("retention", &format!("{STREAM}/retention"))
             .get(streams::retention)
             .post(streams::set_retention),
-        data(REDRIVE, &group("/dead-letters/redrive")).post(streams::change_dead_letters),
+        data(REDRIVE, &group("/dead-letters/redrive")).open_to_keys_role().post(streams::change_dead_letters),
         data("purge_dead_letters", &group("/dead-letters/purge")).post(streams::change_dead_letters),
         Route::new("dead_letters", &monitored("/dead-letters"), Access::Messages)
-            .query(&["after", "error", "id", "key", "limit"])
+            .open_to_keys_role()
+            .query(&["after", "error", "id", "key", "keyBase64", "limit"])
             .get(streams::dead_letters),
-        Route::new("pending", &monitored("/pending"), Access::Messages).get(stream_reads::pending),
-        data("skip", &group("/skip")).post(streams::skip),
+        Route::new(PENDING, &monitored("/pending"), Access::Messages)
+            .open_to_keys_role()
+            .query(&["key", "keyBase64"])
+            .get(stream_reads::pending),
+        data("retry", &group("/retry")).open_to_keys_role().post(streams::retry),
+        data("skip", &group("/skip")).open_to_keys_role().post(streams::skip),
         monitoring("streams", "/streams").filtered().query(&["after", "limit"]).get(streams::list),
         data("scale_stream", &format!("{STREAM}/scale")).post(resizes::scale_stream),
         data("repair_shards", &format!("{STREAM}/repair")).post(lag::repair),
@@ -102,7 +109,7 @@ pub(super) fn table() -> Vec<Route> {
             .query(&["from", "to", "limit", "order", "id"])
             .get(stream_reads::messages),
         Route::new(SEARCH, &monitored("/messages"), Access::Messages)
-            .query(&["key", "from", "to", "limit", "states", "cursor"])
+            .query(&["key", "keyBase64", "from", "to", "limit", "states", "cursor"])
             .get(stream_reads::search),
         data(HISTORY, &monitored("/history")).query(&["limit", "before"]).get(stream_reads::history),
         data("actor", &monitored("/actor")).get(monitoring::actor),
@@ -118,8 +125,15 @@ pub(super) struct Route {
 impl Route {
     fn new(name: &'static str, path: &str, access: Access) -> Self {
         let scope = Scope::of_path(path);
-        let spec =
-            RouteSpec { name, path: path.to_owned(), methods: Vec::new(), access, scope, query: Some(&[]) };
+        let spec = RouteSpec {
+            name,
+            path: path.to_owned(),
+            methods: Vec::new(),
+            access,
+            scope,
+            is_open_to_keys_role: false,
+            query: Some(&[]),
+        };
         // Match empty segments too, so that a blank name is a 400 rather than a 404.
         Route { spec, resource: web::resource(path.replace('}', ":[^/]*}")) }
     }
@@ -127,6 +141,12 @@ impl Route {
     /// Admits users who are limited to some streams. The handler must apply the caller's `Streams`.
     fn filtered(mut self) -> Self {
         self.spec.scope = Scope::Filtered;
+        self
+    }
+
+    /// Also admits users with the `KEYS` role. The handler must call `check_selection`.
+    fn open_to_keys_role(mut self) -> Self {
+        self.spec.is_open_to_keys_role = true;
         self
     }
 

@@ -93,7 +93,11 @@ impl ExistingDeployment {
     pub(super) fn remove(mut self, name: &str) -> anyhow::Result<Report> {
         inputs::check_name(name)?;
         let users = &self.config.security.users;
-        let position = users.iter().position(|user| user.username == name && user.roles == [Role::Member]);
+        // An operator may have taken the `KEYS` role away.
+        let is_application = |roles: &[Role]| {
+            roles.contains(&Role::Member) && roles.iter().all(|role| files::APPLICATION_ROLES.contains(role))
+        };
+        let position = users.iter().position(|user| user.username == name && is_application(&user.roles));
         let Some(position) = position else {
             return Err(UsageError::new(format!("rsc.toml has no application {name}")).into());
         };

@@ -12,7 +12,7 @@ use super::certificates;
 use super::directory::{Action, FileChange};
 use super::inputs::{self, Addresses, Application, Endpoint};
 use crate::auth::passwords;
-use crate::config::{Config, RedisConfig, RedisMode, RedisUrl};
+use crate::config::{Config, RedisConfig, RedisMode, RedisUrl, Role};
 
 pub(super) const CONFIG_FILE: &str = "rsc.toml";
 pub(super) const COORDINATOR_CA_FILE: &str = "coordinator-ca.crt";
@@ -132,12 +132,15 @@ fn hash(password: &str) -> anyhow::Result<String> {
     passwords::hash(password).map_err(|error| anyhow::anyhow!("cannot hash a password: {error}"))
 }
 
+/// The roles of an application, which publishes and consumes.
+pub(super) const APPLICATION_ROLES: [Role; 2] = [Role::Member, Role::Keys];
+
 /// Returns the application's entry for `security.users`.
 pub(super) fn member(application: &Application, password: &str) -> anyhow::Result<Table> {
     let mut user = Table::new();
     user.insert("username", value(&application.name));
     user.insert("password", value(hash(password)?));
-    user.insert("roles", value(Array::from_iter(["MEMBER"])));
+    user.insert("roles", value(Array::from_iter(APPLICATION_ROLES.map(Role::name))));
     user.insert("streams", value(Array::from_iter(&application.streams)));
     Ok(user)
 }

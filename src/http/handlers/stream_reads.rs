@@ -3,11 +3,13 @@
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
 use rsc_coordinator::{MessagesQuery, SearchQuery};
-use rsc_protocol::monitoring::{EntryId, SortOrder};
+use rsc_protocol::monitoring::{EntryId, FieldText, SortOrder};
+use rsc_protocol::selection::Selection;
 
 use crate::http::error::ApiError;
 use crate::http::extract::names::{GroupPath, ShardPath};
 use crate::http::extract::query::{Query, invalid_parameter, parse_unsigned};
+use crate::http::middleware::access::check_selection;
 use crate::http::response::json_response;
 use crate::http::state::AppState;
 
@@ -39,12 +41,19 @@ pub(crate) async fn search(
     Ok(json_response(HttpResponse::Ok(), &state.coordinator.reader().search(&group, &query).await?))
 }
 
-/// `GET …/pending`.
+/// `GET …/pending`: the blocked and busiest keys, or the status of one `key`.
 pub(crate) async fn pending(
+    request: HttpRequest,
     GroupPath(group): GroupPath,
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
-    Ok(json_response(HttpResponse::Ok(), &state.coordinator.reader().pending(&group).await?))
+    let selection = Selection { key: Query::of(&request)?.key()?, error: None };
+    check_selection(&request, &state, &selection)?;
+    let reader = state.coordinator.reader();
+    Ok(match selection.key {
+        Some(key) => json_response(HttpResponse::Ok(), &reader.key_status(&group, &key).await?),
+        None => json_response(HttpResponse::Ok(), &reader.pending(&group).await?),
+    })
 }
 
 /// `GET …/history`.
@@ -81,7 +90,7 @@ fn messages_query(shard_index: u32, query: &Query) -> Result<MessagesQuery, ApiE
 }
 
 fn search_query(query: &Query) -> Result<SearchQuery, ApiError> {
-    let key = query.get("key").ok_or_else(|| ApiError::invalid("query parameter key is required"))?;
+    let FieldText(key) = query.key()?.ok_or_else(|| ApiError::invalid("query parameter key is required"))?;
     let with_states = match query.get("states") {
         None | Some("true") => true,
         Some("false") => false,
@@ -89,7 +98,7 @@ fn search_query(query: &Query) -> Result<SearchQuery, ApiError> {
     };
     let (lowest, highest) = id_range(query)?;
     let cursor = query.get("cursor").map(str::to_owned);
-    Ok(SearchQuery { key: key.to_owned(), lowest, highest, limit: query.limit()?, with_states, cursor })
+    Ok(SearchQuery { key, lowest, highest, limit: query.limit()?, with_states, cursor })
 }
 
 /// Parses `from` and `to` into the lowest and the highest ID.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
 use rsc_coordinator::{DeadLetterAction, DeadLetterQuery, SkipResult};
+use rsc_protocol::key_operations::RetryRequest;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::{SkipRequest, SkipResponse};
 use rsc_protocol::selection::Selection;
@@ -16,7 +17,7 @@ use crate::http::error::ApiError;
 use crate::http::extract::body::JsonBody;
 use crate::http::extract::names::{GroupPath, StreamPath};
 use crate::http::extract::query::Query;
-use crate::http::middleware::access::check_messages_role;
+use crate::http::middleware::access::{check_selection, may_see_messages};
 use crate::http::middleware::audit::record_change;
 use crate::http::response::json_response;
 use crate::http::route_spec::{REDRIVE, RouteSpec};
@@ -82,15 +83,17 @@ pub(crate) async fn skip(
     JsonBody(request): JsonBody<SkipRequest>,
 ) -> Result<HttpResponse, ApiError> {
     let selection = request.selection();
-    let requested = match selection.is_empty() {
+    let mut requested = match selection.is_empty() {
         true => json!({"shardIndex": request.shard_index, "id": request.id}),
         false => audited_selection(&selection),
     };
+    if request.backlog {
+        requested["backlog"] = true.into();
+        requested["discard"] = request.discard.into();
+    }
     // The audit entry of a failed request also says what was requested.
     record_change(&http, &requested, ());
-    if !selection.is_empty() {
-        check_messages_role(&http, &state)?;
-    }
+    check_selection(&http, &state, &selection)?;
     let SkipResult { response, error } = state.coordinator.data().skip(&group, request).await?;
     record_change(&http, &requested, audited_skip(&response));
     match error {
@@ -99,14 +102,37 @@ pub(crate) async fn skip(
     }
 }
 
+/// `POST …/retry`.
+pub(crate) async fn retry(
+    http: HttpRequest,
+    GroupPath(group): GroupPath,
+    state: Data<AppState>,
+    JsonBody(request): JsonBody<RetryRequest>,
+) -> Result<HttpResponse, ApiError> {
+    let selection = request.selection();
+    let requested = audited_selection(&selection);
+    record_change(&http, &requested, ());
+    check_selection(&http, &state, &selection)?;
+    let response = state.coordinator.data().retry(&group, request).await?;
+    record_change(
+        &http,
+        &requested,
+        json!({"count": response.messages.len(), "remaining": response.remaining}),
+    );
+    Ok(json_response(HttpResponse::Ok(), &response))
+}
+
 /// Names the conditions of a selection. Their texts are message data.
 fn audited_selection(selection: &Selection) -> Value {
     let names: Vec<&str> = selection.conditions().map(|(name, _)| name).collect();
     if names.is_empty() { Value::Null } else { json!({"selectedBy": names}) }
 }
 
-/// Lists the IDs of the skipped messages by shard. A dry run is only counted.
+/// Lists the IDs of the skipped messages by shard. A dry run and a backlog are only counted.
 fn audited_skip(response: &SkipResponse) -> Value {
+    if let Some(backlog) = &response.backlog {
+        return json!(backlog);
+    }
     let mut skipped: BTreeMap<u32, Vec<EntryId>> = BTreeMap::new();
     for message in response.messages.iter().filter(|_| !response.dry_run) {
         skipped.entry(message.shard_index).or_default().push(message.id);
@@ -121,13 +147,13 @@ pub(crate) async fn dead_letters(
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
     let query = Query::of(&http)?;
-    let text = |name| query.get(name).map(str::to_owned);
     let query = DeadLetterQuery {
-        selection: Selection { key: text("key"), error: text("error") },
+        selection: Selection { key: query.key()?, error: query.get("error").map(str::to_owned) },
         id: query.entry_id("id")?,
         after: query.entry_id("after")?,
         limit: query.limit()?,
     };
+    check_selection(&http, &state, &query.selection)?;
     let list = state
         .coordinator
         .in_background(async move |coordinator| coordinator.data().dead_letters(&group, &query).await);
@@ -146,13 +172,11 @@ pub(crate) async fn change_dead_letters(
     let selection = request.selection();
     let requested = audited_selection(&selection);
     record_change(&http, &requested, ());
-    let messages_role = check_messages_role(&http, &state);
-    let may_see_messages = messages_role.is_ok();
-    if !selection.is_empty() {
-        messages_role?;
-    }
+    check_selection(&http, &state, &selection)?;
+    // Whoever may select messages may also see their errors.
+    let shows_errors = !selection.is_empty() || may_see_messages(&http, &state);
     let response = state.coordinator.data().change_dead_letters(&group, action, request).await?;
     let counts = response.clone().without_message_data();
     record_change(&http, &requested, &counts);
-    Ok(json_response(HttpResponse::Ok(), if may_see_messages { &response } else { &counts }))
+    Ok(json_response(HttpResponse::Ok(), if shows_errors { &response } else { &counts }))
 }

@@ -4,6 +4,7 @@ use actix_web::dev::ServiceRequest;
 use actix_web::http::header::AUTHORIZATION;
 use actix_web::{HttpMessage, HttpRequest};
 use rsc_protocol::ErrorCode;
+use rsc_protocol::selection::Selection;
 
 use super::browser;
 use super::scope::check_route;
@@ -56,8 +57,8 @@ pub(crate) async fn authorize(
                 Ok(caller) => caller,
                 Err(error) => return Err(deny(Caller::anonymous(), error)),
             };
-            if !caller.has_permission(permission) {
-                let error = forbidden(&caller, permission);
+            if !caller.has_permission(permission) && !route.admits_by_keys_role(request.method(), &caller) {
+                let error = forbidden(route, &caller, permission);
                 return Err(deny(caller, error));
             }
             // Boxed to keep this future small.
@@ -79,21 +80,53 @@ pub(crate) async fn authorize(
         let error = ApiError::rate_limited(message, limited.retry_after);
         return Err(Denied { caller, error, should_audit: limited.is_first });
     }
+    if !is_mutation
+        && route.admits_by_keys_role(request.method(), &caller)
+        && let Err(limited) = auth.record_key_read(&caller)
+    {
+        let limit = limited.limit;
+        let message = format!(
+            "more than {limit} reads of keys within a minute \
+             (ten times security.rate-limit.mutations-per-minute)"
+        );
+        return Err(deny(caller, ApiError::rate_limited(message, limited.retry_after)));
+    }
     Ok(caller)
 }
 
-/// Checks that the caller of a mutation may also see keys and errors, or select by them.
-pub(crate) fn check_messages_role(request: &HttpRequest, state: &AppState) -> Result<(), ApiError> {
-    let caller = request.extensions().get::<Caller>().cloned().unwrap_or_else(Caller::anonymous);
-    if is_enforced(Access::Messages, &state.auth) && !caller.has_permission(Permission::Messages) {
-        return Err(forbidden(&caller, Permission::Messages));
+/// Checks that the caller may read or change the messages that `selection` names.
+///
+/// The `KEYS` role allows a selection by key alone. Anything else needs the route's own permission,
+/// and a key or an error also needs the `MESSAGES` role.
+pub(crate) fn check_selection(
+    request: &HttpRequest,
+    state: &AppState,
+    selection: &Selection,
+) -> Result<(), ApiError> {
+    if !is_enforced(Access::Messages, &state.auth) {
+        return Ok(());
     }
-    Ok(())
+    let route = RouteSpec::of(request).ok_or_else(|| ApiError::internal("route has no spec"))?;
+    let caller = request.extensions().get::<Caller>().cloned().unwrap_or_else(Caller::anonymous);
+    let is_one_key = selection.key.is_some() && selection.error.is_none();
+    if is_one_key && route.is_open_to_keys_role && caller.has_permission(Permission::Keys) {
+        return Ok(());
+    }
+    let for_route = route.access.permission(request.method());
+    let for_selection = (!selection.is_empty()).then_some(Permission::Messages);
+    match for_route.into_iter().chain(for_selection).find(|required| !caller.has_permission(*required)) {
+        Some(missing) => Err(forbidden(route, &caller, missing)),
+        None => Ok(()),
+    }
 }
 
-/// Returns whether a response may show keys and errors to its caller.
+/// Returns whether a response may show the keys and errors of any messages to its caller.
 pub(crate) fn may_see_messages(request: &HttpRequest, state: &AppState) -> bool {
-    check_messages_role(request, state).is_ok()
+    !is_enforced(Access::Messages, &state.auth)
+        || request
+            .extensions()
+            .get::<Caller>()
+            .is_some_and(|caller| caller.has_permission(Permission::Messages))
 }
 
 /// A request rejected by [`authorize`].
@@ -122,11 +155,12 @@ async fn authenticate(
     auth.authenticate(authorization.as_bytes(), source).await.map_err(ApiError::from)
 }
 
-fn forbidden(caller: &Caller, permission: Permission) -> ApiError {
+fn forbidden(route: &RouteSpec, caller: &Caller, permission: Permission) -> ApiError {
     let user = caller.user.as_deref().unwrap_or_default();
     let roles: Vec<_> = caller.roles.iter().map(|role| role.name()).collect();
+    let alternative = if route.is_open_to_keys_role { ", or KEYS if it selects only by key" } else { "" };
     let message = format!(
-        "user {user:?} has {}, but this operation requires one of {} (security.users)",
+        "user {user:?} has {}, but this operation requires one of {}{alternative} (security.users)",
         roles.join(", "),
         permission.roles().join(", ")
     );

@@ -51,7 +51,7 @@ fn route_of(request: &ServiceRequest) -> Result<&RouteSpec, ApiError> {
 }
 
 async fn acquire_permit(request: &ServiceRequest) -> Result<OwnedSemaphorePermit, ApiError> {
-    AppState::of(request.request())?.permits.acquire(route_of(request)?, request.method()).await
+    AppState::of(request.request())?.permits.acquire(route_of(request)?, request.request()).await
 }
 
 /// Runs an administrative read once it has a permit.

@@ -63,7 +63,7 @@ async fn keys_and_errors_of_changes_need_the_messages_role() {
     let fields = ["rsc-stream", "orders:0", "rsc-id", "1-1", "rsc-error", "secret", "rsc-key", "secret"];
     redis.exec(&[&["XADD", "orders:g:dlq", "*"], &fields[..]].concat());
 
-    for action in ["/skip", "/dead-letters/redrive", "/dead-letters/purge"] {
+    for action in ["/retry", "/skip", "/dead-letters/redrive", "/dead-letters/purge"] {
         for name in ["key", "error"] {
             let body = json!({name: "secret", "dryRun": true});
             post("ops", action, body.clone()).await.expect_error(ErrorCode::Forbidden);
@@ -74,7 +74,7 @@ async fn keys_and_errors_of_changes_need_the_messages_role() {
     post("root", "/skip", json!({"key": 1_491_114_911})).await.expect_error(ErrorCode::InvalidRequest);
     let audit = as_user(&api, Method::GET, "/coord/v1/monitoring/audit", "reader", None).await.success();
     assert!(
-        audit["entries"].as_array().unwrap()[..16].iter().all(|row| row["entry"]["bodySha256"].is_null())
+        audit["entries"].as_array().unwrap()[..21].iter().all(|row| row["entry"]["bodySha256"].is_null())
     );
 
     let all = json!({"all": true, "dryRun": true});
@@ -126,6 +126,7 @@ async fn enforces_roles() {
         (Method::POST, format!("{path}/migrations/x/rollback")),
         (Method::POST, format!("{path}/settings")),
         (Method::POST, format!("{path}/pause")),
+        (Method::POST, format!("{path}/retry")),
         (Method::POST, format!("{path}/skip")),
         (Method::POST, format!("{path}/give-up-order")),
         (Method::POST, format!("{path}/resume")),
@@ -551,4 +552,101 @@ async fn event_stream_ends_when_token_expires() {
     let listening = as_user(&api, Method::GET, "/metrics", "prom", None).await.body;
     let listening = String::from_utf8(listening).unwrap();
     assert!(listening.contains("rsc_sse_clients 1"), "{listening}");
+}
+
+const APPLICATIONS: &str = "users = [\n\
+    { username = 'root', password = 'pw-root', roles = ['ADMIN'] },\n\
+    { username = 'app', password = 'pw-app', roles = ['MEMBER', 'KEYS'], streams = ['s'] },\n\
+    { username = 'other', password = 'pw-other', roles = ['MEMBER', 'KEYS'], streams = ['t'] },\n\
+    { username = 'publisher', password = 'pw-publisher', roles = ['MEMBER'], streams = ['s'] },\n]\n";
+
+#[tokio::test]
+async fn keys_role_allows_only_requests_for_one_key_of_its_streams() {
+    let redis = rsc_testkit::RedisServer::start();
+    let config = format!("[security]\nauthenticate-member-api = false\n{APPLICATIONS}");
+    let daemon = Daemon::redis(&redis).secure(&config).start();
+    let api = daemon.api();
+    as_user(&api, Method::POST, "/coord/v1/streams/s", "root", Some(&create())).await.success();
+    redis.exec(&["XADD", "s:s:dlq", "1-1", "rsc-stream", "s:0", "rsc-error", "secret", "rsc-key", "secret"]);
+    let read = |rest: &str| (Method::GET, format!("/coord/v1/monitoring/streams/s/groups/s/{rest}"), None);
+    let change = |action: &str, mut body: Value| {
+        body["requestedBy"] = "test".into();
+        body["reason"] = "r".into();
+        (Method::POST, format!("/coord/v1/streams/s/groups/s/{action}"), Some(body))
+    };
+
+    for (method, path, body) in [
+        read("pending?key=k"),
+        read("pending?keyBase64=/w=="),
+        read("dead-letters?key=k"),
+        read("dead-letters?key=k&id=1-1"),
+        change("retry", json!({"key": "k"})),
+        change("skip", json!({"key": "k"})),
+        change("skip", json!({"key": "k", "backlog": true, "discard": true})),
+        change("dead-letters/redrive", json!({"key": "k", "dryRun": true})),
+    ] {
+        let response = as_user(&api, method.clone(), &path, "app", body.as_ref()).await.success();
+        assert!(!response.to_string().contains("secret"), "{path}: {response}");
+        for user in ["other", "publisher"] {
+            as_user(&api, method.clone(), &path, user, body.as_ref())
+                .await
+                .expect_error(ErrorCode::Forbidden);
+        }
+        api.send(api.request(method, &path)).await.expect_error(ErrorCode::Unauthorized);
+    }
+    for (method, path, body) in [
+        read("pending"),
+        read("dead-letters"),
+        read("dead-letters?id=1-1"),
+        read("dead-letters?key=k&error=e"),
+        read("messages?key=k"),
+        read("lag"),
+        change("retry", json!({"all": true})),
+        change("retry", json!({"key": "k", "error": "e"})),
+        change("skip", json!({"shardIndex": 0, "id": "1-1"})),
+        change("skip", json!({"error": "e"})),
+        change("dead-letters/redrive", json!({"all": true})),
+        change("dead-letters/redrive", json!({"ids": ["1-1"]})),
+        change("dead-letters/purge", json!({"key": "k"})),
+        change("pause", json!({})),
+        change("seek", json!({})),
+    ] {
+        as_user(&api, method, &path, "app", body.as_ref()).await.expect_error(ErrorCode::Forbidden);
+    }
+    // A key must not admit a request that also has a wider selection.
+    for (method, path, body) in [
+        change("retry", json!({"key": "k", "all": true})),
+        change("skip", json!({"key": "k", "shardIndex": 0, "id": "1-1"})),
+        change("dead-letters/redrive", json!({"key": "k", "all": true})),
+        change("dead-letters/redrive", json!({"key": "k", "ids": ["1-1"]})),
+    ] {
+        as_user(&api, method, &path, "app", body.as_ref()).await.expect_error(ErrorCode::InvalidRequest);
+    }
+
+    let audit = as_user(&api, Method::GET, "/coord/v1/monitoring/audit", "root", None).await.success();
+    let entries = audit["entries"].as_array().unwrap().iter().map(|row| &row["entry"]);
+    let done = entries.filter(|entry| entry["user"] == "app" && entry["outcome"] == "DONE");
+    assert_eq!(done.map(|entry| &entry["action"]).collect::<Vec<_>>(), ["skip", "skip", "retry"]);
+}
+
+#[tokio::test]
+async fn rate_limits_reads_of_keys_per_application() {
+    let config = format!("[security]\nrate-limit.mutations-per-minute = 2\n{APPLICATIONS}");
+    let daemon = Daemon::with_own_redis().secure(&config).start();
+    let api = daemon.api();
+    for stream in ["/coord/v1/streams/s", "/coord/v1/streams/t"] {
+        as_user(&api, Method::POST, stream, "root", Some(&create())).await.success();
+    }
+    let status = async |user: &str, stream: &str| {
+        let path = format!("/coord/v1/monitoring/streams/{stream}/groups/{stream}/pending?key=k");
+        as_user(&api, Method::GET, &path, user, None).await
+    };
+    for _ in 0..20 {
+        status("app", "s").await.success();
+    }
+    assert_eq!(status("app", "s").await.status, StatusCode::TOO_MANY_REQUESTS);
+    status("other", "t").await.success();
+    status("root", "s").await.success();
+    let retry = json!({"key": "k", "requestedBy": "test"});
+    as_user(&api, Method::POST, "/coord/v1/streams/s/groups/s/retry", "app", Some(&retry)).await.success();
 }

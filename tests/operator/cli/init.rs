@@ -119,6 +119,7 @@ fn a_successor_replaces_the_first_application() {
     deployment.init(1, "--app orders --remove");
     let files = deployment.files();
     assert!(!files.contains_key("app.env"));
+    assert!(files["rsc.toml"].contains(r#"roles = ["MEMBER", "KEYS"]"#));
     // The coordinators' login stays out of it.
     assert!(files["orders-2.env"].contains("RSC_REDIS_URL=rediss://127.0.0.1:1/2\n"));
 }
