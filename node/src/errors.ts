@@ -17,13 +17,16 @@ export class ConfigError extends RscError {}
 /** A server cannot be reached, lacks the stream or group, or Redis rejects the settings. */
 export class StartError extends RscError {}
 
-/** The coordinator permanently rejected the client, for example for an unknown stream. */
+/** The coordinator rejected the client or its request, for example for an unknown stream. */
 export class RejectedError extends RscError {}
 
 /** The coordinator rejected the credentials. */
 export class AuthenticationError extends RejectedError {}
 
-/** The consumer has already run. */
+/** No coordinator could answer a `Group`, or its user has reached the rate limit. A later call may succeed. */
+export class CoordinatorError extends RscError {}
+
+/** The consumer has already run, or the `Group` is closed. */
 export class ClosedError extends RscError {}
 
 /** The `rsc` child process could not be started, or has died. */

@@ -1,6 +1,13 @@
 export { Consumer, type Handler, type RunOptions, type StopReport } from "./consumer.js";
 export * from "./errors.js";
+export { Group, type KeyStatus, type Retried, type SkipOptions, type Skipped } from "./group.js";
 export type { Content, Fields, Key, Message } from "./message.js";
 export { Producer, type Published, type PublishOptions } from "./producer.js";
-export type { ConsumerOptions, Credentials, ProducerOptions, RedisSettings } from "./settings.js";
+export type {
+  ConsumerOptions,
+  Credentials,
+  GroupOptions,
+  ProducerOptions,
+  RedisSettings,
+} from "./settings.js";
 export type { Duration, Health } from "./types.js";

@@ -35,6 +35,12 @@ export interface Message<T = unknown> {
   readonly signal: AbortSignal;
   /** The entry ID, which is unique only within its shard. */
   readonly id: string;
+  /**
+   * When Redis stored the message, which is the time in its ID. A redriven message has the time of its
+   * redrive, so a handler that gives up on old messages handles it. A dead letter has the time of the message
+   * that failed.
+   */
+  readonly publishedAt: Date;
   readonly shard: number;
   /** The number of deliveries, including this one. */
   readonly deliveryCount: number;
@@ -83,6 +89,7 @@ export function decode<T>(delivery: Delivery, signal: AbortSignal): Message<T> {
     data: undefined as T,
     signal,
     id,
+    publishedAt: new Date(Number.parseInt(id)),
     shard,
     deliveryCount: deliveries,
     fencingToken,
@@ -131,7 +138,7 @@ export function encode({ key, data, fields = {} }: Content) {
   return { ...encodeKey(key), fields: text, binaryFields };
 }
 
-function encodeKey(key: Key): { key: string | null; keyBase64?: string } {
+export function encodeKey(key: Key): { key: string | null; keyBase64?: string } {
   if (typeof key === "string" || typeof key === "bigint" || Number.isSafeInteger(key))
     return { key: `${key}` };
   if (ArrayBuffer.isView(key)) return { key: null, keyBase64: toBase64(key) };

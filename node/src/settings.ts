@@ -47,10 +47,22 @@ export interface ProducerOptions extends ConnectionOptions {
   maxMessageSize?: number;
 }
 
+/** `redis` is not used. It is accepted so that all clients can share their settings. */
+export interface GroupOptions extends Omit<ConnectionOptions, "commandTimeout"> {
+  /**
+   * How long to wait for one coordinator, and for how long to repeat a request that fails (10 s). A
+   * coordinator that is making a change gets another minute.
+   */
+  timeout?: Duration;
+}
+
 export interface ConsumerOptions extends ConnectionOptions {
   /** How many handler calls run at once (1), up to 1000. */
   concurrency?: number;
-  /** Dead-letters a message once it has been failing for this long, such as `"1h"`. Default: no limit. */
+  /**
+   * Dead-letters a message once it has been failing for this long, such as `"1h"`. Default: no limit. It
+   * applies to each message in turn, so it does not limit a key's backlog.
+   */
   retryFor?: Duration;
   /** Dead-letters a message after this many failures. Prefer `retryFor`. */
   maxDeliveries?: number;
@@ -99,6 +111,8 @@ export const PRODUCER_OPTIONS: Kinds<ProducerOptions> = {
   maxMessageSize: "number",
 };
 
+export const GROUP_OPTIONS: Kinds<GroupOptions> = { timeout: "duration" };
+
 export const CONSUMER_OPTIONS: Kinds<ConsumerOptions> = {
   concurrency: "number",
   retryFor: "duration",
@@ -146,10 +160,15 @@ export class Settings {
   /** The option or variable that each flag stands for. */
   readonly #names = new Map<string, string>();
 
-  constructor(stream: string, options: ConnectionOptions, kinds: Record<string, Kind>) {
+  constructor(
+    stream: string,
+    options: ConnectionOptions,
+    kinds: Record<string, Kind>,
+    { usesRedis = true } = {},
+  ) {
     this.stream = checkText("stream", stream);
     const { coordinator, redis, credentials, coordinatorCaFile, ...others } = options;
-    const allKinds: Record<string, Kind> = { ...kinds, commandTimeout: "duration" };
+    const allKinds: Record<string, Kind> = usesRedis ? { ...kinds, commandTimeout: "duration" } : kinds;
     for (const [name, value] of Object.entries(others)) {
       if (!Object.hasOwn(allKinds, name)) throw new ConfigError(`unknown option ${name}`);
       const flag = `--${name.replace(/[A-Z]/g, (letter) => `-${letter.toLowerCase()}`)}`;
@@ -171,7 +190,7 @@ export class Settings {
     } else {
       this.#set("--coordinator-ca-file", "coordinatorCaFile", coordinatorCaFile);
     }
-    this.#setRedis(redis);
+    if (usesRedis) this.#setRedis(redis);
   }
 
   /** Replaces the flags in an error of the sidecar with the names that the application has used. */

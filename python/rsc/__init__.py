@@ -1,13 +1,15 @@
 """Consumer and producer for sharded Redis Streams coordinated by `rsc`.
 
 `Consumer` and `Producer` block the calling thread. `AsyncConsumer` and `AsyncProducer` are for
-asyncio. All four use the Rust client, whose heartbeats do not need the GIL.
+asyncio. All four use the Rust client, whose heartbeats do not need the GIL. `Group` and
+`AsyncGroup` ask how one key is doing, and act on it.
 """
 
 from ._async_consumer import AsyncConsumer
 from ._base_consumer import ConsumerHealth, ShardHealth, StopReport
 from ._consumer import Consumer
 from ._fields import Fields
+from ._group import AsyncGroup, Group, KeyStatus, Retried, Skipped
 from ._message import Delivery, Message, Shard
 from ._metrics import METRICS_COLLECTOR
 from ._native import VERSION as __version__
@@ -20,6 +22,7 @@ from .errors import (
     BatchPublishError,
     ClosedError,
     ConfigError,
+    CoordinatorError,
     Declined,
     DecodeError,
     Error,
@@ -39,6 +42,7 @@ from .errors import (
 
 __all__ = [
     "AsyncConsumer",
+    "AsyncGroup",
     "AsyncProducer",
     "AuthenticationError",
     "BatchPublishError",
@@ -46,6 +50,7 @@ __all__ = [
     "ConfigError",
     "Consumer",
     "ConsumerHealth",
+    "CoordinatorError",
     "Credentials",
     "Declined",
     "DecodeError",
@@ -53,8 +58,10 @@ __all__ = [
     "Error",
     "Fields",
     "ForkError",
+    "Group",
     "IndeterminateError",
     "InvalidMessageError",
+    "KeyStatus",
     "METRICS_COLLECTOR",
     "Message",
     "OutOfMemoryError",
@@ -66,10 +73,12 @@ __all__ = [
     "Published",
     "RedisSettings",
     "RejectedError",
+    "Retried",
     "RoutingError",
     "Shard",
     "ShardHealth",
     "ShardLostError",
+    "Skipped",
     "StartError",
     "StopReport",
     "UnavailableError",

@@ -3,12 +3,12 @@
 import asyncio
 import contextlib
 import itertools
-import signal
+import re
 import threading
-import time
 import traceback
 from dataclasses import dataclass
-from types import TracebackType
+from datetime import UTC, datetime, timedelta
+from types import FrameType, TracebackType
 from typing import Any, Literal, Self, TypeAlias, TypeVar, overload
 
 from . import _bridge, _json, _native, _tracing
@@ -32,6 +32,11 @@ Outcome: TypeAlias = Literal["ack", "rejected", "fail", "release"]
 
 _sequence = itertools.count()
 
+_EPOCH = datetime.fromtimestamp(0, UTC)
+_MILLISECOND = timedelta(milliseconds=1)
+# An entry ID whose time a `datetime` can hold.
+_ID_WITH_TIME = re.compile(r"(\d{1,14})-\d+")
+
 
 @dataclass(frozen=True, slots=True)
 class Shard:
@@ -48,6 +53,7 @@ class _Constructed:
     """Takes the place of `_native.Message` in a message that the application has constructed."""
 
     _id: str
+    _published_at: datetime
     _key: bytes | None
     _fields: dict[str, bytes]
     _shard: int
@@ -62,6 +68,9 @@ class _Constructed:
 
     def id(self) -> str:
         return self._id
+
+    def published_at(self) -> datetime:
+        return self._published_at
 
     def key(self) -> bytes | None:
         return self._key
@@ -116,6 +125,7 @@ class Message:
         *,
         fields: Fields | None = None,
         id: str | None = None,
+        published_at: datetime | None = None,
         shard: int = 0,
         stream_key: str | None = None,
         member_id: str = "test",
@@ -131,14 +141,17 @@ class Message:
 
         `key`, `data` and `fields` are as in `Producer.publish`, but `key` may be `None` and the
         content may be empty, as in an entry from another producer. The other arguments set the
-        property of the same name. By default, the ID is unique and the stream key is
-        `test:{shard}`.
+        property of the same name. By default, the ID is unique, `published_at` is the time in the
+        ID or else now, and the stream key is `test:{shard}`.
 
         Raises:
             TypeError, ConfigError, InvalidMessageError: An argument is invalid.
         """
+        if published_at is None:
+            published_at = _time_in(check.optional_text("id", id)) or datetime.now(UTC)
+        published_at = check.instance("published_at", published_at, datetime).astimezone(UTC)
         if id is None:
-            id = f"{time.time_ns() // 1_000_000}-{next(_sequence)}"
+            id = f"{(published_at - _EPOCH) // _MILLISECOND}-{next(_sequence)}"
         if stream_key is None:
             stream_key = f"test:{shard}"
         pairs = encode_content(data, fields)
@@ -149,6 +162,7 @@ class Message:
         self._data = NO_DATA
         self._raw = _Constructed(
             _id=check.text("id", id),
+            _published_at=published_at,
             _key=None if key is None else encode_key(key),
             _fields={decode_text(name): value for name, value in pairs},
             _shard=check.count("shard", shard, low=0),
@@ -169,6 +183,15 @@ class Message:
     def id(self) -> str:
         """The entry ID, such as `1796000000000-0`. It is unique within the shard."""
         return self._raw.id()
+
+    @property
+    def published_at(self) -> datetime:
+        """When Redis stored the message, in UTC. It is the time in the ID.
+
+        A redriven message has the time of its redrive, so a handler that gives up on old messages
+        handles it. A dead letter has the time of the message that failed.
+        """
+        return self._raw.published_at()
 
     @property
     def key(self) -> str | None:
@@ -402,6 +425,11 @@ class Delivery(Message):
                     batch.cancel()
 
 
+def _time_in(id: str | None) -> datetime | None:
+    match = _ID_WITH_TIME.fullmatch(id or "")
+    return _EPOCH + int(match[1]) * _MILLISECOND if match else None
+
+
 def received(raw: _native.Message) -> Message:
     """Wraps a consumer's message. It skips `__init__`, so that nothing is checked or copied."""
     message = object.__new__(Message)
@@ -458,13 +486,29 @@ def _is_permanent(error: BaseException | str) -> bool:
 
 def is_crash(error: BaseException) -> bool:
     """Returns whether `error`, if it ends the process, may have been caused by a message."""
-    if not isinstance(error, SystemExit):
-        return isinstance(error, Exception)
-    # A signal handler can call `sys.exit` in the middle of any code of the main thread.
-    handlers = map(signal.getsignal, signal.valid_signals())
-    handler_code = {getattr(handler, "__code__", None) for handler in handlers}
-    frames = traceback.walk_tb(error.__traceback__)
-    return not any(frame.f_code in handler_code for frame, _ in frames)
+    if isinstance(error, KeyboardInterrupt | GeneratorExit):
+        return False
+    # Awaiting another task that was cancelled raises this too, and then ends the program.
+    if isinstance(error, asyncio.CancelledError) and _is_task_cancelled():
+        return False
+    # A signal handler can raise an error in the middle of any code of the main thread.
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    return not any(itertools.starmap(_is_signal_handler, itertools.pairwise(frames)))
+
+
+def _is_task_cancelled() -> bool:
+    with contextlib.suppress(RuntimeError):
+        task = asyncio.current_task()
+        return task is not None and task.cancelling() > 0
+    return False
+
+
+def _is_signal_handler(interrupted: FrameType, frame: FrameType) -> bool:
+    """Recognizes a signal handler by its argument, which is the frame that it has interrupted."""
+    values = list(frame.f_locals.values())
+    # It may take its arguments as `*args`.
+    values += [item for value in values if type(value) is tuple for item in value]
+    return any(value is interrupted for value in values)
 
 
 def describe(error: BaseException | str) -> str:

@@ -158,15 +158,10 @@ def _redis_from_environment() -> RedisSettings:
     )
 
 
-def connection(
-    stream: str,
-    coordinator: Urls | None,
-    redis: str | RedisSettings | None,
-    credentials: Credentials | None,
-    coordinator_ca_file: Path | None,
-    command_timeout: Duration | None,
+def coordinator_connection(
+    coordinator: Urls | None, credentials: Credentials | None, coordinator_ca_file: Path | None
 ) -> dict[str, object]:
-    """Checks the settings that consumers and producers share.
+    """Checks the settings that all clients share.
 
     Secrets are read from the environment only together with the address that they belong to, so
     that they are never sent to a server that the caller named.
@@ -177,18 +172,33 @@ def connection(
             credentials = _credentials_from_environment()
         if coordinator_ca_file is None:
             coordinator_ca_file = _variable("RSC_COORDINATOR_CA_FILE")
+    if not isinstance(credentials, Credentials | None):
+        raise check.wrong_type("credentials", "Credentials", credentials)
+    return {
+        "coordinators": check.texts("coordinator", coordinator),
+        "credentials": credentials._call if credentials else (),
+        "coordinator_ca_file": check.optional_path("coordinator_ca_file", coordinator_ca_file),
+    }
+
+
+def connection(
+    stream: str,
+    coordinator: Urls | None,
+    redis: str | RedisSettings | None,
+    credentials: Credentials | None,
+    coordinator_ca_file: Path | None,
+    command_timeout: Duration | None,
+) -> dict[str, object]:
+    """Checks the settings that consumers and producers share."""
+    coordinator_settings = coordinator_connection(coordinator, credentials, coordinator_ca_file)
     if redis is None:
         redis = _redis_from_environment()
     if not isinstance(redis, str | RedisSettings):
         raise check.wrong_type("redis", "a URL or RedisSettings", redis)
-    if not isinstance(credentials, Credentials | None):
-        raise check.wrong_type("credentials", "Credentials", credentials)
     settings = RedisSettings(check.text("redis", redis)) if isinstance(redis, str) else redis
     return {
         "stream": check.text("stream", stream),
-        "coordinators": check.texts("coordinator", coordinator),
+        **coordinator_settings,
         "redis": {**settings._values, "is_url": isinstance(redis, str)},
-        "credentials": credentials._call if credentials else (),
-        "coordinator_ca_file": check.optional_path("coordinator_ca_file", coordinator_ca_file),
         **check.durations(command_timeout=command_timeout),
     }

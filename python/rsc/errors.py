@@ -25,15 +25,22 @@ class StartError(Error):
 
 
 class RejectedError(Error):
-    """The coordinator permanently rejected the client, for example for an unknown stream."""
+    """The coordinator rejected the client or its request, for example for an unknown stream."""
 
 
 class AuthenticationError(RejectedError):
     """The coordinator rejected the credentials."""
 
 
+class CoordinatorError(Error):
+    """No coordinator could answer a `Group`, or its user has reached the rate limit.
+
+    The call may succeed later. If it was a change, that may have been made.
+    """
+
+
 class ClosedError(Error):
-    """The consumer or producer has been stopped or closed."""
+    """The client has been stopped or closed."""
 
 
 class ForkError(Error, RuntimeError):

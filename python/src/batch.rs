@@ -1,7 +1,7 @@
 //! Messages, and the deliveries that Python settles together.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use pyo3::prelude::*;
@@ -42,6 +42,10 @@ impl Message {
 impl Message {
     fn id(&self) -> &str {
         self.message.id()
+    }
+
+    fn published_at(&self) -> SystemTime {
+        self.message.published_at()
     }
 
     fn key(&self) -> Option<&[u8]> {

@@ -67,6 +67,17 @@ fn is_access_denied(error: &RequestError) -> bool {
     matches!(error.code(), Some(ErrorCode::Unauthorized | ErrorCode::Forbidden))
 }
 
+impl From<RequestError> for Failure {
+    fn from(error: RequestError) -> Self {
+        let class = match &error {
+            cause if is_access_denied(cause) => "AuthenticationError",
+            cause if cause.is_permanent() => "RejectedError",
+            _ => "CoordinatorError",
+        };
+        Failure::new(class, error)
+    }
+}
+
 impl From<MemberRejected> for Failure {
     fn from(error: MemberRejected) -> Self {
         let is_credentials = matches!(error, MemberRejected::Credentials { .. });

@@ -15,6 +15,7 @@ mod callbacks;
 mod consumer;
 mod error;
 mod exit;
+mod group;
 mod lifecycle;
 mod logs;
 mod metrics;
@@ -34,6 +35,8 @@ mod _native {
     use crate::consumer::Consumer;
     #[pymodule_export]
     use crate::exit::Finalizer;
+    #[pymodule_export]
+    use crate::group::Group;
     #[pymodule_export]
     use crate::logs::take_logs;
     #[pymodule_export]

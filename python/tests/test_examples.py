@@ -1,11 +1,17 @@
 """Runs the clients from the documentation."""
 
+import json
 import os
+import re
 import signal
 import subprocess
 import sys
+import threading
+import time
 from collections.abc import Callable
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
+from typing import Any
 
 import pytest
 from servers import REDIS_SERVER, ROOT, RSC, Servers, wait_until
@@ -15,6 +21,7 @@ from rsc.testing import Deployment
 
 GUIDE = "docs/guides/python.md"
 TUTORIAL = "docs/getting-started.md"
+WEBHOOKS = "docs/guides/webhooks.md"
 
 
 def snippet(page: str, index: int) -> str:
@@ -138,3 +145,48 @@ def test_documented_rate_limit_lets_other_tenants_pass_a_flood(
 
     consumer.process.send_signal(signal.SIGTERM)
     consumer.finish()
+
+
+def test_webhook_guide_disables_a_dead_endpoint_and_resends_its_events(
+    servers: Servers, new_stream: Callable[..., Stream], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    is_up = threading.Event()
+    delivered: list[object] = []
+
+    class Endpoint(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            event = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+            status = 200 if is_up.is_set() else 503
+            if status == 200:
+                delivered.append(event)
+            self.send_response(status)
+            self.end_headers()
+
+    endpoint = servers.enter_context(HTTPServer(("127.0.0.1", 0), Endpoint))
+    threading.Thread(target=endpoint.serve_forever, daemon=True).start()
+    servers.callback(endpoint.shutdown)
+    url = f"http://127.0.0.1:{endpoint.server_port}"
+
+    stream = new_stream(name="webhooks", group="dispatch")
+    for hours in (25, 13, 0):
+        entry_id = f"{int((time.time() - hours * 3600) * 1000)}-0"
+        stream.redis.xadd("webhooks:0", {"rsc-key": "acme", "data": hours}, entry_id)
+    source = "".join(snippet(WEBHOOKS, index) for index in range(4))
+    source = source.replace("https://acme.example/hooks", url)
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    monkeypatch.setenv("RSC_COORDINATOR", stream.urls["coordinator"])
+    guide: dict[str, Any] = {}
+    exec(source, guide)
+    assert guide["describe"]("acme") == "The status is not available."
+
+    dispatcher = start(servers, f"{source}dispatch()", stream)
+    wait_until(lambda: re.match("2 events are waiting.*503", guide["describe"]("acme")))
+    guide["disable_if_dead"]("acme")
+    wait_until(lambda: guide["failed_events"]("acme") == [25, 13, 0])
+    is_up.set()
+    assert guide["resend"]("acme", url) == 3
+    wait_until(lambda: delivered == [25, 13, 0])
+    wait_until(lambda: guide["describe"]("acme") == "Events are being delivered.")
+
+    dispatcher.process.send_signal(signal.SIGTERM)
+    dispatcher.finish()

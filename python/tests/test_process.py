@@ -371,6 +371,7 @@ EXITS = {
     "batch": "consumer.run_batches(lambda _: sys.exit(1))",
     "async": "asyncio.run(rsc.AsyncConsumer(*ARGS, **URLS).run(lambda _: sys.exit(1)))",
     "delivery": "with consumer, next(consumer): sys.exit(1)",
+    "cancelled": "with consumer, next(consumer): raise asyncio.CancelledError",
     "unsettled": "with consumer: delivery = next(consumer); raise ValueError",
 }
 

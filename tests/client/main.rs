@@ -18,6 +18,7 @@ mod delivery;
 mod examples;
 #[cfg(target_os = "linux")]
 mod failover;
+mod group;
 mod metrics;
 mod optional_commands;
 mod producer;

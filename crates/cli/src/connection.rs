@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 use std::path::PathBuf;
 
 use clap::Args;
+use rsc_client::group::{Group, GroupBuilder};
 use rsc_client::{
     ConnectionSettings, Credentials, RedisUrl, RedisVariables, SettingNameStyle, SettingsError, split_urls,
 };
@@ -175,6 +176,18 @@ impl ConnectionArguments {
                 None => Credentials::default(),
             },
         })
+    }
+
+    /// Returns a builder with the coordinators and their credentials, but without a stream and a group.
+    pub fn group_builder(&self) -> Result<GroupBuilder, UsageError> {
+        let mut builder = Group::builder().credentials(self.credentials()?);
+        for url in &self.coordinator.coordinators {
+            builder = builder.coordinator(url);
+        }
+        if let Some(path) = &self.coordinator.coordinator_ca_file {
+            builder = builder.coordinator_ca_file(path);
+        }
+        Ok(builder)
     }
 
     /// Returns the Redis settings. `client_name` appears in `CLIENT LIST`.

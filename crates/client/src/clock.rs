@@ -1,9 +1,16 @@
 //! The clock used to measure leases.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
+
+use rsc_protocol::Timestamp;
 
 /// Upper bound on configured durations, so that adding one to an instant cannot overflow.
 pub(crate) const MAX_DURATION: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+
+/// Converts a time from the protocol.
+pub(crate) fn system_time(timestamp: Timestamp) -> SystemTime {
+    SystemTime::UNIX_EPOCH + Duration::from_millis(timestamp.as_millis().unsigned_abs())
+}
 
 /// A monotonic clock that keeps running while a Linux or macOS machine is suspended.
 ///

@@ -2,9 +2,10 @@
 //!
 //! - [`consumer`] joins a consumer group and handles messages from its assigned shards.
 //! - [`producer`] publishes each message to the shard for its partition key.
+//! - [`group`] asks how one key is doing, and retries, skips or redrives its messages.
 //!
-//! Both drive an I/O-free state machine (`state`) and reach the coordinator and Redis through
-//! `transport`. Enable the `https` feature for `https://` coordinator URLs. The default
+//! The first two drive an I/O-free state machine (`state`) and reach the coordinator and Redis
+//! through `transport`. Enable the `https` feature for `https://` coordinator URLs. The default
 //! `opentelemetry` feature links handler spans to the spans that published their messages.
 
 #[cfg(doctest)]
@@ -15,6 +16,7 @@ mod clock;
 pub mod consumer;
 mod credentials;
 mod error;
+pub mod group;
 #[doc(hidden)]
 pub mod http;
 pub mod producer;

@@ -53,6 +53,8 @@ pub fn parse_original(stream_prefix: &str, value: &[u8]) -> Option<MessageRef> {
 
 /// The fields that precede the original envelope and fields in a dead letter.
 pub mod dead_letter {
+    use std::collections::BTreeSet;
+
     /// The key of the shard that held the message, such as `orders:3`.
     pub const STREAM: &str = "rsc-stream";
     /// The message's ID in that shard.
@@ -65,4 +67,17 @@ pub mod dead_letter {
     pub const ERROR: &str = "rsc-error";
     /// The key of a message without `rsc-key`, which its consumer has taken from another field.
     pub const FIELD_KEY: &str = "rsc-field-key";
+
+    const HEADER_FIELDS: [&str; 6] = [STREAM, ID, DELIVERIES, GROUP, ERROR, FIELD_KEY];
+
+    type Fields<T> = [(T, T)];
+
+    /// Splits a dead letter into its header and the original fields, which may reuse the header's names.
+    #[must_use]
+    pub fn split<T: AsRef<[u8]>>(fields: &Fields<T>) -> (&Fields<T>, &Fields<T>) {
+        let mut unseen = BTreeSet::from(HEADER_FIELDS.map(str::as_bytes));
+        // The header ends at the first field that is not a header field, or that repeats one.
+        let header = fields.iter().take_while(|(name, _)| unseen.remove(name.as_ref()));
+        fields.split_at(header.count())
+    }
 }

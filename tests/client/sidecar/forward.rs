@@ -126,6 +126,7 @@ async fn posts_any_message_as_documented() {
     let token = requests[0]["body"]["fencingToken"].as_u64().unwrap();
     let expected = json!({
         "id": "1-0", "key": "customer-7", "shard": 0, "deliveries": 1, "fencingToken": token,
+        "publishedAt": "1970-01-01T00:00:00.001Z",
         "fields": {"amount": "12", "caf\\xe9": "\"\n"}, "binaryFields": {"image": "/wAB"},
     });
     assert_eq!(requests[0]["body"], expected);

@@ -3,16 +3,16 @@
 use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures_util::future::BoxFuture;
-use rsc_protocol::{FencingToken, envelope};
+use rsc_protocol::{FencingToken, Timestamp, envelope};
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
 use super::entries::Entry;
 use super::lease::ShardLease;
-use crate::clock::MAX_DURATION;
+use crate::clock::{MAX_DURATION, system_time};
 
 /// A type-erased handler error.
 pub type BoxError = Box<dyn Error + Send + Sync>;
@@ -154,6 +154,16 @@ impl Message {
     #[must_use]
     pub fn id(&self) -> &str {
         &self.entry.id
+    }
+
+    /// Returns when Redis stored the message, which is the time in its [ID](Self::id).
+    ///
+    /// A redriven message has the time of its redrive, so a handler that gives up on old messages
+    /// handles it. A dead letter has the time of the message that failed.
+    #[must_use]
+    pub fn published_at(&self) -> SystemTime {
+        let milliseconds = i64::try_from(self.entry.position.milliseconds).unwrap_or(i64::MAX);
+        system_time(Timestamp::from_millis(milliseconds))
     }
 
     /// Returns the partition key, if the producer stored it (protocol: "Message envelope") or the message

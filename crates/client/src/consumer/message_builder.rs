@@ -86,7 +86,7 @@ impl MessageBuilder {
         self
     }
 
-    /// Sets the entry ID to `milliseconds-sequence`.
+    /// Sets the entry ID to `milliseconds-sequence`, and with it [`Message::published_at`].
     ///
     /// By default each message has the current time and a sequence number of its own.
     pub fn id(mut self, milliseconds: u64, sequence: u64) -> Self {
@@ -164,6 +164,8 @@ fn unique_id() -> EntryId {
 
 #[cfg(test)]
 mod tests {
+    use std::time::{Duration, UNIX_EPOCH};
+
     use futures_util::FutureExt;
 
     use super::*;
@@ -197,6 +199,7 @@ mod tests {
         assert_eq!(message.key(), None);
         assert_eq!(message.traceparent(), Some("parent"));
         assert_eq!(message.id(), "5-6");
+        assert_eq!(message.published_at(), UNIX_EPOCH + Duration::from_millis(5));
         assert_eq!(message.stream_key(), "orders:3");
         assert_eq!(message.shard(), 3);
         assert_eq!(message.member_id(), "worker-1");

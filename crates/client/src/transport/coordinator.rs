@@ -1,4 +1,4 @@
-//! The HTTP client for heartbeats and producer routing (protocol: "HTTP API").
+//! The HTTP client for heartbeats, producer routing and the calls on a key (protocol: "HTTP API").
 
 use std::env::{self, VarError};
 use std::path::PathBuf;
@@ -13,6 +13,7 @@ use rsc_protocol::routing::ProducerRouting;
 use rsc_protocol::{ErrorCode, HeartbeatRequest, HeartbeatResponse};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
 use url::Url;
 
 use super::affinity::Affinity;
@@ -20,6 +21,9 @@ use super::tokens::{self, Renewal, Token, TokenCache};
 use crate::credentials::{Credentials, Kind};
 use crate::error::{RequestError, StartError, TokenError, create_command};
 use crate::http::{self, Decoded, ErrorResponse, NoSuccess, Probe};
+
+/// The pause before a [`GroupRequest`] goes to an instance that has already failed it.
+const REPEAT_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Default)]
 pub(crate) struct CoordinatorSettings {
@@ -67,6 +71,14 @@ pub(crate) struct CoordinatorClient {
 pub(crate) enum RoutingResponse {
     Fresh { routing: Box<ProducerRouting>, etag: Option<String> },
     Unchanged,
+}
+
+/// A request about the client's group that is safe to repeat.
+pub(crate) enum GroupRequest {
+    /// A `GET` of one of the group's monitoring resources.
+    Read { resource: &'static str, query: Vec<(&'static str, String)> },
+    /// A `POST` to a path under the group.
+    Change { path: &'static [&'static str], body: Map<String, Value> },
 }
 
 /// The fields of a login response that the client needs.
@@ -134,8 +146,7 @@ impl CoordinatorClient {
     ) -> Result<HeartbeatResponse, RequestError> {
         self.check_preferred_instances(timeout);
         let (instance, url) = self.url(&["members", &request.member_id, "heartbeat"]);
-        let response = self.send(instance, self.client.post(url).json(request), timeout).await?;
-        self.parse(instance, response).await
+        self.send_and_parse(instance, self.client.post(url).json(request), timeout).await
     }
 
     /// Returns the rank of the instance in use.
@@ -227,6 +238,65 @@ impl CoordinatorClient {
         Ok(RoutingResponse::Fresh { routing: self.parse(instance, response).await?, etag })
     }
 
+    /// Sends `request` until a coordinator answers it, and waits `timeout` for each response.
+    ///
+    /// It gives up once it has tried every instance and `repeat_for` has passed.
+    pub(crate) async fn repeat<T: DeserializeOwned>(
+        &self,
+        request: &GroupRequest,
+        timeout: Duration,
+        repeat_for: Duration,
+    ) -> Result<T, RequestError> {
+        self.check_preferred_instances(repeat_for);
+        let started = Instant::now();
+        let mut tried = Vec::new();
+        loop {
+            let (instance, built) = self.build(request);
+            let error = match self.send_and_parse(instance, built, timeout).await {
+                Ok(response) => return Ok(response),
+                Err(error) => error,
+            };
+            // Repeating would only use up more of the user's rate limit.
+            if error.is_permanent() || error.code() == Some(ErrorCode::RateLimitExceeded) {
+                return Err(error);
+            }
+            if !tried.contains(&instance) {
+                tried.push(instance);
+            }
+            if tried.contains(&self.affinity.current()) {
+                if started.elapsed() + REPEAT_DELAY >= repeat_for {
+                    return Err(error);
+                }
+                tokio::time::sleep(REPEAT_DELAY).await;
+            }
+        }
+    }
+
+    /// Returns the current instance, and `request` as it is sent there.
+    fn build(&self, request: &GroupRequest) -> (usize, RequestBuilder) {
+        match request {
+            GroupRequest::Read { resource, query } => {
+                let (instance, mut url) = self.url_under(&["monitoring", "streams"], &[resource]);
+                url.query_pairs_mut().extend_pairs(query);
+                (instance, self.client.get(url))
+            }
+            GroupRequest::Change { path, body } => {
+                let (instance, url) = self.url(path);
+                (instance, self.client.post(url).json(body))
+            }
+        }
+    }
+
+    async fn send_and_parse<T: DeserializeOwned>(
+        &self,
+        instance: usize,
+        request: RequestBuilder,
+        timeout: Duration,
+    ) -> Result<T, RequestError> {
+        let response = self.send(instance, request, timeout).await?;
+        self.parse(instance, response).await
+    }
+
     /// After a failover, periodically looks for a higher-ranked instance that is ready.
     ///
     /// The check runs in the background, so an instance that hangs uses up none of a lease.
@@ -253,10 +323,15 @@ impl CoordinatorClient {
 
     /// Returns the current instance and its URL for `path` under the group or stream.
     fn url(&self, path: &[&str]) -> (usize, Url) {
+        self.url_under(&["streams"], path)
+    }
+
+    /// Like [`Self::url`], with `root` before the name of the stream.
+    fn url_under(&self, root: &[&str], path: &[&str]) -> (usize, Url) {
         let instance = self.affinity.current();
         let mut url = self.affinity.url(instance).clone();
         if let Ok(mut segments) = url.path_segments_mut() {
-            segments.pop_if_empty().extend(["coord", "v1", "streams", &self.stream]);
+            segments.pop_if_empty().extend(["coord", "v1"]).extend(root).push(&self.stream);
             segments.extend(self.group.iter().flat_map(|group| ["groups", group])).extend(path);
         }
         (instance, url)

@@ -6,11 +6,13 @@ use rsc_cli::args::UsageError;
 use rsc_cli::stream::start_error;
 use rsc_client::consumer::{BoxError, Declined, MemberRejected, Permanent};
 use rsc_client::producer::PublishError;
-use rsc_client::{ErrorCode, StartError};
+use rsc_client::{ErrorCode, RequestError, StartError};
+use rsc_protocol::monitoring::FieldText;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
+use super::group::Operation;
 use super::settings::Settings;
 use crate::forward::Body;
 
@@ -24,7 +26,11 @@ pub(super) enum Request<'a> {
     Produce { id: u64, settings: Settings },
     #[serde(borrow)]
     Publish(Publish<'a>),
-    /// Starts a consumer's shutdown, or drops a producer whose publishes have ended.
+    /// Creates a client for the keys of a group.
+    OpenGroup { id: u64, group: String, settings: Settings },
+    /// Calls such a client.
+    Key { id: u64, client: u64, key: FieldText, operation: Operation },
+    /// Starts a consumer's shutdown, or drops another client whose requests have ended.
     Stop { client: u64 },
     /// Asks why a client is not ready.
     Health { id: u64, client: u64 },
@@ -127,6 +133,17 @@ impl From<StartError> for Failure {
                 _ => "RejectedError",
             },
             Some(_) => "StartError",
+        };
+        Failure::new(class, error)
+    }
+}
+
+impl From<RequestError> for Failure {
+    fn from(error: RequestError) -> Self {
+        let class = match error.code() {
+            Some(ErrorCode::Unauthorized | ErrorCode::Forbidden) => "AuthenticationError",
+            _ if error.is_permanent() => "RejectedError",
+            _ => "CoordinatorError",
         };
         Failure::new(class, error)
     }

@@ -6,6 +6,7 @@
 
 mod consumer;
 mod frames;
+mod group;
 mod parent;
 mod settings;
 mod wills;
@@ -23,6 +24,7 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::Mutex;
 use rsc_cli::process::logging::LogFormat;
 use rsc_cli::stream::status::install_recorder;
+use rsc_client::group::Group;
 use rsc_client::producer::{Producer, PublishError};
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -34,6 +36,7 @@ use tokio::time::timeout;
 
 use self::consumer::Control;
 use self::frames::{Failure, Publish, Request};
+use self::group::Operation;
 use self::parent::Parent;
 use self::settings::Settings;
 use self::wills::SharedWills;
@@ -56,6 +59,7 @@ type Clients = Arc<Mutex<HashMap<u64, Client>>>;
 enum Client {
     Consumer(Arc<Control>),
     Producer(Producer),
+    Group(Box<Group>),
 }
 
 struct Child {
@@ -64,7 +68,7 @@ struct Child {
     wills: Option<Arc<SharedWills>>,
     metrics: PrometheusHandle,
     consumers: JoinSet<()>,
-    producer_requests: JoinSet<()>,
+    requests: JoinSet<()>,
 }
 
 /// Returns whether this is the process's command line.
@@ -99,7 +103,7 @@ async fn serve() -> anyhow::Result<ExitCode> {
         wills: wills.ok().map(Arc::new),
         metrics: install_recorder()?,
         consumers: JoinSet::new(),
-        producer_requests: JoinSet::new(),
+        requests: JoinSet::new(),
     };
     let mut lines = BufReader::with_capacity(READ_BUFFER_BYTES, input).lines();
     // A parent that dies can also reset the socket, or leave half a line.
@@ -125,11 +129,15 @@ fn open_socket() -> io::Result<UnixStream> {
 impl Child {
     /// Never waits, so that a slow request cannot delay the result of a handler.
     fn dispatch(&mut self, request: Request<'_>) {
-        while self.producer_requests.try_join_next().or_else(|| self.consumers.try_join_next()).is_some() {}
+        while self.requests.try_join_next().or_else(|| self.consumers.try_join_next()).is_some() {}
         match request {
             Request::Consume { id, group, settings } => self.consume(id, group, settings),
             Request::Produce { id, settings } => self.produce(id, settings),
             Request::Publish(publish) => self.publish(publish),
+            Request::OpenGroup { id, group, settings } => {
+                self.parent.reply(id, self.open_group(id, group, settings));
+            }
+            Request::Key { id, client, key, operation } => self.call_group(id, client, key.0, operation),
             Request::Stop { client } => self.stop(client),
             Request::Health { id, client } => self.parent.reply(id, Ok(json!(self.not_ready_reason(client)))),
             Request::Metrics { id } => self.parent.reply(id, Ok(self.metrics.render().into())),
@@ -180,6 +188,19 @@ impl Child {
         });
     }
 
+    fn open_group(&self, id: u64, group: String, settings: Settings) -> Result<Value, Failure> {
+        let group = settings.into_group(group)?.build()?;
+        self.clients.lock().insert(id, Client::Group(Box::new(group)));
+        Ok(Value::Null)
+    }
+
+    fn call_group(&mut self, id: u64, client: u64, key: Vec<u8>, operation: Operation) {
+        let Some(Client::Group(group)) = self.client(client) else {
+            return self.parent.reply(id, Err(Failure::new("ClosedError", "the group client is closed")));
+        };
+        self.reply_later(id, async move { Ok(operation.run(&group, &key).await?) });
+    }
+
     /// Polls `result` once before it returns, because a producer writes in the order of the first polls.
     fn reply_later(
         &mut self,
@@ -189,14 +210,14 @@ impl Child {
         let parent = Arc::clone(&self.parent);
         let mut replying = Box::pin(async move { parent.reply(id, result.await) });
         if replying.as_mut().now_or_never().is_none() {
-            self.producer_requests.spawn(replying);
+            self.requests.spawn(replying);
         }
     }
 
     fn stop(&self, client: u64) {
         match self.client(client) {
             Some(Client::Consumer(control)) => control.stop(),
-            Some(Client::Producer(_)) => drop(self.clients.lock().remove(&client)),
+            Some(Client::Producer(_) | Client::Group(_)) => drop(self.clients.lock().remove(&client)),
             None => {}
         }
     }
@@ -205,6 +226,7 @@ impl Child {
         match self.client(client) {
             Some(Client::Consumer(control)) => control.not_ready_reason(),
             Some(Client::Producer(producer)) => producer.health().not_ready_reason(),
+            Some(Client::Group(_)) => None,
             None => Some("the client is not running".to_owned()),
         }
     }
@@ -216,12 +238,13 @@ impl Child {
     /// Counts the running calls as crashed, and releases all shards.
     async fn finish(mut self) {
         // A dead handler's message should not be written after those of its key's next owner.
-        self.producer_requests.shutdown().await;
+        self.requests.shutdown().await;
         let may_outlive_parent =
             |client: &Client| matches!(client, Client::Consumer(control) if control.may_outlive_parent);
         if self.clients.lock().values().any(may_outlive_parent) {
-            // That consumer's shards must wait for the lease. The end of this process executes the others' wills.
-            return;
+            // That consumer's shards must wait for the lease. The end of this process executes the others' wills,
+            // which dropping their consumers would cancel.
+            std::process::exit(0);
         }
         for client in self.clients.lock().values() {
             if let Client::Consumer(control) = client {

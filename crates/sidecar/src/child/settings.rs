@@ -9,6 +9,7 @@ use rsc_cli::stream::consumer_arguments::ConsumerArguments;
 use rsc_cli::stream::producer_arguments::ProducerArguments;
 use rsc_client::Credentials;
 use rsc_client::consumer::ConsumerBuilder;
+use rsc_client::group::GroupBuilder;
 use rsc_client::producer::ProducerBuilder;
 use serde::Deserialize;
 
@@ -54,6 +55,15 @@ struct ProducerFlags {
     connection: ConnectionArguments,
 }
 
+#[derive(Parser)]
+#[command(no_binary_name = true)]
+struct GroupFlags {
+    #[arg(long, value_parser = humantime::parse_duration)]
+    timeout: Option<Duration>,
+    #[command(flatten)]
+    connection: ConnectionArguments,
+}
+
 pub(super) struct ConsumerSettings {
     pub(super) builder: ConsumerBuilder,
     /// Whether the work of its handlers can go on after the parent has ended.
@@ -90,6 +100,19 @@ impl Settings {
         }
         if let Some(timeout) = command_timeout {
             builder = builder.command_timeout(timeout);
+        }
+        Ok(builder)
+    }
+
+    pub(super) fn into_group(self, group: String) -> Result<GroupBuilder, Failure> {
+        let GroupFlags { timeout, connection } = self.parse_flags()?;
+        connection.check().map_err(|error| Failure::new("ConfigError", error))?;
+        let mut builder = connection.group_builder()?.stream(self.stream).group(group);
+        if let Some(Login { username, password }) = self.login {
+            builder = builder.credentials(Credentials::login(username, password));
+        }
+        if let Some(timeout) = timeout {
+            builder = builder.timeout(timeout);
         }
         Ok(builder)
     }

@@ -19,6 +19,9 @@ pub(crate) struct Body<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     key_base64: Option<String>,
     shard: u32,
+    /// RFC 3339. The Node package takes it from the ID instead.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    published_at: Option<String>,
     deliveries: u64,
     /// At most 2^53 (protocol: "Validation"), so JavaScript reads it exactly.
     fencing_token: Option<FencingToken>,
@@ -32,6 +35,7 @@ pub(crate) struct Body<'a> {
 impl<'a> Body<'a> {
     pub(super) fn new(message: &'a Message) -> Self {
         let mut body = Body::with_raw_data(message);
+        body.published_at = Some(humantime::format_rfc3339_millis(message.published_at()).to_string());
         body.data = body.fields.get(envelope::DATA).copied().and_then(|text| serde_json::from_str(text).ok());
         if body.data.is_some() {
             body.fields.remove(envelope::DATA);
@@ -39,7 +43,7 @@ impl<'a> Body<'a> {
         body
     }
 
-    /// Like [`Self::new`], but `data` is a field like any other.
+    /// Like [`Self::new`], but `data` is a field like any other, and there is no `publishedAt`.
     pub(crate) fn with_raw_data(message: &'a Message) -> Self {
         let key = message.key_text();
         let mut body = Body {
@@ -47,6 +51,7 @@ impl<'a> Body<'a> {
             key,
             key_base64: message.key().filter(|_| key.is_none()).map(|key| BASE64_STANDARD.encode(key)),
             shard: message.shard(),
+            published_at: None,
             deliveries: message.delivery_count(),
             fencing_token: message.fencing_token(),
             data: None,

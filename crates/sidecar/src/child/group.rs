@@ -1,0 +1,73 @@
+//! The calls of a `Group`. `node/src/group.ts` is the other side.
+
+use std::time::SystemTime;
+
+use rsc_client::RequestError;
+use rsc_client::consumer::Message;
+use rsc_client::group::{Group, KeyStatus, SkipOptions};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::forward::Body;
+
+/// A method of [`Group`], with its arguments other than the key.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) enum Operation {
+    Status,
+    Retry,
+    Skip { backlog: bool, discard: bool, reason: String },
+    DeadLetters { limit: usize },
+    Redrive,
+}
+
+impl Operation {
+    /// Calls the method, and returns its result as the parent expects it.
+    pub(super) async fn run(self, group: &Group, key: &[u8]) -> Result<Value, RequestError> {
+        Ok(match self {
+            Operation::Status => describe_status(&group.key_status(key).await?),
+            Operation::Retry => {
+                let retried = group.retry(key).await?;
+                json!({ "count": retried.count, "warnings": retried.warnings })
+            }
+            Operation::Skip { backlog, discard, reason } => {
+                let skipped = group.skip(key, SkipOptions { backlog, discard, reason }).await?;
+                json!({
+                    "count": skipped.count,
+                    "isLowerBound": skipped.is_lower_bound,
+                    "isFinished": skipped.is_finished,
+                    "warnings": skipped.warnings,
+                })
+            }
+            Operation::DeadLetters { limit } => {
+                group.dead_letters(key, limit).await?.iter().map(describe_message).collect()
+            }
+            Operation::Redrive => group.redrive(key).await?.into(),
+        })
+    }
+}
+
+fn describe_status(status: &KeyStatus) -> Value {
+    let format = |time: SystemTime| humantime::format_rfc3339_millis(time).to_string();
+    json!({
+        "state": status.state,
+        "reason": status.reason,
+        "waiting": status.waiting,
+        "isLowerBound": status.is_lower_bound,
+        "oldestPublishedAt": status.oldest_published_at.map(format),
+        "attempts": status.attempts,
+        "lastError": status.last_error,
+        "nextAttemptAt": status.next_attempt_at.map(format),
+        "isSkippingBacklog": status.is_skipping_backlog,
+    })
+}
+
+/// Returns the fields that also describe the message of a handler's call.
+fn describe_message(message: &Message) -> Value {
+    json!({
+        "message": Body::with_raw_data(message),
+        "lastError": message.last_error(),
+        "traceparent": message.traceparent(),
+        "tracestate": message.tracestate(),
+    })
+}
