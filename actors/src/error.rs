@@ -338,6 +338,9 @@ pub enum InDoubt {
     /// Skipping messages.
     #[error("messages may have been skipped; repeat the request, which can leave a second dead letter")]
     Skip,
+    /// Asking the shards' owners for a retry, or to skip a backlog.
+    #[error("the request may have been stored for some shards; it is safe to repeat it")]
+    KeyRequest,
     /// Repairing the shards of the stream with this prefix.
     #[error(
         "some shards of stream {0} may have been repaired, or may still be; it is safe to repeat the request"

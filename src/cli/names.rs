@@ -149,7 +149,7 @@ mod tests {
                 "backup" | "restore" => ("file", ""),
                 "evict" | "rollback" => ("", "operand"),
                 "seek" => ("", "--to earliest"),
-                "skip" => ("--key a/b", ""),
+                "retry" | "skip" => ("--key a/b", ""),
                 "list" => ("", "1-0"),
                 "redrive" | "purge" => ("", "1-0 2-0"),
                 _ => ("", ""),

@@ -11,6 +11,7 @@ mod http;
 mod idle;
 mod isolation;
 mod key_search;
+mod key_status;
 mod load;
 mod member;
 mod messages;
@@ -98,6 +99,14 @@ enum Command {
         /// Number of messages in the stream.
         #[arg(long, default_value_t = 300_000, value_parser = clap::value_parser!(u64).range(10_000..=10_000_000))]
         messages: u64,
+    },
+    /// Check that the status of any key takes at most 50 ms while many keys are failing.
+    KeyStatus {
+        #[command(flatten)]
+        program: Program,
+        /// Number of failing keys.
+        #[arg(long, default_value_t = 5_000, value_parser = clap::value_parser!(u64).range(1..=50_000))]
+        keys: u64,
     },
     /// Check the rate of the sidecar and the Node package, and the takeover after a crash. Needs wrk.
     Sidecar {
@@ -193,6 +202,7 @@ fn main() -> anyhow::Result<()> {
         Command::BusyKey(program) => busy_key::run(&program),
         Command::Handoff(program) => handoff::run(&program),
         Command::KeySearch { program, messages } => key_search::run(&program, messages),
+        Command::KeyStatus { program, keys } => key_status::run(&program, keys),
         Command::Sidecar { program, messages } => sidecar::run(&program, messages),
         Command::Messages { program, messages } => messages::run(&program, messages),
         Command::Drain { program, baseline, messages } => {

@@ -124,11 +124,13 @@ error_codes! {
     /// The shard's owner does not report on its messages, so it may be handling the one to skip.
     ///
     /// An owner that has just started reports within seconds. Otherwise pause the shard, skip the
-    /// message and resume.
+    /// message and resume. A retry, and the skip of a backlog, need a client that follows requests in
+    /// every shard that has an owner.
     SkipNotSupported = ("SKIP_NOT_SUPPORTED", 409, Reread),
     /// Too many skipped messages of the shard are waiting for its owner to acknowledge them.
     ///
-    /// The owner's handlers are probably stuck. Restart it.
+    /// The owner's handlers are probably stuck. Restart it. The requests to skip backlogs also have a
+    /// limit, which a shard reaches if it stays without an owner.
     SkipListFull = ("SKIP_LIST_FULL", 409, Reread),
     /// The stream is being resized.
     ///

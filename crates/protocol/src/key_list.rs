@@ -65,7 +65,7 @@ pub struct ListedKey {
     /// The error of the last attempt that failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
-    /// For how long the message had been failing at that attempt, in milliseconds.
+    /// For how long the message will have been failing when its next attempt is due, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failing_ms: Option<u64>,
     /// When the next attempt is due, in milliseconds since 1970 on the owner's clock.
@@ -120,9 +120,11 @@ impl KeyPage {
         if json.is_empty() {
             return KeyPage::default();
         }
-        let parsed = Some(json).filter(|json| json.len() <= MAX_PAGE_BYTES).map(serde_json::from_slice::<Self>);
+        let parsed =
+            Some(json).filter(|json| json.len() <= MAX_PAGE_BYTES).map(serde_json::from_slice::<Self>);
         let Some(Ok(mut page)) = parsed else { return KeyPage { keys: Vec::new(), is_cut_short: true } };
         for row in &mut page.keys {
+            row.state = row.state.as_stored();
             row.key = row.key.as_ref().map(|FieldText(key)| shorten_key(key));
             row.error = row.error.as_deref().map(|error| shorten_error(error).to_owned());
         }
@@ -177,7 +179,8 @@ mod tests {
 
     #[test]
     fn full_page_shortens_its_errors_before_it_leaves_out_keys() {
-        let summary = |page: KeyPage| (page.keys.len(), page.keys[0].error.as_ref().unwrap().len(), page.is_cut_short);
+        let summary =
+            |page: KeyPage| (page.keys.len(), page.keys[0].error.as_ref().unwrap().len(), page.is_cut_short);
         assert_eq!(summary(stored(10)), (10, 512, false));
         assert_eq!(summary(stored(30)), (30, 64, false));
         assert_eq!(summary(stored(1_000)), (35, 64, true));

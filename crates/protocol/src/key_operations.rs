@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::monitoring::{EntryId, FieldText};
 use crate::pending::{KeyState, SkipLimit};
 use crate::search::MessageRef;
-use crate::selection::ErrorCount;
+use crate::selection::{ErrorCount, Selection};
 use crate::time::Timestamp;
 
 /// Response of `GET …/pending` with a `key`.
@@ -81,6 +81,14 @@ pub struct RetryRequest {
     pub dry_run: bool,
 }
 
+impl RetryRequest {
+    /// Returns `key` and `error`.
+    #[must_use]
+    pub fn selection(&self) -> Selection {
+        Selection { key: self.key.clone(), error: self.error.clone() }
+    }
+}
+
 /// Response of `POST …/retry`. It has message data only if the request has a `key` or an `error`.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,7 +105,7 @@ pub struct RetryResponse {
     pub remaining: u64,
     /// Why the selection may have missed messages, or why a request has to wait.
     pub warnings: Vec<String>,
-    /// In a dry run, the request fields that limit the real request to `messages`.
+    /// In a dry run of up to 15,000 messages, the request fields that limit the real request to them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub confirm_with: Option<SkipLimit>,
 }
@@ -111,7 +119,8 @@ pub struct SkippedBacklog {
     pub waiting: Option<u64>,
     /// Whether the request may cover more messages than that.
     pub is_lower_bound: bool,
-    /// Whether all of them are acknowledged. Otherwise the owners go on after the response.
+    /// Whether all of them are acknowledged. Otherwise the owners go on after the response. It is `false`
+    /// in a dry run.
     pub is_finished: bool,
     /// The shards in which the request waits for an owner.
     pub shards_without_owner: Vec<u32>,

@@ -97,12 +97,17 @@ impl FromStr for KeyRequest {
         let parse_id = |id: &str| id.parse().map_err(|_| InvalidRequest);
         let decode = |text: &str| STANDARD.decode(text).map_err(|_| InvalidRequest);
         let backlog = |last_id, key, disposal| {
-            Ok(KeyRequest::SkipBacklog(BacklogRequest { key: decode(key)?, last_id: parse_id(last_id)?, disposal }))
+            Ok(KeyRequest::SkipBacklog(BacklogRequest {
+                key: decode(key)?,
+                last_id: parse_id(last_id)?,
+                disposal,
+            }))
         };
         match text.split(':').collect::<Vec<_>>()[..] {
-            ["retry", id, attempts] => {
-                Ok(KeyRequest::Retry { id: parse_id(id)?, attempts: attempts.parse().map_err(|_| InvalidRequest)? })
-            }
+            ["retry", id, attempts] => Ok(KeyRequest::Retry {
+                id: parse_id(id)?,
+                attempts: attempts.parse().map_err(|_| InvalidRequest)?,
+            }),
             ["skip", last_id, key, requester] => {
                 let requester = String::from_utf8(decode(requester)?).map_err(|_| InvalidRequest)?;
                 backlog(last_id, key, Disposal::DeadLetter { requester })

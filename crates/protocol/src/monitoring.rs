@@ -20,6 +20,17 @@ use crate::resize::DrainWait;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct FieldText(pub Vec<u8>);
 
+impl FieldText {
+    /// Returns the name and the value of the query parameter that passes this text as a key.
+    #[must_use]
+    pub fn key_parameter(&self) -> (&'static str, String) {
+        match str::from_utf8(&self.0) {
+            Ok(text) => ("key", text.to_owned()),
+            Err(_) => ("keyBase64", STANDARD.encode(&self.0)),
+        }
+    }
+}
+
 impl AsRef<[u8]> for FieldText {
     fn as_ref(&self) -> &[u8] {
         &self.0

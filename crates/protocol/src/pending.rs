@@ -4,16 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::key_list::Coverage;
+use crate::key_list::{Coverage, ListedKey};
+use crate::key_operations::SkippedBacklog;
 use crate::monitoring::{EntryId, FieldText};
 use crate::search::MessageRef;
 use crate::selection::{ErrorCount, Selection};
 
 /// Followed by the group, the field of a shard's fence that has the owner's [`ShardReport`].
 pub const REPORT_FIELD_PREFIX: &str = "report:";
-/// Followed by the group, the field of a shard's fence that has the owner's failure list: a longer
-/// [`ShardReport`] of the messages that have failed.
-pub const FAILURES_FIELD_PREFIX: &str = "failures:";
 /// Followed by the group, the field of a shard's fence that lists the skipped messages.
 pub const SKIP_FIELD_PREFIX: &str = "skip:";
 /// Defines the Lua function `pending_skips`, which reads that list.
@@ -23,10 +21,6 @@ pub const SKIPS_LUA: &str = include_str!("skips.lua");
 pub const MAX_REPORTED_KEYS: usize = 20;
 /// The most bytes in the JSON of a [`ShardReport`]. A longer one is ignored.
 pub const MAX_REPORT_BYTES: usize = 16 * 1_024;
-/// The most keys in a failure list.
-pub const MAX_LISTED_FAILURES: usize = 1_000;
-/// The most bytes in the JSON of a failure list. A longer one is ignored.
-pub const MAX_FAILURES_BYTES: usize = 256 * 1_024;
 /// The most entries in a shard's list of skipped messages, as in `skips.lua`.
 pub const MAX_SKIPS: usize = 100;
 /// The length in bytes to which a reported key is cut.
@@ -131,12 +125,19 @@ pub enum KeyState {
     Held,
     /// Nothing blocks the key, but it has a long queue.
     Busy,
-    /// The shard has no owner that reports on it.
+    /// The key waits for nothing but its turn. Only the status of a key has this state.
+    Ok,
+    /// The shard has no owner that reports on it, or the owner's list may lack the key.
     #[serde(other)]
     Unknown,
 }
 
 impl KeyState {
+    /// Returns what this state counts as in a row that an owner has stored.
+    pub(crate) fn as_stored(self) -> Self {
+        if self == Self::Ok { Self::Unknown } else { self }
+    }
+
     /// Returns whether a handler has the message, even if its call has been cancelled.
     #[must_use]
     pub fn is_in_handler(self) -> bool {
@@ -152,9 +153,10 @@ impl ShardReport {
     }
 
     /// Applies the limits on the number of keys and on their texts.
-    fn truncate(&mut self, max_keys: usize) {
-        self.keys.truncate(max_keys);
+    fn truncate(&mut self) {
+        self.keys.truncate(MAX_REPORTED_KEYS);
         for row in &mut self.keys {
+            row.state = row.state.as_stored();
             if let Some(FieldText(key)) = &mut row.key {
                 *key = shorten_key(key).0;
             }
@@ -166,24 +168,14 @@ impl ShardReport {
 
     /// Returns the JSON to store, without the last keys if it would exceed [`MAX_REPORT_BYTES`].
     #[must_use]
-    pub fn encode(self) -> String {
-        self.encode_within(MAX_REPORTED_KEYS, MAX_REPORT_BYTES)
-    }
-
-    /// Like [`Self::encode`], with the limits of a failure list.
-    #[must_use]
-    pub fn encode_failures(self) -> String {
-        self.encode_within(MAX_LISTED_FAILURES, MAX_FAILURES_BYTES)
-    }
-
-    fn encode_within(mut self, max_keys: usize, max_bytes: usize) -> String {
-        self.truncate(max_keys);
+    pub fn encode(mut self) -> String {
+        self.truncate();
         let json = serde_json::to_string(&self).unwrap_or_default();
-        if json.len() <= max_bytes {
+        if json.len() <= MAX_REPORT_BYTES {
             return json;
         }
         let mut length = json.len();
-        while length > max_bytes
+        while length > MAX_REPORT_BYTES
             && let Some(row) = self.keys.pop()
         {
             length -= serde_json::to_string(&row).unwrap_or_default().len();
@@ -195,18 +187,14 @@ impl ShardReport {
     #[must_use]
     pub fn decode(json: &[u8]) -> Option<Self> {
         let mut report: Self = serde_json::from_slice(json).ok()?;
-        report.truncate(MAX_REPORTED_KEYS);
+        report.truncate();
         Some(report)
     }
 
-    /// Adds the further messages of a stored failure list, unless it is invalid or has another author.
-    pub fn add_failures(&mut self, json: &[u8]) {
-        let Ok(mut list) = serde_json::from_slice::<Self>(json) else { return };
-        if list.is_from(&self.member_id, self.instance_id.as_deref()) {
-            list.truncate(MAX_LISTED_FAILURES);
-            let mut listed: BTreeSet<EntryId> = self.keys.iter().map(|row| row.id).collect();
-            self.keys.extend(list.keys.into_iter().filter(|row| listed.insert(row.id)));
-        }
+    /// Adds the rows of a key list whose messages the report does not have yet.
+    pub fn add_listed(&mut self, rows: impl IntoIterator<Item = ListedKey>) {
+        let mut known: BTreeSet<EntryId> = self.keys.iter().map(|row| row.id).collect();
+        self.keys.extend(rows.into_iter().filter(|row| known.insert(row.id)).map(KeyReport::from));
     }
 }
 
@@ -289,25 +277,34 @@ pub struct PendingKey {
     pub retained_by: Option<String>,
 }
 
-/// Body of `POST …/skip`. It has either `shardIndex` and `id`, or one or both of `key` and `error`.
+/// Body of `POST …/skip`. It has either `shardIndex` and `id`, or one or both of `key` and `error`, or
+/// `key` and `backlog`.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct SkipRequest {
     /// The message's shard. IDs are unique only within a shard.
     pub shard_index: Option<u32>,
     /// The message, which must be pending.
     pub id: Option<EntryId>,
-    /// Select the message that blocks this key. Needs the `MESSAGES` role.
-    pub key: Option<String>,
+    /// Select the message that blocks this key. Needs the `MESSAGES` or the `KEYS` role.
+    pub key: Option<FieldText>,
     /// Select the messages whose last error, or its pattern, contains this text. Needs the `MESSAGES`
     /// role.
     pub error: Option<String>,
     /// Limit the selection to these messages.
     pub only: Option<BTreeSet<MessageRef>>,
+    /// Skip all of the key's unfinished messages, including those that have not been read yet.
+    #[serde(default)]
+    pub backlog: bool,
+    /// Keep no dead letters of the backlog. Needs `backlog`, and a `reason` outside a dry run.
+    #[serde(default)]
+    pub discard: bool,
+    /// Limit the backlog to these shards, and in each of them to the messages up to this ID.
+    pub last_ids: Option<BTreeSet<MessageRef>>,
     /// The requester, for the audit log and the dead letters. Must not be blank.
     pub requested_by: String,
-    /// The reason, for the audit log. Optional.
+    /// The reason, for the audit log. Only `discard` requires it.
     #[serde(default, deserialize_with = "crate::null_is_default")]
     pub reason: String,
     /// Check the request, and change nothing.
@@ -332,8 +329,11 @@ pub struct SkipResponse {
     pub dry_run: bool,
     /// The group's dead-letter stream.
     pub dead_letter_key: String,
-    /// The skipped messages, at most 1,000.
+    /// The skipped messages, at most 1,000. Those of a backlog are not listed.
     pub messages: Vec<SkippedMessage>,
+    /// The key's backlog, if the request has `backlog`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backlog: Option<SkippedBacklog>,
     /// The 20 most frequent errors of those messages, if the request has a selection.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub errors: Vec<ErrorCount>,
@@ -341,18 +341,22 @@ pub struct SkipResponse {
     pub remaining: u64,
     /// Why the selection may have missed messages.
     pub warnings: Vec<String>,
-    /// In the dry run of a selection, the request fields that limit the real request to `messages`.
+    /// In the dry run of a selection, the request fields that limit the real request to what it describes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub confirm_with: Option<SkipLimit>,
 }
 
-/// Fields of a [`SkipRequest`] that leave out what has begun to fail since its dry run.
+/// Fields of a request that leave out what has begun to fail, or was published, since its dry run.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct SkipLimit {
-    /// The messages that the dry run has listed.
-    pub only: BTreeSet<MessageRef>,
+    /// The messages that the dry run has listed. Absent for a backlog.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub only: Option<BTreeSet<MessageRef>>,
+    /// For a backlog, the last ID of each shard at the time of the dry run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_ids: Option<BTreeSet<MessageRef>>,
 }
 
 /// A message in a [`SkipResponse`].
@@ -396,7 +400,6 @@ mod tests {
             running_ms: None,
         };
         let report = ShardReport { keys: vec![row; 1_000], ..ShardReport::default() };
-        assert!(report.clone().encode_failures().len() <= MAX_FAILURES_BYTES);
         let json = report.encode();
         assert!(json.len() <= MAX_REPORT_BYTES);
         let report = ShardReport::decode(json.as_bytes()).unwrap();

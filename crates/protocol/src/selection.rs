@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::monitoring::FieldText;
+
 /// The most bytes in the key or the error of a [`Selection`].
 pub const MAX_SELECTION_BYTES: usize = 4_096;
 
@@ -9,8 +11,8 @@ pub const MAX_SELECTION_BYTES: usize = 4_096;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Selection {
-    /// The message's whole `rsc-key`.
-    pub key: Option<String>,
+    /// The message's whole key.
+    pub key: Option<FieldText>,
     /// Text that the message's error, or the pattern of that error, contains.
     pub error: Option<String>,
 }
@@ -22,10 +24,10 @@ impl Selection {
         self.key.is_none() && self.error.is_none()
     }
 
-    /// Returns the name and the text of each condition.
-    pub fn conditions(&self) -> impl Iterator<Item = (&'static str, &str)> {
-        let key = self.key.as_deref().map(|key| ("key", key));
-        let error = self.error.as_deref().map(|error| ("error", error));
+    /// Returns the name and the bytes of each condition.
+    pub fn conditions(&self) -> impl Iterator<Item = (&'static str, &[u8])> {
+        let key = self.key.as_ref().map(|key| ("key", key.as_ref()));
+        let error = self.error.as_ref().map(|error| ("error", error.as_bytes()));
         key.into_iter().chain(error)
     }
 }

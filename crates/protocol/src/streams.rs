@@ -291,8 +291,8 @@ pub struct DeadLetterRequest {
     /// Select these IDs of the dead-letter stream. All of them must exist.
     #[serde(default)]
     pub ids: Vec<EntryId>,
-    /// Select the dead letters with this key. Needs the `MESSAGES` role.
-    pub key: Option<String>,
+    /// Select the dead letters with this key. Needs the `MESSAGES` role, or `KEYS` for a redrive.
+    pub key: Option<FieldText>,
     /// Select the dead letters whose error, or its pattern, contains this text. Needs the `MESSAGES`
     /// role.
     pub error: Option<String>,

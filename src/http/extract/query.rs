@@ -5,7 +5,9 @@
 use std::collections::BTreeMap;
 
 use actix_web::HttpRequest;
-use rsc_protocol::monitoring::EntryId;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use rsc_protocol::monitoring::{EntryId, FieldText};
 use url::form_urlencoded;
 
 use crate::config::MASK;
@@ -62,6 +64,20 @@ impl Query {
 
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(String::as_str)
+    }
+
+    /// Returns the message key from the `key` or the `keyBase64` parameter.
+    pub(crate) fn key(&self) -> Result<Option<FieldText>, ApiError> {
+        match (self.get("key"), self.get("keyBase64")) {
+            (None, None) => Ok(None),
+            (Some(text), None) => Ok(Some(FieldText(text.into()))),
+            // A key is message data, so the error does not echo it.
+            (None, Some(encoded)) => match STANDARD.decode(encoded) {
+                Ok(key) => Ok(Some(FieldText(key))),
+                Err(_) => Err(ApiError::invalid("keyBase64 is not standard base64 with padding")),
+            },
+            (Some(_), Some(_)) => Err(ApiError::invalid("key and keyBase64 cannot be combined")),
+        }
     }
 
     /// Parses an optional parameter as a stream entry ID.

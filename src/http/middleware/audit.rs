@@ -39,6 +39,7 @@ const DRY_RUN_ACTIONS: &[&str] = &[
     "seek",
     "cancel_seek",
     "skip",
+    "retry",
     "give_up_order",
     "set_retention",
     "delete_stream",
@@ -46,7 +47,7 @@ const DRY_RUN_ACTIONS: &[&str] = &[
     "purge_dead_letters",
 ];
 
-const SELECTING_ACTIONS: &[&str] = &["skip", "redrive_dead_letters", "purge_dead_letters"];
+const SELECTING_ACTIONS: &[&str] = &["skip", "retry", "redrive_dead_letters", "purge_dead_letters"];
 
 fn is_misspelt_dry_run(name: &str) -> bool {
     name != "dryRun"

@@ -15,6 +15,7 @@ use rsc_protocol::controls::{
 };
 use rsc_protocol::diagnostics::{Assignments, Members};
 use rsc_protocol::instance::{Compatibility, GroupList, Health};
+use rsc_protocol::key_operations::{KeyStatus, RetryRequest, RetryResponse};
 use rsc_protocol::lag::{GroupLag, LagHistory, LagList, RepairRequest, RepairResponse};
 use rsc_protocol::monitoring::{HistoryResponse, MessagesResponse, OffsetsResponse};
 use rsc_protocol::ordering::{GiveUpOrderRequest, GiveUpOrderResponse, OrderStatus};
@@ -184,9 +185,18 @@ fn operation_doc(id: &str) -> Option<OperationDoc> {
             200,
             schema::<RetentionResponse>,
         ),
-        "pending" => read("List a group's blocked and busiest keys", schema::<PendingResponse>),
+        "pending" => read(
+            "List a group's blocked and busiest keys, or get the status of one key",
+            |schemas| json!({"oneOf": [schema::<PendingResponse>(schemas), schema::<KeyStatus>(schemas)]}),
+        ),
+        "retry" => mutation(
+            "Retry failing messages now, instead of after their delay",
+            schema::<RetryRequest>,
+            200,
+            schema::<RetryResponse>,
+        ),
         "skip" => mutation(
-            "Dead-letter pending messages, so that their keys continue",
+            "Dead-letter pending messages or a key's whole backlog, so that their keys continue",
             schema::<SkipRequest>,
             200,
             schema::<SkipResponse>,
@@ -332,7 +342,7 @@ fn in_query(route: &RouteSpec, name: &str) -> (&'static str, Value) {
             "Page size. Without it, the whole list is returned.",
             json!({"type": "integer", "minimum": 1, "maximum": query::MAX_LIMIT}),
         ),
-        "key" if route.name == "dead_letters" => ("Return only dead letters with this `rsc-key`.", text),
+        "key" if route.name == "dead_letters" => ("Return only dead letters with this key.", text),
         "id" if route.name == "dead_letters" => {
             ("Return only this dead letter. Excludes `after`.", message_id())
         }
@@ -351,7 +361,9 @@ fn in_query(route: &RouteSpec, name: &str) -> (&'static str, Value) {
             "Range bound: a message ID, `(` plus an ID for an exclusive bound, or milliseconds.",
             json!({"type": "string", "pattern": r"^(\(?[0-9]+-[0-9]+|[0-9]+)$"}),
         ),
-        "key" => ("The `rsc-key` to search for.", text),
+        "key" if route.name == "pending" => ("Return the status of this key instead of the list.", text),
+        "key" => ("The `rsc-key` to search for. Either this or `keyBase64` is required.", text),
+        "keyBase64" => ("Like `key`, in standard base64 with padding, for a key that is not UTF-8.", text),
         "states" => (
             "Whether to report what became of each message in the group.",
             json!({"type": "boolean", "default": true}),
@@ -433,8 +445,7 @@ fn operation_object(
     });
     let in_query = route.query.unwrap_or_default().iter().map(|name| {
         let (description, schema) = in_query(route, name);
-        let is_required = (route.name, *name) == (SEARCH, "key");
-        json!({"name": name, "in": "query", "required": is_required, "description": description, "schema": schema})
+        json!({"name": name, "in": "query", "required": false, "description": description, "schema": schema})
     });
     let in_header = doc.headers.iter().map(|header| {
         json!({"name": header.name, "in": "header", "required": false, "description": header.description, "schema": (header.schema)()})

@@ -165,7 +165,7 @@ async fn skips_all_messages_with_one_error_and_no_others() {
         assert!(!text.contains("customer-") && !text.contains("amount"), "{text}");
     }
 
-    // Without an owner, the last report and failure list still apply.
+    // Without an owner, the last report and key list still apply.
     wait_for_plan(&daemon, "--error stock", 30).await;
     rsc(&daemon, "pause orders g --reason r").await;
     wait_for_row(&daemon, |row| row.owner.is_none()).await;

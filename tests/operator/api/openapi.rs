@@ -215,6 +215,15 @@ async fn responses_match_schemas() {
     redis.exec(&["XADD", "s:0", "9000000000000-0", "rsc-key", "k"]);
     redis.exec(&["XCLAIM", "s:0", "s", "gone", "0", "9000000000000-0", "FORCE", "JUSTID"]);
     contract.check_as("pending", 200, &api.get("/coord/v1/monitoring/streams/s/groups/s/pending").await);
+    contract.check_as(
+        "pending",
+        200,
+        &api.get("/coord/v1/monitoring/streams/s/groups/s/pending?key=k").await,
+    );
+    let retry = json!({"key": "k", "requestedBy": "test", "dryRun": true});
+    contract.check_as("retry", 200, &api.post(&format!("{path}/retry"), &retry).await);
+    let backlog = json!({"key": {"base64": "/w=="}, "backlog": true, "requestedBy": "test", "dryRun": true});
+    contract.check_as("skip", 200, &api.post(&format!("{path}/skip"), &backlog).await);
     let search = api.get("/coord/v1/monitoring/streams/s/groups/s/messages?key=k").await;
     assert_eq!(contract.check_as("search_messages", 200, &search)["messages"][0]["state"], "PENDING");
     let skip = json!({"shardIndex": 0, "id": "9000000000000-0", "requestedBy": "test", "reason": "test"});

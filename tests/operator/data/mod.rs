@@ -5,6 +5,7 @@ mod dead_letters;
 mod default_retention;
 mod deletion;
 mod foreign_keys;
+mod key_requests;
 mod key_search;
 mod limits;
 mod mutex;

@@ -119,6 +119,8 @@ async fn exercise_all_commands(api: &Api, redis: &RedisServer) {
     api.get(&format!("{}/pending", monitoring_path(&stream.groups[1]))).await.success();
     let selection = json!({"requestedBy": "test", "reason": "test", "error": "none"});
     api.post(&format!("{mail}/skip"), &selection).await.success();
+    let backlog = json!({"requestedBy": "test", "key": "none", "backlog": true});
+    api.post(&format!("{mail}/skip"), &backlog).await.success();
     let skip = json!({"requestedBy": "test", "reason": "test", "shardIndex": 0, "id": "9000000000000-0"});
     api.post(&format!("{mail}/skip"), &skip).await.success();
     let seek = json!({"requestedBy": "test", "reason": "test", "to": "earliest"});

@@ -16,7 +16,7 @@ use api::client::Client;
 use args::CommonArguments;
 use commands::{
     audit, change, controls, create, describe, dlq, events, groups, health, lag, login, migrations, ordering,
-    pending, scale, skip, streams, tail,
+    pending, retry, scale, skip, streams, tail,
 };
 use error::{CommandError, CommandResult, EXIT_CODES, Exit};
 use output::format::escaped;
@@ -52,6 +52,7 @@ pub enum AdminCommand {
     Delete(change::DeleteArguments),
     Scale(scale::ScaleArguments),
     Rollback(change::RollbackArguments),
+    Retry(retry::RetryArguments),
     Skip(skip::SkipArguments),
     GiveUpOrder(ordering::GiveUpOrderArguments),
     Evict(change::EvictArguments),
@@ -114,6 +115,7 @@ async fn execute(command: &AdminCommand) -> CommandResult {
         AdminCommand::Scale(arguments) => call(&arguments.common, arguments, scale::scale).await,
         AdminCommand::Rollback(arguments) => call(&arguments.common, arguments, change::roll_back).await,
         AdminCommand::Pending(arguments) => call(&arguments.common, arguments, pending::pending).await,
+        AdminCommand::Retry(arguments) => call(&arguments.common, arguments, retry::retry).await,
         AdminCommand::Skip(arguments) => call(&arguments.common, arguments, skip::skip).await,
         AdminCommand::GiveUpOrder(arguments) => {
             call(&arguments.common, arguments, ordering::give_up_order).await

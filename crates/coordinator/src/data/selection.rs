@@ -3,9 +3,11 @@
 use std::cmp::Reverse;
 use std::collections::HashMap;
 
-use rsc_actors::error::{CoordinatorError, Result};
+use rsc_actors::error::Result;
 use rsc_protocol::pending::shorten_error;
-use rsc_protocol::selection::{ErrorCount, MAX_SELECTION_BYTES, Selection};
+use rsc_protocol::selection::{ErrorCount, Selection};
+
+use crate::query::condition;
 
 /// Stands for a number or an ID in the pattern of an error.
 const PLACEHOLDER: &str = "<n>";
@@ -13,20 +15,12 @@ const PLACEHOLDER: &str = "<n>";
 const MAX_PATTERNS: usize = 1_000;
 const MAX_LISTED_ERRORS: usize = 20;
 
-/// Rejects an oversized condition, and an empty one, which is probably an unset shell variable.
 pub(super) fn validate(selection: &Selection) -> Result<()> {
-    for (name, text) in selection.conditions() {
-        if text.is_empty() || text.len() > MAX_SELECTION_BYTES {
-            return Err(CoordinatorError::invalid(format!(
-                "{name} must have 1 to {MAX_SELECTION_BYTES} bytes"
-            )));
-        }
-    }
-    Ok(())
+    selection.conditions().try_for_each(|(name, text)| condition::validate(name, text))
 }
 
 pub(super) fn matches_key(selection: &Selection, key: Option<&[u8]>) -> bool {
-    selection.key.as_ref().is_none_or(|wanted| key == Some(wanted.as_bytes()))
+    selection.key.as_ref().is_none_or(|wanted| key == Some(wanted.as_ref()))
 }
 
 pub(super) fn matches_error(selection: &Selection, error: Option<&str>) -> bool {

@@ -17,7 +17,7 @@ use rsc_actors::storage::retained;
 use rsc_core::ShardSet;
 use rsc_protocol::envelope::{self, dead_letter};
 use rsc_protocol::keys::{dead_letter_key, shard_key};
-use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::monitoring::{EntryId, FieldText};
 use rsc_protocol::pending::{MAX_SKIPS, SkipLimit, SkipRequest, SkipResponse};
 use rsc_protocol::search::MessageRef;
 use rsc_protocol::selection::Selection;
@@ -34,14 +34,14 @@ use crate::metrics;
 use crate::stream::groups::load_group;
 
 /// How long a request waits for acknowledgements. An owner looks for skips once per second.
-const MAX_WAIT: Duration = Duration::from_secs(4);
+pub(super) const MAX_WAIT: Duration = Duration::from_secs(4);
 /// How long a request waits for an owner that keeps it from recording a skip.
-const MAX_STALL: Duration = Duration::from_secs(15);
+pub(super) const MAX_STALL: Duration = Duration::from_secs(15);
 /// How long a request goes on recording skips.
-const MAX_DURATION: Duration = Duration::from_secs(45);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+pub(super) const MAX_DURATION: Duration = Duration::from_secs(45);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Leaves room for the last error in the 1,024 characters of `rsc-error`.
-const MAX_REQUESTER_CHARS: usize = 200;
+pub(super) const MAX_REQUESTER_CHARS: usize = 200;
 
 /// The outcome of a request that has found its messages.
 #[derive(Debug)]
@@ -96,6 +96,9 @@ impl Scope {
     fn of(request: &SkipRequest) -> Result<Self> {
         let selection = request.selection();
         selection::validate(&selection)?;
+        if request.discard || request.last_ids.is_some() {
+            return Err(CoordinatorError::invalid("discard and lastIds require backlog"));
+        }
         match (request.shard_index, request.id) {
             (Some(shard), Some(id)) if selection.is_empty() && request.only.is_none() => {
                 Ok(Scope::One { shard, id })
@@ -111,7 +114,8 @@ impl Scope {
 }
 
 impl DataOperations {
-    /// Copies pending messages to the group's dead-letter stream and has them acknowledged.
+    /// Copies pending messages to the group's dead-letter stream and has them acknowledged. A key's
+    /// backlog is left to the shards' owners.
     ///
     /// # Errors
     /// Same as [`Queries::metadata`](crate::Queries::metadata), plus `NOT_FOUND` if the named message is
@@ -119,6 +123,10 @@ impl DataOperations {
     /// error is part of the result.
     pub async fn skip(self: &Arc<Self>, group: &GroupKey, request: SkipRequest) -> Result<SkipResult> {
         check_request(&request.requested_by, Some(&request.reason))?;
+        if request.backlog {
+            let response = self.skip_backlog(group, request).await?;
+            return Ok(SkipResult { response, error: None });
+        }
         let scope = Scope::of(&request)?;
         self.storage.messages()?;
         let skip = Skip {
@@ -189,7 +197,8 @@ impl Skip {
                 .messages
                 .iter()
                 .map(|message| MessageRef { id: message.id, shard_index: message.shard_index });
-            response.confirm_with = dry_run.then(|| SkipLimit { only: listed.collect() });
+            response.confirm_with =
+                dry_run.then(|| SkipLimit { only: Some(listed.collect()), last_ids: None });
         }
         if response.messages.is_empty() {
             let out_of_time = (response.remaining > 0).then(CoordinatorError::store_timeout);
@@ -332,6 +341,11 @@ impl Skip {
             (dead_letter::ERROR, error),
         ];
         let mut fields: NewMessage = header.map(|(name, value)| (name.into(), value.into())).into();
+        if let Some(FieldText(key)) = &target.reported_key
+            && envelope::field(&message.fields, envelope::KEY).is_none()
+        {
+            fields.push((dead_letter::FIELD_KEY.into(), key.clone()));
+        }
         let (mut reserved, own): (NewMessage, NewMessage) =
             message.fields.into_iter().partition(|(name, _)| envelope::is_reserved(name));
         reserved.retain(|(name, _)| envelope::is_kept_in_dead_letter(name));

@@ -7,18 +7,19 @@ use std::time::Duration;
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::runtime::timeout::report_progress;
 use rsc_actors::storage::retained;
-use rsc_core::{Group, ShardSet};
+use rsc_core::Group;
 use rsc_protocol::hash::{key_hash, shard_of};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::{EntryId, FieldText};
-use rsc_protocol::pending::{KeyReport, KeyState, MAX_KEY_BYTES, MAX_SKIPS, SkippedMessage, shorten_key};
+use rsc_protocol::pending::{KeyReport, KeyState, MAX_SKIPS, SkippedMessage, shorten_key};
 use rsc_protocol::retained::RetainedKeys;
 use rsc_protocol::search::MessageRef;
 use rsc_protocol::selection::Selection;
-use rsc_protocol::{ErrorCode, GroupKey, envelope, pluralize};
+use rsc_protocol::{ErrorCode, GroupKey, envelope};
 use rsc_store::{PendingEntry, ShardPending, StreamMessage};
 
 use super::DataOperations;
+use super::blocked::{Blocked, Unexamined};
 use super::scan::{Budget, Scan};
 use super::selection::{matches_error, matches_key};
 use super::stream::failed;
@@ -33,6 +34,8 @@ pub(super) struct Target {
     pub(super) message: SkippedMessage,
     pub(super) attempts: u64,
     pub(super) last_error: Option<String>,
+    /// Its whole key according to the owner, which alone knows its `key_field`.
+    pub(super) reported_key: Option<FieldText>,
 }
 
 #[derive(Default)]
@@ -41,10 +44,7 @@ pub(super) struct Targets {
     pub(super) found: Vec<Target>,
     /// The matching messages beyond [`MAX_TARGETS`].
     pub(super) excess: u64,
-    /// The blocked keys that were not compared with the selection.
-    unexamined_keys: u64,
-    /// The shards with pending messages for which no report was compared with the selection.
-    unexamined_shards: ShardSet,
+    unexamined: Unexamined,
     /// A message of the selected key that is left out, because it is running and has not failed.
     running: Option<MessageRef>,
 }
@@ -58,16 +58,7 @@ impl Targets {
                  anyway, name it with --shard {shard_index} --id {id}"
             ));
         }
-        if self.unexamined_keys > 0 {
-            let keys = pluralize(self.unexamined_keys, "blocked key");
-            warnings.push(format!(
-                "{keys} could not be examined; any that are failing are found by a later request"
-            ));
-        }
-        if !self.unexamined_shards.is_empty() {
-            let shards = self.unexamined_shards.describe();
-            warnings.push(format!("the pending messages of {shards} could not be examined; see rsc pending"));
-        }
+        warnings.extend(self.unexamined.warnings());
         warnings
     }
 }
@@ -96,6 +87,7 @@ impl Target {
             },
             attempts: row.map_or(entry.deliveries, |row| row.attempts),
             last_error: row.and_then(|row| row.last_error.clone()),
+            reported_key: None,
         }
     }
 }
@@ -112,10 +104,11 @@ pub(super) async fn by_id(data: &DataOperations, group: &Group, shard: u32, id: 
     let found = read_pending(data, &group.key, shard, &[id]).await?;
     let entry = found.entries.get(&id).ok_or_else(|| not_pending(&group.key, shard, id))?;
     check_owner(group, shard, &found)?;
-    let (rows, _) = read_blocked(data, &group.key, shard).await?.unwrap_or_default();
+    let blocked = Blocked::read(data, &group.key, shard, None).await?.unwrap_or_default();
     let retained = read_retained(data, &group.key, shard).await?;
     let owner = group.owners().get(&shard).copied();
-    let mut target = Target::new(owner, shard, id, *entry, rows.get(&id), &retained);
+    let mut target = Target::new(owner, shard, id, *entry, blocked.rows.get(&id), &retained);
+    target.reported_key = blocked.whole_key(id, None).cloned();
     let message = read_message(data, &group.key, shard, id, &mut Budget::lasting(MAX_SEARCH_TIME)).await?;
     let is_kept = found.skips.get(&id).is_some_and(|dead_letter| *dead_letter != EntryId::MIN);
     target.message.has_dead_letter = is_kept || message.is_some();
@@ -130,7 +123,7 @@ pub(super) async fn by_selection(
     only: Option<&BTreeSet<MessageRef>>,
 ) -> Result<Targets> {
     // The key can be in any shard, but its current one must not be left out for lack of time.
-    let likely = selection.key.as_ref().and_then(|key| shard_of(key.as_bytes(), group.shard_count));
+    let likely = selection.key.as_ref().and_then(|key| shard_of(key.as_ref(), group.shard_count));
     let mut shards: Vec<u32> = group.read_set().iter().collect();
     shards.sort_by_key(|shard| Some(*shard) != likely);
     let mut search = Search {
@@ -163,43 +156,43 @@ impl Search<'_> {
         if found.count == 0 {
             return Ok(());
         }
+        let key = self.selection.key.as_ref();
         let blocked = match check_owner(group, shard, &found) {
-            Ok(()) if !self.budget.is_spent() => read_blocked(self.data, &group.key, shard).await?,
+            Ok(()) if !self.budget.is_spent() => Blocked::read(self.data, &group.key, shard, key).await?,
             _ => None,
         };
-        let Some((mut rows, unlisted)) = blocked else {
-            self.targets.unexamined_shards.insert(shard);
+        let Some(mut blocked) = blocked else {
+            self.targets.unexamined.shards.insert(shard);
             return Ok(());
         };
-        self.targets.unexamined_keys += unlisted.min(found.count);
+        self.targets.unexamined.keys += blocked.unlisted.min(found.count);
         let retained = read_retained(self.data, &group.key, shard).await?;
-        if let Some(id) = self.selection.key.as_ref().and_then(|key| first_attempt_of(key, &rows, &retained))
-        {
+        if let Some(id) = key.and_then(|key| first_attempt_of(key, &blocked.rows, &retained)) {
             self.targets.running = Some(MessageRef { id, shard_index: shard });
         }
-        rows.retain(|&id, row| {
+        blocked.rows.retain(|&id, row| {
             is_blocking(row)
                 && matches_error(self.selection, row.last_error.as_deref())
                 && self.only.is_none_or(|only| only.contains(&MessageRef { id, shard_index: shard }))
         });
         let owner = group.owners().get(&shard).copied();
-        let ids: Vec<EntryId> = rows.keys().copied().collect();
+        let ids: Vec<EntryId> = blocked.rows.keys().copied().collect();
         for ids in ids.chunks(MAX_SKIPS) {
             for (id, entry) in read_pending(self.data, &group.key, shard, ids).await?.entries {
-                let row = rows.get(&id);
-                let reported_key = row.and_then(|row| row.key.as_ref());
-                self.examine(Target::new(owner, shard, id, entry, row, &retained), reported_key).await?;
+                let mut target = Target::new(owner, shard, id, entry, blocked.rows.get(&id), &retained);
+                target.reported_key = blocked.whole_key(id, key).cloned();
+                self.examine(target).await?;
             }
         }
         Ok(())
     }
 
     /// Adds a message with a matching error, if its key matches too.
-    async fn examine(&mut self, mut target: Target, reported_key: Option<&FieldText>) -> Result<()> {
+    async fn examine(&mut self, mut target: Target) -> Result<()> {
         let is_full = self.targets.found.len() == MAX_TARGETS;
         let needs_key = self.selection.key.is_some();
         if self.budget.is_spent() && needs_key {
-            self.targets.unexamined_keys += 1;
+            self.targets.unexamined.keys += 1;
             return Ok(());
         }
         // A report has only the start of a key, if any, so the message decides.
@@ -207,9 +200,7 @@ impl Search<'_> {
             let SkippedMessage { shard_index, id, .. } = target.message;
             let message = read_message(self.data, &self.group.key, shard_index, id, &mut self.budget).await?;
             let key = message.as_ref().and_then(|message| envelope::field(&message.fields, envelope::KEY));
-            // Only the consumer knows its `key_field`. A key that it may have shortened cannot be compared.
-            let reported_key = reported_key.map(|FieldText(key)| key.as_slice());
-            let key = key.or(reported_key.filter(|key| key.len() + size_of::<char>() <= MAX_KEY_BYTES));
+            let key = key.or(target.reported_key.as_ref().map(FieldText::as_ref));
             if !matches_key(self.selection, key) {
                 return Ok(());
             }
@@ -227,12 +218,12 @@ impl Search<'_> {
 
 /// Returns the message of `key` that is running and has not failed, if there is one.
 fn first_attempt_of(
-    key: &str,
+    key: &FieldText,
     rows: &BTreeMap<EntryId, KeyReport>,
     retained: &RetainedKeys,
 ) -> Option<EntryId> {
-    let reported_key = shorten_key(key.as_bytes());
-    let hash = key_hash(key.as_bytes());
+    let reported_key = shorten_key(key.as_ref());
+    let hash = key_hash(key.as_ref());
     // The report of a retained message has no key.
     let has_key = |row: &&KeyReport| {
         row.key.as_ref() == Some(&reported_key)
@@ -266,21 +257,6 @@ pub(super) async fn read_pending(
 async fn read_retained(data: &DataOperations, group: &GroupKey, shard: u32) -> Result<Arc<RetainedKeys>> {
     let records = retained::poll(&data.storage, group, shard).await;
     records.map_err(failed("read retained keys", &shard_key(group.stream_prefix(), shard)))
-}
-
-/// Returns the reported messages of a shard, and the number of blocked keys that are not among them.
-async fn read_blocked(
-    data: &DataOperations,
-    group: &GroupKey,
-    shard: u32,
-) -> Result<Option<(BTreeMap<EntryId, KeyReport>, u64)>> {
-    let report = data.storage.messages()?.blocked(group, shard).await;
-    let report = report.map_err(failed("read blocked keys", &shard_key(group.stream_prefix(), shard)))?;
-    Ok(report.map(|report| {
-        let listed = report.keys.iter().filter(|row| row.state != KeyState::Busy).count();
-        let unlisted = report.blocked_keys.saturating_sub(listed as u64);
-        (report.keys.into_iter().map(|row| (row.id, row)).collect(), unlisted)
-    }))
 }
 
 async fn read_message(

@@ -2,8 +2,10 @@
 //!
 //! They write nothing, except that reading the record of a retained key removes it if it has expired.
 
+pub(crate) mod condition;
 pub(crate) mod group;
 pub(crate) mod health;
+pub(crate) mod key_status;
 mod last_reads;
 pub(crate) mod list;
 pub(crate) mod lookup;

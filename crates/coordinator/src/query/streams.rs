@@ -12,9 +12,10 @@ use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::Storage;
 use rsc_actors::storage::catalog::{Catalog, Presence};
 use rsc_core::{Group, ShardSet};
+use rsc_protocol::key_operations::KeyStatus;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::{
-    EntryId, HistoryResponse, Message, MessagesResponse, OffsetsResponse, SortOrder,
+    EntryId, FieldText, HistoryResponse, Message, MessagesResponse, OffsetsResponse, SortOrder,
 };
 use rsc_protocol::ordering::OrderStatus;
 use rsc_protocol::pending::PendingResponse;
@@ -25,7 +26,7 @@ use tokio::sync::Semaphore;
 
 use super::pending::{self, MessageKeys};
 use super::search::{Search, SearchQuery};
-use super::{ordering, views};
+use super::{condition, key_status, ordering, views};
 use crate::metrics;
 use crate::stream::groups::{load_group, load_stream_groups};
 use crate::stream::managed_keys::{self, ManagedKeys};
@@ -175,6 +176,18 @@ impl StreamReader {
             self.limited("pending", key, pending::list(&self.storage, messages, &self.message_keys, &group));
         let found = self.pending.try_get_with((key.clone(), group.metadata_version), fetch).await;
         found.map(Arc::unwrap_or_clone).map_err(Arc::unwrap_or_clone)
+    }
+
+    /// Returns the status of the message key `message_key` in a group (protocol: "Key status").
+    ///
+    /// # Errors
+    /// Same as [`Self::pending`], plus `INVALID_REQUEST` for an empty or oversized key.
+    pub async fn key_status(&self, key: &GroupKey, message_key: &FieldText) -> Result<KeyStatus> {
+        condition::validate("key", message_key.as_ref())?;
+        let messages = self.storage.messages()?;
+        let group = load_group(&self.catalog, key).await?;
+        let read = key_status::read(&self.storage, messages, &group, message_key);
+        self.limited("pending", key, read).await.map(Arc::unwrap_or_clone)
     }
 
     /// Reads messages from one shard.

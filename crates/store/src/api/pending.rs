@@ -1,9 +1,11 @@
 //! A group's pending messages, and skipping one of them (protocol: "Blocked keys").
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use async_trait::async_trait;
 use rsc_protocol::GroupKey;
+use rsc_protocol::key_list::ListedKey;
+use rsc_protocol::key_requests::{BacklogRequest, KeyRequest};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::ShardReport;
 use rsc_protocol::retained::{ExpiredRecord, RetainedKeys};
@@ -11,7 +13,7 @@ use rsc_protocol::retained::{ExpiredRecord, RetainedKeys};
 use crate::api::stream_data::NewMessage;
 use crate::api::types::StoreError;
 
-/// The operations of a skip.
+/// The operations on blocked keys.
 #[async_trait]
 pub trait PendingMessages: Send + Sync + 'static {
     /// Reads those of `ids` that are pending, or the ten oldest pending entries if `ids` is empty.
@@ -24,10 +26,25 @@ pub trait PendingMessages: Send + Sync + 'static {
         ids: &[EntryId],
     ) -> Result<ShardPending, StoreError>;
 
-    /// Reads the shard's last valid report, with the further messages of its author's failure list.
+    /// Reads the shard's last valid report, with the further messages of its key list.
     ///
     /// The author may be a former owner, and the messages may no longer be pending.
     async fn blocked(&self, group: &GroupKey, shard: u32) -> Result<Option<ShardReport>, StoreError>;
+
+    /// Reads the shard's report, its requests and one key's page of its key list. Copies no payload.
+    async fn key_view(&self, group: &GroupKey, shard: u32, key: &[u8]) -> Result<KeyView, StoreError>;
+
+    /// Appends `requests` to the shard's list while it stays within `max_bytes`, also at `maxmemory`.
+    ///
+    /// Returns how many of them, from the first one on, are now in the list or have already ended. Also
+    /// drops the stored requests that have ended.
+    async fn add_requests(
+        &self,
+        group: &GroupKey,
+        shard: u32,
+        requests: &[KeyRequest],
+        max_bytes: usize,
+    ) -> Result<usize, StoreError>;
 
     /// Reads the records of the shard's retained keys. A field above 8 MiB is an error.
     async fn retained(&self, group: &GroupKey, shard: u32) -> Result<RetainedKeys, StoreError>;
@@ -69,6 +86,23 @@ pub struct ShardPending {
     pub report: Option<ShardReport>,
     /// The dead letter of each pending message that is skipped, or [`EntryId::MIN`] if it has none.
     pub skips: BTreeMap<EntryId, EntryId>,
+}
+
+/// An atomic view of one key in one shard (protocol: "Key status").
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct KeyView {
+    /// The last valid report, which may be from a former owner.
+    pub report: Option<ShardReport>,
+    /// The key's rows in the key list. A former owner may have stored them too.
+    pub rows: Vec<ListedKey>,
+    /// Whether the key's page may lack rows.
+    pub is_cut_short: bool,
+    /// The messages on that page that are still pending.
+    pub pending: BTreeSet<EntryId>,
+    /// The shard's newest pending message. It is not read if the page is empty.
+    pub newest_pending: Option<EntryId>,
+    /// The requests to skip the key's backlog that have not ended.
+    pub backlog_requests: Vec<BacklogRequest>,
 }
 
 /// One row of `XPENDING`.

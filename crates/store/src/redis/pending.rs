@@ -2,9 +2,12 @@
 
 use async_trait::async_trait;
 use rsc_protocol::GroupKey;
+use rsc_protocol::hash::key_hash;
+use rsc_protocol::key_list::{KeyPage, page_of};
+use rsc_protocol::key_requests::{KeyRequest, parse_requests};
 use rsc_protocol::keys::{fence_key, shard_key};
 use rsc_protocol::monitoring::EntryId;
-use rsc_protocol::pending::{MAX_FAILURES_BYTES, MAX_REPORT_BYTES, ShardReport, parse_skips};
+use rsc_protocol::pending::{MAX_REPORT_BYTES, ShardReport, parse_skips};
 use rsc_protocol::retained::{ExpiredRecord, RetainedKeys};
 use rsc_redis::ConnectionRole;
 use tokio::time::Instant;
@@ -13,7 +16,7 @@ use super::RedisStore;
 use super::fences::damaged_fence;
 use super::reply::{bytes, list, number, optional, parse_id, row, text, unexpected};
 use super::scripts::SCRIPTS;
-use crate::api::pending::{PendingEntry, PendingMessages, ShardPending, SkipOutcome, SkipStep};
+use crate::api::pending::{KeyView, PendingEntry, PendingMessages, ShardPending, SkipOutcome, SkipStep};
 use crate::api::stream_data::NewMessage;
 use crate::api::types::StoreError;
 
@@ -48,12 +51,57 @@ impl PendingMessages for RedisStore {
 
     async fn blocked(&self, group: &GroupKey, shard: u32) -> Result<Option<ShardReport>, StoreError> {
         let fence = fence_key(group.stream_prefix(), shard);
-        let arguments =
-            [group.consumer_group().to_owned(), MAX_REPORT_BYTES.to_string(), MAX_FAILURES_BYTES.to_string()];
-        let [report, failures] = row(self.run_bulk(&SCRIPTS.blocked, &[&fence], &arguments).await?)?;
+        let arguments = [group.consumer_group().to_owned(), MAX_REPORT_BYTES.to_string()];
+        let [report, pages] = row(self.run_bulk(&SCRIPTS.blocked, &[&fence], &arguments).await?)?;
         let Some(mut report) = ShardReport::decode(&bytes(report)?) else { return Ok(None) };
-        report.add_failures(&bytes(failures)?);
+        let mut rows = Vec::new();
+        // Each page follows its number.
+        for page in list(pages)?.into_iter().skip(1).step_by(2) {
+            rows.extend(KeyPage::decode(&bytes(page)?).keys);
+        }
+        report.add_listed(rows);
         Ok(Some(report))
+    }
+
+    async fn key_view(&self, group: &GroupKey, shard: u32, key: &[u8]) -> Result<KeyView, StoreError> {
+        let stream = shard_key(group.stream_prefix(), shard);
+        let fence = fence_key(group.stream_prefix(), shard);
+        let page = page_of(Some(key_hash(key)));
+        let arguments = [group.consumer_group().to_owned(), MAX_REPORT_BYTES.to_string(), page.to_string()];
+        let reply = self.run_bulk(&SCRIPTS.key_view, &[&stream, &fence], &arguments).await?;
+        let [report, page, pending, newest_pending, requests] = row(reply)?;
+        let KeyPage { keys: mut rows, is_cut_short } = KeyPage::decode(&bytes(page)?);
+        rows.retain(|row| row.is_key(key));
+        let requests = parse_requests(&String::from_utf8_lossy(&bytes(requests)?));
+        let backlog_requests = requests.into_iter().filter_map(|request| match request {
+            KeyRequest::SkipBacklog(backlog) if backlog.key == key => Some(backlog),
+            _ => None,
+        });
+        Ok(KeyView {
+            report: ShardReport::decode(&bytes(report)?),
+            rows,
+            is_cut_short,
+            // A key or an error can look like an ID that Redis accepts and this parser does not.
+            pending: list(pending)?.into_iter().filter_map(|id| parse_id(id).ok()).collect(),
+            newest_pending: optional(newest_pending, parse_id)?,
+            backlog_requests: backlog_requests.collect(),
+        })
+    }
+
+    async fn add_requests(
+        &self,
+        group: &GroupKey,
+        shard: u32,
+        requests: &[KeyRequest],
+        max_bytes: usize,
+    ) -> Result<usize, StoreError> {
+        let key = shard_key(group.stream_prefix(), shard);
+        let fence = fence_key(group.stream_prefix(), shard);
+        let mut arguments = vec![group.consumer_group().to_owned(), max_bytes.to_string()];
+        arguments.extend(requests.iter().map(KeyRequest::to_string));
+        let accepted = number(self.run_bulk(&SCRIPTS.add_requests, &[&key, &fence], &arguments).await?)?;
+        let accepted = usize::try_from(accepted).ok().filter(|accepted| *accepted <= requests.len());
+        accepted.ok_or_else(|| unexpected("more requests were accepted than sent"))
     }
 
     async fn retained(&self, group: &GroupKey, shard: u32) -> Result<RetainedKeys, StoreError> {

@@ -209,7 +209,9 @@ async fn destroying_a_group_removes_only_its_fields_from_the_fence() {
     for field in [
         "owner:billing",
         "report:billing",
-        "failures:billing",
+        "keys:0:billing",
+        "keys:255:billing",
+        "requests:billing",
         "skip:billing",
         "retained:billing",
         "retained-ended:billing",

@@ -39,6 +39,11 @@ impl Keys {
     }
 }
 
+/// Returns one of the keys that [`start`] publishes.
+pub(super) fn random_key(keys_per_task: u32, rng: &mut StdRng) -> String {
+    Keys { task: rng.random_range(0..TASKS), count: keys_per_task }.of(rng.random())
+}
+
 /// Starts the producers and adds their tasks to `publisher`.
 pub(super) async fn start(deployment: &Deployment, publisher: &mut Publisher, keys_per_task: u32, seed: u64) {
     let mut producers = Vec::new();

@@ -36,10 +36,12 @@ pub(super) enum Disturbance {
     Partition,
     /// Suspends a consumer's process until its shard has moved.
     Freeze,
+    /// Retries a group's failing messages, and dead-letters the backlog of a key, which is redriven later.
+    KeyRequests,
 }
 
 /// The disturbances of one round. Those in the same row go to different steps.
-const DISTURBANCES: [&[Disturbance]; 4] = [
+const DISTURBANCES: [&[Disturbance]; 5] = [
     &[Disturbance::Redrive; 5],
     &[Disturbance::Pause; 3],
     &[Disturbance::Retention; 2],
@@ -51,6 +53,7 @@ const DISTURBANCES: [&[Disturbance]; 4] = [
         Disturbance::Partition,
         Disturbance::Freeze,
     ],
+    &[Disturbance::KeyRequests; 4],
 ];
 
 /// The operations that a run may draw. The default allows all.

@@ -82,11 +82,15 @@ fn subject(path: &str) -> String {
     percent_encoding::percent_decode_str(&names.join(" ")).decode_utf8_lossy().into_owned()
 }
 
-/// Describes the messages of a skip, redrive or purge, as a suffix for its subject.
+/// Describes the messages of a retry, skip, redrive or purge, as a suffix for its subject.
 fn affected_messages(entry: &AuditEntry) -> Option<String> {
     let requested = entry.before.clone().unwrap_or_default();
     if let Some((id, shard)) = requested["id"].as_str().zip(requested["shardIndex"].as_u64()) {
         return Some(format!(": message {id} in shard {shard}"));
+    }
+    if requested["backlog"] == true {
+        let action = if requested["discard"] == true { "discard" } else { "dead-letter" };
+        return Some(format!(": {action} the backlog of a key"));
     }
     let count = pluralize(entry.after.as_ref()?["count"].as_u64()?, "message");
     Some(match serde_json::from_value::<Vec<String>>(requested["selectedBy"].clone()) {

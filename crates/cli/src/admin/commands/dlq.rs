@@ -2,7 +2,7 @@
 
 use clap::{ArgGroup, Args, Subcommand};
 use reqwest::Method;
-use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::monitoring::{EntryId, FieldText};
 use rsc_protocol::pluralize;
 use rsc_protocol::selection::Selection;
 use rsc_protocol::streams::{DeadLetter, DeadLetterList, DeadLetterResponse, DeadLetterSummary};
@@ -67,7 +67,7 @@ pub struct ListArguments {
 }
 
 #[derive(Args, Clone, Debug)]
-#[command(group = ArgGroup::new("messages").args(["ids", "all", "key", "error"]).required(true).multiple(true))]
+#[command(group = ArgGroup::new("messages").args(["ids", "all", "key", "key_base64", "error"]).required(true).multiple(true))]
 pub struct ActionArguments {
     #[command(flatten)]
     queue: QueueArguments,
@@ -154,7 +154,8 @@ async fn fetch_page(client: &Client, arguments: &ListArguments) -> CommandResult
     let mut after = arguments.after;
     loop {
         let mut query = vec![("limit", arguments.limit.to_string())];
-        query.extend(selection.conditions().map(|(name, text)| (name, text.to_owned())));
+        query.extend(selection.key.as_ref().map(FieldText::key_parameter));
+        query.extend(selection.error.clone().map(|error| ("error", error)));
         query.extend(arguments.id.map(|id| ("id", id.to_string())));
         query.extend(after.map(|id| ("after", id.to_string())));
         let page: DeadLetterList = client.get(&path, &query).await?.value;

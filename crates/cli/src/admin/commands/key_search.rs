@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
 use rsc_protocol::keys::shard_key;
-use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::monitoring::{EntryId, FieldText};
 use rsc_protocol::pending::KeyState;
 use rsc_protocol::pluralize;
 use rsc_protocol::search::{KeyMessage, MessageRef, MessageState, SearchResponse};
@@ -31,7 +31,7 @@ pub(super) struct KeySearch<'a> {
     pub(super) screen: &'a Screen,
     pub(super) stream: &'a str,
     pub(super) group: &'a str,
-    pub(super) key: &'a str,
+    pub(super) key: &'a FieldText,
     pub(super) since: Option<EntryId>,
     /// Whether to show what became of each message in `group`.
     pub(super) with_states: bool,
@@ -75,7 +75,7 @@ impl KeySearch<'_> {
 
     async fn step(&self, cursor: Option<&str>, wanted: usize) -> CommandResult<SearchResponse> {
         let mut query = vec![
-            ("key", self.key.to_owned()),
+            self.key.key_parameter(),
             ("limit", wanted.min(PAGE_SIZE).to_string()),
             ("states", self.with_states.to_string()),
         ];

@@ -21,6 +21,7 @@ pub(crate) mod pending;
 mod problems;
 mod resize_progress;
 mod resize_wait;
+pub(crate) mod retry;
 pub(crate) mod scale;
 mod selection;
 pub(crate) mod skip;

@@ -1,7 +1,8 @@
 //! `rsc pending`.
 
 use clap::Args;
-use rsc_protocol::monitoring::{EntryId, MessagesResponse};
+use rsc_protocol::key_operations::{KeyInShard, KeyStatus};
+use rsc_protocol::monitoring::{EntryId, FieldText, MessagesResponse};
 use rsc_protocol::pending::{KeyState, PendingKey, PendingResponse};
 use rsc_protocol::pluralize;
 
@@ -11,7 +12,7 @@ use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::args::{CommonArguments, GroupArguments};
 use crate::admin::error::{CommandError, CommandResult, Exit};
 use crate::admin::output::format::{
-    Field, Tone, duration, field, or_none, or_unknown, plain, toned, wire_name,
+    Field, Tone, at_least, duration, escaped, field, or_none, or_unknown, plain, toned, wire_name,
 };
 use crate::admin::output::screen::Screen;
 use crate::admin::output::shell::shell_command;
@@ -20,7 +21,8 @@ use crate::admin::output::table::TableBuilder;
 /// List a group's blocked and busiest keys.
 ///
 /// Each row has a key's first unfinished message, and QUEUE counts it with those that wait for it. With
-/// --shard and --id, prints that message instead. Requires the MESSAGES role.
+/// --shard and --id, prints that message instead. With --key, prints the status of that key, whether or not
+/// the list has it. Requires the MESSAGES role.
 #[derive(Args, Clone, Debug)]
 pub struct PendingArguments {
     #[command(flatten)]
@@ -31,6 +33,12 @@ pub struct PendingArguments {
     /// ID of the message to print
     #[arg(long, value_name = "ID", requires = "shard")]
     id: Option<EntryId>,
+    /// Print the status of this key
+    #[arg(long, value_name = "KEY", conflicts_with_all = ["shard", "id"], value_parser = selection::parse_key)]
+    key: Option<FieldText>,
+    /// Like --key, for a key that is not UTF-8
+    #[arg(long, value_name = "BASE64", conflicts_with_all = ["shard", "id", "key"], value_parser = selection::parse_base64_key)]
+    key_base64: Option<FieldText>,
     #[command(flatten)]
     pub(crate) common: CommonArguments,
 }
@@ -38,6 +46,9 @@ pub struct PendingArguments {
 pub(crate) async fn pending(client: &Client, screen: &Screen, arguments: &PendingArguments) -> CommandResult {
     if let Some((shard, id)) = arguments.shard.zip(arguments.id) {
         return print_message(client, screen, &arguments.group, shard, id).await;
+    }
+    if let Some(key) = arguments.key.as_ref().or(arguments.key_base64.as_ref()) {
+        return print_status(client, screen, &arguments.group, key).await;
     }
     let GroupArguments { stream, group } = &arguments.group;
     let response = client.get::<PendingResponse>(&monitoring_path(stream, group, &["pending"]), &[]).await?;
@@ -72,6 +83,8 @@ pub(crate) async fn pending(client: &Client, screen: &Screen, arguments: &Pendin
     ))?;
     let mut failing = keys.iter().filter(|row| is_failing(row));
     let Some(row) = failing.next() else { return Ok(()) };
+    let retry = shell_command("retry", &[stream, group], "--all");
+    screen.print(&format!("to retry the failing messages now: {retry}"))?;
     let subject = if row == first { "it" } else { "the first failing one" };
     let skip = shell_command("skip", &[stream, group], &flags(row));
     screen.print(&format!("to dead-letter {subject}: {skip}"))?;
@@ -87,7 +100,7 @@ fn is_failing(row: &PendingKey) -> bool {
     let has_failed = match row.state {
         KeyState::Failing => true,
         KeyState::Running | KeyState::Overdue | KeyState::Unknown => row.last_error.is_some(),
-        KeyState::Delayed | KeyState::Held | KeyState::Busy => false,
+        KeyState::Delayed | KeyState::Held | KeyState::Busy | KeyState::Ok => false,
     };
     has_failed && !row.is_skipped && row.retained_by.is_none()
 }
@@ -129,12 +142,52 @@ fn state_field(row: &PendingKey) -> Field {
         return toned("SKIPPED", Tone::Waiting);
     }
     let tone = match row.state {
+        KeyState::Ok => Tone::Good,
         KeyState::Failing | KeyState::Unknown => Tone::Bad,
         KeyState::Running | KeyState::Overdue | KeyState::Delayed | KeyState::Held | KeyState::Busy => {
             Tone::Waiting
         }
     };
     toned(wire_name(row.state), tone)
+}
+
+async fn print_status(
+    client: &Client,
+    screen: &Screen,
+    GroupArguments { stream, group }: &GroupArguments,
+    key: &FieldText,
+) -> CommandResult {
+    let path = monitoring_path(stream, group, &["pending"]);
+    let response = client.get::<KeyStatus>(&path, &[key.key_parameter()]).await?;
+    if screen.is_json() {
+        return screen.json(&response.text);
+    }
+    let lines: Vec<String> = status_lines(&response.value).iter().map(|line| escaped(line)).collect();
+    screen.print(&lines.join("\n"))
+}
+
+fn status_lines(status: &KeyStatus) -> Vec<String> {
+    let mut lines =
+        vec![format!("key {:?} is {}", selection::key_text(&status.key), wire_name(status.state))];
+    lines.extend(status.reason.as_ref().map(|reason| format!("- {reason}")));
+    if status.state == KeyState::Ok {
+        lines.push("- it waits for nothing but its turn".to_owned());
+    }
+    if let Some((waiting, published_at)) = status.waiting.zip(status.oldest_published_at) {
+        let count = format!("{}{}", at_least(status.is_lower_bound), pluralize(waiting, "waiting message"));
+        lines.push(format!("- {count}, the oldest published at {published_at}"));
+    }
+    let attempts = status.attempts.filter(|attempts| *attempts > 0);
+    lines.extend(attempts.map(|attempts| format!("- {} so far", pluralize(attempts, "attempt"))));
+    lines.extend(status.last_error.as_ref().map(|error| format!("- last error: {error}")));
+    lines.extend(status.next_attempt_at.map(|time| format!("- next attempt at {time}")));
+    lines.extend(status.is_skipping_backlog.then(|| "- its backlog is being skipped".to_owned()));
+    for KeyInShard { shard_index, id, state, waiting, owner } in &status.shards {
+        let owner = owner.as_ref().map_or("no owner".to_owned(), |owner| format!("owner {owner:?}"));
+        let state = wire_name(state);
+        lines.push(format!("- shard {shard_index} ({owner}): {waiting} from message {id}, which is {state}"));
+    }
+    lines
 }
 
 async fn print_message(

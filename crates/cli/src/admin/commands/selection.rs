@@ -1,5 +1,7 @@
 //! The flags that select messages by key and by error, and how the result is described.
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use rsc_protocol::monitoring::FieldText;
@@ -10,8 +12,11 @@ use rsc_protocol::selection::{ErrorCount, Selection};
 #[group(id = "selection", multiple = true)]
 pub(super) struct SelectionArguments {
     /// Select by this key; requires the MESSAGES role
-    #[arg(long, value_name = "KEY", value_parser = NonEmptyStringValueParser::new())]
-    key: Option<String>,
+    #[arg(long, value_name = "KEY", value_parser = parse_key)]
+    key: Option<FieldText>,
+    /// Like --key, for a key that is not UTF-8
+    #[arg(long, value_name = "BASE64", conflicts_with = "key", value_parser = parse_base64_key)]
+    key_base64: Option<FieldText>,
     /// Select errors that contain this text, or that are counted under it; requires the MESSAGES role
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true, value_parser = NonEmptyStringValueParser::new())]
     error: Option<String>,
@@ -19,8 +24,19 @@ pub(super) struct SelectionArguments {
 
 impl SelectionArguments {
     pub(super) fn selection(&self) -> Selection {
-        Selection { key: self.key.clone(), error: self.error.clone() }
+        Selection { key: self.key.clone().or_else(|| self.key_base64.clone()), error: self.error.clone() }
     }
+}
+
+/// Parses the value of `--key`. An empty one is probably an unset shell variable.
+pub(super) fn parse_key(text: &str) -> Result<FieldText, &'static str> {
+    if text.is_empty() { Err("the key must not be empty") } else { Ok(FieldText(text.into())) }
+}
+
+/// Parses the value of `--key-base64`.
+pub(super) fn parse_base64_key(text: &str) -> Result<FieldText, &'static str> {
+    let FieldText(encoded) = parse_key(text)?;
+    STANDARD.decode(encoded).map(FieldText).map_err(|_| "expected standard base64 with padding")
 }
 
 /// Returns a key as text, with escape sequences if it is not UTF-8.

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 
 use clap::{ArgGroup, Args};
 use reqwest::Method;
+use rsc_protocol::key_operations::SkippedBacklog;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::{SkipResponse, SkippedMessage};
-use rsc_protocol::pluralize;
+use rsc_protocol::{ShardSet, pluralize};
 use serde_json::json;
 
 use super::mutation::{Mutation, Outcome};
@@ -15,6 +16,7 @@ use super::selection::{SelectionArguments, error_lines, key_text};
 use crate::admin::api::client::Client;
 use crate::admin::args::{ChangeArguments, CommonArguments, GroupArguments};
 use crate::admin::error::CommandResult;
+use crate::admin::output::format::at_least;
 use crate::admin::output::screen::Screen;
 use crate::admin::output::shell::shell_command;
 
@@ -23,8 +25,11 @@ use crate::admin::output::shell::shell_command;
 /// Name one message with --shard and --id, or select up to 1000 blocked ones with --key and --error.
 /// They go to STREAM:GROUP:dlq, from where rsc dlq redrive returns them. If a handler is running, its
 /// key continues when that attempt ends. Other groups are not affected.
+///
+/// With --key and --backlog, the consumers dead-letter all of the key's unfinished messages, in order.
+/// Messages that are published afterwards are handled as usual.
 #[derive(Args, Clone, Debug)]
-#[command(group = ArgGroup::new("messages").args(["id", "key", "error"]).required(true).multiple(true))]
+#[command(group = ArgGroup::new("messages").args(["id", "key", "key_base64", "error"]).required(true).multiple(true))]
 pub struct SkipArguments {
     #[command(flatten)]
     group: GroupArguments,
@@ -36,6 +41,12 @@ pub struct SkipArguments {
     id: Option<EntryId>,
     #[command(flatten)]
     selection: SelectionArguments,
+    /// Skip all of the key's unfinished messages, and not only the one that blocks it
+    #[arg(long, conflicts_with_all = ["shard", "id", "error"])]
+    backlog: bool,
+    /// Keep no dead letters of the backlog; needs --reason
+    #[arg(long, requires = "backlog", conflicts_with_all = ["shard", "id", "error"])]
+    discard: bool,
     #[command(flatten)]
     change: ChangeArguments,
     #[command(flatten)]
@@ -43,19 +54,59 @@ pub struct SkipArguments {
 }
 
 pub(crate) async fn skip(client: &Client, screen: &Screen, arguments: &SkipArguments) -> CommandResult {
-    let SkipArguments { group, shard, id, selection, change, .. } = arguments;
+    let SkipArguments { group, shard, id, selection, backlog, discard, change, .. } = arguments;
     let path = ["streams", &group.stream, "groups", &group.group, "skip"];
     let selection = selection.selection();
-    let body = json!({"shardIndex": shard, "id": id, "key": selection.key, "error": selection.error});
-    let describe = |response: SkipResponse| match response.messages.as_slice() {
-        [] => Outcome {
+    if *discard {
+        change.require_reason("a discard keeps no copies of the messages")?;
+    }
+    let body = json!({
+        "shardIndex": shard,
+        "id": id,
+        "key": selection.key,
+        "error": selection.error,
+        "backlog": backlog,
+        "discard": discard,
+    });
+    let describe = |response: SkipResponse| match (&response.backlog, response.messages.as_slice()) {
+        (Some(backlog), _) => describe_backlog(&response, backlog, *discard),
+        (None, []) => Outcome {
             is_empty: true,
             ..Outcome::line("no blocked message matches; see rsc pending".to_owned())
         },
-        [message] if selection.is_empty() => describe_one(group, &response, message),
-        _ => describe_selected(group, &response),
+        (None, [message]) if selection.is_empty() => describe_one(group, &response, message),
+        (None, _) => describe_selected(group, &response),
     };
     Mutation { method: Method::POST, path: &path, body }.run(client, screen, change, describe).await
+}
+
+fn describe_backlog(response: &SkipResponse, backlog: &SkippedBacklog, is_discard: bool) -> Outcome {
+    let verb = match (response.dry_run, backlog.is_finished) {
+        (true, _) => "would be",
+        (false, true) => "was",
+        (false, false) => "is being",
+    };
+    let result = if is_discard {
+        "discarded without copies".to_owned()
+    } else {
+        format!("dead-lettered to {}", response.dead_letter_key)
+    };
+    let mut lines = vec![format!("the key's backlog {verb} {result}")];
+    lines.push(match backlog.waiting {
+        Some(0) => {
+            "- the key was not blocked, so this covers only messages that wait for their turn".to_owned()
+        }
+        Some(waiting) => format!("- {}{}", at_least(backlog.is_lower_bound), pluralize(waiting, "message")),
+        None => "- the number of its messages is unknown".to_owned(),
+    });
+    if !backlog.shards_without_owner.is_empty() {
+        let shards: ShardSet = backlog.shards_without_owner.iter().copied().collect();
+        lines.push(format!("- the request waits for an owner in {}", shards.describe()));
+    }
+    if !response.dry_run && !backlog.is_finished {
+        lines.push("- the consumers continue by themselves; see rsc pending with the same key".to_owned());
+    }
+    Outcome::lines(lines)
 }
 
 /// Returns whether the key does not continue at once.

@@ -20,6 +20,7 @@ use serde::de::IgnoredAny;
 use serde_json::json;
 
 use super::key_search::KeySearch;
+use super::selection::parse_base64_key;
 use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::args::CommonArguments;
 use crate::admin::error::{CommandResult, Exit};
@@ -60,6 +61,9 @@ pub struct TailArguments {
     /// Print only messages with this partition key (the rsc-key field)
     #[arg(long, value_name = "KEY")]
     key: Option<String>,
+    /// Like --key, for a key that is not UTF-8
+    #[arg(long, value_name = "BASE64", conflicts_with = "key", value_parser = parse_base64_key)]
+    key_base64: Option<FieldText>,
     #[command(flatten)]
     pub(crate) common: CommonArguments,
 }
@@ -194,7 +198,10 @@ impl Tail<'_> {
             }
         };
         self.any_group = Some(group.clone());
-        let Some(key) = &arguments.key else { return self.poll_shards(&group, last).await };
+        let text_key = arguments.key.clone().map(|key| FieldText(key.into()));
+        let Some(key) = text_key.as_ref().or(arguments.key_base64.as_ref()) else {
+            return self.poll_shards(&group, last).await;
+        };
         let with_states = arguments.group.is_some();
         let search =
             KeySearch { client, screen, stream, group: &group, key, since: arguments.since, with_states };

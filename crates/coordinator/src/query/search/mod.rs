@@ -28,7 +28,7 @@ use crate::stream::managed_keys::ManagedKeys;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SearchQuery {
     /// The value of `rsc-key`.
-    pub key: String,
+    pub key: Vec<u8>,
     /// The lowest ID, inclusive.
     pub lowest: EntryId,
     /// The highest ID, inclusive.
@@ -89,7 +89,7 @@ impl<'a> Search<'a> {
             ends.dead_letters.milliseconds = u64::try_from(now.as_millis()).unwrap_or(0).saturating_sub(1);
             total = length;
         }
-        let key_shards = shards::of_key(&group.ordering, query.key.as_bytes());
+        let key_shards = shards::of_key(&group.ordering, &query.key);
         let views = messages.shard_views(prefix, "", &key_shards, &ShardSet::new()).await?;
         for (shard, stream) in shards::managed(&keys, &views) {
             ends.shards.insert(shard, stream.last_generated_id);

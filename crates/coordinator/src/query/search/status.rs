@@ -9,7 +9,7 @@ use rsc_protocol::keys::{dead_letter_key, shard_key};
 use rsc_protocol::monitoring::{EntryId, Message};
 use rsc_protocol::pending::{KeyReport, MAX_REPORTED_KEYS, shorten_error, shorten_key};
 use rsc_protocol::search::{KeyMessage, MessageState};
-use rsc_store::{MessageRange, StoreError, StreamMessage};
+use rsc_store::{KeyView, MessageRange, StoreError, StreamMessage};
 
 use super::Search;
 use super::cursor::{Note, Notes, Position};
@@ -49,7 +49,7 @@ impl DeadLetter {
         Ok(dead_letter.filter(|dead_letter| {
             // A shortened entry can lack the field.
             envelope::field(&dead_letter.message.fields, envelope::KEY)
-                .is_none_or(|key| key == search.query.key.as_bytes())
+                .is_none_or(|key| key == search.query.key.as_slice())
         }))
     }
 }
@@ -79,7 +79,11 @@ async fn add_deliveries_in(
     rows: Vec<&mut KeyMessage>,
 ) -> Result<(), StoreError> {
     let Search { messages, group, .. } = *search;
-    let report = messages.blocked(&group.key, shard).await?;
+    let KeyView { mut report, rows: listed, .. } =
+        messages.key_view(&group.key, shard, &search.query.key).await?;
+    if let Some(report) = &mut report {
+        report.add_listed(listed);
+    }
     let owner = group.owners().get(&shard).copied();
     let is_current = report
         .as_ref()
@@ -129,7 +133,7 @@ async fn reported_of_key(
     reported: &[KeyReport],
     page: &[EntryId],
 ) -> Result<Vec<EntryId>, StoreError> {
-    let key = search.query.key.as_bytes();
+    let key = search.query.key.as_slice();
     let oldest = page.iter().min();
     let older = reported.iter().filter(|row| Some(&row.id) < oldest);
     let (with_key, without_key): (Vec<_>, Vec<_>) = older.partition(|row| row.key.is_some());

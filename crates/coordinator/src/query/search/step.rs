@@ -197,7 +197,7 @@ impl<'a> Step<'a> {
         range: &MessageRange,
         max_bytes: usize,
     ) -> Result<KeyMatches, StoreError> {
-        let key = self.search.query.key.as_bytes();
+        let key = self.search.query.key.as_slice();
         let matches = self.search.messages.search(stream_key, key, range, max_bytes).await?;
         self.progress.scanned = self.progress.scanned.saturating_add(matches.examined);
         Ok(matches)

@@ -1,14 +1,15 @@
--- Reads a group's report and its failure list (protocol: "Reports").
+-- Reads a group's report and all pages of its key list (protocol: "Key list"). Follows key_list.lua.
 -- KEYS: 1 a shard's fence
--- ARGV: 1 group, 2 the size limit of a report, 3 that of a failure list
--- Returns { report, failure list }. One that is missing or too large is ''.
-if redis.call('TYPE', KEYS[1]).ok ~= 'hash' then
-  return { '', '' }
+-- ARGV: 1 group, 2 the size limit of a report
+-- Returns { report, { page number, page, ... } }. A report that is missing or too large is ''.
+local fence, group = KEYS[1], ARGV[1]
+if redis.call('TYPE', fence).ok ~= 'hash' then
+  return { '', {} }
 end
 
-local function within(value, limit)
-  return value and #value <= tonumber(limit) and value or ''
+local function get(field)
+  return redis.call('HMGET', fence, field)[1]
 end
 
-local fields = redis.call('HMGET', KEYS[1], 'report:' .. ARGV[1], 'failures:' .. ARGV[1])
-return { within(fields[1], ARGV[2]), within(fields[2], ARGV[3]) }
+local report = get('report:' .. group)
+return { report and #report <= tonumber(ARGV[2]) and report or '', read_pages(get, group) }

@@ -11,8 +11,9 @@ local time = redis.call('TIME')
 if time[1] * 1000 + math.floor(time[2] / 1000) > tonumber(ARGV[2]) then
   return 'too_late'
 end
--- A damaged fence has no skips.
-local stored_skips = redis.call('TYPE', KEYS[2]).ok == 'hash' and redis.call('HMGET', KEYS[2], 'skip:' .. group)[1]
+-- A damaged fence has no skips and no requests.
+local has_fence = redis.call('TYPE', KEYS[2]).ok == 'hash'
+local stored_skips = has_fence and redis.call('HMGET', KEYS[2], 'skip:' .. group)[1]
 -- A no-op write, so that the script also runs at maxmemory. See allow_oom in common.lua.
 redis.call('XACK', key, '', '0-0')
 -- Every call sets the cursor first, so that removing a pending entry never loses a message.
@@ -32,5 +33,9 @@ end
 if stored_skips then
   local skips = pending_skips(key, group, stored_skips)
   redis.call('HSET', KEYS[2], 'skip:' .. group, table.concat(skips, ' '))
+end
+-- So would a request to skip a backlog.
+if has_fence then
+  redis.call('HDEL', KEYS[2], 'requests:' .. group)
 end
 return #ids == BATCH_SIZE and 'more' or 'moved'

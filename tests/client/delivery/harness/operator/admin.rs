@@ -29,6 +29,9 @@ const LEASE_MS: u64 = 2_000;
 const SEEK_GAP_US: u64 = 1_500_000;
 /// The errors of a request that meets the stream's deletion, or a shard that was just removed.
 const GONE: [ErrorCode; 3] = [ErrorCode::StreamNotFound, ErrorCode::GroupNotFound, ErrorCode::NotFound];
+/// The errors of a request that meets the stream's deletion, or an owner that was cut off before it reported.
+const NOT_FOLLOWED: [ErrorCode; 3] =
+    [ErrorCode::StreamNotFound, ErrorCode::GroupNotFound, ErrorCode::SkipNotSupported];
 
 pub(super) struct Admin {
     apis: Vec<Api>,
@@ -75,6 +78,16 @@ impl Admin {
 
     pub(super) async fn resume(&self, group: &str) {
         self.change(Method::POST, &format!("/groups/{group}/resume"), json!({}), &[]).await;
+    }
+
+    pub(super) async fn retry_all(&self, group: &str) {
+        self.change(Method::POST, &format!("/groups/{group}/retry"), json!({"all": true}), &NOT_FOLLOWED)
+            .await;
+    }
+
+    pub(super) async fn skip_backlog(&self, group: &str, key: &str) {
+        let body = json!({"key": key, "backlog": true});
+        self.change(Method::POST, &format!("/groups/{group}/skip"), body, &NOT_FOLLOWED).await;
     }
 
     /// Redrives the dead letters of all groups.

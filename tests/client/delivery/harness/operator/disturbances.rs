@@ -10,9 +10,11 @@ use tokio::time::sleep;
 
 use super::admin::Admin;
 use super::change_applied;
+use super::traffic::KEYS_PER_TASK;
 use crate::delivery::harness::consumers::now_us;
-use crate::delivery::harness::group::Group;
+use crate::delivery::harness::group::{Group, OnFailure};
 use crate::delivery::harness::link::Unreachable;
+use crate::delivery::harness::producers;
 use crate::delivery::harness::steps::Disturbance;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -43,7 +45,7 @@ impl Disturber<'_> {
     ) {
         let mut rng = StdRng::seed_from_u64(seed);
         let share_after_change = match disturbance {
-            Disturbance::Redrive | Disturbance::Partition => 0.8,
+            Disturbance::Redrive | Disturbance::Partition | Disturbance::KeyRequests => 0.8,
             Disturbance::Pause | Disturbance::Retention | Disturbance::Freeze => 0.3,
         };
         let is_after_change = rng.random_bool(share_after_change);
@@ -72,6 +74,13 @@ impl Disturber<'_> {
                 let group = self.groups.choose(&mut rng).unwrap();
                 let shard = rng.random_bool(0.5).then_some(rng.random_range(0..self.shard_count));
                 self.admin.pause(&group.name, shard, rng.random_range(200..1_200)).await;
+            }
+            Disturbance::KeyRequests => {
+                self.admin.retry_all(&group.name).await;
+                let key = producers::random_key(KEYS_PER_TASK, &mut rng);
+                for group in self.groups.iter().filter(|group| group.on_failure == OnFailure::DeadLetter) {
+                    self.admin.skip_backlog(&group.name, &key).await;
+                }
             }
             Disturbance::Retention => {
                 let window =

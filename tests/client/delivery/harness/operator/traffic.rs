@@ -19,7 +19,7 @@ use crate::delivery::harness::producers;
 use crate::delivery::harness::publisher::{Load, Published, Publisher};
 use rsc_testkit::wait_until;
 
-const KEYS_PER_TASK: u32 = 2;
+pub(super) const KEYS_PER_TASK: u32 = 2;
 /// The most messages that are published while a change is requested, and the number after it.
 const MESSAGES_PER_PHASE: usize = 14;
 const INTERVAL: Duration = Duration::from_millis(60);

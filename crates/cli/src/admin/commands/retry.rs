@@ -1,0 +1,60 @@
+//! `rsc retry`.
+
+use clap::{ArgGroup, Args};
+use reqwest::Method;
+use rsc_protocol::key_operations::RetryResponse;
+use rsc_protocol::pluralize;
+use rsc_protocol::selection::Selection;
+use serde_json::json;
+
+use super::mutation::{Mutation, Outcome};
+use super::selection::{SelectionArguments, error_lines};
+use crate::admin::api::client::Client;
+use crate::admin::args::{ChangeArguments, CommonArguments, GroupArguments};
+use crate::admin::error::CommandResult;
+use crate::admin::output::screen::Screen;
+
+/// Retry failing messages now, instead of after their delay.
+///
+/// Each selected message gets its next attempt within seconds, and the later messages of its key follow in
+/// order. If it fails again, its delays continue where they were. Other groups are not affected.
+#[derive(Args, Clone, Debug)]
+#[command(group = ArgGroup::new("messages").args(["all", "key", "key_base64", "error"]).required(true).multiple(true))]
+pub struct RetryArguments {
+    #[command(flatten)]
+    group: GroupArguments,
+    /// Select every message that waits for another attempt
+    #[arg(long, conflicts_with = "selection")]
+    all: bool,
+    #[command(flatten)]
+    selection: SelectionArguments,
+    #[command(flatten)]
+    change: ChangeArguments,
+    #[command(flatten)]
+    pub(crate) common: CommonArguments,
+}
+
+pub(crate) async fn retry(client: &Client, screen: &Screen, arguments: &RetryArguments) -> CommandResult {
+    let RetryArguments { group, all, selection, change, .. } = arguments;
+    let path = ["streams", &group.stream, "groups", &group.group, "retry"];
+    let Selection { key, error } = selection.selection();
+    let body = json!({"all": all, "key": key, "error": error});
+    let mutation = Mutation { method: Method::POST, path: &path, body };
+    mutation.run(client, screen, change, |response: RetryResponse| describe(&response)).await
+}
+
+fn describe(response: &RetryResponse) -> Outcome {
+    let RetryResponse { dry_run, messages, errors, remaining, .. } = response;
+    let total = messages.len() as u64;
+    if total == 0 && *remaining == 0 {
+        let line = "no message that waits for another attempt matches; see rsc pending".to_owned();
+        return Outcome { is_empty: true, ..Outcome::line(line) };
+    }
+    let verb = if *dry_run { "would be" } else { "will be" };
+    let mut lines = vec![format!("{} {verb} retried now", pluralize(total, "message"))];
+    lines.extend(error_lines(errors, total));
+    if *remaining > 0 {
+        lines.push(format!("- {remaining} more match; run the command again"));
+    }
+    Outcome::lines(lines)
+}

@@ -1,0 +1,201 @@
+//! Has the owners skip all unfinished messages of one key (protocol: "Skipping a backlog").
+//!
+//! The coordinator reads no message. It only fixes the end of the backlog in each shard, and stores a
+//! request there. The owners have the keys, and know when no handler is running.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use rsc_actors::error::{CoordinatorError, InDoubt, Result};
+use rsc_actors::runtime::timeout::report_progress;
+use rsc_core::{Group, ShardSet};
+use rsc_protocol::key_operations::SkippedBacklog;
+use rsc_protocol::key_requests::{BacklogRequest, Disposal, KeyRequest, MAX_REQUESTS_BYTES};
+use rsc_protocol::keys::{dead_letter_key, shard_key};
+use rsc_protocol::monitoring::{EntryId, FieldText};
+use rsc_protocol::pending::{SkipLimit, SkipRequest, SkipResponse};
+use rsc_protocol::search::MessageRef;
+use rsc_protocol::{ErrorCode, GroupKey};
+use rsc_store::ShardView;
+use tokio::time::Instant;
+
+use super::requests::for_each_shard;
+use super::scan::{Budget, Scan};
+use super::skip::{MAX_REQUESTER_CHARS, MAX_WAIT, POLL_INTERVAL};
+use super::stream::failed;
+use super::{DataOperations, selection};
+use crate::admin::validate::require_reason;
+use crate::metrics;
+use crate::query::key_status;
+
+/// One request to skip a key's backlog.
+struct BacklogSkip {
+    data: Arc<DataOperations>,
+    group: GroupKey,
+    key: FieldText,
+    disposal: Disposal,
+}
+
+/// The ID in each shard up to which the key's messages are skipped.
+type LastIds = BTreeMap<u32, EntryId>;
+
+impl DataOperations {
+    /// Handles a [skip](Self::skip) that has `backlog`.
+    pub(super) async fn skip_backlog(
+        self: &Arc<Self>,
+        group: &GroupKey,
+        request: SkipRequest,
+    ) -> Result<SkipResponse> {
+        selection::validate(&request.selection())?;
+        let SkipRequest {
+            key: Some(key),
+            shard_index: None,
+            id: None,
+            error: None,
+            only: None,
+            discard,
+            last_ids,
+            requested_by,
+            reason,
+            dry_run,
+            ..
+        } = request
+        else {
+            return Err(CoordinatorError::invalid(
+                "backlog requires key, and excludes shardIndex, id, error and only",
+            ));
+        };
+        if discard && !dry_run {
+            require_reason(&reason, "a discard keeps no copies of the messages")?;
+        }
+        let requester = requested_by.chars().take(MAX_REQUESTER_CHARS).collect();
+        let disposal = if discard { Disposal::Discard } else { Disposal::DeadLetter { requester } };
+        let skip = BacklogSkip { data: Arc::clone(self), group: group.clone(), key, disposal };
+        let operation = async move {
+            let result = skip.run(last_ids.as_ref(), dry_run).await;
+            if !dry_run {
+                metrics::admin_operation("skip", &result);
+            }
+            result
+        };
+        self.tasks.run_detached((!dry_run).then_some(InDoubt::KeyRequest), operation).await
+    }
+}
+
+impl BacklogSkip {
+    async fn run(&self, limit: Option<&BTreeSet<MessageRef>>, dry_run: bool) -> Result<SkipResponse> {
+        let storage = &self.data.storage;
+        let messages = storage.messages()?;
+        let group = self.data.load_group_for_requests(&self.group).await?;
+        let last_ids = self.last_ids(&group, limit).await?;
+        let dead_letter_key = dead_letter_key(&self.group);
+        if self.disposal != Disposal::Discard {
+            // Fails if the key has another type.
+            let mut scan = Scan::new(storage, &dead_letter_key, EntryId::MIN, EntryId::MIN);
+            scan.next_page(&mut Budget::lasting(MAX_WAIT)).await?;
+        }
+        let status = key_status::read(storage, messages, &group, &self.key).await;
+        let status = status.map_err(failed("read blocked keys", self.group.stream_prefix()))?;
+
+        let owners = group.owners();
+        let unfinished = if dry_run {
+            last_ids.keys().copied().collect()
+        } else {
+            self.store(&last_ids).await?;
+            let unfinished = self.wait_for_owners(&group, &last_ids).await;
+            unfinished.map_err(|error| error.with_in_doubt(InDoubt::KeyRequest))?
+        };
+        let to_reference = |(&shard_index, &id)| MessageRef { id, shard_index };
+        let confirmed = SkipLimit { only: None, last_ids: Some(last_ids.iter().map(to_reference).collect()) };
+        let backlog = SkippedBacklog {
+            waiting: status.waiting,
+            is_lower_bound: status.is_lower_bound,
+            is_finished: !dry_run && unfinished.is_empty(),
+            shards_without_owner: unfinished
+                .into_iter()
+                .filter(|shard| !owners.contains_key(shard))
+                .collect(),
+        };
+        Ok(SkipResponse {
+            dry_run,
+            dead_letter_key,
+            backlog: Some(backlog),
+            confirm_with: dry_run.then_some(confirmed),
+            ..SkipResponse::default()
+        })
+    }
+
+    /// Returns the present end of each shard in the read set, or else the ends that the caller has confirmed.
+    ///
+    /// A shard that has joined the read set since the dry run has only later messages, and one that has left
+    /// it has no unfinished ones. Neither needs a request.
+    async fn last_ids(&self, group: &Group, limit: Option<&BTreeSet<MessageRef>>) -> Result<LastIds> {
+        let prefix = self.group.stream_prefix();
+        let name = self.group.consumer_group();
+        let messages = self.data.storage.messages()?;
+        let views = messages.shard_views(prefix, name, &group.read_set().to_set(), &ShardSet::new()).await;
+        report_progress();
+        let confirmed: Option<LastIds> =
+            limit.map(|limit| limit.iter().map(|last| (last.shard_index, last.id)).collect());
+        let mut last_ids = LastIds::new();
+        for (shard, view) in views.map_err(failed("read the last IDs", prefix))? {
+            let ShardView::Stream(stream) = view else { continue };
+            let Some(reader) = stream.groups.iter().find(|reader| reader.consumer_group == name) else {
+                continue;
+            };
+            // The group could never read up to the ID of a message that was deleted before its delivery.
+            let present = stream.last_id.unwrap_or(EntryId::MIN).max(reader.cursor);
+            let last_id = match &confirmed {
+                Some(confirmed) => confirmed.get(&shard).copied(),
+                None => Some(present),
+            };
+            let Some(last_id) = last_id else { continue };
+            if last_id > present.max(stream.last_generated_id) {
+                let message =
+                    format!("lastIds has {last_id}, which is beyond the end of {}", shard_key(prefix, shard));
+                return Err(CoordinatorError::invalid(message).with_hint("repeat the dry run"));
+            }
+            last_ids.insert(shard, last_id.min(present));
+        }
+        Ok(last_ids)
+    }
+
+    fn request(&self, last_id: EntryId) -> BacklogRequest {
+        BacklogRequest { key: self.key.0.clone(), last_id, disposal: self.disposal.clone() }
+    }
+
+    async fn store(&self, last_ids: &LastIds) -> Result<()> {
+        let store_in = |shard: u32| async move {
+            let requests = [KeyRequest::SkipBacklog(self.request(last_ids[&shard]))];
+            let added = self.data.add_requests(&self.group, shard, &requests, MAX_REQUESTS_BYTES).await?;
+            Ok((added == 0).then_some(shard))
+        };
+        let refused = for_each_shard(last_ids.keys().copied().collect(), store_in).await?;
+        let full: ShardSet = refused.into_iter().flatten().collect();
+        if full.is_empty() {
+            return Ok(());
+        }
+        let message = format!("too many requests wait for an owner in {}", full.describe());
+        let error = CoordinatorError::new(ErrorCode::SkipListFull, message);
+        Err(error.with_hint("resume the shards, or start a consumer").with_in_doubt(InDoubt::KeyRequest))
+    }
+
+    /// Waits a few seconds for the shards that have an owner. Returns the shards whose request has not ended.
+    async fn wait_for_owners(&self, group: &Group, last_ids: &LastIds) -> Result<Vec<u32>> {
+        let owners = group.owners();
+        let deadline = Instant::now() + MAX_WAIT;
+        let check = |shard: u32| async move {
+            let view = self.data.read_key_view(&self.group, shard, self.key.as_ref()).await?;
+            Ok(view.backlog_requests.contains(&self.request(last_ids[&shard])).then_some(shard))
+        };
+        let mut unfinished: Vec<u32> = last_ids.keys().copied().collect();
+        loop {
+            unfinished = for_each_shard(unfinished, check).await?.into_iter().flatten().collect();
+            let is_in_progress = unfinished.iter().any(|shard| owners.contains_key(shard));
+            if !is_in_progress || Instant::now() >= deadline || self.data.runtime.shutdown.is_terminating() {
+                return Ok(unfinished);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}

@@ -1,0 +1,34 @@
+-- The list of requests in a shard's fence (protocol: "Requests"). Follows drain.lua and envelope.lua.
+-- KEYS: 1 shard stream, 2 its fence
+-- ARGV: 1 group
+local MAX_REQUESTS_BYTES = 65536
+
+local shard, fence, group = KEYS[1], KEYS[2], ARGV[1]
+-- The group's last delivered ID, or false if the shard or the group is missing.
+local cursor = redis.call('TYPE', shard).ok == 'stream' and last_delivered(shard, group) or false
+
+-- Returns a field of the fence, or ''. A damaged fence has no fields.
+local function fence_field(field)
+  return redis.pcall('HMGET', fence, field)[1] or ''
+end
+
+local function stored_requests()
+  local list = fence_field('requests:' .. group)
+  return #list <= MAX_REQUESTS_BYTES and list or ''
+end
+
+local function has_pending(first, last)
+  return redis.pcall('XPENDING', shard, group, first, last, 1)[1] ~= nil
+end
+
+-- Returns whether a request can still have an effect. An owner without unfinished messages does not
+-- read the requests, so it never drops the others.
+local function is_open(request)
+  local kind, id = string.match(request, '^(%l+):(%d+%-%d+):')
+  if kind == 'retry' then
+    return has_pending(id, id)
+  elseif cursor and (kind == 'skip' or kind == 'discard') then
+    return sortable(cursor) < sortable(id) or has_pending('-', id)
+  end
+  return false
+end

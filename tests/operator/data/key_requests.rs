@@ -1,0 +1,192 @@
+//! What the coordinator makes of a key list, and which requests it stores. No consumer follows them.
+
+use rsc_protocol::ErrorCode;
+use rsc_protocol::hash::key_hash;
+use rsc_protocol::key_list::{page_field, page_of};
+use rsc_protocol::keys::{fence_key, shard_key};
+use rsc_testkit::{Daemon, Member, RedisServer, Response, Stream, wait_until};
+use serde_json::{Value, json};
+
+/// The group `g` of the stream `orders`, whose shard 0 has three pending messages of the key `a`.
+struct Fixture {
+    redis: RedisServer,
+    daemon: Daemon,
+    stream: Stream,
+}
+
+impl Fixture {
+    async fn new(shards: u32) -> Self {
+        let redis = RedisServer::start();
+        let daemon = Daemon::redis(&redis).long_lease().start();
+        let stream = Stream::create(&daemon.api(), "orders", shards, &["g"]).await;
+        for id in ["1-1", "1-2", "1-3"] {
+            redis.exec(&["XADD", "orders:0", id, "rsc-key", "a"]);
+            redis.exec(&["XCLAIM", "orders:0", "g", "gone", "0", id, "FORCE", "RETRYCOUNT", "3", "JUSTID"]);
+        }
+        redis.exec(&["XGROUP", "SETID", "orders:0", "g", "1-3"]);
+        Fixture { redis, daemon, stream }
+    }
+
+    /// Makes a member that only sends a heartbeat the owner of all shards.
+    async fn add_owner(&self) -> Member {
+        let mut member = Member::without_instance_id(&self.daemon.api(), self.stream.group(), "m");
+        member.heartbeat().await;
+        member
+    }
+
+    fn set(&self, shard: u32, field: &str, value: &str) {
+        self.redis.exec(&["HSET", &fence_key("orders", shard), field, value]);
+    }
+
+    fn report(&self, shard: u32, coverage: Option<&str>) {
+        self.set(shard, "report:g", &json!({"memberId": "m", "keyList": coverage}).to_string());
+    }
+
+    /// Lists the key `a` with three messages from `id`.
+    fn list(&self, shard: u32, id: &str, state: &str) {
+        let hash = key_hash(b"a");
+        let row = json!({
+            "hash": hash, "key": "a", "id": id, "state": state, "attempts": 3, "waiting": 3, "error": "down",
+        });
+        self.set(shard, &page_field(page_of(Some(hash)), "g"), &json!({"keys": [row]}).to_string());
+    }
+
+    /// Checks the state and the number of waiting messages of a key, and returns its status.
+    async fn expect_status(&self, key: &str, state: &str, waiting: Option<u64>) -> Value {
+        let path = format!("/coord/v1/monitoring/streams/orders/groups/g/pending?key={key}");
+        let status = self.daemon.api().get(&path).await.success();
+        assert_eq!(
+            (status["state"].as_str(), status["waiting"].as_u64()),
+            (Some(state), waiting),
+            "{status}"
+        );
+        status
+    }
+
+    async fn post(&self, action: &str, mut body: Value) -> Response {
+        body["requestedBy"] = "ada".into();
+        self.daemon.api().post(&format!("/coord/v1/streams/orders/groups/g/{action}"), &body).await
+    }
+
+    fn requests(&self, shard: u32) -> String {
+        let list: Option<String> = self.redis.query(&["HGET", &fence_key("orders", shard), "requests:g"]);
+        list.unwrap_or_default()
+    }
+}
+
+#[tokio::test]
+async fn key_is_ok_only_if_every_list_is_complete() {
+    let fixture = Fixture::new(2).await;
+    assert_eq!(fixture.expect_status("a", "UNKNOWN", None).await["reason"], "shard 0 has no owner");
+    let _owner = fixture.add_owner().await;
+    fixture.report(0, Some("COMPLETE"));
+    for coverage in [None, Some("PARTIAL"), Some("SHARD_BLOCKED")] {
+        fixture.report(1, coverage);
+        fixture.expect_status("a", "UNKNOWN", None).await;
+    }
+    fixture.report(1, Some("COMPLETE"));
+    fixture.expect_status("a", "OK", Some(0)).await;
+    fixture.set(1, &page_field(page_of(Some(key_hash(b"a"))), "g"), "damaged");
+    fixture.expect_status("a", "UNKNOWN", None).await;
+    fixture.expect_status("b", "OK", Some(0)).await;
+
+    // No owner can make a listed key look healthy.
+    fixture.list(0, "1-1", "OK");
+    assert_eq!(fixture.expect_status("a", "UNKNOWN", Some(3)).await["isLowerBound"], true);
+}
+
+#[tokio::test]
+async fn status_adds_up_the_rows_that_still_apply() {
+    let fixture = Fixture::new(2).await;
+    let _owner = fixture.add_owner().await;
+    fixture.redis.exec(&["XADD", &shard_key("orders", 1), "1-0", "rsc-key", "a"]);
+    fixture.redis.exec(&["XCLAIM", "orders:1", "g", "gone", "0", "1-0", "FORCE", "JUSTID"]);
+    for (shard, id, state) in [(0, "1-1", "FAILING"), (1, "1-0", "HELD")] {
+        fixture.report(shard, Some("COMPLETE"));
+        fixture.list(shard, id, state);
+    }
+    let status = fixture.expect_status("a", "FAILING", Some(6)).await;
+    assert_eq!((&status["lastError"], &status["isLowerBound"]), (&json!("down"), &json!(false)));
+
+    fixture.redis.exec(&["XACK", "orders:1", "g", "1-0"]);
+    fixture.redis.exec(&["XACK", "orders:0", "g", "1-1"]);
+    assert!(fixture.expect_status("a", "BUSY", Some(2)).await["lastError"].is_null());
+
+    fixture.set(0, "retained:g", r#"{"r": {"memberId": "former", "leaseMs": 60000, "stamp": "s"}}"#);
+    fixture.set(
+        0,
+        "retained-keys:g",
+        &json!({"r": [{"keyHash": key_hash(b"a"), "ids": ["1-2"]}]}).to_string(),
+    );
+    assert_eq!(fixture.expect_status("a", "RUNNING", Some(2)).await["shards"][0]["id"], "1-2");
+}
+
+#[tokio::test]
+async fn backlog_request_is_stored_once_where_it_can_apply_until_a_seek() {
+    let fixture = Fixture::new(2).await;
+    let mut request = json!({"key": "a", "backlog": true, "discard": true, "dryRun": true});
+    let plan = fixture.post("skip", request.clone()).await.success();
+    request["dryRun"] = false.into();
+    request["lastIds"] = plan["confirmWith"]["lastIds"].clone();
+    let refusal = fixture.post("skip", request.clone()).await.expect_error(ErrorCode::InvalidRequest);
+    assert!(refusal.contains("reason is required") && fixture.requests(0).is_empty(), "{refusal}");
+    request["reason"] = "gone".into();
+
+    // Neither a later message nor a later shard is covered.
+    fixture.redis.exec(&["XADD", "orders:0", "1-4", "rsc-key", "a"]);
+    fixture.stream.scale(3).await;
+    fixture.redis.exec(&["XADD", "orders:2", "*", "rsc-key", "a"]);
+    fixture.redis.exec(&["CONFIG", "SET", "maxmemory", "1"]);
+    for _ in 0..2 {
+        let backlog = fixture.post("skip", request.clone()).await.success()["backlog"].take();
+        assert_eq!((&backlog["isFinished"], &backlog["shardsWithoutOwner"]), (&json!(false), &json!([0])));
+        assert_eq!([0, 1, 2].map(|shard| fixture.requests(shard)), ["discard:1-3:YQ==", "", ""]);
+    }
+    fixture.redis.exec(&["CONFIG", "SET", "maxmemory", "0"]);
+    assert_eq!(fixture.expect_status("a", "UNKNOWN", None).await["isSkippingBacklog"], true);
+    assert_eq!(fixture.expect_status("b", "UNKNOWN", None).await["isSkippingBacklog"], false);
+
+    request["lastIds"] = json!([{"shardIndex": 0, "id": "1-5"}]);
+    fixture.post("skip", request).await.expect_error(ErrorCode::InvalidRequest);
+    fixture.post("seek", json!({"to": "earliest"})).await.success();
+    wait_until("the seek removes the request", async || fixture.requests(0).is_empty()).await;
+}
+
+#[tokio::test]
+async fn retries_leave_room_for_a_backlog_and_ended_requests_are_dropped() {
+    let fixture = Fixture::new(1).await;
+    fixture.report(0, Some("COMPLETE"));
+    fixture.list(0, "1-1", "FAILING");
+    fixture.set(0, "requests:g", "retry:0-9:1 discard:0-9:YQ== junk");
+    fixture.post("retry", json!({"key": "a"})).await.success();
+    assert_eq!(fixture.requests(0), "retry:1-1:3");
+
+    let backlog = json!({"key": "a", "backlog": true});
+    fixture.set(0, "requests:g", &"retry:1-2:1 ".repeat(5_000));
+    assert_eq!(fixture.post("retry", json!({"all": true})).await.success()["remaining"], 1);
+    fixture.post("skip", backlog.clone()).await.success();
+    fixture.set(0, "requests:g", &"retry:1-2:1 ".repeat(5_461));
+    fixture.post("skip", backlog).await.expect_error(ErrorCode::SkipListFull);
+}
+
+#[tokio::test]
+async fn refuses_ambiguous_requests_and_owners_that_do_not_follow_them() {
+    let fixture = Fixture::new(1).await;
+    for (action, body) in [
+        ("retry", json!({})),
+        ("retry", json!({"all": true, "key": "a"})),
+        ("skip", json!({"backlog": true})),
+        ("skip", json!({"backlog": true, "key": "a", "error": "down"})),
+        ("skip", json!({"discard": true, "key": "a", "reason": "r"})),
+    ] {
+        fixture.post(action, body).await.expect_error(ErrorCode::InvalidRequest);
+    }
+    let _owner = fixture.add_owner().await;
+    fixture.report(0, None);
+    let retry = fixture.post("retry", json!({"all": true}));
+    let skip = fixture.post("skip", json!({"key": "a", "backlog": true}));
+    for response in <[Response; 2]>::from(tokio::join!(retry, skip)) {
+        response.expect_error(ErrorCode::SkipNotSupported);
+    }
+    assert!(fixture.requests(0).is_empty());
+}
