@@ -21,7 +21,7 @@ const HOUR: Duration = Duration::from_secs(3_600);
 /// Messages with a lower number fail until the endpoint is fixed.
 const HEALTHY: u64 = 1_000_000;
 
-/// What the handlers call. It logs only the messages that succeed.
+/// The service that the handlers call. It logs only the messages that succeed.
 #[derive(Clone, Default)]
 struct Endpoint {
     is_fixed: Arc<AtomicBool>,

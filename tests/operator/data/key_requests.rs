@@ -1,4 +1,4 @@
-//! What the coordinator makes of a key list, and which requests it stores. No consumer follows them.
+//! The coordinator reads key lists and stores requests. No consumer follows them in these tests.
 
 use rsc_protocol::ErrorCode;
 use rsc_protocol::hash::key_hash;

@@ -24,7 +24,7 @@ pub(super) struct Blocked {
     of_selected_key: BTreeSet<EntryId>,
 }
 
-/// What a selection could not be compared with.
+/// The keys and shards that could not be compared with a selection.
 #[derive(Default)]
 pub(super) struct Unexamined {
     /// The number of blocked keys.

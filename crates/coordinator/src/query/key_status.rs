@@ -20,7 +20,7 @@ use rsc_store::{KeyView, MessageStore, StoreError};
 /// Number of shards read concurrently.
 const MAX_IN_FLIGHT: usize = 64;
 
-/// What one shard says about the key.
+/// The key's status in one shard.
 struct ShardStatus {
     shard: u32,
     /// The key's unfinished messages.
