@@ -282,6 +282,9 @@ impl ConsumerBuilder {
     /// count, and a handoff can only make it longer. A message that crashes the process is dead-lettered
     /// sooner, after five crashes in a row, if other messages succeed meanwhile (protocol: "Crashes").
     ///
+    /// The time applies to each message in turn. With an hour, a key that always fails gets 24 dead letters a
+    /// day, and its backlog keeps growing.
+    ///
     /// Dead letters go to the stream `{stream}:{group}:dlq`, with their source, attempts and last error.
     pub fn retry_for(mut self, duration: Duration) -> Self {
         self.options.core.retry_for = Some(duration);

@@ -41,6 +41,8 @@ pub enum Mutant {
     RetriesShareWindows,
     /// The keys with the least waiting work are not fetched before the others.
     FetchInOrderOfAsking,
+    /// A batch of busy keys can have all of their memory.
+    BatchTakesAllWindows,
     /// Any number of retries may run at once.
     RetriesTakeAllHandlers,
     /// A quick retry shares its batch with one that times out.

@@ -20,6 +20,9 @@ pub(super) struct Batch {
     /// `messages` falls when a message joins that needs a smaller batch.
     pub(super) limits: BatchLimits,
     pub(super) len: usize,
+    /// The most memory that its messages may use, unless it has only one.
+    pub(super) max_bytes: usize,
+    bytes: usize,
     /// The sum of its keys' last calls.
     pub(super) expected_time: Duration,
     /// The longest of those.
@@ -40,6 +43,8 @@ impl Batch {
         Batch {
             limits,
             len: 0,
+            max_bytes: usize::MAX,
+            bytes: 0,
             expected_time: Duration::ZERO,
             longest_key_time: Duration::ZERO,
             has_retries: false,
@@ -82,7 +87,8 @@ impl Batch {
         let max_size = max_size.min(self.limits.messages);
         // A receiver that never waits for Redis gets a started message only if it comes without others.
         let is_started = slot.stored_count == StoredCount::Started;
-        if self.len >= max_size || (self.len > 0 && is_started != self.is_started) {
+        let fits_others = is_started == self.is_started && self.bytes + slot.entry.size <= self.max_bytes;
+        if self.len >= max_size || (self.len > 0 && !fits_others) {
             return false;
         }
         self.needs_to_run_alone = slot.isolation == Isolation::Alone;
@@ -90,6 +96,7 @@ impl Batch {
             return false;
         }
         self.len += 1;
+        self.bytes += slot.entry.size;
         self.limits.messages = max_size;
         self.is_started = is_started;
         self.has_retries |= slot.isolation != Isolation::None;

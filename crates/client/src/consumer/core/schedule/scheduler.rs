@@ -302,6 +302,10 @@ impl Scheduler {
         let turn = if lane == Lane::Backlog { self.backlog_turns.next_turn() } else { Turn::Fair };
         let may_run_alone = (self.calls.is_empty() && are_neighbors_idle) || mutant!(StartBesideOthers);
         let mut batch = Batch::new(limits, self.retry_batch_size, may_run_alone);
+        if lane != Lane::Fresh && !mutant!(BatchTakesAllWindows) {
+            // The windows have half of the memory. If a few long calls held it, the other handlers would idle.
+            batch.max_bytes = self.settings.max_buffer_bytes / 2 / self.settings.concurrency.max(1) as usize;
+        }
         self.fill(&mut batch, lane, turn, now, hand_out);
         self.awaits_lone_call = batch.waits_to_run_alone();
         if batch.len == 0 {

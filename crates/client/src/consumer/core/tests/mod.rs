@@ -533,7 +533,8 @@ fn large_retries_of_many_shards_have_a_limit_and_all_get_their_turn() {
     for _ in 0..SHARDS {
         world.wait(consumer, SECOND);
         let bytes = world.consumers[&consumer].core.consumer.scheduler.bytes();
-        assert!(bytes <= 2 * LIMIT, "{bytes}");
+        // The last retry that is loaded can cross the limit.
+        assert!(bytes <= 2 * LIMIT + world.consumers[&consumer].entry(1).size, "{bytes}");
         while let Some(retry) = world.take(consumer, CallKind::Handler) {
             world.end(consumer, retry, &Outcome::Handled);
             handled += 1;

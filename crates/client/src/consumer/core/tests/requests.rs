@@ -94,7 +94,12 @@ fn next_owner_keeps_the_error_and_the_failing_time() {
     world.key_list = world.consumers[&first].key_list.clone();
     let second = world.start("a");
     world.wait(second, 5 * SECOND);
-    assert_eq!(failing(&world, second), (Some("failed".to_owned()), 127));
+    let (error, seconds) = failing(&world, second);
+    // The report is up to a second old.
+    assert!(
+        error.as_deref() == Some("failed") && (126..=127).contains(&seconds),
+        "{error:?} for {seconds} s"
+    );
 }
 
 #[test]

@@ -46,6 +46,20 @@ fn old_bursts_end_while_steady_keys_catch_up() {
     }
 }
 
+/// Two full batches would use all memory of a shard's windows.
+#[test]
+pub(super) fn batches_of_large_messages_leave_no_handler_idle() {
+    let period = seconds(20)..seconds(60);
+    let setup =
+        Setup { limits: BatchLimits { messages: 20, ..BATCHES }, is_serial: true, ..Setup::default() };
+    let message =
+        |index: usize| Message { size: 300_000, ..Message::new(FIRST_HEALTHY_KEY + index % 40, millis(400)) };
+    let mut world = world(setup, (0..4_000).map(message));
+    world.run_until(period.end);
+    let handlers = world.handlers_used(&period, is_healthy);
+    assert!(handlers >= 15.0, "{handlers}");
+}
+
 fn catch_up(setup: Setup, size: usize, busy_keys: usize, interval: Duration) {
     let call = millis(25);
     let end = seconds(30);

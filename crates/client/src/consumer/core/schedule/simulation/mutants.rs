@@ -31,7 +31,7 @@ fn random_schedules_catch_broken_rules() {
 
 #[test]
 fn scenarios_catch_unfair_turns() {
-    let scenarios: [(Mutant, fn()); 17] = [
+    let scenarios: [(Mutant, fn()); 18] = [
         (Mutant::CountCalls, isolation::key_that_fails_once_catches_up_beside_keys_that_time_out),
         (Mutant::RetriesTakeAllHandlers, isolation::keys_that_time_out_leave_handlers_for_the_others),
         (Mutant::MixRetries, isolation::retry_shares_no_batch_with_keys_that_time_out),
@@ -42,6 +42,7 @@ fn scenarios_catch_unfair_turns() {
         (Mutant::FairQueueAlone, isolation::key_with_steady_traffic_catches_up_beside_busy_keys),
         (Mutant::FairQueueAlone, backlog::steady_key_catches_up_beside_long_backlogs),
         (Mutant::LeastWorkAlone, backlog::long_backlog_moves_among_short_bursts),
+        (Mutant::BatchTakesAllWindows, backlog::batches_of_large_messages_leave_no_handler_idle),
         (Mutant::RetriesShareWindows, memory::busy_key_keeps_its_rate_beside_large_retries),
         (Mutant::FetchInOrderOfAsking, memory::quick_retry_is_fetched_before_those_that_time_out),
         (
