@@ -58,7 +58,7 @@ pub struct ShardReport {
     /// How far the owner's key list can be relied on. With this field, it promises to follow requests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_list: Option<Coverage>,
-    /// Whether listed keys may have further messages that the owner has not read yet.
+    /// Whether the shard has messages that the owner has not read yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_unread: bool,
 }

@@ -13,7 +13,7 @@ use rsc_protocol::key_operations::SkippedBacklog;
 use rsc_protocol::key_requests::{BacklogRequest, Disposal, KeyRequest, MAX_REQUESTS_BYTES};
 use rsc_protocol::keys::{dead_letter_key, shard_key};
 use rsc_protocol::monitoring::{EntryId, FieldText};
-use rsc_protocol::pending::{SkipLimit, SkipRequest, SkipResponse};
+use rsc_protocol::pending::{KeyState, SkipLimit, SkipRequest, SkipResponse};
 use rsc_protocol::search::MessageRef;
 use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_store::ShardView;
@@ -109,7 +109,8 @@ impl BacklogSkip {
         let confirmed = SkipLimit { only: None, last_ids: Some(last_ids.iter().map(to_reference).collect()) };
         let backlog = SkippedBacklog {
             waiting: status.waiting,
-            is_lower_bound: status.is_lower_bound,
+            // A key that is not listed can have a few messages that wait for their turn.
+            is_lower_bound: status.is_lower_bound || status.state == KeyState::Ok,
             is_finished: !dry_run && unfinished.is_empty(),
             shards_without_owner: unfinished
                 .into_iter()

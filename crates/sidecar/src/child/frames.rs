@@ -88,7 +88,7 @@ pub(super) enum Event<'a> {
     Call {
         call: u64,
         client: u64,
-        message: Body<'a>,
+        message: &'a Body<'a>,
         last_error: Option<&'a str>,
         traceparent: Option<&'a str>,
         tracestate: Option<&'a str>,

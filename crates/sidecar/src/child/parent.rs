@@ -63,7 +63,7 @@ impl Parent {
         let line = serde_json::to_vec(&Event::Call {
             call: id,
             client,
-            message: Body::with_raw_data(message),
+            message: &Body::with_raw_data(message),
             last_error: message.last_error(),
             traceparent: trace.as_ref().map(|trace| trace.parent),
             tracestate: trace.and_then(|trace| trace.state),

@@ -80,6 +80,7 @@ impl Streams {
                 });
                 Reply::Requests { skipped: Vec::new(), requests: requests.unwrap_or_default() }
             }
+            Request::ReadDeadLetterMemory => Reply::UsedMemory(0),
             Request::ReadKeyList => Reply::KeyList(KeyPages::new()),
             Request::AddDeadLetters { letters, .. } => {
                 self.dead_letters

@@ -76,6 +76,8 @@ pub enum Request {
 
     /// Fails if too few replicas are there to confirm the dead letter of this message. `Done`.
     CheckReplicas(EntryId),
+    /// Measures the memory of the server that has the dead letters. `UsedMemory`.
+    ReadDeadLetterMemory,
     /// Adds all of `letters` or none. With `is_forced`, it does so although Redis is at `maxmemory`. `Done`.
     AddDeadLetters { letters: Vec<DeadLetter>, is_forced: bool },
     /// Runs `update_record.lua`. `RecordExisted`.
@@ -168,6 +170,8 @@ pub enum Reply {
         requests: Vec<KeyRequest>,
     },
     KeyList(KeyPages),
+    /// The bytes that count towards `maxmemory`.
+    UsedMemory(u64),
     /// `None` if the shard has no fence.
     Epoch(Option<u64>),
     /// If the record did not exist, nothing has changed.

@@ -87,6 +87,12 @@ pub async fn execute(connection: &impl Connection, commands: &Commands, request:
         }
         Request::ReadRequests { ended } => shard.read_requests(ended).await,
         Request::ReadKeyList => parse_key_list(&shard.send(&commands.read_key_list()).await?),
+        Request::ReadDeadLetterMemory => {
+            let info = [::redis::cmd("INFO").arg("memory").clone()];
+            let replies =
+                connection.send(ConnectionRole::Bulk, &dead_letter_key(&commands.group), &info).await;
+            parse_used_memory(&rsc_redis::text(only_reply(replies)?).map_err(CommandError::Unknown)?)
+        }
         Request::AddDeadLetters { letters, is_forced } => {
             // The longer timeout of this role outlasts a short stall, which would otherwise store a second copy.
             let key = dead_letter_key(&commands.group);
@@ -187,6 +193,15 @@ impl<C: Connection> Shard<'_, C> {
             rsc_redis::text(self.send(&commands.prune_skips()).await?).map_err(CommandError::Unknown)?;
         Ok(Reply::Requests { skipped: parse_skips(&skips).into_keys().collect(), requests })
     }
+}
+
+fn parse_used_memory(info: &str) -> Answer {
+    let figure = |name: &str| {
+        info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')?.parse::<u64>().ok())
+    };
+    let used =
+        figure("used_memory").ok_or_else(|| CommandError::Unknown(unexpected("INFO has no used_memory")))?;
+    Ok(Reply::UsedMemory(used.saturating_sub(figure("mem_not_counted_for_evict").unwrap_or(0))))
 }
 
 fn parse_key_list(reply: &Value) -> Answer {

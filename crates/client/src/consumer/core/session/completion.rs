@@ -17,7 +17,7 @@ use crate::consumer::core::schedule::Disposition;
 
 /// A consumer stores about this many bytes of dead letters in a full Redis. That releases the key
 /// behind a bad message, but a handler that fails every message cannot copy the whole backlog.
-pub(super) const MAX_OVERDRAFT_BYTES: usize = 4 << 20;
+const MAX_OVERDRAFT_BYTES: usize = 4 << 20;
 
 /// A message whose attempt has ended, and that waits for Redis. So does its key.
 #[derive(Debug)]

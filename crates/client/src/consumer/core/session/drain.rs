@@ -52,7 +52,7 @@ enum State {
 pub(super) enum Drained {
     Ended(SessionEnd),
     /// The shard is drained except for these calls.
-    Retained(Handoff),
+    Retained(Box<Handoff>),
 }
 
 impl Drain {
@@ -247,7 +247,7 @@ impl Drain {
         let handoff = self.handoff.take()?;
         context.set_phase(Phase::Revoked);
         handoff.start_lease(context, sent_at);
-        Some(Drained::Retained(handoff))
+        Some(Drained::Retained(Box::new(handoff)))
     }
 }
 

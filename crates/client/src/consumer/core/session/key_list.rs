@@ -9,11 +9,12 @@ use std::time::Duration;
 use rsc_protocol::hash::key_hash;
 use rsc_protocol::key_list::{KeyPage, ListedKey, page_of};
 use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::pending::KeyState;
 
 use crate::consumer::core::request::KeyPages;
 use crate::consumer::entries::Entry;
 
-/// The most bytes per round for pages that have gained or lost a key. Until they are stored, the status of
+/// The most bytes per round for pages that have gained or lost a blocked message or a key. Until they are stored, the status of
 /// an unlisted key is unknown.
 const URGENT_BYTES_PER_ROUND: usize = 512 * 1_024;
 /// The most bytes per round for pages in which only the attempts or the counts have changed.
@@ -27,7 +28,7 @@ pub(super) struct KeyList {
     stored: KeyPages,
     /// The first page that the last round had to leave out. Beginning there lets no page starve.
     next_page: u8,
-    /// The pages of which Redis may have a newer version than `stored`.
+    /// The pages of which Redis may have another version than `stored`.
     in_doubt: BTreeSet<u8>,
     clock_origin: Duration,
 }
@@ -38,7 +39,7 @@ pub(super) struct ListUpdate {
     pages: Vec<(u8, KeyPage)>,
     /// The JSON of each of those pages.
     pub(super) encoded: Vec<(u8, String)>,
-    /// Whether it leaves out a page that has gained or lost a key.
+    /// Whether it leaves out a page that has gained or lost a blocked message or a key.
     pub(super) is_partial: bool,
     /// The first changed page that it leaves out.
     resume_at: Option<u8>,
@@ -91,7 +92,7 @@ impl KeyList {
             if page == *stored && !self.in_doubt.contains(&number) {
                 continue;
             }
-            let is_urgent = hashes(&page) != hashes(stored);
+            let is_urgent = identities(&page) != identities(stored);
             let room = if is_urgent { &mut urgent_room } else { &mut other_room };
             if *room == 0 {
                 update.is_partial |= is_urgent;
@@ -119,10 +120,20 @@ impl KeyList {
         }
     }
 
+    /// Has every page with keys stored again. No other write would show that a failover has lost one.
+    pub(super) fn repeat_all(&mut self) {
+        self.in_doubt.extend(self.stored.keys());
+    }
+
     /// Notes that Redis may or may not have stored an update, so that its pages are stored again.
     pub(super) fn set_in_doubt(&mut self, update: ListUpdate) {
         self.in_doubt.extend(update.pages.into_iter().map(|(number, _)| number));
     }
+}
+
+/// Returns the keys of a page, and the message that blocks each. The first message of a busy key keeps changing.
+fn identities(page: &KeyPage) -> BTreeSet<(Option<u32>, Option<EntryId>)> {
+    page.keys.iter().map(|row| (row.hash, (row.state != KeyState::Busy).then_some(row.id))).collect()
 }
 
 fn hashes(page: &KeyPage) -> BTreeSet<Option<u32>> {
@@ -131,8 +142,6 @@ fn hashes(page: &KeyPage) -> BTreeSet<Option<u32>> {
 
 #[cfg(test)]
 mod tests {
-    use rsc_protocol::pending::KeyState;
-
     use super::*;
 
     /// Returns 256 pages of about 5 KiB.

@@ -412,7 +412,7 @@ impl Tasks {
             Drained::Ended(end) => self.end = end,
             Drained::Retained(handoff) => {
                 self.end = SessionEnd::Drained;
-                self.handoff = Some(handoff);
+                self.handoff = Some(*handoff);
             }
         }
     }

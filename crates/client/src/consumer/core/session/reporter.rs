@@ -22,7 +22,7 @@ use crate::consumer::core::request::{Answer, OwnerStep, Reply, Request, wrong_re
 use crate::consumer::core::schedule::QueueId;
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// An unchanged report is stored again after this many intervals, in case Redis has lost it.
+/// An unchanged report and key list are stored again after this many intervals, in case Redis has lost them.
 const REPEAT_AFTER: usize = 10;
 
 #[derive(Debug, Default)]
@@ -104,7 +104,7 @@ impl Reporter {
             }
             (State::ReadingRequests, Ok(Reply::Requests { skipped, requests })) => {
                 apply_skips(context, skipped, &requests);
-                skipper.retain_keys(&requests);
+                skipper.forget_ended(&requests);
                 self.retried = apply_retries(context, &requests);
                 self.requests = requests;
                 // The buffer may have been cleared during this round.
@@ -152,6 +152,10 @@ impl Reporter {
         if let Some(last_claimed) = reader.scanned_up_to() {
             context.session.key_list.keep_unclaimed(&mut pages, last_claimed);
         }
+        let is_repeat_due = self.rounds.is_multiple_of(REPEAT_AFTER);
+        if is_repeat_due {
+            context.session.key_list.repeat_all();
+        }
         let mut update = context.session.key_list.plan_update(pages);
         let is_at_parked_limit = context.consumer.scheduler.is_at_parked_limit(context.session.id.shard);
         let coverage = if is_at_parked_limit || context.shard().buffer.blocks_all_keys(context.now) {
@@ -163,7 +167,6 @@ impl Reporter {
         };
         let report = self.report(context, coverage).encode();
         let pages = std::mem::take(&mut update.encoded);
-        let is_repeat_due = self.rounds.is_multiple_of(REPEAT_AFTER);
         if is_repeat_due || report != context.session.stored_report || !pages.is_empty() {
             fence::send(context, Task::Reporter, OwnerStep::StoreReport { report: report.clone(), pages });
             self.state = State::Storing { report, update };
@@ -181,7 +184,7 @@ impl Reporter {
             blocked_keys: blocked_keys as u64,
             failing: shard.failing_keys(context.now),
             has_idle_handlers: !keys.is_empty() && context.consumer.idle_handlers > 0,
-            has_unread: !keys.is_empty() && shard.buffer.has_unread(),
+            has_unread: shard.buffer.has_unread(),
             keys,
             queued: oldest.filter(|_| has_waited).map(|id| QueuedMessage { id, started_calls }),
             ..empty_report(context, coverage)

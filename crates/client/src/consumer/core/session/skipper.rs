@@ -12,7 +12,6 @@ use rsc_protocol::key_requests::{BacklogRequest, Disposal, KeyRequest};
 use rsc_protocol::monitoring::EntryId;
 use rsc_redis::CommandError;
 
-use super::completion::MAX_OVERDRAFT_BYTES;
 use super::context::{Context, Task};
 use crate::consumer::core::notice::{Notice, Work};
 use crate::consumer::core::request::{Answer, DeadLetter, Reply, Request};
@@ -22,6 +21,8 @@ use crate::consumer::entries::Entry;
 /// The most bytes of messages in a batch, unless it has only one. Redis stores a batch with one script, and
 /// Lua cannot unpack the fields of a much larger message.
 const MAX_BATCH_BYTES: usize = 256 * 1_024;
+/// A full Redis gets no further batch once it has grown by this much.
+const HEADROOM_BYTES: u64 = 4 << 20;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
@@ -29,9 +30,11 @@ const MAX_BACKOFF: Duration = Duration::from_secs(1);
 pub(super) struct Skipper {
     state: State,
     backoff: Backoff,
-    /// The bytes of each batch that was stored past `maxmemory`, by its last message. They count towards the
-    /// consumer's overdraft until that message is trimmed.
-    forced: BTreeMap<EntryId, usize>,
+    /// The memory that the dead letters' server used when it began to reject them, in bytes.
+    ///
+    /// Counting bytes would not do. The originals may be on another server, and Redis frees a trimmed
+    /// message only together with its neighbours.
+    baseline: Option<u64>,
     /// The last message of each key that has left the buffer for the list of acknowledgements.
     last_skipped: BTreeMap<Vec<u8>, EntryId>,
 }
@@ -48,8 +51,8 @@ enum State {
         batch: Batch,
         is_forced: bool,
     },
-    /// Finds out whether retention has made up for the forced batches.
-    FindingTrimmed,
+    /// Redis has rejected the batch with this error, because it is full.
+    Measuring(Batch, CommandError),
 }
 
 /// The first messages of a key. They stay in its queue until their dead letters are stored.
@@ -60,25 +63,19 @@ struct Batch {
     letters: Vec<DeadLetter>,
 }
 
-impl Batch {
-    fn bytes(&self) -> usize {
-        self.letters.iter().map(|letter| letter.entry.size).sum()
-    }
-}
-
 impl Skipper {
     pub(super) fn new() -> Self {
         Skipper {
             state: State::Idle,
             backoff: Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF),
-            forced: BTreeMap::new(),
+            baseline: None,
             last_skipped: BTreeMap::new(),
         }
     }
 
     /// Returns whether no dead letter may be on its way.
     pub(super) fn is_idle(&self) -> bool {
-        !matches!(self.state, State::CheckingReplicas(_) | State::Adding { .. })
+        matches!(self.state, State::Idle | State::BackingOff { .. })
     }
 
     /// Discards the messages that are ready for that, and starts on the next dead letters.
@@ -117,13 +114,19 @@ impl Skipper {
             (State::CheckingReplicas(batch), Ok(_)) => self.add(context, batch, false),
             (State::Adding { batch, is_forced }, Ok(_)) => self.on_added(context, &batch, is_forced),
             (State::Adding { batch, is_forced: false }, Err(CommandError::Rejected(error)))
-                if error.is_out_of_memory()
-                    && context.consumer.dead_letter_overdraft < MAX_OVERDRAFT_BYTES =>
+                if error.is_out_of_memory() =>
             {
-                context.consumer.dead_letter_overdraft += batch.bytes();
+                context.send(Task::Skipper, Request::ReadDeadLetterMemory);
+                self.state = State::Measuring(batch, CommandError::Rejected(error));
+            }
+            (State::Measuring(batch, _), Ok(Reply::UsedMemory(used)))
+                if used < self.baseline.unwrap_or(used).saturating_add(HEADROOM_BYTES) =>
+            {
+                self.baseline.get_or_insert(used);
                 self.add(context, batch, true);
             }
-            (State::CheckingReplicas(batch) | State::Adding { batch, .. }, Err(failure)) => {
+            (State::CheckingReplicas(batch) | State::Adding { batch, .. }, Err(failure))
+            | (State::Measuring(batch, failure), _) => {
                 if self.backoff.retries() == 0 {
                     context.report_failure(
                         Work::DeadLetter(Arc::clone(&batch.letters[0].entry)),
@@ -131,26 +134,10 @@ impl Skipper {
                         false,
                     );
                 }
-                if self.forced.is_empty() {
-                    return self.back_off(context);
-                }
-                context.send(Task::Skipper, Request::FindDeleted(self.forced.keys().copied().collect()));
-                self.state = State::FindingTrimmed;
-            }
-            (State::FindingTrimmed, answer) => {
-                if let Ok(Reply::Ids(trimmed)) = answer {
-                    let freed: usize = trimmed.iter().filter_map(|id| self.forced.remove(id)).sum();
-                    let overdraft = &mut context.consumer.dead_letter_overdraft;
-                    *overdraft = overdraft.saturating_sub(freed);
-                }
-                self.back_off(context);
+                self.state = State::BackingOff { until: context.now + self.backoff.next_delay() };
             }
             (State::Idle | State::BackingOff { .. }, _) => {}
         }
-    }
-
-    fn back_off(&mut self, context: &Context<'_>) {
-        self.state = State::BackingOff { until: context.now + self.backoff.next_delay() };
     }
 
     fn add(&mut self, context: &mut Context<'_>, batch: Batch, is_forced: bool) {
@@ -161,11 +148,8 @@ impl Skipper {
     fn on_added(&mut self, context: &mut Context<'_>, batch: &Batch, is_forced: bool) {
         self.backoff.reset();
         let entries: Vec<_> = batch.letters.iter().map(|letter| Arc::clone(&letter.entry)).collect();
-        if is_forced {
-            self.forced.extend(entries.last().map(|last| (last.position, batch.bytes())));
-        } else {
-            context.consumer.dead_letter_overdraft = 0;
-            self.forced.clear();
+        if !is_forced {
+            self.baseline = None;
         }
         self.finish(context, batch.queue_id, &entries);
         for entry in entries {
@@ -190,10 +174,13 @@ impl Skipper {
         self.last_skipped.get(&request.key).is_none_or(|id| !context.shard().unacknowledged().contains(id))
     }
 
-    /// Forgets the keys for which none of `requests` is.
-    pub(super) fn retain_keys(&mut self, requests: &[KeyRequest]) {
+    /// Forgets what it has kept for requests that have ended, given the `requests` that remain.
+    pub(super) fn forget_ended(&mut self, requests: &[KeyRequest]) {
         let keys: BTreeSet<&Vec<u8>> = backlog_requests(requests).map(|request| &request.key).collect();
         self.last_skipped.retain(|key, _| keys.contains(key));
+        if keys.is_empty() {
+            self.baseline = None;
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Tests single rules of the core in virtual time, on a Redis that has only new messages and never fails.
+//! Tests single rules of the core in virtual time, on a Redis that loses nothing.
 //!
 //! The stream world of `rsc-simulation` tests the core under faults.
 
@@ -13,6 +13,7 @@ use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::pending::{KeyState, ShardReport};
 use rsc_protocol::retained::RetainedKeys;
 use rsc_protocol::{AssignedShard, envelope};
+use rsc_redis::{CommandError, ServerError, SettingNameStyle};
 
 use super::*;
 use crate::state::Watermarks;
@@ -34,6 +35,8 @@ struct Fixture {
     stored: BTreeMap<u64, String>,
     /// The numbers of the messages in each batch of dead letters.
     dead_letters: Vec<Vec<u64>>,
+    /// The memory of a Redis that is full. Each batch of dead letters adds 1 MiB.
+    full_at: Option<u64>,
     acknowledged: Vec<u64>,
     requests: Vec<KeyRequest>,
     key_list: KeyPages,
@@ -82,6 +85,7 @@ impl World {
             report: String::new(),
             stored: BTreeMap::new(),
             dead_letters: Vec::new(),
+            full_at: None,
             acknowledged: Vec::new(),
             requests: Vec::new(),
             key_list: std::mem::take(&mut self.key_list),
@@ -171,6 +175,11 @@ impl Fixture {
             match action {
                 Action::WakeAt(time) => self.wakes_at = Some(time),
                 Action::RunCallback(session, _) => self.events.push_back(Event::CallbackEnded(session)),
+                Action::Send(id, request) if self.is_rejected(&request) => {
+                    let error =
+                        ServerError::parse("OOM command not allowed".to_owned(), SettingNameStyle::default());
+                    self.events.push_back(Event::Answered(id, Err(CommandError::Rejected(error))));
+                }
                 Action::Send(id, request) => {
                     let reply = self.reply(id.session, &request);
                     self.events.extend(reply.map(|reply| Event::Answered(id, Ok(reply))));
@@ -178,6 +187,10 @@ impl Fixture {
                 action => self.actions.push(action),
             }
         }
+    }
+
+    fn is_rejected(&self, request: &Request) -> bool {
+        self.full_at.is_some() && matches!(request, Request::AddDeadLetters { is_forced: false, .. })
     }
 
     fn reply(&mut self, session: SessionId, request: &Request) -> Option<Reply> {
@@ -216,7 +229,9 @@ impl Fixture {
                     .extend(messages.iter().map(|(id, stored)| (id.milliseconds, stored.consumer_name(""))));
                 Reply::Done
             }
+            Request::ReadDeadLetterMemory => Reply::UsedMemory(self.full_at.unwrap_or(0)),
             Request::AddDeadLetters { letters, .. } => {
+                self.full_at = self.full_at.map(|used| used + (1 << 20));
                 self.dead_letters
                     .push(letters.iter().map(|letter| letter.entry.position.milliseconds).collect());
                 Reply::Done

@@ -176,3 +176,40 @@ fn backlog_in_shard_order_leaves_the_other_keys_to_the_handler() {
     world.end(consumer, tickets[0], &Outcome::Handled);
     assert_eq!(world.consumers[&consumer].dead_letters.concat(), [1, 2, 4]);
 }
+
+#[test]
+fn copies_wait_once_a_full_redis_has_grown_and_a_discard_replaces_them() {
+    let mut world = World::default();
+    let consumer = world.start(&"a".repeat(2_000));
+    world.fail(consumer);
+    let set_memory = |world: &mut World, mebibytes: u64| {
+        world.consumers.get_mut(&consumer).unwrap().full_at = Some(mebibytes << 20);
+    };
+    set_memory(&mut world, 100);
+    world.skip_backlog(consumer, "a", 2_000, copy());
+    world.wait(consumer, 60 * SECOND);
+    assert_eq!(world.consumers[&consumer].dead_letters.len(), 4);
+
+    // Retention has made up for two batches.
+    set_memory(&mut world, 102);
+    world.wait(consumer, 60 * SECOND);
+    assert_eq!(world.consumers[&consumer].dead_letters.len(), 6);
+
+    world.skip_backlog(consumer, "a", 2_000, Disposal::Discard);
+    let fixture = &world.consumers[&consumer];
+    assert_eq!(
+        (fixture.dead_letters.len(), fixture.acknowledged.len(), fixture.requests.len()),
+        (6, 2_000, 0)
+    );
+}
+
+#[test]
+fn page_that_redis_has_lost_is_stored_again() {
+    let mut world = World::default();
+    let consumer = world.start("a");
+    world.fail(consumer);
+    world.wait(consumer, SECOND);
+    world.consumers.get_mut(&consumer).unwrap().key_list.clear();
+    world.wait(consumer, 10 * SECOND);
+    assert!(world.listed(consumer, "a").is_some());
+}
