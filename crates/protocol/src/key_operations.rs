@@ -122,6 +122,6 @@ pub struct SkippedBacklog {
     /// Whether all of them are acknowledged. Otherwise the owners go on after the response. It is `false`
     /// in a dry run.
     pub is_finished: bool,
-    /// The shards in which the request waits for an owner.
+    /// The shards in which the request waits for an owner. That includes those that are being drained.
     pub shards_without_owner: Vec<u32>,
 }

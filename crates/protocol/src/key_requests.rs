@@ -34,11 +34,11 @@ pub struct BacklogRequest {
     pub key: Vec<u8>,
     /// The shard's last ID when the request was made. Later messages are handled as usual.
     pub last_id: EntryId,
-    /// What becomes of the messages.
+    /// The way in which the messages are finished.
     pub disposal: Disposal,
 }
 
-/// What becomes of the messages of a [`BacklogRequest`].
+/// The way to finish the messages of a [`BacklogRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Disposal {
     /// They are dead-lettered.

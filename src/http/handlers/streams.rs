@@ -173,7 +173,7 @@ pub(crate) async fn change_dead_letters(
     let requested = audited_selection(&selection);
     record_change(&http, &requested, ());
     check_selection(&http, &state, &selection)?;
-    // Whoever may select messages may also see their errors.
+    // A user who may select messages may also see their errors.
     let shows_errors = !selection.is_empty() || may_see_messages(&http, &state);
     let response = state.coordinator.data().change_dead_letters(&group, action, request).await?;
     let counts = response.clone().without_message_data();

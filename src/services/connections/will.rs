@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn missing_timestamps_are_told_from_a_relay() {
+    fn distinguishes_missing_timestamps_from_a_relay() {
         for (accepted, of_member, expected) in [
             (601, 601, Ok(())),
             (613, 613, Err(NotDirect::NoTimestamps)),

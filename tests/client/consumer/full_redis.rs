@@ -56,10 +56,28 @@ async fn publishing_resumes_after_a_discard() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn copies_of_a_backlog_take_the_room_of_their_originals() {
     let (redis, daemon, _consumer) = fill().await;
+    let plan = ["skip", "orders", "g", "--key", "acme", "--backlog", "--dry-run"];
+    let run = Cli::for_daemon(&daemon).run(&plan).await;
+    assert!(run.stderr.contains("Redis is full"), "{run:?}");
+
     let limit = used_memory(&redis) + (16 << 20);
     let copy = wait_until("all messages are dead letters", async || {
         assert!(used_memory(&redis) < limit);
         redis.query::<u64>(&["XLEN", "orders:g:dlq"]) == BACKLOG
     });
     tokio::join!(skip_backlog(&daemon, &[]), copy);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn key_is_not_blamed_if_its_stream_is_a_small_part_of_the_memory() {
+    let (redis, daemon, _consumer) = fill().await;
+    redis.exec(&["CONFIG", "SET", "maxmemory", "0"]);
+    redis.exec(&["SETRANGE", "cache", "400000000", "x"]);
+    redis.exec(&["CONFIG", "SET", "maxmemory", &used_memory(&redis).to_string()]);
+    let cli = Cli::for_daemon(&daemon);
+    wait_until("health names the group without the key", async || {
+        let health = cli.run(&["health"]).await.stdout;
+        health.contains("let the group catch up") && !health.contains("acme")
+    })
+    .await;
 }

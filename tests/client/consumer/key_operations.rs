@@ -107,6 +107,30 @@ async fn retry_runs_one_key_in_order_within_five_seconds() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn draining_shard_has_no_healthy_keys_and_its_requests_say_that_they_wait() {
+    let (redis, daemon, _stream, log) = setup(1).await;
+    add_keyed(&redis, ["failing", "job"]).await;
+    let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(HOUR).max_retry_delay(HOUR);
+    let receiver = builder.drain_timeout(HOUR).subscribe().await.unwrap();
+    receiver.receive(1).await.unwrap().remove(0).fail("endpoint is down");
+    let _job = receiver.receive(1).await.unwrap();
+    wait_for_status(&daemon, "key=failing", KeyState::Failing, 1).await;
+    wait_for_status(&daemon, "key=idle", KeyState::Ok, 0).await;
+
+    receiver.consumer().begin_stop();
+    let is_unknown = async || rsc(&daemon, "pending orders g --key idle").await.contains("is being drained");
+    wait_until("the status is unknown", is_unknown).await;
+    for (command, warning) in [
+        ("retry orders g --key failing", "wait for an owner"),
+        ("retry orders g --key idle", "may be waiting all the same"),
+        ("skip orders g --key idle", "may be waiting all the same"),
+    ] {
+        let run = Cli::for_daemon(&daemon).run(&Vec::from_iter(command.split(' '))).await;
+        assert!(run.stderr.contains(warning), "{command}: {run:?}");
+    }
+}
+
 /// The retries of one shard need several rounds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_command_retries_five_thousand_keys() {

@@ -9,7 +9,7 @@ use tokio::sync::Semaphore;
 
 use crate::support::{
     EventLog, add_message, add_messages, add_with_distinct_keys, consumer_builder, gated_handler, ms,
-    pending_entries, recording_handler, setup, setup_with,
+    pending_entries, recording_handler, setup, setup_with, wait_until_acked,
 };
 
 /// Longer than any test.
@@ -181,21 +181,18 @@ async fn does_not_treat_unclaimable_message_as_deleted() {
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .redis(proxy.redis_url())
         .ack_mode(AckMode::Xack)
-        .command_timeout(Duration::from_secs(20))
+        .command_timeout(NEVER)
         .start(recording_handler(&log))
         .await
         .unwrap();
     claim.reached().await;
-    redis.exec(&["CONFIG", "RESETSTAT"]);
     redis.command::<i64>(&["XACK", "orders:0", "g", &id]).await;
+    // Only a deleted message is acknowledged outside a script. The reader would wait for that for ever.
+    let _plain_ack = proxy.delay_next("*4\r\n$4\r\nXACK\r\n");
     claim.release();
-    // The consumer acknowledges only this second message.
     add_message(&redis, 0, 2).await;
     log.wait_for_messages(1).await;
-    wait_until("the message is acknowledged", async || {
-        redis.call_count("xack") >= 2 && pending_entries(&redis, 0).await.is_empty()
-    })
-    .await;
-    assert_eq!((log.numbers(), redis.call_count("xack")), (vec![2], 2));
+    wait_until_acked(&redis, 1).await;
+    assert_eq!(log.numbers(), [2]);
     consumer.stop().await;
 }

@@ -8,9 +8,9 @@ use rsc_protocol::FencingToken;
 use rsc_testkit::wait_until;
 
 use crate::support::{
-    ConsumerEvent, EventLog, add_keyed, add_message, add_messages, add_with_distinct_keys, consumer_builder,
+    ConsumerEvent, EventLog, add_message, add_messages, add_with_distinct_keys, consumer_builder,
     failing_handler, gated_handler, ms, pending_entries, recording_handler, setup, setup_with, short_lease,
-    wait_for_heartbeats, wait_until_acked,
+    wait_until_acked,
 };
 
 /// Returns the delivered message numbers of each shard, in delivery order.
@@ -295,7 +295,7 @@ async fn poison_message_does_not_dead_letter_prefetched_messages() {
     add_messages(&redis, 1, 0..20).await;
     let dead_letters = || redis.query::<Vec<(String, Vec<String>)>>(&["XRANGE", "orders:g:dlq", "-", "+"]);
     // Each consumer is dropped while handling the first message, with the rest prefetched.
-    for attempt in 0..5 {
+    for attempt in 0..7 {
         let seen = log.clone();
         let before = log.numbers().len();
         let consumer = consumer_builder(&daemon, &redis, &log, &format!("life-{attempt}"))
@@ -328,27 +328,7 @@ async fn poison_message_does_not_dead_letter_prefetched_messages() {
     let mut handled: Vec<u64> = log.numbers().into_iter().filter(|number| *number > 0).collect();
     handled.sort_unstable();
     assert_eq!(handled, (1..20).collect::<Vec<_>>());
-    assert_eq!(log.numbers().into_iter().filter(|number| *number == 0).count(), 3);
-}
-
-#[tokio::test]
-async fn interrupted_messages_have_their_last_attempts_one_at_a_time() {
-    let (redis, daemon, _stream, log) = setup(1).await;
-    let ids = add_keyed(&redis, ["a", "b", "c"]).await;
-    // A consumer crashed during the first attempts of two messages.
-    redis.exec(&["XREADGROUP", "GROUP", "g", "dead", "COUNT", "2", "STREAMS", "orders:0", ">"]);
-    redis.exec(&["XCLAIM", "orders:0", "g", "dead:running", "0", &ids[0], &ids[1], "RETRYCOUNT", "1"]);
-    let gate = Arc::new(tokio::sync::Semaphore::new(0));
-    let builder = consumer_builder(&daemon, &redis, &log, "a").concurrency(3).max_deliveries(2);
-    let consumer = builder.start(gated_handler(&log, &gate)).await.unwrap();
-    for started in 1..=3 {
-        log.wait_for_messages(started).await;
-        wait_for_heartbeats(&consumer, 1).await;
-        assert_eq!(log.numbers().len(), started);
-        gate.add_permits(1);
-    }
-    wait_until_acked(&redis, 1).await;
-    assert!(log.deliveries().contains(&(0, 2)) && log.deliveries().contains(&(1, 2)));
+    assert_eq!(log.numbers().into_iter().filter(|number| *number == 0).count(), 5);
 }
 
 #[tokio::test]

@@ -24,6 +24,7 @@ use rsc_protocol::monitoring::{EntryId, FieldText};
 #[doc(inline)]
 pub use rsc_protocol::pending::KeyState;
 use rsc_protocol::pending::SkipResponse;
+use rsc_protocol::selection::MAX_SELECTION_BYTES;
 use rsc_protocol::streams::{DeadLetterList, DeadLetterResponse};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -57,7 +58,7 @@ pub struct Group {
     timeout: Duration,
 }
 
-/// What [`Group::skip`] removes. By default, it dead-letters the one message that blocks the key.
+/// The options of [`Group::skip`]. By default, it dead-letters the one message that blocks the key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SkipOptions {
     /// Skips all of the key's unfinished messages that were published before the call.
@@ -84,12 +85,12 @@ impl Group {
         GroupBuilder::default()
     }
 
-    /// Returns the status of a key. It is a few seconds old at most.
+    /// Returns the status of a key, which is usually about a second old.
     ///
     /// # Errors
     /// Fails if no coordinator answers, or if it rejects the request.
     pub async fn key_status(&self, key: impl AsRef<[u8]>) -> Result<KeyStatus, RequestError> {
-        let query = vec![FieldText(key.as_ref().to_vec()).key_parameter()];
+        let query = vec![key_parameter(key.as_ref())];
         self.read("pending", query).await.map(KeyStatus::from_response)
     }
 
@@ -139,7 +140,7 @@ impl Group {
         limit: usize,
     ) -> Result<Vec<Message>, RequestError> {
         let key = key.as_ref();
-        let key_parameter = FieldText(key.to_vec()).key_parameter();
+        let key_parameter = key_parameter(key);
         let mut messages = Vec::new();
         // Without `after`, the coordinator would also count all of the key's dead letters.
         let mut next = Some(EntryId::MIN);
@@ -215,6 +216,11 @@ impl fmt::Debug for Group {
 }
 
 /// Returns the request fields that all changes to `key` have.
+/// Cuts a key that is too long to a length that a URL can have, and that the coordinator still rejects.
+fn key_parameter(key: &[u8]) -> (&'static str, String) {
+    FieldText(key.iter().take(MAX_SELECTION_BYTES + 1).copied().collect()).key_parameter()
+}
+
 fn change_of(key: &[u8]) -> Map<String, Value> {
     let fields = [("key", json!(FieldText(key.to_vec()))), ("requestedBy", REQUESTER.into())];
     fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()

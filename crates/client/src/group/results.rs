@@ -1,4 +1,4 @@
-//! What the calls of a [`Group`](super::Group) return.
+//! The results of the calls of a [`Group`](super::Group).
 
 use std::time::SystemTime;
 
@@ -16,7 +16,7 @@ use crate::consumer::Message;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct KeyStatus {
-    /// What the key waits for. `Ok` means nothing but its turn. `Unknown` does not mean that it is well.
+    /// The reason why the key waits. `Ok` means only for its turn. `Unknown` does not mean that it is well.
     pub state: KeyState,
     /// Why the state is `Unknown`, for example because no consumer is running.
     pub reason: Option<String>,

@@ -15,8 +15,9 @@ use rsc_protocol::keys::{dead_letter_key, shard_key};
 use rsc_protocol::monitoring::{EntryId, FieldText};
 use rsc_protocol::pending::{KeyState, SkipLimit, SkipRequest, SkipResponse};
 use rsc_protocol::search::MessageRef;
+use rsc_protocol::selection::Selection;
 use rsc_protocol::{ErrorCode, GroupKey};
-use rsc_store::ShardView;
+use rsc_store::{NodeMemory, ShardView};
 use tokio::time::Instant;
 
 use super::requests::for_each_shard;
@@ -80,6 +81,13 @@ impl DataOperations {
         };
         self.tasks.run_detached((!dry_run).then_some(InDoubt::KeyRequest), operation).await
     }
+
+    /// Returns a warning if a selection that has found nothing names a key whose status is unknown.
+    pub(super) async fn warn_of_unknown_key(&self, group: &Group, selection: &Selection) -> Option<String> {
+        let key = selection.key.as_ref()?;
+        let status = key_status::read(&self.storage, self.storage.messages().ok()?, group, key).await.ok()?;
+        Some(format!("the key may be waiting all the same: {}", status.reason?))
+    }
 }
 
 impl BacklogSkip {
@@ -97,7 +105,7 @@ impl BacklogSkip {
         let status = key_status::read(storage, messages, &group, &self.key).await;
         let status = status.map_err(failed("read blocked keys", self.group.stream_prefix()))?;
 
-        let owners = group.owners();
+        let being_read = key_status::shards_being_read(&group);
         let unfinished = if dry_run {
             last_ids.keys().copied().collect()
         } else {
@@ -114,11 +122,20 @@ impl BacklogSkip {
             is_finished: !dry_run && unfinished.is_empty(),
             shards_without_owner: unfinished
                 .into_iter()
-                .filter(|shard| !owners.contains_key(shard))
+                .filter(|shard| !being_read.contains(*shard))
                 .collect(),
         };
+        let mut warnings = Vec::new();
+        if self.disposal != Disposal::Discard && !backlog.is_finished && self.is_redis_full().await {
+            warnings.push(
+                "Redis is full, so the copies advance only as retention trims their originals; if they stop, \
+                 raise maxmemory or discard the backlog"
+                    .to_owned(),
+            );
+        }
         Ok(SkipResponse {
             dry_run,
+            warnings,
             dead_letter_key,
             backlog: Some(backlog),
             confirm_with: dry_run.then_some(confirmed),
@@ -159,6 +176,16 @@ impl BacklogSkip {
             last_ids.insert(shard, last_id.min(present));
         }
         Ok(last_ids)
+    }
+
+    /// Returns whether any master is known to be at `maxmemory`.
+    async fn is_redis_full(&self) -> bool {
+        let Ok(messages) = self.data.storage.messages() else { return false };
+        messages.memory_by_node().await.unwrap_or_default().values().any(|memory| match *memory {
+            NodeMemory::Limited { used_bytes, max_bytes } => used_bytes >= max_bytes,
+            NodeMemory::Hidden { is_full } => is_full,
+            NodeMemory::Unlimited { .. } => false,
+        })
     }
 
     fn request(&self, last_id: EntryId) -> BacklogRequest {

@@ -24,6 +24,7 @@ use super::skip::{MAX_DURATION, MAX_STALL, POLL_INTERVAL};
 use super::skip_targets::read_pending;
 use crate::admin::validate::check_request;
 use crate::metrics;
+use crate::query::key_status;
 
 /// The most messages that one request retries.
 const MAX_TARGETS: usize = 100_000;
@@ -55,6 +56,7 @@ struct Target {
 /// The targets of one shard.
 struct ShardTargets {
     shard: u32,
+    /// False also while the owner drains the shard.
     has_owner: bool,
     targets: Vec<Target>,
     /// How many of the targets, from the first one on, have been requested.
@@ -116,6 +118,9 @@ impl Retry {
         if !without_owner.is_empty() {
             response.warnings.push(format!("the retries in {} wait for an owner", without_owner.describe()));
         }
+        if response.messages.is_empty() {
+            response.warnings.extend(self.data.warn_of_unknown_key(&group, &self.selection).await);
+        }
         if dry_run && response.messages.len() <= MAX_CONFIRMED {
             let only = response.messages.iter().copied().collect();
             response.confirm_with = Some(SkipLimit { only: Some(only), last_ids: None });
@@ -125,7 +130,7 @@ impl Retry {
 
     /// Finds the targets of the shards that have any, and notes in `response` what it leaves out.
     async fn select(&self, group: &Group, response: &mut RetryResponse) -> Result<Vec<ShardTargets>> {
-        let owners = group.owners();
+        let being_read = key_status::shards_being_read(group);
         let read_set: Vec<u32> = group.read_set().iter().collect();
         let mut unexamined = Unexamined::default();
         let mut room = MAX_TARGETS;
@@ -138,7 +143,7 @@ impl Retry {
             if !targets.is_empty() {
                 shards.push(ShardTargets {
                     shard,
-                    has_owner: owners.contains_key(&shard),
+                    has_owner: being_read.contains(shard),
                     targets,
                     requested: 0,
                 });

@@ -96,8 +96,11 @@ impl Scope {
     fn of(request: &SkipRequest) -> Result<Self> {
         let selection = request.selection();
         selection::validate(&selection)?;
-        if request.discard || request.last_ids.is_some() {
-            return Err(CoordinatorError::invalid("discard and lastIds require backlog"));
+        if request.discard {
+            return Err(CoordinatorError::invalid("discard requires backlog"));
+        }
+        if request.last_ids.is_some() {
+            return Err(CoordinatorError::invalid("lastIds requires backlog"));
         }
         match (request.shard_index, request.id) {
             (Some(shard), Some(id)) if selection.is_empty() && request.only.is_none() => {
@@ -169,6 +172,11 @@ impl Skip {
             warnings: targets.warnings(),
             ..SkipResponse::default()
         };
+        if let Scope::Selected { selection, .. } = scope
+            && targets.found.is_empty()
+        {
+            response.warnings.extend(self.data.warn_of_unknown_key(&group, selection).await);
+        }
         let to_item =
             |target| Item { target, stage: if dry_run { Stage::Recorded } else { Stage::Waiting(None) } };
         let mut items: Vec<Item> = targets.found.into_iter().map(to_item).collect();

@@ -165,7 +165,14 @@ impl Sampler {
             }
             usages.sort_by_key(|usage| Reverse((usage.memory_bytes, usage.length)));
             let mut largest_streams = Vec::new();
-            for usage in usages.into_iter().take(MAX_STREAMS) {
+            for mut usage in usages.into_iter().take(MAX_STREAMS) {
+                // Losing a key's messages is worthwhile only if that can give a full node enough room again.
+                if usage
+                    .memory_bytes
+                    .is_some_and(|bytes| percent_used(bytes, max_bytes) < 100 - FILLING_PERCENT)
+                {
+                    usage.forget_keys();
+                }
                 let settings = self.storage.store.stream_settings(&usage.stream_prefix).await;
                 let retention =
                     settings.map_or(RetentionKind::Unknown, |settings| RetentionKind::of(settings.as_ref()));

@@ -17,6 +17,17 @@ pub(super) struct Usage {
     pub(super) contents: Contents,
 }
 
+impl Usage {
+    /// Keeps the explanation from blaming a key, and thus from suggesting that its messages be discarded.
+    pub(super) fn forget_keys(&mut self) {
+        if let Contents::Shards(backlogs) = &mut self.contents {
+            for backlog in backlogs {
+                backlog.key = None;
+            }
+        }
+    }
+}
+
 pub(super) enum Contents {
     /// The shards, with the backlog of each group in them.
     Shards(Vec<GroupBacklog>),

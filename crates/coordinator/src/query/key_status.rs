@@ -7,7 +7,7 @@ use futures_util::future::try_join;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use rsc_actors::runtime::timeout::report_progress;
 use rsc_actors::storage::{Storage, retained};
-use rsc_core::Group;
+use rsc_core::{Group, ShardSet};
 use rsc_protocol::Timestamp;
 use rsc_protocol::hash::key_hash;
 use rsc_protocol::key_list::{Coverage, ListedKey};
@@ -53,6 +53,17 @@ pub(crate) async fn read(
     Ok(combine(group, key, &shards))
 }
 
+/// Returns whether `owner` has to give up the shard, and so starts no more messages in it.
+fn is_draining(group: &Group, owner: &str, shard: u32) -> bool {
+    !group.targets.get(owner).is_some_and(|target| target.contains(shard))
+}
+
+/// Returns the shards that have an owner which is not draining them. In the others, a request has to wait.
+pub(crate) fn shards_being_read(group: &Group) -> ShardSet {
+    let owners = group.owners().into_iter();
+    owners.filter(|(shard, owner)| !is_draining(group, owner, *shard)).map(|(shard, _)| shard).collect()
+}
+
 impl ShardStatus {
     fn new(group: &Group, shard: u32, owner: Option<&str>, view: &KeyView) -> Self {
         let is_from_owner = |report: &&ShardReport| {
@@ -61,6 +72,9 @@ impl ShardStatus {
         let report = view.report.as_ref().filter(is_from_owner);
         let doubt = match report.and_then(|report| report.key_list) {
             None if owner.is_none() => Some("has no owner"),
+            _ if owner.is_some_and(|owner| is_draining(group, owner, shard)) => {
+                Some("is being drained by its owner")
+            }
             None => Some("has an owner that does not list its keys"),
             Some(Coverage::Partial) => Some("has an owner that has not listed all of its keys yet"),
             Some(Coverage::ShardBlocked) => Some("waits for other messages, and this key may wait with it"),

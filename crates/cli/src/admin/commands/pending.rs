@@ -85,6 +85,8 @@ pub(crate) async fn pending(client: &Client, screen: &Screen, arguments: &Pendin
     let Some(row) = failing.next() else { return Ok(()) };
     let retry = shell_command("retry", &[stream, group], "--all");
     screen.print(&format!("to retry the failing messages now: {retry}"))?;
+    let backlog = shell_command("skip", &[stream, group], "--key KEY --backlog --dry-run");
+    screen.print(&format!("to dead-letter all messages of one key: {backlog}"))?;
     let subject = if row == first { "it" } else { "the first failing one" };
     let skip = shell_command("skip", &[stream, group], &flags(row));
     screen.print(&format!("to dead-letter {subject}: {skip}"))?;

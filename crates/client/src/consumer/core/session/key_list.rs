@@ -14,8 +14,8 @@ use rsc_protocol::pending::KeyState;
 use crate::consumer::core::request::KeyPages;
 use crate::consumer::entries::Entry;
 
-/// The most bytes per round for pages that have gained or lost a blocked message or a key. Until they are stored, the status of
-/// an unlisted key is unknown.
+/// The most bytes per round for pages that have gained or lost a blocked message or a key. Until they are
+/// stored, the status of an unlisted key is unknown.
 const URGENT_BYTES_PER_ROUND: usize = 512 * 1_024;
 /// The most bytes per round for pages in which only the attempts or the counts have changed.
 const OTHER_BYTES_PER_ROUND: usize = 64 * 1_024;

@@ -58,7 +58,7 @@ struct World {
     order: Order,
     /// Replaces the default of `max_buffer_bytes`.
     max_buffer_bytes: Option<usize>,
-    /// What the next consumer finds in its shard.
+    /// The key list and the pending messages that the next consumer finds in its shard.
     key_list: KeyPages,
     pending: Vec<PendingEntry>,
     process: Process,
