@@ -1,4 +1,4 @@
-//! The parser for Redis URLs. It honours or rejects every part of a URL.
+//! The parser for Redis URLs. It rejects every part of a URL that could matter but is not honoured.
 
 use std::fmt;
 use std::str::FromStr;
@@ -12,11 +12,53 @@ use crate::error::UrlError;
 const DEFAULT_PORT: u16 = 6379;
 const MASK: &str = "***";
 const PASSWORD_PARAMETERS: [&str; 2] = ["password", "pass"];
+/// Parameters of ioredis, redis-py, Celery, go-redis and Lettuce that only tune that library's connections.
+///
+/// They are ignored, so that an application can give all its clients one URL. None of them changes which
+/// data a client reaches or whom it trusts. Names are compared without case and underscores.
+const TUNING_PARAMETERS: &[&str] = &[
+    // Connections and their names.
+    "client_name",
+    "connection_name",
+    "keep_alive",
+    "lazy_connect",
+    "no_delay",
+    "socket_keepalive",
+    "enable_ready_check",
+    "health_check_interval",
+    // Timeouts.
+    "timeout",
+    "command_timeout",
+    "connect_timeout",
+    "dial_timeout",
+    "read_timeout",
+    "write_timeout",
+    "socket_timeout",
+    "socket_connect_timeout",
+    // Pools.
+    "max_connections",
+    "pool_size",
+    "pool_timeout",
+    "min_idle_conns",
+    "max_idle_conns",
+    // Retries.
+    "enable_offline_queue",
+    "max_retries",
+    "max_retries_per_request",
+    "retry_on_timeout",
+    // The form of commands and replies.
+    "decode_responses",
+    "enable_auto_pipelining",
+    "encoding",
+    "encoding_errors",
+    "protocol",
+];
 
 /// A parsed `redis://[user:password@]host[:port][/database]`, or `unix:///path`.
 ///
 /// `valkey://` is the same as `redis://`, and `rediss://` and `valkeys://` use TLS. The query can
-/// have `db`, `username`, `password`, `protocol=2` and `ssl_cert_reqs`. The only fragment is
+/// have `db`, `username`, `password` and `ssl_cert_reqs`. It can also have `family` and the tuning
+/// parameters of other libraries, such as `socket_timeout`, which have no effect. The only fragment is
 /// `#insecure`. `Display` and `Debug` mask the password.
 #[derive(Clone, PartialEq, Eq)]
 pub struct RedisUrl {
@@ -79,14 +121,16 @@ impl RedisUrl {
             "db" => set_once(&mut self.database, parse_database(&value)?, "database"),
             "username" | "user" => self.set_username(value),
             _ if PASSWORD_PARAMETERS.contains(&name) => self.set_password(value),
-            "protocol" if matches!(value.as_str(), "2" | "resp2") => Ok(()),
-            "protocol" => Err(UrlError::Protocol),
+            // Every address of a host is tried, which includes those of the given IP version.
+            "family" if matches!(value.as_str(), "0" | "4" | "6" | "IPv4" | "IPv6") => Ok(()),
+            "family" => Err(UrlError::Family),
             "ssl_cert_reqs" => match value.to_ascii_lowercase().trim_start_matches("cert_") {
                 "none" => self.set_insecure(true),
                 // A server always presents a certificate, so the two are the same for a client.
                 "required" | "optional" => self.set_insecure(false),
                 _ => Err(UrlError::CertificateRequirement),
             },
+            _ if is_tuning_parameter(name) => Ok(()),
             _ => Err(self.unknown_parameter(name)),
         }
     }
@@ -154,6 +198,11 @@ impl FromStr for RedisUrl {
 fn parameters(url: &Url) -> impl Iterator<Item = (&str, &str)> {
     let pairs = url.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
     pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")))
+}
+
+fn is_tuning_parameter(name: &str) -> bool {
+    let normalize = |name: &str| name.replace('_', "").to_ascii_lowercase();
+    TUNING_PARAMETERS.iter().any(|known| normalize(known) == normalize(name))
 }
 
 fn tcp_address(url: &Url) -> Result<Address, UrlError> {
@@ -250,6 +299,17 @@ mod tests {
     }
 
     #[test]
+    fn accepts_the_tuning_of_other_libraries_with_every_scheme() {
+        let queries = ["family=0", "family=4", "family=6", "socket_timeout=5&protocol=3", "connectTimeout=9"];
+        for server in ["redis://h", "rediss://h", "valkey://h", "valkeys://h", "unix:///a"] {
+            for query in queries {
+                let url = parse(&format!("{server}?{query}&db=2"));
+                assert_eq!((url.endpoint(), url.database()), (parse(server).endpoint(), Some(2)));
+            }
+        }
+    }
+
+    #[test]
     fn decodes_and_masks_credentials() {
         for (text, masked) in [
             ("redis://app:s%40crt@h:6380/3", "redis://app:***@h:6380/3"),
@@ -278,8 +338,10 @@ mod tests {
             ("redis://h/1?db=2", UrlError::Conflict("database")),
             ("redis://:a@h?password=b", UrlError::Conflict("password")),
             ("redis://h?password=%ff", UrlError::Encoding),
-            ("redis://h?protocol=resp3", UrlError::Protocol),
-            ("redis://h?socket_timeout=5", UrlError::Parameter("socket_timeout".into())),
+            ("redis://h?family=5", UrlError::Family),
+            ("redis://h?tls=true", UrlError::Parameter("tls".into())),
+            ("redis://h?keyPrefix=a", UrlError::Parameter("keyPrefix".into())),
+            ("rediss://h?ssl_ca_certs=ca.pem", UrlError::Parameter("ssl_ca_certs".into())),
             ("redis://app:1?hunter=2@h", UrlError::Parameter(MASK.into())),
             ("redis://h#insecure", UrlError::VerificationWithoutTls),
             ("rediss://h#other", UrlError::Fragment),

@@ -89,10 +89,10 @@ pub enum UrlError {
     Encoding,
     #[error("the URL sets the {0} twice, with different values")]
     Conflict(&'static str),
-    #[error("the URL parameter {0} is not supported; use db, username, password, protocol or ssl_cert_reqs")]
+    #[error("the URL parameter {0} is not supported; use db, username, password, family or ssl_cert_reqs")]
     Parameter(String),
-    #[error("only protocol=2 is supported")]
-    Protocol,
+    #[error("family must be 0, 4 or 6")]
+    Family,
     #[error("ssl_cert_reqs must be none, optional or required")]
     CertificateRequirement,
     #[error("the only supported fragment is #insecure; write a # in a password as %23")]
