@@ -1,31 +1,41 @@
 /// <reference lib="esnext.disposable" preserve="true" />
 
 import { AsyncResource } from "node:async_hooks";
-import { inspect } from "node:util";
 
-import { ClosedError, Declined, Permanent } from "./errors.js";
+import { causesOf, describe } from "./causes.js";
+import { ClosedError, ConfigError, Declined, Permanent } from "./errors.js";
+import { ClientLog } from "./log.js";
 import { decode, type Message } from "./message.js";
-import { beginCall } from "./running.js";
-import { checkText, CONSUMER_OPTIONS, type ConsumerOptions, Settings } from "./settings.js";
+import { beginCall, type Scope } from "./running.js";
+import { checkText, CONSUMER_OPTIONS, type ConsumerOptions, rejectUnknown, Settings } from "./settings.js";
 import { type Outcome, type Receiver, Sidecar } from "./sidecar.js";
 import { stopOnSignals } from "./signals.js";
+import { startProcessSpan } from "./tracing.js";
 import type { Health } from "./types.js";
 
-/** An error's causes are followed this far, in case they have a cycle. */
-const MAX_CAUSES = 16;
+export const DEFAULT_MAX_MESSAGES = 100;
 const MAX_ERROR_LENGTH = 4_096;
-const MAX_LOGGED_KEY_LENGTH = 128;
 /** How often a key looks whether a handler of a former sidecar has returned. */
 const ORPHAN_CHECK_MS = 500;
-/** An outage fails every key, and must not flood the log. */
-const TRACES_PER_MINUTE = 20;
 
 /** Returning acknowledges the message. Throwing is a failure; see also `Permanent` and `Declined`. */
 export type Handler<T = unknown> = (message: Message<T>) => unknown;
 
+/** Returning acknowledges all the messages, and throwing fails the batch. */
+export type BatchHandler<T = unknown> = (messages: Message<T>[]) => unknown;
+
 export interface RunOptions {
-  /** Whether SIGINT and SIGTERM stop the consumer, and a second one exits the process. Default: `true`. */
+  /**
+   * Whether SIGINT and SIGTERM stop the consumer, and a second one exits the process. Default: `true`.
+   *
+   * Unless the application listens to the signal too, the process ends at most 5 s after the drain.
+   */
   handleSignals?: boolean;
+}
+
+export interface BatchOptions extends RunOptions {
+  /** The most messages in one call (100). */
+  maxMessages?: number;
 }
 
 /** The result of stopping a consumer. */
@@ -46,7 +56,6 @@ export class Consumer<T = unknown> implements AsyncDisposable {
   #client: { sidecar: Sidecar; id: number } | undefined;
   #running: Promise<StopReport> | undefined;
   #isStopping = false;
-  #tracedAt: number[] = [];
 
   /** Does not connect. {@link run} checks the arguments, and reads the environment. */
   constructor(stream: string, group: string, options: ConsumerOptions = {}) {
@@ -64,12 +73,26 @@ export class Consumer<T = unknown> implements AsyncDisposable {
    * `RejectedError` if the coordinator rejects it, and `SidecarError` if the child process dies.
    */
   async run(handler: Handler<T>, { handleSignals = true }: RunOptions = {}): Promise<StopReport> {
-    if (typeof handler !== "function") throw new TypeError("handler must be a function");
-    if (this.#running) throw new ClosedError("a consumer can run only once");
-    const restoreSignals = handleSignals ? stopOnSignals(() => this.stop()) : undefined;
-    // Otherwise the handler would get the `AsyncLocalStorage` of the first client in the process.
-    this.#running = this.#consume(AsyncResource.bind(handler)).finally(restoreSignals);
-    return this.#running;
+    return this.#run(handler, (messages) => messages[0]!, { handleSignals });
+  }
+
+  /**
+   * Like {@link run}, but passes up to `maxMessages` available messages to each call. It does not wait for a
+   * batch to fill. One call runs at a time, unless `concurrency` is set.
+   *
+   * Messages with the same key are in order, and all share one `signal`. If a batch fails, it is halved until
+   * the faulty messages are alone, and only those are retried after a delay or dead-lettered.
+   */
+  async runBatches(handler: BatchHandler<T>, options: BatchOptions = {}): Promise<StopReport> {
+    if (typeof options !== "object")
+      throw new TypeError("options must be an object, such as { maxMessages: 500 }");
+    const { maxMessages = DEFAULT_MAX_MESSAGES, handleSignals = true, ...unknown } = options;
+    rejectUnknown(unknown);
+    if (typeof maxMessages !== "number") throw new TypeError("maxMessages must be a number");
+    if (!Number.isSafeInteger(maxMessages) || maxMessages < 1) {
+      throw new ConfigError("maxMessages must be a positive integer");
+    }
+    return this.#run(handler, (messages) => messages, { handleSignals, maxMessages });
   }
 
   /** Starts a graceful shutdown, which ends {@link run}. A handler may call it. */
@@ -99,16 +122,37 @@ export class Consumer<T = unknown> implements AsyncDisposable {
     return this.#client?.sidecar.metrics() ?? "";
   }
 
-  async #consume(handler: Handler<T>): Promise<StopReport> {
+  #run<Handled extends Message<T> | Message<T>[]>(
+    handler: (handled: Handled) => unknown,
+    toArgument: (messages: Message<T>[]) => Handled,
+    { handleSignals, maxMessages }: BatchOptions,
+  ): Promise<StopReport> {
+    if (typeof handler !== "function") throw new TypeError("handler must be a function");
+    if (this.#running) throw new ClosedError("a consumer can run only once");
+    const log = new ClientLog(this.#options.logger, this.stream, this.group);
+    const receiver: Receiver = (sidecar, deliveries, signal) => {
+      const messages = deliveries.map((delivery) => decode<T>(delivery, signal));
+      return this.#handle(sidecar, log, handler, toArgument(messages));
+    };
+    const afterDrain = handleSignals ? stopOnSignals(() => this.stop()) : undefined;
+    // Otherwise the handler would get the `AsyncLocalStorage` of the first client in the process.
+    this.#running = this.#consume(log, AsyncResource.bind(receiver), maxMessages).finally(afterDrain);
+    return this.#running;
+  }
+
+  async #consume(log: ClientLog, receiver: Receiver, maxMessages: number | undefined): Promise<StopReport> {
     const settings = new Settings(this.stream, this.#options, CONSUMER_OPTIONS);
     const group = checkText("group", this.group);
     const noShards = { drained: [], abandoned: [], unconfirmed: false };
     if (this.#isStopping) return noShards;
-    const sidecar = Sidecar.acquire();
+    const sidecar = Sidecar.acquire(log);
     const id = sidecar.nextId();
     this.#client = { sidecar, id };
-    const receiver: Receiver = (delivery, signal) => this.#handle(sidecar, handler, decode(delivery, signal));
-    const stopped = sidecar.request<StopReport | null>("consume", { id, group, settings }, receiver);
+    const stopped = sidecar.request<StopReport | null>(
+      "consume",
+      { id, group, maxMessages, settings },
+      receiver,
+    );
     try {
       await Promise.race([stopped, sidecar.waitUntilReady(id, () => this.#isStopping)]);
       return (await stopped) ?? noShards;
@@ -118,52 +162,47 @@ export class Consumer<T = unknown> implements AsyncDisposable {
       throw settings.translate(error);
     } finally {
       this.#client = undefined;
-      await sidecar.release();
+      await sidecar.release(log);
     }
   }
 
-  async #handle(sidecar: Sidecar, handler: Handler<T>, message: Message<T>): Promise<Outcome> {
-    const { shard, signal } = message;
-    const isOrderedByShard = this.#options.order === "shard" || message.keyBytes === null;
-    const key = isOrderedByShard ? null : message.key;
-    const endCall = beginCall(sidecar, { stream: this.stream, group: this.group, shard, key });
+  /** `handled` is the handler's argument: a batch, or one message. */
+  async #handle<Handled extends Message<T> | Message<T>[]>(
+    sidecar: Sidecar,
+    log: ClientLog,
+    handler: (handled: Handled) => unknown,
+    handled: Handled,
+  ): Promise<Outcome> {
+    const messages: Message<T>[] = Array.isArray(handled) ? [...handled] : [handled];
+    const endCall = beginCall(
+      sidecar,
+      messages.map((message) => this.#scopeOf(message)),
+    );
     if (!endCall) return { declined: ORPHAN_CHECK_MS };
-    try {
-      await handler(message);
-      return "done";
-    } catch (error) {
-      const outcome = outcomeOf(error);
-      const isFirstFailure = !("declined" in outcome) && !signal.aborted && message.lastError === null;
-      if (isFirstFailure) this.#logStackTrace(message, error);
-      return outcome;
-    } finally {
-      endCall();
-    }
+    const span = startProcessSpan(log, handled);
+    return span.activate(async () => {
+      try {
+        await handler(handled);
+        return "done";
+      } catch (error) {
+        const outcome = outcomeOf(error);
+        if ("declined" in outcome) return outcome;
+        span.fail(error);
+        const text = "failed" in outcome ? outcome.failed : outcome.permanent;
+        // The outcome of an aborted call does not count, so no line will be about it.
+        if (!messages[0]!.signal.aborted) log.rememberFailure(messages, text, error);
+        return outcome;
+      } finally {
+        span.end();
+        endCall();
+      }
+    });
   }
 
-  /** The sidecar logs the failure too, but has no stack trace. */
-  #logStackTrace({ key, shard, id }: Message<T>, error: unknown): void {
-    const now = performance.now();
-    this.#tracedAt = this.#tracedAt.filter((time) => now - time < 60_000);
-    if (this.#tracedAt.length >= TRACES_PER_MINUTE) return;
-    this.#tracedAt.push(now);
-    const shownKey = JSON.stringify(key.slice(0, MAX_LOGGED_KEY_LENGTH));
-    const fields = `stream=${this.stream} group=${this.group} shard=${shard} id=${id} key=${shownKey}`;
-    // An error's other properties can hold a request with its credentials.
-    const stacks = causesOf(error).map((link) => (Object(link) as Partial<Error>).stack ?? describe(link));
-    console.error("rsc: handler failed:", `${fields}\n${stacks.join("\nCaused by: ")}`);
+  #scopeOf({ shard, key, keyBytes }: Message<T>): Scope {
+    const isOrderedByShard = this.#options.order === "shard" || keyBytes === null;
+    return { stream: this.stream, group: this.group, shard, key: isOrderedByShard ? null : key };
   }
-}
-
-/** Returns the error, followed by its causes. */
-function causesOf(error: unknown): unknown[] {
-  const chain = [error];
-  while (chain.length < MAX_CAUSES) {
-    const cause = (chain.at(-1) as { cause?: unknown } | null | undefined)?.cause;
-    if (cause === undefined) break;
-    chain.push(cause);
-  }
-  return chain;
 }
 
 function outcomeOf(error: unknown): Exclude<Outcome, "done"> {
@@ -172,11 +211,4 @@ function outcomeOf(error: unknown): Exclude<Outcome, "done"> {
   if (chain.some((link) => link instanceof Permanent)) return { permanent: text };
   const declined = chain.find((link) => link instanceof Declined);
   return declined ? { declined: declined.delayMs } : { failed: text };
-}
-
-function describe(error: unknown): string {
-  // `instanceof` would miss the errors of another realm, such as those of Node's modules under Jest.
-  const { name, message } = Object(error) as Partial<Error>;
-  if (typeof name === "string" && typeof message === "string") return message ? `${name}: ${message}` : name;
-  return typeof error === "string" ? error : inspect(error, { breakLength: Infinity });
 }

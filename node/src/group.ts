@@ -3,8 +3,9 @@
 // crates/sidecar/src/child/group.rs is the other side.
 
 import { ClosedError, ConfigError } from "./errors.js";
+import { ClientLog } from "./log.js";
 import { decode, type Delivery, encodeKey, type Key, type Message } from "./message.js";
-import { checkText, GROUP_OPTIONS, type GroupOptions, Settings } from "./settings.js";
+import { checkText, GROUP_OPTIONS, type GroupOptions, rejectUnknown, Settings } from "./settings.js";
 import { Sidecar } from "./sidecar.js";
 
 /**
@@ -152,26 +153,26 @@ export class Group<T = unknown> implements AsyncDisposable {
     const encodedKey = text === null ? { base64: keyBase64 } : checkText("key", text);
     if (!this.#session || this.#session.isBroken()) {
       const settings = new Settings(this.stream, this.#options, GROUP_OPTIONS, { usesRedis: false });
-      this.#session = new Session(checkText("group", this.group), settings);
+      const log = new ClientLog(this.#options.logger, this.stream);
+      this.#session = new Session(checkText("group", this.group), settings, log);
     }
     return this.#session.call({ key: encodedKey, operation });
   }
 }
 
-function rejectUnknown(options: object): void {
-  const [name] = Object.keys(options);
-  if (name !== undefined) throw new ConfigError(`unknown option ${name}`);
-}
-
 /** A group client in the sidecar. */
 class Session {
-  readonly #sidecar = Sidecar.acquire();
-  readonly #id = this.#sidecar.nextId();
+  readonly #log: ClientLog;
+  readonly #sidecar: Sidecar;
+  readonly #id: number;
   readonly #opened: Promise<void>;
   readonly #pending = new Set<Promise<unknown>>();
   #closed: Promise<void> | undefined;
 
-  constructor(group: string, settings: Settings) {
+  constructor(group: string, settings: Settings, log: ClientLog) {
+    this.#log = log;
+    this.#sidecar = Sidecar.acquire(log);
+    this.#id = this.#sidecar.nextId();
     this.#opened = this.#sidecar
       .request<void>("openGroup", { id: this.#id, group, settings })
       .catch((error: unknown) => {
@@ -195,7 +196,7 @@ class Session {
   close(): Promise<void> {
     return (this.#closed ??= Promise.allSettled(this.#pending).then(async () => {
       this.#sidecar.send("stop", { client: this.#id });
-      await this.#sidecar.release();
+      await this.#sidecar.release(this.#log);
     }));
   }
 }

@@ -1,4 +1,14 @@
-export { Consumer, type Handler, type RunOptions, type StopReport } from "./consumer.js";
+// This comes first, because it explains why a bundle cannot load the other files.
+import "./binary.js";
+
+export {
+  type BatchHandler,
+  type BatchOptions,
+  Consumer,
+  type Handler,
+  type RunOptions,
+  type StopReport,
+} from "./consumer.js";
 export * from "./errors.js";
 export { Group, type KeyStatus, type Retried, type SkipOptions, type Skipped } from "./group.js";
 export type { Content, Fields, Key, Message } from "./message.js";
@@ -10,4 +20,4 @@ export type {
   ProducerOptions,
   RedisSettings,
 } from "./settings.js";
-export type { Duration, Health } from "./types.js";
+export type { Duration, Health, Logger } from "./types.js";

@@ -8,9 +8,12 @@ import {
   SidecarError,
   UnavailableError,
 } from "./errors.js";
+import { ClientLog } from "./log.js";
 import { type Content, encode, type Fields, type Key } from "./message.js";
 import { checkText, PRODUCER_OPTIONS, type ProducerOptions, Settings } from "./settings.js";
 import { Sidecar } from "./sidecar.js";
+import { closedBeforeExit } from "./signals.js";
+import { currentTraceContext } from "./tracing.js";
 import type { Health } from "./types.js";
 
 /** The sidecar holds about this much of a producer's messages, and at least one. The others wait here. */
@@ -28,7 +31,7 @@ export interface Published {
 export interface PublishOptions {
   /** Raw fields, beside or instead of `data`. */
   fields?: Fields;
-  /** The W3C trace context to store in the message. */
+  /** The W3C trace context to store in the message. Default: that of the active OpenTelemetry span. */
   traceparent?: string;
   tracestate?: string;
 }
@@ -73,7 +76,8 @@ export class Producer<T = unknown> implements AsyncDisposable {
    */
   async publish(key: Key, data: T, options: PublishOptions = {}): Promise<Published> {
     const message = encode({ key, data, fields: options.fields });
-    return this.#open().publish(message, checkTrace(options));
+    const session = this.#open();
+    return session.publish(message, traceContextOf(options, session.log));
   }
 
   /**
@@ -83,8 +87,8 @@ export class Producer<T = unknown> implements AsyncDisposable {
    */
   async publishBatch(messages: Iterable<Content<T>>, options: TraceContext = {}): Promise<Published[]> {
     const encoded = Array.from(messages, encode);
-    const trace = checkTrace(options);
     const session = this.#open();
+    const trace = traceContextOf(options, session.log);
     const keepFailure = (error: unknown) => (error instanceof PublishError ? error : Promise.reject(error));
     const results = await Promise.all(encoded.map((one) => session.publish(one, trace).catch(keepFailure)));
     if (results.some((result) => result instanceof PublishError)) throw new BatchPublishError(results);
@@ -122,23 +126,25 @@ export class Producer<T = unknown> implements AsyncDisposable {
   #open(): Session {
     if (this.#isClosed) throw new ProducerClosedError("the producer is closed");
     if (!this.#session || this.#session.isBroken()) {
-      this.#session = new Session(new Settings(this.stream, this.#options, PRODUCER_OPTIONS));
+      void this.#session?.close();
+      const settings = new Settings(this.stream, this.#options, PRODUCER_OPTIONS);
+      this.#session = new Session(settings, new ClientLog(this.#options.logger, this.stream));
     }
     return this.#session;
   }
 }
 
-function checkTrace({ traceparent, tracestate }: TraceContext): TraceContext {
-  return {
-    traceparent: traceparent === undefined ? undefined : checkText("traceparent", traceparent),
-    tracestate: tracestate === undefined ? undefined : checkText("tracestate", tracestate),
-  };
+function traceContextOf({ traceparent, tracestate }: TraceContext, log: ClientLog): TraceContext {
+  if (tracestate !== undefined) checkText("tracestate", tracestate);
+  if (traceparent === undefined) return currentTraceContext(log);
+  return { traceparent: checkText("traceparent", traceparent), tracestate };
 }
 
 /** A producer in the sidecar. */
 class Session {
-  readonly sidecar = Sidecar.acquire();
-  readonly id = this.sidecar.nextId();
+  readonly log: ClientLog;
+  readonly sidecar: Sidecar;
+  readonly id: number;
   readonly started: Promise<void>;
   readonly #settings: Settings;
   /** Settles when the latest message has been sent. Each one waits for its predecessor. */
@@ -148,8 +154,12 @@ class Session {
   #onReply: (() => void) | undefined;
   #closed: Promise<void> | undefined;
 
-  constructor(settings: Settings) {
+  constructor(settings: Settings, log: ClientLog) {
+    this.log = log;
+    this.sidecar = Sidecar.acquire(log);
+    this.id = this.sidecar.nextId();
     this.#settings = settings;
+    closedBeforeExit.add(this);
     this.started = this.sidecar
       .request<void>("produce", { id: this.id, settings })
       .catch((error: unknown) => {
@@ -174,7 +184,8 @@ class Session {
     return (this.#closed ??= this.#lastSent.then(async () => {
       await this.#waitUntilAtMost(0);
       this.sidecar.send("stop", { client: this.id });
-      await this.sidecar.release();
+      closedBeforeExit.delete(this);
+      await this.sidecar.release(this.log);
     }));
   }
 

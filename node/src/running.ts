@@ -20,17 +20,19 @@ function overlap(first: Scope, second: Scope): boolean {
 }
 
 /**
- * Records a call of `sidecar`, and returns the function that ends it. Returns `undefined` if the call
+ * Records a call of `sidecar` with a scope for each message, and returns the function that ends it. Returns `undefined` if the call
  * must wait for one of another sidecar.
  */
-export function beginCall(sidecar: Sidecar, scope: Scope): (() => void) | undefined {
+export function beginCall(sidecar: Sidecar, added: Scope[]): (() => void) | undefined {
   for (const [other, scopes] of running) {
-    if (other !== sidecar && [...scopes].some((held) => overlap(held, scope))) return undefined;
+    if (other === sidecar) continue;
+    if ([...scopes].some((held) => added.some((scope) => overlap(held, scope)))) return undefined;
   }
   const scopes = running.get(sidecar) ?? new Set();
-  running.set(sidecar, scopes.add(scope));
+  running.set(sidecar, scopes);
+  for (const scope of added) scopes.add(scope);
   return () => {
-    scopes.delete(scope);
+    for (const scope of added) scopes.delete(scope);
     if (scopes.size === 0) running.delete(sidecar);
   };
 }

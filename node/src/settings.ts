@@ -1,7 +1,8 @@
 // Turns options and environment variables into the sidecar's flags. The sidecar checks their values.
 
 import { ConfigError, RscError } from "./errors.js";
-import { type Duration, parseDuration } from "./types.js";
+import { currentTrust, type Trust } from "./trust.js";
+import { type Duration, type Logger, parseDuration } from "./types.js";
 
 /** Credentials for the coordinator. A login is renewed, and a token file read again, as needed. */
 export type Credentials = { username: string; password: string } | { token: string } | { tokenFile: string };
@@ -16,7 +17,7 @@ export interface RedisSettings {
   password?: string;
   /** It is read again for every new connection. */
   passwordFile?: string;
-  /** PEM file of trusted CAs. Default: the system roots. */
+  /** PEM file of trusted CAs. Default: those that Node trusts. */
   caFile?: string;
   /** PEM files for mutual TLS. */
   certificateFile?: string;
@@ -25,6 +26,10 @@ export interface RedisSettings {
   tlsInsecure?: boolean;
 }
 
+/**
+ * If neither these options nor the environment have an address, a credential or a CA file, the client uses
+ * `http://127.0.0.1:8080` and `redis://127.0.0.1:6379`. Otherwise it needs both addresses.
+ */
 export interface ConnectionOptions {
   /**
    * The URL of each coordinator instance. Default: `RSC_COORDINATOR`, with `RSC_COORDINATOR_CA_FILE`, and
@@ -34,10 +39,12 @@ export interface ConnectionOptions {
   /** A URL, or further settings. Default: `RSC_REDIS_URL`, with the other `RSC_REDIS_*` variables. */
   redis?: string | RedisSettings;
   credentials?: Credentials;
-  /** PEM file of CAs trusted for `https://`. Default: the system roots. */
+  /** PEM file of CAs trusted for `https://`. Default: those that Node trusts. */
   coordinatorCaFile?: string;
   /** The timeout of a Redis command (2 s). */
   commandTimeout?: Duration;
+  /** Gets the log, with fields. Default: warnings and errors go to `console.error` as text. */
+  logger?: Logger;
 }
 
 export interface ProducerOptions extends ConnectionOptions {
@@ -57,7 +64,7 @@ export interface GroupOptions extends Omit<ConnectionOptions, "commandTimeout"> 
 }
 
 export interface ConsumerOptions extends ConnectionOptions {
-  /** How many handler calls run at once (1), up to 1000. */
+  /** How many handler calls run at once, up to 1000. Default: 16, or 1 for `runBatches`. */
   concurrency?: number;
   /**
    * Dead-letters a message once it has been failing for this long, such as `"1h"`. Default: no limit. It
@@ -133,6 +140,8 @@ export const CONSUMER_OPTIONS: Kinds<ConsumerOptions> = {
   stalledAfter: "duration",
 };
 
+const TLS_URL = /(https|rediss|valkeys):/i;
+
 /** The flag of each Redis setting, and its environment variable. */
 const REDIS_SETTINGS: Record<keyof RedisSettings, [flag: string, variable?: string]> = {
   urls: ["--redis-url", "RSC_REDIS_URL"],
@@ -147,6 +156,11 @@ const REDIS_SETTINGS: Record<keyof RedisSettings, [flag: string, variable?: stri
   tlsInsecure: ["--redis-tls-insecure"],
 };
 
+const CONNECTION_VARIABLES = [
+  ...["RSC_COORDINATOR", "RSC_COORDINATOR_CA_FILE", "RSC_TOKEN", "RSC_USER", "RSC_PASSWORD"],
+  ...Object.values(REDIS_SETTINGS).flatMap(([, name]) => name ?? []),
+];
+
 /**
  * The settings of one client.
  *
@@ -156,7 +170,10 @@ const REDIS_SETTINGS: Record<keyof RedisSettings, [flag: string, variable?: stri
 export class Settings {
   readonly stream: string;
   readonly flags: string[] = [];
+  /** Whether there is no connection setting at all, so that the sidecar uses its default addresses. */
+  readonly usesDefaults: boolean;
   login?: { username: string; password: string };
+  readonly trust: Trust | undefined;
   /** The option or variable that each flag stands for. */
   readonly #names = new Map<string, string>();
 
@@ -167,7 +184,7 @@ export class Settings {
     { usesRedis = true } = {},
   ) {
     this.stream = checkText("stream", stream);
-    const { coordinator, redis, credentials, coordinatorCaFile, ...others } = options;
+    const { coordinator, redis, credentials, coordinatorCaFile, logger: _logger, ...others } = options;
     const allKinds: Record<string, Kind> = usesRedis ? { ...kinds, commandTimeout: "duration" } : kinds;
     for (const [name, value] of Object.entries(others)) {
       if (!Object.hasOwn(allKinds, name)) throw new ConfigError(`unknown option ${name}`);
@@ -175,6 +192,13 @@ export class Settings {
       if (allKinds[name] === "switch") this.#setSwitch(flag, name, value);
       else this.#set(flag, name, value, allKinds[name]);
     }
+    // One setting is enough to require all addresses, so that a password never goes to a default address, and
+    // a process that is half configured does not use a local server.
+    const hasOption = [coordinator, redis, credentials, coordinatorCaFile].some(
+      (value) => value !== undefined,
+    );
+    this.usesDefaults = !hasOption && !CONNECTION_VARIABLES.some(variable);
+    if (this.usesDefaults) return;
     if (coordinator === undefined) {
       this.#setEach("--coordinator", "RSC_COORDINATOR", requireVariable("RSC_COORDINATOR", "coordinator"));
       this.#setCredentials(credentials ?? credentialsFromEnvironment());
@@ -191,6 +215,7 @@ export class Settings {
       this.#set("--coordinator-ca-file", "coordinatorCaFile", coordinatorCaFile);
     }
     if (usesRedis) this.#setRedis(redis);
+    if (this.flags.some((flag) => TLS_URL.test(flag))) this.trust = currentTrust();
   }
 
   /** Replaces the flags in an error of the sidecar with the names that the application has used. */
@@ -260,6 +285,12 @@ export function checkDuration(name: string, value: unknown): number {
   const milliseconds = parseDuration(value);
   if (milliseconds !== undefined) return milliseconds;
   throw new ConfigError(`${name}: expected a duration with a unit, such as "30s" or "1h", not ${value}`);
+}
+
+/** Throws `ConfigError` if an option is left over after the known ones have been taken out. */
+export function rejectUnknown(options: object): void {
+  const [name] = Object.keys(options);
+  if (name !== undefined) throw new ConfigError(`unknown option ${name}`);
 }
 
 export function checkText(name: string, value: unknown): string {

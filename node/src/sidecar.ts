@@ -1,15 +1,16 @@
 // Runs `rsc sidecar --child`, which all clients of this process share (ADR 0022).
-// crates/sidecar/src/child/frames.rs describes the lines in both directions.
+// In crates/sidecar/src/child, mod.rs describes its descriptors, and frames.rs the lines in both directions.
 
 import { type ChildProcess, spawn } from "node:child_process";
-import { existsSync } from "node:fs";
 import type { Socket } from "node:net";
-import { join } from "node:path";
 import { setImmediate } from "node:timers";
-import { setTimeout as sleep } from "node:timers/promises";
+import { setImmediate as nextTurn, setTimeout as sleep } from "node:timers/promises";
 
+import { findProgram } from "./binary.js";
 import * as errors from "./errors.js";
+import { type ClientLog, parseLine, route } from "./log.js";
 import type { Delivery } from "./message.js";
+import { CAN_HOLD_WILLS, checkRuntime } from "./runtime.js";
 import type { Health } from "./types.js";
 
 /** How long a new client may take to reach its servers and to find its stream. */
@@ -17,14 +18,16 @@ const READY_TIMEOUT_MS = 10_000;
 const READY_POLL_MS = 50;
 /** The child gets these settings with each client instead. */
 const CONNECTION_VARIABLE = /^RSC_(COORDINATOR|REDIS_|TOKEN|USER|PASSWORD)/;
+/** systemd sets these for the descriptors of this process. */
+const SOCKET_VARIABLE = /^LISTEN_/;
 const NEWLINE = 10;
 /** A test runner's fake timers replace the one in `process`. */
 const { nextTick } = process;
 
 export type Outcome = "done" | { failed: string } | { permanent: string } | { declined: number };
 
-/** Handles a delivery. It never rejects. */
-export type Receiver = (delivery: Delivery, signal: AbortSignal) => Promise<Outcome>;
+/** Handles the messages of one call. It never rejects. */
+export type Receiver = (sidecar: Sidecar, deliveries: Delivery[], signal: AbortSignal) => Promise<Outcome>;
 
 interface Failure {
   class: string;
@@ -34,7 +37,7 @@ interface Failure {
 
 type Event =
   | { type: "reply"; id: number; value: unknown; failure: Failure | null }
-  | ({ type: "call"; call: number; client: number } & Delivery)
+  | { type: "call"; call: number; client: number; deliveries: Delivery[] }
   | { type: "abort"; call: number; isTimeout: boolean; reason: string };
 
 interface Call {
@@ -49,20 +52,14 @@ interface Request {
   receiver?: Receiver;
 }
 
-/** Returns the `rsc` program of a released package, or else the name to look for on `PATH`. */
-export function findProgram(): string {
-  // A bundle in the ES module format has no `__dirname`.
-  const packed = typeof __dirname === "string" && join(__dirname, "..", "bin", "rsc");
-  return packed && existsSync(packed) ? packed : "rsc";
-}
-
 export class Sidecar {
   static #shared: Sidecar | undefined;
 
   /** Returns the running sidecar, or starts one. Each call needs a {@link release}. */
-  static acquire(): Sidecar {
+  static acquire(log: ClientLog): Sidecar {
     const sidecar = (Sidecar.#shared ??= new Sidecar());
     sidecar.#clients += 1;
+    sidecar.#logs.add(log);
     return sidecar;
   }
 
@@ -70,32 +67,31 @@ export class Sidecar {
   error: errors.SidecarError | undefined;
   readonly #child: ChildProcess;
   readonly #socket: Socket | undefined;
+  readonly #stderr: Socket | undefined;
   /** Closing it executes the wills of a dead child. Reading it would too, and so would a failed write. */
   readonly #wills: Socket | undefined;
   readonly #closed: Promise<void>;
   readonly #requests = new Map<number, Request>();
   readonly #calls = new Map<number, Call>();
-  #partialLine: Buffer[] = [];
+  readonly #logs = new Set<ClientLog>();
   #clients = 0;
   #lastId = 0;
+  #isKeptAlive = true;
 
   private constructor() {
+    checkRuntime();
     const program = findProgram();
-    const variables = Object.entries(process.env).filter(([name]) => !CONNECTION_VARIABLE.test(name));
-    const child = spawn(program, ["sidecar", "--child"], {
-      env: Object.fromEntries(variables),
-      stdio: ["pipe", "pipe", "inherit"],
-    });
+    const child = spawnChild(program);
     this.#child = child;
-    // Neither exists if the process has run out of files.
-    this.#socket = child.stdout as Socket | undefined;
-    this.#wills = child.stdin as Socket | undefined;
+    // None of them exists if the process has run out of files.
+    this.#socket = (child.stdio?.[3] ?? undefined) as Socket | undefined;
+    this.#stderr = (child.stderr ?? undefined) as Socket | undefined;
+    this.#wills = (child.stdin ?? undefined) as Socket | undefined;
     // Node would close `stdin` as soon as the child exits, while handlers may still be running.
-    this.#child.stdin = null;
+    if (this.#wills) this.#child.stdin = null;
     this.#wills?.unref();
-    this.#socket?.on("data", (chunk: Buffer) => this.#read(chunk));
-    // The child's exit reports the cause.
-    this.#socket?.on("error", () => {});
+    readLines(this.#socket, (line) => this.#dispatch(JSON.parse(line) as Event));
+    readLines(this.#stderr, (line) => route(parseLine(line), [...this.#logs]));
     this.#closed = new Promise<errors.SidecarError>((resolve) => {
       child.on("error", (cause) => {
         resolve(new errors.SidecarError(`failed to start ${program}: ${cause.message}`, { cause }));
@@ -154,47 +150,48 @@ export class Sidecar {
   }
 
   /** Gives up one {@link acquire}. After the last one, it waits for the child to exit. */
-  async release(): Promise<void> {
+  async release(log: ClientLog): Promise<void> {
     this.#clients -= 1;
-    if (this.#closeIfUnused()) await this.#closed;
+    if (this.#closeIfUnused()) return this.#closed;
+    // The child has written a consumer's last lines before its reply. A whole turn of the loop reads them.
+    await nextTurn();
+    await nextTurn();
+    // The last client's log also gets the lines about a handler that outlasts it.
+    if (this.#clients > 0) this.#logs.delete(log);
   }
 
-  /** The child takes the end of its socket for the end of all handlers, so this waits for them. */
+  /** The child takes `close` for the end of all handlers, so this waits for them. */
   #closeIfUnused(): boolean {
     if (this.#calls.size > 0) return false;
     if (this.error) this.#wills?.destroy();
     if (this.#clients > 0) return false;
     if (Sidecar.#shared === this) Sidecar.#shared = undefined;
     this.#keepAlive(true);
-    this.#socket?.end();
+    this.send("close", {});
     return true;
   }
 
   #keepAlive(isNeeded: boolean): void {
-    for (const handle of [this.#child, this.#socket]) {
-      if (isNeeded) handle?.ref();
-      else handle?.unref();
+    // Bun counts the calls of `ref`.
+    if (isNeeded === this.#isKeptAlive) return;
+    this.#isKeptAlive = isNeeded;
+    for (const handle of [this.#child, this.#socket, this.#stderr]) {
+      if (isNeeded) handle?.ref?.();
+      else handle?.unref?.();
     }
   }
 
   #fail(error: errors.SidecarError): void {
     this.error = error;
+    if (this.#clients > 0) {
+      const fields = { error: error.message, err: error };
+      route({ level: "error", message: "the rsc child process has failed", fields }, [...this.#logs]);
+    }
     if (Sidecar.#shared === this) Sidecar.#shared = undefined;
     for (const { controller } of this.#calls.values()) controller.abort(error);
     for (const request of this.#requests.values()) request.reject(error);
     this.#requests.clear();
     this.#closeIfUnused();
-  }
-
-  #read(chunk: Buffer): void {
-    let start = 0;
-    for (let end = chunk.indexOf(NEWLINE); end !== -1; end = chunk.indexOf(NEWLINE, start)) {
-      const line = Buffer.concat([...this.#partialLine, chunk.subarray(start, end)]);
-      this.#partialLine = [];
-      start = end + 1;
-      this.#dispatch(JSON.parse(line.toString()) as Event);
-    }
-    if (start < chunk.length) this.#partialLine.push(chunk.subarray(start));
   }
 
   #dispatch(event: Event): void {
@@ -206,7 +203,7 @@ export class Sidecar {
         return event.failure ? request?.reject(toError(event.failure)) : request?.resolve(event.value);
       }
       case "call":
-        return this.#call(event.call, event, this.#requests.get(event.client)?.receiver);
+        return this.#call(event.call, event.deliveries, this.#requests.get(event.client)?.receiver);
       case "abort": {
         const call = this.#calls.get(event.call);
         if (!call) return;
@@ -220,19 +217,45 @@ export class Sidecar {
     }
   }
 
-  #call(id: number, delivery: Delivery, receiver: Receiver | undefined): void {
+  #call(id: number, deliveries: Delivery[], receiver: Receiver | undefined): void {
     const call = { controller: new AbortController(), hasStarted: false };
     const { signal } = call.controller;
     this.#calls.set(id, call);
     // After a blocked event loop, the call's abort may be among the lines that have yet to be read.
     setImmediate(async () => {
       call.hasStarted = true;
-      const outcome = receiver && !signal.aborted ? await receiver(delivery, signal) : { declined: 0 };
+      const outcome =
+        receiver && !signal.aborted ? await receiver(this, deliveries, signal) : { declined: 0 };
       this.#calls.delete(id);
       this.send("ended", { call: id, outcome });
       this.#closeIfUnused();
     });
   }
+}
+
+function spawnChild(program: string): ChildProcess {
+  const isInherited = (name: string) => !CONNECTION_VARIABLE.test(name) && !SOCKET_VARIABLE.test(name);
+  const variables = Object.entries(process.env).filter(([name]) => isInherited(name));
+  return spawn(program, ["sidecar", "--child"], {
+    env: { ...Object.fromEntries(variables), LISTEN_FDS: "1" },
+    stdio: [CAN_HOLD_WILLS ? "pipe" : "ignore", 2, "pipe", "pipe"],
+  });
+}
+
+function readLines(socket: Socket | undefined, onLine: (line: string) => void): void {
+  let partialLine: Buffer[] = [];
+  socket?.on("data", (chunk: Buffer) => {
+    let start = 0;
+    for (let end = chunk.indexOf(NEWLINE); end !== -1; end = chunk.indexOf(NEWLINE, start)) {
+      const line = Buffer.concat([...partialLine, chunk.subarray(start, end)]);
+      partialLine = [];
+      start = end + 1;
+      onLine(line.toString());
+    }
+    if (start < chunk.length) partialLine.push(chunk.subarray(start));
+  });
+  // The child's exit reports the cause.
+  socket?.on("error", () => {});
 }
 
 function toError({ class: name, message, isRetryable }: Failure): Error {

@@ -8,6 +8,19 @@ export interface Health {
   notReadyReason: string | null;
 }
 
+/**
+ * A logger such as pino, winston or `console`.
+ *
+ * Its methods are called with `(fields, message)`, as pino expects. One with a method `log`, such as winston,
+ * gets `(message, fields)`. The field `err` has what a handler has thrown.
+ */
+export interface Logger {
+  debug?(...parts: any[]): unknown;
+  info?(...parts: any[]): unknown;
+  warn(...parts: any[]): unknown;
+  error(...parts: any[]): unknown;
+}
+
 const UNITS: Record<string, number> = { ms: 1, s: 1e3, m: 60e3, min: 60e3, h: 3_600e3, d: 86_400e3 };
 
 /** Returns whole milliseconds, rounded up, or `undefined` if `value` is not a {@link Duration}. */

@@ -102,7 +102,11 @@ test("a handler's error decides what happens to its message", async (context) =>
   );
   assert.equal(declined[1]!.deliveryCount, 1);
   assert.ok(declined[1]!.at - declined[0]!.at >= 300);
-  assert.equal(log.mock.callCount(), 2, "one stack trace for each message");
+  const lines = log.mock.calls.map((call) => String(call.arguments[0]));
+  const withStack = lines.filter((line) =>
+    /ERROR rsc: handler failed.* key="\w+"[^]*\n +at handler/.test(line),
+  );
+  assert.equal(withStack.length, 3, "a stack trace for each first failure and dead letter");
   assert.ok(log.mock.calls.every((call) => call.arguments.every((part) => typeof part === "string")));
 
   await stream.publish("failing", {});
@@ -252,4 +256,43 @@ test("a secret of the environment goes only to the address of the environment", 
     name: "StartError",
     message: /check RSC_REDIS_USERNAME and RSC_REDIS_PASSWORD/,
   });
+});
+
+test("batches run one at a time, and a failure dead-letters only the faulty message", async () => {
+  await using deployment = await Deployment.start();
+  const stream = await deployment.createStream<number>("orders");
+  const numbers = Array.from({ length: 300 }, (_, number) => number);
+  await stream.producer().publishBatch(numbers.map((data) => ({ key: data % 10, data })));
+  const errors: unknown[] = [];
+  const keepError = ({ err }: { err?: unknown }) => err && errors.push(err);
+  const consumer = stream.consumer({ logger: { warn: keepError, error: keepError } });
+  await assert.rejects(
+    consumer.runBatches(() => {}, { maxMessages: 0 }),
+    rsc.ConfigError,
+  );
+  const faulty = new rsc.Permanent("faulty");
+  const batches: number[][] = [];
+  let running = 0;
+  let peak = 0;
+  const handler = async (messages: rsc.Message<number>[]) => {
+    const batch = messages.map(({ data }) => data);
+    if (batch.includes(123)) throw faulty;
+    peak = Math.max(peak, ++running);
+    await sleep(2);
+    running -= 1;
+    batches.push(batch);
+  };
+  const stopped = consumer.runBatches(handler, { maxMessages: 20, ...NO_SIGNALS });
+  await stream.waitUntilConsumed("30s");
+  consumer.stop();
+  await stopped;
+
+  assert.deepEqual([peak, Math.max(...batches.map(({ length }) => length))], [1, 20]);
+  const byKey = (first: number, second: number) => (first % 10) - (second % 10);
+  assert.deepEqual(batches.flat().sort(byKey), numbers.filter((number) => number !== 123).sort(byKey));
+  assert.deepEqual(
+    (await stream.deadLetters()).map(({ data }) => data),
+    [123],
+  );
+  assert.ok(errors.length > 1 && errors.every((error) => error === faulty));
 });

@@ -27,6 +27,9 @@ async function misbehave({ data, signal }: Message<string>): Promise<void> {
   }
 }
 
+// The process then does not end while a handler outlasts the drain.
+process.on("SIGTERM", () => {});
+
 await using producer = new Producer("invoices");
 const consumer = new Consumer<string>("orders", "billing", {
   concurrency: 4,

@@ -19,7 +19,7 @@ pub use client::{CommandProbe, RedisClient};
 pub use config::address::{Address, Endpoint, NodeMappings};
 pub use config::environment::{RedisVariables, split_urls};
 pub use config::settings::{ConnectionSettings, RedisMode};
-pub use config::tls::{TlsSettings, Trust, client_config};
+pub use config::tls::{TlsSettings, Trust, client_config, set_default_roots};
 pub use config::url::RedisUrl;
 pub use connection::dial::{Dialer, ServerKind};
 pub use connection::pool::{ConnectionRole, Node};

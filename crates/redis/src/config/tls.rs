@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, io};
 
+use parking_lot::Mutex;
 use redis::RedisError;
 use rustls_pki_types::pem::{self, PemObject};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
@@ -24,6 +25,9 @@ use crate::error::{
 };
 
 const CHECK_CLIENT_CERTIFICATE: Hint = Hint::Check(&[Setting::CertificateFile, Setting::KeyFile]);
+
+/// Set by [`set_default_roots`].
+static DEFAULT_ROOTS: Mutex<Option<RootCertStore>> = Mutex::new(None);
 
 /// TLS settings. All files are in PEM format.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -194,7 +198,7 @@ fn handshake_error(error: io::Error, address: &Address, style: SettingNameStyle)
 pub enum Trust<'a> {
     /// Trust nothing, for clients that never use TLS.
     None,
-    /// The operating system's trust store.
+    /// The operating system's trust store, unless [`set_default_roots`] has replaced it.
     System,
     /// A PEM file, which is read again for every new connection.
     File(&'a Path),
@@ -220,20 +224,36 @@ fn config_builder(trust: Trust<'_>) -> Result<ConfigBuilder<ClientConfig, WantsC
         .map_err(|error| TlsError::Provider(Arc::new(error)))?;
     Ok(match trust {
         Trust::None => builder.with_root_certificates(RootCertStore::empty()),
-        Trust::System => builder.with_root_certificates(system_roots()?),
+        Trust::System => builder.with_root_certificates(default_roots()?),
         Trust::File(path) => {
             builder.dangerous().with_custom_certificate_verifier(Arc::new(CaFile::open(path)?))
         }
     })
 }
 
-fn system_roots() -> Result<RootCertStore, TlsError> {
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+/// Sets what [`Trust::System`] means for the clients that this process creates from now on.
+///
+/// It is for a process that connects on behalf of a runtime with CAs of its own, such as Node. Invalid
+/// certificates in `pem` are ignored.
+pub fn set_default_roots(pem: &str, includes_system: bool) {
+    let mut roots = if includes_system { load_system_roots() } else { RootCertStore::empty() };
+    roots.add_parsable_certificates(CertificateDer::pem_slice_iter(pem.as_bytes()).filter_map(Result::ok));
+    *DEFAULT_ROOTS.lock() = Some(roots);
+}
+
+fn default_roots() -> Result<RootCertStore, TlsError> {
+    let replacement = DEFAULT_ROOTS.lock().clone();
+    let roots = replacement.unwrap_or_else(load_system_roots);
     if roots.is_empty() {
         return Err(TlsError::NoSystemRoots);
     }
     Ok(roots)
+}
+
+fn load_system_roots() -> RootCertStore {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    roots
 }
 
 fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {

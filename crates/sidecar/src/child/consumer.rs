@@ -1,14 +1,17 @@
 //! A consumer whose handler runs in the parent, where it can be asked to stop but not be cancelled.
 
 use std::convert::Infallible;
+use std::num::NonZeroUsize;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use rsc_cli::process::log_writer;
 use rsc_client::consumer::{BoxError, CallControl, Consumer, ConsumerBuilder, Interrupted, Message};
 use serde_json::{Value, json};
 use tokio::sync::oneshot::error::RecvError;
 use tokio::sync::{mpsc, watch};
+use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::frames::Outcome;
@@ -70,7 +73,13 @@ struct Handler {
 /// Runs a consumer, and replies to its request once it has stopped.
 ///
 /// Returns when the member has left, which is later if a handler outlasts the drain.
-pub(super) async fn run(id: u64, builder: ConsumerBuilder, control: Arc<Control>, parent: Arc<Parent>) {
+pub(super) async fn run(
+    id: u64,
+    builder: ConsumerBuilder,
+    max_messages: Option<NonZeroUsize>,
+    control: Arc<Control>,
+    parent: Arc<Parent>,
+) {
     let (alive, mut workers_ended) = mpsc::channel(1);
     let handler = Arc::new(Handler {
         client: id,
@@ -79,8 +88,17 @@ pub(super) async fn run(id: u64, builder: ConsumerBuilder, control: Arc<Control>
         blocked_calls: Mutex::new(0),
         _alive: alive,
     });
-    let starting = builder
-        .start_unstoppable(move |message, call_control| Arc::clone(&handler).handle(message, call_control));
+    let handle = move |messages, call_control| Arc::clone(&handler).handle(messages, call_control);
+    let starting = async {
+        match max_messages {
+            Some(max) => builder.start_unstoppable_batched(max, handle).await,
+            None => {
+                builder
+                    .start_unstoppable(move |message, call_control| handle(vec![message], call_control))
+                    .await
+            }
+        }
+    };
     let consumer = tokio::select! {
         biased;
         started = starting => match started {
@@ -95,6 +113,8 @@ pub(super) async fn run(id: u64, builder: ConsumerBuilder, control: Arc<Control>
     };
     let report = consumer.stop().await;
     let report = json!({ "drained": report.drained, "abandoned": report.abandoned, "unconfirmed": report.unconfirmed });
+    // After the reply, the parent forgets the consumer's logger.
+    let _ = spawn_blocking(log_writer::flush).await;
     parent.reply(id, ended.map(|()| report).map_err(Into::into));
     workers_ended.recv().await;
     consumer.stop().await;
@@ -102,8 +122,12 @@ pub(super) async fn run(id: u64, builder: ConsumerBuilder, control: Arc<Control>
 
 impl Handler {
     /// Returns when the parent's handler has returned, even if the call is cancelled before that.
-    async fn handle(self: Arc<Self>, message: Message, call_control: CallControl) -> Result<(), BoxError> {
-        let mut call = self.parent.call(self.client, &message)?;
+    async fn handle(
+        self: Arc<Self>,
+        messages: Vec<Message>,
+        call_control: CallControl,
+    ) -> Result<(), BoxError> {
+        let mut call = self.parent.call(self.client, &messages)?;
         let reason = tokio::select! {
             biased;
             outcome = &mut call.ended => return result_of(outcome),

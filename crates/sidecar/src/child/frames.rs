@@ -1,10 +1,11 @@
 //! The JSON lines that the child and its parent exchange. `node/src/sidecar.ts` is the other side.
 
+use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use rsc_cli::args::UsageError;
 use rsc_cli::stream::start_error;
-use rsc_client::consumer::{BoxError, Declined, MemberRejected, Permanent};
+use rsc_client::consumer::{BoxError, Declined, MemberRejected, Message, Permanent};
 use rsc_client::producer::PublishError;
 use rsc_client::{ErrorCode, RequestError, StartError};
 use rsc_protocol::monitoring::FieldText;
@@ -15,13 +16,14 @@ use serde_json::value::RawValue;
 use super::group::Operation;
 use super::settings::Settings;
 use crate::forward::Body;
+use crate::trace_context;
 
 /// A line from the parent. One with an `id` gets exactly one [`Event::Reply`].
 #[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
+#[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub(super) enum Request<'a> {
-    /// Runs a consumer. The reply comes when it has stopped.
-    Consume { id: u64, group: String, settings: Settings },
+    /// Runs a consumer, of batches if there is `max_messages`. The reply comes when it has stopped.
+    Consume { id: u64, group: String, max_messages: Option<NonZeroUsize>, settings: Settings },
     /// Starts a producer.
     Produce { id: u64, settings: Settings },
     #[serde(borrow)]
@@ -40,6 +42,8 @@ pub(super) enum Request<'a> {
     Aborted { call: u64 },
     /// The handler has returned.
     Ended { call: u64, outcome: Outcome },
+    /// Ends the child. The parent has no clients and no running handlers, and still reads the log.
+    Close {},
 }
 
 #[derive(Deserialize)]
@@ -88,10 +92,7 @@ pub(super) enum Event<'a> {
     Call {
         call: u64,
         client: u64,
-        message: &'a Body<'a>,
-        last_error: Option<&'a str>,
-        traceparent: Option<&'a str>,
-        tracestate: Option<&'a str>,
+        deliveries: Vec<Delivery<'a>>,
     },
     /// Aborts a call's signal. Unless the call has ended, [`Request::Aborted`] answers.
     Abort {
@@ -99,6 +100,28 @@ pub(super) enum Event<'a> {
         is_timeout: bool,
         reason: String,
     },
+}
+
+/// A message for the parent, which decodes it in `node/src/message.ts`.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Delivery<'a> {
+    message: Body<'a>,
+    last_error: Option<&'a str>,
+    traceparent: Option<&'a str>,
+    tracestate: Option<&'a str>,
+}
+
+impl<'a> Delivery<'a> {
+    pub(super) fn new(message: &'a Message) -> Self {
+        let trace = trace_context::validate(message.traceparent(), message.tracestate());
+        Delivery {
+            message: Body::with_raw_data(message),
+            last_error: message.last_error(),
+            traceparent: trace.as_ref().map(|trace| trace.parent),
+            tracestate: trace.and_then(|trace| trace.state),
+        }
+    }
 }
 
 /// The description of an error for the parent to throw.

@@ -3,12 +3,11 @@
 use std::time::SystemTime;
 
 use rsc_client::RequestError;
-use rsc_client::consumer::Message;
 use rsc_client::group::{Group, KeyStatus, SkipOptions};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::forward::Body;
+use super::frames::Delivery;
 
 /// A method of [`Group`], with its arguments other than the key.
 #[derive(Deserialize)]
@@ -40,7 +39,8 @@ impl Operation {
                 })
             }
             Operation::DeadLetters { limit } => {
-                group.dead_letters(key, limit).await?.iter().map(describe_message).collect()
+                let messages = group.dead_letters(key, limit).await?;
+                messages.iter().map(|message| json!(Delivery::new(message))).collect()
             }
             Operation::Redrive => group.redrive(key).await?.into(),
         })
@@ -59,15 +59,5 @@ fn describe_status(status: &KeyStatus) -> Value {
         "lastError": status.last_error,
         "nextAttemptAt": status.next_attempt_at.map(format),
         "isSkippingBacklog": status.is_skipping_backlog,
-    })
-}
-
-/// Returns the fields that also describe the message of a handler's call.
-fn describe_message(message: &Message) -> Value {
-    json!({
-        "message": Body::with_raw_data(message),
-        "lastError": message.last_error(),
-        "traceparent": message.traceparent(),
-        "tracestate": message.tracestate(),
     })
 }

@@ -1,8 +1,10 @@
 //! `rsc sidecar --child`, which the Node package starts as its child process (ADR 0022).
 //!
-//! Standard output is a Unix socket that carries lines in both directions: a `Request` from the parent,
-//! or an `Event` to it. Its end means that none of the parent's handlers is running any more. Standard
-//! input only holds the wills.
+//! - Descriptor 3 is a Unix socket that carries lines in both directions: a `Request` from the parent, or an
+//!   `Event` to it. Its end means that the parent has ended, with all its handlers.
+//! - Standard error carries the log as JSON lines, which the parent passes to the application's logger.
+//! - Standard output is the parent's own standard error. It gets the log once the parent has ended.
+//! - Standard input is a Unix socket that only holds the wills, or `/dev/null` if the parent cannot hold them.
 
 mod consumer;
 mod frames;
@@ -13,19 +15,23 @@ mod wills;
 
 use std::collections::HashMap;
 use std::io;
-use std::os::fd::AsFd;
+use std::num::NonZeroUsize;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream as StdUnixStream;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
 use futures_util::FutureExt;
+use listenfd::ListenFd;
 use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::Mutex;
 use rsc_cli::process::logging::LogFormat;
 use rsc_cli::stream::status::install_recorder;
 use rsc_client::group::Group;
 use rsc_client::producer::{Producer, PublishError};
+use rustix::io::Errno;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -48,8 +54,9 @@ const IGNORED_SIGNALS: [Signal; 6] =
 /// How long the consumers may take to leave their groups once the parent has gone. After that, their
 /// wills or leases apply.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The log shares standard error with the application, so it has only what needs attention.
-const LOG_FILTER: &str = "warn";
+/// The application's loggers have levels of their own. The parent also keeps a handler's error until the line
+/// about it arrives, which may be at the debug level.
+const LOG_FILTER: &str = "warn,rsc_client=debug,rsc_redis=debug";
 const READ_BUFFER_BYTES: usize = 64 << 10;
 
 /// The parent's clients, each under the ID of the request that opened it.
@@ -78,22 +85,25 @@ pub fn is_requested() -> bool {
     std::env::args_os().skip(1).eq(["sidecar", "--child"])
 }
 
-/// Serves the parent until it closes the socket, and returns the exit code.
+/// Serves the parent until it sends `Close` or ends, and returns the exit code.
 ///
 /// # Errors
-/// Fails if standard output is not a Unix socket, or if the parent sends an invalid line.
+/// Fails if descriptor 3 is not a Unix socket, or if the parent sends an invalid line.
 pub fn run() -> anyhow::Result<ExitCode> {
-    rsc_cli::stream::block_on(LogFormat::Text, LOG_FILTER, serve())
+    // This changes the environment, so it must precede the first thread.
+    let socket = take_socket().context("descriptor 3 is not a Unix socket")?;
+    rsc_cli::stream::block_on(LogFormat::Json, LOG_FILTER, serve(socket))
 }
 
-async fn serve() -> anyhow::Result<ExitCode> {
+async fn serve(socket: StdUnixStream) -> anyhow::Result<ExitCode> {
     for ignored in IGNORED_SIGNALS {
         // The handler stays installed when the listener is dropped.
         drop(signal(SignalKind::from_raw(ignored.as_raw())).context("failed to install signal handlers")?);
     }
-    let (input, output) = open_socket().context("standard output is not a Unix socket")?.into_split();
+    let (input, output) = UnixStream::from_std(socket)?.into_split();
     let wills = SharedWills::new(io::stdin()).inspect_err(|error| {
-        if error.kind() != io::ErrorKind::Unsupported {
+        let is_unwanted = Errno::from_io_error(error) == Some(Errno::NOTSOCK);
+        if !is_unwanted && error.kind() != io::ErrorKind::Unsupported {
             tracing::warn!(%error, "failed to share wills with the parent; registering none");
         }
     });
@@ -109,29 +119,45 @@ async fn serve() -> anyhow::Result<ExitCode> {
     // A parent that dies can also reset the socket, or leave half a line.
     while let Ok(Some(line)) = lines.next_line().await {
         match serde_json::from_str(&line) {
+            Ok(Request::Close {}) => {
+                child.finish().await;
+                return Ok(ExitCode::SUCCESS);
+            }
             Ok(request) => child.dispatch(request),
             Err(error) if error.is_eof() => break,
             // The parent's handlers are still running, so the consumers must not leave their groups.
             Err(error) => anyhow::bail!("invalid request from the parent at column {}", error.column()),
         }
     }
+    // The parent was the reader of standard error.
+    let _ = rustix::stdio::dup2_stderr(io::stdout());
     child.finish().await;
     Ok(ExitCode::SUCCESS)
 }
 
-fn open_socket() -> io::Result<UnixStream> {
-    let socket = std::os::unix::net::UnixStream::from(io::stdout().as_fd().try_clone_to_owned()?);
-    socket.peer_addr()?;
+/// Takes descriptor 3, which the parent announces with `LISTEN_FDS=1`.
+fn take_socket() -> io::Result<StdUnixStream> {
+    // `listenfd` calls every Unix stream socket a listener, even a connected one.
+    let inherited = ListenFd::from_env().take_unix_listener(0)?.ok_or(io::ErrorKind::NotFound)?;
+    let socket = StdUnixStream::from(OwnedFd::from(inherited));
     socket.set_nonblocking(true)?;
-    UnixStream::from_std(socket)
+    Ok(socket)
 }
 
 impl Child {
     /// Never waits, so that a slow request cannot delay the result of a handler.
     fn dispatch(&mut self, request: Request<'_>) {
         while self.requests.try_join_next().or_else(|| self.consumers.try_join_next()).is_some() {}
+        if let Request::Consume { settings, .. }
+        | Request::Produce { settings, .. }
+        | Request::OpenGroup { settings, .. } = &request
+        {
+            settings.adopt_trust();
+        }
         match request {
-            Request::Consume { id, group, settings } => self.consume(id, group, settings),
+            Request::Consume { id, group, max_messages, settings } => {
+                self.consume(id, group, max_messages, settings)
+            }
             Request::Produce { id, settings } => self.produce(id, settings),
             Request::Publish(publish) => self.publish(publish),
             Request::OpenGroup { id, group, settings } => {
@@ -143,17 +169,19 @@ impl Child {
             Request::Metrics { id } => self.parent.reply(id, Ok(self.metrics.render().into())),
             Request::Aborted { call } => self.parent.confirm_abort(call),
             Request::Ended { call, outcome } => self.parent.end_call(call, outcome),
+            // `serve` handles it.
+            Request::Close {} => {}
         }
     }
 
-    fn consume(&mut self, id: u64, group: String, settings: Settings) {
+    fn consume(&mut self, id: u64, group: String, max_messages: Option<NonZeroUsize>, settings: Settings) {
         let settings = match settings.into_consumer(group, self.wills.clone()) {
             Ok(settings) => settings,
             Err(failure) => return self.parent.reply(id, Err(failure)),
         };
         let control = Arc::new(Control::new(settings.may_outlive_parent));
         self.clients.lock().insert(id, Client::Consumer(Arc::clone(&control)));
-        let running = consumer::run(id, settings.builder, control, Arc::clone(&self.parent));
+        let running = consumer::run(id, settings.builder, max_messages, control, Arc::clone(&self.parent));
         let clients = Arc::clone(&self.clients);
         self.consumers.spawn(async move {
             running.await;

@@ -10,9 +10,7 @@ use tokio::io::{AsyncWriteExt, BufWriter};
 use tokio::net::unix::OwnedWriteHalf;
 use tokio::sync::{mpsc, oneshot};
 
-use super::frames::{Event, Failure, Outcome};
-use crate::forward::Body;
-use crate::trace_context;
+use super::frames::{Delivery, Event, Failure, Outcome};
 
 /// Node cannot decode a line of 512 MiB.
 const MAX_LINE_BYTES: usize = 500 << 20;
@@ -56,18 +54,11 @@ impl Parent {
     /// Starts the handler of the consumer `client`.
     ///
     /// # Errors
-    /// Fails if the message is too large, and returns [`struct@Declined`] if the parent has ended.
-    pub(super) fn call(&self, client: u64, message: &Message) -> Result<Call, BoxError> {
+    /// Fails if the messages are too large, and returns [`struct@Declined`] if the parent has ended.
+    pub(super) fn call(&self, client: u64, messages: &[Message]) -> Result<Call, BoxError> {
         let id = self.next_call.fetch_add(1, Ordering::Relaxed);
-        let trace = trace_context::validate(message.traceparent(), message.tracestate());
-        let line = serde_json::to_vec(&Event::Call {
-            call: id,
-            client,
-            message: &Body::with_raw_data(message),
-            last_error: message.last_error(),
-            traceparent: trace.as_ref().map(|trace| trace.parent),
-            tracestate: trace.and_then(|trace| trace.state),
-        })?;
+        let deliveries = messages.iter().map(Delivery::new).collect();
+        let line = serde_json::to_vec(&Event::Call { call: id, client, deliveries })?;
         if line.len() > MAX_LINE_BYTES {
             return Err(
                 format!("the message has {} bytes as JSON, which is too large for Node", line.len()).into()

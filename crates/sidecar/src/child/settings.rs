@@ -25,6 +25,19 @@ pub(super) struct Settings {
     flags: Vec<String>,
     /// It has no flag, because a command line must not contain a password.
     login: Option<Login>,
+    /// Whether the application has no connection setting, so that the flags' default addresses apply.
+    #[serde(default, rename = "usesDefaults")]
+    uses_defaults: bool,
+    /// Present if the client uses TLS.
+    trust: Option<Trust>,
+}
+
+/// The CAs that the parent trusts. They apply where the flags name no CA file.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Trust {
+    pem: String,
+    includes_system: bool,
 }
 
 #[derive(Deserialize)]
@@ -36,8 +49,8 @@ struct Login {
 #[derive(Parser)]
 #[command(no_binary_name = true)]
 struct ConsumerFlags {
-    #[arg(long, default_value_t = 1)]
-    concurrency: u32,
+    #[arg(long)]
+    concurrency: Option<u32>,
     #[command(flatten)]
     consumer: ConsumerArguments,
     #[command(flatten)]
@@ -71,6 +84,13 @@ pub(super) struct ConsumerSettings {
 }
 
 impl Settings {
+    /// Makes this process trust the CAs that the parent trusts.
+    pub(super) fn adopt_trust(&self) {
+        if let Some(Trust { pem, includes_system }) = &self.trust {
+            rsc_redis::set_default_roots(pem, *includes_system);
+        }
+    }
+
     pub(super) fn into_consumer(
         self,
         group: String,
@@ -87,7 +107,10 @@ impl Settings {
             Some(wills) => builder.share_will(move |socket| Ok(Box::new(wills.share(socket.into())?))),
             None => builder.without_will(),
         };
-        let builder = builder.stream(self.stream).group(group).concurrency(concurrency);
+        let mut builder = builder.stream(self.stream).group(group).addresses_are_default(self.uses_defaults);
+        if let Some(handlers) = concurrency {
+            builder = builder.concurrency(handlers);
+        }
         Ok(ConsumerSettings { builder, may_outlive_parent: consumer.no_will })
     }
 
@@ -101,7 +124,7 @@ impl Settings {
         if let Some(timeout) = command_timeout {
             builder = builder.command_timeout(timeout);
         }
-        Ok(builder)
+        Ok(builder.addresses_are_default(self.uses_defaults))
     }
 
     pub(super) fn into_group(self, group: String) -> Result<GroupBuilder, Failure> {
@@ -114,7 +137,7 @@ impl Settings {
         if let Some(timeout) = timeout {
             builder = builder.timeout(timeout);
         }
-        Ok(builder)
+        Ok(builder.addresses_are_default(self.uses_defaults))
     }
 
     fn parse_flags<T: Parser>(&self) -> Result<T, Failure> {

@@ -26,9 +26,8 @@ pub(crate) async fn run(driver: Arc<Driver>, handler: Handler<Message>) {
 /// Handles one batch of up to `max` messages at a time until the consumer stops.
 pub(crate) async fn run_batches(driver: Arc<Driver>, max: usize, handler: Handler<Vec<Message>>) {
     while let Some(call) = call::receive(&driver, max).await {
-        let span = tracing::info_span!("process", messages = call.messages().len());
-        call.messages().for_each(|message| link(&span, message));
-        let messages = call.messages().cloned().collect();
+        let messages: Vec<Message> = call.messages().cloned().collect();
+        let span = span_of_batch(&messages);
         let handler = Arc::clone(&handler);
         let handling = async move { handler(messages).await }.instrument(span);
         let result = run_until_cancelled(&call, handling).await;
@@ -36,24 +35,32 @@ pub(crate) async fn run_batches(driver: Arc<Driver>, max: usize, handler: Handle
     }
 }
 
-/// Starts a worker like [`run`] that never drops its handler's future. If the core replaces the handler, the
+/// Starts a worker like [`run_batches`] that never drops its handler's future. If the core replaces the handler, the
 /// worker starts another one, and ends with its call.
-pub(crate) fn spawn_unstoppable(driver: Arc<Driver>, handler: Handler<(Message, CallControl)>) {
+pub(crate) fn spawn_unstoppable(
+    driver: Arc<Driver>,
+    max: usize,
+    handler: Handler<(Vec<Message>, CallControl)>,
+) {
     tokio::spawn(async move {
-        while let Some(call) = call::receive(&driver, 1).await {
-            let Some(message) = call.messages().next().cloned() else { continue };
-            let span = span_of(&message);
+        while let Some(call) = call::receive(&driver, max).await {
+            let messages: Vec<Message> = call.messages().cloned().collect();
+            let span = match messages.as_slice() {
+                [] => continue,
+                [message] => span_of(message),
+                batch => span_of_batch(batch),
+            };
             let control = call.control().clone();
             let own_handler = Arc::clone(&handler);
             let mut handling =
-                pin!(run_isolated(async move { own_handler((message, control)).await }.instrument(span)));
+                pin!(run_isolated(async move { own_handler((messages, control)).await }.instrument(span)));
             let mut is_replaced = false;
             let result = tokio::select! {
                 biased;
                 result = &mut handling => result,
                 () = call.control().replaced() => {
                     is_replaced = true;
-                    spawn_unstoppable(Arc::clone(&driver), Arc::clone(&handler));
+                    spawn_unstoppable(Arc::clone(&driver), max, Arc::clone(&handler));
                     handling.await
                 }
             };
@@ -68,6 +75,12 @@ pub(crate) fn spawn_unstoppable(driver: Arc<Driver>, handler: Handler<(Message, 
 fn span_of(message: &Message) -> Span {
     let span = tracing::info_span!("process", stream = message.stream_key(), id = message.id());
     link(&span, message);
+    span
+}
+
+fn span_of_batch(messages: &[Message]) -> Span {
+    let span = tracing::info_span!("process", messages = messages.len());
+    messages.iter().for_each(|message| link(&span, message));
     span
 }
 
