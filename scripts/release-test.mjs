@@ -10,12 +10,13 @@ import { Deployment } from "redis-stream-coordinator/testing";
 
 const require = createRequire(import.meta.url);
 
-test("the package has its types, its command and no dependency", () => {
+test("the package has its types, its command and only the binary of this platform", () => {
   const { version, types } = require("redis-stream-coordinator/package.json");
   assert.ok(existsSync(`node_modules/redis-stream-coordinator/${types}`));
   assert.equal(execFileSync("node_modules/.bin/rsc", ["--version"], { encoding: "utf8" }).split(/\s/)[1], version);
   const installed = readdirSync("node_modules").filter((name) => !name.startsWith("."));
-  assert.deepEqual(installed, ["redis-stream-coordinator"]);
+  assert.deepEqual(installed, ["@redis-stream-coordinator", "redis-stream-coordinator"]);
+  assert.deepEqual(readdirSync("node_modules/@redis-stream-coordinator"), [`${process.platform}-${process.arch}`]);
 });
 
 test("CommonJS publishes and an ES module consumes, with the packed binary", { timeout: 60_000 }, async (t) => {

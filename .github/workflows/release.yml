@@ -42,6 +42,9 @@ jobs:
         run: brew install redis
       - run: scripts/release
       - run: make release-test
+      # The main Node package is the same for all platforms, so only one job uploads it.
+      - if: matrix.runner != 'ubuntu-24.04'
+        run: find target/release-archives -regex '.*/redis-stream-coordinator-[0-9].*\.tgz.*' -delete
       - uses: actions/upload-artifact@v4.6.2
         with:
           name: packages-${{ matrix.runner }}

@@ -9,8 +9,8 @@ import { join } from "node:path";
 import { buffer } from "node:stream/consumers";
 import { setTimeout as sleep } from "node:timers/promises";
 
+import { findProgram } from "./binary.js";
 import { RscError, StartError } from "./errors.js";
-import { findProgram } from "./sidecar.js";
 
 const START_TIMEOUT_MS = 30_000;
 const PORT_ATTEMPTS = 5;

@@ -34,8 +34,8 @@ test("a missing program is named", async (context) => {
   process.env.PATH = "/nonexistent";
   const producer = new rsc.Producer("orders", { coordinator: "http://a", redis: "redis://a" });
   await assert.rejects(producer.publish("a", 1), {
-    name: "UnavailableError",
-    message: /failed to start rsc/,
+    name: "SidecarError",
+    message: /@redis-stream-coordinator\/\w+-\w+, which contains the rsc program, is not installed/,
   });
   process.env.PATH = path;
   await assert.rejects(testing.Deployment.start({ redisServer: "no-redis" }), /no-redis.*not found/);
