@@ -5,11 +5,12 @@
 import { isUtf8 } from "node:buffer";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { Consumer, type Handler } from "./consumer.js";
+import { type BatchHandler, Consumer, DEFAULT_MAX_MESSAGES, type Handler } from "./consumer.js";
 import { Declined, RejectedError, RscError } from "./errors.js";
 import { Group } from "./group.js";
 import { type Content, decode, encode, type Key, type Message } from "./message.js";
 import { Producer, type Published, type PublishOptions } from "./producer.js";
+import { Repeater } from "./repeats.js";
 import { callRedis, type Server, startCoordinator, startRedis } from "./servers.js";
 import { checkDuration, type ConsumerOptions, type GroupOptions, type ProducerOptions } from "./settings.js";
 import type { Duration } from "./types.js";
@@ -142,6 +143,17 @@ function updateEnvironment(): void {
   for (const [name, value] of Object.entries(variables)) if (isSetting(name)) process.env[name] = value;
 }
 
+export interface ConsumeOptions extends ConsumerOptions {
+  /**
+   * Whether the handler gets a key's latest messages again after each new one, as after a crash: A, A, B, A,
+   * B, C, A, B, C. An idempotent handler has the same effect as without it. If it fails for a repeat, the
+   * call throws at once.
+   */
+  repeat?: boolean;
+  /** How long the group may take to consume the stream (10 s). */
+  timeout?: Duration;
+}
+
 interface Closeable {
   close(): Promise<void>;
 }
@@ -192,23 +204,22 @@ class Stream<T = unknown> {
   }
 
   /** Runs a new consumer until {@link isConsumed}. At the `timeout` (10 s), it throws the last failure. */
-  async consume(handler: Handler<T>, options: ConsumerOptions & { timeout?: Duration } = {}): Promise<void> {
-    const { timeout = "10s", ...consumerOptions } = options;
-    let failure: unknown;
-    const recordFailure: Handler<T> = async (message) => {
-      try {
-        await handler(message);
-      } catch (error) {
-        if (!(error instanceof Declined)) failure = error;
-        throw error;
-      }
-    };
-    const consumer = this.consumer(consumerOptions);
-    let isRunning = true;
-    const running = consumer.run(recordFailure, { handleSignals: false }).finally(() => (isRunning = false));
-    const consumed = this.#wait(timeout, () => !isRunning).finally(() => consumer.close());
-    const [, isConsumed] = await Promise.all([running, consumed]);
-    if (!isConsumed) throw this.#timeoutError(timeout, failure);
+  consume(handler: Handler<T>, options: ConsumeOptions = {}): Promise<void> {
+    const handleList = ([message]: Message<T>[]) => handler(message!);
+    return this.#consume(handleList, 1, options, (consumer, handle) => {
+      return consumer.run((message) => handle([message]), { handleSignals: false });
+    });
+  }
+
+  /** Like {@link consume}, for a handler of `runBatches`. */
+  consumeBatches(
+    handler: BatchHandler<T>,
+    options: ConsumeOptions & { maxMessages?: number } = {},
+  ): Promise<void> {
+    const { maxMessages = DEFAULT_MAX_MESSAGES, ...others } = options;
+    return this.#consume(handler, maxMessages, others, (consumer, handle) => {
+      return consumer.runBatches(handle, { maxMessages, handleSignals: false });
+    });
   }
 
   /** Returns whether the group has acknowledged or dead-lettered every message. */
@@ -231,6 +242,36 @@ class Stream<T = unknown> {
       "+",
     );
     return (entries as [unknown, Buffer[]][]).map(([, entry]) => decodeDeadLetter<T>(entry));
+  }
+
+  /** `run` starts the consumer with a handler that wraps `handler`. */
+  async #consume(
+    handler: BatchHandler<T>,
+    maxMessages: number,
+    { repeat = false, timeout = "10s", ...consumerOptions }: ConsumeOptions,
+    run: (consumer: Consumer<T>, handler: BatchHandler<T>) => Promise<unknown>,
+  ): Promise<void> {
+    if (typeof repeat !== "boolean") throw new TypeError("repeat must be a boolean");
+    const repeater = new Repeater<T>();
+    let failure: unknown;
+    const handle: BatchHandler<T> = async (messages) => {
+      try {
+        // The handler may change its list.
+        await handler([...messages]);
+        if (repeat) await repeater.repeat(messages, maxMessages, handler);
+      } catch (error) {
+        if (!(error instanceof Declined)) failure = error;
+        throw error;
+      }
+    };
+    const consumer = this.consumer(consumerOptions);
+    let isRunning = true;
+    const running = run(consumer, handle).finally(() => (isRunning = false));
+    const hasEnded = () => !isRunning || repeater.error !== undefined;
+    const consumed = this.#wait(timeout, hasEnded).finally(() => consumer.close());
+    const [, isConsumed] = await Promise.all([running, consumed]);
+    if (repeater.error) throw repeater.error;
+    if (!isConsumed) throw this.#timeoutError(timeout, failure);
   }
 
   async #wait(timeout: Duration, isCancelled: () => boolean): Promise<boolean> {

@@ -30,6 +30,7 @@ from ._group import AsyncGroup, Group
 from ._message import Message, describe
 from ._processes import Processes, find_program
 from ._producer import AsyncProducer, Producer, Published
+from ._repeats import Repeater
 from ._tracing import GroupName
 from .errors import RejectedError
 
@@ -233,10 +234,16 @@ class Stream:
         handler: Callable[[Any], None],
         *,
         max_messages: int | None = None,
+        repeat: bool = False,
         timeout: Duration = 10,
         **options: Any,
     ) -> None:
         """Runs a new consumer until `is_consumed`. With `max_messages`, `handler` gets batches.
+
+        Args:
+            repeat: Whether `handler` gets a key's latest messages again after each new one, as
+                after a crash: A, A, B, A, B, C, A, B, C. An idempotent handler has the same effect
+                as without it. If it fails for a repeat, this call raises its exception.
 
         Raises:
             TimeoutError: As in `wait_until_consumed`.
@@ -244,30 +251,37 @@ class Stream:
         if inspect.iscoroutinefunction(handler):
             raise TypeError("handler is an async function; use async_consume")
         with ThreadPoolExecutor() as pool, self.consumer(**options) as consumer:
+            repeater = Repeater(handler, max_messages, consumer.stop)
+            if check.instance("repeat", repeat, bool):
+                handler = repeater.handle
             consumed = pool.submit(self._stop_when_consumed, consumer, timeout)
             if max_messages is None:
                 consumer.run(handler, handle_signals=False)
             else:
                 consumer.run_batches(handler, max_messages, handle_signals=False)
-            _raise_if_error(consumed.result())
+            _raise_if_error(repeater.error or consumed.result())
 
     async def async_consume(
         self,
         handler: Callable[[Any], Awaitable[None]],
         *,
         max_messages: int | None = None,
+        repeat: bool = False,
         timeout: Duration = 10,
         **options: Any,
     ) -> None:
         """Like `consume`, on the running event loop."""
         async with self.async_consumer(**options) as consumer:
+            repeater = Repeater(handler, max_messages, consumer.stop)
+            if check.instance("repeat", repeat, bool):
+                handler = repeater.handle_async
             loop = asyncio.get_running_loop()
             consumed = loop.run_in_executor(None, self._stop_when_consumed, consumer, timeout)
             if max_messages is None:
                 await consumer.run(handler, handle_signals=False)
             else:
                 await consumer.run_batches(handler, max_messages, handle_signals=False)
-            _raise_if_error(await consumed)
+            _raise_if_error(repeater.error or await consumed)
 
     def is_consumed(self) -> bool:
         """Returns whether the group has acknowledged or dead-lettered every message."""
@@ -361,7 +375,7 @@ def _send(request: urllib.request.Request) -> Any:
         return json.load(response)
 
 
-def _raise_if_error(error: TimeoutError | None) -> None:
+def _raise_if_error(error: BaseException | None) -> None:
     if error is not None:
         raise error
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import re
 import socket
 import sys
 from pathlib import Path
@@ -56,8 +57,12 @@ def test_runs_the_guide_and_cleans_up_after_a_kill(servers: Servers) -> None:
     (temporary := servers.directory / "tmp").mkdir()
     variables = {"PATH": f"{programs}:{os.environ['PATH']}", "TMPDIR": str(temporary)}
     command = sys.executable, "-m", "pytest", "-sv", "-Werror"
-    output = Program(*servers.spawn(*command, **variables, **INHERITED)).finish(-9)
-    assert output.count("PASSED") == 6 and "ERROR" not in output, output
+    program = Program(*servers.spawn(*command, **variables, **INHERITED))
+    # Most of these tests start servers, so one time limit for all would be too short.
+    for test in re.findall(r"^def (test_\w+)", source, re.MULTILINE):
+        program.wait_for(f"::{test}")
+    output = program.finish(-9)
+    assert output.count("PASSED") == 8 and "ERROR" not in output, output
     ports = [int(url.rpartition(":")[2]) for url in output.split("\nurls ")[1].split()]
     wait_until(lambda: not any(map(is_listening, ports)) and not list(temporary.glob("rsc-*")))
 
@@ -85,6 +90,40 @@ def test_consumes_each_group_separately(deployment: Deployment) -> None:
     billing.wait_until_consumed(0)
     with pytest.raises(TimeoutError, match="group audit"):
         audit.consume(lambda message: message.json("missing"), timeout=0.3)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_repeats_runs_of_each_key(deployment: Deployment, is_async: bool) -> None:
+    stream = deployment.create_stream(f"repeated-{is_async}")
+    for letter in "ABCD":
+        stream.publish("one", [letter])
+        stream.publish("other", [letter])
+    calls: dict[str | None, str] = {"one": "", "other": ""}
+
+    def handle(message: rsc.Message) -> None:
+        calls[message.key] += f"{message.data.pop()}{message.delivery_count} "
+
+    async def handle_async(message: rsc.Message) -> None:
+        handle(message)
+
+    if is_async:
+        asyncio.run(stream.async_consume(handle_async, repeat=True, timeout=60))
+    else:
+        stream.consume(handle, repeat=True, timeout=60)
+    assert set(calls.values()) == {"A1 A2 B1 A3 B2 C1 A4 B3 C2 D1 B4 C3 D2 "}
+
+
+def test_raises_the_failure_of_a_repeated_batch(deployment: Deployment) -> None:
+    stream = deployment.create_stream("unique")
+    stream.publish("a", 0)
+
+    def insert(messages: list[rsc.Message]) -> None:
+        if messages.pop().delivery_count > 1:
+            raise rsc.Permanent("duplicate row")
+
+    with pytest.raises(rsc.Permanent, match="duplicate row"):
+        stream.consume(insert, max_messages=10, repeat=True, timeout=60)
+    assert stream.dead_letters() == []
 
 
 def test_async_test_awaits_its_own_worker_and_gets_its_error(deployment: Deployment) -> None:

@@ -1,0 +1,32 @@
+// The option `repeat` of the test helpers.
+
+import assert from "node:assert/strict";
+import { test } from "node:test";
+
+import { type Message, Permanent } from "redis-stream-coordinator";
+import { Deployment } from "redis-stream-coordinator/testing";
+
+test("repeat delivers runs of each key again", async () => {
+  await using deployment = await Deployment.start();
+  const orders = await deployment.createStream<string[]>("orders");
+  const calls: Record<string, string> = { one: "", other: "" };
+  for (const letter of "ABCD") for (const key in calls) await orders.publish(key, [letter]);
+  const handler = ({ key, data, deliveryCount }: Message<string[]>) => {
+    calls[key] += `${data.pop()}${deliveryCount} `;
+  };
+  await orders.consume(handler, { repeat: true, timeout: "60s" });
+  const expected = "A1 A2 B1 A3 B2 C1 A4 B3 C2 D1 B4 C3 D2 ";
+  assert.deepEqual(calls, { one: expected, other: expected });
+});
+
+test("the failure of a repeated batch is thrown", async () => {
+  await using deployment = await Deployment.start();
+  const orders = await deployment.createStream("orders");
+  await orders.publish("a", 0);
+  const insert = (messages: Message[]) => {
+    if (messages.pop()!.deliveryCount > 1) throw new Permanent("duplicate row");
+  };
+  const consumed = orders.consumeBatches(insert, { repeat: true, timeout: "60s" });
+  await assert.rejects(consumed, /already handled: Permanent: duplicate row/);
+  assert.deepEqual(await orders.deadLetters(), []);
+});
