@@ -99,7 +99,8 @@ class Consumer:
         self.started = time.time() * 1e6
         self.child = deployment.start(
             deployment.rsc, "consume", "orders", "orders", "--coordinator", deployment.url, "--redis-url", redis,
-            "--member-id", name, "--handler-delay", "20ms", "--read-ahead", "1", "--log", self.path,
+            "--member-id", name, "--handler-delay", "20ms", "--concurrency", "1", "--read-ahead", "1",
+            "--log", self.path,
         )
 
     def events(self):

@@ -63,10 +63,7 @@ test("the tutorial's consumer handles a payment and rejects a refund", async (co
   await payments.publish("bob", { amount: 9 });
 
   const tutorial = await readFile("../docs/getting-started.md", "utf8");
-  const source = /^```js\n([^]*?)^```/m
-    .exec(tutorial)![1]!
-    .replace("http://127.0.0.1:8080", deployment.urls.coordinator)
-    .replace("redis://127.0.0.1:6379", deployment.urls.redis);
+  const source = /^```js\n([^]*?)^```/m.exec(tutorial)![1]!;
   await writeFile("build/guide/tutorial.mjs", source);
   const child = spawn(process.execPath, ["build/guide/tutorial.mjs"]);
   context.after(() => child.kill("SIGKILL"));
@@ -81,7 +78,7 @@ test("the tutorial's consumer handles a payment and rejects a refund", async (co
 
 test("the guide's tests pass", async () => {
   const { stdout } = await run(process.execPath, ["--test-reporter=tap", "build/guide/3.mjs"]);
-  assert.match(stdout, /^# pass 2$/m);
+  assert.match(stdout, /^# pass 3$/m);
 });
 
 test("the webhook guide disables a dead endpoint and resends its events", async (context) => {

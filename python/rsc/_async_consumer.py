@@ -199,7 +199,7 @@ class AsyncConsumer(BaseConsumer[Result]):
         self._check_callable("handler", handler)
         check.instance("handle_signals", signals, bool)
         runner = asyncio.current_task()
-        workers = [_Worker(runner) for _ in range(self._concurrency)]
+        workers = [_Worker(runner) for _ in range(self._handler_count(limit))]
 
         def supervise() -> None:
             for index, worker in enumerate(workers):
@@ -239,6 +239,7 @@ class AsyncConsumer(BaseConsumer[Result]):
     ) -> None:
         """Ends once it has been cancelled, even if the handler suppresses that."""
         base.current.set(native)
+        handlers = self._handler_count(limit)
         task, yield_at = asyncio.current_task(), 0.0
         assert task is not None
         while not task.cancelling():
@@ -246,7 +247,9 @@ class AsyncConsumer(BaseConsumer[Result]):
                 await asyncio.sleep(0)
                 yield_at = time.monotonic() + _TIME_SLICE
             try:
-                batches = await _bridge.result_async(native.receive_for_handler(limit or 1))
+                batches = await _bridge.result_async(
+                    native.receive_for_handler(limit or 1, handlers)
+                )
             except Error:
                 # `run` reports why the consumer has stopped.
                 worker.has_stopped = True

@@ -32,6 +32,8 @@ current: contextvars.ContextVar[_native.Consumer] = contextvars.ContextVar("rsc.
 # Through these, `rsc.testing` learns of the exceptions that handlers raise.
 error_observers: list[Callable[[GroupName, BaseException], None]] = []
 
+# As in the Rust client.
+_DEFAULT_CONCURRENCY = 16
 # How long `run` waits for its workers after the consumer has stopped.
 WORKER_GRACE = 1.0
 # The interval of the check for handlers to cancel or replace. A timer per message would cost more.
@@ -110,7 +112,7 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
         credentials: Credentials | None = None,
         coordinator_ca_file: Path | None = None,
         member_id: str | None = None,
-        concurrency: int = 1,
+        concurrency: int | None = None,
         order: Literal["key", "shard"] = "key",
         key_field: str | None = None,
         on_assigned: Callable[[Shard], R] | None = None,
@@ -135,6 +137,9 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
 
         Durations are seconds or `timedelta`. `None` selects the default.
 
+        If neither the arguments nor the environment have an address, a credential or a CA file, it
+        uses `http://127.0.0.1:8080` and `redis://127.0.0.1:6379`. Otherwise both are required.
+
         Args:
             stream: The stream prefix, such as `orders`.
             group: The consumer group.
@@ -147,7 +152,8 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
             credentials: Credentials for the coordinator.
             coordinator_ca_file: PEM file of CAs trusted for `https://`. Default: the system roots.
             member_id: Unique among running consumers. Default: the host name and a random suffix.
-            concurrency: How many handler calls run at once, up to 1000.
+            concurrency: How many handler calls run at once, up to 1000. Default: 16, or 1 for
+                `run_batches`. Concurrent calls must not share a database connection.
             order: Whether the messages of a key or of a whole shard are handled one at a time.
             key_field: The field with the key of messages that other producers, such as Debezium,
                 have written. Default: such messages have no key, and are handled one at a time.
@@ -192,7 +198,7 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
             ),
             "group": check.text("group", group),
             "member_id": check.optional_text("member_id", member_id),
-            "concurrency": check.count("concurrency", concurrency, high=1000),
+            "concurrency": check.optional_count("concurrency", concurrency, high=1000),
             "order": check.choice("order", order, "key", "shard"),
             "key_field": check.optional_text("key_field", key_field),
             "callbacks": list(self._callbacks),
@@ -256,6 +262,12 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
                 raise TypeError(f"{name} must not be a generator function")
             if inspect.iscoroutinefunction(code) and not self._is_async:
                 raise TypeError(f"{name} is an async function; use AsyncConsumer")
+
+    def _handler_count(self, batch_limit: int | None) -> int:
+        """Returns how many calls run at once. Only `run` and `run_batches` know the default."""
+        if self._concurrency is not None:
+            return self._concurrency
+        return _DEFAULT_CONCURRENCY if batch_limit is None else 1
 
     def _receive_timeout(self, timeout: Duration | None) -> float:
         if timeout is None:

@@ -41,7 +41,8 @@ class Consumer(BaseConsumer[None]):
         With `ack_mode="xackdel"`, it first waits for Redis to answer.
 
         Raises:
-            ConfigError, StartError: The settings cannot work.
+            ConfigError, StartError: The settings cannot work, or a server does not answer at
+                its default address.
         """
         _bridge.result(self._open().started())
 
@@ -76,6 +77,8 @@ class Consumer(BaseConsumer[None]):
         handle_signals: bool = True,
     ) -> StopReport:
         """Like `run`, but passes up to `max_messages` available messages to each call.
+
+        One batch runs at a time, unless `concurrency` is set.
 
         Messages with the same key are in order. If a batch fails, it is halved until the faulty
         messages are alone, and only those are retried after a delay or dead-lettered.
@@ -173,7 +176,7 @@ class Consumer(BaseConsumer[None]):
         with stop_on_signals(*[self] if signals else []):
             native = self._open()
             try:
-                workers = [start_worker(index) for index in range(self._concurrency)]
+                workers = [start_worker(index) for index in range(self._handler_count(limit))]
                 stopped = native.stopped()
                 while not _bridge.wait(stopped, base.CHECK_INTERVAL):
                     for index, worker in enumerate(workers):
@@ -198,10 +201,11 @@ class Consumer(BaseConsumer[None]):
     ) -> None:
         """Ends when the consumer stops, or after a handler for which the worker was replaced."""
         base.current.set(native)
+        handlers = self._handler_count(limit)
         # `run` reports why the consumer has stopped.
         with contextlib.suppress(Error), _django.closing_connections():
             while True:
-                for batch in _bridge.result(native.receive_for_handler(limit or 1)):
+                for batch in _bridge.result(native.receive_for_handler(limit or 1, handlers)):
                     raw = batch.messages()
                     worker.batch = batch
                     # A thread cannot be asked to stop.

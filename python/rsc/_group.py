@@ -76,6 +76,9 @@ class BaseGroup:
     ) -> None:
         """Checks the arguments. The first call connects, and does so again in a forked child.
 
+        If neither the arguments nor the environment have an address, a credential or a CA file, it
+        uses `http://127.0.0.1:8080`.
+
         Args:
             stream: The stream prefix, such as `webhooks`.
             group: The consumer group, such as `dispatch`.
@@ -90,7 +93,7 @@ class BaseGroup:
         self._settings: dict[str, object] = {
             "stream": check.text("stream", stream),
             "group": check.text("group", group),
-            **coordinator_connection(coordinator, credentials, coordinator_ca_file),
+            **coordinator_connection(coordinator, redis, credentials, coordinator_ca_file),
             **check.durations(timeout=timeout),
         }
         self._native: _native.Group | None = None

@@ -71,6 +71,9 @@ class BaseProducer(Client[_native.Producer]):
         In a forked child, it connects again. Durations are seconds or `timedelta`. `None` selects
         the default.
 
+        If neither the arguments nor the environment have an address, a credential or a CA file, it
+        uses `http://127.0.0.1:8080` and `redis://127.0.0.1:6379`. Otherwise both are required.
+
         Args:
             stream: The stream prefix, such as `orders`.
             coordinator: The URL of each coordinator instance. Default: `RSC_COORDINATOR`, with

@@ -14,6 +14,10 @@ _Mode: TypeAlias = Literal["standalone", "cluster", "sentinel"]
 
 # Only a comma before a scheme separates URLs, so a password can contain commas.
 _URL_SEPARATOR = re.compile(r",\s*(?=[^,]*://)")
+_CONNECTION_VARIABLE = re.compile(
+    "RSC_(COORDINATOR(_CA_FILE)?|TOKEN|USER|PASSWORD"
+    "|REDIS_(URL|MODE|SENTINEL_MASTER|USERNAME|PASSWORD(_FILE)?|CA_FILE))"
+)
 
 
 class Credentials:
@@ -129,6 +133,16 @@ def _required_variable(name: str, argument: str) -> str:
     return value
 
 
+def _has_no_settings(*arguments: object) -> bool:
+    """Returns whether the Rust client has to choose its default addresses.
+
+    One setting is enough to require all addresses, so that a password never goes to a default
+    address, and a process that is half configured does not use a local server.
+    """
+    variables = filter(_CONNECTION_VARIABLE.fullmatch, list(os.environ))
+    return all(argument is None for argument in arguments) and not any(map(_variable, variables))
+
+
 def _credentials_from_environment() -> Credentials | None:
     if token := _variable("RSC_TOKEN"):
         return Credentials.token(token)
@@ -159,13 +173,18 @@ def _redis_from_environment() -> RedisSettings:
 
 
 def coordinator_connection(
-    coordinator: Urls | None, credentials: Credentials | None, coordinator_ca_file: Path | None
+    coordinator: Urls | None,
+    redis: str | RedisSettings | None,
+    credentials: Credentials | None,
+    coordinator_ca_file: Path | None,
 ) -> dict[str, object]:
     """Checks the settings that all clients share.
 
     Secrets are read from the environment only together with the address that they belong to, so
     that they are never sent to a server that the caller named.
     """
+    if _has_no_settings(coordinator, redis, credentials, coordinator_ca_file):
+        return {"coordinators": [], "credentials": (), "coordinator_ca_file": None}
     if coordinator is None:
         coordinator = _required_variable("RSC_COORDINATOR", "coordinator").split(",")
         if credentials is None:
@@ -174,8 +193,11 @@ def coordinator_connection(
             coordinator_ca_file = _variable("RSC_COORDINATOR_CA_FILE")
     if not isinstance(credentials, Credentials | None):
         raise check.wrong_type("credentials", "Credentials", credentials)
+    urls = check.texts("coordinator", coordinator)
+    if not urls:
+        raise ConfigError("coordinator: a coordinator URL is required")
     return {
-        "coordinators": check.texts("coordinator", coordinator),
+        "coordinators": urls,
         "credentials": credentials._call if credentials else (),
         "coordinator_ca_file": check.optional_path("coordinator_ca_file", coordinator_ca_file),
     }
@@ -190,15 +212,20 @@ def connection(
     command_timeout: Duration | None,
 ) -> dict[str, object]:
     """Checks the settings that consumers and producers share."""
-    coordinator_settings = coordinator_connection(coordinator, credentials, coordinator_ca_file)
+    settings = coordinator_connection(coordinator, redis, credentials, coordinator_ca_file)
+    uses_defaults = not settings["coordinators"]
+    return {
+        "stream": check.text("stream", stream),
+        **settings,
+        "redis": None if uses_defaults else _redis_connection(redis),
+        **check.durations(command_timeout=command_timeout),
+    }
+
+
+def _redis_connection(redis: str | RedisSettings | None) -> dict[str, object]:
     if redis is None:
         redis = _redis_from_environment()
     if not isinstance(redis, str | RedisSettings):
         raise check.wrong_type("redis", "a URL or RedisSettings", redis)
     settings = RedisSettings(check.text("redis", redis)) if isinstance(redis, str) else redis
-    return {
-        "stream": check.text("stream", stream),
-        **coordinator_settings,
-        "redis": {**settings._values, "is_url": isinstance(redis, str)},
-        **check.durations(command_timeout=command_timeout),
-    }
+    return {**settings._values, "is_url": isinstance(redis, str)}

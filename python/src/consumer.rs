@@ -21,7 +21,7 @@ use crate::settings::{Connection, apply, connect};
 struct Settings {
     connection: Connection,
     group: String,
-    concurrency: u32,
+    concurrency: Option<u32>,
     order: String,
     ack_mode: String,
     /// The names of the callbacks that are set.
@@ -47,7 +47,6 @@ impl Settings {
         let order = if self.order == "shard" { Order::Shard } else { Order::Key };
         let mut builder = connect!(consumer::Consumer::builder(), self.connection, "rsc-consumer")
             .group(self.group)
-            .concurrency(self.concurrency)
             .order(order)
             .ack_mode(match self.ack_mode.as_str() {
                 "auto" => AckMode::Auto,
@@ -56,7 +55,7 @@ impl Settings {
             });
         apply!(builder, self, member_id, retry_for, max_deliveries, read_ahead, max_buffer_bytes);
         apply!(builder, self, max_connections, retry_delay, max_retry_delay, drain_timeout, stalled_after);
-        apply!(builder, self, key_field, handoff_wait, handler_timeout);
+        apply!(builder, self, concurrency, key_field, handoff_wait, handler_timeout);
         if !self.will {
             builder = builder.without_will();
         }
@@ -156,9 +155,9 @@ impl Consumer {
         })
     }
 
-    fn receive_for_handler(&self, max: usize) -> Result<Operation, Failure> {
+    fn receive_for_handler(&self, max: usize, concurrency: u32) -> Result<Operation, Failure> {
         self.receive_with(move |receiver| async move {
-            let call = receiver.receive_call(max).await?;
+            let call = receiver.receive_call(max, concurrency).await?;
             Some(vec![Work::Handler(call)])
         })
     }

@@ -22,8 +22,10 @@ macro_rules! connect {
         let connection = $connection;
         let mut builder = $builder
             .stream(connection.stream)
-            .credentials(crate::settings::credentials(connection.credentials))
-            .redis(connection.redis.into_settings($client_name));
+            .credentials(crate::settings::credentials(connection.credentials));
+        if let Some(redis) = connection.redis {
+            builder = builder.redis(redis.into_settings($client_name));
+        }
         for url in connection.coordinators {
             builder = builder.coordinator(url);
         }
@@ -42,7 +44,7 @@ pub(crate) struct Connection {
     pub(crate) coordinator_ca_file: Option<PathBuf>,
     /// The name of a [`Credentials`] constructor, then its arguments.
     pub(crate) credentials: Vec<String>,
-    pub(crate) redis: Redis,
+    pub(crate) redis: Option<Redis>,
     pub(crate) command_timeout: Option<Duration>,
 }
 

@@ -25,7 +25,7 @@ for name in (
     parser.add_argument(name, type=lambda text: int(text.removesuffix("ms")) / 1000)
 parser.add_argument("--redis-mode", default="standalone")
 parser.add_argument("--coordinator", action="append")
-parser.add_argument("--concurrency", type=int, default=1)
+parser.add_argument("--concurrency", type=int)
 parser.add_argument("--fail-every", type=int)
 arguments = parser.parse_args()
 

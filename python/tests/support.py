@@ -22,6 +22,8 @@ from rsc import testing
 T = TypeVar("T")
 
 SHORT_LEASE = 2
+# Most tests assert the order of all calls, or block the consumer with one of them.
+CONSUMER_OPTIONS = {"retry_delay": 0.01, "concurrency": 1}
 
 
 class Stream:
@@ -45,11 +47,11 @@ class Stream:
         http(self.api, {"initialShardCount": shards, "consumerGroups": [group], **timing, **AUDIT})
 
     def consumer(self, **options: Any) -> rsc.Consumer:
-        return rsc.Consumer(self.name, self.group, **{**self.urls, "retry_delay": 0.01, **options})
+        return rsc.Consumer(self.name, self.group, **{**self.urls, **CONSUMER_OPTIONS, **options})
 
     def async_consumer(self, **options: Any) -> rsc.AsyncConsumer:
         return rsc.AsyncConsumer(
-            self.name, self.group, **{**self.urls, "retry_delay": 0.01, **options}
+            self.name, self.group, **{**self.urls, **CONSUMER_OPTIONS, **options}
         )
 
     def producer(self, **options: Any) -> rsc.Producer:

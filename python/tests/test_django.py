@@ -29,9 +29,9 @@ WORKER = """
         print("session", (await own.aget()).pid)
 
     if {kind!r} == "consumer":
-        rsc.Consumer(*ARGS, **URLS).run(handle)
+        rsc.Consumer(*ARGS, **URLS, concurrency=1).run(handle)
     else:
-        asyncio.run(rsc.AsyncConsumer(*ARGS, **URLS).run(handle_async))
+        asyncio.run(rsc.AsyncConsumer(*ARGS, **URLS, concurrency=1).run(handle_async))
 """
 
 

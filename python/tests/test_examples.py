@@ -32,8 +32,6 @@ def snippet(page: str, index: int) -> str:
 def start(servers: Servers, source: str, stream: Stream) -> Program:
     """Runs an example, changed to use `stream`."""
     coordinator, redis = stream.urls["coordinator"], stream.urls["redis"]
-    source = source.replace("http://127.0.0.1:8080", coordinator)
-    source = source.replace("redis://127.0.0.1:6379", redis)
     source = source.replace('"orders"', repr(stream.name))
     command = sys.executable, "-u", "-c", source
     return Program(*servers.spawn(*command, RSC_COORDINATOR=coordinator, RSC_REDIS_URL=redis))
@@ -58,8 +56,7 @@ def test_tutorial_leads_from_a_handler_to_a_redriven_message(servers: Servers) -
     create, publish, describe, publish_refund, pending, skip, redrive = commands
 
     deployment = servers.enter_context(Deployment(rsc=RSC, redis_server=REDIS_SERVER))
-    source = snippet(TUTORIAL, 0).replace("http://127.0.0.1:8080", deployment.coordinator_url)
-    source = source.replace("redis://127.0.0.1:6379", deployment.redis_url)
+    source = snippet(TUTORIAL, 0)
     variables = {
         "PATH": f"{Path(RSC).parent}:{os.environ['PATH']}",
         "RSC_COORDINATOR": deployment.coordinator_url,
@@ -72,7 +69,7 @@ def test_tutorial_leads_from_a_handler_to_a_redriven_message(servers: Servers) -
     def start_consumer(source: str) -> Program:
         # Buffer lines as a terminal does. With `-u`, the words that two threads print can mix.
         setup = "import sys; sys.stdout.reconfigure(line_buffering=True, write_through=False)\n"
-        return Program(*servers.spawn(sys.executable, "-c", setup + source))
+        return Program(*servers.spawn(sys.executable, "-c", setup + source, **variables))
 
     def stop(consumer: Program) -> None:
         consumer.process.send_signal(signal.SIGTERM)

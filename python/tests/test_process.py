@@ -17,7 +17,7 @@ PROGRAMS = {
             while not os.path.exists("resume"):
                 time.sleep(0.01)
 
-        with rsc.Consumer(*ARGS, **URLS, member_id="m", on_revoked=print) as consumer:
+        with rsc.Consumer(*ARGS, **URLS, concurrency=1, member_id="m", on_revoked=print) as consumer:
             print(consumer.run(handle))
         assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
     """,
@@ -28,7 +28,7 @@ PROGRAMS = {
                 await asyncio.sleep(0.01)
 
         async def main():
-            consumer = rsc.AsyncConsumer(*ARGS, **URLS, member_id="m", on_revoked=print)
+            consumer = rsc.AsyncConsumer(*ARGS, **URLS, concurrency=1, member_id="m", on_revoked=print)
             async with consumer:
                 print(await consumer.run(handle))
 
@@ -387,7 +387,9 @@ def test_exit_during_a_message_counts_as_a_crash(
 
 
 @pytest.mark.parametrize("handler", ["lambda *_: sys.exit(1)", "functools.partial(reset, 1)"])
-def test_exit_from_a_signal_handler_is_no_crash(servers: Servers, stream: Stream, handler: str) -> None:
+def test_exit_from_a_signal_handler_is_no_crash(
+    servers: Servers, stream: Stream, handler: str
+) -> None:
     stream.publish("a")
     source = f"""
         import functools

@@ -166,9 +166,6 @@ def test_rejects_messages_of_the_wrong_type(key: Any, fields: Any) -> None:
 def test_reads_secrets_from_the_environment_only_with_their_address(
     stream: Stream, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delenv("RSC_COORDINATOR", raising=False)
-    with pytest.raises(rsc.ConfigError, match="pass coordinator, or set RSC_COORDINATOR"):
-        rsc.Producer(stream.name)
     monkeypatch.setenv("RSC_COORDINATOR", f"{URLS['coordinator']},{stream.urls['coordinator']}")
     monkeypatch.setenv("RSC_REDIS_URL", stream.urls["redis"])
     with rsc.Producer(stream.name) as producer:

@@ -108,6 +108,8 @@ pub(crate) fn consumer_builder_at(
         .stream("orders")
         .group("g")
         .member_id(id)
+        // Most tests assert the order of all calls, or block the consumer with one of them.
+        .concurrency(1)
         .on_assigned(callback(|shard| ConsumerEvent::Assigned {
             member: shard.member_id().to_owned(),
             shard: shard.index(),

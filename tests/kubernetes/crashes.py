@@ -36,7 +36,7 @@ def start_consumer(namespace, stream, role, memory_mib, *arguments):
     [witness] = spec.pop("initContainers")
     del consumer["livenessProbe"], consumer["readinessProbe"], witness["restartPolicy"]
     consumer["args"] = ["consume", stream, "g", "--discard", "--handler-delay=10m", "--log=-"]
-    consumer["args"] += [f"--member-id={role}", *arguments]
+    consumer["args"] += [f"--member-id={role}", "--concurrency=1", *arguments]
     consumer["envFrom"] = [{"secretRef": {"name": "crashes"}}]
     for kind in ("requests", "limits"):
         consumer["resources"][kind]["memory"] = f"{memory_mib}Mi"

@@ -25,7 +25,6 @@ async fn main() -> Result<(), BoxError> {
         .redis(redis)
         .stream(stream)
         .group(group)
-        .concurrency(16)
         .on_assigned(|shard: Shard| async move { println!("+ {}", shard.stream_key()) })
         .on_revoked(|shard: Shard| async move { println!("- {}", shard.stream_key()) })
         .on_lost(|shard: Shard| async move { println!("! {}", shard.stream_key()) })

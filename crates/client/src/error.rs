@@ -45,6 +45,18 @@ pub enum StartError {
     /// The coordinator permanently rejected the first routing request.
     #[error(transparent)]
     Rejected(RequestError),
+    /// The client has no addresses, and no coordinator answers at the default one.
+    #[error(
+        "no coordinator answers at the default address; set RSC_COORDINATOR and RSC_REDIS_URL, or run \
+         `rsc serve` on this host: {0}"
+    )]
+    DefaultCoordinator(RequestError),
+    /// The client has no addresses, and cannot use the Redis at the default one.
+    #[error(
+        "cannot use Redis at the default address; set RSC_REDIS_URL and RSC_COORDINATOR, or run Redis on \
+         this host: {0}"
+    )]
+    DefaultRedis(RedisClientError),
     /// The Redis settings are invalid.
     #[error(transparent)]
     RedisSettings(#[from] SettingsError),
@@ -92,6 +104,12 @@ pub enum RequestError {
         /// How the body differs from a coordinator's.
         reason: String,
     },
+    /// A [`Group`](crate::group::Group) has no address, and no coordinator answers at the default one.
+    #[error(
+        "no coordinator answers at the default address; set RSC_COORDINATOR, or run `rsc serve` on this \
+         host: {0}"
+    )]
+    DefaultCoordinator(Box<RequestError>),
     /// The coordinator returned an HTTP error.
     #[error("coordinator {url} returned {code}: {message}{}", hint(code))]
     Status {

@@ -27,6 +27,7 @@ use rsc_cli::stream::consumer_arguments::{CONSUMING, ConsumerArguments};
 use rsc_cli::stream::consumer_log::{ConsumerLog, LogArguments};
 use rsc_cli::stream::producer_arguments::ProducerArguments;
 use rsc_cli::stream::status::{MONITORING, StatusArguments};
+use rsc_client::consumer::DEFAULT_CONCURRENCY;
 
 use self::forward::Forwarder;
 use self::publish::Publisher;
@@ -75,7 +76,7 @@ pub struct SidecarArguments {
     #[arg(long, value_name = "URL", requires = "forward", help_heading = APPLICATION)]
     health_url: Option<String>,
     /// Number of requests at the same time, per stream
-    #[arg(long, value_name = "N", default_value_t = 16, help_heading = CONSUMING)]
+    #[arg(long, value_name = "N", default_value_t = DEFAULT_CONCURRENCY, help_heading = CONSUMING)]
     concurrency: u32,
     #[command(flatten)]
     consumer: ConsumerArguments,

@@ -55,6 +55,10 @@ impl Fixture {
         command.args(["--redis-url", &self.redis.url()]).args(arguments);
         if subcommand == "consume" {
             command.arg("--discard");
+            // Most tests assert the order of all calls, or block the consumer with one of them.
+            if !arguments.contains(&"--concurrency") {
+                command.args(["--concurrency", "1"]);
+            }
         }
         command.env_remove("RSC_TOKEN").env_remove("RSC_COORDINATOR_CA_FILE");
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());

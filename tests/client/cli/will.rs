@@ -13,7 +13,11 @@ use crate::support::add_messages;
 
 /// A consumer's handler never finishes, so its successor has a message waiting.
 fn command(fixture: &Fixture, coordinator: &str, member: &str) -> Command {
-    let mut command = fixture.command_for("consume", "g", coordinator, &["--member-id", member]);
+    command_with(fixture, coordinator, &["--member-id", member])
+}
+
+fn command_with(fixture: &Fixture, coordinator: &str, arguments: &[&str]) -> Command {
+    let mut command = fixture.command_for("consume", "g", coordinator, arguments);
     command.args(["--handler-delay", "10m", "--log"]).arg(fixture.path("log"));
     command
 }
@@ -117,7 +121,8 @@ async fn will_frees_only_the_retained_keys_of_its_own_incarnation() {
     let owner = || command(&fixture, &fixture.daemon.url(), "owner");
     let mut first = retain(&fixture, owner(), "first").await;
     let _second = retain(&fixture, owner(), "second").await;
-    let _third = spawn(owner().args(["--concurrency", "2"]));
+    let arguments = ["--member-id", "owner", "--concurrency", "2"];
+    let _third = spawn(&mut command_with(&fixture, &fixture.daemon.url(), &arguments));
     fixture.assert_stays_active("owner").await;
     assert_eq!(fixture.events("delivered").len(), 2);
 

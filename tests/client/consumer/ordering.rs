@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use rsc_client::consumer::{BoxError, Message, Order, Permanent};
+use rsc_client::consumer::{BoxError, Consumer, Message, Order, Permanent};
 use rsc_testkit::wait_until;
 use tokio::sync::Semaphore;
 
@@ -29,6 +29,29 @@ async fn runs_one_message_per_key_up_to_the_concurrency() {
         assert_eq!(log.numbers(), running);
         gate.add_permits(5);
         wait_until_acked(&redis, 1).await;
+        consumer.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn by_default_runs_sixteen_messages_or_one_batch() {
+    for (is_batched, expected) in [(false, 16), (true, 1)] {
+        let (redis, daemon, _stream, log) = setup(1).await;
+        let keys: Vec<String> = (0..20).map(|key| key.to_string()).collect();
+        add_keyed(&redis, keys.iter().map(String::as_str).collect::<Vec<_>>()).await;
+        let gate = Arc::new(Semaphore::new(0));
+        let handler = gated_handler(&log, &gate);
+        let builder =
+            Consumer::builder().coordinator(daemon.url()).redis(redis.url()).stream("orders").group("g");
+        let consumer = if is_batched {
+            builder.start_batched(1, move |mut batch: Vec<Message>| handler(batch.remove(0))).await.unwrap()
+        } else {
+            builder.start(handler).await.unwrap()
+        };
+        wait_until("the handlers are taken", async || log.numbers().len() >= expected).await;
+        wait_for_heartbeats(&consumer, 2).await;
+        assert_eq!(log.numbers().len(), expected);
+        gate.add_permits(keys.len());
         consumer.stop().await;
     }
 }

@@ -257,7 +257,7 @@ mod with_python {
 async fn order_check_fails_if_key_order_is_given_up() {
     const BACKLOG: usize = 200;
     let timing = |daemon| timing(daemon).long_lease();
-    let arguments = ["--handler-delay", "20ms"];
+    let arguments = ["--concurrency", "1", "--handler-delay", "20ms"];
     let mut deployment = Deployment::start(1, 1, timing, &arguments).await;
     let producer = deployment.producer().start().await.unwrap();
     let publish = async |sequence: usize| {

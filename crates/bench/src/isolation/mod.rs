@@ -169,6 +169,7 @@ async fn consume(
         .stream(stream)
         .group(stream)
         .member_id(member)
+        .concurrency(1)
         .on_revoked(count_taken_away.clone())
         .on_lost(count_taken_away)
         .start(move |_: Message| {

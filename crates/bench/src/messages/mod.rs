@@ -214,7 +214,7 @@ impl Target {
             .coordinator(&self.coordinator)
             .credentials(Credentials::basic("bench", "bench"));
         let builder = builder.redis(self.redis.clone()).stream(&self.stream).group(GROUP);
-        let builder = builder.retry_for(Duration::from_secs(60 * 60));
+        let builder = builder.concurrency(1).retry_for(Duration::from_secs(60 * 60));
         let handler = move |message: Message| {
             recorder.count(message.fields());
             std::future::ready(Ok::<(), BoxError>(()))

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::Args;
-use rsc_client::consumer::{BoxError, ConsumerBuilder, Declined, Message};
+use rsc_client::consumer::{BoxError, ConsumerBuilder, DEFAULT_CONCURRENCY, Declined, Message};
 use rsc_protocol::shell_quote;
 use tokio::sync::Notify;
 
@@ -57,7 +57,7 @@ pub struct ConsumeArguments {
     #[arg(long, value_name = "KEY", help_heading = LOAD_TESTING)]
     fail_key: Option<String>,
     /// Number of messages handled at the same time
-    #[arg(long, value_name = "N", default_value_t = 1, help_heading = CONSUMING)]
+    #[arg(long, value_name = "N", default_value_t = DEFAULT_CONCURRENCY, help_heading = CONSUMING)]
     concurrency: u32,
     #[command(flatten)]
     consumer: ConsumerArguments,

@@ -1,6 +1,7 @@
 //! Consumer configuration and startup.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -27,10 +28,13 @@ use super::runtime::{startup, worker};
 use crate::credentials::Credentials;
 use crate::error::StartError;
 use crate::transport::coordinator::{CoordinatorClient, CoordinatorSettings};
+use crate::transport::defaults;
 use crate::transport::redis::Redis;
 use crate::transport::will::WillConnector;
 use crate::transport::will_socket::ShareSocket;
 
+/// How many calls of a handler of single messages run at once, unless the application sets it.
+pub const DEFAULT_CONCURRENCY: u32 = 16;
 const MAX_CONCURRENCY: u32 = 1_000;
 const MAX_READ_AHEAD: usize = 10_000;
 /// A `max_deliveries` that gives up sooner than this causes a warning.
@@ -46,13 +50,19 @@ pub struct ConsumerBuilder {
     stream: String,
     group: String,
     options: Options,
+    /// The default depends on the kind of handler.
+    concurrency: Option<u32>,
     wants_will: bool,
     share_will: Option<Arc<ShareSocket>>,
     callbacks: Callbacks,
 }
 
 impl Consumer {
-    /// Creates a builder. The coordinator, Redis, stream and group are required.
+    /// Creates a builder. The stream and group are required.
+    ///
+    /// Without any address, credential or CA file, the consumer reads the
+    /// [environment](ConsumerBuilder::from_env) when it starts. If that has none either, it uses
+    /// `http://127.0.0.1:8080` and `redis://127.0.0.1:6379`. Otherwise both addresses are required.
     pub fn builder() -> ConsumerBuilder {
         ConsumerBuilder {
             coordinator: CoordinatorSettings::default(),
@@ -65,6 +75,7 @@ impl Consumer {
                 ack_mode: AckMode::default(),
                 suspended_because: None,
             },
+            concurrency: None,
             wants_will: true,
             share_will: None,
             callbacks: Callbacks::default(),
@@ -77,11 +88,15 @@ impl ConsumerBuilder {
     ///
     /// `RSC_COORDINATOR` is required, and separates several URLs with commas. The coordinator's other
     /// variables are `RSC_COORDINATOR_CA_FILE`, and `RSC_TOKEN` or `RSC_USER` and `RSC_PASSWORD`. See
-    /// [`ConnectionSettings::from_env`] for those of Redis.
+    /// [`ConnectionSettings::from_env`] for those of Redis. If none of these variables is set, this is
+    /// the same as [`Consumer::builder`].
     ///
     /// # Errors
     /// Names the variable that is missing or invalid.
     pub fn from_env() -> Result<Self, StartError> {
+        if !defaults::has_variables() {
+            return Ok(Consumer::builder());
+        }
         let builder =
             ConsumerBuilder { coordinator: CoordinatorSettings::from_env()?, ..Consumer::builder() };
         Ok(builder.redis(ConnectionSettings::from_env()?))
@@ -116,6 +131,13 @@ impl ConsumerBuilder {
     /// Use `rediss://` for TLS.
     pub fn redis(mut self, redis: impl Into<ConnectionSettings>) -> Self {
         self.redis = Some(redis.into());
+        self
+    }
+
+    /// Says that the addresses are defaults of the caller's, so that a missing server is reported at once.
+    #[doc(hidden)]
+    pub fn addresses_are_default(mut self, are_default: bool) -> Self {
+        self.coordinator.is_default = are_default;
         self
     }
 
@@ -161,12 +183,20 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Sets how many handler calls run at the same time, from 1 to 1000. Default: 1.
+    /// Sets how many handler calls run at the same time, from 1 to 1000. Default: 16, or 1 for a
+    /// handler of batches.
     ///
+    /// A call that is slow still counts, so other keys wait while all handlers are taken.
     /// Retries occupy at most three quarters of them, so that messages which keep timing out leave room
     /// for other keys. It does not affect how many shards the consumer is assigned.
     pub fn concurrency(mut self, handlers: u32) -> Self {
-        self.options.core.concurrency = handlers;
+        self.concurrency = Some(handlers);
+        self
+    }
+
+    /// Applies the default for a handler of single messages.
+    fn for_single_messages(mut self) -> Self {
+        self.concurrency.get_or_insert(DEFAULT_CONCURRENCY);
         self
     }
 
@@ -347,6 +377,9 @@ impl ConsumerBuilder {
 
     /// Sets the time after which a running handler is logged as slow, and [`Consumer::health`]
     /// reports an idle backlog or a failing message. Default: 30 s.
+    ///
+    /// If other keys wait this long because every handler is taken, the group has an error. Raise it if your
+    /// jobs take longer.
     pub fn stalled_after(mut self, duration: Duration) -> Self {
         self.options.core.stalled_after = duration;
         self
@@ -385,7 +418,8 @@ impl ConsumerBuilder {
     ///
     /// # Errors
     /// Fails if a setting is invalid, Redis rejects the configuration (wrong mode or password), or
-    /// it is too old for the [`ack_mode`](Self::ack_mode).
+    /// it is too old for the [`ack_mode`](Self::ack_mode). It also fails if the consumer uses the
+    /// [default addresses](Consumer::builder) and a server does not answer there.
     ///
     /// # Panics
     /// Panics if called outside a tokio runtime.
@@ -396,7 +430,7 @@ impl ConsumerBuilder {
         E: Into<BoxError>,
     {
         let handler = boxed_handler(handler);
-        let Receiver(consumer) = self.subscribe().await?;
+        let Receiver(consumer) = self.for_single_messages().subscribe().await?;
         for _ in 0..consumer.member().context.options.core.concurrency {
             tokio::spawn(worker::run(Arc::clone(&consumer.member().driver), Arc::clone(&handler)));
         }
@@ -404,6 +438,8 @@ impl ConsumerBuilder {
     }
 
     /// Like [`start`](Self::start), but passes from 1 to `max` available messages to each call.
+    ///
+    /// One batch runs at a time, unless [`concurrency`](Self::concurrency) is set.
     ///
     /// A batch can span shards. Messages with the same key are in order, and are never in two
     /// running batches. If a batch fails, it is halved until the faulty messages are alone, and only
@@ -445,10 +481,30 @@ impl ConsumerBuilder {
         F: Fn(Message, CallControl) -> R + Send + Sync + 'static,
         R: Future<Output = Result<(), BoxError>> + Send + 'static,
     {
-        let handler = boxed_handler(move |(message, control)| handler(message, control));
+        // A call always has a message.
+        let handler = move |mut messages: Vec<Message>, control| handler(messages.swap_remove(0), control);
+        self.for_single_messages().start_unstoppable_batched(NonZeroUsize::MIN, handler).await
+    }
+
+    /// Like [`start_unstoppable`](Self::start_unstoppable), with the batches of
+    /// [`start_batched`](Self::start_batched).
+    ///
+    /// # Errors
+    /// See [`start`](Self::start).
+    #[doc(hidden)]
+    pub async fn start_unstoppable_batched<F, R>(
+        self,
+        max: NonZeroUsize,
+        handler: F,
+    ) -> Result<Consumer, StartError>
+    where
+        F: Fn(Vec<Message>, CallControl) -> R + Send + Sync + 'static,
+        R: Future<Output = Result<(), BoxError>> + Send + 'static,
+    {
+        let handler = boxed_handler(move |(messages, control)| handler(messages, control));
         let Receiver(consumer) = self.subscribe().await?;
         for _ in 0..consumer.member().context.options.core.concurrency {
-            worker::spawn_unstoppable(Arc::clone(&consumer.member().driver), Arc::clone(&handler));
+            worker::spawn_unstoppable(Arc::clone(&consumer.member().driver), max.get(), Arc::clone(&handler));
         }
         Ok(consumer)
     }
@@ -467,7 +523,9 @@ impl ConsumerBuilder {
     /// See [`start`](Self::start).
     pub async fn subscribe(mut self) -> Result<Receiver, StartError> {
         let group = GroupKey::new(self.stream.clone(), self.group.clone())?;
+        self.options.core.concurrency = self.concurrency.unwrap_or(1);
         self.validate()?;
+        defaults::apply(&mut self.coordinator, &mut self.redis)?;
         let coordinator = CoordinatorClient::new(&self.coordinator, &self.stream, Some(&self.group))?;
         let will = self
             .wants_will
@@ -483,6 +541,7 @@ impl ConsumerBuilder {
         }
         self.options.clamp_durations();
         let (redis, runtime) = Redis::with_runtime(&settings, self.options.core.command_timeout)?;
+        defaults::check(&coordinator, &redis).await?;
         let is_connected = self.connect(&redis, &group).await?;
         let use_xackdel = (self.options.ack_mode != AckMode::Xack).into();
         self.options.core.consumer_group.clone_from(&self.group);

@@ -94,8 +94,11 @@ impl Receiver {
 
     /// Like [`receive_in_order`](Self::receive_in_order), for a handler in another language. The call has
     /// `handler_timeout`, and is cancelled when it loses its shard.
+    ///
+    /// `concurrency` is the number of the caller's handlers, and replaces the builder's.
     #[doc(hidden)]
-    pub async fn receive_call(&self, max: usize) -> Option<Call> {
+    pub async fn receive_call(&self, max: usize, concurrency: u32) -> Option<Call> {
+        self.0.member().driver.set_concurrency(concurrency);
         call::receive(&self.0.member().driver, max.max(1)).await
     }
 

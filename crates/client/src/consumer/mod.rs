@@ -5,11 +5,8 @@
 //!
 //! # async fn run() -> Result<(), BoxError> {
 //! let consumer = Consumer::builder()
-//!     .coordinator("http://127.0.0.1:8080")
-//!     .redis("redis://127.0.0.1:6379")
 //!     .stream("orders")
 //!     .group("billing")
-//!     .concurrency(4)
 //!     .start(|message: Message| async move {
 //!         println!("{} {}", message.stream_key(), message.parse::<serde_json::Value>()?);
 //!         Ok::<(), BoxError>(())
@@ -72,7 +69,7 @@ mod options;
 mod permissions;
 mod runtime;
 
-pub use self::builder::ConsumerBuilder;
+pub use self::builder::{ConsumerBuilder, DEFAULT_CONCURRENCY};
 #[doc(inline)]
 pub use self::core::Order;
 pub use self::handle::{Consumer, MemberRejected, Receiver, Shard, StopReport};

@@ -11,8 +11,11 @@ use crate::clock::MAX_DURATION;
 use crate::credentials::Credentials;
 use crate::error::StartError;
 use crate::transport::coordinator::{CoordinatorClient, CoordinatorSettings};
+use crate::transport::defaults;
 
 /// Configures a [`Group`]. Created by [`Group::builder`].
+///
+/// Its default coordinator is that of a [consumer](crate::consumer::Consumer::builder).
 #[derive(Clone)]
 #[must_use]
 pub struct GroupBuilder {
@@ -51,6 +54,9 @@ impl GroupBuilder {
     /// # Errors
     /// Names the variable that is missing or invalid.
     pub fn from_env() -> Result<Self, StartError> {
+        if !defaults::has_variables() {
+            return Ok(Self::default());
+        }
         Ok(GroupBuilder { coordinator: CoordinatorSettings::from_env()?, ..Self::default() })
     }
 
@@ -69,6 +75,13 @@ impl GroupBuilder {
     /// Sets the credentials of a user with the `KEYS` role. Default: none.
     pub fn credentials(mut self, credentials: Credentials) -> Self {
         self.coordinator.credentials = credentials;
+        self
+    }
+
+    /// Says that the addresses are defaults of the caller's, so that a missing server is reported at once.
+    #[doc(hidden)]
+    pub fn addresses_are_default(mut self, are_default: bool) -> Self {
+        self.coordinator.is_default = are_default;
         self
     }
 
@@ -97,7 +110,8 @@ impl GroupBuilder {
     ///
     /// # Errors
     /// Fails if a name, a URL or a file is invalid.
-    pub fn build(self) -> Result<Group, StartError> {
+    pub fn build(mut self) -> Result<Group, StartError> {
+        defaults::apply_to_coordinator(&mut self.coordinator)?;
         let name = GroupKey::new(self.stream.as_str(), self.group.as_str())?;
         if self.timeout.is_zero() {
             return Err(StartError::invalid_setting("timeout", "must be greater than zero"));

@@ -19,12 +19,15 @@ use crate::credentials::Credentials;
 use crate::error::StartError;
 use crate::state::ProducerSettings;
 use crate::transport::coordinator::{CoordinatorClient, CoordinatorSettings};
+use crate::transport::defaults;
 use crate::transport::redis::Redis;
 
 /// The default `proto-max-bulk-len` of Redis.
 const MAX_MESSAGE_SIZE: usize = 512 * 1024 * 1024;
 
 /// Configures and starts a [`Producer`]. Created by [`Producer::builder`].
+///
+/// Its default addresses are those of a [consumer](crate::consumer::Consumer::builder).
 #[derive(Clone)]
 #[must_use]
 pub struct ProducerBuilder {
@@ -68,6 +71,9 @@ impl ProducerBuilder {
     /// # Errors
     /// Names the variable that is missing or invalid.
     pub fn from_env() -> Result<Self, StartError> {
+        if !defaults::has_variables() {
+            return Ok(Self::default());
+        }
         let builder = ProducerBuilder { coordinator: CoordinatorSettings::from_env()?, ..Self::default() };
         Ok(builder.redis(ConnectionSettings::from_env()?))
     }
@@ -101,6 +107,13 @@ impl ProducerBuilder {
     /// Use `rediss://` for TLS.
     pub fn redis(mut self, redis: impl Into<ConnectionSettings>) -> Self {
         self.redis = Some(redis.into());
+        self
+    }
+
+    /// Says that the addresses are defaults of the caller's, so that a missing server is reported at once.
+    #[doc(hidden)]
+    pub fn addresses_are_default(mut self, are_default: bool) -> Self {
+        self.coordinator.is_default = are_default;
         self
     }
 
@@ -173,8 +186,10 @@ impl ProducerBuilder {
     ///
     /// # Errors
     /// Fails if a setting is invalid, Redis rejects the configuration (wrong mode or password), or
-    /// the coordinator rejects the request (unknown stream or missing permission).
-    pub async fn start(self) -> Result<Producer, StartError> {
+    /// the coordinator rejects the request (unknown stream or missing permission). It also fails if the
+    /// producer uses the default addresses and a server does not answer there.
+    pub async fn start(mut self) -> Result<Producer, StartError> {
+        defaults::apply(&mut self.coordinator, &mut self.redis)?;
         let stream = self.stream.as_str();
         let group = self.group.as_deref();
         check_stream_prefix(stream)?;
@@ -184,6 +199,7 @@ impl ProducerBuilder {
         let settings = self.check_settings()?;
         let coordinator = CoordinatorClient::new(&self.coordinator, stream, group)?;
         let (redis, io_runtime) = Redis::with_runtime(&settings, self.command_timeout)?;
+        defaults::check(&coordinator, &redis).await?;
         let routing = ProducerSettings { seed: rand::random(), ..self.routing };
         let connected = match redis.connect().await {
             Err(error @ RedisClientError::Misconfigured(_)) => return Err(error.into()),

@@ -10,8 +10,6 @@
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! let producer = Producer::builder()
-//!     .coordinator("http://127.0.0.1:8080")
-//!     .redis("redis://127.0.0.1:6379")
 //!     .stream("orders")
 //!     .start()
 //!     .await?;

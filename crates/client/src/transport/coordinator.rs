@@ -17,6 +17,7 @@ use serde_json::{Map, Value};
 use url::Url;
 
 use super::affinity::Affinity;
+use super::defaults;
 use super::tokens::{self, Renewal, Token, TokenCache};
 use crate::credentials::{Credentials, Kind};
 use crate::error::{RequestError, StartError, TokenError, create_command};
@@ -30,6 +31,8 @@ pub(crate) struct CoordinatorSettings {
     pub(crate) urls: Vec<String>,
     pub(crate) credentials: Credentials,
     pub(crate) ca_file: Option<PathBuf>,
+    /// Whether the application has given no address, so that the client uses the [`defaults`].
+    pub(crate) is_default: bool,
 }
 
 impl CoordinatorSettings {
@@ -43,7 +46,7 @@ impl CoordinatorSettings {
             (None, None) => Credentials::default(),
         };
         let ca_file = variable("RSC_COORDINATOR_CA_FILE")?.map(PathBuf::from);
-        Ok(CoordinatorSettings { urls, credentials, ca_file })
+        Ok(CoordinatorSettings { urls, credentials, ca_file, is_default: false })
     }
 }
 
@@ -66,6 +69,7 @@ pub(crate) struct CoordinatorClient {
     affinity: Arc<Affinity>,
     credentials: Credentials,
     tokens: TokenCache,
+    is_default: bool,
 }
 
 pub(crate) enum RoutingResponse {
@@ -131,7 +135,13 @@ impl CoordinatorClient {
             affinity: Arc::new(Affinity::new(urls, stream, group, Instant::now())),
             credentials,
             tokens: TokenCache::new(),
+            is_default: settings.is_default,
         })
+    }
+
+    /// Returns whether the application has given no address.
+    pub(super) fn is_default(&self) -> bool {
+        self.is_default
     }
 
     /// Returns a client for another stream, which shares this one's connections and token.
@@ -256,6 +266,9 @@ impl CoordinatorClient {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
+            if self.is_default && defaults::is_unanswered(&error) {
+                return Err(RequestError::DefaultCoordinator(Box::new(error)));
+            }
             // Repeating would only use up more of the user's rate limit.
             if error.is_permanent() || error.code() == Some(ErrorCode::RateLimitExceeded) {
                 return Err(error);

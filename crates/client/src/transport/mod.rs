@@ -2,6 +2,7 @@
 
 mod affinity;
 pub(crate) mod coordinator;
+pub(crate) mod defaults;
 pub(crate) mod permissions;
 pub(crate) mod redis;
 mod tokens;

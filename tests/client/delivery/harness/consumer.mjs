@@ -53,7 +53,7 @@ async function handle(message) {
 
 await new rsc.Consumer(stream, group, {
   memberId: flags["member-id"],
-  concurrency: Number(flags.concurrency),
+  concurrency: flags.concurrency && Number(flags.concurrency),
   retryFor: flags["retry-for"],
   handoffWait: flags["handoff-wait"],
   handlerTimeout: flags["handler-timeout"],

@@ -95,7 +95,6 @@ impl Workers {
             let seconds = guide::number_after(&format!("{setting}="));
             command.arg(format!("--{}", setting.replace('_', "-"))).arg(format!("{}ms", seconds * 1_000));
         }
-        command.arg("--concurrency").arg(guide::number_after("concurrency=").to_string());
         production.connect(&mut command);
         let log = self.root.join(format!("{name}.log"));
         let mut process = ConsumerProcess::spawn(&name, command, log, Arc::default());

@@ -60,6 +60,8 @@ pub enum Event<'a> {
     /// A request has got its reply, has got none, or was not sent.
     Answered(RequestId, Answer),
 
+    /// The application runs this many handlers. A binding learns that only after the consumer has started.
+    ConcurrencyChanged(u32),
     /// A handler asks for messages. `has_waited` says that it got none when it last asked.
     ///
     /// The actions then have an [`Action::Deliver`](super::Action::Deliver) for each message, or an

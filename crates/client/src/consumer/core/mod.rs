@@ -15,6 +15,7 @@
 //! | `calls` | When a call starts, when it is cancelled, and what becomes of an overdue one |
 //! | `attempt`, `retry`, `evidence` | What follows from the outcome of an attempt, and who is to blame for a crash |
 //! | `stored_attempts` | What the next owner learns of a message's attempts |
+//! | `saturation` | When to log and report that every handler is taken |
 //! | `process` | What the consumers of one process may do beside each other |
 //! | `lease`, `budget` | Until when a message may be processed, and when there is memory to read it |
 //!
@@ -50,6 +51,7 @@ mod process;
 mod queries;
 mod request;
 mod retry;
+mod saturation;
 mod schedule;
 mod session;
 mod settings;
@@ -73,6 +75,7 @@ pub use self::request::{
     Request, RequestId,
 };
 pub(crate) use self::retry::RetryPolicy;
+use self::saturation::HandlerUse;
 pub use self::schedule::{BatchLimits, Progress};
 pub(crate) use self::session::MAX_WAIT;
 use self::session::Sessions;
@@ -129,6 +132,7 @@ impl ConsumerCore {
         let has_refused_handler = apply(step, sessions, calls, event) == Applied::HandlerWaits;
         follow_overdue_keys(step, sessions);
         let stall_ends_at = advance_sessions(step, sessions, calls);
+        observe_handlers(step, calls);
 
         ask_again_at.take_if(|due| *due <= now);
         if step.consumer.idle_handlers > 0 && step.consumer.scheduler.has_work() {
@@ -183,6 +187,10 @@ fn apply(step: &mut Step<'_>, sessions: &mut Sessions, calls: &mut Calls, event:
         }
         Event::ShardAssigned { shard, watermarks } => sessions.assign(step, shard, watermarks),
         Event::ShardRevoked { shard, obstacle } => sessions.revoke(step, shard, obstacle),
+        Event::ConcurrencyChanged(handlers) => {
+            Arc::make_mut(&mut step.consumer.settings).concurrency = handlers;
+            step.consumer.scheduler.set_concurrency(handlers);
+        }
         Event::ShardLost { shard } => sessions.lose(step, shard),
         Event::Suspended => sessions.iter_mut().for_each(|session| session.cancel_handlers(step)),
         // The first reason to stop is the one that counts.
@@ -232,6 +240,20 @@ fn apply(step: &mut Step<'_>, sessions: &mut Sessions, calls: &mut Calls, event:
         Event::CallEnded { messages, outcome } => calls.end(step, sessions, messages, outcome),
     }
     Applied::Other
+}
+
+/// Logs when keys wait because every handler is taken. This needs no timer, because each session has one for
+/// its report.
+fn observe_handlers(step: &mut Step<'_>, calls: &Calls) {
+    let consumer = &mut *step.consumer;
+    let handlers = HandlerUse {
+        has_waiting_key: consumer.idle_handlers == 0 && consumer.scheduler.has_work(),
+        taken: calls.taken_handlers(),
+        started_calls: consumer.scheduler.started_calls(),
+    };
+    if consumer.saturation.observe(handlers, step.now) {
+        step.actions.push(Action::Report { shard: 0, notice: Notice::HandlersTaken(handlers.taken) });
+    }
 }
 
 fn terminate(step: &mut Step<'_>, sessions: &mut Sessions) {

@@ -10,6 +10,12 @@ use super::schedule::{FailedMessage, Shard};
 use super::session::{Session, SessionEnd, SessionId, SessionStatus};
 
 impl ConsumerCore {
+    /// Returns how many handler calls may run at once.
+    #[must_use]
+    pub fn concurrency(&self) -> u32 {
+        self.consumer.settings.concurrency
+    }
+
     #[must_use]
     pub fn id(&self) -> ConsumerId {
         self.consumer.id

@@ -106,6 +106,13 @@ impl Driver {
         self.state.lock().sessions.get(&session).cloned()
     }
 
+    /// Tells the core how many handlers the application runs, unless it knows.
+    pub(crate) fn set_concurrency(self: &Arc<Self>, handlers: u32) {
+        if self.inspect(ConsumerCore::concurrency) != handlers {
+            self.handle(Event::ConcurrencyChanged(handlers));
+        }
+    }
+
     /// Passes an event that no handler has sent.
     pub(super) fn handle(self: &Arc<Self>, event: Event<'_>) {
         self.ask(event);

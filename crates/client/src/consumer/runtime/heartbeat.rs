@@ -489,7 +489,7 @@ fn shard_progress(context: &Context, session: &SessionStatus) -> Option<ShardPro
 
 fn capacity(member: &Member) -> CapacityReport {
     let running = member.driver.inspect(ConsumerCore::running_messages);
-    let max = member.context.options.core.concurrency;
+    let max = member.driver.inspect(ConsumerCore::concurrency);
     let available = max.saturating_sub(u32::try_from(running).unwrap_or(max));
     CapacityReport { runtime_max_concurrency: max, available_concurrency: available }
 }

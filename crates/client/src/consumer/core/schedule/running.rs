@@ -70,14 +70,28 @@ pub(super) struct RunningBatches {
     handlers: Handlers,
 }
 
-impl RunningBatches {
-    pub(super) fn new(concurrency: usize) -> Self {
-        let handlers = if concurrency > 1 {
+impl Handlers {
+    fn new(concurrency: usize) -> Self {
+        if concurrency > 1 {
             Handlers::Configured(concurrency)
         } else {
             Handlers::Observed(Observation::default())
-        };
-        RunningBatches { running: BTreeMap::new(), started: 0, retries: 0, handlers }
+        }
+    }
+}
+
+impl RunningBatches {
+    pub(super) fn new(concurrency: usize) -> Self {
+        RunningBatches {
+            running: BTreeMap::new(),
+            started: 0,
+            retries: 0,
+            handlers: Handlers::new(concurrency),
+        }
+    }
+
+    pub(super) fn set_concurrency(&mut self, concurrency: usize) {
+        self.handlers = Handlers::new(concurrency);
     }
 
     pub(super) fn is_empty(&self) -> bool {

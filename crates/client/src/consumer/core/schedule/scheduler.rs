@@ -138,6 +138,11 @@ impl Scheduler {
         }
     }
 
+    pub(crate) fn set_concurrency(&mut self, handlers: u32) {
+        Arc::make_mut(&mut self.settings).concurrency = handlers;
+        self.calls.set_concurrency(handlers as usize);
+    }
+
     pub(crate) fn add_shard(&mut self, index: u32, watermarks: Watermarks, now: Duration) -> ShardId {
         let shard = Shard::new(Arc::clone(&self.settings), index, watermarks, now);
         let entry = ShardEntry { shard, state: ShardState::Open, is_in_rotation: false };
