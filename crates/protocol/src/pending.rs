@@ -27,6 +27,8 @@ pub const MAX_SKIPS: usize = 100;
 pub const MAX_KEY_BYTES: usize = 256;
 /// The length in bytes to which a reported error is cut.
 pub const MAX_ERROR_BYTES: usize = 512;
+/// The number of keys that have to begin to fail, with no success between, to count as an outage.
+pub const OUTAGE_KEYS: usize = 5;
 /// The error that an owner reports for a message that has only failed in a former owner.
 pub const EARLIER_ERROR: &str = "an attempt failed before the shard's last handoff";
 
@@ -46,15 +48,27 @@ pub struct ShardReport {
     /// The keys whose last attempt has failed, including unlisted ones. Absent if there are none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failing: Option<FailingKeys>,
+    /// The shard's keys that have begun to fail since the owner's last success in any shard, up to
+    /// [`OUTAGE_KEYS`].
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub failure_streak: u64,
+    /// The messages that no free handler could start, including those of unlisted keys. Absent if there are
+    /// none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub blocked: Option<BlockedMessages>,
+    /// Present while keys of the owner wait, and none of its handlers becomes free.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub handlers_taken: Option<TakenHandlers>,
     /// Whether the owner has a handler without work, so that `keys` do not wait for capacity.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_idle_handlers: bool,
     /// The most important keys, in that order.
     #[serde(default)]
     pub keys: Vec<KeyReport>,
-    /// The shard's oldest message, if it has been waiting for nothing but its turn.
+    /// The oldest message that waits for nothing but its turn. It can be absent while no key is blocked and
+    /// that message keeps changing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub queued: Option<QueuedMessage>,
+    pub queued_id: Option<EntryId>,
     /// How far the owner's key list can be relied on. With this field, it promises to follow requests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_list: Option<Coverage>,
@@ -73,15 +87,31 @@ pub struct FailingKeys {
     pub longest_ms: u64,
 }
 
-/// A message that waits while its consumer handles other keys (protocol: "Reports").
+/// The messages of one shard whose keys are failing, declined, overdue or held (protocol: "Reports").
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct QueuedMessage {
-    /// The message.
-    pub id: EntryId,
-    /// The number of handler calls that the consumer has started in all of its shards. It stops changing
-    /// if the handlers hang or the report is out of date.
-    pub started_calls: u64,
+pub struct BlockedMessages {
+    /// Their number, as far as the owner has read them.
+    pub count: u64,
+    /// The oldest of them.
+    pub oldest_id: EntryId,
+}
+
+/// The handlers of a consumer in which a key is ready, and no call starts (protocol: "Reports").
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct TakenHandlers {
+    /// The handlers that are in a call. It is 0 if the application has stopped asking for messages.
+    pub count: u64,
+    /// Milliseconds for which that has been so.
+    pub waited_ms: u64,
+    /// Whether that is longer than the owner expects its calls to take.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_stuck: bool,
+}
+
+fn is_zero(count: &u64) -> bool {
+    *count == 0
 }
 
 /// A key and its first unfinished message.

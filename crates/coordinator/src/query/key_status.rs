@@ -136,6 +136,7 @@ fn untried(id: EntryId, waiting: u64) -> ListedKey {
         error: None,
         failing_ms: None,
         due_at: None,
+        is_in_streak: false,
     }
 }
 

@@ -90,6 +90,11 @@ impl Calls {
         self.replaced >= max_overdue
     }
 
+    /// Returns the number of calls that occupy a handler.
+    pub(super) fn taken_handlers(&self) -> usize {
+        self.calls.len().saturating_sub(self.replaced)
+    }
+
     /// Returns whether the consumer may start a call, if the scheduler has one.
     pub(super) fn may_start(&self, step: &Step<'_>) -> bool {
         let consumer = &step.consumer;
@@ -247,7 +252,12 @@ impl Calls {
     }
 
     /// Stops the call's keys in the whole process, because the call may outlive its shard.
-    pub(super) fn on_cancellation_delivered(&mut self, step: &mut Step<'_>, sessions: &Sessions, id: CallId) {
+    pub(super) fn on_cancellation_delivered(
+        &mut self,
+        step: &mut Step<'_>,
+        sessions: &mut Sessions,
+        id: CallId,
+    ) {
         let Some(call) = self.calls.get_mut(&id) else { return };
         let Stage::Overdue(overdue) = &mut call.stage else { return };
         if overdue.asked_at.is_some() {
@@ -259,6 +269,10 @@ impl Calls {
             let failure =
                 attempt.expected_failure(overdue.reason.to_string().into(), &step.consumer.rules(step.now));
             step.consumer.scheduler.show_failure(&attempt.taken, failure);
+            if let Some(session) = sessions.by_shard_id_mut(attempt.taken.shard()) {
+                let slot = &attempt.taken.slot;
+                session.context(step).note_failure(&slot.entry, slot.failure.is_none());
+            }
         }
         let settings = &step.consumer.settings;
         let messages = call.attempts().filter_map(|attempt| {
@@ -516,8 +530,10 @@ impl Call {
         let is_unreported = matches!(self.stage, Stage::Running { is_reported_slow: false, .. });
         if is_unreported && step.now >= since + stalled_after {
             self.stage = Stage::Running { since, is_reported_slow: true };
+            let are_all_handlers_taken = step.consumer.saturation.are_all_taken(step.now);
             for attempt in self.attempts().filter(|attempt| attempt.taken.is_first) {
-                report(step, sessions, attempt, Notice::SlowCall(Arc::clone(&attempt.taken.slot.entry)));
+                let entry = Arc::clone(&attempt.taken.slot.entry);
+                report(step, sessions, attempt, Notice::SlowCall { entry, are_all_handlers_taken });
             }
         }
         let times_out_at = since + timeout;
@@ -583,8 +599,17 @@ fn end_attempt(
     }
     let shard = context.session.index;
     let rules = context.consumer.rules(context.now);
+    let had_failed = attempt.taken.slot.failure.is_some();
     let mut report = |notice| context.actions.push(Action::Report { shard, notice });
     let next = attempt.end(outcome, scope, &rules, &mut context.consumer.scheduler, &mut report);
+    let slot = &attempt.taken.slot;
+    match outcome {
+        Outcome::Handled => context.note_success(&slot.entry, attempt.elapsed(context.now)),
+        Outcome::Failed { .. } if scope.messages == 1 => context.note_failure(&slot.entry, !had_failed),
+        // One crash ends many calls, so it counts only for a message that keeps crashing.
+        Outcome::Crashed(_) if slot.attempts.must_run_alone() => context.note_failure(&slot.entry, true),
+        _ => {}
+    }
     session.complete(step, attempt, next);
 }
 

@@ -56,7 +56,12 @@ pub enum Notice {
     Failed(Box<FailedAttempt>),
     DeadLettered(Arc<Entry>),
     /// The message's call has been running for `stalled_after`.
-    SlowCall(Arc<Entry>),
+    SlowCall {
+        entry: Arc<Entry>,
+        are_all_handlers_taken: bool,
+    },
+    /// Keys wait, because all of these handlers stay in their calls. It concerns every shard.
+    HandlersTaken(usize),
     /// The message's handler has ignored its cancellation, and is replaced.
     OverdueCall(Arc<Entry>),
 

@@ -9,6 +9,7 @@ use super::attempt::Rules;
 use super::budget::{Budget, Demand};
 use super::lease::Membership;
 use super::process::{ConsumerId, Process};
+use super::saturation::Saturation;
 use super::schedule::{OverdueKeys, Scheduler};
 use super::session::{SessionEnd, SessionId};
 use super::settings::Settings;
@@ -29,6 +30,9 @@ pub(super) struct Shared {
     pub(super) sent_requests: u64,
     /// The handlers that wait for messages.
     pub(super) idle_handlers: usize,
+    pub(super) saturation: Saturation,
+    /// The number of messages that the application has handled.
+    pub(super) successes: u64,
     pub(super) stopping_since: Option<Duration>,
     /// Whether the consumer stops because the application has asked for that, and not because it has crashed.
     pub(super) is_stop_requested: bool,
@@ -59,6 +63,8 @@ impl Shared {
             random: Jitter::new(&settings.consumer_name),
             sent_requests: 0,
             idle_handlers: 0,
+            saturation: Saturation::default(),
+            successes: 0,
             stopping_since: None,
             is_stop_requested: false,
             terminated_at: None,

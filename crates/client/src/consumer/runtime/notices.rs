@@ -71,10 +71,16 @@ fn log_notice(context: &Context, shard: &str, notice: Notice) {
             metrics.dead_letter();
             log!(debug, group, shard, key = printable_key(&entry), id = entry.id, "message dead-lettered");
         }
-        Notice::SlowCall(entry) => {
+        Notice::SlowCall { entry, are_all_handlers_taken } => {
             let key = printable_key(&entry);
             let threshold_ms = context.options.core.stalled_after.as_millis();
-            log!(warn, group, shard, key, id = %entry.id, threshold_ms, "handler is still running; its key is blocked");
+            let harm = if are_all_handlers_taken { "other keys wait too" } else { "its key is blocked" };
+            log!(warn, group, shard, key, id = %entry.id, threshold_ms, "handler is still running; {harm}");
+        }
+        Notice::HandlersTaken(0) => log!(warn, group, member, "no handler asks for messages; all keys wait"),
+        Notice::HandlersTaken(1) => log!(warn, group, member, "the only handler is taken; other keys wait"),
+        Notice::HandlersTaken(handlers) => {
+            log!(warn, group, member, "all {handlers} handlers are taken; other keys wait");
         }
         Notice::OverdueCall(entry) => {
             let key = printable_key(&entry);

@@ -6,6 +6,7 @@ use rsc_protocol::monitoring::EntryId;
 use rsc_redis::{CommandError, ReplicationError};
 
 use super::SessionId;
+use super::failed_keys::FailedKeys;
 use super::fence::Fence;
 use super::key_list::KeyList;
 use crate::consumer::core::action::Action;
@@ -21,6 +22,7 @@ use crate::consumer::core::schedule::Shard;
 use crate::consumer::core::settings::Settings;
 use crate::consumer::core::step::{Shared, Step};
 use crate::consumer::core::stored_attempts::StoredAttempts;
+use crate::consumer::entries::Entry;
 
 /// A part of a session that sends requests. Each has at most one in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -69,6 +71,7 @@ pub(in crate::consumer::core) struct SessionState {
     /// The encoded report that Redis has, or an empty text if that is not known.
     pub(super) stored_report: String,
     pub(super) key_list: KeyList,
+    pub(super) failed_keys: FailedKeys,
     /// Why replicas did not confirm the last read, claim or acknowledgement that Redis executed.
     pub(super) unconfirmed: Option<ReplicationError>,
     pub(super) has_reported_deletion: bool,
@@ -88,6 +91,7 @@ impl SessionState {
             report_at: now,
             stored_report: String::new(),
             key_list: KeyList::default(),
+            failed_keys: FailedKeys::default(),
             unconfirmed: None,
             has_reported_deletion: false,
         }
@@ -127,6 +131,18 @@ impl<'a> Context<'a> {
 
     pub(in crate::consumer::core) fn process_message(&self, id: EntryId) -> ProcessMessage {
         ProcessMessage { shard: self.session.index, id }
+    }
+
+    /// Notes for the reports that a call of this length has handled a message.
+    pub(in crate::consumer::core) fn note_success(&mut self, entry: &Entry, call_time: Duration) {
+        self.consumer.successes += 1;
+        self.consumer.saturation.add_success(call_time);
+        self.session.failed_keys.add_success(entry);
+    }
+
+    /// Notes for the reports that a message has failed. `is_first` says that it has not done so before.
+    pub(in crate::consumer::core) fn note_failure(&mut self, entry: &Entry, is_first: bool) {
+        self.session.failed_keys.add_failure(entry, is_first, self.consumer.successes, self.now);
     }
 
     /// Returns the shard's messages.

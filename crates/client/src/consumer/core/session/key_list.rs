@@ -156,6 +156,7 @@ mod tests {
             error: Some("e".repeat(440)),
             failing_ms: None,
             due_at: None,
+            is_in_streak: false,
         };
         (0..=u8::MAX)
             .map(|number| (number, KeyPage { keys: (0..10).map(row).collect(), is_cut_short: false }))

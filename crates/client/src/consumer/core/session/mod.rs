@@ -21,6 +21,7 @@ mod completion;
 mod context;
 mod drain;
 mod epochs;
+mod failed_keys;
 mod fence;
 mod fetcher;
 mod handoff;

@@ -535,6 +535,9 @@ impl Reader {
             if slot.attempts.crashes > 0 {
                 context.process.evidence.add_crash(context.process_message(slot.entry.position));
             }
+            if slot.attempts.must_run_alone() {
+                context.note_failure(&slot.entry, true);
+            }
             // Finding the row hashes the key, which most claimed messages do not need.
             let row =
                 (slot.attempts.count > 0).then(|| context.session.key_list.row_of(&slot.entry)).flatten();

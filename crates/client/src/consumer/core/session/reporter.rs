@@ -9,7 +9,7 @@ use std::time::Duration;
 use rsc_protocol::key_list::Coverage;
 use rsc_protocol::key_requests::KeyRequest;
 use rsc_protocol::monitoring::EntryId;
-use rsc_protocol::pending::{QueuedMessage, ShardReport};
+use rsc_protocol::pending::ShardReport;
 
 use super::context::{Context, Task};
 use super::fence;
@@ -33,8 +33,8 @@ pub(super) struct Reporter {
     /// The messages whose requests for a retry have ended since then.
     retried: BTreeSet<EntryId>,
     rounds: usize,
-    /// The oldest message of the previous round, if it was waiting for its turn. Reporting only one that
-    /// has waited for a whole round keeps the report of a shard that moves unchanged.
+    /// The oldest message that was waiting for its turn in the previous round. Reporting only one that has
+    /// waited for a whole round keeps the report of a shard that moves unchanged.
     last_queued: Option<EntryId>,
 }
 
@@ -149,6 +149,7 @@ impl Reporter {
         let clock_origin =
             context.session.key_list.steady_clock_origin(context.consumer.membership.clock_origin);
         let mut pages = context.shard().buffer.list_keys(context.now, clock_origin);
+        context.session.failed_keys.mark_streak(&mut pages, context.consumer.successes, context.now);
         if let Some(last_claimed) = reader.scanned_up_to() {
             context.session.key_list.keep_unclaimed(&mut pages, last_claimed);
         }
@@ -173,20 +174,28 @@ impl Reporter {
         }
     }
 
-    /// Returns the blocked and the busiest keys.
+    /// Returns the blocked and the busiest keys, and why the other messages wait.
     fn report(&mut self, context: &Context<'_>, coverage: Coverage) -> ShardReport {
         let shard = context.shard();
         let (blocked_keys, keys) = shard.buffer.report(context.now);
-        let oldest = shard.buffer.oldest_queued();
-        let has_waited = std::mem::replace(&mut self.last_queued, oldest) == oldest;
-        let started_calls = context.consumer.scheduler.started_calls();
+        let failed_keys = &context.session.failed_keys;
+        let waiting = shard.buffer.waiting_messages(context.now, |hash| failed_keys.contains(hash));
+        let has_waited = std::mem::replace(&mut self.last_queued, waiting.queued_id) == waiting.queued_id;
+        // Redis shows only the shard's oldest message, which says nothing about those behind a blocked one.
+        let is_behind_blocked_key = blocked_keys > 0 || waiting.blocked.is_some();
+        let queued_id = waiting.queued_id.filter(|_| has_waited || is_behind_blocked_key);
+        let handlers_taken =
+            context.consumer.saturation.report(context.settings().stalled_after, context.now);
         ShardReport {
             blocked_keys: blocked_keys as u64,
             failing: shard.failing_keys(context.now),
-            has_idle_handlers: !keys.is_empty() && context.consumer.idle_handlers > 0,
+            blocked: waiting.blocked,
+            handlers_taken: handlers_taken.filter(|_| shard.has_unfinished()),
+            has_idle_handlers: (!keys.is_empty() || queued_id.is_some())
+                && context.consumer.idle_handlers > 0,
             has_unread: shard.buffer.has_unread(),
             keys,
-            queued: oldest.filter(|_| has_waited).map(|id| QueuedMessage { id, started_calls }),
+            queued_id,
             ..empty_report(context, coverage)
         }
     }
@@ -194,9 +203,11 @@ impl Reporter {
 
 /// Returns a report that has no keys.
 pub(super) fn empty_report(context: &Context<'_>, coverage: Coverage) -> ShardReport {
+    let streak = context.session.failed_keys.streak(context.consumer.successes, context.now);
     ShardReport {
         member_id: context.settings().member_id.clone(),
         instance_id: context.consumer.instance_id.clone(),
+        failure_streak: streak.count() as u64,
         key_list: Some(coverage),
         ..ShardReport::default()
     }

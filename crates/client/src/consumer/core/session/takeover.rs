@@ -56,6 +56,7 @@ impl Takeover {
                 Ok(Some(Takeover::ReadingKeyList))
             }
             (Takeover::ReadingKeyList, Ok(Reply::KeyList(pages))) => {
+                context.session.failed_keys.inherit_streak(&pages, context.consumer.successes);
                 context.session.key_list.load(pages);
                 context.session.stored_report.clear();
                 let report = reporter::empty_report(context, Coverage::Partial).encode();

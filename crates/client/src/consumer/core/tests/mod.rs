@@ -2,6 +2,7 @@
 //!
 //! The stream world of `rsc-simulation` tests the core under faults.
 
+mod alarms;
 mod requests;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -222,6 +223,7 @@ impl Fixture {
                 Reply::Read { entries: numbers.map(|number| self.entry(number)).collect(), check: Ok(check) }
             }
             Request::Claim(messages) => {
+                self.pending.retain(|row| messages.iter().all(|(id, _)| *id != row.id));
                 Reply::Entries(messages.iter().map(|(id, _)| self.entry(id.milliseconds as usize)).collect())
             }
             Request::StoreAttempts(messages) => {
@@ -241,7 +243,7 @@ impl Fixture {
                 Reply::Pending(ids.iter().map(row).collect())
             }
             Request::UpdateRecord(_) => Reply::RecordExisted(true),
-            Request::ListPending { .. } => Reply::Pending(std::mem::take(&mut self.pending)),
+            Request::ListPending { after, .. } => Reply::Pending(self.pending.iter().filter(|row| row.id > *after).cloned().collect()),
             Request::ReadRequests { ended } => {
                 self.requests.retain(|request| !ended.contains(request));
                 Reply::Requests { skipped: Vec::new(), requests: self.requests.clone() }

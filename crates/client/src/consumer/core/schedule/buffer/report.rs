@@ -7,13 +7,13 @@ use std::time::Duration;
 use foldhash::HashMap;
 use rsc_protocol::key_list::{ListedKey, page_of};
 use rsc_protocol::monitoring::EntryId;
-use rsc_protocol::pending::{self, KeyReport, MAX_REPORTED_KEYS, shorten_error};
+use rsc_protocol::pending::{self, BlockedMessages, KeyReport, MAX_REPORTED_KEYS, shorten_error};
 
 use super::{Arrival, Buffer, QueueId};
 use crate::consumer::core::request::KeyPages;
 use crate::consumer::core::schedule::key_queue::KeyQueue;
 use crate::consumer::core::schedule::key_state::{KeyState, LastAttempt};
-use crate::consumer::core::schedule::slot::{FailedMessage, StoredCount};
+use crate::consumer::core::schedule::slot::FailedMessage;
 
 /// A key that is not blocked is reported if it has at least this many messages.
 const MIN_REPORTED_LENGTH: usize = 10;
@@ -26,6 +26,13 @@ const ROWS_FOR_RUNNING: usize = 10;
 /// More rows would not fit into a page of the key list, so they are not built.
 const MAX_KEYS_PER_PAGE: usize = 100;
 
+/// The result of [`Buffer::waiting_messages`].
+pub(crate) struct WaitingMessages {
+    pub(crate) blocked: Option<BlockedMessages>,
+    /// The oldest message that waits only for its turn, or is in a short call.
+    pub(crate) queued_id: Option<EntryId>,
+}
+
 impl Buffer {
     /// Returns when the last of the messages that are still running was handed out.
     pub(in crate::consumer::core::schedule) fn newest_running_since(&self) -> Option<Duration> {
@@ -37,14 +44,31 @@ impl Buffer {
         self.queues.values().filter_map(KeyQueue::failed).min_by_key(|failed| failed.id)
     }
 
-    /// Returns the oldest message, if all that it waits for is its turn.
-    pub(crate) fn oldest_queued(&self) -> Option<EntryId> {
-        let oldest = self.queues.values().min_by_key(|queue| queue.first_id())?;
-        let first = oldest.slots.front()?;
-        // One that has been handed out since it was read is not waiting, but being put back.
-        let is_untouched = matches!(first.stored_count, StoredCount::Exact | StoredCount::Ahead);
-        let is_queued = matches!(oldest.state(), KeyState::Queued(_)) && is_untouched;
-        is_queued.then_some(first.entry.position)
+    /// Divides the messages into those that wait for a blocked key, and those that wait only for their turn.
+    /// The keys of long calls are in neither part.
+    ///
+    /// `has_failed` says whether the key with this hash has failed in an earlier message, and not succeeded since.
+    pub(crate) fn waiting_messages(
+        &self,
+        now: Duration,
+        has_failed: impl Fn(Option<u32>) -> bool,
+    ) -> WaitingMessages {
+        let mut waiting = WaitingMessages { blocked: None, queued_id: None };
+        for queue in self.queues.values() {
+            let Some(id) = queue.first_id() else { continue };
+            let state = reported_state(queue, now);
+            let is_moving = matches!(state, pending::KeyState::Busy | pending::KeyState::Running)
+                && queue.last_attempt() == LastAttempt::Inconclusive
+                && !has_failed(queue.first_key_hash());
+            if !is_moving {
+                let blocked = waiting.blocked.get_or_insert(BlockedMessages { count: 0, oldest_id: id });
+                blocked.count += queue.len() as u64;
+                blocked.oldest_id = blocked.oldest_id.min(id);
+            } else if state == pending::KeyState::Busy {
+                waiting.queued_id = Some(waiting.queued_id.map_or(id, |oldest| oldest.min(id)));
+            }
+        }
+        waiting
     }
 
     /// Returns for how long each key has been failing, if its last attempt has failed.
@@ -231,6 +255,7 @@ impl Candidate<'_> {
             error: failed.as_ref().map(short_error),
             failing_ms: failed.map(|failed| to_millis(failed.failure.failing_time.at(retry_at))),
             due_at: due.map(|due| to_millis(clock_origin.saturating_add(due))),
+            is_in_streak: false,
         }
     }
 }
