@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::memory::FillingNode;
+use crate::memory::MemoryProblem;
 use crate::problems::{Problem, ProblemKind};
 use crate::{ShardSet, Timestamp};
 
@@ -42,8 +42,12 @@ pub struct GroupLag {
     #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<f64>))]
     pub dead_letter_rate: Option<Rate>,
-    /// The highest `oldestUnackedAgeMs` of the shards that are neither paused nor seeking, or 0. A shard
-    /// whose oldest message is retained counts with its first unread one.
+    /// The part of the lag that more consumers would not reduce, because it waits behind a failing, declined
+    /// or held key.
+    #[serde(default)]
+    pub blocked_messages: u64,
+    /// The longest wait of a message in the shards that are neither paused nor seeking, or 0. It leaves out
+    /// retained jobs, and the messages of failing, declined and held keys. A long call counts from its start.
     #[serde(default)]
     pub oldest_unpaused_age_ms: u64,
     /// The shards whose older messages the group has to finish after a resize, to keep key order.
@@ -191,9 +195,10 @@ pub struct LagList {
     pub dead_letters: u64,
     /// Summaries: degraded groups, those that are behind, then by descending dead letters and lag.
     pub groups: Vec<GroupLag>,
-    /// The Redis nodes that are close to `maxmemory`, fullest first. Absent if there are none.
+    /// The Redis nodes that are full, are filling up or may evict messages, in that order. Absent if there
+    /// are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub filling_nodes: Vec<FillingNode>,
+    pub memory_problems: Vec<MemoryProblem>,
 }
 
 /// Body of `POST /streams/{p}/repair`. Unknown fields are rejected.

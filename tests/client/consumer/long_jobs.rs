@@ -30,7 +30,8 @@ async fn long_job_is_no_stall_until_it_fails() {
     let lag = async || daemon.api().get(&path).await.parse::<GroupLag>();
     wait_until("a warning names the job, and the group has no error", async || {
         let problems = lag().await.problems;
-        problems.first().is_some_and(|first| !first.is_error() && first.message.contains("has been running"))
+        problems.iter().any(|problem| problem.detail.contains("has been running"))
+            && problems.iter().all(|problem| !problem.is_error())
     })
     .await;
 
@@ -38,7 +39,7 @@ async fn long_job_is_no_stall_until_it_fails() {
     wait_until("the first problem counts the failing keys, and has their error", async || {
         lag().await.problems.first().is_some_and(|first| {
             first.kind == ProblemKind::Failing
-                && first.message.starts_with("2 keys are failing")
+                && first.title.starts_with("2 keys are failing")
                 && first.common_error.as_deref() == Some("semaphore closed")
         })
     })

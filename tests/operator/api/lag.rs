@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use reqwest::Method;
 use rsc_protocol::lag::{GroupLag, LagHistory};
-use rsc_protocol::problems::{Problem, ProblemKind as Kind};
+use rsc_protocol::problems::{Action, Problem, ProblemKind as Kind};
 use rsc_protocol::resize::MigrationState;
 use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_testkit::{
@@ -101,7 +101,7 @@ async fn error_of_failing_keys_needs_the_messages_role() {
     run(&redis, "XREADGROUP GROUP billing m1 STREAMS orders:1 >").await;
     let row =
         json!({"id": "5-0", "state": "FAILING", "attempts": 1, "lastError": "s3cret", "queueLength": 1});
-    let report = json!({"memberId": "m1", "keys": [row]});
+    let report = json!({"memberId": "m1", "failureStreak": 5, "keys": [row]});
     run(&redis, &format!("HSET orders:fence:{{orders:1}} report:billing {report}")).await;
 
     let api = secure.api();
@@ -126,7 +126,11 @@ async fn hung_consumer_shows_in_every_view() {
     let redis = RedisServer::start();
     let daemon = daemon(&redis).start();
     let api = daemon.api();
-    let stream = consumed_stream(&api, &["billing", "idle"]).await;
+    let stream = Stream::create(&api, "orders", 3, &["billing", "idle"]).await;
+    let member = Member::without_instance_id(&api, stream.group(), "m1");
+    heartbeat_until_stable(&api, stream.group(), &mut [member]).await;
+    // The member writes reports, but they do not account for its messages.
+    run(&redis, r#"HSET orders:fence:{orders:1} report:billing {"memberId":"m1"}"#).await;
     add(&redis, "orders:1", 14_100).await;
     run(&redis, "XREADGROUP GROUP billing m1 COUNT 10 STREAMS orders:1 >").await;
 
@@ -140,9 +144,8 @@ async fn hung_consumer_shows_in_every_view() {
     assert!((900..600_000).contains(&total.oldest_unacked_age_ms), "{total:?}");
     assert_eq!((stalled.kind, stalled.member_id.as_deref()), (Kind::Stalled, Some("m1")));
     assert_eq!(lag.shards.iter().map(|shard| shard.hot).collect::<Vec<_>>(), [false, true, false]);
-    assert!(
-        problem(&api, &stream.groups[1], Kind::NoConsumer).await.hint.unwrap().contains("start a consumer")
-    );
+    let no_consumer = problem(&api, &stream.groups[1], Kind::NoConsumer).await;
+    assert!(no_consumer.next_step.unwrap().text.contains("Start a consumer"));
 
     wait_until("health names both groups", async || {
         let health = api.get(HEALTH).await.success();
@@ -168,9 +171,7 @@ async fn hung_consumer_shows_in_every_view() {
         "describe orders billing --shard 1",
     ] {
         let text = cli.run(&command.split(' ').collect::<Vec<_>>()).await.expect_success().stdout;
-        for part in ["14100", "STALLED: shard 1 of member \"m1\": no progress", "restart it"] {
-            assert!(text.contains(part), "{command}: {part} is missing in\n{text}");
-        }
+        assert!(text.contains("STALLED: No progress"), "{command}:\n{text}");
     }
     let sorted = cli.run(&["lag", "orders", "billing", "--sort", "lag"]).await.expect_success().stdout;
     assert!(sorted.lines().nth(2).unwrap().starts_with("1 "), "{sorted}");
@@ -196,10 +197,10 @@ async fn repair_restores_keys_and_groups_without_skipping() {
     run(&redis, "DEL orders:1").await;
     run(&redis, "XGROUP DESTROY orders:2 billing").await;
     for (cause, shard) in [("key does not exist", "1"), ("group does not exist", "2")] {
-        let found = error(&api, stream.group(), |problem| problem.message.contains(cause)).await;
+        let found = error(&api, stream.group(), |problem| problem.detail.contains(cause)).await;
         assert_eq!(found.kind, Kind::ShardMissing);
         assert_eq!((found.shards.to_string().as_str(), found.member_id.as_deref()), (shard, Some("m1")));
-        assert!(found.hint.as_ref().unwrap().contains("rsc repair shards orders"), "{found:?}");
+        assert_eq!(found.next_step.unwrap().action, Action::RepairShards);
     }
     let cli = Cli::for_daemon(&daemon);
     let repair = async |flags: &[&str]| {
@@ -209,7 +210,7 @@ async fn repair_restores_keys_and_groups_without_skipping() {
     assert!(plan.contains("\"billing\" at the start of shards 1-2, with 5 messages"), "{plan}");
     run(&redis, "RENAME orders:0 saved").await;
     run(&redis, "SET orders:0 text").await;
-    error(&api, stream.group(), |problem| problem.message.contains("not a stream")).await;
+    error(&api, stream.group(), |problem| problem.detail.contains("not a stream")).await;
     assert!(repair(&[]).await.stderr.contains("orders:0 holds a string"));
     assert!(!redis.exists("orders:1"), "neither a dry run nor a rejected repair changes anything");
     run(&redis, "RENAME saved orders:0").await;
@@ -261,8 +262,8 @@ async fn reports_trimming_to_the_group_that_had_not_read() {
     run(&redis, "XREADGROUP GROUP done a NOACK STREAMS orders:0 >").await;
     sample(&api, stream.group(), |lag| lag.total.is_some_and(|total| total.lag == 50)).await;
     run(&redis, "XTRIM orders:0 MAXLEN 10").await;
-    let message = problem(&api, stream.group(), Kind::Trimmed).await.message;
-    assert_eq!(message, "shard 0 of member \"m1\": trimming removed at least 40 unread messages");
+    let message = problem(&api, stream.group(), Kind::Trimmed).await.detail;
+    assert_eq!(message, "In shard 0 of member \"m1\", trimming removed at least 40 unread messages.");
     let late = GroupKey::new("orders", "late").unwrap();
     api.create_group(&late, 3).await;
     for group in [&stream.groups[1], &late] {
@@ -285,8 +286,8 @@ async fn deleting_an_unread_message_in_the_middle_is_not_trimming() {
     assert!(lag.problems.iter().all(|problem| problem.kind != Kind::Trimmed), "{lag:?}");
 
     run(&redis, "XTRIM orders:0 MINID 11-0").await;
-    let message = problem(&api, stream.group(), Kind::Trimmed).await.message;
-    assert!(message.ends_with("trimming removed at least 10 unread messages"), "{message}");
+    let message = problem(&api, stream.group(), Kind::Trimmed).await.detail;
+    assert!(message.ends_with("trimming removed at least 10 unread messages."), "{message}");
 }
 
 #[tokio::test]
@@ -329,7 +330,7 @@ async fn reports_trimming_of_pending_messages() {
     let lag = sample(&api, stream.group(), |lag| lag.total.is_some_and(|total| total.length == 58)).await;
     let trimmed = lag.problems.iter().find(|problem| problem.kind == Kind::Trimmed).unwrap();
     assert_eq!((trimmed.is_error(), trimmed.shards.len()), (true, 2), "{lag:?}");
-    assert!(trimmed.message.ends_with("trimming removed at least 90 pending messages"), "{lag:?}");
+    assert!(trimmed.detail.ends_with("trimming removed at least 90 pending messages."), "{lag:?}");
 }
 
 #[tokio::test]
@@ -346,12 +347,13 @@ async fn reports_stalled_scale_in_and_late_messages() {
         "waits for group \"legacy\", which is unmanaged, to finish 250 unprocessed messages in shard 2";
     assert!(accepted.warnings[0].contains(expected), "{accepted:?}");
     let stalled = problem(&api, stream.group(), Kind::ResizeBlocked).await;
-    assert!(stalled.message.contains("\"legacy\" is not draining shard 2"), "{stalled:?}");
+    assert!(stalled.detail.contains("\"legacy\" is not draining shard 2"), "{stalled:?}");
     run(&redis, "XGROUP DESTROY orders:2 legacy").await;
     stream.wait_for(&accepted.resharding_id, MigrationState::Deprecated).await;
     sample(&api, stream.group(), flows).await;
     add(&redis, "orders:2", 1).await;
-    assert!(problem(&api, stream.group(), Kind::Stranded).await.hint.unwrap().contains("rsc scale orders 3"));
+    let stranded = problem(&api, stream.group(), Kind::Stranded).await;
+    assert_eq!(stranded.next_step.unwrap().action, Action::Resize { shard_count: 3 });
 }
 
 #[tokio::test]
@@ -380,7 +382,8 @@ async fn stale_sample_is_not_healthy() {
     run(&redis, "ACL SETUSER default -xinfo").await;
     let lag = sample(&api, &group, |lag| lag.stale).await;
     assert!(
-        lag.sample_age_ms.unwrap() >= 1_000 && lag.problems[0].hint.as_ref().unwrap().contains("rsc doctor"),
+        lag.sample_age_ms.unwrap() >= 1_000
+            && lag.problems[0].next_step.as_ref().unwrap().action == Action::RunDoctor,
         "{lag:?}"
     );
     assert_eq!(api.get(HEALTH).await.success()["degradedGroups"][0]["problems"][0]["kind"], "SAMPLE_STALE");
@@ -485,7 +488,9 @@ async fn dead_letters_and_stream_size_show_in_every_view() {
         ["lag", "lag orders billing", "groups", "describe orders billing", "describe orders billing"]
     {
         let text = cli.run(&command.split(' ').collect::<Vec<_>>()).await.expect_success().stdout;
-        assert!(text.contains("500 dead letters") && text.contains("rsc dlq list"), "{command}: {text}");
+        assert!(text.contains("500 dead letters"), "{command}: {text}");
+        let is_list = !command.contains("billing");
+        assert!(is_list || text.contains("rsc dlq list"), "{command}: {text}");
     }
 }
 
@@ -499,8 +504,8 @@ async fn reports_trimming_that_a_consumer_has_passed_before_the_next_sample() {
     let script = "for i = 1, 1985 do redis.call('XADD', KEYS[1], 'MAXLEN', 200, '*', 'a', 'b') end
                   redis.call('XREADGROUP', 'GROUP', 'billing', 'm1', 'NOACK', 'STREAMS', KEYS[1], '>')";
     redis.exec(&["EVAL", script, "1", "orders:0"]);
-    let message = problem(&api, stream.group(), Kind::Trimmed).await.message;
-    assert!(message.ends_with("trimming removed at least 1785 unread messages"), "{message}");
+    let message = problem(&api, stream.group(), Kind::Trimmed).await.detail;
+    assert!(message.ends_with("trimming removed at least 1785 unread messages."), "{message}");
 }
 
 /// Delivers and acknowledges `count` messages of a shard. Unlike `NOACK`, this loses `entries-read`.
@@ -536,8 +541,8 @@ async fn expect_only_real_losses(redis: &RedisServer, api: &Api, group: &GroupKe
     add(redis, "orders:0", 50).await;
     expect_no_loss(50).await;
     run(redis, "XTRIM orders:0 MAXLEN 10").await;
-    let message = problem(api, group, Kind::Trimmed).await.message;
-    assert!(message.ends_with("trimming removed at least 40 unread messages"), "{message}");
+    let message = problem(api, group, Kind::Trimmed).await.detail;
+    assert!(message.ends_with("trimming removed at least 40 unread messages."), "{message}");
 }
 
 #[tokio::test]

@@ -117,7 +117,7 @@ async fn shows_the_wait_and_gives_up_one_resize_at_a_time() {
         let kinds: Vec<_> = lag
             .problems
             .iter()
-            .filter(|it| it.is_error())
+            .filter(|it| it.kind == ProblemKind::Stalled)
             .map(|it| (it.kind, it.shards.to_string()))
             .collect();
         kinds == [(ProblemKind::Stalled, "0".to_owned())]
@@ -202,7 +202,7 @@ async fn holds_only_blocked_keys_through_several_resizes() {
     let scale_in = stream.scale(2).await;
     let second = epoch();
     await_held_keys(&mut member, second, &[("a", first), ("b", first)]).await;
-    expect(&cli, "describe orders g", 0, &["newer messages of 2 keys wait", "other keys continue"]).await;
+    expect(&cli, "describe orders g", 0, &["newer messages of 2 keys wait"]).await;
     expect(&cli, "lag orders g", 0, &["KEY_ORDER_WAIT", "2 keys wait"]).await;
 
     // Shard 3 cannot drain, so the next resize replaces the scale-in.

@@ -1,35 +1,46 @@
 //! Adds up the failing keys of all shards to one problem (protocol: "Problems"). Performs no I/O.
+//!
+//! Some keys of a large service are always failing, so that alone is a warning. It becomes an error with
+//! the harm to other keys.
 
 use std::collections::BTreeMap;
 
 use rsc_actors::LagSettings;
 use rsc_actors::runtime::time::millis;
 use rsc_core::ShardSet;
-use rsc_protocol::pending::{EARLIER_ERROR, KeyState, ShardReport};
-use rsc_protocol::problems::{Problem, ProblemKind, Severity};
-use rsc_protocol::{GroupKey, pluralize};
+use rsc_protocol::pending::{EARLIER_ERROR, OUTAGE_KEYS, ShardReport};
+use rsc_protocol::pluralize;
+use rsc_protocol::problems::{Action, Problem, ProblemKind, Severity, sentence};
 use tokio::time::Instant;
 
 use super::reports::is_failing;
 use super::sampler::Sample;
 use crate::data::selection::{ErrorCounts, pattern};
-use crate::stream::shell_arguments;
 
 /// The keys of a group that keep failing.
 pub(super) struct Failures {
-    pub(super) shards: ShardSet,
+    shards: ShardSet,
     /// Message data, which must stay out of the problem.
     pub(super) common_error: Option<String>,
     keys: u64,
     /// Since when keys have been failing without a break. Those may have been other keys.
     since: Instant,
-    pub(super) severity: Severity,
-    /// Whether the group has acknowledged anything since the previous sample.
-    is_flowing: bool,
+    /// Since when the other keys of some shard have been waiting for a failing one.
+    blocking_since: Option<Instant>,
+    harm: Harm,
+}
+
+/// The effect of failures on the keys that have none.
+enum Harm {
+    None,
+    /// They wait for the failing keys of these shards.
+    Blocking(ShardSet),
+    /// They begin to fail too, in these members.
+    Outage(Vec<String>),
 }
 
 impl Failures {
-    /// Returns `None` if no key fails, or if the failures are brief and other messages flow.
+    /// Returns `None` if no key fails, or if the failures are brief and there is no outage.
     pub(super) fn find(
         sample: &Sample,
         previous: Option<&Sample>,
@@ -39,70 +50,90 @@ impl Failures {
         let failing = || {
             sample.activity.iter().filter_map(|(shard, activity)| Some((*shard, activity.failing.as_ref()?)))
         };
-        let first_failure = failing().map(|(_, failing)| failing.since).min()?;
-        let longest = sample.at - first_failure;
-        let is_lasting = longest >= settings.sample_interval;
-        let is_flowing = previous.is_none() || has_acknowledged(sample);
-        let severity = if longest >= settings.stall_timeout || (is_lasting && !is_flowing) {
-            Severity::Error
-        } else if is_lasting || !is_flowing || has_overdue_failing_head(sample, settings) {
-            Severity::Warning
-        } else {
+        let first_failure = failing().map(|(_, failing)| failing.since).min().unwrap_or(sample.at);
+        let is_lasting = failing().any(|(_, failing)| sample.at - failing.since >= settings.sample_interval);
+        let members_in_outage = members_in_outage(sample);
+        if !is_lasting && members_in_outage.is_empty() {
             return None;
-        };
+        }
         let known = previous.and_then(|previous| previous.failures.as_ref());
-        let shards: ShardSet = failing().map(|(shard, _)| shard).collect();
+        let mut shards: ShardSet = failing().map(|(shard, _)| shard).collect();
+        let blocking: ShardSet = shards.iter().filter(|shard| sample.holds_up_other_keys(*shard)).collect();
+        // An instance that has just started must not give a lasting error another stall timeout.
+        let first_seen = if previous.is_some() { sample.at } else { first_failure };
+        let blocking_since = known.and_then(|known| known.blocking_since).unwrap_or(first_seen);
+        let blocking_since = (!blocking.is_empty()).then_some(blocking_since);
+        let harm = if !members_in_outage.is_empty() {
+            // Their keys do not count as failing if each failure is dead-lettered at once.
+            let with_streak = sample.activity.iter().filter(|(_, activity)| activity.failure_streak > 0);
+            shards.extend(with_streak.map(|(shard, _)| *shard));
+            Harm::Outage(members_in_outage)
+        } else if blocking_since.is_some_and(|since| sample.at - since >= settings.stall_timeout) {
+            Harm::Blocking(blocking)
+        } else {
+            Harm::None
+        };
         Some(Failures {
             common_error: common_error(&shards, reports, known),
             shards,
             keys: failing().map(|(_, failing)| failing.keys).fold(0, u64::saturating_add),
             since: known.map_or(first_failure, |known| known.since.min(first_failure)),
-            severity,
-            is_flowing,
+            blocking_since,
+            harm,
         })
     }
 
-    pub(super) fn describe(&self, key: &GroupKey, sample: &Sample) -> Problem {
+    pub(super) fn describe(&self, sample: &Sample) -> Problem {
         let elapsed = sample.at - self.since;
         let verb = if self.keys == 1 { "is" } else { "are" };
-        let others = if self.is_flowing { "other keys continue" } else { "nothing is being acknowledged" };
-        let message = format!(
-            "{} {verb} failing in {}; the failures began {}s ago, and {others}",
-            pluralize(self.keys, "key"),
-            self.shards.describe(),
-            elapsed.as_secs()
-        );
-        let remedy = match self.keys {
-            1 => "fix the cause of the error, or skip the message",
-            _ => "fix the cause of the error, and the retries will succeed",
+        let count = format!("{} {verb} failing", pluralize(self.keys, "key"));
+        let place = self.shards.describe();
+        let history = format!("failures in {place} began {}s ago", elapsed.as_secs());
+        let mut member_id = None;
+        let (severity, title, detail) = match &self.harm {
+            Harm::None => {
+                (Severity::Warning, count, format!("{history}, and a failing key's later messages wait"))
+            }
+            Harm::Blocking(shards) => (
+                Severity::Error,
+                format!("{count}, and others wait"),
+                format!("{history}, and those in {} hold up all other keys too", shards.describe()),
+            ),
+            Harm::Outage(members) => {
+                let members = match &members[..] {
+                    [only] => format!("member {:?}", member_id.insert(only.clone())),
+                    _ => pluralize(members.len() as u64, "member"),
+                };
+                let result = if self.keys == 0 { "their messages are given up".to_owned() } else { count };
+                let detail = format!("no call has succeeded in {members} since the latest failures began");
+                (Severity::Error, "Key after key is failing".to_owned(), format!("{detail}, and {result}"))
+            }
         };
-        let names = shell_arguments(key);
-        let hint = format!(
-            "{remedy}; to retry at once: rsc retry {names} --all; to see keys and errors: rsc pending {names}"
-        );
-        let problem = Problem::new(ProblemKind::Failing, self.severity, self.shards.clone(), message);
-        Problem { since: sample.redis_time.map(|now| now.plus(-millis(elapsed))), ..problem.with_hint(hint) }
+        let (step, action) = match self.keys {
+            0 => ("Fix the cause of the error", Action::ShowDeadLetters),
+            1 => ("Fix the cause of the error, or skip the message", Action::ShowKeys),
+            _ => ("Fix the cause of the error", Action::ShowKeys),
+        };
+        let problem =
+            Problem::new(ProblemKind::Failing, severity, self.shards.clone(), title, sentence(&detail));
+        let since = sample.redis_time.map(|now| now.plus(-millis(elapsed)));
+        Problem { member_id, since, ..problem.with_next_step(step, action) }
     }
 }
 
-/// Returns whether the group has finished a message since the previous sample.
-fn has_acknowledged(sample: &Sample) -> bool {
-    sample.shards.iter().any(|(_, state)| {
-        let acknowledged = state.throughput.and_then(|throughput| throughput.acknowledged);
-        acknowledged.is_some_and(|count| count > 0)
-            || state.head.as_ref().is_some_and(|head| head.advances.last == Some(sample.at))
-    })
-}
-
-/// Returns whether a shard that would otherwise count as stalled has an oldest message that has failed.
-fn has_overdue_failing_head(sample: &Sample, settings: &LagSettings) -> bool {
-    sample.shards.iter().any(|(shard, state)| {
-        state.head.as_ref().is_some_and(|head| sample.at - head.since >= settings.stall_timeout)
-            && sample
-                .activity
-                .get(shard)
-                .is_some_and(|activity| activity.head_state == Some(KeyState::Failing))
-    })
+/// Returns the members in which key after key has begun to fail, with no success between.
+///
+/// One broken member is enough. If most members have a streak, theirs count together, because a group with
+/// few keys gives each member only some of them.
+fn members_in_outage(sample: &Sample) -> Vec<String> {
+    let mut streaks: BTreeMap<&str, u64> = BTreeMap::new();
+    for activity in sample.activity.values().filter(|activity| activity.failure_streak > 0) {
+        *streaks.entry(&activity.member_id).or_default() += activity.failure_streak;
+    }
+    let is_outage = |keys: u64| keys >= OUTAGE_KEYS as u64;
+    let is_group_wide = is_outage(streaks.values().sum()) && streaks.len() > sample.group.owner_count() / 2;
+    let members = streaks.into_iter().filter(|(_, keys)| is_group_wide || is_outage(*keys));
+    members.map(|(member, _)| member.to_owned()).collect()
 }
 
 /// Returns an error with the most frequent pattern among the listed keys of `shards`. The pattern itself

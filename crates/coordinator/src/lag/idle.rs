@@ -184,6 +184,7 @@ fn is_at_rest(state: &ShardState, counters: Option<&ShardCounters>, name: &str) 
 mod tests {
     use rsc_protocol::Timestamp;
     use rsc_protocol::monitoring::EntryId;
+    use rsc_protocol::problems::ProblemKind;
     use rsc_store::{GroupSample, ShardSample, StreamSample};
 
     use super::*;
@@ -246,7 +247,8 @@ mod tests {
             let mut idle = sample(None, started, 0, None);
             renew_sample(&mut idle, started + Duration::from_secs(checked_after));
             let next = sample(Some(&idle), started + Duration::from_secs(60), 1, None);
-            assert_ne!(next.problems.is_empty(), is_stalled, "{:?}", next.problems);
+            let has_stall = next.notices.iter().any(|problem| problem.kind == ProblemKind::Stalled);
+            assert_eq!(has_stall, is_stalled, "{:?}", next.notices);
         }
     }
 

@@ -2,14 +2,15 @@
 //!
 //! The `sampler` reads every shard in the background, and `shard` compares consecutive samples.
 //! `ordering` adds the wait for key order, `drains` that of a scale-in, `reports` and `retained` what
-//! the handlers are doing, and `rates` the throughput. `failing`, `problems` and `delays` describe the
-//! result. `idle` watches quiet streams at less cost. `filling` finds what fills a Redis node, and
+//! the handlers are doing, and `rates` the throughput. `failing`, `handlers`, `problems` and `delays`
+//! describe the result. `idle` watches quiet streams at less cost. `filling` finds what fills a Redis node, and
 //! `history` keeps the last 15 minutes. Views read nothing from Redis.
 
 mod delays;
 mod drains;
 mod failing;
 pub(crate) mod filling;
+mod handlers;
 mod history;
 mod idle;
 mod memory_holders;

@@ -1,4 +1,4 @@
-//! Finds the errors that samples show, and describes each with a hint. Performs no I/O.
+//! Finds the shards that have lost messages or make no progress, and describes them. Performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,79 +7,87 @@ use rsc_core::ShardSet;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::lag::Backlog;
 use rsc_protocol::pending::KeyState;
-use rsc_protocol::problems::{Problem, ProblemKind as Kind, Severity};
-use rsc_protocol::{GroupKey, pluralize, shell_quote};
+use rsc_protocol::problems::{Action, NextStep, Problem, ProblemKind as Kind, Severity, sentence};
+use rsc_protocol::{GroupKey, pluralize};
 use tokio::time::Instant;
 
 use super::drains::StalledDrain;
 use super::reports::Activity;
 use super::sampler::Sample;
-use super::shard::{Advances, Fault, Head, ShardState};
+use super::shard::{Fault, Head, ShardState};
 use crate::stream::shell_arguments;
 
-/// The shards that share one row have the same value of this.
+/// The shards that share one problem have the same value of this.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Row<'s> {
-    kind: Kind,
-    fault: Option<Fault>,
-    stall: Option<Stall>,
+    finding: Finding,
+    severity: Severity,
     /// `None` for stalled shards, so that those of all members share a row.
     owner: Option<&'s str>,
     /// Whether newer messages wait for the shards, to keep key order.
     blocks: bool,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Finding {
+    Fault(Fault),
+    Trimmed,
+    Stall(Stall),
+}
+
 /// Why a shard's oldest message has not been finished in time.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Stall {
+pub(super) enum Stall {
     Stranded,
     Paused,
     NoConsumer,
-    /// The group's [`Failures`](super::failing::Failures) describe it.
-    Failing,
     /// A handler has run for longer than any job should.
     Hung,
-    NoProgress,
-    /// Later messages are acknowledged.
-    Overtaken,
+    /// The owner writes reports, but they do not account for the message.
+    Unexplained,
+    /// The owner writes no reports, so the message may be a long job, a failing one or one of many.
+    Unreported,
+}
+
+/// The texts of a problem. `clause` is its detail, without the shards and the full stop.
+struct Description {
+    kind: Kind,
+    title: &'static str,
+    clause: String,
+    next_step: NextStep,
 }
 
 impl Stall {
-    fn kind(self) -> Kind {
+    /// A shard that has an owner may be doing well for all other keys, unless its report says otherwise.
+    fn severity(self, sample: &Sample, shard: u32) -> Severity {
         match self {
-            Stall::Stranded => Kind::Stranded,
-            Stall::NoConsumer => Kind::NoConsumer,
-            Stall::Failing => Kind::Failing,
-            Stall::Paused | Stall::Hung | Stall::NoProgress | Stall::Overtaken => Kind::Stalled,
+            Stall::Hung | Stall::Unreported if !sample.holds_up_other_keys(shard) => Severity::Warning,
+            _ => Severity::Error,
         }
     }
 }
 
-/// Lists a group's errors and its failing keys, in the order of their kinds.
+/// Lists a group's lost messages, stalls and failing keys.
 pub(super) fn find(key: &GroupKey, sample: &Sample, timeout: Duration) -> Vec<Problem> {
     let Sample { group, shards, wait, drains, .. } = sample;
-    let advances = advances_by_member(sample);
     let mut rows: BTreeMap<Row<'_>, Vec<(u32, &ShardState)>> = BTreeMap::new();
     for (index, state) in shards {
         let owner = group.owner(*index);
         let blocks = wait.blocking.contains(*index);
-        let fault = if group.read_set.contains(*index) { state.fault } else { None };
-        let missing = fault.map(|_| Row { kind: Kind::ShardMissing, fault, stall: None, owner, blocks });
-        let trimmed = state.trimmed.is_some().then_some(Row {
-            kind: Kind::Trimmed,
-            fault: None,
-            stall: None,
-            owner,
-            blocks: false,
-        });
+        let loss = |finding, blocks| Row { finding, severity: Severity::Error, owner, blocks };
+        let fault = state.fault.filter(|_| group.read_set.contains(*index));
+        let missing = fault.map(|fault| loss(Finding::Fault(fault), blocks));
+        let trimmed = state.trimmed.is_some().then(|| loss(Finding::Trimmed, false));
         let stalled = state
             .head
             .as_deref()
-            .and_then(|head| stall_of(sample, *index, head, &advances, timeout))
-            .filter(|stall| *stall != Stall::Failing)
+            .and_then(|head| stall_of(sample, *index, head, timeout))
             // A pause that only holds up a scale-in is reported with that.
             .filter(|_| !group.paused.contains(*index) || blocks)
-            .map(|stall| Row { kind: stall.kind(), fault: None, stall: Some(stall), owner: None, blocks });
+            .map(|stall| {
+                let severity = stall.severity(sample, *index);
+                Row { finding: Finding::Stall(stall), severity, owner: None, blocks }
+            });
         for row in [missing, trimmed, stalled].into_iter().flatten() {
             rows.entry(row).or_default().push((*index, state));
         }
@@ -87,26 +95,30 @@ pub(super) fn find(key: &GroupKey, sample: &Sample, timeout: Duration) -> Vec<Pr
     let mut problems: Vec<Problem> =
         rows.iter().map(|(row, states)| describe(key, sample, row, states)).collect();
     if let Some(failures) = &sample.failures {
-        let problem = failures.describe(key, sample);
+        let problem = failures.describe(sample);
         let blocks = problem.shards.iter().any(|shard| wait.blocking.contains(shard));
         problems.push(if blocks { with_order_wait(key, problem) } else { problem });
     }
     problems.extend(drains.iter().map(|drain| stalled_scale_in(sample, drain)));
-    problems.extend(stalled_seek(key, sample, timeout));
-    problems.sort_by_key(|problem| problem.kind);
+    problems.extend(stalled_seek(sample, timeout));
     problems
 }
 
 fn describe(key: &GroupKey, sample: &Sample, row: &Row<'_>, states: &[(u32, &ShardState)]) -> Problem {
     let shards: ShardSet = states.iter().map(|(index, _)| *index).collect();
     let owners: BTreeSet<&str> = shards.iter().filter_map(|shard| sample.group.owner(shard)).collect();
-    let (message, hint) = match (row.fault, row.stall) {
-        (Some(fault), _) => describe_fault(key, fault, states),
-        (None, Some(stall)) => describe_stall(key, sample, stall, owners.len(), states),
-        (None, None) => (
-            format!("trimming removed at least {}", describe_trimmed(states)),
-            "publish the messages again, and raise or remove the MAXLEN or MINID limit".to_owned(),
-        ),
+    let Description { kind, title, clause, next_step } = match row.finding {
+        Finding::Fault(fault) => describe_fault(fault, states),
+        Finding::Stall(stall) => describe_stall(key, sample, stall, states),
+        Finding::Trimmed => Description {
+            kind: Kind::Trimmed,
+            title: "Messages were trimmed",
+            clause: format!("trimming removed at least {}", describe_trimmed(states)),
+            next_step: NextStep::new(
+                "Publish them again, and replace the MAXLEN or MINID limit by a retention",
+                Action::SetRetention,
+            ),
+        },
     };
     let only_owner = owners.first().filter(|_| owners.len() == 1);
     let place = match only_owner {
@@ -114,77 +126,58 @@ fn describe(key: &GroupKey, sample: &Sample, row: &Row<'_>, states: &[(u32, &Sha
         None if owners.is_empty() => shards.describe(),
         None => format!("{} of {} members", shards.describe(), owners.len()),
     };
-    let problem = Problem::new(row.kind, Severity::Error, shards, format!("{place}: {message}"));
-    let problem = Problem { member_id: only_owner.map(|id| (*id).to_owned()), ..problem.with_hint(hint) };
+    let problem = Problem {
+        member_id: only_owner.map(|id| (*id).to_owned()),
+        next_step: Some(next_step),
+        ..Problem::new(kind, row.severity, shards, title, sentence(&format!("in {place}, {clause}")))
+    };
     if row.blocks { with_order_wait(key, problem) } else { problem }
 }
 
 /// Adds that other shards wait for the problem's shards, and the override.
-fn with_order_wait(key: &GroupKey, mut problem: Problem) -> Problem {
-    problem.message += "; newer messages wait for this to keep key order";
-    let hint = problem.hint.take().unwrap_or_default();
-    problem
-        .with_hint(format!("{hint}; to give up that order, run rsc give-up-order {}", shell_arguments(key)))
+fn with_order_wait(key: &GroupKey, problem: Problem) -> Problem {
+    let detail = format!(
+        "{} (newer messages wait for this, unless you run rsc give-up-order {})",
+        problem.detail.trim_end_matches('.'),
+        shell_arguments(key)
+    );
+    Problem { detail: sentence(&detail), ..problem }
 }
 
 /// Returns the shards without progress for `timeout`, and since when they have had none.
 pub(super) fn stuck_shards(sample: &Sample, timeout: Duration) -> Vec<(u32, Instant)> {
-    let advances = advances_by_member(sample);
-    let heads = sample.shards.iter().filter_map(|(index, state)| Some((*index, state.head.as_deref()?)));
-    let stuck = heads.filter(|(index, head)| stall_of(sample, *index, head, &advances, timeout).is_some());
-    stuck.map(|(index, head)| (index, head.since)).collect()
-}
-
-/// Returns each member's latest advances among its shards with a backlog.
-pub(super) fn advances_by_member(sample: &Sample) -> BTreeMap<&str, Advances> {
-    let mut advances: BTreeMap<&str, Advances> = BTreeMap::new();
-    for (index, state) in &sample.shards {
-        if let (Some(owner), Some(head)) = (sample.group.owner(*index), &state.head) {
-            let latest = advances.entry(owner).or_default();
-            latest.last = latest.last.max(head.advances.last);
-            latest.second_last = latest.second_last.max(head.advances.second_last);
+    let stuck_since = |(index, state): &(u32, ShardState)| {
+        let head = state.head.as_deref()?;
+        let activity = sample.activity.get(index);
+        let is_failing = activity.is_some_and(|activity| activity.head_state == Some(KeyState::Failing));
+        // The report that names such a reason restarts the stall timeout, but the shard does not drain.
+        if is_failing || activity.is_some_and(Activity::is_hung) {
+            return (sample.at - head.seen_at >= timeout).then_some((*index, head.seen_at));
         }
-    }
-    advances
+        stall_of(sample, *index, head, timeout).map(|_| (*index, head.since))
+    };
+    sample.shards.iter().filter_map(stuck_since).collect()
 }
 
-/// Returns the stall of a shard whose oldest message has waited for `timeout` without a harmless reason.
-fn stall_of(
-    sample: &Sample,
-    shard: u32,
-    head: &Head,
-    advances: &BTreeMap<&str, Advances>,
-    timeout: Duration,
-) -> Option<Stall> {
+/// Returns the stall of a shard whose oldest message has waited for `timeout` without a reported reason.
+pub(super) fn stall_of(sample: &Sample, shard: u32, head: &Head, timeout: Duration) -> Option<Stall> {
     let group = &sample.group;
     let activity = sample.activity.get(&shard);
-    if activity.is_some_and(Activity::is_hung) {
-        return Some(Stall::Hung);
-    }
     if sample.at - head.since < timeout {
-        return None;
+        return activity.is_some_and(Activity::is_hung).then_some(Stall::Hung);
     }
-    if !group.read_set.contains(shard) {
-        return Some(Stall::Stranded);
-    }
-    if group.paused.contains(shard) {
-        return Some(Stall::Paused);
-    }
-    let Some(owner) = group.owner(shard) else { return Some(Stall::NoConsumer) };
-    // The brief failures of other keys do not explain why the oldest message waits.
-    let is_head_failing = activity.is_some_and(|activity| activity.head_state == Some(KeyState::Failing));
-    let failures = sample.failures.as_ref().filter(|failures| failures.shards.contains(shard));
-    if failures.is_some_and(|failures| is_head_failing || failures.severity == Severity::Error) {
-        return Some(Stall::Failing);
-    }
-    if head.is_overtaken {
-        return Some(Stall::Overtaken);
-    }
-    // Reports are optional. A slow member may serve its shards one after another without saying so, and
-    // this shard is then waiting in line until the member stops, or has served another shard twice.
-    let member = advances.get(owner).copied().unwrap_or_default();
-    let is_working = member.last.is_some_and(|last| sample.at - last < timeout);
-    if is_working && !member.has_advanced_twice_since(head.since) { None } else { Some(Stall::NoProgress) }
+    let stall = if !group.read_set.contains(shard) {
+        Stall::Stranded
+    } else if group.paused.contains(shard) {
+        Stall::Paused
+    } else if group.owner(shard).is_none() {
+        Stall::NoConsumer
+    } else if activity.is_some() {
+        Stall::Unexplained
+    } else {
+        Stall::Unreported
+    };
+    Some(stall)
 }
 
 /// Describes the messages that trimming has removed, as in "3 unread messages and 1 pending message".
@@ -209,90 +202,114 @@ fn describe_backlog(states: &[(u32, &ShardState)]) -> String {
     Backlog::sum(states.iter().filter_map(|(_, state)| state.backlog)).describe()
 }
 
-/// Returns the message and the hint for shards that the group cannot read at all.
-fn describe_fault(key: &GroupKey, fault: Fault, states: &[(u32, &ShardState)]) -> (String, String) {
-    let repair = format!("run rsc repair shards {}", shell_quote(key.stream_prefix()));
-    match fault {
-        Fault::WrongType => ("the key is not a stream".to_owned(), format!("rename the key, then {repair}")),
-        Fault::KeyMissing => (
-            "the key does not exist, so its messages are lost".to_owned(),
-            format!("restore the key from a backup, or {repair}"),
+/// Describes shards that the group cannot read at all.
+fn describe_fault(fault: Fault, states: &[(u32, &ShardState)]) -> Description {
+    let (title, clause, step) = match fault {
+        Fault::WrongType => (
+            "A shard is no stream",
+            "the key is not a stream".to_owned(),
+            "Rename the key, and repair the shards",
         ),
-        Fault::GroupMissing => {
-            (format!("the Redis consumer group does not exist, with {}", describe_backlog(states)), repair)
-        }
+        Fault::KeyMissing => (
+            "A shard is missing",
+            "the key does not exist, so its messages are lost".to_owned(),
+            "Restore the key from a backup, or repair the shards",
+        ),
+        Fault::GroupMissing => (
+            "The Redis consumer group is missing",
+            format!("the Redis consumer group does not exist, with {}", describe_backlog(states)),
+            "Repair the shards",
+        ),
+    };
+    Description {
+        kind: Kind::ShardMissing,
+        title,
+        clause,
+        next_step: NextStep::new(step, Action::RepairShards),
     }
 }
 
-/// Returns the message and the hint for shards that make no progress. They have `owners` members.
+/// Describes shards that make no progress.
 fn describe_stall(
     key: &GroupKey,
     sample: &Sample,
     stall: Stall,
-    owners: usize,
     states: &[(u32, &ShardState)],
-) -> (String, String) {
+) -> Description {
     let backlog = describe_backlog(states);
     let heads = || states.iter().filter_map(|(index, state)| Some((*index, state.head.as_deref()?)));
     let seconds = heads().map(|(_, head)| (sample.at - head.since).as_secs()).min().unwrap_or(0);
-    let oldest = heads().filter_map(|(index, head)| Some((head.pending_id?, index))).min();
-    let oldest = match oldest {
-        Some((id, index)) => {
-            format!("; the oldest pending message is {id} in {}", shard_key(key.stream_prefix(), index))
-        }
-        None => String::new(),
+    let oldest = match heads().filter_map(|(index, head)| Some((head.pending_id?, index))).min() {
+        Some((id, index)) => format!("message {id} in {}", shard_key(key.stream_prefix(), index)),
+        None => "the oldest message".to_owned(),
     };
-    let names = shell_arguments(key);
-    let check_logs = match owners {
-        1 => "look for a failing handler in the member's log; if the member hangs, restart it",
-        _ => "several members are affected, so look in their logs for a service that they all need",
-    };
+    let no_progress = format!("{oldest} has made no progress for {seconds}s, with {backlog}");
+    let check_log = NextStep::new("Check the consumer's log, and restart it if it hangs", Action::ShowKeys);
     match stall {
-        Stall::Stranded => (
-            format!("{backlog} arrived after the scale-in and will not be read"),
-            format!(
-                "stop the producer that uses the old shard count, then run rsc scale {} {}",
-                shell_quote(key.stream_prefix()),
-                states.last().map_or(0, |(index, _)| *index).saturating_add(1)
+        Stall::Stranded => Description {
+            kind: Kind::Stranded,
+            title: "Messages are stranded",
+            clause: format!("{backlog} arrived after the scale-in and will not be read"),
+            next_step: NextStep::new(
+                "Stop the producer that uses the old shard count, and add the shards again",
+                Action::Resize {
+                    shard_count: states.last().map_or(0, |(index, _)| *index).saturating_add(1),
+                },
             ),
-        ),
-        Stall::NoConsumer => (
-            format!("no consumer, and no progress for {seconds}s with {backlog}"),
-            if sample.group.has_members {
-                "the group has members, so its other problems say why none reads these shards".to_owned()
-            } else {
-                "start a consumer, or delete the group if it is no longer needed".to_owned()
-            },
-        ),
-        Stall::Paused => (format!("paused for {seconds}s with {backlog}"), format!("run rsc resume {names}")),
+        },
+        Stall::NoConsumer => Description {
+            kind: Kind::NoConsumer,
+            title: "No consumer",
+            clause: format!("there has been no consumer and no progress for {seconds}s, with {backlog}"),
+            next_step: NextStep::new(
+                if sample.group.has_members {
+                    "Find out why no member reads these shards"
+                } else {
+                    "Start a consumer, or delete the group if it is no longer needed"
+                },
+                Action::ShowMembers,
+            ),
+        },
+        Stall::Paused => Description {
+            kind: Kind::Stalled,
+            title: "A pause holds up other shards",
+            clause: format!("reading has been paused for {seconds}s, with {backlog}"),
+            next_step: NextStep::new("Resume the group", Action::Resume),
+        },
         Stall::Hung => {
             let jobs = states.iter().filter_map(|(index, _)| sample.activity.get(index)?.job.as_ref());
             let job = jobs.min_by_key(|job| job.since).map(|job| job.describe(sample.at)).unwrap_or_default();
-            (
-                format!("{job}, which is longer than the rebalance timeout"),
-                format!("restart the member that runs it; to see its key: rsc pending {names}"),
-            )
+            Description {
+                kind: Kind::Stalled,
+                title: "A handler hangs",
+                clause: format!("{job}, which is longer than the rebalance timeout"),
+                next_step: NextStep::new("Restart the member that runs it", Action::ShowKeys),
+            }
         }
-        Stall::Overtaken => (
-            format!("a message has been pending for {seconds}s while later ones are acknowledged{oldest}"),
-            format!("look for that message in its member's log; to see its key: rsc pending {names}"),
-        ),
-        Stall::NoProgress | Stall::Failing => {
-            (format!("no progress for {seconds}s with {backlog}{oldest}"), check_logs.to_owned())
-        }
+        Stall::Unexplained => Description {
+            kind: Kind::Stalled,
+            title: "No progress",
+            clause: format!("{no_progress}, and the consumer's report gives no reason"),
+            next_step: check_log,
+        },
+        Stall::Unreported => Description {
+            kind: Kind::Stalled,
+            title: "A message is waiting",
+            clause: format!("{no_progress}, and the client does not report why"),
+            next_step: check_log,
+        },
     }
 }
 
 /// Reports a seek that has outlasted the time that members have to release their shards.
-fn stalled_seek(key: &GroupKey, sample: &Sample, timeout: Duration) -> Option<Problem> {
+fn stalled_seek(sample: &Sample, timeout: Duration) -> Option<Problem> {
     let (_, shards) = sample.group.seek.as_ref()?;
     let elapsed = sample.at - sample.seeking_since;
-    let names = shell_arguments(key);
     (elapsed > sample.group.rebalance_timeout.saturating_add(timeout)).then(|| {
-        let message =
-            format!("{}: the seek has not finished after {}s", shards.describe(), elapsed.as_secs());
-        Problem::new(Kind::Stalled, Severity::Error, shards.clone(), message)
-            .with_hint(format!("check the coordinator's log, or run rsc seek {names} --cancel"))
+        let detail =
+            format!("The seek of {} has not finished after {}s.", shards.describe(), elapsed.as_secs());
+        Problem::new(Kind::Stalled, Severity::Error, shards.clone(), "The seek does not finish", detail)
+            .with_next_step("Check the coordinator's log, or cancel the seek", Action::CancelSeek)
     })
 }
 
@@ -301,31 +318,29 @@ fn stalled_scale_in(sample: &Sample, drain: &StalledDrain) -> Problem {
     let StalledDrain { consumer_group: name, is_coordinated, shards, since } = drain;
     let group = &sample.group;
     let owner = if *is_coordinated { shards.iter().find_map(|shard| group.owner(shard)) } else { None };
-    let (reader, hint) = match owner {
+    let (reader, step, action) = match owner {
         _ if *is_coordinated && shards.iter().any(|shard| group.paused.contains(shard)) => {
-            (format!("group {name:?}, which is paused,"), "resume it with rsc resume")
+            (format!("group {name:?}, which is paused,"), "Resume the group", Action::Resume)
         }
-        Some(id) => (
-            format!("member {id:?}"),
-            "check the consumer first, because evicting it during a slow message causes redelivery; if \
-             rsc pending shows a failing message, fix the handler or skip the message; if the consumer \
-             hangs, stop its process and evict it with rsc evict",
-        ),
+        // Evicting a member during a slow message causes a redelivery, so that is not the first step.
+        Some(id) => (format!("member {id:?}"), "Look for a failing or hanging message", Action::ShowKeys),
         None if *is_coordinated => (
             format!("group {name:?}, which has no consumer,"),
-            "start a consumer, roll the resize back, or give up the group's position and backlog on every \
-             shard with rsc delete --from-redis --force",
+            "Start a consumer, or roll the resize back",
+            Action::ShowResize,
         ),
         None => (
             format!("unmanaged consumer group {name:?}"),
-            "check its consumers; if nothing reads it any more, give up its position and backlog on every \
-             shard with rsc delete --from-redis",
+            "If nothing reads it any more, give up its position and backlog on every shard",
+            Action::RemoveFromRedis { consumer_group: name.clone() },
         ),
     };
-    let message = format!("the resize is blocked: {reader} is not draining {}", shards.describe());
+    let detail = sentence(&format!("{reader} is not draining {}", shards.describe()));
+    let problem =
+        Problem::new(Kind::ResizeBlocked, Severity::Error, shards.clone(), "The resize is blocked", detail);
     Problem {
         member_id: owner.map(str::to_owned),
         since: Some(*since),
-        ..Problem::new(Kind::ResizeBlocked, Severity::Error, shards.clone(), message).with_hint(hint)
+        ..problem.with_next_step(step, action)
     }
 }

@@ -1,39 +1,53 @@
 //! Finds out from the owners' reports why messages wait (protocol: "Lag and message flow").
 //!
-//! Samples show only that a shard's oldest message is not being finished. A report shows whether it is
-//! failing, running, declined or waiting for its turn. A running handler may occupy its member's only
-//! worker, so it explains a wait in any of the member's shards. Performs no I/O.
+//! Samples show only that a shard's oldest message is not being finished. Its owner knows the state of each
+//! key, so nothing here is inferred from turns or timing. Performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use rsc_core::ShardSet;
-use rsc_protocol::lag::Backlog;
+use rsc_protocol::key_list::Coverage;
+use rsc_protocol::lag::{Backlog, Rate};
 use rsc_protocol::monitoring::{EntryId, FieldText};
-use rsc_protocol::pending::{KeyReport, KeyState, ShardReport};
+use rsc_protocol::pending::{KeyReport, KeyState, OUTAGE_KEYS, ShardReport, TakenHandlers};
 use tokio::time::Instant;
 
-use super::problems::advances_by_member;
 use super::sampler::Sample;
-use super::shard::{Head, ShardState};
+use super::shard::ShardState;
+use crate::stream::samples::unix_millis;
 
 /// A summary of one shard's report.
 #[derive(Default)]
 pub(super) struct Activity {
+    /// The member that wrote the report.
+    pub(super) member_id: String,
+    instance_id: Option<String>,
+    /// Set if the shard has no complete report now, so that this is [kept](Self::kept) from an earlier sample.
+    /// It is the time of that sample.
+    kept_from: Option<Instant>,
     /// The call that has been running for the longest time, of those whose message has not failed.
     pub(super) job: Option<Job>,
     pub(super) failing: Option<Failing>,
-    /// The state of the shard's oldest message, if it is listed or was recently failing. A running retry
-    /// counts as failing.
+    pub(super) failure_streak: u64,
+    pub(super) handlers_taken: Option<TakenHandlers>,
+    /// The state of the shard's oldest message, if the report has it. A running retry counts as failing.
     pub(super) head_state: Option<KeyState>,
+    /// The messages that no free handler could start.
+    pub(super) blocked_messages: u64,
+    /// Whether the shard's oldest message is one of them.
+    is_head_blocked: bool,
+    /// Whether any key of the shard may be waiting for another one.
+    pub(super) is_shard_blocked: bool,
+    /// The oldest message that waits only for its turn.
+    queued_id: Option<EntryId>,
+    /// Whether a key that nothing blocks has a long queue.
+    pub(super) has_busy_key: bool,
     /// The most messages that one key has.
-    pub(super) longest_queue: u64,
-    /// The start of that key. It is message data, which must stay out of messages and hints.
-    pub(super) longest_key: Option<FieldText>,
+    longest_queue: u64,
+    /// The start of that key. It is message data, which must stay out of a problem's texts.
+    longest_key: Option<FieldText>,
     pub(super) has_idle_handlers: bool,
-    /// Whether a handler is running for a message that has failed.
-    has_running_retry: bool,
 }
 
 /// A handler call that has been running for a while.
@@ -59,8 +73,6 @@ pub(super) struct Failing {
     /// When the first of them began to fail.
     pub(super) since: Instant,
     oldest_id: EntryId,
-    /// When a sample last had a report that listed `oldest_id`.
-    reported_at: Instant,
 }
 
 impl Activity {
@@ -71,9 +83,15 @@ impl Activity {
         report: &ShardReport,
         previous: Option<&Activity>,
         timeout: Duration,
-    ) -> Option<Self> {
-        let head_id = state.head.as_ref()?.pending_id?;
-        let pending = state.backlog?.pending;
+    ) -> Self {
+        let of_member = Activity {
+            member_id: report.member_id.clone(),
+            instance_id: report.instance_id.clone(),
+            failure_streak: report.failure_streak.min(OUTAGE_KEYS as u64),
+            ..Activity::default()
+        };
+        let head_id = state.head.as_ref().and_then(|head| head.pending_id);
+        let Some((head_id, backlog)) = head_id.zip(state.backlog) else { return of_member };
         // The report is up to a second old, and everything before the head has been finished since.
         let rows = || report.keys.iter().filter(|row| row.id >= head_id);
         let known_job = previous.and_then(|previous| previous.job.as_ref());
@@ -82,38 +100,83 @@ impl Activity {
             .map(|row| Job::of(sample, shard, &report.member_id, row, known_job, timeout));
         let failing = rows().filter(|row| is_failing(row)).map(|row| row.id).min().map(|oldest_id| {
             let listed = rows().filter(|row| is_failing(row)).count() as u64;
-            let keys = report.failing.map_or(0, |failing| failing.count).max(listed).min(pending);
+            let keys = report.failing.map_or(0, |failing| failing.count).max(listed).min(backlog.pending);
             let reported = time_before(sample.at, report.failing.map_or(0, |failing| failing.longest_ms));
             // An owner does not count the time between crashes, and a new one only estimates.
             let known = previous.and_then(|previous| previous.failing.as_ref());
             let known = known.filter(|known| known.oldest_id == oldest_id);
             let since = known.map_or(reported, |known| known.since.min(reported));
-            Failing { keys, since, oldest_id, reported_at: sample.at }
+            Failing { keys, since, oldest_id }
         });
         let head = rows().find(|row| row.id == head_id);
+        let listed_state = head.map(|row| if is_failing(row) { KeyState::Failing } else { row.state });
+        let is_shard_blocked = report.key_list == Some(Coverage::ShardBlocked);
+        let blocked_messages = match report.blocked {
+            Some(_) if is_shard_blocked => backlog.lag,
+            Some(blocked) => blocked.count.min(backlog.pending),
+            None => 0,
+        };
         let longest = report.keys.iter().max_by_key(|row| row.queue_length);
-        Some(Activity {
+        Activity {
             job: jobs.min_by_key(|job| job.since),
             failing,
-            head_state: head.map(|row| if is_failing(row) { KeyState::Failing } else { row.state }),
+            handlers_taken: report.handlers_taken,
+            head_state: listed_state.or((report.queued_id == Some(head_id)).then_some(KeyState::Busy)),
+            blocked_messages,
+            is_head_blocked: report.blocked.is_some_and(|blocked| blocked.oldest_id == head_id)
+                || matches!(listed_state, Some(KeyState::Failing | KeyState::Delayed | KeyState::Held)),
+            is_shard_blocked,
+            queued_id: report.queued_id.map(|id| id.max(head_id)),
+            // A busy key's first message is often finished before its row is read.
+            has_busy_key: report.keys.iter().any(|row| {
+                matches!(row.state, KeyState::Busy | KeyState::Running)
+                    && !is_failing(row)
+                    && row.queue_length > 1
+            }),
             longest_queue: longest.map_or(0, |row| row.queue_length),
             longest_key: longest.and_then(|row| row.key.clone()),
             has_idle_handlers: report.has_idle_handlers,
-            has_running_retry: rows().any(|row| row.state.is_in_handler() && is_failing(row)),
+            ..of_member
+        }
+    }
+
+    /// Returns the facts about keys that outlast their shard's move to another owner, for up to `timeout`.
+    ///
+    /// Otherwise every deploy would end an alarm, and add the backlog of the failing keys to the lag.
+    fn kept(&self, read_at: Instant, now: Instant, state: &ShardState, timeout: Duration) -> Option<Self> {
+        let kept_from = self.kept_from.unwrap_or(read_at);
+        if !self.has_troubled_keys() || now - kept_from >= timeout {
+            return None;
+        }
+        let backlog = state.backlog?;
+        let has_pending = backlog.pending > 0;
+        Some(Activity {
+            member_id: self.member_id.clone(),
+            kept_from: Some(kept_from),
+            failing: self.failing.filter(|_| has_pending),
+            failure_streak: self.failure_streak,
+            blocked_messages: self.blocked_messages.min(backlog.lag),
+            is_head_blocked: self.is_head_blocked && has_pending,
+            is_shard_blocked: self.is_shard_blocked,
+            queued_id: self.queued_id,
+            ..Activity::default()
         })
     }
 
-    /// Returns whether the report has listed the shard's oldest message with a reason for its wait.
-    fn explains_head(&self) -> bool {
-        !matches!(self.head_state, None | Some(KeyState::Busy | KeyState::Unknown))
+    fn has_troubled_keys(&self) -> bool {
+        self.failing.is_some() || self.blocked_messages > 0 || self.failure_streak > 0
     }
 
-    /// Counts the shard's oldest message as failing, although the report does not say so.
-    fn add_failing_head(&mut self, known: Failing) {
-        // A report that lists other failing keys has at least one besides that of the oldest message.
-        let keys = self.failing.map_or(known.keys, |reported| reported.keys.max(2));
-        self.head_state = Some(KeyState::Failing);
-        self.failing = Some(Failing { keys, ..known });
+    /// Returns whether the shard's current owner has said why the oldest message waits.
+    fn explains_head(&self) -> bool {
+        let has_state = self.head_state.is_some_and(|state| state != KeyState::Unknown);
+        self.kept_from.is_none() && (has_state || self.is_head_blocked)
+    }
+
+    /// Returns whether the report shows that its owner has work, and no handler for more.
+    fn shows_busy_owner(&self) -> bool {
+        let has_work = self.job.is_some() || self.queued_id.is_some() || self.handlers_taken.is_some();
+        self.kept_from.is_none() && has_work && !self.has_idle_handlers
     }
 
     /// Returns the key with the longest queue, and how much of the shard's `backlog` waits because of it.
@@ -181,114 +244,93 @@ fn time_before(now: Instant, milliseconds: u64) -> Instant {
     now.checked_sub(Duration::from_millis(milliseconds).min(MAX_DURATION)).unwrap_or(now)
 }
 
-/// Returns the shards with pending messages of each member that has a shard whose oldest message has
-/// not changed since the previous sample, or is older than `timeout`.
-pub(super) fn shards_to_examine(sample: &Sample, timeout: Duration) -> ShardSet {
+/// Returns the shards whose reports may show a problem. A group that keeps up has none.
+pub(super) fn shards_to_examine(sample: &Sample, previous: Option<&Sample>, timeout: Duration) -> ShardSet {
     let group = &sample.group;
     let is_slow = |state: &ShardState| {
-        state.head.as_ref().is_some_and(|head| head.seen_at < sample.at)
+        state.head.as_ref().is_some_and(|head| previous.is_none() || head.seen_at < sample.at)
             || state
                 .backlog
                 .is_some_and(|backlog| Duration::from_millis(backlog.oldest_unacked_age_ms) > timeout)
     };
     let slow = sample.shards.iter().filter(|(_, state)| is_slow(state));
-    let members: BTreeSet<&str> = slow.filter_map(|(shard, _)| group.owner(*shard)).collect();
+    let slow_members: BTreeSet<&str> = slow.filter_map(|(shard, _)| group.owner(*shard)).collect();
+    // An outage leaves no message pending if each failure is dead-lettered.
+    let has_new_dead_letters = match previous {
+        Some(_) => sample.rates.dead_letter().is_some_and(|Rate(rate)| rate > 0.0),
+        None => sample.dead_letters.is_some_and(|count| count > 0),
+    };
     let examined = sample.shards.iter().filter(|(shard, state)| {
-        state.backlog.is_some_and(|backlog| backlog.pending > 0)
-            && group.owner(*shard).is_some_and(|owner| members.contains(owner))
+        let Some(owner) = group.owner(*shard) else { return false };
+        let known = previous.and_then(|previous| previous.activity.get(shard));
+        (state.head.is_some() && slow_members.contains(owner))
+            || has_new_dead_letters
+            || known.is_some_and(Activity::has_troubled_keys)
     });
     examined.map(|(shard, _)| *shard).collect()
 }
 
-/// Returns a shard's failures in the `previous` sample, if its oldest message may still be one of them.
-///
-/// A new owner's first report is empty, and a report that is newer than its sample omits a message that has
-/// just been finished. Either would make a long failure look like a stall. An owner that omits the message
-/// for the whole `timeout` has really stalled.
-fn recent_failure(
-    sample: &Sample,
-    previous: &Sample,
-    shard: u32,
-    state: &ShardState,
-    timeout: Duration,
-) -> Option<Failing> {
-    let known = previous.activity.get(&shard)?.failing?;
-    let is_head = state.head.as_ref()?.pending_id == Some(known.oldest_id);
-    let is_recent = previous.at - known.reported_at < timeout;
-    // A moving shard can lack an owner for one sample. After that, it is paused or has no consumer.
-    let has_owner = sample.group.owner(shard).or(previous.group.owner(shard)).is_some();
-    let keys = known.keys.min(state.backlog?.pending);
-    (is_head && is_recent && has_owner).then_some(Failing { keys, ..known })
-}
-
-/// Records what the owners report, and restarts the stall timeouts of the waits that this explains.
+/// Records what the owners report, and restarts the stall timeouts of the waits that they explain.
 pub(super) fn apply(
     sample: &mut Sample,
     previous: Option<&Sample>,
     reports: &BTreeMap<u32, ShardReport>,
     timeout: Duration,
 ) {
-    let group = Arc::clone(&sample.group);
-    let report_of = |shard: u32| reports.get(&shard).filter(|report| group.is_from_owner(shard, report));
     let activity_of = |(shard, state): &(u32, ShardState)| {
+        let report = reports.get(shard).filter(|report| sample.group.is_from_owner(*shard, report));
         let known = previous.and_then(|previous| previous.activity.get(shard));
-        let mut activity =
-            report_of(*shard).and_then(|report| Activity::of(sample, *shard, state, report, known, timeout));
-        let queued = report_of(*shard).and_then(|report| report.queued);
-        if let Some(failing) =
-            previous.and_then(|previous| recent_failure(sample, previous, *shard, state, timeout))
-            && !activity.as_ref().is_some_and(Activity::explains_head)
-            && queued.is_none_or(|queued| queued.id != failing.oldest_id)
-        {
-            activity.get_or_insert_default().add_failing_head(failing);
-        }
-        Some((*shard, activity?))
+        let current = report.map(|report| Activity::of(sample, *shard, state, report, known, timeout));
+        let kept = previous.zip(known).filter(|(_, known)| needs_earlier_facts(report, known));
+        let kept = kept.and_then(|(previous, known)| known.kept(previous.at, sample.at, state, timeout));
+        Some((*shard, kept.or(current)?))
     };
     sample.activity = sample.shards.iter().filter_map(activity_of).collect();
 
-    let behind_jobs = shards_behind_jobs(sample);
+    let busy = sample.activity.values().filter(|activity| activity.shows_busy_owner());
+    let busy_members: BTreeSet<&str> = busy.map(|activity| activity.member_id.as_str()).collect();
     for (shard, state) in &mut sample.shards {
         let Some(head) = &mut state.head else { continue };
-        let queued = report_of(*shard).and_then(|report| report.queued);
-        let started_calls =
-            queued.filter(|queued| head.pending_id == Some(queued.id)).map(|queued| queued.started_calls);
-        let has_started_calls = started_calls.is_some() && started_calls != head.started_calls;
-        head.started_calls = started_calls.or(head.started_calls);
-        let activity = sample.activity.get(shard);
-        let is_explained = match activity.and_then(|activity| activity.head_state) {
-            Some(KeyState::Failing) => false,
-            Some(KeyState::Running | KeyState::Overdue) => !activity.is_some_and(Activity::is_hung),
-            Some(KeyState::Delayed | KeyState::Held) => true,
-            Some(KeyState::Busy | KeyState::Ok | KeyState::Unknown) | None => {
-                // Jobs can follow each other for ever, so they excuse a message that the owner may have
-                // lost only for as long as one may take.
-                let may_wait = started_calls.is_some() || sample.at - head.seen_at < group.rebalance_timeout;
-                has_started_calls || (may_wait && behind_jobs.contains(*shard))
-            }
-        };
-        if is_explained {
+        // An owner cannot report a message that it has not read, and need not read without a free handler.
+        let waits_for_read = head.pending_id.is_none()
+            && sample.group.owner(*shard).is_some_and(|owner| busy_members.contains(owner));
+        if waits_for_read || sample.activity.get(shard).is_some_and(Activity::explains_head) {
             head.restart_timeout(sample.at);
         }
     }
 }
 
-/// Returns the shards whose oldest message may be waiting for a handler that their owner is running.
-fn shards_behind_jobs(sample: &Sample) -> ShardSet {
-    // A retained job occupies a worker of the former owner, although the new one reports it.
-    let mut working: BTreeSet<&str> = sample.retained.members().collect();
-    for (shard, activity) in &sample.activity {
-        working.extend(activity.job.iter().filter(|job| !job.is_hung).map(|job| job.member_id.as_str()));
-        working.extend(sample.group.owner(*shard).filter(|_| activity.has_running_retry));
+/// Returns whether a shard has no report, or one from a new owner that is still claiming its messages.
+fn needs_earlier_facts(report: Option<&ShardReport>, known: &Activity) -> bool {
+    let Some(report) = report else { return true };
+    let has_moved =
+        known.kept_from.is_some() || !report.is_from(&known.member_id, known.instance_id.as_deref());
+    has_moved && report.key_list == Some(Coverage::Partial)
+}
+
+/// Returns the age of a shard's oldest message that waits for a handler, or to be read.
+///
+/// That leaves out the keys that are blocked or in a long call, as far as the owner reports them.
+pub(super) fn queue_age(sample: &Sample, shard: u32, state: &ShardState) -> Duration {
+    let Some((head, backlog)) = state.head.as_deref().zip(state.backlog) else { return Duration::ZERO };
+    let activity = sample.activity.get(&shard);
+    let is_head_set_aside = sample.retained.has_head_of(shard, state)
+        || activity.is_some_and(|activity| {
+            let is_in_call = activity.head_state.is_some_and(KeyState::is_in_handler);
+            (activity.is_head_blocked || is_in_call) && !activity.is_shard_blocked
+        });
+    if !is_head_set_aside {
+        return Duration::from_millis(backlog.oldest_unacked_age_ms);
     }
-    let advances = advances_by_member(sample);
-    // A job does not explain why a member that finishes other jobs has not even read a shard.
-    let is_neglected = |owner: &str, head: &Head| {
-        head.pending_id.is_none()
-            && advances.get(owner).is_some_and(|member| member.has_advanced_twice_since(head.seen_at))
-    };
-    let waiting = sample.shards.iter().filter(|(shard, state)| {
-        let owner_and_head = sample.group.owner(*shard).zip(state.head.as_deref());
-        owner_and_head.is_some_and(|(owner, head)| working.contains(owner) && !is_neglected(owner, head))
-    });
-    waiting.map(|(shard, _)| *shard).collect()
+    let oldest = activity.and_then(|activity| activity.queued_id).or(head.next_id);
+    let age_ms =
+        oldest.zip(sample.redis_time).map(|(id, now)| unix_millis(now).saturating_sub(id.milliseconds));
+    Duration::from_millis(age_ms.unwrap_or(0))
+}
+
+/// Returns the longest wait in a shard that is not due to a blocked key or a retained job.
+pub(super) fn longest_wait(sample: &Sample, shard: u32, state: &ShardState) -> Duration {
+    let job = sample.activity.get(&shard).and_then(|activity| activity.job.as_ref());
+    let job_time = job.filter(|job| job.holds_shard).map_or(Duration::ZERO, |job| sample.at - job.since);
+    queue_age(sample, shard, state).max(job_time)
 }

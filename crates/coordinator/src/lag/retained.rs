@@ -13,7 +13,6 @@ use tokio::time::Instant;
 
 use super::sampler::Sample;
 use super::shard::ShardState;
-use crate::stream::samples::unix_millis;
 
 /// The retained jobs that a sample shows.
 #[derive(Default)]
@@ -46,12 +45,8 @@ impl RetainedJobs {
         self.running.get(&(shard, id)).map(String::as_str)
     }
 
-    /// Returns the members that run a retained job.
-    pub(super) fn members(&self) -> impl Iterator<Item = &str> {
-        self.running.values().map(String::as_str)
-    }
-
-    fn has_head_of(&self, shard: u32, state: &ShardState) -> bool {
+    /// Returns whether the shard's oldest message is retained.
+    pub(super) fn has_head_of(&self, shard: u32, state: &ShardState) -> bool {
         let id = state.head.as_ref().and_then(|head| head.pending_id);
         id.is_some_and(|id| self.member_of(shard, id).is_some())
     }
@@ -86,13 +81,4 @@ pub(super) fn restart_timeouts(sample: &mut Sample) {
     {
         sample.seeking_since = sample.at;
     }
-}
-
-/// Returns the age of a shard's oldest message, or of its first unread one if the oldest is retained.
-pub(super) fn waiting_age_ms(sample: &Sample, shard: u32, state: &ShardState) -> u64 {
-    if !sample.retained.has_head_of(shard, state) {
-        return state.backlog.map_or(0, |backlog| backlog.oldest_unacked_age_ms);
-    }
-    let unread = state.head.as_ref().and_then(|head| head.next_id).zip(sample.redis_time);
-    unread.map_or(0, |(id, now)| unix_millis(now).saturating_sub(id.milliseconds))
 }

@@ -1,6 +1,6 @@
 //! The background task that samples every shard within a budget.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use parking_lot::{Mutex, RwLock};
 use rsc_actors::LagSettings;
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::runtime::Job;
+use rsc_actors::runtime::time::millis;
 use rsc_actors::storage::Storage;
 use rsc_actors::storage::catalog::Catalog;
 use rsc_actors::storage::retained::{RetainedShards, poll};
@@ -26,6 +27,7 @@ use super::delays;
 use super::drains::{self, StalledDrain, Unmanaged};
 use super::failing::Failures;
 use super::filling::MemoryReport;
+use super::handlers;
 use super::history::{Figures, History};
 use super::ordering::Wait;
 use super::problems;
@@ -128,11 +130,13 @@ pub(super) struct Sample {
     pub(super) shards: Vec<(u32, ShardState)>,
     pub(super) total: Backlog,
     pub(super) oldest_unpaused_age_ms: u64,
+    /// The part of the lag that waits behind failing, declined or held keys.
+    pub(super) blocked_messages: u64,
     pub(super) retained: RetainedJobs,
     /// The reported activity of each shard that was examined.
     pub(super) activity: BTreeMap<u32, Activity>,
     pub(super) failures: Option<Failures>,
-    /// When a sample last showed an outage, an error, failing keys, a long job or other owners.
+    /// When a sample last showed an outage of Redis, an error or other owners.
     pub(super) disrupted_at: Option<Instant>,
     /// When a sample first showed the running seek.
     pub(super) seeking_since: Instant,
@@ -237,6 +241,12 @@ impl SampledGroup {
         self.owners.insert(shard, member.into());
     }
 
+    /// Returns the group after all of its members have gone.
+    #[cfg(test)]
+    pub(super) fn without_members(self) -> Self {
+        SampledGroup { has_members: false, owners: BTreeMap::new(), ..self }
+    }
+
     /// Returns whether a seek, a scale-in or a wait for key order is in progress.
     pub(super) fn is_in_transition(&self) -> bool {
         self.seek.is_some() || !self.removed.is_empty() || self.ordering.is_waiting()
@@ -244,6 +254,11 @@ impl SampledGroup {
 
     pub(super) fn owner(&self, shard: u32) -> Option<&str> {
         self.owners.get(&shard).map(AsRef::as_ref)
+    }
+
+    /// Returns the number of members that own a shard.
+    pub(super) fn owner_count(&self) -> usize {
+        self.owners.values().collect::<BTreeSet<_>>().len()
     }
 
     /// Returns whether the shard's current owner wrote `report`.
@@ -344,7 +359,7 @@ impl Sampler {
             }
             let retained = self.read_retained(key, &sample).await;
             sample.add_retained(previous.as_deref(), &retained);
-            let reports = self.read_reports(messages, key, &sample).await;
+            let reports = self.read_reports(messages, key, &sample, previous.as_deref()).await;
             sample.find_problems(previous.as_deref(), key, &reports, &self.settings);
             let Some(mut entry) = self.groups.get_mut(key) else { continue };
             log_changes(
@@ -381,8 +396,9 @@ impl Sampler {
         messages: &dyn MessageStore,
         key: &GroupKey,
         sample: &Sample,
+        previous: Option<&Sample>,
     ) -> BTreeMap<u32, ShardReport> {
-        let shards = reports::shards_to_examine(sample, self.settings.stall_timeout);
+        let shards = reports::shards_to_examine(sample, previous, self.settings.stall_timeout);
         let read = |shard| async move {
             self.spend(1).await;
             let pending = messages.pending(key, shard, &[]).await.ok()?;
@@ -456,6 +472,10 @@ impl Sample {
             {
                 state.backdate(before, at - previous.at);
             }
+            // An instance that has just started must not give a group without consumers another timeout.
+            if previous.is_none() && !group.has_members {
+                state.backdate_by(settings.stall_timeout);
+            }
             state.trimmed.take_if(|trimmed| at - trimmed.at > report_period);
             if let Some(head) = &mut state.head {
                 // The stall timeout starts when the pause or the wait ends. A seek has its own timeout.
@@ -505,6 +525,7 @@ impl Sample {
             shards,
             total,
             oldest_unpaused_age_ms: 0,
+            blocked_messages: 0,
             retained: RetainedJobs::default(),
             activity: BTreeMap::new(),
             failures: None,
@@ -558,23 +579,39 @@ impl Sample {
         reports: &BTreeMap<u32, ShardReport>,
         settings: &LagSettings,
     ) {
+        reports::apply(self, previous, reports, settings.stall_timeout);
         let group = &self.group;
         let unpaused = self
             .shards
             .iter()
             .filter(|(index, _)| group.read_set.contains(*index) && !group.paused.contains(*index));
-        let ages = unpaused.map(|(index, state)| retained::waiting_age_ms(self, *index, state));
-        self.oldest_unpaused_age_ms = ages.max().unwrap_or(0);
-        reports::apply(self, previous, reports, settings.stall_timeout);
+        let longest_wait = unpaused.map(|(index, state)| reports::longest_wait(self, *index, state)).max();
+        self.oldest_unpaused_age_ms = millis(longest_wait.unwrap_or_default()).unsigned_abs();
+        let blocked = self.activity.values().map(|activity| activity.blocked_messages);
+        self.blocked_messages = blocked.fold(0, u64::saturating_add).min(self.total.lag);
         self.failures = Failures::find(self, previous, reports, settings);
         self.drains = drains::find(key, self, previous, settings.stall_timeout);
+
         let mut found = problems::find(key, self, settings.stall_timeout);
-        let delays = delays::find(key, self, previous, &found, settings.stall_timeout);
-        if delays.has_long_job || !found.is_empty() {
+        found.extend(handlers::find(self));
+        if found.iter().any(Problem::is_error) {
             self.disrupted_at = Some(self.at);
         }
-        found.extend(delays.problems);
+        found.extend(delays::find(self, previous, settings.stall_timeout));
+        found.sort_by_key(|problem| problem.kind);
         (self.problems, self.notices) = found.into_iter().partition(Problem::is_error);
+    }
+
+    /// Returns whether messages of other keys wait for as long as a message of the shard does.
+    pub(super) fn holds_up_other_keys(&self, shard: u32) -> bool {
+        let position = self.shards.binary_search_by_key(&shard, |(index, _)| *index).ok();
+        let backlog = position.and_then(|position| self.shards[position].1.backlog);
+        let blocks_own_shard = backlog.is_some_and(|backlog| backlog.lag > 1)
+            && self.activity.get(&shard).is_some_and(|activity| activity.is_shard_blocked);
+        let blocks_other_shards = self.wait.blocking.contains(shard)
+            && !self.wait.delayed.is_empty()
+            && self.group.ordering.group_wait_cause().is_some();
+        blocks_own_shard || blocks_other_shards
     }
 
     fn interval_since(&self, previous: &Sample) -> Interval {
@@ -622,9 +659,9 @@ fn shards_exempt_from_stall(group: &SampledGroup, wait: &Wait, previous: Option<
 /// Logs the first problem of each new kind, and the recovery.
 fn log_changes(group: &GroupKey, before: &[Problem], now: &[Problem]) {
     let first_of_each_kind = now.chunk_by(|one, other| one.kind == other.kind).filter_map(<[_]>::first);
-    for Problem { kind, message, hint, .. } in first_of_each_kind {
+    for Problem { kind, title, detail, .. } in first_of_each_kind {
         if before.iter().all(|problem| problem.kind != *kind) {
-            tracing::warn!(%group, ?kind, problem = message, hint, "group is degraded");
+            tracing::warn!(%group, ?kind, problem = title, detail, "group is degraded");
         }
     }
     if now.is_empty() && !before.is_empty() {

@@ -66,29 +66,10 @@ pub(super) struct Head {
     pub(super) seen_at: Instant,
     /// The start of its stall timeout: `seen_at`, or the last sample that showed a reason for its wait.
     pub(super) since: Instant,
-    /// Whether later messages were acknowledged since then.
-    pub(super) is_overtaken: bool,
     /// Whether the shard has had a new owner since `seen_at`.
     pub(super) has_changed_owner: bool,
     /// Whether a sample has failed since `seen_at`.
     pub(super) has_seen_outage: bool,
-    /// The owner's [`started_calls`](rsc_protocol::pending::QueuedMessage::started_calls) when it last
-    /// reported that the message waits only for its turn.
-    pub(super) started_calls: Option<u64>,
-    pub(super) advances: Advances,
-}
-
-/// The last two times at which a group finished its oldest message.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Advances {
-    pub(super) last: Option<Instant>,
-    pub(super) second_last: Option<Instant>,
-}
-
-impl Advances {
-    pub(super) fn has_advanced_twice_since(&self, time: Instant) -> bool {
-        self.second_last.is_some_and(|second_last| second_last > time)
-    }
 }
 
 /// Messages that were removed before they were acknowledged.
@@ -214,13 +195,16 @@ impl ShardState {
     pub(super) fn backdate(&mut self, previous: &ShardState, gap: Duration) {
         let has_acked = self.cursor != previous.cursor
             && self.throughput.is_none_or(|throughput| throughput.acknowledged != Some(0));
-        if let (Some(head), Some(backlog)) = (&mut self.head, self.backlog)
-            && previous.head.is_none()
-            && previous.fault.is_none()
-            && self.cursor >= previous.cursor
-            && !has_acked
+        if previous.head.is_none() && previous.fault.is_none() && self.cursor >= previous.cursor && !has_acked
         {
-            let age = Duration::from_millis(backlog.oldest_unacked_age_ms).min(gap);
+            self.backdate_by(gap);
+        }
+    }
+
+    /// Starts the stall timeout when the oldest message was published, but at most `limit` earlier.
+    pub(super) fn backdate_by(&mut self, limit: Duration) {
+        if let (Some(head), Some(backlog)) = (&mut self.head, self.backlog) {
+            let age = Duration::from_millis(backlog.oldest_unacked_age_ms).min(limit);
             head.since = head.since.checked_sub(age).unwrap_or(head.since);
             head.seen_at = head.since;
         }
@@ -231,7 +215,6 @@ impl Head {
     /// Restarts the stall timeout, because the wait until `at` has a known reason.
     pub(super) fn restart_timeout(&mut self, at: Instant) {
         self.since = at;
-        self.is_overtaken = false;
     }
 
     fn next(previous: Option<&ShardState>, group: &GroupSample, at: Instant) -> Option<Head> {
@@ -245,27 +228,18 @@ impl Head {
             next_id,
             seen_at: at,
             since: at,
-            is_overtaken: false,
             has_changed_owner: false,
             has_seen_outage: false,
-            started_calls: None,
-            advances: Advances::default(),
         };
-        let Some(ShardState { head: Some(head), backlog: Some(backlog), cursor, .. }) = previous else {
+        let Some(ShardState { head: Some(head), cursor, .. }) = previous else {
             return Some(new);
         };
         // Trimming also changes the next message, so only the cursor shows that it was delivered.
         let has_read = group.cursor != *cursor;
-        if pending_id.is_some() && pending_id == head.next_id && head.pending_id.is_none() {
-            // Delivering a message does not finish it.
-            return Some(Head { advances: head.advances, ..new });
-        }
         if pending_id != head.pending_id || (pending_id.is_none() && has_read) {
-            let advances = Advances { last: Some(at), second_last: head.advances.last };
-            return Some(Head { advances, ..new });
+            return Some(new);
         }
-        let has_acked = group.pending < backlog.pending || (has_read && group.pending == backlog.pending);
-        Some(Head { next_id, is_overtaken: head.is_overtaken || has_acked, ..**head })
+        Some(Head { next_id, ..**head })
     }
 }
 

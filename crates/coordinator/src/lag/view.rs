@@ -6,14 +6,13 @@ use std::collections::BTreeMap;
 use rsc_actors::runtime::time::millis;
 use rsc_core::ShardSet;
 use rsc_protocol::lag::{GroupLag, LagHistory, LagList, Rate, ShardLag};
-use rsc_protocol::problems::{Problem, ProblemKind, Severity};
+use rsc_protocol::problems::{Action, Problem, ProblemKind, Severity, sentence};
 use rsc_protocol::streams::StreamSummary;
 use rsc_protocol::{GroupKey, pluralize};
 use tokio::time::Instant;
 
 use super::history::History;
 use super::sampler::{Entry, Sample, Sampler};
-use crate::stream::shell_arguments;
 
 /// A shard with fewer unacknowledged messages is never hot.
 const MIN_HOT_BACKLOG: u64 = 100;
@@ -62,9 +61,10 @@ impl Sampler {
             if stale.is_none() {
                 problems.extend(sample.notices.iter().cloned());
             }
-            problems.extend(dead_letters(key, sample));
+            problems.extend(dead_letters(sample));
         }
-        problems.extend(self.memory_problem(key.stream_prefix()));
+        problems.extend(self.memory_problems_of(key));
+        problems.sort_by_key(|problem| (problem.severity, problem.kind));
         GroupLag {
             stream_prefix: key.stream_prefix().to_owned(),
             consumer_group: key.consumer_group().to_owned(),
@@ -76,6 +76,7 @@ impl Sampler {
             ack_rate: sample.and_then(|sample| sample.rates.ack()),
             dead_letters: sample.and_then(|sample| sample.dead_letters),
             dead_letter_rate: sample.and_then(|sample| sample.rates.dead_letter()),
+            blocked_messages: sample.map_or(0, |sample| sample.blocked_messages),
             oldest_unpaused_age_ms: sample.map_or(0, |sample| sample.oldest_unpaused_age_ms),
             waiting_for: sample.map(|sample| sample.wait.blocking.clone()).unwrap_or_default(),
             waiting_ms: sample.map_or(0, |sample| millis(sample.at - sample.waiting_since).unsigned_abs()),
@@ -91,7 +92,12 @@ impl Sampler {
             .map(|entry| {
                 let backlog = entry.sample.as_ref().map(|sample| sample.total.lag);
                 let dead_letters = entry.sample.as_ref().and_then(|sample| sample.dead_letters).unwrap_or(0);
-                (self.severity_of(&entry), Reverse(dead_letters), Reverse(backlog), entry.key().clone())
+                (
+                    self.severity_of(entry.key(), &entry),
+                    Reverse(dead_letters),
+                    Reverse(backlog),
+                    entry.key().clone(),
+                )
             })
             .collect();
         let group_count = ranks.len();
@@ -108,8 +114,16 @@ impl Sampler {
             degraded_count,
             dead_letters,
             groups,
-            filling_nodes: self.filling_nodes(&includes),
+            memory_problems: self.memory_problems(&includes),
         }
+    }
+
+    /// Returns the number of groups that have a sample, among the streams that `includes` accepts.
+    pub fn sampled_count(&self, includes: impl Fn(&str) -> bool) -> usize {
+        self.groups
+            .iter()
+            .filter(|entry| entry.sample.is_some() && includes(entry.key().stream_prefix()))
+            .count()
     }
 
     /// Adds a stream's size and publish rate, from the first of its groups with a current sample.
@@ -126,12 +140,12 @@ impl Sampler {
 
     /// Ranks a group by its sample: `ERROR` if it is degraded, and `WARNING` if it is behind or keys fail.
     pub fn severity(&self, key: &GroupKey) -> Severity {
-        self.groups.get(key).map_or(Severity::Info, |entry| self.severity_of(&entry))
+        self.groups.get(key).map_or(Severity::Info, |entry| self.severity_of(key, &entry))
     }
 
-    fn severity_of(&self, entry: &Entry) -> Severity {
+    fn severity_of(&self, key: &GroupKey, entry: &Entry) -> Severity {
         match &entry.sample {
-            _ if self.is_stale(entry) => Severity::Error,
+            _ if self.is_stale(entry) || self.is_on_full_node(key.stream_prefix()) => Severity::Error,
             Some(sample) if !sample.problems.is_empty() => Severity::Error,
             Some(sample) if sample.notices.iter().any(|notice| notice.severity == Severity::Warning) => {
                 Severity::Warning
@@ -145,24 +159,27 @@ impl Sampler {
     }
 }
 
-fn dead_letters(key: &GroupKey, sample: &Sample) -> Option<Problem> {
+fn dead_letters(sample: &Sample) -> Option<Problem> {
     let count = sample.dead_letters.filter(|count| *count > 0)?;
-    let mut message = format!("the group has {}", pluralize(count, "dead letter"));
+    let title = pluralize(count, "dead letter");
+    let mut detail = format!("the group has {title}");
     if let Some(Rate(rate)) = sample.rates.dead_letter().filter(|Rate(rate)| *rate >= 0.1) {
-        message += &format!(", {rate:.1} more per second");
+        detail += &format!(", and {rate:.1} more per second");
     }
-    let hint = format!("run rsc dlq list {}, then redrive or purge them", shell_arguments(key));
-    Some(Problem::new(ProblemKind::DeadLetters, Severity::Warning, ShardSet::new(), message).with_hint(hint))
+    let problem =
+        Problem::new(ProblemKind::DeadLetters, Severity::Warning, ShardSet::new(), title, sentence(&detail));
+    Some(problem.with_next_step("Redrive or purge them", Action::ShowDeadLetters))
 }
 
 fn stale_problem(entry: &Entry) -> Problem {
     let seconds = entry.age().as_secs();
-    let (cause, hint) = match &entry.error {
-        Some(error) => (format!(": {error}"), "run rsc doctor"),
-        None => (String::new(), "check that Redis responds quickly, or raise lag.max-reads-per-second"),
+    let (cause, step) = match &entry.error {
+        Some(error) => (format!(": {error}"), "Check Redis and the coordinator's permissions"),
+        None => (String::new(), "Check that Redis responds quickly, or raise lag.max-reads-per-second"),
     };
-    let message = format!("lag has not been sampled for {seconds}s{cause}");
-    Problem::new(ProblemKind::SampleStale, Severity::Error, ShardSet::new(), message).with_hint(hint)
+    let detail = sentence(&format!("lag has not been sampled for {seconds}s{cause}"));
+    Problem::new(ProblemKind::SampleStale, Severity::Error, ShardSet::new(), "The sample is stale", detail)
+        .with_next_step(step, Action::RunDoctor)
 }
 
 fn shard_rows(sample: &Sample) -> Vec<ShardLag> {

@@ -1,8 +1,9 @@
-//! The cause that a group's first problem names, and the advice that comes with it.
+//! The causes that a group's problems name, their severities, and that none hides another.
 
-use rsc_protocol::pending::{EARLIER_ERROR, FailingKeys};
-use rsc_protocol::problems::ProblemKind::{Behind, Rebalancing};
-use rsc_protocol::problems::{Problem, Severity};
+use rsc_protocol::key_list::Coverage;
+use rsc_protocol::pending::{BlockedMessages, EARLIER_ERROR, FailingKeys, TakenHandlers};
+use rsc_protocol::problems::ProblemKind::{NoConsumer, Rebalancing};
+use rsc_protocol::problems::Severity::{self, Error, Info, Warning};
 
 use super::*;
 
@@ -21,6 +22,20 @@ fn failed(message: u64, error: &str) -> KeyReport {
     KeyReport { last_error: Some(error.to_owned()), ..key_row(message, KeyState::Failing) }
 }
 
+/// Reports that message 5 has been failing for an hour, and that its key has two more.
+fn one_failing_key(member: &str) -> ShardReport {
+    ShardReport {
+        failing: Some(FailingKeys { count: 1, longest_ms: 3_600_000 }),
+        blocked: Some(BlockedMessages { count: 3, oldest_id: id(5) }),
+        ..report(member, vec![failed(5, "e")])
+    }
+}
+
+/// A shard in which only the key of [`one_failing_key`] is left.
+fn only_failing_key() -> GroupSample {
+    at(1_000, &[5, 6, 7])
+}
+
 /// Reports that message 5 of shard 0 has been running since the first round.
 fn hung(round: u64) -> BTreeMap<u32, ShardReport> {
     let row = KeyReport { running_ms: Some(round * 5_000), ..key_row(5, KeyState::Running) };
@@ -36,15 +51,27 @@ fn run<const N: usize>(
     sample_reporting(group, rounds, |_| Wait::default(), reports, script)
 }
 
+/// Returns the sample after `previous` of one shard, with its problems.
+fn follow(previous: Option<&Sample>, group: SampledGroup, report: Option<ShardReport>) -> Sample {
+    let mut next = next_sample(previous, &Arc::new(group), Wait::default(), [only_failing_key()]);
+    let reports = report.map(|report| (0, report)).into_iter().collect();
+    next.find_problems(previous, &group_key(), &reports, &LagSettings::default());
+    next
+}
+
+fn severities(sample: &Sample) -> Vec<(ProblemKind, Severity)> {
+    all_problems(sample).map(|problem| (problem.kind, problem.severity)).collect()
+}
+
 #[track_caller]
 fn only_problem(sample: &Sample) -> &Problem {
-    let all: Vec<&Problem> = sample.problems.iter().chain(&sample.notices).collect();
+    let all: Vec<&Problem> = all_problems(sample).collect();
     assert_eq!(all.len(), 1, "{all:#?}");
     all[0]
 }
 
-fn hint(problem: &Problem) -> &str {
-    problem.hint.as_deref().unwrap_or_default()
+fn next_step(problem: &Problem) -> &str {
+    problem.next_step.as_ref().map_or("", |step| &step.text)
 }
 
 #[test]
@@ -61,111 +88,178 @@ fn failing_keys_of_all_members_are_one_problem_without_their_error() {
             .into()
     };
     for rounds in [2, 40] {
-        let sample = run(two_members(), rounds, reports, |_| [at(504, &pending), at(504, &pending)]);
+        let sample = run(two_members(), rounds, reports, |_| [at(1_000, &pending), at(1_000, &pending)]);
         let problem = only_problem(&sample);
-        assert_eq!((problem.kind, problem.severity), (Failing, Severity::Error));
-        let start =
-            format!("1000 keys are failing in shards 0-1; the failures began {}s ago", (rounds - 1) * 5);
-        assert!(problem.message.starts_with(&start), "{problem:?}");
+        assert_eq!((problem.severity, problem.title.as_str()), (Warning, "1000 keys are failing"));
+        let start = format!("Failures in shards 0-1 began {}s ago", (rounds - 1) * 5);
+        assert!(problem.detail.starts_with(&start), "{problem:?}");
         assert!(!format!("{problem:?}").contains("HTTP"));
         assert_eq!(sample.failures.unwrap().common_error.unwrap(), "HTTP 503");
     }
 }
 
 #[test]
-fn failures_beside_progress_matter_only_if_they_last() {
-    let severity = |rounds, failing_message: fn(u64) -> u64| {
-        let reports = |round| [(0, report("m", vec![failed(failing_message(round), "e")]))].into();
-        let script = |round| [at(100 + round, &[failing_message(round)])];
-        let sample = run(SampledGroup::owned_by("m", 1), rounds, reports, script);
-        sample.failures.as_ref().map(|_| only_problem(&sample).severity)
+fn brief_failures_are_no_problem() {
+    let reports = |round| [(0, report("m", vec![failed(1 + round, "e")]))].into();
+    let sample = run(SampledGroup::owned_by("m", 1), 20, reports, |round| [at(1_000, &[1 + round])]);
+    assert_eq!(severities(&sample), []);
+}
+
+#[test]
+fn failing_key_is_a_warning_and_its_messages_are_no_lag() {
+    let reports = |_| [(0, one_failing_key("m"))].into();
+    let sample = run(SampledGroup::owned_by("m", 1), 100, reports, |_| [only_failing_key()]);
+    assert_eq!(severities(&sample), [(Failing, Warning)]);
+    assert_eq!((sample.blocked_messages, sample.oldest_unpaused_age_ms), (3, 0));
+}
+
+#[test]
+fn failing_key_does_not_hide_the_load() {
+    let reports =
+        |round| [(0, ShardReport { queued_id: Some(id(10 + round)), ..one_failing_key("m") })].into();
+    let sample =
+        run(SampledGroup::owned_by("m", 1), 10, reports, |round| [at(10 + round, &[5, 6, 7, 10 + round])]);
+    assert_eq!(severities(&sample), [(Behind, Warning), (Failing, Warning)]);
+    assert_eq!(sample.notices[0].title, "Consumers are behind");
+    assert_eq!(sample.oldest_unpaused_age_ms, 50_000 - 19);
+}
+
+#[test]
+fn failing_key_does_not_hide_that_the_consumers_are_gone() {
+    let mut sample = follow(None, SampledGroup::owned_by("m", 1), Some(one_failing_key("m")));
+    for _ in 0..6 {
+        sample = follow(Some(&sample), SampledGroup::owned_by("m", 1).without_members(), None);
+    }
+    assert_eq!(severities(&sample), [(NoConsumer, Error)]);
+}
+
+#[test]
+fn failing_message_that_blocks_its_shard_is_an_error() {
+    let reports =
+        |_| [(0, ShardReport { key_list: Some(Coverage::ShardBlocked), ..one_failing_key("m") })].into();
+    let sample = run(SampledGroup::owned_by("m", 1), 10, reports, |_| [at(7, &[5, 6, 7])]);
+    assert_eq!(severities(&sample), [(Failing, Error)]);
+}
+
+#[test]
+fn outage_needs_a_streak_in_one_member_or_in_most_of_them() {
+    let outage = |streaks: [u64; 4]| {
+        const MEMBERS: [&str; 4] = ["m", "n", "o", "p"];
+        let mut group = SampledGroup::owned_by("m", 4);
+        (0..).zip(MEMBERS).for_each(|(shard, member)| group.assign(shard, member));
+        let report = |shard: u32| {
+            let failure_streak = streaks[shard as usize];
+            (shard, ShardReport { failure_streak, ..one_failing_key(MEMBERS[shard as usize]) })
+        };
+        let sample = run(group, 1, |_| (0..4).map(report).collect(), |_| [only_failing_key(); 4]);
+        let problem = only_problem(&sample);
+        problem.is_error().then(|| problem.member_id.clone())
     };
-    assert_eq!(severity(20, |round| 1 + round), None, "each retry succeeds");
-    assert_eq!(severity(2, |_| 5), Some(Severity::Warning));
-    assert_eq!(severity(7, |_| 5), Some(Severity::Error));
+    assert_eq!(outage([0, 5, 0, 1]), Some(Some("n".to_owned())));
+    assert_eq!(outage([2, 2, 1, 0]), Some(None));
+    assert_eq!(outage([4, 4, 0, 0]), None);
+    assert_eq!(outage([1, 1, 1, 1]), None);
 }
 
 #[test]
-fn brief_failures_of_other_keys_do_not_hide_a_stall() {
-    let reports = |round: u64| [(0, report("m", vec![failed(6 + round / 3, "e")]))].into();
-    let script = |round: u64| [at(100 + round, &[5, 6 + round / 3])];
-    assert_eq!(kinds(&run(SampledGroup::owned_by("m", 1), 9, reports, script)), on(Stalled, "0"));
+fn outage_whose_messages_are_all_dead_lettered_is_an_error() {
+    let reports = |_| [(0, ShardReport { failure_streak: 5, ..report("m", Vec::new()) })].into();
+    let sample = run(SampledGroup::owned_by("m", 1), 1, reports, |_| [at(1_000, &[])]);
+    assert_eq!(severities(&sample), [(Failing, Error)]);
 }
 
 #[test]
-fn failing_message_is_not_stalled_while_its_shard_moves() {
+fn outage_and_blocked_messages_outlast_a_handoff() {
     let mut sample: Option<Sample> = None;
     for round in 0..30 {
         let owner = if round % 8 < 4 { "m" } else { "n" };
-        let group = Arc::new(SampledGroup::owned_by(owner, 1));
-        let mut next = next_sample(sample.as_ref(), &group, Wait::default(), [at(10 + round, &[5])]);
-        let has_reported = round % 4 != 0;
-        let reports = has_reported.then(|| (0, report(owner, vec![failed(5, "e")]))).into_iter().collect();
-        next.find_problems(sample.as_ref(), &group_key(), &reports, &LagSettings::default());
-        if round > 7 {
-            assert_eq!(kinds(&next), on(Failing, "0"), "round {round}");
-        }
+        let report = match round % 4 {
+            0 if round > 0 => None,
+            1 if round > 1 => {
+                Some(ShardReport { key_list: Some(Coverage::Partial), ..report(owner, vec![]) })
+            }
+            _ => Some(ShardReport { failure_streak: 5, ..one_failing_key(owner) }),
+        };
+        let next = follow(sample.as_ref(), SampledGroup::owned_by(owner, 1), report);
+        assert_eq!((severities(&next), next.blocked_messages), (vec![(Failing, Error)], 3), "round {round}");
         sample = Some(next);
     }
 }
 
-/// A session begins with an empty report, and a report can be newer than its sample.
 #[test]
-fn failing_message_is_not_stalled_while_reports_omit_it() {
-    let later_reports = [vec![], vec![key_row(7, KeyState::Busy)], vec![failed(7, "e")]];
-    for rows in later_reports {
-        let reports = |round| {
-            let rows = if round < 10 { vec![failed(5, "e")] } else { rows.clone() };
-            [(0, report("m", rows))].into()
-        };
-        let sample = run(SampledGroup::owned_by("m", 1), 14, reports, |round| [at(10 + round, &[5, 7])]);
-        let problem = only_problem(&sample);
-        assert_eq!((problem.kind, problem.severity), (Failing, Severity::Error), "{rows:?}");
-        assert!(problem.message.contains("began 65s ago"), "{problem:?}");
+fn first_sample_of_a_group_without_consumers_has_its_error() {
+    let group = Arc::new(SampledGroup::owned_by("m", 1).without_members());
+    let mut first = sample_at(None, &group, Wait::default(), [at(5, &[])], Timestamp::from_millis(50_000));
+    first.find_problems(None, &group_key(), &BTreeMap::new(), &LagSettings::default());
+    assert_eq!(severities(&first), [(NoConsumer, Error)]);
+}
+
+#[test]
+fn taken_handlers_come_before_a_failing_key_and_are_an_error_once_stuck() {
+    for (is_stuck, severity) in [(false, Warning), (true, Error)] {
+        let handlers_taken = Some(TakenHandlers { count: 16, waited_ms: 6_000, is_stuck });
+        let report = ShardReport { handlers_taken, ..one_failing_key("m") };
+        let sample = follow(None, SampledGroup::owned_by("m", 1), Some(report));
+        assert_eq!(severities(&sample), [(Stalled, severity), (Failing, Warning)]);
+        assert_eq!(all_problems(&sample).next().unwrap().title, "All 16 handlers are taken");
     }
 }
 
 #[test]
-fn failing_message_stalls_once_reports_have_omitted_it_for_the_stall_timeout() {
-    let reports = |round| [(0, report("m", if round < 10 { vec![failed(5, "e")] } else { vec![] }))].into();
-    let after = |rounds| run(SampledGroup::owned_by("m", 1), rounds, reports, |round| [at(10 + round, &[5])]);
-    assert_eq!(kinds(&after(16)), on(Failing, "0"));
-    assert_eq!(kinds(&after(17)), on(Stalled, "0"));
+fn failures_of_other_keys_do_not_hide_a_message_that_its_owner_has_lost() {
+    let reports = |_| [(0, report("m", vec![failed(6, "e")]))].into();
+    let sample = run(SampledGroup::owned_by("m", 1), 9, reports, |_| [at(1_000, &[5, 6])]);
+    assert_eq!(severities(&sample), [(Stalled, Error), (Failing, Warning)]);
+}
+
+#[test]
+fn unread_shard_stalls_only_if_its_owner_has_a_free_handler() {
+    for has_idle_handlers in [false, true] {
+        let reports = |round| {
+            let working = ShardReport { has_idle_handlers, ..hung(round).remove(&0).unwrap() };
+            [(0, working), (1, report("m", Vec::new()))].into()
+        };
+        let sample = run(SampledGroup::owned_by("m", 2), 8, reports, |_| [at(1_000, &[5]), at(5, &[])]);
+        assert_eq!(sample.problems.is_empty(), !has_idle_handlers);
+    }
 }
 
 #[test]
 fn handler_that_works_and_then_declines_does_not_hang() {
-    let sample = run(SampledGroup::owned_by("m", 1), 100, |round| hung(round % 4), |_| [at(5, &[5])]);
-    assert_eq!(kinds(&sample), []);
+    let sample = run(SampledGroup::owned_by("m", 1), 100, |round| hung(round % 4), |_| [at(1_000, &[5])]);
+    assert_eq!(severities(&sample), []);
 }
 
 #[test]
-fn names_the_job_that_a_members_shards_wait_for() {
-    let sample = run(SampledGroup::owned_by("m", 2), 8, hung, |_| [at(5, &[5]), at(7, &[7])]);
+fn long_job_is_named_and_does_not_hide_the_load() {
+    let sample = run(SampledGroup::owned_by("m", 1), 8, hung, |_| [at(1_000, &[5])]);
     let problem = only_problem(&sample);
-    assert_eq!((problem.kind, problem.shards.len()), (Behind, 2));
-    assert!(problem.message.starts_with("message 5-0 in shard 0 has been running for 35s"), "{problem:?}");
-    assert!(!hint(problem).contains("add consumers"));
+    assert!(problem.detail.starts_with("Message 5-0 in shard 0 has been running for 35s"), "{problem:?}");
+
+    let sample = run(SampledGroup::owned_by("m", 1), 8, hung, |round| [at(5 + round, &[5])]);
+    let titles = Vec::from_iter(all_problems(&sample).map(|problem| problem.title.as_str()));
+    assert_eq!(titles, ["Consumers are behind", "A long job is running"]);
 }
 
 #[test]
 fn names_the_job_that_a_handoff_waits_for() {
-    for (rounds, severity) in [(2, Severity::Info), (8, Severity::Warning)] {
-        let mut group = SampledGroup::owned_by("m", 2);
+    for (rounds, severity) in [(2, Info), (8, Warning)] {
+        let mut group = SampledGroup::owned_by("m", 1);
         group.revoked.insert(0);
-        let sample = run(group, rounds, hung, |_| [at(5, &[5]), at(7, &[7])]);
+        let sample = run(group, rounds, hung, |_| [at(1_000, &[5])]);
         let problem = only_problem(&sample);
         assert_eq!((problem.kind, problem.severity), (Rebalancing, severity));
-        assert!(problem.message.contains("5-0") && hint(problem).contains("handoff_wait"), "{problem:?}");
+        assert!(problem.detail.contains("5-0") && next_step(problem).contains("handoff_wait"), "{problem:?}");
     }
 }
 
 #[test]
-fn declined_message_is_no_error() {
+fn declined_message_is_no_error_and_no_lag() {
     let reports = |_| [(0, report("m", vec![key_row(5, KeyState::Delayed)]))].into();
-    let sample = run(SampledGroup::owned_by("m", 1), 100, reports, |round| [at(10 + round, &[5])]);
+    let sample = run(SampledGroup::owned_by("m", 1), 100, reports, |_| [at(1_000, &[5])]);
     let problem = only_problem(&sample);
-    assert!(!problem.is_error() && problem.message.contains("5-0 in shard 0 was declined"), "{problem:?}");
+    assert!(!problem.is_error() && problem.detail.contains("5-0 in shard 0 was declined"), "{problem:?}");
+    assert_eq!(sample.oldest_unpaused_age_ms, 0);
 }
 
 #[test]
@@ -177,7 +271,7 @@ fn suggests_more_consumers_only_if_one_could_take_over_a_late_shard() {
             [(0, report.clone()), (1, report)].into()
         };
         let sample = run(group, 10, reports, |round| [at(1 + round, &[1 + round]); 2]);
-        sample.notices.iter().any(|problem| hint(problem).contains("add consumers"))
+        sample.notices.iter().any(|problem| next_step(problem).contains("add consumers"))
     };
     assert!(suggests(SampledGroup::owned_by("m", 2), false));
     assert!(!suggests(SampledGroup::owned_by("m", 2), true), "busy keys");
@@ -185,27 +279,16 @@ fn suggests_more_consumers_only_if_one_could_take_over_a_late_shard() {
 }
 
 #[test]
-fn backlog_of_a_long_job_is_not_taken_for_load() {
-    let suggests_consumers = |rounds| {
-        let reports = |round| if round < 10 { hung(round) } else { BTreeMap::new() };
-        let script = |round: u64| [at(5 + round.saturating_sub(9), &[5 + round.saturating_sub(9)]); 2];
-        hint(only_problem(&run(SampledGroup::owned_by("m", 2), rounds, reports, script)))
-            .contains("add consumers")
-    };
-    assert!(!suggests_consumers(11));
-    assert!(suggests_consumers(16));
-}
-
-#[test]
-fn members_without_reports_that_stall_together_are_one_problem() {
-    let sample = last_sample(two_members(), 7, |_| [at(5, &[5]), at(7, &[7])]);
+fn clients_without_reports_get_one_warning() {
+    let sample = last_sample(two_members(), 100, |round| [at(5, &[5]), at(7 + round, &[7])]);
     let problem = only_problem(&sample);
-    assert!(problem.message.starts_with("shards 0-1 of 2 members") && !hint(problem).contains("restart"));
+    assert_eq!((problem.kind, problem.severity), (Stalled, Warning));
+    assert!(problem.detail.starts_with("In shards 0-1 of 2 members"), "{problem:?}");
 }
 
 #[test]
 fn an_outage_and_the_first_new_owner_restart_the_stall_timeout() {
-    let first_error = |outages: &[u64], owner: fn(u64) -> &'static str| {
+    let first_stall = |outages: &[u64], owner: fn(u64) -> &'static str| {
         let mut sample: Option<Sample> = None;
         (0..30).find(|round| {
             let group = Arc::new(SampledGroup::owned_by(owner(*round), 1));
@@ -214,11 +297,11 @@ fn an_outage_and_the_first_new_owner_restart_the_stall_timeout() {
                 next.forgive_outage(previous);
             }
             next.find_problems(sample.as_ref(), &group_key(), &BTreeMap::new(), &LagSettings::default());
-            !sample.insert(next).problems.is_empty()
+            !kinds(sample.insert(next)).is_empty()
         })
     };
-    assert_eq!(first_error(&[], |_| "m"), Some(6));
-    assert_eq!(first_error(&[5], |_| "m"), Some(11));
-    assert_eq!(first_error(&[5, 10, 15], |_| "m"), Some(11));
-    assert_eq!(first_error(&[], |round| if round % 8 < 4 { "m" } else { "n" }), Some(10));
+    assert_eq!(first_stall(&[], |_| "m"), Some(6));
+    assert_eq!(first_stall(&[5], |_| "m"), Some(11));
+    assert_eq!(first_stall(&[5, 10, 15], |_| "m"), Some(11));
+    assert_eq!(first_stall(&[], |round| if round % 8 < 4 { "m" } else { "n" }), Some(10));
 }

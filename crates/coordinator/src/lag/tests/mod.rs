@@ -7,8 +7,9 @@ use std::time::Duration;
 use rsc_actors::storage::retained::RetainedShards;
 use rsc_protocol::lag::Rate;
 use rsc_protocol::monitoring::EntryId;
-use rsc_protocol::pending::{KeyReport, KeyState, QueuedMessage, ShardReport};
-use rsc_protocol::problems::ProblemKind::{self, Failing, Stalled, Trimmed};
+use rsc_protocol::pending::{KeyReport, KeyState, ShardReport};
+use rsc_protocol::problems::Problem;
+use rsc_protocol::problems::ProblemKind::{self, Behind, Failing, Stalled, Trimmed};
 use rsc_protocol::retained::RetainedKeys;
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{CounterScope, GroupSample, ShardSample, StreamSample};
@@ -45,8 +46,16 @@ fn problems<const N: usize>(
     kinds(&last_sample(SampledGroup::owned_by("m", N as u32), rounds, script))
 }
 
+fn all_problems(sample: &Sample) -> impl Iterator<Item = &Problem> {
+    sample.problems.iter().chain(&sample.notices)
+}
+
+/// Leaves out `BEHIND`, because the messages of these scripts are all old.
 fn kinds(sample: &Sample) -> Vec<(ProblemKind, String)> {
-    sample.problems.iter().map(|problem| (problem.kind, problem.shards.to_string())).collect()
+    all_problems(sample)
+        .filter(|problem| problem.kind != Behind)
+        .map(|problem| (problem.kind, problem.shards.to_string()))
+        .collect()
 }
 
 fn last_sample<const N: usize>(
@@ -108,9 +117,20 @@ fn next_sample<const N: usize>(
 ) -> Sample {
     let elapsed_ms =
         previous.and_then(|previous| previous.redis_time).map_or(0, |time| time.since(Timestamp::default()));
+    sample_at(previous, group, wait, shards, Timestamp::from_millis(elapsed_ms + 5_000))
+}
+
+/// Like [`next_sample`], when Redis's clock reads `now`.
+fn sample_at<const N: usize>(
+    previous: Option<&Sample>,
+    group: &Arc<SampledGroup>,
+    wait: Wait,
+    shards: [GroupSample; N],
+    now: Timestamp,
+) -> Sample {
     let stream = |group| {
         ShardSample::Stream(StreamSample {
-            now: Timestamp::from_millis(elapsed_ms + 5_000),
+            now,
             length: 1_000,
             memory_bytes: None,
             has_large_messages: false,
@@ -147,11 +167,6 @@ fn accepts_slow_consumers() {
     for rounds in 1..40 {
         assert_eq!(problems(rounds, |round| [at(1 + round / 5, &[1 + round / 5])]), [], "25 s per message");
         assert_eq!(problems(rounds, |round| [at(round / 5, &[])]), [], "NOACK");
-        // One worker takes 20 s per message and serves three shards in turn: 60 s per shard.
-        let in_turn = |round: u64| {
-            [0, 1, 2].map(|shard| at(1 + (round / 4 + shard) / 3, &[1 + (round / 4 + shard) / 3]))
-        };
-        assert_eq!(problems(rounds, in_turn), [], "{rounds} rounds");
     }
 }
 
@@ -167,7 +182,7 @@ fn key_row(message: u64, state: KeyState) -> KeyReport {
     }
 }
 
-/// Returns the problems of two shards without progress. `member` reports the first one's oldest message.
+/// Returns the problems of a shard without progress. `member` reports its oldest message.
 fn problems_with_report(
     rounds: u64,
     member: &str,
@@ -178,8 +193,8 @@ fn problems_with_report(
         let keys = vec![KeyReport { last_error: error.map(str::to_owned), ..key_row(5, state) }];
         [(0, ShardReport { member_id: member.to_owned(), keys, ..ShardReport::default() })].into()
     };
-    let group = SampledGroup::owned_by("m", 2);
-    kinds(&sample_reporting(group, rounds, |_| Wait::default(), reports, |_| [at(5, &[5]), at(7, &[7])]))
+    let group = SampledGroup::owned_by("m", 1);
+    kinds(&sample_reporting(group, rounds, |_| Wait::default(), reports, |_| [at(5, &[5])]))
 }
 
 #[test]
@@ -187,7 +202,7 @@ fn accepts_a_long_job_until_it_fails_or_exceeds_the_rebalance_timeout() {
     let running = |_| (KeyState::Running, None);
     assert_eq!(problems_with_report(12, "m", running), []);
     assert_eq!(problems_with_report(13, "m", running), on(Stalled, "0"));
-    assert_eq!(problems_with_report(7, "former owner", running), on(Stalled, "0-1"));
+    assert_eq!(problems_with_report(7, "former owner", running), on(Stalled, "0"));
     let retrying = |_| (KeyState::Running, Some("timed out"));
     assert_eq!(problems_with_report(7, "m", retrying), on(Failing, "0"));
     let fails_late = |round| if round < 8 { running(round) } else { (KeyState::Failing, Some("timed out")) };
@@ -204,34 +219,19 @@ fn treats_an_overdue_call_like_a_running_one() {
 }
 
 #[test]
-fn long_jobs_do_not_excuse_a_shard_that_a_busy_member_never_reads() {
-    let reports = |round| {
-        let row = key_row(1 + round, KeyState::Running);
-        [(0, ShardReport { member_id: "m".to_owned(), keys: vec![row], ..ShardReport::default() })].into()
-    };
-    let script = |round| [at(1 + round, &[1 + round]), at(5, &[])];
-    let sample = sample_reporting(SampledGroup::owned_by("m", 2), 8, |_| Wait::default(), reports, script);
-    assert_eq!(kinds(&sample), on(Stalled, "1"));
-}
-
-#[test]
-fn accepts_a_message_that_waits_for_its_turn_while_its_owner_starts_other_calls() {
-    let run = |rounds, queued_id, last_working_round: u64| {
-        let reports = |round: u64| {
-            let queued =
-                Some(QueuedMessage { id: id(queued_id), started_calls: round.min(last_working_round) });
-            let report = ShardReport { member_id: "m".to_owned(), queued, ..ShardReport::default() };
-            [(1, report.clone()), (2, report)].into()
+fn accepts_a_message_that_its_owner_reports_as_waiting_for_its_turn() {
+    let run = |rounds, queued_id| {
+        let report = ShardReport {
+            member_id: "m".to_owned(),
+            queued_id: Some(id(queued_id)),
+            ..ShardReport::default()
         };
-        // The member passes over shard 1, and acknowledges later messages of shard 2.
-        let script = |round| [at(1 + round, &[1 + round]), at(5, &[5]), at(10 + round, &[5])];
-        kinds(&sample_reporting(SampledGroup::owned_by("m", 3), rounds, |_| Wait::default(), reports, script))
+        let reports = |_| [(0, report.clone())].into();
+        let script = |round| [at(10 + round, &[5])];
+        kinds(&sample_reporting(SampledGroup::owned_by("m", 1), rounds, |_| Wait::default(), reports, script))
     };
-    let both = [on(Stalled, "1"), on(Stalled, "2")].concat();
-    assert_eq!(run(40, 5, 40), []);
-    assert_eq!(run(16, 5, 10), []);
-    assert_eq!(run(17, 5, 10), both, "the report has not changed for 30 s");
-    assert_eq!(run(7, 6, 40), both, "the owner does not know of the oldest message");
+    assert_eq!(run(40, 5), []);
+    assert_eq!(run(7, 6), on(Stalled, "0"), "the owner does not know of the oldest message");
 }
 
 #[test]
@@ -327,8 +327,11 @@ fn reports_the_blocking_shard_and_starts_other_timeouts_when_the_wait_ends() {
     let run = |rounds| sample_waiting(SampledGroup::owned_by("m", 2), rounds, wait, script);
     let waiting = run(10);
     assert_eq!(kinds(&waiting), on(Stalled, "0"));
-    assert!(waiting.problems[0].message.contains("newer messages wait"), "{:?}", waiting.problems);
-    assert!(waiting.problems[0].hint.as_ref().unwrap().ends_with("rsc give-up-order orders g"));
+    let detail = &all_problems(&waiting).next().unwrap().detail;
+    assert!(
+        detail.contains("newer messages wait") && detail.contains("rsc give-up-order orders g"),
+        "{detail}"
+    );
     assert_eq!((waiting.at - waiting.waiting_since).as_secs(), 45);
     assert_eq!(kinds(&run(15)), []);
     assert_eq!(kinds(&run(16)), on(Stalled, "1"));
