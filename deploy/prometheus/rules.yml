@@ -7,7 +7,8 @@
 #
 # One incident fires one alert, however many instances and clients see it. Causes come first and
 # have the shortest `for`, and `unless` keeps their symptoms quiet. Keep all rules in one group,
-# because Prometheus evaluates the rules of a group in order.
+# because Prometheus evaluates the rules of a group in order. An alert must never silence one that can
+# have a different cause.
 #
 # `increase` misses a counter that first appears with a nonzero value, or reappears with the same
 # value after a restart. `max_over_time((x unless x offset 1m)[10m:30s]) > 0` covers both cases.
@@ -64,6 +65,9 @@ groups:
       # Present during an outage that has paged, and while clients recover from it.
       - record: rsc:outage
         expr: max(max_over_time(ALERTS{alertname=~"RscDown|RscRedisUnreachable|RscRedisFull|RscRedisCommandsRejected", alertstate="firing"}[5m]))
+      # The same without a full Redis, in which consumers keep working. It is often their backlog that fills it.
+      - record: rsc:consumer_outage
+        expr: max(max_over_time(ALERTS{alertname=~"RscDown|RscRedisUnreachable|RscRedisCommandsRejected", alertstate="firing"}[5m]))
 
       # Coordinators export no group metrics while they cannot read Redis. A failover that is too short
       # to page must not resolve the alerts of problems that remain.
@@ -138,27 +142,28 @@ groups:
           severity: critical
         annotations:
           summary: Messages of {{ $labels.stream }} are lost or will not be read
-          description: A shard was trimmed or deleted, or written to after its removal. Run rsc lag to see the shards and the remedy.
+          description: A shard was trimmed or deleted, or written to after its removal. Run rsc describe to see the shards and the next step.
           runbook_url: docs/runbooks/messages-not-flowing.md
 
-      # Problems of one group or stream. The value names the cause, because a label would restart the
-      # alert whenever the cause changes.
+      # Problems of one group or stream. Each kind has an alert of its own, so that a second cause pages
+      # too. Kinds that alternate, as in a crash loop, keep each other pending. A coordinator that has just
+      # started needs a while to find a stall again, which must not resolve the alert.
       - alert: RscMessagesNotFlowing
         expr: |
-          max by (stream, group) (
-            3 * rsc:group_problem{kind="FAILING", severity="ERROR"}
-            or 2 * rsc:group_problem{kind="STALLED", severity="ERROR"}
-            or rsc:group_problem{kind="NO_CONSUMER", severity="ERROR"}
+          max by (stream, group, kind) (
+            max_over_time(rsc:group_problem{kind=~"FAILING|STALLED|NO_CONSUMER", severity="ERROR"}[40s])
+            and on (stream, group) rsc:group_problem{kind=~"FAILING|STALLED|NO_CONSUMER", severity="ERROR"}
           )
           unless on (stream, group) rsc_group_healthy == 0
-          unless on () rsc:outage
+          unless on () rsc:consumer_outage
         for: 1m
+        keep_firing_for: 1m
         labels:
           severity: critical
         annotations:
           summary: >-
             Messages of {{ $labels.stream }}/{{ $labels.group }} are not flowing, because
-            {{ if eq $value 3.0 }}the handler fails{{ else if eq $value 2.0 }}a shard is stalled{{ else }}there is no consumer{{ end }}
+            {{ if eq $labels.kind "FAILING" }}the handler fails{{ else if eq $labels.kind "STALLED" }}a consumer is stalled{{ else }}there is no consumer{{ end }}
           description: Run rsc describe to see the error, the shards and the remedy.
           runbook_url: docs/runbooks/messages-not-flowing.md
 
@@ -171,8 +176,7 @@ groups:
           )
       - alert: RscResizeStuck
         expr: |
-          max by (stream) (rsc:group_problem{kind="RESIZE_BLOCKED"})
-          unless on (stream) rsc:paged_group
+          max by (stream) (rsc:group_problem{kind="RESIZE_BLOCKED"} unless on (stream, group) rsc:paged_group)
           unless on () rsc:outage
         for: 5m
         labels:
@@ -182,13 +186,20 @@ groups:
           description: A consumer group is not draining a removed shard. Run rsc migrations to see which one, and the remedy.
           runbook_url: docs/runbooks/other.md#a-resize-is-stuck
 
-      # A group that was stuck gets an hour to catch up.
+      # The age leaves out the messages of failing and declined keys. A group that was stuck gets an hour
+      # to catch up, as long as it is doing so.
       - alert: RscLagHigh
         expr: |
           max by (stream, group) (rsc_group_oldest_unacked_age_seconds) > 900
-          unless on (stream, group) rsc_group_degraded == 1
-          unless on (stream, group) max_over_time(rsc:paged_group[1h])
-          unless on () max_over_time(rsc:outage[1h])
+          unless on (stream, group) rsc:paged_group
+          unless on () rsc:consumer_outage
+          unless on (stream, group) (
+            delta(rsc_group_oldest_unacked_age_seconds[5m]) < 0
+            and on (stream, group) (
+              max_over_time(rsc:paged_group[1h])
+              or (rsc_group_oldest_unacked_age_seconds and on () max_over_time(rsc:consumer_outage[1h]))
+            )
+          )
         for: 5m
         labels:
           severity: critical
@@ -196,10 +207,13 @@ groups:
           summary: '{{ $labels.stream }}/{{ $labels.group }} is {{ $value | humanizeDuration }} behind'
           description: Run rsc lag to see whether the cause is a long job, a busy key or the load. Set the threshold to the delay that your application tolerates.
           runbook_url: docs/runbooks/messages-not-flowing.md#lag-is-high
+      # Failing keys open a ticket, because some keys of a large service are always failing. To page for
+      # them, see docs/operations/monitoring.md.
       - alert: RscGroupNeedsAttention
         expr: |
           max by (stream, group, kind) (
             rsc:group_problem{kind=~"MEMBER_MISBEHAVING|CORRECTION|DEAD_LETTERS"}
+            or rsc:group_problem{kind=~"FAILING|STALLED", severity="WARNING"}
             or (rsc_group_problem{kind="NO_CONSUMER"} unless on (stream, group) rsc_group_lag_sample_age_seconds)
             or (
               rsc_group_problem{kind="RESIZING"}
@@ -207,9 +221,10 @@ groups:
               unless on (stream) max_over_time(rsc_group_problem{kind="RESIZE_BLOCKED"}[5m])
             )
           )
-          unless on (stream, group) rsc:paged_group
-          unless on () rsc:outage
+          unless on (stream, group) rsc_group_healthy == 0
+          unless on () rsc:consumer_outage
         for: 2m
+        keep_firing_for: 1m
         labels:
           severity: warning
         annotations:
@@ -355,11 +370,14 @@ groups:
             unless on () rsc:lasting_unavailability
           )
           unless on () max_over_time(ALERTS{alertname="RscWritesLost", alertstate="firing"}[15m])
+          or label_replace(max(rsc_redis_may_evict) == 1, "cause", "eviction", "", "")
         for: 90s
         labels:
           severity: warning
         annotations:
-          summary: Group metadata had a TTL, was briefly unreadable, or is ahead of the Redis clock
+          summary: >-
+            {{ if $labels.cause }}The maxmemory-policy of Redis can evict messages and group metadata{{ else }}Group
+            metadata had a TTL, was briefly unreadable, or is ahead of the Redis clock{{ end }}
           description: The groups still work. Run rsc doctor, and see the coordinators' logs.
           runbook_url: docs/runbooks/metadata-lost-or-corrupt.md#metadata-is-at-risk
       - alert: RscRecordsLost

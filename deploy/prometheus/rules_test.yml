@@ -8,8 +8,8 @@ rule_files:
   - rules.yml
 evaluation_interval: 15s
 tests:
-  # A handler bug: one message is stuck, then the whole shard. It blocks a resize and retention,
-  # and the group needs time to catch up afterwards.
+  # A handler bug: every key fails, and then the consumer hangs, which pages again. That blocks a resize
+  # and retention, and the group needs time to catch up afterwards. Its dead letters outlast it.
   - interval: 15s
     input_series:
       - &up { series: 'up{job="rsc",instance="a"}', values: '1x240' }
@@ -28,7 +28,7 @@ tests:
       - alertname: RscMessagesNotFlowing
         eval_time: 5m
         exp_alerts:
-          - exp_labels: { stream: orders, group: billing, severity: critical }
+          - exp_labels: { stream: orders, group: billing, kind: FAILING, severity: critical }
             exp_annotations:
               summary: Messages of orders/billing are not flowing, because the handler fails
               description: Run rsc describe to see the error, the shards and the remedy.
@@ -37,7 +37,68 @@ tests:
       - expr: &fired count by (alertname) (max_over_time(ALERTS{alertstate="firing"}[1h]))
         eval_time: 45m
         exp_samples:
-          - { labels: '{alertname="RscMessagesNotFlowing"}', value: 1 }
+          - { labels: '{alertname="RscMessagesNotFlowing"}', value: 2 }
+          - { labels: '{alertname="RscGroupNeedsAttention"}', value: 1 }
+  # One key fails for an hour, and all others succeed.
+  - interval: 15s
+    input_series:
+      - *up
+      - &failing_key { series: 'rsc_group_problem{instance="a",stream="orders",group="billing",kind="FAILING",severity="WARNING"}', values: '1x240' }
+      - { series: 'rsc_group_oldest_unacked_age_seconds{instance="a",stream="orders",group="billing"}', values: '0x240' }
+    promql_expr_test:
+      - expr: &fired_kinds count by (alertname, kind, severity) (max_over_time(ALERTS{alertstate="firing"}[1h]))
+        eval_time: 60m
+        exp_samples:
+          - &ticket { labels: '{alertname="RscGroupNeedsAttention",kind="FAILING",severity="warning"}', value: 1 }
+  # The same, and every consumer dies at 30m. The backlog has filled Redis by then.
+  - interval: 15s
+    input_series:
+      - *up
+      - *failing_key
+      - { series: 'rsc_group_lag_sample_age_seconds{instance="a",stream="orders",group="billing"}', values: '2x240' }
+      - { series: 'rsc_redis_out_of_memory{instance="a"}', values: '0x99 1x140' }
+      - { series: 'rsc_group_problem{instance="a",stream="orders",group="billing",kind="NO_CONSUMER",severity="ERROR"}', values: '_x123 1x117' }
+    promql_expr_test:
+      - expr: *fired_kinds
+        eval_time: 33m
+        exp_samples:
+          - *ticket
+          - { labels: '{alertname="RscRedisFull",severity="critical"}', value: 1 }
+          - { labels: '{alertname="RscMessagesNotFlowing",kind="NO_CONSUMER",severity="critical"}', value: 1 }
+  # The same, and after a short outage the group is overloaded.
+  - interval: 15s
+    input_series:
+      - *up
+      - *failing_key
+      - { series: 'rsc_group_problem{instance="a",stream="orders",group="billing",kind="STALLED",severity="ERROR"}', values: '_x12 1x8 stale' }
+      - { series: 'rsc_group_oldest_unacked_age_seconds{instance="a",stream="orders",group="billing"}', values: '0x12 0+11x228' }
+    promql_expr_test:
+      - expr: *fired_kinds
+        eval_time: 30m
+        exp_samples:
+          - *ticket
+          - { labels: '{alertname="RscMessagesNotFlowing",kind="STALLED",severity="critical"}', value: 1 }
+          - { labels: '{alertname="RscLagHigh",severity="critical"}', value: 1 }
+  # The only coordinator restarts during a stall, and needs the stall timeout to find it again.
+  - interval: 15s
+    input_series:
+      - *up
+      - { series: 'rsc_group_problem{instance="a",stream="orders",group="billing",kind="STALLED",severity="ERROR"}', values: '1x19 stale _x2 1x40' }
+    promql_expr_test:
+      - expr: sum(count_over_time(ALERTS{alertname="RscMessagesNotFlowing", alertstate="pending"}[5m]))
+        eval_time: 8m
+        exp_samples: []
+  # Consumers are in a crash loop, so that no kind of error lasts for a minute.
+  - interval: 15s
+    input_series:
+      - *up
+      - { series: 'rsc_group_problem{instance="a",stream="orders",group="billing",kind="STALLED",severity="ERROR"}', values: '1 1 stale _ 1 1 stale _ 1 1 stale' }
+      - { series: 'rsc_group_problem{instance="a",stream="orders",group="billing",kind="NO_CONSUMER",severity="ERROR"}', values: '_ _ 1 1 stale _ 1 1 stale' }
+    promql_expr_test:
+      - expr: *fired
+        eval_time: 45m
+        exp_samples:
+          - { labels: '{alertname="RscMessagesNotFlowing"}', value: 2 }
   # The only consumer crashes.
   - interval: 15s
     input_series:
@@ -58,7 +119,7 @@ tests:
       - alertname: RscMessagesNotFlowing
         eval_time: 5m
         exp_alerts:
-          - exp_labels: { stream: orders, group: billing, severity: critical }
+          - exp_labels: { stream: orders, group: billing, kind: NO_CONSUMER, severity: critical }
             exp_annotations:
               summary: Messages of orders/billing are not flowing, because there is no consumer
               description: Run rsc describe to see the error, the shards and the remedy.
@@ -161,6 +222,17 @@ tests:
         eval_time: 45m
         exp_samples:
           - { labels: '{alertname="RscRedisFull"}', value: 1 }
+  # One node of a cluster gets an allkeys-* policy.
+  - interval: 15s
+    input_series:
+      - *up
+      - { series: 'rsc_redis_may_evict{instance="a",node="r1"}', values: '0x240' }
+      - { series: 'rsc_redis_may_evict{instance="a",node="r2"}', values: '0x7 1x112 0x120' }
+    promql_expr_test:
+      - expr: *fired
+        eval_time: 45m
+        exp_samples:
+          - { labels: '{alertname="RscMetadataAtRisk"}', value: 1 }
   # Redis rejects writes, or lacks a command.
   - interval: 15s
     input_series:

@@ -23,8 +23,9 @@ spec:
     - type: prometheus
       metadata:
         serverAddress: http://prometheus-operated.monitoring:9090
+        # More consumers do not help the messages behind a failing or declined key, so leave those out.
         # Every coordinator exports the same group, so take the maximum rather than the sum.
-        query: max(rsc_group_lag{stream="orders", group="billing"})
+        query: max(rsc_group_lag{stream="orders", group="billing"} - rsc_group_blocked_messages)
         # Unacknowledged messages per consumer. Keep it at most 1000: a longer backlog can be reported
         # as at least 1000 per shard.
         threshold: "1000"

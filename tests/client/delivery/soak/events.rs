@@ -13,10 +13,13 @@ use super::workers::{KINDS, Kind};
 use crate::delivery::harness::now_us;
 use crate::production::STREAM;
 
-pub(super) const NOT_FLOWING_ALERT: &str = "RscMessagesNotFlowing";
-/// These wait for a person: the message that fails throughout the run, and the dead letters.
+/// The page for an outage of the handlers.
+pub(super) const OUTAGE_PAGE: &str = "RscMessagesNotFlowing FAILING";
+/// The ticket for the message that fails throughout the run.
+pub(super) const FAILING_TICKET: &str = "RscGroupNeedsAttention FAILING";
+/// These wait for a person, and none pages: that message, which also holds back retention, and the dead letters.
 pub(super) const LASTING_ALERTS: [&str; 3] =
-    ["FAILING", NOT_FLOWING_ALERT, "RscGroupNeedsAttention DEAD_LETTERS"];
+    [FAILING_TICKET, "RscRetentionHeldBack", "RscGroupNeedsAttention DEAD_LETTERS"];
 
 /// Long enough to page if it were taken for a stall, and well within `handler_timeout`.
 const LONG_JOB: Duration = Duration::from_secs(110);
@@ -27,8 +30,8 @@ const BUSY_KEYS: usize = 50;
 const TIMING_OUT_PER_SHARD: usize = 20;
 /// Those of them that begin at once, and then take all but two of a worker's 16 handlers.
 const FIRST_TO_TIME_OUT: usize = 7;
-/// Longer than the stall timeout, and than the longest delay of a retry.
-const DATABASE_OUTAGE: Duration = Duration::from_secs(60);
+/// Long enough to page. Sampling, scraping, evaluating and the alert's `for` can take 100 s together.
+const DATABASE_OUTAGE: Duration = Duration::from_secs(120);
 /// The time between two crashes.
 const CRASH_INTERVAL: Duration = Duration::from_secs(4);
 /// How long a killed Redis server stays away after it has been replaced.
@@ -104,7 +107,10 @@ impl Event {
     /// Returns whether an alert or an error of the group is true during the event. The
     /// [`LASTING_ALERTS`] always are.
     pub(super) fn justifies(self, alert: &str) -> bool {
-        self.is_failover() && alert == "RscRedisUnreachable"
+        match self {
+            Event::DatabaseOutage => ["FAILING", OUTAGE_PAGE].contains(&alert),
+            _ => self.is_failover() && alert == "RscRedisUnreachable",
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 use rsc_protocol::streams::DeadLetterList;
 use serde_json::{Value, json};
 
-use super::events::{Event, LASTING_ALERTS, NOT_FLOWING_ALERT};
+use super::events::{Event, FAILING_TICKET, LASTING_ALERTS, OUTAGE_PAGE};
 use super::prometheus::{Episode, FIRING, GROUP_ERRORS};
 use super::traffic::{Dependency, Ledger};
 use super::waits::{MAX_WAIT, Waits};
@@ -15,7 +15,7 @@ use crate::production::{GROUP, MAXMEMORY, STREAM};
 const PROMETHEUS_DELAY: u64 = 20;
 /// Publishing must work again this many seconds after the start of a failover.
 const MAX_FAILOVER_SECONDS: u64 = 20;
-/// The page for the failing message silences the alert that this problem would fire.
+/// Unlike its alert, this problem is present from the first dead letter on.
 const DEAD_LETTERS: &str = r#"max by (kind) (rsc_group_problem{kind="DEAD_LETTERS"})"#;
 
 pub(super) struct Verdict {
@@ -147,8 +147,14 @@ impl Soak {
                 self.violations.push(format!("no event justifies {}", self.describe(episode)));
             }
         }
-        if !episodes.iter().any(|episode| episode.name == NOT_FLOWING_ALERT) {
+        if !episodes.iter().any(|episode| episode.name == FAILING_TICKET) {
             self.violations.push("no alert has reported the failing message".to_owned());
+        }
+        for (_, span) in self.events.iter().filter(|(event, _)| *event == Event::DatabaseOutage) {
+            if !episodes.iter().any(|episode| episode.name == OUTAGE_PAGE && span.contains(&episode.first)) {
+                self.violations
+                    .push(format!("the outage in second {} did not page", span.start() - self.started));
+            }
         }
         match self.prometheus.episodes(DEAD_LETTERS, self.started, now()).await.first() {
             None => self.violations.push("no problem has reported the dead letter".to_owned()),
