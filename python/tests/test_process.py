@@ -17,7 +17,8 @@ PROGRAMS = {
             while not os.path.exists("resume"):
                 time.sleep(0.01)
 
-        with rsc.Consumer(*ARGS, **URLS, concurrency=1, member_id="m", on_revoked=print) as consumer:
+        options = dict(concurrency=1, member_id="m", on_revoked=print)
+        with rsc.Consumer(*ARGS, **URLS, **options) as consumer:
             print(consumer.run(handle))
         assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
     """,
@@ -28,7 +29,8 @@ PROGRAMS = {
                 await asyncio.sleep(0.01)
 
         async def main():
-            consumer = rsc.AsyncConsumer(*ARGS, **URLS, concurrency=1, member_id="m", on_revoked=print)
+            options = dict(concurrency=1, member_id="m", on_revoked=print)
+            consumer = rsc.AsyncConsumer(*ARGS, **URLS, **options)
             async with consumer:
                 print(await consumer.run(handle))
 
