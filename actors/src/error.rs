@@ -58,6 +58,21 @@ impl CoordinatorError {
         self.in_doubt.as_deref()
     }
 
+    /// Returns what failed, without the hint.
+    #[must_use]
+    pub fn message(&self) -> &str {
+        &self.message
+    }
+
+    /// Returns the advice on how to fix the error, if there is more to do than to try again.
+    #[must_use]
+    pub fn hint(&self) -> Option<&str> {
+        match &self.hint {
+            Some(Hint::Text(hint)) => Some(hint),
+            Some(Hint::Retry) | None => None,
+        }
+    }
+
     /// Creates an error without a hint.
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         Self { code, message: message.into(), hint: None, in_doubt: None, source: None }

@@ -6,18 +6,16 @@ use rsc_cli::process::time::{ago, due};
 use rsc_coordinator::GroupSnapshot;
 use rsc_core::{Group, Member, Warning, WarningKind};
 use rsc_protocol::diagnostics::{HoldCause, ShardRow, ShardState};
-use rsc_protocol::problems::{Problem, ProblemKind, Severity};
+use rsc_protocol::problems::{Action, Problem, ProblemKind, Severity, capitalized, sentence};
 use rsc_protocol::{ShardSet, pluralize};
 
 use super::assignments::revoke_progress;
 use super::deadlines::{Deadlines, hold_deadline};
-use super::problems::command;
 use super::shard_state::shard_rows;
 
-const SLOW_DRAIN_HINT: &str = "to finish sooner, kill the consumer with SIGKILL (SIGTERM lets it finish \
-    first); evicting it helps only if it stops reading when fenced";
-const IDLE_HINT: &str = "the consumer sends heartbeats but has not started reading; check it, or evict it \
-    and stop its process";
+/// `SIGTERM` would let the consumer finish first, and an eviction helps only if it stops reading when fenced.
+const SLOW_DRAIN_STEP: &str = "To finish sooner, kill the consumer with SIGKILL";
+const IDLE_STEP: &str = "If the consumer does not start reading, stop its process and evict it";
 
 /// Lists misbehaving and silent members, and everything that a rebalance is waiting for.
 ///
@@ -42,7 +40,7 @@ pub(super) fn problems(snapshot: &GroupSnapshot, jobs: &[Problem]) -> Vec<Proble
             // The member would rejoin, so do not suggest evicting it.
             WarningKind::DuplicateId | WarningKind::NeverDrains => {
                 for problem in problems.iter_mut().filter(|problem| problem.is_about(member_id)) {
-                    problem.hint = None;
+                    problem.next_step = None;
                 }
             }
             WarningKind::Zombie => {}
@@ -52,15 +50,14 @@ pub(super) fn problems(snapshot: &GroupSnapshot, jobs: &[Problem]) -> Vec<Proble
     problems
 }
 
-fn rebalancing(member_id: &str, shards: ShardSet, message: String) -> Problem {
-    let problem = Problem::new(ProblemKind::Rebalancing, Severity::Info, shards, message);
+fn rebalancing(member_id: &str, shards: ShardSet, title: &str, detail: &str) -> Problem {
+    let problem = Problem::new(ProblemKind::Rebalancing, Severity::Info, shards, title, sentence(detail));
     Problem { member_id: Some(member_id.to_owned()), ..problem }
 }
 
-/// Makes a problem a warning, and suggests evicting the member that is overdue.
-fn overdue(problem: Problem, group: &Group, member_id: &str, advice: &str) -> Problem {
-    let evict = command(group, "evict", &[member_id], "");
-    Problem { severity: Severity::Warning, ..problem.with_hint(format!("{advice}: {evict}")) }
+/// Makes a problem a warning with a next step, because its member is overdue.
+fn overdue(problem: Problem, step: &str, action: Action) -> Problem {
+    Problem { severity: Severity::Warning, ..problem.with_next_step(step, action) }
 }
 
 /// Qualifies a deadline that is postponed or that another coordinator enforces.
@@ -74,13 +71,20 @@ fn caveat(snapshot: &GroupSnapshot, deadlines: Deadlines) -> &'static str {
 }
 
 fn misbehaving(group: &Group, warning: &Warning) -> Problem {
-    let message = warning.message(group);
-    let problem =
-        Problem::new(ProblemKind::MemberMisbehaving, Severity::Warning, warning.shards.clone(), message);
+    let title = match warning.kind {
+        WarningKind::KeepsJoining => "A member keeps joining",
+        WarningKind::NeverDrains => "A member never releases shards",
+        WarningKind::Zombie => "A former member still reads",
+        WarningKind::FencedAgain => "A member reads others' shards",
+        WarningKind::DuplicateId => "Processes share a member ID",
+    };
+    let detail = sentence(&warning.message(group));
+    let shards = warning.shards.clone();
+    let problem = Problem::new(ProblemKind::MemberMisbehaving, Severity::Warning, shards, title, detail);
     Problem {
         member_id: Some(warning.member_id.clone()),
         since: Some(warning.since),
-        ..problem.with_hint(warning.hint())
+        ..problem.with_next_step(capitalized(&warning.hint()), Action::ShowMembers)
     }
 }
 
@@ -88,8 +92,9 @@ fn silent(snapshot: &GroupSnapshot, id: &str, member: &Member) -> Option<Problem
     let deadlines = Deadlines::of(snapshot, id);
     let since = deadlines.silent_since?;
     let expiry = deadlines.free_at?;
-    let message = format!(
-        "member {id:?} has stopped sending heartbeats; its last heartbeat was {} and it will expire {}{}",
+    let title = "A member sends no heartbeats";
+    let detail = format!(
+        "The last heartbeat of member {id:?} was {}, and it will expire {}{}.",
         ago(since, snapshot.read_at),
         due(expiry, snapshot.read_at),
         caveat(snapshot, deadlines)
@@ -98,17 +103,18 @@ fn silent(snapshot: &GroupSnapshot, id: &str, member: &Member) -> Option<Problem
         member_id: Some(id.to_owned()),
         since: Some(since),
         until: Some(expiry),
-        ..Problem::new(ProblemKind::MemberSilent, Severity::Warning, member.ownership(), message)
+        ..Problem::new(ProblemKind::MemberSilent, Severity::Warning, member.ownership(), title, detail)
     })
 }
 
 fn delayed_grants(snapshot: &GroupSnapshot) -> Option<Problem> {
     let until = snapshot.group.grants_from.filter(|until| *until > snapshot.read_at)?;
-    let message = format!(
-        "fenced members, or members of a previous group with this name, may still be reading; grants start {}",
+    let title = "Waiting for former members";
+    let detail = format!(
+        "Fenced members, or members of a previous group with this name, may still be reading, so grants start {}.",
         due(until, snapshot.read_at)
     );
-    let problem = Problem::new(ProblemKind::Rebalancing, Severity::Info, ShardSet::new(), message);
+    let problem = Problem::new(ProblemKind::Rebalancing, Severity::Info, ShardSet::new(), title, detail);
     Some(Problem { until: Some(until), ..problem })
 }
 
@@ -133,11 +139,11 @@ fn draining(snapshot: &GroupSnapshot, jobs: &[Problem]) -> impl Iterator<Item = 
             Some(count) => format!("{} in flight", pluralize(count, "message")),
             None => "drain progress not reported".to_owned(),
         };
-        let mut message = format!("member {id:?} has not released {} ({work})", shards.describe());
+        let mut detail = format!("member {id:?} has not released {} ({work})", shards.describe());
         if let Deadlines { fenced_at: Some(fenced), free_at: Some(free), silent_since: None, .. } = deadlines
         {
-            message = format!(
-                "{message}; it will be fenced {}{}, and the {goal} completes {} at the latest",
+            detail = format!(
+                "{detail}: it will be fenced {}{}, and the {goal} completes {} at the latest",
                 due(fenced, snapshot.read_at),
                 caveat(snapshot, deadlines),
                 due(free, snapshot.read_at)
@@ -146,13 +152,22 @@ fn draining(snapshot: &GroupSnapshot, jobs: &[Problem]) -> impl Iterator<Item = 
         let job = jobs
             .iter()
             .find(|job| job.is_about(&id) && job.shards.iter().any(|shard| shards.contains(shard)));
-        let mut problem = Problem { until: deadlines.free_at, ..rebalancing(&id, shards, message) };
-        if let Some(job) = job.filter(|_| deadlines.silent_since.is_none()) {
-            problem.message = format!("{}, so {}", job.message, problem.message);
-            problem.severity = job.severity;
-            problem.hint.clone_from(&job.hint);
+        let job = job.filter(|_| deadlines.silent_since.is_none());
+        if let Some(job) = job {
+            detail = format!("{}, so {detail}", job.detail.trim_end_matches('.'));
         }
-        if deadlines.is_drain_overdue { overdue(problem, group, &id, SLOW_DRAIN_HINT) } else { problem }
+        let mut problem = rebalancing(&id, shards, "A member is releasing shards", &detail);
+        problem.until = deadlines.free_at;
+        if let Some(job) = job {
+            problem.title.clone_from(&job.title);
+            problem.severity = job.severity;
+            problem.next_step.clone_from(&job.next_step);
+        }
+        if deadlines.is_drain_overdue {
+            overdue(problem, SLOW_DRAIN_STEP, Action::ShowMembers)
+        } else {
+            problem
+        }
     })
 }
 
@@ -177,12 +192,12 @@ fn holds(snapshot: &GroupSnapshot, shards: &[ShardRow]) -> impl Iterator<Item = 
             HoldCause::LostWrites => "reported shards after metadata loss",
             HoldCause::Other => "was fenced",
         };
-        let message = format!(
-            "{} under a shard hold because {id:?} {cause} and may still be reading; the shard hold ends {}",
+        let detail = format!(
+            "{} under a shard hold that ends {}, because {id:?} {cause} and may still be reading",
             shards.describe_with_verb(),
             due(end, snapshot.read_at)
         );
-        Problem { until: Some(end), ..rebalancing(id, shards, message) }
+        Problem { until: Some(end), ..rebalancing(id, shards, "Shards wait for a former owner", &detail) }
     })
 }
 
@@ -194,9 +209,9 @@ fn pending_grants(shards: &[ShardRow]) -> impl Iterator<Item = Problem> {
         }
     }
     by_member.into_iter().map(|(id, shards)| {
-        let message =
+        let detail =
             format!("{} will be granted to member {id:?} with its next heartbeat", shards.describe());
-        rebalancing(id, shards, message)
+        rebalancing(id, shards, "Shards are being granted", &detail)
     })
 }
 
@@ -207,8 +222,12 @@ fn unconfirmed(snapshot: &GroupSnapshot, id: &str, member: &Member) -> Option<Pr
     }
     let since = member.unconfirmed.map(|grants| grants.since);
     let age = since.map(|since| format!(", granted {}", ago(since, snapshot.read_at))).unwrap_or_default();
-    let message = format!("member {id:?} has not confirmed {}{age}", shards.describe());
-    let problem = Problem { since, ..rebalancing(id, shards, message) };
+    let detail = format!("member {id:?} has not confirmed {}{age}", shards.describe());
+    let problem = Problem { since, ..rebalancing(id, shards, "A member has not started reading", &detail) };
     let is_overdue = Deadlines::of(snapshot, id).is_confirmation_overdue;
-    Some(if is_overdue { overdue(problem, &snapshot.group, id, IDLE_HINT) } else { problem })
+    Some(if is_overdue {
+        overdue(problem, IDLE_STEP, Action::Evict { member_id: id.to_owned() })
+    } else {
+        problem
+    })
 }

@@ -2,12 +2,11 @@
 //!
 //! The metadata shows who reads which shard, and the lag sample shows whether that works.
 
-use rsc_cli::admin::shell_command;
 use rsc_coordinator::{CoordinatorError, GroupSnapshot};
 use rsc_core::Group;
 use rsc_protocol::lag::GroupLag;
-use rsc_protocol::problems::{Problem, ProblemKind, Severity};
-use rsc_protocol::{ShardSet, pluralize};
+use rsc_protocol::problems::{Action, NextStep, Problem, ProblemKind, Severity, capitalized, sentence};
+use rsc_protocol::{ErrorCode, ShardSet, pluralize};
 
 use super::ownership;
 
@@ -20,8 +19,7 @@ pub(crate) fn problems(snapshot: Result<&GroupSnapshot, &CoordinatorError>, lag:
         Err(error) | Ok(GroupSnapshot { blocked: Some(error), .. }) => {
             // A stale sample has the same cause.
             problems.retain(|problem| problem.kind != ProblemKind::SampleStale);
-            let message = error.to_string();
-            problems.push(Problem::new(ProblemKind::Unavailable, Severity::Error, ShardSet::new(), message));
+            problems.push(unavailable(error));
         }
         Ok(snapshot) => {
             let group = &snapshot.group;
@@ -38,10 +36,15 @@ pub(crate) fn problems(snapshot: Result<&GroupSnapshot, &CoordinatorError>, lag:
     problems
 }
 
-/// Formats an `rsc` command that takes the stream, the group and `more` names.
-pub(super) fn command(group: &Group, subcommand: &str, more: &[&str], flags: &str) -> String {
-    let names = [&[group.key.stream_prefix(), group.key.consumer_group()], more].concat();
-    shell_command(subcommand, &names, flags)
+fn unavailable(error: &CoordinatorError) -> Problem {
+    let title = match error.code {
+        ErrorCode::GroupMetadataMissing => "The metadata is missing",
+        ErrorCode::GroupMetadataCorrupt => "The metadata is corrupt",
+        _ => "The group is unavailable",
+    };
+    let step = capitalized(error.hint().unwrap_or("check Redis"));
+    Problem::new(ProblemKind::Unavailable, Severity::Error, ShardSet::new(), title, sentence(error.message()))
+        .with_next_step(step, Action::RunDoctor)
 }
 
 /// Reports the shards that no member can be assigned. The sampler makes that an error once messages
@@ -53,58 +56,70 @@ fn add_no_consumer(group: &Group, lag: &GroupLag, problems: &mut Vec<Problem>) {
     if unassigned.is_empty() {
         return;
     }
-    let hint = no_consumer_hint(group);
+    let next_step = Some(no_consumer_step(group));
     if let Some(sampled) = problems.iter_mut().find(|problem| problem.kind == ProblemKind::NoConsumer) {
-        sampled.hint = Some(hint);
+        sampled.next_step = next_step;
         return;
     }
     let cause = match group.live_members().next() {
         Some(_) => "every live member is leaving",
         None => "there is no live member",
     };
-    let mut message = format!("{} unassigned because {cause}", unassigned.describe_with_verb());
+    let mut detail = format!("{} unassigned because {cause}", unassigned.describe_with_verb());
     let mut severity = Severity::Info;
     if let Some(backlog) = lag.total.filter(|backlog| backlog.lag > 0) {
-        message += &format!("; the group has {}", backlog.describe());
+        detail += &format!(", and the group has {}", backlog.describe());
         severity = Severity::Warning;
     }
-    problems.push(Problem::new(ProblemKind::NoConsumer, severity, unassigned, message).with_hint(hint));
+    let problem =
+        Problem::new(ProblemKind::NoConsumer, severity, unassigned, "No consumer", sentence(&detail));
+    problems.push(Problem { next_step, ..problem });
 }
 
-fn no_consumer_hint(group: &Group) -> String {
+fn no_consumer_step(group: &Group) -> NextStep {
     let Some(migration) = group.active_migration().filter(|migration| !migration.removed().is_empty()) else {
-        return "start a consumer, or delete the group if it is no longer needed".to_owned();
+        return NextStep::new(
+            "Start a consumer, or delete the group if it is no longer needed",
+            Action::ShowMembers,
+        );
     };
-    let mut hint = "start a consumer, because the resize waits for the group's backlog".to_owned();
-    if !migration.state.is_rollback() && !migration.is_irreversible() {
-        let roll_back = command(group, "rollback", &[&migration.resharding_id], "");
-        hint += &format!("; or run {roll_back}");
+    if migration.state.is_rollback() || migration.is_irreversible() {
+        return NextStep::new(
+            "Start a consumer, because the resize waits for the group's backlog",
+            Action::ShowResize,
+        );
     }
-    let delete = command(group, "delete", &[], "--from-redis --force --reason TEXT");
-    format!("{hint}; or give up the group's position and backlog on every shard with {delete}")
+    let roll_back = Action::RollBack { resharding_id: migration.resharding_id.clone() };
+    NextStep::new("Start a consumer, because the resize waits for the group, or roll it back", roll_back)
 }
 
 fn correction(group: &Group) -> Option<Problem> {
     let correction = group.metadata_correction.as_ref()?;
-    let message = format!(
-        "Redis lost writes (stored version {}, reported version {}); grants and admin changes are \
-         suspended until all members have resynchronised",
+    let detail = format!(
+        "Grants and admin changes are suspended until all members have resynchronised (stored version {}, \
+         reported version {}).",
         correction.target_metadata_version, correction.observed_metadata_version
     );
-    Some(Problem::new(ProblemKind::Correction, Severity::Warning, ShardSet::new(), message))
+    Some(Problem::new(
+        ProblemKind::Correction,
+        Severity::Warning,
+        ShardSet::new(),
+        "Redis lost writes",
+        detail,
+    ))
 }
 
 fn pauses(snapshot: &GroupSnapshot) -> impl Iterator<Item = Problem> {
     let group = &snapshot.group;
     group.controls.pauses.iter().map(|pause| {
         let shards = group.read_set().iter().filter(|shard| pause.covers(*shard)).collect();
-        let message = match snapshot.describe_retained(&shards) {
-            Some(jobs) => format!("{pause}; waiting for {jobs}"),
+        let detail = match snapshot.describe_retained(&shards) {
+            Some(jobs) => format!("{pause} (waiting for {jobs})"),
             None => pause.to_string(),
         };
-        let problem = Problem::new(ProblemKind::Paused, Severity::Info, shards, message);
-        let hint = format!("to continue, run {}", command(group, "resume", &[], ""));
-        Problem { since: Some(pause.since), until: pause.until, ..problem.with_hint(hint) }
+        let problem = Problem::new(ProblemKind::Paused, Severity::Info, shards, "Paused", sentence(&detail))
+            .with_next_step("Resume the group when it should continue", Action::Resume);
+        Problem { since: Some(pause.since), until: pause.until, ..problem }
     })
 }
 
@@ -119,15 +134,17 @@ fn seek(snapshot: &GroupSnapshot) -> Option<Problem> {
         (None, Some(_)) => waiting.as_deref().unwrap_or("moving the cursors"),
         (None, None) => "waiting until no member can be reading",
     };
-    let message = format!("{} paused for a seek to {}: {phase}", shards.describe_with_verb(), seek.to);
-    Some(Problem::new(ProblemKind::Seeking, Severity::Info, shards, message))
+    let detail = format!("{} paused for a seek to {}: {phase}", shards.describe_with_verb(), seek.to);
+    Some(Problem::new(ProblemKind::Seeking, Severity::Info, shards, "Seeking", sentence(&detail)))
 }
 
 fn resize(group: &Group) -> Option<Problem> {
     let migration = group.active_migration()?;
     let change = migration.kind().describe(migration.from_shard_count, migration.to_shard_count);
-    let message = format!("migration {} ({change}) is {}", migration.resharding_id, migration.state.as_str());
-    let problem = Problem::new(ProblemKind::Resizing, Severity::Info, migration.removed(), message);
+    let detail = format!("Migration {} ({change}) is {}.", migration.resharding_id, migration.state.as_str());
+    let problem =
+        Problem::new(ProblemKind::Resizing, Severity::Info, migration.removed(), "Resizing", detail)
+            .with_next_step("Follow its progress", Action::ShowResize);
     Some(Problem { since: Some(migration.created_at), ..problem })
 }
 
@@ -136,20 +153,15 @@ fn key_order_wait(group: &Group, lag: &GroupLag) -> Option<Problem> {
     if !ordering.is_waiting() {
         return None;
     }
-    let message = match ordering.group_wait_cause() {
+    let detail = match ordering.group_wait_cause() {
         Some(cause) => {
-            format!("to keep key order across a resize, all keys wait because {}", cause.describe())
+            format!("To keep key order across a resize, all keys wait because {}.", cause.describe())
         }
         None => format!(
-            "to keep key order across a resize, newer messages of {} wait; other keys continue, except in \
-             consumers that keep shard order",
+            "To keep key order across a resize, newer messages of {} wait until the older ones are finished.",
             pluralize(ordering.held_keys().len() as u64, "key")
         ),
     };
-    // The error of a shard that holds the wait up names the override.
-    let hint = "this ends once the older messages are finished";
-    Some(
-        Problem::new(ProblemKind::KeyOrderWait, Severity::Info, lag.waiting_for.clone(), message)
-            .with_hint(hint),
-    )
+    let title = "Waiting for older messages";
+    Some(Problem::new(ProblemKind::KeyOrderWait, Severity::Info, lag.waiting_for.clone(), title, detail))
 }

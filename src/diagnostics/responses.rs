@@ -60,11 +60,11 @@ pub(crate) fn add_message_data(
     problems: &mut [Problem],
 ) {
     let Ok(group) = GroupKey::new(stream, group) else { return };
-    for problem in problems {
-        match problem.kind {
-            ProblemKind::Failing => problem.common_error = coordinator.lag().common_error(&group),
-            ProblemKind::RedisFillingUp => problem.key = coordinator.lag().filling_key(&group),
-            _ => {}
-        }
+    // A later problem of this kind is about another node, or about eviction.
+    if let Some(problem) = problems.iter_mut().find(|problem| problem.kind == ProblemKind::RedisMemory) {
+        problem.key = coordinator.lag().filling_key(&group);
+    }
+    for problem in problems.iter_mut().filter(|problem| problem.kind == ProblemKind::Failing) {
+        problem.common_error = coordinator.lag().common_error(&group);
     }
 }

@@ -213,7 +213,7 @@ fn grace_period_delays_deadlines() {
             [&flat, &view["pendingShards"][0]["until"], &view["problems"][0]["until"]],
             [&of_shard; 3]
         );
-        (of_shard, view["problems"][0]["message"].as_str().unwrap().contains("expiry grace period"))
+        (of_shard, view["problems"][0]["detail"].as_str().unwrap().contains("expiry grace period"))
     };
     // No heartbeats: the lease ends at 1.5 s, but expiry waits for the grace period.
     assert_eq!(seen(1_600, 9_000), (json!(NOW.plus(9_000)), true));
@@ -234,12 +234,11 @@ fn reports_silent_member_in_stable_group() {
     };
     assert_eq!(reported(750), json!([]));
     let expiry = NOW.plus(1_500);
-    let message = "member \"a\" has stopped sending heartbeats; its last heartbeat was 0s ago and it will \
-         expire in 1s";
+    let message = "The last heartbeat of member \"a\" was 0s ago, and it will expire in 1s.";
     assert_eq!(
         reported(751),
         json!([{"kind": "MEMBER_SILENT", "severity": "WARNING", "memberId": "a", "shards": ShardSet::from([0, 1]),
-            "until": expiry, "since": NOW, "message": message}])
+            "until": expiry, "since": NOW, "title": "A member sends no heartbeats", "detail": message}])
     );
 }
 
@@ -264,7 +263,7 @@ fn problems(group: &Group) -> Vec<(String, String, Vec<u64>, String)> {
     let row = |row: &Value| {
         let shards =
             row["shards"].as_array().unwrap().iter().map(|it| it["shardIndex"].as_u64().unwrap()).collect();
-        (text(&row["kind"]), text(&row["memberId"]), shards, text(&row["message"]))
+        (text(&row["kind"]), text(&row["memberId"]), shards, text(&row["detail"]))
     };
     view["problems"].as_array().unwrap().iter().map(row).collect()
 }
@@ -279,8 +278,8 @@ fn draining_problem_includes_in_flight_count_and_deadline() {
     a.rebalance_deadline_at = Some(NOW.plus(60_000));
     let reported = |work: &str| {
         let message = format!(
-            "member \"a\" has not released shard 1 ({work}); it will be fenced in 1m, and the handoff \
-             completes in 1m 2s at the latest"
+            "Member \"a\" has not released shard 1 ({work}): it will be fenced in 1m, and the handoff \
+             completes in 1m 2s at the latest."
         );
         vec![("REBALANCING".to_owned(), "a".to_owned(), vec![1], message)]
     };
@@ -298,12 +297,12 @@ fn removed_shard_is_not_described_as_handoff() {
     a.rebalance_deadline_at = Some(NOW.plus(60_000));
     let reported = problems(&group);
     assert_eq!((reported.len(), &reported[0].2[..]), (1, &[5][..]), "{reported:?}");
-    assert!(reported[0].3.ends_with("the removal completes in 1m 2s at the latest"), "{reported:?}");
+    assert!(reported[0].3.ends_with("the removal completes in 1m 2s at the latest."), "{reported:?}");
     assert!(!reported[0].3.contains("handoff"), "{reported:?}");
 }
 
 #[test]
-fn unconfirmed_grant_gets_hint_after_one_lease() {
+fn unconfirmed_grant_gets_next_step_after_one_lease() {
     let mut group = group();
     join(&mut group, "a", &[0, 1]);
     let a = member(&mut group, "a");
@@ -318,16 +317,16 @@ fn unconfirmed_grant_gets_hint_after_one_lease() {
         group.updated_at = at;
         assert_eq!(first_member(group)["unconfirmedSince"], json!(NOW));
         let row = &assignments(group)["problems"][0];
-        assert_eq!(row["message"], "member \"a\" has not confirmed shards 0-1, granted 1s ago");
-        assert_eq!(row["severity"] == "WARNING", row["hint"].is_string());
-        row["hint"].as_str().map(str::to_owned)
+        assert_eq!(row["detail"], "Member \"a\" has not confirmed shards 0-1, granted 1s ago.");
+        assert_eq!(row["severity"] == "WARNING", row["nextStep"].is_object());
+        row["nextStep"]["action"].clone()
     };
-    assert_eq!(reported(&mut group, 1_499), None);
-    assert!(reported(&mut group, 1_500).unwrap().contains("check it, or evict it"));
+    assert_eq!(reported(&mut group, 1_499), Value::Null);
+    assert_eq!(reported(&mut group, 1_500), json!({"type": "EVICT", "memberId": "a"}));
 }
 
 #[test]
-fn slow_drain_gets_hint_in_last_third_unless_member_is_silent() {
+fn slow_drain_gets_next_step_in_last_third_unless_member_is_silent() {
     let hints = |now, heartbeat| {
         let mut group = group();
         group.updated_at = NOW.plus(now);
@@ -343,7 +342,7 @@ fn slow_drain_gets_hint_in_last_third_unless_member_is_silent() {
         super::assignments(&snapshot(&group), &GroupLag::default())
             .problems
             .iter()
-            .filter(|row| row.hint.is_some())
+            .filter(|row| row.next_step.is_some())
             .count()
     };
     assert_eq!([hints(40_000, 40_000), hints(41_000, 41_000)], [0, 2]);
@@ -373,12 +372,9 @@ fn repeated_fencing_replaces_other_problems() {
     let rows = view["problems"].as_array().unwrap();
     assert_eq!(rows.len(), 1, "{rows:?}");
     assert_eq!((&rows[0]["kind"], &rows[0]["until"]), (&json!("MEMBER_MISBEHAVING"), &Value::Null));
-    let message = ["message", "hint"].map(|field| rows[0][field].as_str().unwrap()).join("; ");
-    for part in [
-        "shards 0-1; shard 1 is granted to \"b\"",
-        "stop its process (instance id \"i-1\")",
-        "Other members take over",
-    ] {
+    let message =
+        [&rows[0]["detail"], &rows[0]["nextStep"]["text"]].map(|text| text.as_str().unwrap()).join(" ");
+    for part in ["shards 0-1, while shard 1 is granted to \"b\"", "stop its process (instance id \"i-1\")"] {
         assert!(message.contains(part), "{part} is missing in {message}");
     }
 }
@@ -393,7 +389,7 @@ fn no_consumer_is_one_problem_whose_severity_follows_the_backlog() {
     assert_eq!(listed(&lag), [(ProblemKind::NoConsumer, Severity::Info)]);
     lag.total = Some(Backlog { lag: 1, ..Backlog::default() });
     assert_eq!(listed(&lag), [(ProblemKind::NoConsumer, Severity::Warning)]);
-    lag.problems.push(Problem::new(ProblemKind::NoConsumer, Severity::Error, [0].into(), String::new()));
+    lag.problems.push(Problem::new(ProblemKind::NoConsumer, Severity::Error, [0].into(), "", ""));
     assert_eq!(listed(&lag), [(ProblemKind::NoConsumer, Severity::Error)]);
 }
 

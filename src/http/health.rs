@@ -8,7 +8,7 @@ use rsc_protocol::ErrorCode;
 use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::instance::{Health, HealthStatus, ReplicaShortfall, StoreHealth, UnhealthyGroup};
 use rsc_protocol::lag::GroupLag;
-use rsc_protocol::memory::FillingNode;
+use rsc_protocol::memory::{MemoryCondition, MemoryProblem};
 use rsc_protocol::problems::{GroupProblems, Problem};
 use rsc_store::StoreError;
 
@@ -69,9 +69,13 @@ async fn check(state: &AppState, streams: &Streams) -> (Health, InstanceState) {
     // Probe permissions only if Redis responds.
     let can_probe = ready.is_ok() || matches!(store_error, Some(StoreError::Rejected(_)));
     let lag = coordinator.lag().list(allows, MAX_DEGRADED_GROUPS);
+    let describe_first = |condition: MemoryCondition| {
+        lag.memory_problems.iter().find(|node| node.condition == condition).map(describe_memory)
+    };
+    let full_node = describe_first(MemoryCondition::Full);
+    let filling_node = describe_first(MemoryCondition::Filling);
     // A cached probe would contradict a failed read or a full node.
-    let is_probe_outdated =
-        groups.is_err() || lag.filling_nodes.iter().any(|node| node.used_bytes > node.max_bytes);
+    let is_probe_outdated = groups.is_err() || full_node.is_some();
     let mut access =
         if can_probe { coordinator.health().check_access(&known, is_probe_outdated).await } else { None };
     // The store's own error is more specific than the failed requests that it causes.
@@ -91,13 +95,15 @@ async fn check(state: &AppState, streams: &Streams) -> (Health, InstanceState) {
         }
         Err(message) => (None, Vec::new(), Vec::new(), Some(explain(&message))),
     };
+    let unsampled_groups = group_count.unwrap_or(0).saturating_sub(coordinator.lag().sampled_count(allows));
     let unreplicated_groups = coordinator.health().unreplicated_groups();
     let degraded_groups: Vec<GroupProblems> = lag.groups.into_iter().filter_map(errors_of).collect();
 
     // Redis errors can name the keys of any stream.
     let redact = |message: String| if streams.is_limited() { REDACTED.to_owned() } else { message };
     // A full Redis does not block existing groups, so it must not hide a problem that does.
-    let out_of_memory = access.take_if(|access| access.is_out_of_memory).map(|access| access.message);
+    let rejected_probe = access.take_if(|access| access.is_out_of_memory).map(|access| access.message);
+    let out_of_memory = rejected_probe.or(full_node);
 
     let write_error = coordinator.health().recent_write_error();
     let instance = InstanceState {
@@ -122,7 +128,7 @@ async fn check(state: &AppState, streams: &Streams) -> (Health, InstanceState) {
         ready.err().map(|error| explain(error.message())),
         access.map(|access| redact(access.message)),
         out_of_memory.clone(),
-        lag.filling_nodes.first().map(describe_filling),
+        filling_node,
         degraded_groups.first().and_then(|group| describe_degraded(group, lag.degraded_count)),
     ];
     let (status, reason) = match problems.into_iter().flatten().next() {
@@ -148,7 +154,8 @@ async fn check(state: &AppState, streams: &Streams) -> (Health, InstanceState) {
         group_count,
         unhealthy_groups,
         degraded_groups,
-        filling_nodes: lag.filling_nodes,
+        unsampled_groups,
+        memory_problems: lag.memory_problems,
         missing,
         unreplicated_groups,
     };
@@ -174,14 +181,11 @@ fn errors_of(lag: GroupLag) -> Option<GroupProblems> {
 fn describe_degraded(first: &GroupProblems, count: usize) -> Option<String> {
     let problem = first.problems.first()?;
     let name = format!("{}/{}", first.stream_prefix, first.consumer_group);
-    Some(format!("degraded groups: {count}; {name}: {}", problem.message))
+    Some(format!("degraded groups: {count}; {name}: {}", problem.title))
 }
 
-fn describe_filling(node: &FillingNode) -> String {
-    match node.largest_streams.first() {
-        Some(stream) => format!("{}; {}", node.message, stream.message),
-        None => node.message.clone(),
-    }
+fn describe_memory(node: &MemoryProblem) -> String {
+    node.problem.detail.trim_end_matches('.').to_owned()
 }
 
 fn replication_problem(unreplicated_groups: usize) -> Option<String> {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use metrics::gauge;
 use moka::future::Cache;
-use rsc_coordinator::{Coordinator, GroupOverview, GroupSnapshot, NodeMemory};
+use rsc_coordinator::{Coordinator, GroupOverview, GroupSnapshot, MemoryUsage};
 use rsc_core::{Group, HoldCause, Member};
 use rsc_protocol::admin::{GroupState, MemberState};
 use rsc_protocol::diagnostics::ShardState;
@@ -132,14 +132,16 @@ fn record_retention(labels: &Labels<'_>, coordinator: &Coordinator, limit: usize
 fn record_memory(labels: &Labels<'_>, coordinator: &Coordinator) {
     for (node, memory) in coordinator.lag().node_memory() {
         let labels = labels.with("node", &node);
-        if let NodeMemory::Limited { used_bytes, .. } | NodeMemory::Unlimited { used_bytes } = memory {
+        if let MemoryUsage::Limited { used_bytes, .. } | MemoryUsage::Unlimited { used_bytes } = memory.usage
+        {
             labels.set("rsc_redis_memory_used_bytes", used_bytes as f64);
         }
-        if let NodeMemory::Limited { max_bytes, .. } = memory {
+        if let MemoryUsage::Limited { max_bytes, .. } = memory.usage {
             labels.set("rsc_redis_memory_max_bytes", max_bytes as f64);
         }
+        labels.set("rsc_redis_may_evict", memory.evicting_policy.is_some());
     }
-    for node in coordinator.lag().filling_nodes(|_| true) {
+    for node in coordinator.lag().memory_problems(|_| true) {
         for stream in node.largest_streams {
             let labels = labels
                 .with("node", &node.node)
@@ -160,7 +162,7 @@ fn record_group(labels: &Labels<'_>, overview: &GroupOverview, lag: &GroupLag) {
     labels.set("rsc_group_healthy", overview.snapshot.is_ok());
     labels.set("rsc_group_queue_depth", overview.actor.mailbox_depth as f64);
     record_lag(&labels, lag);
-    record_problems(&labels, &problems(overview.snapshot.as_ref(), lag));
+    record_problems(&labels, &problems(overview.snapshot.as_ref(), lag), lag.total.is_some());
     let Ok(snapshot @ GroupSnapshot { group, read_at: now, .. }) = &overview.snapshot else { return };
     let now = *now;
 
@@ -185,8 +187,12 @@ fn record_group(labels: &Labels<'_>, overview: &GroupOverview, lag: &GroupLag) {
     record_members(&labels, group, now);
 }
 
-fn record_problems(labels: &Labels<'_>, problems: &[Problem]) {
-    labels.set("rsc_group_degraded", problems.iter().any(Problem::is_error));
+fn record_problems(labels: &Labels<'_>, problems: &[Problem], is_sampled: bool) {
+    let is_degraded = problems.iter().any(Problem::is_error);
+    // Without a sample, 0 would claim that messages flow.
+    if is_degraded || is_sampled {
+        labels.set("rsc_group_degraded", is_degraded);
+    }
     for same in problems.chunk_by(|one, other| (one.severity, one.kind) == (other.severity, other.kind)) {
         let Problem { kind, severity, .. } = same[0];
         labels.with_variant("kind", kind).with_variant("severity", severity).set("rsc_group_problem", true);
@@ -201,6 +207,7 @@ fn record_lag(labels: &Labels<'_>, lag: &GroupLag) {
     let Some(total) = lag.total.filter(|_| !lag.stale) else { return };
     labels.set("rsc_group_lag", total.lag as f64);
     labels.set("rsc_group_lag_is_at_least", total.lag_is_at_least);
+    labels.set("rsc_group_blocked_messages", lag.blocked_messages as f64);
     labels.set("rsc_group_unread", total.unread as f64);
     labels.set("rsc_group_pending", total.pending as f64);
     labels.set("rsc_group_length", total.length as f64);

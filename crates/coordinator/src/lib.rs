@@ -66,5 +66,5 @@ pub use resize::commands::{RollbackOutcome, ScaleOutcome};
 pub use rsc_actors::error::{CoordinatorError, InDoubt};
 pub use rsc_actors::runtime::Threads;
 pub use rsc_actors::{ActorStatus, CoordinatorSettings, LagSettings};
-pub use rsc_store::{DeadLetterAction, NodeMemory, TRACE_TARGET};
+pub use rsc_store::{DeadLetterAction, MemoryUsage, TRACE_TARGET};
 pub use will::Will;

@@ -3,6 +3,7 @@
 //! Each reading has two uses. [`pressure`] trims a node that is short of memory at once. A separate
 //! job reports what fills a node, because its many reads must not delay trimming.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,17 +26,33 @@ pub(crate) struct MemoryCheck {
     data: Arc<DataOperations>,
     reading: watch::Sender<MemoryReading>,
     last_trim: TrimOutcome,
+    /// The nodes whose eviction policy has been logged.
+    evicting_nodes: BTreeSet<String>,
 }
 
 impl MemoryCheck {
     pub(crate) fn new(data: Arc<DataOperations>) -> Self {
         let reading = watch::Sender::new(MemoryReading::new());
-        MemoryCheck { data, reading, last_trim: TrimOutcome::NothingToTrim }
+        MemoryCheck { data, reading, last_trim: TrimOutcome::NothingToTrim, evicting_nodes: BTreeSet::new() }
     }
 
     /// Returns a receiver of the latest reading.
     pub(crate) fn subscribe(&self) -> watch::Receiver<MemoryReading> {
         self.reading.subscribe()
+    }
+
+    /// Logs each node that may evict messages once, at startup or when its policy changes.
+    fn warn_of_eviction(&mut self, nodes: &MemoryReading) {
+        for (node, memory) in nodes {
+            let Some(policy) = &memory.evicting_policy else {
+                self.evicting_nodes.remove(node);
+                continue;
+            };
+            if self.evicting_nodes.insert(node.clone()) {
+                let hint = "set maxmemory-policy to noeviction, and use another Redis for caches";
+                tracing::warn!(node, policy, hint, "Redis may evict unprocessed messages");
+            }
+        }
     }
 }
 
@@ -51,6 +68,7 @@ impl Job for MemoryCheck {
             .inspect_err(|error| tracing::debug!(%error, "failed to check the memory of Redis"))
             .unwrap_or_default();
         self.data.headroom.forget_nodes_with_room(&nodes);
+        self.warn_of_eviction(&nodes);
         self.reading.send_replace(nodes.clone());
         self.last_trim = pressure::trim(&self.data, &nodes).await;
     }

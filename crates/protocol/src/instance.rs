@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ErrorCode;
 use crate::admin::GroupResponse;
-use crate::memory::FillingNode;
+use crate::memory::MemoryProblem;
 
 /// The response of `/monitoring/health`.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -31,9 +31,13 @@ pub struct Health {
     /// The first 100 groups whose lag sample is stale or shows an error, with those problems.
     #[serde(default)]
     pub degraded_groups: Vec<crate::problems::GroupProblems>,
-    /// The Redis nodes that are close to `maxmemory`, fullest first. Absent if there are none.
+    /// The number of groups that have no lag sample yet, so that `status` says nothing about their messages.
+    #[serde(default)]
+    pub unsampled_groups: usize,
+    /// The Redis nodes that are full, are filling up or may evict messages, in that order. Absent if there
+    /// are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub filling_nodes: Vec<FillingNode>,
+    pub memory_problems: Vec<MemoryProblem>,
     /// Metadata keys that are in the index but do not exist.
     pub missing: Vec<String>,
     /// Groups on this instance whose grants are withheld until `redis.wait-replicas` replicas have

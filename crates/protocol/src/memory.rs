@@ -1,24 +1,37 @@
-//! Redis nodes that are close to `maxmemory`, and what fills them (protocol: "Redis memory").
+//! Redis nodes whose memory puts messages at risk, and what fills them (protocol: "Redis memory").
 
 use serde::{Deserialize, Serialize};
 
 use crate::monitoring::FieldText;
+use crate::problems::{NextStep, Problem};
 
-/// A Redis master that uses at least 90% of its `maxmemory`.
+/// A problem with the memory of one Redis master.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct FillingNode {
+pub struct MemoryProblem {
     /// The node's address.
     pub node: String,
-    /// The bytes that count towards `maxmemory`.
-    pub used_bytes: u64,
-    /// The value of `maxmemory`.
-    pub max_bytes: u64,
-    /// Human-readable summary.
-    pub message: String,
-    /// The five largest streams on the node, largest first, without those hidden from the caller.
+    /// The kind of memory problem.
+    pub condition: MemoryCondition,
+    /// The description, of kind `REDIS_MEMORY`.
+    pub problem: Problem,
+    /// The five largest streams on the node, largest first, without those hidden from the caller. Empty
+    /// for `MAY_EVICT`.
     pub largest_streams: Vec<LargeStream>,
+}
+
+/// The kinds of [`MemoryProblem`], most serious first.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub enum MemoryCondition {
+    /// The node rejects new messages.
+    Full,
+    /// The node uses at least 90% of its `maxmemory`.
+    Filling,
+    /// The node's `maxmemory-policy` lets it evict keys without a TTL, such as shards.
+    MayEvict,
 }
 
 /// The shards that a stream has on one node, or the dead letters of one of its groups.
@@ -40,10 +53,10 @@ pub struct LargeStream {
     /// The first 256 bytes of the key that has most of that backlog. It needs the `MESSAGES` role.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<FieldText>,
-    /// Human-readable description.
-    pub message: String,
-    /// The remedy.
-    pub hint: String,
+    /// One sentence about the stream's size and its cause.
+    pub detail: String,
+    /// The first thing to do. Its action applies to this stream and `consumerGroup`.
+    pub next_step: NextStep,
 }
 
 /// The reason why a stream's messages stay in Redis.

@@ -19,16 +19,18 @@ pub struct Problem {
     /// The member concerned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub member_id: Option<String>,
-    /// Human-readable description. Relative times count from the response.
-    pub message: String,
-    /// The remedy. Absent if there is nothing to do but wait.
+    /// A few words for lists, such as "3 keys are failing". It starts with a capital and has no full stop.
+    pub title: String,
+    /// One sentence, with a capital and a full stop. Relative times count from the response.
+    pub detail: String,
+    /// The first thing to do. Absent if there is nothing to do but wait.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub hint: Option<String>,
+    pub next_step: Option<NextStep>,
     /// The commonest error of a `FAILING` problem's keys: up to 512 bytes of untrusted text. It needs the
     /// `MESSAGES` role, and health never has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub common_error: Option<String>,
-    /// For `REDIS_FILLING_UP`, the first 256 bytes of the key that has most of the group's backlog. It needs
+    /// For `REDIS_MEMORY`, the first 256 bytes of the key that has most of the group's backlog. It needs
     /// the `MESSAGES` role.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<FieldText>,
@@ -41,16 +43,23 @@ pub struct Problem {
 }
 
 impl Problem {
-    /// Creates a problem that has no member, hint or times.
+    /// Creates a problem that has no member, next step or times.
     #[must_use]
-    pub fn new(kind: ProblemKind, severity: Severity, shards: ShardSet, message: String) -> Self {
+    pub fn new(
+        kind: ProblemKind,
+        severity: Severity,
+        shards: ShardSet,
+        title: impl Into<String>,
+        detail: impl Into<String>,
+    ) -> Self {
         Problem {
             kind,
             severity,
             shards,
             member_id: None,
-            message,
-            hint: None,
+            title: title.into(),
+            detail: detail.into(),
+            next_step: None,
             common_error: None,
             key: None,
             since: None,
@@ -58,10 +67,10 @@ impl Problem {
         }
     }
 
-    /// Adds the remedy.
+    /// Sets the next step. See [`NextStep::text`] for the form of `text`.
     #[must_use]
-    pub fn with_hint(self, hint: impl Into<String>) -> Self {
-        Problem { hint: Some(hint.into()), ..self }
+    pub fn with_next_step(self, text: impl Into<String>, action: Action) -> Self {
+        Problem { next_step: Some(NextStep::new(text, action)), ..self }
     }
 
     /// Returns whether it concerns the given member.
@@ -75,6 +84,93 @@ impl Problem {
     pub fn is_error(&self) -> bool {
         self.severity == Severity::Error
     }
+}
+
+/// Starts `text` with a capital, as titles, details and steps do.
+#[must_use]
+pub fn capitalized(text: &str) -> String {
+    let mut characters = text.chars();
+    let first = characters.next().map(|first| first.to_ascii_uppercase());
+    first.into_iter().chain(characters).collect()
+}
+
+/// Turns a clause into a [detail](Problem::detail), with a capital and a full stop.
+#[must_use]
+pub fn sentence(clause: &str) -> String {
+    format!("{}.", capitalized(clause.trim_end_matches('.')))
+}
+
+/// The first thing to do about a [`Problem`].
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct NextStep {
+    /// One short instruction, such as "Fix the cause of the error". It starts with a capital, has no full
+    /// stop, and names no `rsc` command.
+    pub text: String,
+    /// The view or change that helps. The CLI prints it as a command, and the console as a button or a link.
+    pub action: Action,
+}
+
+impl NextStep {
+    /// Creates a step.
+    #[must_use]
+    pub fn new(text: impl Into<String>, action: Action) -> Self {
+        NextStep { text: text.into(), action }
+    }
+}
+
+/// A view or a change that belongs to a [`NextStep`]. It applies to the problem's group or stream.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "type", rename_all = "SCREAMING_SNAKE_CASE")]
+pub enum Action {
+    /// Shows the blocked and busy keys, with their errors.
+    ShowKeys,
+    /// Shows the members.
+    ShowMembers,
+    /// Shows the lag of each shard.
+    ShowLag,
+    /// Shows the dead letters.
+    ShowDeadLetters,
+    /// Shows the stream's resizes, and the groups that they wait for.
+    ShowResize,
+    /// Shows the coordinator's health, with what fills Redis.
+    ShowHealth,
+    /// Checks Redis and the configuration with `rsc doctor`.
+    RunDoctor,
+    /// Resumes the paused shards.
+    Resume,
+    /// Cancels the running seek.
+    CancelSeek,
+    /// Recreates missing shards and Redis consumer groups.
+    RepairShards,
+    /// Changes the stream's retention.
+    SetRetention,
+    /// Resizes the stream.
+    #[serde(rename_all = "camelCase")]
+    Resize {
+        /// The suggested number of shards.
+        shard_count: u32,
+    },
+    /// Rolls a resize back.
+    #[serde(rename_all = "camelCase")]
+    RollBack {
+        /// The group's migration.
+        resharding_id: String,
+    },
+    /// Evicts a member.
+    #[serde(rename_all = "camelCase")]
+    Evict {
+        /// The member.
+        member_id: String,
+    },
+    /// Removes a Redis consumer group of the stream, with its position.
+    #[serde(rename_all = "camelCase")]
+    RemoveFromRedis {
+        /// The Redis consumer group, which the coordinator does not manage.
+        consumer_group: String,
+    },
 }
 
 /// How urgent a [`Problem`] is, most urgent first.
@@ -95,6 +191,8 @@ pub enum Severity {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum ProblemKind {
+    /// A Redis node with keys of the stream is full, is close to `maxmemory`, or may evict those keys.
+    RedisMemory,
     /// The metadata cannot be read or written, so the group rejects heartbeats.
     Unavailable,
     /// The shards could not be sampled recently.
@@ -105,12 +203,8 @@ pub enum ProblemKind {
     Trimmed,
     /// A removed shard has messages that no member will read.
     Stranded,
-    /// Consumers report keys whose handler keeps failing.
-    Failing,
-    /// A shard's oldest message is not acknowledged, and its owner reports no reason.
+    /// A member has no free handler, or a shard's oldest message waits for no known reason.
     Stalled,
-    /// A Redis node with keys of the stream is close to `maxmemory`.
-    RedisFillingUp,
     /// A consumer breaks the protocol, which waiting will not fix.
     MemberMisbehaving,
     /// A member has sent no heartbeat for half a lease.
@@ -127,6 +221,8 @@ pub enum ProblemKind {
     ResizeBlocked,
     /// A message is older than the stall timeout, for example because of a long job or too much load.
     Behind,
+    /// Consumers report keys whose handler keeps failing. Some keys may always do so, so it comes late.
+    Failing,
     /// The dead-letter stream has messages.
     DeadLetters,
     /// A resize is running.

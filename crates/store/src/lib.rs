@@ -18,7 +18,7 @@ pub use api::cursors::{CountRange, CursorMove, Cursors};
 pub use api::drain::{DrainBlocker, DrainStatus, ShardDeletion};
 pub use api::fences::Fences;
 pub use api::manifest::{Manifest, ManifestShard};
-pub use api::node_memory::{NodeMemory, RedisNodes};
+pub use api::node_memory::{MemoryUsage, NodeMemory, RedisNodes, evicts_any_key};
 pub use api::pending::{KeyView, PendingEntry, PendingMessages, ShardPending, SkipOutcome, SkipStep};
 pub use api::sample::{
     CounterScope, GroupCounters, GroupSample, SampleOptions, ShardCounters, ShardSample, StreamSample,

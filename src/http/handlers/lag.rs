@@ -33,7 +33,7 @@ pub(crate) async fn list(
         let mut list = coordinator.lag().list(&includes, limit);
         diagnostics::add_problems(&coordinator, &mut list).await;
         if shows_message_data {
-            list.filling_nodes = coordinator.lag().filling_nodes_with_keys(&includes);
+            list.memory_problems = coordinator.lag().memory_problems_with_keys(&includes);
             for lag in &mut list.groups {
                 diagnostics::add_message_data(
                     &coordinator,

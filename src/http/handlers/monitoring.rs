@@ -28,7 +28,8 @@ pub(crate) async fn health(
     background_json(&state.coordinator, move |coordinator| async move {
         let mut health = check_health(&shared, &streams).await;
         if shows_keys {
-            health.filling_nodes = coordinator.lag().filling_nodes_with_keys(|stream| streams.allows(stream));
+            health.memory_problems =
+                coordinator.lag().memory_problems_with_keys(|stream| streams.allows(stream));
         }
         Ok(health)
     })

@@ -72,7 +72,7 @@ const SERVER: &[Metric] = define! {
     Gauge rsc_build_info(version) "Always 1.";
     Gauge rsc_degraded()
         "1 if the health check finds a problem of this instance or its Redis, or takes longer than 3 s. Problems of groups and a Redis that is only nearly full do not count.";
-    Gauge rsc_redis_out_of_memory() "1 while Redis is at `maxmemory`, so that nothing can be published.";
+    Gauge rsc_redis_out_of_memory() "1 while a Redis master is at `maxmemory`, and rejects new messages.";
     Gauge rsc_group_metrics_complete()
         "0 if this scrape has no group and member series because Redis could not be read within 3 \
          s.";
@@ -149,7 +149,8 @@ const GROUPS: &[Metric] = define! {
     Gauge rsc_group_migration_age_seconds() "Age of the running resize, or 0.";
     Gauge rsc_group_problem(kind, severity)
         "1 for each kind and severity of problem that the group has, such as `STALLED` and `ERROR`.";
-    Gauge rsc_group_degraded() "1 if the group has a problem with the severity `ERROR`.";
+    Gauge rsc_group_degraded()
+        "1 if the group has a problem with the severity `ERROR`. Otherwise 0, once it has been sampled.";
     Gauge rsc_group_queue_depth() "Requests queued for the group on this instance.";
 };
 
@@ -157,6 +158,8 @@ const LAG: &[Metric] = define! {
     Gauge rsc_group_lag_sample_age_seconds() "Time since the group was last sampled.";
     Gauge rsc_group_lag() "Messages not yet acknowledged: the unread and the pending ones.";
     Gauge rsc_group_lag_is_at_least() "1 if the lag of any shard is only a lower bound.";
+    Gauge rsc_group_blocked_messages()
+        "The part of the lag that waits behind failing, declined or held keys. More consumers do not reduce it.";
     Gauge rsc_group_unread() "Messages not yet delivered.";
     Gauge rsc_group_pending() "Messages delivered and not acknowledged.";
     Gauge rsc_group_length() "Messages stored in the group's shards.";
@@ -165,7 +168,7 @@ const LAG: &[Metric] = define! {
     Gauge rsc_group_dead_letters() "Messages in the group's dead-letter stream.";
     Gauge rsc_group_dead_letter_rate() "Growth of that stream per second, over the last six samples.";
     Gauge rsc_group_oldest_unacked_age_seconds()
-        "Age of the oldest undelivered or pending message outside paused shards and retained jobs, or 0.";
+        "Longest wait of a message outside paused shards, retained jobs and failing, declined or held keys, or 0.";
     Gauge rsc_group_order_wait_shards()
         "Shards whose messages from before a resize hold back the group's newer messages.";
     Gauge rsc_group_order_wait_seconds() "Time for which this instance has seen such shards, or 0.";
@@ -191,6 +194,7 @@ const RETENTION: &[Metric] = define! {
 const MEMORY: &[Metric] = define! {
     Gauge rsc_redis_memory_used_bytes(node) "The memory of a Redis master that counts towards `maxmemory`.";
     Gauge rsc_redis_memory_max_bytes(node) "Its `maxmemory`. Absent if it has none.";
+    Gauge rsc_redis_may_evict(node) "1 if its `maxmemory-policy` can evict shards and group metadata.";
     Gauge rsc_redis_large_stream_length(node, stream, group, held_by)
         "Messages in one of the five largest streams of a node that uses at least 90% of `maxmemory`. \
          `held_by` is `BACKLOG` or `DEAD_LETTERS` of `group`, `RETENTION_WINDOW`, `NO_RETENTION` or `NOTHING`.";

@@ -1,9 +1,13 @@
-//! A Redis node that is close to `maxmemory`.
+//! A Redis node that is filling up, is full or may evict messages.
 
 use reqwest::Method;
+use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::instance::{Health, HealthStatus};
 use rsc_protocol::memory::MemoryHolder;
-use rsc_testkit::{Api, Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable, wait_until};
+use rsc_protocol::problems::{ProblemKind, Severity};
+use rsc_testkit::{
+    Api, Cli, Daemon, Member, RedisCluster, RedisServer, Stream, heartbeat_until_stable, wait_until,
+};
 use serde_json::{Value, json};
 
 const HEALTH: &str = "/coord/v1/monitoring/health";
@@ -46,7 +50,7 @@ async fn filling_node_shows_in_every_view() {
     acknowledged_stream(&api, &redis, "audit", json!(3_600_000), 10).await;
     acknowledged_stream(&api, &redis, "clicks", Value::Null, 5).await;
     add(&redis, "orders:billing:dlq", 2);
-    assert_eq!(api.get(HEALTH).await.parse::<Health>().filling_nodes, []);
+    assert_eq!(api.get(HEALTH).await.parse::<Health>().memory_problems, []);
 
     let expected = [
         ("orders", 20_000, MemoryHolder::Backlog, Some("billing")),
@@ -57,7 +61,7 @@ async fn filling_node_shows_in_every_view() {
     wait_until("health lists the streams", async || {
         fill(&redis);
         let health: Health = api.get(HEALTH).await.parse();
-        let streams = health.filling_nodes.iter().flat_map(|node| &node.largest_streams);
+        let streams = health.memory_problems.iter().flat_map(|node| &node.largest_streams);
         let rows = streams
             .map(|row| (row.stream_prefix.as_str(), row.length, row.held_by, row.consumer_group.as_deref()));
         rows.eq(expected) && health.status == HealthStatus::Degraded
@@ -67,10 +71,11 @@ async fn filling_node_shows_in_every_view() {
     let cli = Cli::for_daemon(&daemon);
     for (command, detail) in [
         (&["health"][..], "no retention"),
+        (&["health"], "retention window: rsc retention audit"),
         (&["lag"], "dead letters of group \"billing\""),
-        (&["lag", "orders", "billing"], "group \"billing\" has"),
-        (&["describe", "audit", "reader"], "retention window"),
-        (&["describe", "empty", "reader"], "run rsc health"),
+        (&["lag", "orders", "billing"], "Let the group catch up"),
+        (&["describe", "audit", "reader"], "Shrink the largest streams"),
+        (&["describe", "empty", "reader"], ": rsc health"),
     ] {
         let output = cli.run(command).await.stdout;
         assert!(output.contains("% of maxmemory") && output.contains(detail), "{command:?}: {output}");
@@ -83,9 +88,67 @@ async fn filling_node_shows_in_every_view() {
 
     redis.exec(&["CONFIG", "SET", "maxmemory", "1gb"]);
     wait_until("the node is no longer listed", async || {
-        api.get(HEALTH).await.parse::<Health>().filling_nodes.is_empty()
+        api.get(HEALTH).await.parse::<Health>().memory_problems.is_empty()
     })
     .await;
+}
+
+/// Returns the kind and severity of the first problem of a stream's group `g`.
+async fn first_problem(api: &Api, stream: &str) -> Option<(ProblemKind, Severity)> {
+    let path = format!("/coord/v1/monitoring/streams/{stream}/groups/g");
+    let group: GroupResponse = api.get(&path).await.parse();
+    group.problems.first().map(|problem| (problem.kind, problem.severity))
+}
+
+#[tokio::test]
+async fn full_node_is_the_first_error_of_the_groups_with_shards_on_it() {
+    let cluster = RedisCluster::start();
+    let daemon = Daemon::builder(&["--redis-mode", "cluster", "--redis-url", &cluster.urls()[0]]);
+    let daemon = daemon.long_lease().set("lag", "sample-interval", "100ms").start();
+    let api = daemon.api();
+    let full = cluster.master_of("orders:0");
+    let names = (0..).map(|number| format!("other{number}"));
+    let other = names.take(100).find(|name| cluster.master_of(&format!("{name}:0")) != full).unwrap();
+    for stream in ["orders", &other] {
+        Stream::create(&api, stream, 1, &["g"]).await;
+    }
+    let error = Some((ProblemKind::RedisMemory, Severity::Error));
+
+    cluster.node(full).exec(&["CONFIG", "SET", "maxmemory", "1"]);
+    wait_until("the group has the error", async || first_problem(&api, "orders").await == error).await;
+    assert_ne!(first_problem(&api, &other).await, error);
+    assert_eq!(api.get(HEALTH).await.parse::<Health>().status, HealthStatus::Degraded);
+    wait_until("the alert's metric is set", async || api.metric("rsc_redis_out_of_memory").await == 1.0)
+        .await;
+
+    cluster.node(full).exec(&["CONFIG", "SET", "maxmemory", "0"]);
+    wait_until("the error ends", async || first_problem(&api, "orders").await != error).await;
+}
+
+#[tokio::test]
+async fn eviction_policy_is_reported_without_the_config_command() {
+    let redis = RedisServer::start_with(&[
+        "--maxmemory",
+        "100mb",
+        "--maxmemory-policy",
+        "allkeys-lru",
+        "--rename-command",
+        "CONFIG",
+        "HIDDEN",
+    ]);
+    let daemon = Daemon::redis(&redis).long_lease().set("lag", "sample-interval", "100ms").start();
+    let cli = Cli::for_daemon(&daemon);
+    daemon.wait_for_log("Redis may evict unprocessed messages").await;
+    let created = cli.run(&["create", "orders", "g"]).await.expect_success();
+    assert!(created.stderr.contains("allkeys-lru"), "{created:?}");
+    let names_policy = async |command: &[&str]| cli.run(command).await.stdout.contains("allkeys-lru");
+    wait_until("health names the policy", async || names_policy(&["health"]).await).await;
+    assert!(names_policy(&["describe", "orders", "g"]).await);
+    assert_eq!(daemon.api().get(HEALTH).await.parse::<Health>().status, HealthStatus::Up);
+    assert_eq!(daemon.api().metric("rsc_redis_may_evict").await, 1.0);
+
+    redis.exec(&["HIDDEN", "SET", "maxmemory-policy", "volatile-lru"]);
+    wait_until("the warning ends", async || !names_policy(&["health"]).await).await;
 }
 
 #[tokio::test]
@@ -123,7 +186,7 @@ async fn key_that_fills_redis_is_named_only_to_those_who_may_see_keys() {
     for path in ["health", "lag", "groups", "streams/orders/groups/billing"] {
         assert!(get("root", path).await.contains(r#""key":"s3cret""#), "{path}");
         let text = get("viewer", path).await;
-        assert!(text.contains("--backlog --discard") && !text.contains("s3cret"), "{path}: {text}");
+        assert!(text.contains("discard its backlog") && !text.contains("s3cret"), "{path}: {text}");
     }
     assert!(!secure.log().contains("s3cret"));
 }
@@ -141,10 +204,10 @@ async fn small_stream_is_not_blamed_for_other_keys() {
     wait_until("the group's node is filling", async || {
         fill(&redis);
         text = api.get(lag).await.success().to_string();
-        text.contains("REDIS_FILLING_UP")
+        text.contains("REDIS_MEMORY")
     })
     .await;
-    assert!(text.contains("look for other keys") && !text.contains("catch up"), "{text}");
+    assert!(text.contains("redis-cli --memkeys") && !text.contains("catch up"), "{text}");
 }
 
 #[tokio::test]
@@ -168,7 +231,7 @@ async fn filling_node_lists_only_the_callers_streams() {
     };
     wait_until("both streams are listed", async || {
         fill(&redis);
-        get("root", "health").await["fillingNodes"][0]["largestStreams"][1].is_object()
+        get("root", "health").await["memoryProblems"][0]["largestStreams"][1].is_object()
     })
     .await;
     for path in ["health", "lag", "groups"] {

@@ -228,7 +228,8 @@ async fn evict_fences_member_and_holds_shards() {
     assert!(shown.lines().any(|line| line.starts_with("m1 ") && line.contains("FENCED")), "{shown}");
     let explanation = cli.run(&["describe", "orders", "g", "--member", "m1"]).await.expect_success().stdout;
     assert!(
-        explanation.contains("was evicted by an operator") && explanation.contains("the shard hold ends in "),
+        explanation.contains("was evicted by an operator")
+            && explanation.contains("shard hold that ends in "),
         "{explanation}"
     );
     let again = cli.run(&arguments).await.expect_success();

@@ -154,7 +154,7 @@ async fn paused_shard_is_reported_as_paused_and_delays_a_scale_in() {
     expect(&cli, "describe orders g", 0, "1 member reads 1 shard, with 1 paused").await;
     let id = stream.scale(1).await;
     stream.wait_for(&id, MigrationState::Draining).await;
-    expect(&cli, "describe orders g", 0, "to continue, run rsc resume orders g").await;
+    expect(&cli, "describe orders g", 0, "should continue: rsc resume orders g").await;
     expect(&cli, "resume orders g", 0, "no shard is paused").await;
     assert_eq!(members[0].heartbeat().await.assignment.assigned_shards.len(), 2);
 }

@@ -24,7 +24,7 @@ async fn explains_empty_and_stable_groups() {
     let daemon = Daemon::memory().long_lease().start();
     let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
     let group = group(&api, 3).await;
-    expect(&cli, &[], &["not stable: it is EMPTY, with 0 live members", "shards 0-2", "start a consumer"])
+    expect(&cli, &[], &["not stable: it is EMPTY, with 0 live members", "Shards 0-2", "Start a consumer"])
         .await;
     expect(&cli, &["--shard", "1"], &["is UNOWNED", "no live member"]).await;
     let mut members = [Member::new(&api, &group, "m1"), Member::new(&api, &group, "m2")];
@@ -67,7 +67,7 @@ async fn explains_stuck_drain() {
     let shard = shards[0].to_string();
     let named = format!("shards {}-{}", shards[0], shards[1]);
     let reason =
-        format!("\"stubborn\" has not released {named} (2 messages in flight); it will be fenced in ");
+        format!("\"stubborn\" has not released {named} (2 messages in flight): it will be fenced in ");
     expect(&cli, &[], &["it is RECONCILING", &reason, "the handoff completes in "]).await;
     let state = "is DRAINING (owner: \"stubborn\", target owner: \"waiting\")";
     expect(&cli, &["--shard", &shard], &[state, &reason]).await;
@@ -135,7 +135,7 @@ async fn explains_expiry_delayed_by_grace_period() {
     let restarted_at = Timestamp::from_millis(seconds * 1_000 + micros / 1_000);
     let daemon = start();
     let cli = Cli::for_daemon(&daemon);
-    let silent = "member \"alone\" has stopped sending heartbeats";
+    let silent = "last heartbeat of member \"alone\"";
     expect(&cli, &[], &["needs attention: 1 member reads 2 shards", silent, "expiry grace period"]).await;
     expect(&cli, &["--member", "alone"], &[silent, "expiry grace period"]).await;
     let view = daemon.api().get(&format!("{}/assignments", rsc_testkit::monitoring_path(&group))).await;

@@ -102,7 +102,7 @@ async fn pause_and_skip_wait_for_a_retained_job() {
     fixture.expect("pause orders g", 0, "paused").await;
     let shard = fixture.get::<Assignments>("assignments").await.shards.remove(0);
     assert_eq!((shard.state, shard.in_flight), (ShardState::Draining, Some(1)));
-    fixture.expect("describe orders g", 0, "; waiting for 1 retained job of member \"old\"").await;
+    fixture.expect("describe orders g", 0, "(waiting for 1 retained job of member \"old\"").await;
     let skip = "skip orders g --shard 0 --id 12-0 --reason r";
     fixture.expect(skip, 0, "when member \"old\" has no handler running").await;
     assert_eq!(fixture.pending_count(), 12);

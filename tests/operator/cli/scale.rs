@@ -193,7 +193,7 @@ async fn advises_on_group_without_consumers() {
     for part in [
         "orders/idle: NO_CONSUMER",
         &format!("rsc rollback orders idle {id}"),
-        "on every shard with rsc delete orders idle --from-redis --force --reason TEXT",
+        "on every shard with rsc delete --from-redis --force",
     ] {
         assert!(waited.stderr.contains(part), "{part} is missing in {waited:?}");
     }
@@ -252,7 +252,7 @@ async fn does_not_suggest_rollback_during_rollback() {
     stream.wait_until("the drain check has run", &id, |row| !row.drain.is_empty()).await;
     for arguments in [&["migrations", "orders"][..], &["describe", "orders", "idle"]] {
         let shown = cli.run(arguments).await.expect_success().stdout;
-        assert!(shown.contains("start a consumer, because the resize waits"), "{shown}");
+        assert!(shown.contains("Start a consumer, because the resize waits"), "{shown}");
         assert!(!shown.contains("rsc rollback"), "{shown}");
     }
     // Shard 2 still exists, so it does not count as added.

@@ -16,20 +16,21 @@ async fn reports_unconfirmed_grant() {
     let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
     let stream = Stream::create(&api, "orders", 4, &["g"]).await;
     let mut lazy = Member::new(&api, stream.group(), "lazy");
-    let granted = "member \"lazy\" has not confirmed shards 0-3, granted ";
+    let granted = "Member \"lazy\" has not confirmed shards 0-3, granted ";
     let mut explained = String::new();
     wait_until("the grant is overdue", async || {
         heartbeat_without_reading(&mut lazy).await;
         explained = cli.run(&["describe", "orders", "g"]).await.expect_success().stdout;
-        explained.contains("has not started reading")
+        explained.contains("warning: REBALANCING")
     })
     .await;
-    for part in [granted, "check it, or evict it", ": rsc evict orders g lazy"] {
+    for part in [granted, "stop its process and evict it", ": rsc evict orders g lazy"] {
         assert!(explained.contains(part), "{part} is missing in {explained}");
     }
     heartbeat_without_reading(&mut lazy).await;
     let groups = cli.run(&["groups"]).await.expect_success().stdout;
-    assert!(groups.contains(&format!("warning: orders/g: REBALANCING: {granted}")), "{groups}");
+    assert!(groups.contains("warning: orders/g: REBALANCING: A member has not started reading"), "{groups}");
+    assert!(!groups.contains(granted) && groups.contains(": rsc describe orders g"), "{groups}");
     let members = cli.run(&["describe", "orders", "g", "--all"]).await.expect_success().stdout;
     let row: Vec<&str> =
         members.lines().find(|line| line.starts_with("lazy ")).unwrap().split_whitespace().collect();
@@ -71,8 +72,8 @@ async fn reports_stalled_drain() {
     let migrations = cli.run(&["migrations", "orders"]).await.expect_success().stdout;
     for text in [&explained, &waited.stderr, &migrations] {
         for part in [
-            "RESIZE_BLOCKED: the resize is blocked: member \"w1\" is not draining shards 2-3",
-            "check the consumer first, because evicting it during a slow message",
+            "RESIZE_BLOCKED: The resize is blocked\n  Member \"w1\" is not draining shards 2-3.",
+            "next step: Look for a failing or hanging message: rsc pending orders g",
             "  shards 2-3 (orders:2 to orders:3), read by \"w1\", are draining since 20",
             " has 2 undelivered and 0 pending messages (UNDELIVERED)",
         ] {
@@ -88,7 +89,7 @@ async fn reports_stalled_drain() {
     wait_until("the stall clears", async || {
         members[0].heartbeat().await;
         let shown = cli.run(&["describe", "orders", "g"]).await.expect_success().stdout;
-        !shown.contains("no progress") && !shown.contains("rsc evict")
+        !shown.contains("no progress") && !shown.contains("RESIZE_BLOCKED")
     })
     .await;
 }
@@ -119,7 +120,7 @@ async fn standby_reports_accurate_expiry_time() {
     let instant = |value: &Value| serde_json::from_value::<rsc_protocol::Timestamp>(value.clone()).unwrap();
     let until = instant(&seen["problems"][0]["until"]);
     assert_eq!(until.since(instant(&seen["problems"][0]["since"])), LEASE_MS, "{seen}");
-    let message = seen["problems"][0]["message"].as_str().unwrap();
+    let message = seen["problems"][0]["detail"].as_str().unwrap();
     assert!(message.contains("another coordinator serves the group"), "{message}");
 
     // The standby takes over, and announces the latest time at which it will expire the member.
@@ -136,7 +137,7 @@ async fn standby_reports_accurate_expiry_time() {
     let reported =
         seen["problems"].as_array().unwrap().iter().find(|row| row["memberId"] == "a").unwrap().clone();
     assert!(
-        reported["message"].as_str().unwrap().contains("at the latest (another coordinator served"),
+        reported["detail"].as_str().unwrap().contains("at the latest (another coordinator served"),
         "{reported}"
     );
     let mut terminated_at = Value::Null;

@@ -2,6 +2,7 @@
 
 use rsc_testkit::{
     Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable, join_request, monitoring_path,
+    wait_until,
 };
 use serde_json::Value;
 
@@ -32,6 +33,7 @@ async fn prints_tables_and_api_responses() {
     let mut members = [Member::new(&api, &group, "m1"), Member::new(&api, &group, "m2")];
     heartbeat_until_stable(&api, &group, &mut members).await;
     let cli = Cli::for_daemon(&daemon);
+    wait_until("the groups are sampled", async || cli.run(&["groups"]).await.stdout.contains("OK")).await;
     let monitored = monitoring_path(&group);
     let all = "/coord/v1/monitoring";
     for (arguments, path, shown) in [
@@ -60,6 +62,19 @@ async fn prints_tables_and_api_responses() {
     }
     let members = without_times(api.get(&format!("{monitored}/members")).await.success());
     assert_eq!(without_times(document)["members"], members["members"]);
+}
+
+#[tokio::test]
+async fn status_is_unknown_without_a_sample() {
+    let daemon = Daemon::memory().long_lease().start();
+    let api = daemon.api();
+    let group = api.create_stream("orders", 1).await;
+    heartbeat_until_stable(&api, &group, &mut [Member::new(&api, &group, "m1")]).await;
+    let cli = Cli::for_daemon(&daemon);
+    for command in [&["groups"][..], &["describe", "orders", group.consumer_group()]] {
+        let text = cli.run(command).await.expect_success().stdout;
+        assert!(text.contains("unknown") && !text.contains("OK"), "{command:?}: {text}");
+    }
 }
 
 #[tokio::test]

@@ -49,8 +49,7 @@ async fn says_which_groups_will_wait_and_why() {
     publish(&redis, 1, 3);
     publish(&redis, 2, 1);
     deliver(&redis, "busy", 2);
-    let expected =
-        [(ProblemKind::Stalled, vec![1]), (ProblemKind::Stalled, vec![2]), (ProblemKind::Paused, vec![0])];
+    let expected = [(ProblemKind::Stalled, vec![1, 2]), (ProblemKind::Paused, vec![0])];
     wait_until("the stuck shards are recognized", async || {
         // Later messages overtake the first one of shard 2.
         let id = publish(&redis, 2, 1);
@@ -70,7 +69,9 @@ async fn says_which_groups_will_wait_and_why() {
     assert_eq!(waits(4).await, [""; 0], "the count does not change");
 
     let planned = run(&cli, "scale orders 8 --reason r --dry-run").await;
-    for part in ["group \"busy\" will wait", "orders/busy: PAUSED: shard 0", "orders/idle: NO_CONSUMER"] {
+    for part in
+        ["group \"busy\" will wait", "orders/busy: PAUSED: Paused\n  Shard 0", "orders/idle: NO_CONSUMER"]
+    {
         assert!(planned.contains(part), "{planned}");
     }
     assert!(!planned.contains("all live members keep key order"), "{planned}");

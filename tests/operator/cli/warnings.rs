@@ -29,10 +29,9 @@ async fn warns_about_repeatedly_fenced_member() {
     let parts = [
         "member \"reader1\" was fenced ",
         " times since 20",
-        "may be reading shards 0-5; shards 3-5 are granted to \"reader2\", so two consumers may be reading",
-        "waiting or evicting will not help: ",
+        "may be reading shards 0-5, while shards 3-5 are granted to \"reader2\", so two consumers may be reading",
+        "Waiting or evicting will not help: ",
         &instance,
-        "Other members take over",
     ];
     let mut output = Vec::new();
     wait_until("the warning is reported", async || {

@@ -25,7 +25,6 @@ use output::screen::Screen;
 use crate::process::stdio;
 
 pub use commands::lag::RepairShardsArguments;
-pub use output::shell::shell_command;
 
 #[allow(missing_docs, reason = "clap would show a doc comment in place of the argument struct's help")]
 #[derive(Debug, Subcommand)]

@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::time::Duration;
 
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::catalog::Catalog;
@@ -15,9 +16,13 @@ use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{GroupKey, shell_quote};
 use rsc_store::{MessageStore, ShardSample};
 
+use crate::lag::filling::describe_eviction;
 use crate::stream::groups::load_stream_groups;
 use crate::stream::samples::{backlog, sample_now};
 use crate::stream::{history, managed_keys};
+
+/// A master that does not reply must not delay a creation on the others.
+const EVICTION_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 
 type Samples = BTreeMap<u32, ShardSample>;
 
@@ -84,6 +89,14 @@ pub(crate) async fn of_creation(storage: &Storage, groups: &[Group]) -> Vec<Stri
         };
         names.iter().filter_map(warn).collect()
     }))
+}
+
+/// Warns if a Redis master may evict a new group's messages or metadata. Best effort.
+pub(crate) async fn of_eviction(storage: &Storage) -> Option<String> {
+    let messages = storage.store.message_store()?;
+    let nodes = tokio::time::timeout(EVICTION_CHECK_TIMEOUT, messages.memory_by_node()).await.ok()?.ok()?;
+    let risk = nodes.iter().find_map(|(node, memory)| describe_eviction(node, memory))?;
+    Some(format!("{risk}; set it to noeviction"))
 }
 
 /// Warns if new `groups`, which share a stream, ask for messages that have been removed.

@@ -17,7 +17,7 @@ use rsc_protocol::pending::{KeyState, SkipLimit, SkipRequest, SkipResponse};
 use rsc_protocol::search::MessageRef;
 use rsc_protocol::selection::Selection;
 use rsc_protocol::{ErrorCode, GroupKey};
-use rsc_store::{NodeMemory, ShardView};
+use rsc_store::ShardView;
 use tokio::time::Instant;
 
 use super::requests::for_each_shard;
@@ -181,11 +181,7 @@ impl BacklogSkip {
     /// Returns whether any master is known to be at `maxmemory`.
     async fn is_redis_full(&self) -> bool {
         let Ok(messages) = self.data.storage.messages() else { return false };
-        messages.memory_by_node().await.unwrap_or_default().values().any(|memory| match *memory {
-            NodeMemory::Limited { used_bytes, max_bytes } => used_bytes >= max_bytes,
-            NodeMemory::Hidden { is_full } => is_full,
-            NodeMemory::Unlimited { .. } => false,
-        })
+        messages.memory_by_node().await.unwrap_or_default().values().any(|memory| memory.is_full)
     }
 
     fn request(&self, last_id: EntryId) -> BacklogRequest {

@@ -521,7 +521,7 @@ impl Queue {
         batches.retain(|shard, _| {
             let node = messages.node_of(&shard_key(self.group.stream_prefix(), *shard));
             let measured = node.and_then(|node| nodes.get_key_value(&node));
-            measured.is_some_and(|(node, memory)| headroom.allows_batch(node, *memory))
+            measured.is_some_and(|(node, memory)| headroom.allows_batch(node, memory.usage))
         });
         self.append_batches(&batches, layout, WhenFull::Exceed).await
     }

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use parking_lot::Mutex;
-use rsc_store::NodeMemory;
+use rsc_store::{MemoryUsage, NodeMemory};
 
 /// A node that has grown by this much since its baseline takes no further batch.
 const HEADROOM_BYTES: u64 = 4 << 20;
@@ -26,18 +26,18 @@ pub(crate) struct Headroom {
 
 impl Headroom {
     /// Returns whether a node that has rejected a batch may be given it all the same.
-    pub(super) fn allows_batch(&self, node: &str, memory: NodeMemory) -> bool {
-        let NodeMemory::Limited { used_bytes, max_bytes } = memory else { return false };
+    pub(super) fn allows_batch(&self, node: &str, usage: MemoryUsage) -> bool {
+        let MemoryUsage::Limited { used_bytes, max_bytes } = usage else { return false };
         let baseline = *self.baselines.lock().entry(node.to_owned()).or_insert(used_bytes);
         used_bytes < baseline.max(max_bytes).saturating_add(HEADROOM_BYTES)
     }
 
     /// Forgets the baselines of those of `nodes` that are below `maxmemory`.
     pub(crate) fn forget_nodes_with_room(&self, nodes: &BTreeMap<String, NodeMemory>) {
-        self.baselines.lock().retain(|node, _| match nodes.get(node) {
-            Some(NodeMemory::Limited { used_bytes, max_bytes }) => used_bytes >= max_bytes,
-            Some(NodeMemory::Unlimited { .. }) => false,
-            Some(NodeMemory::Hidden { .. }) | None => true,
+        self.baselines.lock().retain(|node, _| match nodes.get(node).map(|memory| memory.usage) {
+            Some(MemoryUsage::Limited { used_bytes, max_bytes }) => used_bytes >= max_bytes,
+            Some(MemoryUsage::Unlimited { .. }) => false,
+            Some(MemoryUsage::Hidden) | None => true,
         });
     }
 }
@@ -49,14 +49,16 @@ mod tests {
     #[test]
     fn baseline_stays_until_the_node_has_room() {
         let using =
-            |mebibytes: u64| NodeMemory::Limited { used_bytes: mebibytes << 20, max_bytes: 100 << 20 };
+            |mebibytes: u64| MemoryUsage::Limited { used_bytes: mebibytes << 20, max_bytes: 100 << 20 };
         let headroom = Headroom::default();
         let allows = |mebibytes| {
-            headroom.forget_nodes_with_room(&BTreeMap::from([("a".to_owned(), using(mebibytes))]));
-            headroom.allows_batch("a", using(mebibytes))
+            let usage = using(mebibytes);
+            let memory = NodeMemory { usage, is_full: false, rejected_commands: 0, evicting_policy: None };
+            headroom.forget_nodes_with_room(&BTreeMap::from([("a".to_owned(), memory)]));
+            headroom.allows_batch("a", usage)
         };
         assert_eq!([150, 153, 154, 154, 153].map(allows), [true, true, false, false, true]);
         assert_eq!([99, 103, 104].map(allows), [true, true, false]);
-        assert!(!headroom.allows_batch("b", NodeMemory::Hidden { is_full: true }));
+        assert!(!headroom.allows_batch("b", MemoryUsage::Hidden));
     }
 }

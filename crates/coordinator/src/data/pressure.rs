@@ -12,7 +12,7 @@ use rsc_actors::error::Result;
 use rsc_actors::storage::index_cache::Index;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::streams::DEFAULT_RETENTION_MEMORY_PERCENT;
-use rsc_store::{MessageStore, NodeMemory, ShardSize};
+use rsc_store::{MemoryUsage, MessageStore, NodeMemory, ShardSize};
 
 use super::pressure_plan::{Candidate, oldest_counts};
 use super::stream::{MAX_IN_FLIGHT, failed};
@@ -63,12 +63,12 @@ async fn try_trim(data: &DataOperations, nodes: &BTreeMap<String, NodeMemory>) -
 }
 
 fn is_short(memory: &NodeMemory) -> bool {
-    match *memory {
-        NodeMemory::Limited { used_bytes, max_bytes } => {
+    match memory.usage {
+        MemoryUsage::Limited { used_bytes, max_bytes } => {
             used_bytes > max_bytes / 100 * DEFAULT_RETENTION_MEMORY_PERCENT
         }
-        NodeMemory::Unlimited { .. } => false,
-        NodeMemory::Hidden { is_full } => is_full,
+        MemoryUsage::Unlimited { .. } => false,
+        MemoryUsage::Hidden => memory.is_full,
     }
 }
 
@@ -123,9 +123,10 @@ async fn free_nodes(data: &DataOperations, by_node: BTreeMap<String, Vec<Candida
     let nodes = data.storage.messages()?.memory_by_node().await.map_err(&failed)?;
     let index = data.catalog.index.read(Duration::ZERO).await.map_err(&failed)?;
     for (node, candidates) in by_node {
-        let needed_bytes = match nodes.get(&node).filter(|memory| is_short(memory)) {
+        let needed_bytes = match nodes.get(&node).filter(|memory| is_short(memory)).map(|memory| memory.usage)
+        {
             None => continue,
-            Some(NodeMemory::Limited { used_bytes, max_bytes }) => {
+            Some(MemoryUsage::Limited { used_bytes, max_bytes }) => {
                 used_bytes.saturating_sub(max_bytes / 100 * TARGET_PERCENT)
             }
             Some(_) => candidates.iter().map(Candidate::bytes).sum::<u64>().div_ceil(HIDDEN_DIVISOR),

@@ -66,6 +66,7 @@ impl GroupAdmin {
         let created = create::create(self, plan).await?;
         let mut warnings = warnings::of_creation(&self.storage, &created.groups).await;
         warnings.extend(warnings::of_missing_history(&self.storage, &created.groups, start_position).await);
+        warnings.extend(warnings::of_eviction(&self.storage).await);
         Ok(CreateStreamResponse { dry_run, ..create::stream_response(stream_prefix, &created, warnings) })
     }
 
@@ -84,6 +85,7 @@ impl GroupAdmin {
         let created = create::create(self, plan).await?;
         let mut warnings = warnings::of_creation(&self.storage, &created.groups).await;
         warnings.extend(warnings::of_missing_history(&self.storage, &created.groups, start_position).await);
+        warnings.extend(warnings::of_eviction(&self.storage).await);
         Ok(GroupResponse { dry_run, ..create::group_response(&created, warnings)? })
     }
 

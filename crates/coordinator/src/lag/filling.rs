@@ -1,5 +1,5 @@
-//! Reports the Redis nodes that are close to `maxmemory`, and their largest streams (protocol: "Redis
-//! memory").
+//! Reports the Redis nodes that are full, are filling up or may evict messages, and their largest streams
+//! (protocol: "Redis memory").
 //!
 //! The sizes of the shards come from the lag samples. A report therefore costs a bounded number of
 //! reads, and none unless a node is filling up.
@@ -13,12 +13,13 @@ use rsc_actors::runtime::Job;
 use rsc_core::ShardSet;
 use rsc_protocol::keys::{dead_letter_key, shard_key};
 use rsc_protocol::lag::Backlog;
-use rsc_protocol::memory::{FillingNode, LargeStream};
+use rsc_protocol::memory::{LargeStream, MemoryCondition, MemoryProblem};
 use rsc_protocol::monitoring::FieldText;
-use rsc_protocol::problems::{Problem, ProblemKind, Severity};
+use rsc_protocol::problems::{Action, Problem, ProblemKind, Severity};
 use rsc_protocol::{GroupKey, format_bytes};
-use rsc_store::{MessageStore, NodeMemory};
+use rsc_store::{MemoryUsage, MessageStore, NodeMemory};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::memory_holders::{self, Contents, GroupBacklog, RetentionKind, Usage};
 use super::sampler::{Sample, Sampler};
@@ -26,6 +27,9 @@ use crate::data::DataOperations;
 
 /// Default retention works from 80%, so a node that reaches this has messages that it cannot remove.
 const FILLING_PERCENT: u128 = 90;
+/// A full node accepts a few messages whenever a buffer is freed. It counts as full for this long after a
+/// rejection, so that the error does not come and go.
+const FULL_AFTER_REJECTION: Duration = Duration::from_secs(15);
 /// The streams that are listed for one node.
 const MAX_STREAMS: usize = 5;
 /// The dead-letter streams that are measured on one node.
@@ -76,21 +80,43 @@ impl Job for MemoryReporting {
 #[derive(Default)]
 pub(super) struct MemoryReport {
     nodes: MemoryReading,
-    /// The fullest node first.
-    filling: Vec<Filling>,
+    /// When each node was last seen to reject a command for lack of memory.
+    rejected_at: BTreeMap<String, Instant>,
+    /// The most serious first.
+    findings: Vec<Finding>,
 }
 
-struct Filling {
-    report: FillingNode,
-    /// The prefixes of all streams that have keys on the node.
-    streams: HashSet<String>,
+struct Finding {
+    report: MemoryProblem,
+    /// The prefixes of the streams with shards on the node, or `None` if every stream is affected.
+    streams: Option<HashSet<String>>,
 }
 
 impl MemoryReport {
-    /// Returns the fullest node on which a stream has keys, and the stream's largest entry in its list.
-    fn fullest_node_of(&self, prefix: &str) -> Option<(&FillingNode, Option<&LargeStream>)> {
-        let node = &self.filling.iter().find(|node| node.streams.contains(prefix))?.report;
-        Some((node, node.largest_streams.iter().find(|stream| stream.stream_prefix == prefix)))
+    /// Returns the most serious problem of each condition that affects a stream.
+    fn problems_of(&self, prefix: &str) -> Vec<&MemoryProblem> {
+        let affects =
+            |finding: &&Finding| finding.streams.as_ref().is_none_or(|streams| streams.contains(prefix));
+        let mut problems: Vec<_> =
+            self.findings.iter().filter(affects).map(|finding| &finding.report).collect();
+        problems.dedup_by_key(|problem| problem.condition);
+        problems
+    }
+
+    /// Returns when each of `nodes` last rejected a command, given that this is the previous report.
+    ///
+    /// Redis counts a command's own size, so it rejects large messages while it is below `maxmemory`. Only
+    /// its count of rejections shows that.
+    fn rejections(&self, nodes: &MemoryReading, now: Instant) -> BTreeMap<String, Instant> {
+        let mut rejected_at = self.rejected_at.clone();
+        rejected_at.retain(|_, at| now - *at < FULL_AFTER_REJECTION);
+        for (node, memory) in nodes {
+            let before = self.nodes.get(node);
+            if before.is_some_and(|before| memory.rejected_commands > before.rejected_commands) {
+                rejected_at.insert(node.clone(), now);
+            }
+        }
+        rejected_at
     }
 }
 
@@ -101,71 +127,94 @@ impl Sampler {
         self.memory.read().nodes.clone()
     }
 
-    /// Returns the nodes that are close to `maxmemory`, with the streams that `includes` accepts.
-    pub fn filling_nodes(&self, includes: impl Fn(&str) -> bool) -> Vec<FillingNode> {
-        let mut nodes = self.filling_nodes_with_keys(includes);
+    /// Returns the memory problems of all nodes, with the streams that `includes` accepts.
+    pub fn memory_problems(&self, includes: impl Fn(&str) -> bool) -> Vec<MemoryProblem> {
+        let mut nodes = self.memory_problems_with_keys(includes);
         for stream in nodes.iter_mut().flat_map(|node| &mut node.largest_streams) {
             stream.key = None;
         }
         nodes
     }
 
-    /// Like [`Self::filling_nodes`], with the keys, which only a caller with the `MESSAGES` role may see.
-    pub fn filling_nodes_with_keys(&self, includes: impl Fn(&str) -> bool) -> Vec<FillingNode> {
-        let mut nodes: Vec<_> = self.memory.read().filling.iter().map(|node| node.report.clone()).collect();
+    /// Like [`Self::memory_problems`], with the keys, which only a caller with the `MESSAGES` role may see.
+    pub fn memory_problems_with_keys(&self, includes: impl Fn(&str) -> bool) -> Vec<MemoryProblem> {
+        let mut nodes: Vec<_> = self.memory.read().findings.iter().map(|node| node.report.clone()).collect();
         for node in &mut nodes {
             node.largest_streams.retain(|stream| includes(&stream.stream_prefix));
         }
         nodes
     }
 
-    /// Returns the key that a group's `REDIS_FILLING_UP` problem is about, if the key is the group's own.
+    /// Returns the key that a group's first `REDIS_MEMORY` problem is about, if the key is the group's own.
     ///
     /// It is message data, which only a caller with the `MESSAGES` role may see.
     #[must_use]
     pub fn filling_key(&self, group: &GroupKey) -> Option<FieldText> {
         let memory = self.memory.read();
-        let (_node, stream) = memory.fullest_node_of(group.stream_prefix())?;
-        stream.filter(|stream| stream.consumer_group.as_deref() == Some(group.consumer_group()))?.key.clone()
+        let problems = memory.problems_of(group.stream_prefix());
+        let stream = entry_of(problems.first()?, group)?;
+        stream.key.clone().filter(|_| stream.consumer_group.as_deref() == Some(group.consumer_group()))
     }
 
-    /// Reports the fullest node on which the stream has keys. Names no other stream, because the
-    /// caller may lack access to it.
-    pub(super) fn memory_problem(&self, prefix: &str) -> Option<Problem> {
+    /// Returns whether a stream has shards on a node that rejects new messages.
+    pub(super) fn is_on_full_node(&self, prefix: &str) -> bool {
         let memory = self.memory.read();
-        let (node, stream) = memory.fullest_node_of(prefix)?;
-        let mut message = node.message.clone();
-        let mut hint = "run rsc health to see the largest streams".to_owned();
-        if let Some(stream) = stream {
-            message = format!("{message}; {}", stream.message);
-            hint = format!("{}; {hint}", stream.hint);
-        }
-        let problem = Problem::new(ProblemKind::RedisFillingUp, Severity::Warning, ShardSet::new(), message);
-        Some(problem.with_hint(hint))
+        memory.problems_of(prefix).iter().any(|problem| problem.condition == MemoryCondition::Full)
+    }
+
+    /// Reports the nodes that affect a group, most serious first. Names no other stream, because the
+    /// caller may lack access to it.
+    pub(super) fn memory_problems_of(&self, group: &GroupKey) -> Vec<Problem> {
+        let memory = self.memory.read();
+        memory
+            .problems_of(group.stream_prefix())
+            .into_iter()
+            .map(|node| problem_of_group(node, group))
+            .collect()
     }
 
     /// Replaces the report with one about `nodes`.
     async fn report_memory(&self, messages: &dyn MessageStore, data: &DataOperations, nodes: MemoryReading) {
-        let mut filling = Vec::new();
-        for (node, memory) in &nodes {
-            let NodeMemory::Limited { used_bytes, max_bytes } = *memory else { continue };
-            let percent = percent_used(used_bytes, max_bytes);
-            if percent < FILLING_PERCENT {
-                continue;
-            }
-            let mut usages = self.usages_on(messages, node).await;
-            let streams = usages.iter().map(|usage| usage.stream_prefix.clone()).collect();
-            let other_bytes = other_bytes(used_bytes, &usages);
-            usages.retain(|usage| usage.length > 0);
-            if other_bytes.is_some() {
+        let rejected_at = self.memory.read().rejections(&nodes, Instant::now());
+        let mut fullest_first = Vec::from_iter(&nodes);
+        fullest_first.sort_by_key(|(_, memory)| Reverse(percent_of_limit(memory)));
+        let mut findings = Vec::new();
+        for (node, memory) in fullest_first {
+            findings.extend(eviction_finding(node, memory));
+            let Some(condition) = shortage(memory, rejected_at.contains_key(node)) else { continue };
+            let usages = self.usages_on(messages, node).await;
+            let shards = usages.iter().filter(|usage| matches!(usage.contents, Contents::Shards(_)));
+            // The only master has every stream, also those that have not been sampled.
+            let streams =
+                (nodes.len() > 1).then(|| shards.map(|usage| usage.stream_prefix.clone()).collect());
+            let problem = shortage_problem(node, memory, condition, other_bytes(memory, &usages));
+            let largest_streams = self.largest_streams(data, memory, usages).await;
+            let report = MemoryProblem { node: node.clone(), condition, problem, largest_streams };
+            findings.push(Finding { report, streams });
+        }
+        findings.sort_by_key(|finding| finding.report.condition);
+        let report = MemoryReport { nodes, rejected_at, findings };
+        log_changes(&self.memory.read(), &report);
+        *self.memory.write() = report;
+    }
+
+    /// Explains the largest of a node's `usages`.
+    async fn largest_streams(
+        &self,
+        data: &DataOperations,
+        memory: &NodeMemory,
+        mut usages: Vec<Usage>,
+    ) -> Vec<LargeStream> {
+        let has_other_keys = other_bytes(memory, &usages).is_some();
+        usages.retain(|usage| usage.length > 0);
+        if let MemoryUsage::Limited { used_bytes, max_bytes } = memory.usage {
+            if has_other_keys {
                 // Emptying a stream that rounds to 0% would not help.
                 usages.retain(|usage| {
                     usage.memory_bytes.is_none_or(|bytes| percent_used(bytes, used_bytes) > 0)
                 });
             }
-            usages.sort_by_key(|usage| Reverse((usage.memory_bytes, usage.length)));
-            let mut largest_streams = Vec::new();
-            for mut usage in usages.into_iter().take(MAX_STREAMS) {
+            for usage in &mut usages {
                 // Losing a key's messages is worthwhile only if that can give a full node enough room again.
                 if usage
                     .memory_bytes
@@ -173,34 +222,18 @@ impl Sampler {
                 {
                     usage.forget_keys();
                 }
-                let settings = self.storage.store.stream_settings(&usage.stream_prefix).await;
-                let retention =
-                    settings.map_or(RetentionKind::Unknown, |settings| RetentionKind::of(settings.as_ref()));
-                largest_streams.push(memory_holders::explain(
-                    &usage,
-                    retention,
-                    &data.memory_holders(&usage.stream_prefix).await,
-                ));
             }
-            let mut message = format!(
-                "Redis node {node} uses {percent}% of maxmemory ({} of {}), and rejects new messages when it \
-                 is full",
-                format_bytes(used_bytes),
-                format_bytes(max_bytes)
-            );
-            if let Some(bytes) = other_bytes {
-                message += &format!(
-                    "; {} of that is not in any coordinated stream, so look for other keys with redis-cli --memkeys",
-                    format_bytes(bytes)
-                );
-            }
-            let report = FillingNode { node: node.clone(), used_bytes, max_bytes, message, largest_streams };
-            filling.push(Filling { report, streams });
         }
-        filling.sort_by_key(|node| Reverse(percent_used(node.report.used_bytes, node.report.max_bytes)));
-        let report = MemoryReport { nodes, filling };
-        log_changes(&self.memory.read(), &report);
-        *self.memory.write() = report;
+        usages.sort_by_key(|usage| Reverse((usage.memory_bytes, usage.length)));
+        let mut largest_streams = Vec::new();
+        for usage in usages.iter().take(MAX_STREAMS) {
+            let settings = self.storage.store.stream_settings(&usage.stream_prefix).await;
+            let retention =
+                settings.map_or(RetentionKind::Unknown, |settings| RetentionKind::of(settings.as_ref()));
+            let holders = data.memory_holders(&usage.stream_prefix).await;
+            largest_streams.push(memory_holders::explain(usage, retention, &holders));
+        }
+        largest_streams
     }
 
     /// Measures the sampled streams and the longest dead-letter streams on `node`.
@@ -243,8 +276,103 @@ fn percent_used(used_bytes: u64, max_bytes: u64) -> u128 {
     u128::from(used_bytes) * 100 / u128::from(max_bytes.max(1))
 }
 
+/// Returns the share of its `maxmemory` that a node uses, if it has one and says so.
+fn percent_of_limit(memory: &NodeMemory) -> Option<u128> {
+    let MemoryUsage::Limited { used_bytes, max_bytes } = memory.usage else { return None };
+    Some(percent_used(used_bytes, max_bytes))
+}
+
+/// Returns whether a node is full or filling up. `has_rejected` says that it has rejected a command lately.
+fn shortage(memory: &NodeMemory, has_rejected: bool) -> Option<MemoryCondition> {
+    let is_filling = percent_of_limit(memory).is_some_and(|percent| percent >= FILLING_PERCENT);
+    if memory.is_full || (is_filling && has_rejected) {
+        Some(MemoryCondition::Full)
+    } else {
+        is_filling.then_some(MemoryCondition::Filling)
+    }
+}
+
+/// Describes a node that is full or filling up, and has `other_bytes` outside the streams.
+fn shortage_problem(
+    node: &str,
+    memory: &NodeMemory,
+    condition: MemoryCondition,
+    other_bytes: Option<u64>,
+) -> Problem {
+    let (severity, title, effect) = match (condition, &memory.evicting_policy) {
+        (MemoryCondition::Full, _) => {
+            (Severity::Error, "Publishing fails: Redis is full", "rejects new messages")
+        }
+        (_, Some(_)) => (Severity::Warning, "Redis is filling up", "evicts keys when it is full"),
+        (_, None) => (Severity::Warning, "Redis is filling up", "will reject new messages when it is full"),
+    };
+    let usage = match memory.usage {
+        MemoryUsage::Limited { used_bytes, max_bytes } => format!(
+            "uses {}% of maxmemory ({} of {})",
+            percent_used(used_bytes, max_bytes),
+            format_bytes(used_bytes),
+            format_bytes(max_bytes)
+        ),
+        MemoryUsage::Unlimited { .. } | MemoryUsage::Hidden => "has reached maxmemory".to_owned(),
+    };
+    let step = match other_bytes {
+        Some(bytes) => {
+            format!("Find the {} outside the streams with redis-cli --memkeys", format_bytes(bytes))
+        }
+        None => "Shrink the largest streams, or raise maxmemory".to_owned(),
+    };
+    let detail = format!("Redis node {node} {usage}, and {effect}.");
+    Problem::new(ProblemKind::RedisMemory, severity, ShardSet::new(), title, detail)
+        .with_next_step(step, Action::ShowHealth)
+}
+
+/// Describes the risk from a node's eviction policy as a clause, if there is one.
+pub(crate) fn describe_eviction(node: &str, memory: &NodeMemory) -> Option<String> {
+    let policy = memory.evicting_policy.as_ref()?;
+    let when = match memory.usage {
+        MemoryUsage::Unlimited { .. } => "once it has a maxmemory and reaches it",
+        MemoryUsage::Limited { .. } | MemoryUsage::Hidden => "when it is full",
+    };
+    Some(format!(
+        "Redis node {node} has maxmemory-policy {policy}, so it can delete unprocessed messages {when}"
+    ))
+}
+
+/// Reports a node's eviction policy. It affects every stream, because metadata can be on any node.
+fn eviction_finding(node: &str, memory: &NodeMemory) -> Option<Finding> {
+    let detail = format!("{}.", describe_eviction(node, memory)?);
+    let title = "Redis may evict messages";
+    let problem = Problem::new(ProblemKind::RedisMemory, Severity::Warning, ShardSet::new(), title, detail)
+        .with_next_step(
+            "Set maxmemory-policy to noeviction, and use another Redis for caches",
+            Action::ShowHealth,
+        );
+    let condition = MemoryCondition::MayEvict;
+    let report = MemoryProblem { node: node.to_owned(), condition, problem, largest_streams: Vec::new() };
+    Some(Finding { report, streams: None })
+}
+
+/// Returns the largest entry of a group's stream in a node's list.
+fn entry_of<'n>(node: &'n MemoryProblem, group: &GroupKey) -> Option<&'n LargeStream> {
+    node.largest_streams.iter().find(|stream| stream.stream_prefix == group.stream_prefix())
+}
+
+/// Returns a node's problem, with the step for `group` if that is the one to free most memory.
+fn problem_of_group(node: &MemoryProblem, group: &GroupKey) -> Problem {
+    let is_own = |stream: &&LargeStream| {
+        stream.stream_prefix == group.stream_prefix()
+            && stream.consumer_group.as_deref().is_none_or(|name| name == group.consumer_group())
+    };
+    let mut problem = node.problem.clone();
+    if let Some(largest) = node.largest_streams.first().filter(is_own) {
+        problem.next_step = Some(largest.next_step.clone());
+    }
+    problem
+}
+
 /// Returns the memory that `usages` do not account for, if that is known to be most of it.
-fn other_bytes(used_bytes: u64, usages: &[Usage]) -> Option<u64> {
+fn other_bytes(memory: &NodeMemory, usages: &[Usage]) -> Option<u64> {
+    let MemoryUsage::Limited { used_bytes, .. } = memory.usage else { return None };
     let in_streams =
         usages.iter().try_fold(0_u64, |sum, usage| Some(sum.saturating_add(usage.memory_bytes?)))?;
     Some(used_bytes.saturating_sub(in_streams)).filter(|other| *other > in_streams)
@@ -299,11 +427,50 @@ fn shard_usage(
 }
 
 fn log_changes(before: &MemoryReport, now: &MemoryReport) {
-    for Filling { report, .. } in &now.filling {
-        if before.filling.iter().all(|earlier| earlier.report.node != report.node) {
-            let FillingNode { node, used_bytes, max_bytes, largest_streams, .. } = report;
-            let largest = largest_streams.first().map(|stream| stream.message.as_str());
-            tracing::warn!(node, used_bytes, max_bytes, largest, "Redis is close to maxmemory");
+    for Finding { report, .. } in &now.findings {
+        let MemoryProblem { node, condition, problem, largest_streams } = report;
+        let is_same =
+            |earlier: &Finding| earlier.report.node == *node && earlier.report.condition == *condition;
+        if before.findings.iter().any(is_same) {
+            continue;
+        }
+        let detail = problem.detail.as_str();
+        let largest = largest_streams.first().map(|stream| stream.detail.as_str());
+        match condition {
+            MemoryCondition::Full => tracing::error!(node, detail, largest, "Redis is full"),
+            MemoryCondition::Filling => tracing::warn!(node, detail, largest, "Redis is close to maxmemory"),
+            // The memory check logs it, without waiting for a round of samples.
+            MemoryCondition::MayEvict => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn reading(percent: u64, rejected_commands: u64) -> MemoryReading {
+        let usage = MemoryUsage::Limited { used_bytes: percent, max_bytes: 100 };
+        let memory = NodeMemory { usage, is_full: false, rejected_commands, evicting_policy: None };
+        MemoryReading::from([("a".to_owned(), memory)])
+    }
+
+    #[test]
+    fn node_below_its_limit_is_full_while_it_rejects_commands() {
+        let start = Instant::now();
+        let mut report = MemoryReport::default();
+        for (seconds, percent, rejected_commands, expected) in [
+            // Rejections from before the first reading say nothing about the present.
+            (0, 99, 7, Some(MemoryCondition::Filling)),
+            (5, 99, 8, Some(MemoryCondition::Full)),
+            (15, 99, 8, Some(MemoryCondition::Full)),
+            (20, 99, 8, Some(MemoryCondition::Filling)),
+            (25, 50, 9, None),
+        ] {
+            let nodes = reading(percent, rejected_commands);
+            let rejected_at = report.rejections(&nodes, start + Duration::from_secs(seconds));
+            assert_eq!(shortage(&nodes["a"], rejected_at.contains_key("a")), expected, "after {seconds}s");
+            report = MemoryReport { nodes, rejected_at, findings: Vec::new() };
         }
     }
 }

@@ -1,13 +1,17 @@
-//! Explains why a large stream's messages stay in Redis, with a hint. Performs no I/O.
+//! Explains why a large stream's messages stay in Redis, with a next step. Performs no I/O.
+
+use std::cmp::Reverse;
 
 use rsc_protocol::lag::Backlog;
 use rsc_protocol::memory::{LargeStream, MemoryHolder};
 use rsc_protocol::monitoring::FieldText;
+use rsc_protocol::problems::{Action, NextStep};
 use rsc_protocol::streams::RetentionHolder;
-use rsc_protocol::{GroupKey, format_bytes, pluralize, shell_quote};
+use rsc_protocol::{GroupKey, format_bytes, pluralize};
 use rsc_store::StreamSettings;
 
-use crate::stream::shell_arguments;
+/// The groups that the explanation of one stream names.
+const MAX_NAMED_GROUPS: usize = 3;
 
 /// The size of some of a stream's keys on one node.
 pub(super) struct Usage {
@@ -67,7 +71,7 @@ struct Cause {
     group: Option<String>,
     key: Option<FieldText>,
     description: String,
-    hint: String,
+    next_step: NextStep,
 }
 
 /// Describes `usage`. `holders` are the groups that hold back the stream's retention.
@@ -82,7 +86,7 @@ pub(super) fn explain(usage: &Usage, retention: RetentionKind, holders: &[Retent
             group: Some(key.consumer_group().to_owned()),
             key: None,
             description: format!("they are dead letters of group {:?}", key.consumer_group()),
-            hint: format!("run rsc dlq list {}, then redrive or purge them", shell_arguments(key)),
+            next_step: NextStep::new("Redrive or purge the dead letters", Action::ShowDeadLetters),
         },
     };
     let size = memory_bytes.map(|bytes| format!(" ({})", format_bytes(bytes))).unwrap_or_default();
@@ -94,8 +98,8 @@ pub(super) fn explain(usage: &Usage, retention: RetentionKind, holders: &[Retent
         held_by: cause.holder,
         consumer_group: cause.group,
         key: cause.key,
-        message: format!("stream {stream_prefix:?} has {count}{size} on the node: {}", cause.description),
-        hint: cause.hint,
+        detail: format!("Stream {stream_prefix:?} has {count}{size} on the node: {}.", cause.description),
+        next_step: cause.next_step,
     }
 }
 
@@ -105,87 +109,102 @@ fn shard_cause(
     retention: RetentionKind,
     holders: &[RetentionHolder],
 ) -> Cause {
-    let stream = shell_quote(&usage.stream_prefix);
-    let setting = setting_cause(&stream, retention);
-    let behind = backlogs.iter().filter(|group| group.backlog.lag > 0);
-    let largest = behind.max_by_key(|group| group.backlog.lag);
-    if let Some(largest) = largest
-        && (largest.backlog.lag_is_at_least || largest.backlog.lag >= usage.length / 2)
-    {
+    let setting = setting_cause(retention);
+    let mut behind: Vec<_> = backlogs.iter().filter(|group| group.backlog.lag > 0).collect();
+    behind.sort_by_key(|group| Reverse(group.backlog.lag));
+    let holds_most =
+        |group: &&GroupBacklog| group.backlog.lag_is_at_least || group.backlog.lag >= usage.length / 2;
+    let holding: Vec<_> = behind.iter().copied().filter(holds_most).collect();
+    if let Some((largest, others)) = holding.split_first() {
         let mut cause = backlog_cause(largest);
-        // Catching up would not free the memory.
+        // If only the first group caught up, these would still keep the messages.
+        for other in others.iter().take(MAX_NAMED_GROUPS - 1) {
+            cause.description += &format!(", and {}", describe_backlog(other));
+        }
+        if holding.len() > MAX_NAMED_GROUPS {
+            let more = pluralize((holding.len() - MAX_NAMED_GROUPS) as u64, "more group");
+            cause.description += &format!(", as well as {more}");
+        }
         if let Some(setting) = setting {
             cause.description += &format!(", and {}", setting.description);
-            cause.hint += &format!("; also {}", setting.hint);
         }
         return cause;
     }
     // Only retention sees a seek, or a group that the coordinator does not manage.
     if let Some(RetentionHolder { consumer_group, oldest_id, unmanaged, .. }) = holders.first() {
-        let hint = if *unmanaged {
-            let group = shell_quote(consumer_group);
-            format!("if nothing reads it, run rsc delete {stream} {group} --from-redis --reason TEXT")
+        let next_step = if *unmanaged {
+            let action = Action::RemoveFromRedis { consumer_group: consumer_group.clone() };
+            NextStep::new("If nothing reads that group, remove it from Redis", action)
         } else {
-            format!("run rsc describe {stream} {} to see why", shell_quote(consumer_group))
+            NextStep::new("See why the group does not advance", Action::ShowLag)
         };
         return Cause {
             holder: MemoryHolder::Backlog,
             group: Some(consumer_group.clone()),
             key: None,
             description: format!("group {consumer_group:?} holds back retention at message {oldest_id}"),
-            hint,
+            next_step,
         };
     }
     if let Some(setting) = setting {
         return setting;
     }
     // Default retention leaves little but the backlogs.
-    match largest {
+    match behind.first() {
         Some(largest) => backlog_cause(largest),
         None => Cause {
             holder: MemoryHolder::Nothing,
             group: None,
             key: None,
             description: "nothing is known to hold them back".to_owned(),
-            hint: format!("if the stream does not shrink, run rsc retention {stream}"),
+            next_step: NextStep::new(
+                "If the stream does not shrink, check its retention",
+                Action::SetRetention,
+            ),
         },
     }
 }
 
-fn backlog_cause(GroupBacklog { group, backlog, key }: &GroupBacklog) -> Cause {
-    let name = group.consumer_group();
-    let names = shell_arguments(group);
-    let mut description = format!("group {name:?} has {}", backlog.describe());
-    let hint = if key.is_some() {
-        description += ", mostly because of one key";
-        format!(
-            "get that key moving (see rsc pending {names}), or drop its messages with rsc skip {names} \
-             --key KEY --backlog --discard --reason TEXT; without --discard they become dead letters, \
-             which take as much memory"
-        )
-    } else {
-        format!("let the group catch up (see rsc describe {names}), or delete it if it is no longer needed")
+fn describe_backlog(GroupBacklog { group, backlog, key }: &GroupBacklog) -> String {
+    let cause = if key.is_some() { ", mostly because of one key" } else { "" };
+    format!("group {:?} has {}{cause}", group.consumer_group(), backlog.describe())
+}
+
+fn backlog_cause(backlog: &GroupBacklog) -> Cause {
+    let next_step = match backlog.key {
+        Some(_) => {
+            NextStep::new("Get the key with most messages moving, or discard its backlog", Action::ShowKeys)
+        }
+        None => {
+            NextStep::new("Let the group catch up, or delete it if it is no longer needed", Action::ShowLag)
+        }
     };
-    Cause { holder: MemoryHolder::Backlog, group: Some(name.to_owned()), key: key.clone(), description, hint }
+    Cause {
+        holder: MemoryHolder::Backlog,
+        group: Some(backlog.group.consumer_group().to_owned()),
+        key: backlog.key.clone(),
+        description: describe_backlog(backlog),
+        next_step,
+    }
 }
 
 /// Returns the setting that keeps acknowledged messages although Redis is short of memory.
-fn setting_cause(stream: &str, retention: RetentionKind) -> Option<Cause> {
-    let (holder, description, action) = match retention {
+fn setting_cause(retention: RetentionKind) -> Option<Cause> {
+    let (holder, description, step) = match retention {
         RetentionKind::Default | RetentionKind::Unknown => return None,
         RetentionKind::Window => (
             MemoryHolder::RetentionWindow,
             "its retention window keeps acknowledged messages",
-            "shorten the window",
+            "Shorten the stream's retention window",
         ),
         RetentionKind::Off => (
             MemoryHolder::NoRetention,
             "it has no retention, so acknowledged messages stay",
-            "turn retention on",
+            "Turn the stream's retention on",
         ),
     };
-    let hint = format!("{action} with rsc retention {stream} --window DURATION");
-    Some(Cause { holder, group: None, key: None, description: description.to_owned(), hint })
+    let next_step = NextStep::new(step, Action::SetRetention);
+    Some(Cause { holder, group: None, key: None, description: description.to_owned(), next_step })
 }
 
 #[cfg(test)]
@@ -220,7 +239,13 @@ mod tests {
             let stream = explained(lag, retention, &[]);
             assert_eq!((stream.held_by, stream.consumer_group.as_deref()), (holder, group), "{stream:?}");
         }
-        assert!(explained(900, RetentionKind::Off, &[]).message.contains("no retention"));
+        assert!(explained(900, RetentionKind::Off, &[]).detail.contains("no retention"));
+    }
+
+    #[test]
+    fn names_every_group_that_holds_most_of_a_stream() {
+        let names_both = |lag| explained(lag, RetentionKind::Default, &[]).detail.contains("\"fast\"");
+        assert_eq!([900, 1_000].map(names_both), [false, true]);
     }
 
     #[test]

@@ -94,12 +94,12 @@ fn one_memory_poll_serves_the_report_and_default_retention() {
         server.exec(&["CONFIG", "SET", "maxmemory", &(used_bytes * 100 / 95).to_string()]);
         check.run_once().await;
         assert!(server.query::<u64>(&["XLEN", "orders:0"]) < 10_000);
-        assert_eq!(coordinator.lag().filling_nodes(|_| true), [], "the check builds no report");
+        assert_eq!(coordinator.lag().memory_problems(|_| true), [], "the check builds no report");
         reporting.run_once().await;
-        assert_eq!(coordinator.lag().filling_nodes(|_| true).len(), 1);
+        assert_eq!(coordinator.lag().memory_problems(|_| true).len(), 1);
         check.run_once().await;
         reporting.run_once().await;
-        assert_eq!(coordinator.lag().filling_nodes(|_| true), []);
+        assert_eq!(coordinator.lag().memory_problems(|_| true), []);
 
         store.fail_next("memory_by_node", Fault::NotSent);
         check.run_once().await;

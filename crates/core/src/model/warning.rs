@@ -79,7 +79,7 @@ impl Warning {
         let other_ids = if self.has_other_ids { ", under this id and others" } else { "" };
         match self.kind {
             WarningKind::KeepsJoining => format!(
-                "member {id:?} joins with every heartbeat (memberEpoch 0) instead of sending its assigned epoch, so its reports are ignored ({times} times from {since} to {last}). It reports reading {shards}{}",
+                "member {id:?} joins with every heartbeat (memberEpoch 0) instead of sending its assigned epoch ({times} times from {since} to {last}), and reports reading {shards}{}",
                 self.other_readers(group)
             ),
             WarningKind::NeverDrains => format!(
@@ -90,11 +90,11 @@ impl Warning {
                 self.other_readers(group)
             ),
             WarningKind::FencedAgain => format!(
-                "member {id:?} was fenced {times} times since {since}{other_ids}, last at {last}, for reporting shards it does not own. It may be reading {shards}{}. Other members take over when its lease expires",
+                "member {id:?} was fenced {times} times since {since}{other_ids}, last at {last}, for reporting shards it does not own, and may be reading {shards}{}",
                 self.other_readers(group)
             ),
             WarningKind::DuplicateId => format!(
-                "member id {id:?} is used by more than one process, or its process is in a crash loop: {times} joins from {since} to {last} conflicted with another process. Each takeover puts its shards under a shard hold for up to one lease"
+                "member id {id:?} is used by more than one process, or its process is in a crash loop: {times} joins from {since} to {last} conflicted with another process"
             ),
         }
     }
@@ -134,7 +134,7 @@ impl Warning {
             return String::new();
         }
         let more = if shared.next().is_some() { ", and more to others" } else { "" };
-        format!("; {}{more}, so two consumers may be reading", named.join(", "))
+        format!(", while {}{more}, so two consumers may be reading", named.join(", "))
     }
 }
 

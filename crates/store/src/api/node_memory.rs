@@ -30,9 +30,30 @@ pub trait RedisNodes: Send + Sync + 'static {
     fn node_of(&self, key: &str) -> Option<String>;
 }
 
+/// The state of one Redis master's memory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeMemory {
+    /// How much of it is used.
+    pub usage: MemoryUsage,
+    /// Whether the node rejects even the smallest command that adds data.
+    pub is_full: bool,
+    /// How many commands of any client it has rejected for lack of memory, or 0 if it does not say.
+    pub rejected_commands: u64,
+    /// Its `maxmemory-policy`, if that can evict keys without a TTL, such as shards and metadata.
+    pub evicting_policy: Option<String>,
+}
+
+/// Returns whether a `maxmemory-policy` can evict shards and group metadata.
+///
+/// The `volatile-*` policies evict only keys with a TTL, which neither of them has.
+#[must_use]
+pub fn evicts_any_key(policy: &str) -> bool {
+    policy != "noeviction" && !policy.starts_with("volatile-")
+}
+
 /// The memory use of one Redis master.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NodeMemory {
+pub enum MemoryUsage {
     /// The node has a `maxmemory`.
     Limited {
         /// The bytes that count towards the limit.
@@ -46,8 +67,5 @@ pub enum NodeMemory {
         used_bytes: u64,
     },
     /// `INFO` is denied, or does not have the figures.
-    Hidden {
-        /// Whether the node rejects commands that add data.
-        is_full: bool,
-    },
+    Hidden,
 }

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 
 use super::RedisStore;
 use super::reply::{number, optional, text, unexpected};
-use crate::api::node_memory::{NodeMemory, RedisNodes};
+use crate::api::node_memory::{MemoryUsage, NodeMemory, RedisNodes, evicts_any_key};
 use crate::api::types::{ReplicaShortfall, StoreError};
 
 #[async_trait]
@@ -46,37 +46,60 @@ impl RedisNodes for RedisStore {
 impl RedisStore {
     /// Reads the memory use of the master that owns the scratch key `key`.
     async fn memory_of_owner(&self, key: &str) -> Result<NodeMemory, StoreError> {
-        let reported = match self.run_command("memory", key, redis::cmd("INFO").arg("memory")).await {
-            Ok(reply) => parse_memory(&text(reply)?),
-            Err(error) if error.is_command_unavailable() => None,
+        // Redis 6.2 takes only one section, and the default ones include `memory` and `errorstats`.
+        let info = match self.run_command("memory", key, &redis::cmd("INFO")).await {
+            Ok(reply) => text(reply)?,
+            Err(error) if error.is_command_unavailable() => String::new(),
             Err(error) => return Err(error),
         };
-        if let Some(memory) = reported {
-            return Ok(memory);
-        }
+        let usage = parse_usage(&info).unwrap_or(MemoryUsage::Hidden);
+        let is_full = match usage {
+            // A node that evicts other keys stays at its limit, and still accepts messages.
+            MemoryUsage::Limited { used_bytes, max_bytes } if used_bytes >= max_bytes => {
+                self.rejects_writes(key).await.unwrap_or(true)
+            }
+            MemoryUsage::Limited { .. } | MemoryUsage::Unlimited { .. } => false,
+            MemoryUsage::Hidden => self.rejects_writes(key).await?,
+        };
+        let policy = field(&info, "maxmemory_policy");
+        Ok(NodeMemory {
+            usage,
+            is_full,
+            rejected_commands: parse_rejected_commands(&info).unwrap_or(0),
+            evicting_policy: policy.filter(|policy| evicts_any_key(policy)).map(str::to_owned),
+        })
+    }
+
+    /// Returns whether the master that owns the scratch key `key` rejects writes for lack of memory.
+    async fn rejects_writes(&self, key: &str) -> Result<bool, StoreError> {
         // `XX` makes this a no-op, which a full Redis rejects all the same.
         let probe = redis::cmd("SET").arg(key).arg("").arg("PX").arg(1_000).arg("XX").to_owned();
         match self.run_command("memory", key, &probe).await {
-            Ok(_) => Ok(NodeMemory::Hidden { is_full: false }),
-            Err(StoreError::Rejected(error)) if error.is_out_of_memory() => {
-                Ok(NodeMemory::Hidden { is_full: true })
-            }
+            Ok(_) => Ok(false),
+            Err(StoreError::Rejected(error)) if error.is_out_of_memory() => Ok(true),
             Err(error) => Err(error),
         }
     }
 }
 
-/// Parses `INFO memory`. Returns `None` if it lacks a figure.
-fn parse_memory(info: &str) -> Option<NodeMemory> {
-    let figure = |name: &str| -> Option<u64> {
-        let value = info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
-        value.trim().parse().ok()
-    };
+/// Returns the value of one field of an `INFO` reply.
+fn field<'i>(info: &'i str, name: &str) -> Option<&'i str> {
+    info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).map(str::trim)
+}
+
+/// Parses the `memory` section of `INFO`. Returns `None` if it lacks a figure.
+fn parse_usage(info: &str) -> Option<MemoryUsage> {
+    let figure = |name: &str| -> Option<u64> { field(info, name)?.parse().ok() };
     // Redis leaves the buffers for replicas and the append-only file out of its own comparison.
     let buffer_bytes = figure("mem_not_counted_for_evict").unwrap_or(0);
     let used_bytes = figure("used_memory")?.saturating_sub(buffer_bytes);
     Some(match figure("maxmemory")? {
-        0 => NodeMemory::Unlimited { used_bytes },
-        max_bytes => NodeMemory::Limited { used_bytes, max_bytes },
+        0 => MemoryUsage::Unlimited { used_bytes },
+        max_bytes => MemoryUsage::Limited { used_bytes, max_bytes },
     })
+}
+
+/// Parses `errorstat_OOM:count=3`, which is absent until the first rejection.
+fn parse_rejected_commands(info: &str) -> Option<u64> {
+    field(info, "errorstat_OOM")?.strip_prefix("count=")?.parse().ok()
 }

@@ -1,7 +1,7 @@
 //! Checks eviction and persistence.
 
 use redis::Value;
-use rsc_store::{RedisNode, StoreError};
+use rsc_store::{RedisNode, StoreError, evicts_any_key};
 
 use super::format::addresses;
 use super::query::{Info, Queried, ServerInfo, rejection_reason};
@@ -31,8 +31,7 @@ fn check_memory(address: &str, info: &Info, policy: &str, report: &mut Report) {
     let limit = info.number("maxmemory").unwrap_or(0);
     let used = info.number("used_memory").unwrap_or(0);
     let hint = "CONFIG SET maxmemory-policy noeviction, and update redis.conf; use another server for caches";
-    // The volatile-* policies evict only keys with a TTL, which neither metadata nor shards have.
-    if policy != "noeviction" && !policy.starts_with("volatile-") {
+    if evicts_any_key(policy) {
         let problem = format!("maxmemory-policy is {policy}");
         if limit > 0 {
             let message =

@@ -322,5 +322,5 @@ async fn describe_retained_wait(client: &Client, group: &GroupArguments, seek: &
             && seek.cursors.contains_key(&shard.shard_index)
     });
     let problem = problems.into_iter().find(|problem| problem.kind == ProblemKind::Seeking)?;
-    is_retained.then_some(problem.message)
+    is_retained.then_some(problem.detail)
 }

@@ -3,6 +3,7 @@
 use clap::Args;
 use rsc_protocol::MetadataVersion;
 use rsc_protocol::admin::GroupResponse;
+use rsc_protocol::problems::GroupProblems;
 
 use super::lag::{backlog_fields, rate};
 use super::problems;
@@ -36,11 +37,12 @@ pub(crate) async fn groups(client: &Client, screen: &Screen, _: &GroupsArguments
     );
     for group in &list.groups {
         let has_metadata = has_metadata(group);
-        let [lag, ..] = backlog_fields(group.flow.as_ref().and_then(|flow| flow.total));
+        let backlog = group.flow.as_ref().and_then(|flow| flow.total);
+        let [lag, ..] = backlog_fields(backlog);
         table.row([
             field(&group.stream_prefix),
             field(&group.consumer_group),
-            problems::status(&group.problems),
+            problems::status(&group.problems, backlog.is_some()),
             or_unknown(has_metadata.then_some(group.shard_count)),
             or_unknown(has_metadata.then_some(group.live_members)),
             lag,
@@ -53,10 +55,7 @@ pub(crate) async fn groups(client: &Client, screen: &Screen, _: &GroupsArguments
     } else {
         table.print()?;
     }
-    for group in &list.groups {
-        let lines = problems::describe_named(&group.stream_prefix, &group.consumer_group, &group.problems);
-        problems::print(screen, &lines)?;
-    }
+    problems::print(screen, &problems::list_titles(&GroupProblems::of(list.groups)))?;
     for key in &list.missing {
         screen.print(&escaped(&format!("{key} is indexed but its metadata is missing: run rsc doctor")))?;
     }

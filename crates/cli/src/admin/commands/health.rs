@@ -4,6 +4,7 @@
 use clap::Args;
 use futures_util::future::join_all;
 use rsc_protocol::instance::Health;
+use rsc_protocol::pluralize;
 use serde_json::json;
 
 use super::problems;
@@ -78,14 +79,20 @@ fn describe(readiness: &str, report: &Report) -> Vec<String> {
         }
         Report::Known(health) => health,
     };
-    let Some(reason) = &health.reason else { return vec![escaped(readiness)] };
-    let mut lines = vec![escaped(&format!("{readiness}, but {}: {reason}", wire_name(health.status)))];
+    let mut lines = vec![match &health.reason {
+        Some(reason) => escaped(&format!("{readiness}, but {}: {reason}", wire_name(health.status))),
+        None => escaped(readiness),
+    }];
+    if health.unsampled_groups > 0 {
+        let groups = pluralize(health.unsampled_groups as u64, "group");
+        lines.push(format!("unknown: whether messages flow in {groups}, until the first sample"));
+    }
     for group in &health.unhealthy_groups {
         let name = format!("{}/{}", group.stream_prefix, group.consumer_group);
         let message = group.message.as_deref().unwrap_or_default();
         lines.push(escaped(&format!("error: {name}: UNAVAILABLE: {message}")));
     }
-    lines.extend(problems::describe_nodes(&health.filling_nodes));
-    lines.extend(problems::describe_groups(&health.degraded_groups));
+    lines.extend(problems::describe_nodes(&health.memory_problems));
+    lines.extend(problems::describe_groups(&problems::without_nodes(health.degraded_groups.clone())));
     lines
 }

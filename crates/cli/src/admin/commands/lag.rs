@@ -6,11 +6,11 @@ use clap::{Args, ValueEnum};
 use reqwest::Method;
 use rsc_protocol::lag::{Backlog, GroupLag, LagList, Rate, RepairResponse, ShardLag};
 use rsc_protocol::pluralize;
-use rsc_protocol::problems::ProblemKind;
+use rsc_protocol::problems::{GroupProblems, Problem};
 use serde_json::json;
 
 use super::mutation::{Mutation, Outcome};
-use super::problems;
+use super::problems::{self, Names};
 use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::args::{ChangeArguments, CommonArguments};
 use crate::admin::error::CommandResult;
@@ -110,23 +110,17 @@ pub(crate) async fn lag(client: &Client, screen: &Screen, arguments: &LagArgumen
     if list.group_count > list.groups.len() {
         screen.print(&format!("showing {} of {} groups", list.groups.len(), list.group_count))?;
     }
-    problems::print(screen, &problems::describe_nodes(&list.filling_nodes))?;
-    for mut group in list.groups {
-        // Every group on a node would repeat what has just been printed.
-        group.problems.retain(|problem| problem.kind != ProblemKind::RedisFillingUp);
-        let lines = problems::describe_named(&group.stream_prefix, &group.consumer_group, &group.problems);
-        problems::print(screen, &lines)?;
-    }
-    Ok(())
+    problems::print(screen, &problems::describe_nodes(&list.memory_problems))?;
+    let groups = list.groups.into_iter().map(|group| GroupProblems {
+        stream_prefix: group.stream_prefix,
+        consumer_group: group.consumer_group,
+        problems: group.problems,
+    });
+    problems::print(screen, &problems::list_titles(&problems::without_nodes(groups.collect())))
 }
 
-/// Returns the group's status, which is not `OK` without a sample.
 fn status(group: &GroupLag) -> Field {
-    if group.total.is_none() && group.problems.is_empty() {
-        unknown()
-    } else {
-        problems::status(&group.problems)
-    }
+    problems::status(&group.problems, group.total.is_some())
 }
 
 fn print_shards(screen: &Screen, mut group: GroupLag, sort: Option<Column>) -> CommandResult {
@@ -147,18 +141,24 @@ fn print_shards(screen: &Screen, mut group: GroupLag, sort: Option<Column>) -> C
     );
     for shard in &group.shards {
         let names = [plain(shard.shard_index), or_none(shard.owner.as_ref())];
-        table.row(names.into_iter().chain(backlog_fields(shard.backlog)).chain([note(shard)]));
+        table.row(
+            names.into_iter().chain(backlog_fields(shard.backlog)).chain([note(shard, &group.problems)]),
+        );
     }
     if !table.is_empty() {
         table.print()?;
     }
-    problems::print(screen, &problems::describe(&group.problems))
+    let names = Names { stream: &group.stream_prefix, group: &group.consumer_group };
+    problems::print(screen, &problems::describe(names, &group.problems))
 }
 
 /// Returns the most important remark about a shard.
-fn note(shard: &ShardLag) -> Field {
+fn note(shard: &ShardLag, found: &[Problem]) -> Field {
     match shard.problem {
-        Some(problem) => toned(wire_name(problem), Tone::Waiting),
+        Some(kind) => {
+            let problem = found.iter().find(|problem| problem.kind == kind);
+            toned(wire_name(kind), problem.map_or(Tone::Waiting, |problem| problems::tone(problem.severity)))
+        }
         None if shard.paused => toned("paused", Tone::Waiting),
         None if shard.waiting => toned("waiting", Tone::Waiting),
         None if shard.hot => toned("hot", Tone::Waiting),

@@ -18,6 +18,9 @@ use crate::admin::output::screen::Screen;
 use crate::admin::output::shell::shell_command;
 use crate::admin::output::table::TableBuilder;
 
+/// A key with more characters is cut in the table, and printed in full below it.
+const MAX_KEY_WIDTH: usize = 48;
+
 /// List a group's blocked and busiest keys.
 ///
 /// Each row has a key's first unfinished message, and QUEUE counts it with those that wait for it. With
@@ -64,6 +67,12 @@ pub(crate) async fn pending(client: &Client, screen: &Screen, arguments: &Pendin
     let mut table = TableBuilder::new(screen, &names).wrappable(&["LAST ERROR"]);
     keys.iter().for_each(|row| table.row(fields_of(row)));
     table.print()?;
+    for row in &keys {
+        if let Some(key) = key_text(row).filter(|key| is_too_long(key)) {
+            // Wrapping would keep the key from being copied.
+            Screen::write(&escaped(&format!("key of {} in shard {}: {key}", row.id, row.shard_index)))?;
+        }
+    }
 
     let mut summary = pending;
     if blocked_keys > 0 {
@@ -117,9 +126,18 @@ pub(super) fn key_text(row: &PendingKey) -> Option<String> {
     row.key.as_ref().map(selection::key_text)
 }
 
+fn is_too_long(key: &str) -> bool {
+    key.chars().count() > MAX_KEY_WIDTH
+}
+
+/// Cuts a key that would widen the table's column for all rows.
+fn shortened(key: String) -> String {
+    if is_too_long(&key) { key.chars().take(MAX_KEY_WIDTH - 1).chain(['…']).collect() } else { key }
+}
+
 fn fields_of(row: &PendingKey) -> [Field; 9] {
     [
-        or_none(key_text(row)),
+        or_none(key_text(row).map(shortened)),
         plain(row.shard_index),
         plain(row.id),
         state_field(row),

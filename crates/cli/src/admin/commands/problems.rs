@@ -1,38 +1,90 @@
 //! Prints the problems that the coordinator has found. No command derives any of its own.
 
-use rsc_protocol::memory::FillingNode;
+use rsc_protocol::memory::MemoryProblem;
 use rsc_protocol::monitoring::FieldText;
 use rsc_protocol::pending::MAX_KEY_BYTES;
-use rsc_protocol::problems::{GroupProblems, Problem, ProblemKind, Severity};
+use rsc_protocol::problems::{Action, GroupProblems, NextStep, Problem, ProblemKind, Severity};
 
 use super::selection::key_text;
 use crate::admin::api::client::Client;
 use crate::admin::error::CommandResult;
-use crate::admin::output::format::{Field, Tone, escaped, toned, wire_name};
+use crate::admin::output::format::{Field, Tone, escaped, toned, unknown, wire_name};
 use crate::admin::output::screen::Screen;
+use crate::admin::output::shell::shell_command;
+
+/// The names of a stream and of one of its groups.
+#[derive(Clone, Copy)]
+pub(super) struct Names<'n> {
+    pub(super) stream: &'n str,
+    pub(super) group: &'n str,
+}
 
 /// Returns a group's status: the kind of its most serious problem, or `OK`.
-pub(super) fn status(problems: &[Problem]) -> Field {
-    let Some(problem) = problems.first() else { return toned("OK", Tone::Good) };
-    let tone = match problem.severity {
+///
+/// Until the group has been sampled, nothing shows that messages flow, so it is unknown instead of `OK`.
+pub(super) fn status(problems: &[Problem], is_sampled: bool) -> Field {
+    match problems.first() {
+        Some(problem) => toned(wire_name(problem.kind), tone(problem.severity)),
+        None if is_sampled => toned("OK", Tone::Good),
+        None => unknown(),
+    }
+}
+
+pub(super) fn tone(severity: Severity) -> Tone {
+    match severity {
         Severity::Error => Tone::Bad,
         Severity::Warning => Tone::Waiting,
         Severity::Info => Tone::Dim,
-    };
-    toned(wire_name(problem.kind), tone)
+    }
 }
 
-/// Returns an escaped line for each problem, which starts with `prefix`, and others for its details.
-fn lines<'p>(prefix: &str, problems: impl IntoIterator<Item = &'p Problem>) -> Vec<String> {
+/// Returns the escaped line with a problem's severity, `prefix`, kind and title.
+fn headline(prefix: &str, Problem { kind, severity, title, .. }: &Problem) -> String {
+    let severity = wire_name(severity).to_lowercase();
+    escaped(&format!("{severity}: {prefix}{}: {title}", wire_name(kind)))
+}
+
+/// Describes each problem in full, as escaped lines. Its headline has `prefix`.
+fn lines<'p>(prefix: &str, names: Names<'_>, problems: impl IntoIterator<Item = &'p Problem>) -> Vec<String> {
     let mut lines = Vec::new();
-    for Problem { kind, severity, message, hint, common_error, key, .. } in problems {
-        let severity = wire_name(severity).to_lowercase();
-        lines.push(escaped(&format!("{severity}: {prefix}{}: {message}", wire_name(kind))));
+    for problem in problems {
+        let Problem { detail, next_step, common_error, key, .. } = problem;
+        lines.push(headline(prefix, problem));
+        lines.push(escaped(&format!("  {detail}")));
         lines.extend(common_error.iter().map(|error| escaped(&format!("  commonest error: \"{error}\""))));
         lines.extend(key.iter().map(|key| format!("  {}", describe_key(key))));
-        lines.extend(hint.iter().map(|hint| escaped(&format!("  hint: {hint}"))));
+        lines.extend(next_step.iter().map(|step| format!("  {}", describe_step(step, names))));
     }
     lines
+}
+
+/// Returns the escaped text of a step, which ends with its command.
+fn describe_step(step: &NextStep, names: Names<'_>) -> String {
+    escaped(&format!("next step: {}: {}", step.text, command(&step.action, names)))
+}
+
+/// Returns the command that performs `action`.
+fn command(action: &Action, Names { stream, group }: Names<'_>) -> String {
+    let of_group = |subcommand: &str, flags: &str| shell_command(subcommand, &[stream, group], flags);
+    match action {
+        Action::ShowKeys => of_group("pending", ""),
+        Action::ShowMembers => of_group("describe", "--all"),
+        Action::ShowLag => of_group("lag", ""),
+        Action::ShowDeadLetters => of_group("dlq list", ""),
+        Action::ShowResize => shell_command("migrations", &[stream], ""),
+        Action::ShowHealth => "rsc health".to_owned(),
+        Action::RunDoctor => "rsc doctor".to_owned(),
+        Action::Resume => of_group("resume", ""),
+        Action::CancelSeek => of_group("seek", "--cancel"),
+        Action::RepairShards => shell_command("repair shards", &[stream], ""),
+        Action::SetRetention => shell_command("retention", &[stream], "--default --dry-run"),
+        Action::Resize { shard_count } => shell_command("scale", &[stream, &shard_count.to_string()], ""),
+        Action::RollBack { resharding_id } => shell_command("rollback", &[stream, group, resharding_id], ""),
+        Action::Evict { member_id } => shell_command("evict", &[stream, group, member_id], ""),
+        Action::RemoveFromRedis { consumer_group } => {
+            shell_command("delete", &[stream, consumer_group], "--from-redis --reason TEXT")
+        }
+    }
 }
 
 /// Names the key that a problem is about, as escaped text.
@@ -44,35 +96,58 @@ fn describe_key(key: &FieldText) -> String {
 }
 
 /// Describes the problems of the one group that a command is about, as escaped lines.
-pub(super) fn describe<'p>(problems: impl IntoIterator<Item = &'p Problem>) -> Vec<String> {
-    lines("", problems)
+pub(super) fn describe<'p>(names: Names<'_>, problems: impl IntoIterator<Item = &'p Problem>) -> Vec<String> {
+    lines("", names, problems)
 }
 
-/// Describes the problems of one of several groups, as escaped lines.
-pub(super) fn describe_named(stream: &str, group: &str, problems: &[Problem]) -> Vec<String> {
-    lines(&format!("{stream}/{group}: "), problems)
-}
-
-/// Describes the problems of several groups, as escaped lines.
+/// Describes the problems of several groups in full, as escaped lines.
 pub(super) fn describe_groups(groups: &[GroupProblems]) -> Vec<String> {
     let describe =
-        |group: &GroupProblems| describe_named(&group.stream_prefix, &group.consumer_group, &group.problems);
+        |GroupProblems { stream_prefix: stream, consumer_group: group, problems }: &GroupProblems| {
+            lines(&format!("{stream}/{group}: "), Names { stream, group }, problems)
+        };
     groups.iter().flat_map(describe).collect()
 }
 
-/// Describes the Redis nodes that are close to `maxmemory` and their largest streams, as escaped lines.
-pub(super) fn describe_nodes(nodes: &[FillingNode]) -> Vec<String> {
+/// Lists the titles of the groups' problems, and then the command that has the details, as escaped lines.
+pub(super) fn list_titles(groups: &[GroupProblems]) -> Vec<String> {
     let mut lines = Vec::new();
-    for node in nodes {
-        lines.push(escaped(&format!(
-            "warning: {}: {}",
-            wire_name(ProblemKind::RedisFillingUp),
-            node.message
-        )));
-        for stream in &node.largest_streams {
-            lines.push(escaped(&format!("  {}", stream.message)));
+    for GroupProblems { stream_prefix, consumer_group, problems } in groups {
+        let prefix = format!("{stream_prefix}/{consumer_group}: ");
+        lines.extend(problems.iter().map(|problem| headline(&prefix, problem)));
+    }
+    // Problems of several members can have the same title.
+    lines.dedup();
+    let affected = groups.iter().filter_map(|group| Some((group.problems.first()?.severity, group)));
+    if let Some((_, worst)) = affected.min_by_key(|(severity, _)| *severity) {
+        let describe = shell_command("describe", &[&worst.stream_prefix, &worst.consumer_group], "");
+        lines.push(format!("for details and next steps: {describe}"));
+    }
+    lines
+}
+
+/// Removes the problems that [`describe_nodes`] has, which every group on a node would repeat.
+pub(super) fn without_nodes(mut groups: Vec<GroupProblems>) -> Vec<GroupProblems> {
+    for group in &mut groups {
+        group.problems.retain(|problem| problem.kind != ProblemKind::RedisMemory);
+    }
+    groups
+}
+
+/// Describes the memory problems of Redis nodes and their largest streams, as escaped lines.
+pub(super) fn describe_nodes(nodes: &[MemoryProblem]) -> Vec<String> {
+    let mut lines = Vec::new();
+    for MemoryProblem { problem, largest_streams, .. } in nodes {
+        lines.push(headline("", problem));
+        lines.push(escaped(&format!("  {}", problem.detail)));
+        // Its command would print these lines again.
+        lines.extend(problem.next_step.iter().map(|step| escaped(&format!("  next step: {}", step.text))));
+        for stream in largest_streams {
+            let group = stream.consumer_group.as_deref().unwrap_or_default();
+            let names = Names { stream: &stream.stream_prefix, group };
+            lines.push(escaped(&format!("  {}", stream.detail)));
             lines.extend(stream.key.iter().map(|key| format!("    {}", describe_key(key))));
-            lines.push(escaped(&format!("    hint: {}", stream.hint)));
+            lines.push(format!("    {}", describe_step(&stream.next_step, names)));
         }
     }
     lines

@@ -6,7 +6,7 @@ use super::format::escaped;
 ///
 /// If a name starts with `-`, the names are placed after `--`.
 #[must_use]
-pub fn shell_command(subcommand: &str, names: &[&str], flags: &str) -> String {
+pub(crate) fn shell_command(subcommand: &str, names: &[&str], flags: &str) -> String {
     let words: Vec<String> = names.iter().map(|name| bash_quote(name)).collect();
     let flags = if flags.is_empty() { String::new() } else { format!(" {flags}") };
     if names.iter().any(|name| name.starts_with('-')) {

@@ -16,7 +16,7 @@ use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::commands::lag::describe_backlog;
 use crate::admin::commands::migrations::describe_progress;
 use crate::admin::commands::ordering::describe_key_order_wait;
-use crate::admin::commands::problems;
+use crate::admin::commands::problems::{self, Names};
 use crate::admin::error::{CommandError, CommandResult, Exit, api_error};
 use crate::admin::output::format::{escaped, wire_name};
 use crate::admin::output::shell::shell_command;
@@ -73,6 +73,10 @@ impl GroupDetails {
         })
     }
 
+    pub(super) fn names(&self) -> Names<'_> {
+        Names { stream: &self.members.stream_prefix, group: &self.members.consumer_group }
+    }
+
     pub(super) fn find_shard(&self, index: u32) -> CommandResult<&ShardRow> {
         self.assignments.shards.iter().find(|shard| shard.shard_index == index).ok_or_else(|| {
             let count = pluralize(self.assignments.shard_count, "shard");
@@ -87,7 +91,10 @@ impl GroupDetails {
         members.iter().find(|member| member.member_id == id).ok_or_else(|| {
             let see = shell_command("describe", &[stream_prefix, consumer_group], "");
             let mut lines = vec![escaped(&format!("group {} has no member {id:?}: see {see}", self.name))];
-            lines.extend(problems::describe(found.iter().filter(|problem| problem.is_about(id))));
+            lines.extend(problems::describe(
+                self.names(),
+                found.iter().filter(|problem| problem.is_about(id)),
+            ));
             api_error(ErrorCode::NotFound, &lines.join("\n"))
         })
     }
@@ -108,7 +115,7 @@ impl GroupDetails {
     fn problems(&self, filter: impl Fn(&Problem) -> bool) -> Vec<String> {
         let is_group_wide = |problem: &Problem| problem.member_id.is_none() && problem.shards.is_empty();
         let all = self.assignments.problems.iter();
-        problems::describe(all.filter(|problem| is_group_wide(problem) || filter(problem)))
+        problems::describe(self.names(), all.filter(|problem| is_group_wide(problem) || filter(problem)))
     }
 
     /// Formats the backlog that newer messages wait for, in the shards that match `filter`.
@@ -200,7 +207,7 @@ impl GroupDetails {
             ProblemKind::MemberMisbehaving | ProblemKind::MemberSilent => {
                 involved.contains(&&problem.member_id)
             }
-            ProblemKind::RedisFillingUp => true,
+            ProblemKind::RedisMemory => true,
             // Its shards are those that the others wait for.
             kind => kind == ProblemKind::KeyOrderWait,
         }));

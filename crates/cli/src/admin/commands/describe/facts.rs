@@ -39,7 +39,7 @@ pub(super) fn print(
     let GroupDetails { assignments, members, lag, .. } = details;
     let title = escaped(&details.name);
     let mut table = TableBuilder::new(screen, &["GROUP", &title]).wrappable(&[&title]);
-    table.row([plain("status"), problems::status(&assignments.problems)]);
+    table.row([plain("status"), problems::status(&assignments.problems, lag.total.is_some())]);
     let mut add = |name: &str, text: String| table.row([plain(name), field(text)]);
 
     add("state", describe_state(group, assignments.state));

@@ -118,7 +118,7 @@ fn parsed(response: &str) -> Value {
 fn print_overview(screen: &Screen, details: &GroupDetails, shows_all: bool) -> CommandResult {
     let found = &details.assignments.problems;
     let max_problems = if shows_all { usize::MAX } else { MAX_PROBLEMS };
-    problems::print(screen, &problems::describe(found.iter().take(max_problems)))?;
+    problems::print(screen, &problems::describe(details.names(), found.iter().take(max_problems)))?;
     print_omitted(screen, found.len().saturating_sub(max_problems), "problem")?;
     if !found.is_empty() {
         Screen::write("")?;
@@ -127,7 +127,11 @@ fn print_overview(screen: &Screen, details: &GroupDetails, shows_all: bool) -> C
     let lines = details.explain_group();
     let max_lines = if shows_all { usize::MAX } else { MAX_ROWS };
     lines.iter().take(max_lines).try_for_each(|line| screen.print(&escaped(line)))?;
-    print_omitted(screen, lines.len().saturating_sub(max_lines), "line")
+    print_omitted(screen, lines.len().saturating_sub(max_lines), "line")?;
+    if details.lag.total.is_none() && found.is_empty() {
+        screen.print("whether messages flow is unknown until the group is sampled")?;
+    }
+    Ok(())
 }
 
 /// Prints the explanation of the shard or member, its row and its recent `events`.
