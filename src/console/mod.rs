@@ -58,7 +58,7 @@ static ASSETS: LazyLock<Vec<Asset>> = LazyLock::new(|| {
         "format.js" SCRIPT, "login.js" SCRIPT, "overview.js" SCRIPT, "group.js" SCRIPT, "model.js" SCRIPT,
         "lag.js" SCRIPT, "ordering.js" SCRIPT,
         "map.js" SCRIPT, "members.js" SCRIPT, "problems.js" SCRIPT,
-        "memory.js" SCRIPT, "history.js" SCRIPT, "migrations.js" SCRIPT,
+        "memory.js" SCRIPT, "next-step.js" SCRIPT, "history.js" SCRIPT, "migrations.js" SCRIPT,
         "charts.js" SCRIPT, "messages.js" SCRIPT, "audit.js" SCRIPT, "actions.js" SCRIPT, "dialog.js" SCRIPT,
         "controls.js" SCRIPT,
         "create.js" SCRIPT, "json.js" SCRIPT, "status.js" SCRIPT, "streams.js" SCRIPT, "dead-letters.js" SCRIPT,

@@ -258,8 +258,8 @@ async fn reports_filling_redis(browser: &mut Browser) {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().set("lag", "sample-interval", "200ms").start();
     let set_limit = async |request: &str| {
-        if request == "raise" {
-            return redis.exec(&["CONFIG", "SET", "maxmemory", "1gb"]);
+        if request != "fill" {
+            return redis.exec(&Vec::from_iter(request.split(' ')));
         }
         let script = "for i = 1, 20000 do redis.call('XADD', KEYS[1], '*', 'a', string.rep('x', 1000)) end";
         redis.exec(&["EVAL", script, "1", "orders:0"]);

@@ -79,7 +79,7 @@ export function confirmPlan({ title, text, fields, action, session, send, show, 
 }
 
 /** Opens the resize dialog. The user must preview the plan before confirming. */
-export function resize({ group, shardCount, session, tags, onDone }) {
+export function resize({ group, shardCount, suggested = shardCount, session, tags, onDone }) {
   const target = field(
     "New shard count",
     (id) =>
@@ -88,7 +88,7 @@ export function resize({ group, shardCount, session, tags, onDone }) {
         type: "number",
         min: 1,
         step: 1,
-        value: shardCount,
+        value: suggested,
         required: true,
         inputmode: "numeric",
       }),
@@ -166,7 +166,7 @@ export function resize({ group, shardCount, session, tags, onDone }) {
 }
 
 export function warnings(result) {
-  return result.warnings?.map((text) => h("p", { class: "error" }, `Warning: ${text}.`));
+  return result.warnings?.map((text) => h("p", { class: "warning" }, `Warning: ${text}.`));
 }
 
 /** Shows the warnings of a completed change. */

@@ -14,7 +14,7 @@ const ACTIONS = [
   {
     name: "Redrive",
     done: "redriven",
-    text: "The messages return to the stream for this group. Clients that ignore rsc-only-group process them again in other groups too.",
+    text: "The messages return to the stream for this group.",
   },
   { name: "Purge", done: "purged", text: "The dead letters are deleted permanently." },
 ];

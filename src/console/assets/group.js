@@ -52,7 +52,8 @@ export class GroupPage {
       onOpen: (shard) => (location.hash = groupUrl(this.group, "messages", { shard })),
     });
     this.problems = new Problems(this.group, this.tags, {
-      onRepair: write ? () => actions.repair(this.context()) : null,
+      session,
+      onChange: (action) => this.openDialog(action),
     });
     this.orderWait = new OrderWait(this.tags, {
       onGiveUp: write ? (epoch) => giveUpOrder(this.context(), epoch) : null,
@@ -60,14 +61,7 @@ export class GroupPage {
     this.shardTable = new ShardTable(this.tags);
     this.members = new Members(this.tags, {
       canWrite: write,
-      onEvict: (member) =>
-        actions.evict({
-          ...this.context(),
-          member,
-          remainingMembers: this.model.members.some(
-            (other) => other.live && other.state !== "LEAVING" && other.id !== member.id,
-          ),
-        }),
+      onEvict: (member) => this.evict(member),
     });
     this.history = new History(this.group, this.tags);
     this.migrations = new Migrations(this.group, this.tags, {
@@ -152,7 +146,10 @@ export class GroupPage {
           panel("Lag and throughput", this.charts.element),
           panel("Blocked and busy keys", this.pending.element, this.pending.skipButton),
         ],
-        open: () => this.pending.refresh({ signal: this.abort.signal }),
+        open: ({ show }) => {
+          this.pending.refresh({ signal: this.abort.signal });
+          if (show === "keys") this.showKeys();
+        },
       },
       {
         id: "shards",
@@ -209,6 +206,41 @@ export class GroupPage {
 
   context() {
     return { group: this.group, session: this.session, tags: this.tags, onDone: () => this.requestRefresh() };
+  }
+
+  /** Opens the dialog for the action of a problem's next step. */
+  openDialog({ type, shardCount, memberId, consumerGroup }) {
+    const context = this.context();
+    const dialogs = {
+      RESUME: () => controls.resume(context),
+      CANCEL_SEEK: () => controls.cancelSeek(context),
+      REPAIR_SHARDS: () => actions.repair(context),
+      RESIZE: () =>
+        actions.resize({ ...context, shardCount: this.summary.shardCount, suggested: shardCount }),
+      EVICT: () => this.evict(this.model.members.find((member) => member.id === memberId)),
+      REMOVE_FROM_REDIS: () =>
+        actions.removeFromRedis({ ...context, group: { stream: this.group.stream, name: consumerGroup } }),
+    };
+    dialogs[type]();
+  }
+
+  evict(member) {
+    if (!member) return;
+    const remains = (other) => other.live && other.state !== "LEAVING" && other.id !== member.id;
+    actions.evict({ ...this.context(), member, remainingMembers: this.model.members.some(remains) });
+  }
+
+  /** Moves to the list of keys, as soon as the page has loaded. */
+  showKeys() {
+    this.wantsKeys = this.body.hidden;
+    if (this.wantsKeys) return;
+    const keys = this.pending.element.closest(".panel");
+    keys.tabIndex = -1;
+    keys.focus({ preventScroll: true });
+    keys.scrollIntoView({ block: "start" });
+    // Following the link again must change the URL, or nothing would happen.
+    history.replaceState(null, "", groupUrl(this.group));
+    this.tabs.current.link.href = location.hash;
   }
 
   start() {
@@ -299,7 +331,7 @@ export class GroupPage {
     this.body.hidden = false;
     this.showHead(actor, assignments);
     this.map.update(this.model);
-    this.problems.update(assignments);
+    this.problems.update(assignments, Boolean(flow.total));
     this.orderWait.update(ordering);
     // Listing the keys reads every shard, so only the overview does it.
     if (!this.tabs.current.id) this.pending.refresh({ signal });
@@ -309,6 +341,7 @@ export class GroupPage {
     this.members.update(this.model, assignments);
     replace(this.memberNote, leaseSummary(this.model));
     this.members.tick();
+    if (this.wantsKeys && !this.tabs.current.id) this.showKeys();
     const more = Promise.all([
       this.history.catchUp(assignments, { signal }),
       this.migrationsDue(summary) ? this.migrations.refresh({ signal }) : null,

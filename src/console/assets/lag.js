@@ -7,6 +7,8 @@ import { lagText, problemLabel } from "./model.js";
 import { groupUrl } from "./urls.js";
 
 const PAGE_SIZE = 25;
+/** A lower rate of dead letters would be rounded to 0. */
+const MIN_SHOWN_RATE = 0.1;
 
 export function lagOf(backlog) {
   return backlog
@@ -23,12 +25,15 @@ export function lagWithParts(backlog) {
 
 /** Renders the number of dead letters, and their rate while it grows. Links to those of a `group`. */
 export function deadLettersOf(flow, group) {
-  const number = h("span", { class: flow?.deadLetters ? "alarm-text" : null }, amount(flow?.deadLetters));
-  const href = group && flow?.deadLetters ? groupUrl(group, "dead-letters") : null;
-  return [
-    href ? h("a", { href, class: "alarm-text", "data-key": href }, number) : number,
-    flow?.deadLetterRate > 0 ? [" ", h("small", {}, "+", rate(flow.deadLetterRate))] : null,
-  ];
+  if (!flow?.deadLetters) return amount(flow?.deadLetters);
+  const href = group ? groupUrl(group, "dead-letters") : null;
+  const number = h(
+    href ? "a" : "span",
+    { href, class: "warning-text", "data-key": href },
+    amount(flow.deadLetters),
+  );
+  const isGrowing = flow.deadLetterRate >= MIN_SHOWN_RATE;
+  return [number, isGrowing ? [" ", h("small", {}, "(+", rate(flow.deadLetterRate), ")")] : null];
 }
 
 /** Renders the age of the oldest unacknowledged message. */

@@ -13,6 +13,10 @@ export function canWrite(session) {
   return session.roles.includes("WRITE") || session.roles.includes("ADMIN");
 }
 
+export function canReadMessages(session) {
+  return session.roles.includes("MESSAGES") || session.roles.includes("ADMIN");
+}
+
 export class LoginPage {
   constructor({ reason, onDone }) {
     const name = textField("User", "", {

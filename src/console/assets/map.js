@@ -327,7 +327,7 @@ export class ShardMap {
               row("Free in", countdown(shard.until, "any moment")),
             ]
           : null,
-        shard.problem ? row("Problem", shard.problem.message) : null,
+        shard.problem ? row("Problem", shard.problem.title) : null,
       ),
     );
   }

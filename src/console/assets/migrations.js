@@ -6,6 +6,7 @@ import { ago, amount, count, countdown, millis, ranges, time } from "./format.js
 import { namedChip } from "./map.js";
 import { migrationState, migrationTitle } from "./model.js";
 import { problemLine } from "./problems.js";
+import { groupUrl } from "./urls.js";
 
 const MAX_ROWS = 50;
 const STEPS = ["PREPARING", "ACTIVE", "DRAINING", "DEPRECATED"];
@@ -47,6 +48,11 @@ export class Migrations {
         ? rows.slice(0, 10).map((row) => this.row(row, row.reshardingId === found.activeReshardingId))
         : h("p", { class: "placeholder" }, "The stream has not been resized."),
     );
+  }
+
+  /** Links to another group of the stream, whose page has the details of its problems. */
+  groupLink(name) {
+    return h("a", { class: "name", href: groupUrl({ stream: this.group.stream, name }) }, name);
   }
 
   /** Returns the problems of the other groups whose backlog the migration is waiting for. */
@@ -131,9 +137,7 @@ export class Migrations {
       row.drain.length ? this.drain(row) : null,
       isActive
         ? this.awaited.map(({ consumerGroup, problems }) =>
-            problems.map((problem) =>
-              problemLine(problem, [h("span", { class: "name" }, consumerGroup), ": "]),
-            ),
+            problems.map((problem) => problemLine(problem, [this.groupLink(consumerGroup), ": "])),
           )
         : null,
     );

@@ -5,9 +5,8 @@ import { get, getAll } from "./api.js";
 import { amount, count, duration, plural, rate, tick, unknown } from "./format.js";
 import { storeNow } from "./clock.js";
 import { deadLettersOf, lagOf, lagWithParts, oldestOf, sampleAge } from "./lag.js";
-import { fillingNodes } from "./memory.js";
-import { problemLine } from "./problems.js";
-import { isBroken, statusOf, statusRank } from "./status.js";
+import { memoryProblems } from "./memory.js";
+import { colourOf, isBroken, statusOf, statusRank } from "./status.js";
 import { createStream } from "./create.js";
 import { canWrite } from "./login.js";
 import { PollStatus } from "./live.js";
@@ -17,11 +16,11 @@ const PAGE_SIZE = 25;
 /** A longer list is only polled, because reloading it after every event would be too expensive. */
 const MAX_GROUPS_FOR_EVENTS = 1_000;
 const GROUPS_MS = 3_000;
-const MAX_PROBLEMS = 2;
 
 export class OverviewPage {
   constructor({ session }) {
     this.title = "Groups";
+    this.session = session;
     this.page = 0;
     this.missing = [];
     this.instance = h("div", { class: "instance" });
@@ -239,7 +238,7 @@ export class OverviewPage {
         h("span", { class: "name" }, group.consumerGroup),
         h("small", {}, " of ", group.streamPrefix),
       ),
-      [statusOf(group), problemLines(group)],
+      statusOf(group),
       rate(flow?.publishRate),
       rate(flow?.ackRate),
       lagWithParts(flow?.total),
@@ -267,7 +266,9 @@ export class OverviewPage {
     const groups = this.groups ?? [];
     const having = (kind) =>
       groups.filter(({ problems = [] }) => problems.some((item) => item.kind === kind));
-    const isDegraded = (group) => isBroken(group) && group.healthy && !group.flow.stale;
+    // A full Redis is named once, and not counted for each group.
+    const isOwnError = ({ kind, severity }) => severity === "ERROR" && kind !== "REDIS_MEMORY";
+    const isDegraded = (group) => group.problems?.some(isOwnError) && group.healthy && !group.flow.stale;
     const isUnsampled = ({ healthy, flow }) => healthy && !flow.total && !flow.stale;
     // The most severe finding comes first and decides the colour.
     const findings = [
@@ -292,6 +293,12 @@ export class OverviewPage {
         one: "has failing keys",
         many: "have failing keys",
       },
+      {
+        items: groups.filter(({ problems = [] }) => problems.some(isOtherWarning)),
+        kind: "busy",
+        one: "needs attention",
+        many: "need attention",
+      },
       { items: having("BEHIND"), kind: "busy", one: "is behind", many: "are behind" },
       {
         items: having("DEAD_LETTERS"),
@@ -299,7 +306,12 @@ export class OverviewPage {
         one: "has dead letters",
         many: "have dead letters",
       },
-      { items: groups.filter(isUnsampled), kind: null, one: "is not sampled", many: "are not sampled" },
+      {
+        items: groups.filter(isUnsampled),
+        kind: null,
+        one: "is not sampled yet",
+        many: "are not sampled yet",
+      },
     ].filter(({ items }) => items.length);
 
     let kind = "good";
@@ -313,9 +325,10 @@ export class OverviewPage {
         .map(({ items, one, many }) => plural(items.length, `group ${one}`, `groups ${many}`))
         .join(", ");
     }
-    if (!this.error && this.health?.fillingNodes) {
-      kind = "bad";
-      text = findings.length ? `Redis is filling up, ${text}` : "Redis is filling up";
+    const memory = this.health?.memoryProblems?.[0].problem;
+    if (!this.error && memory) {
+      if (kind !== "bad") kind = colourOf(memory);
+      text = findings.length ? `${memory.title}, ${text}` : memory.title;
     }
     setAttribute(this.verdict, "data-kind", kind);
     setText(this.verdict.firstChild, text);
@@ -326,7 +339,7 @@ export class OverviewPage {
   showHealth() {
     const { health } = this;
     if (!health) return;
-    replace(this.memory, fillingNodes(health.fillingNodes ?? []));
+    replace(this.memory, memoryProblems(health.memoryProblems ?? [], this.session));
     const fields = [
       ["Version", health.version],
       ["Instance", health.instanceId],
@@ -336,8 +349,9 @@ export class OverviewPage {
       health.unreplicatedGroups ? ["Groups without enough replicas", count(health.unreplicatedGroups)] : null,
     ].filter(Boolean);
     const kind = { UP: "good", DEGRADED: "bad", TERMINATING: "busy" }[health.status] || "";
-    // A degraded group is already shown in the list, and a filling node above it.
-    const isShown = health.degradedGroups?.length || health.fillingNodes;
+    // A degraded group is already shown in the list, and a node that is short of memory above it.
+    const isShort = health.memoryProblems?.some(({ condition }) => condition !== "MAY_EVICT");
+    const isShown = health.degradedGroups?.length || isShort;
     this.element.classList.toggle("degraded", health.status !== "UP" && (!isShown || Boolean(this.error)));
     replace(
       this.instance,
@@ -358,6 +372,11 @@ export class OverviewPage {
   tick() {
     tick(this.element);
   }
+}
+
+/** Returns whether a problem is a warning that the verdict has no words of its own for. */
+function isOtherWarning({ kind, severity }) {
+  return severity === "WARNING" && !["FAILING", "BEHIND", "DEAD_LETTERS", "REDIS_MEMORY"].includes(kind);
 }
 
 /** Renders the sums over all sampled groups, with the age of the oldest sample. */
@@ -388,15 +407,6 @@ function totals(groups, receivedAt) {
 function sumOf(flows, field) {
   const known = flows.map((flow) => flow[field]).filter(Number.isFinite);
   return known.length ? known.reduce((sum, value) => sum + value) : null;
-}
-
-/** Renders the first problems. A loss of messages is never left out, and memory has its own panel. */
-function problemLines({ problems = [] }) {
-  const loss = problems.find(({ kind }) => kind === "TRIMMED");
-  return problems
-    .filter(({ kind }) => kind !== "REDIS_FILLING_UP")
-    .filter((problem, at) => at < MAX_PROBLEMS || problem === loss)
-    .map((problem) => problemLine(problem));
 }
 
 /** Only groups that have a problem sort by backlog, so that the other rows stay in place. */

@@ -5,7 +5,7 @@ import { adminPath, get, monitoringPath, post } from "./api.js";
 import { amount, count, duration, plural } from "./format.js";
 import { confirmPlan, warnings } from "./actions.js";
 import { textField } from "./dialog.js";
-import { canWrite } from "./login.js";
+import { canReadMessages, canWrite } from "./login.js";
 import { errorCounts, errorText, keyList, listedKey, messageTable } from "./payloads.js";
 import { groupUrl } from "./urls.js";
 
@@ -78,7 +78,7 @@ export class PendingKeys {
   constructor(group, session) {
     this.group = group;
     this.session = session;
-    this.mayRead = session.roles.includes("MESSAGES") || session.roles.includes("ADMIN");
+    this.mayRead = canReadMessages(session);
     this.dueAt = 0;
     const placeholder = this.mayRead ? "Loading…" : "Keys and errors need the MESSAGES role.";
     this.list = h("div", {}, h("p", { class: "placeholder" }, placeholder));

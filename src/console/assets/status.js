@@ -1,7 +1,9 @@
-// The status of a group: the kind of its most serious problem.
+// The status of a group: the titles of its problems.
 
 import { h, badge } from "./dom.js";
-import { problemLabel } from "./model.js";
+
+/** A list shows at most this many titles for one group. */
+const MAX_TITLES = 3;
 
 /** The colour of each severity, most urgent first. */
 const COLOURS = { ERROR: "bad", WARNING: "busy", INFO: "off" };
@@ -20,14 +22,25 @@ export function isBroken(group) {
   return statusRank(group) === 0;
 }
 
-/** Renders the status as a badge, followed in plain text by the other kinds of problem. */
-export function statusOf({ problems = [], errorCode, flow }, size = "") {
+/** Renders a problem's title in the colour of its severity. */
+export function titleBadge(problem, size = "") {
+  return badge(problem.title, `title ${size} ${colourOf(problem)}`);
+}
+
+/** Renders the titles of the most serious problems. */
+export function statusOf({ problems = [], flow }, size = "") {
   // Without a sample, nothing shows that messages flow.
   if (!problems.length)
-    return flow?.total ? badge("ok", `${size} good`) : badge("not sampled", `${size} off`);
-  const [first, ...others] = new Set(problems.map(({ kind }) => problemLabel(kind)));
-  return [
-    badge(errorCode ?? first, `${size} ${colourOf(problems[0])}`),
-    others.length ? [" ", h("span", { class: "muted" }, others.join(", "))] : null,
-  ];
+    return flow?.total ? badge("ok", `${size} good`) : badge("unknown: not sampled yet", `title ${size} off`);
+  const isFirstWithTitle = (problem, at) => problems.findIndex(({ title }) => title === problem.title) === at;
+  const distinct = problems.filter(isFirstWithTitle);
+  // A loss of messages is never left out.
+  const shown = distinct.filter(({ kind }, at) => at < MAX_TITLES || kind === "TRIMMED");
+  const omitted = distinct.length - shown.length;
+  return h(
+    "span",
+    { class: "titles" },
+    shown.map((problem) => titleBadge(problem, size)),
+    omitted ? h("small", {}, `and ${omitted} more`) : null,
+  );
 }

@@ -9,14 +9,16 @@ export default async function ({ page, url, ask, until }) {
   await call(url, "POST", "streams/orders/scale", { targetShardCount: 1, requestedBy: "test", reason: "less traffic" });
   await page.goto(`${url}/console#/group/orders/billing/coordination`);
   const migration = () => page.locator(".migration.active").innerText();
-  await until("the other group's problem is shown", async () => /forgotten: .*no live member.*start a consumer.*rsc rollback/.test(await migration()));
+  await until("the other group's problem is shown", async () => /forgotten: No consumer/.test(await migration()));
   // The overview lists the blocking group first, out of alphabetical order.
   await page.goto(`${url}/console#/`);
   const first = async () => page.locator(".groups tbody tr").first().innerText();
-  await until("it is the first of all", async () => /forgotten[\s\S]*no consumer[\s\S]*1 unprocessed message.*the resize waits/.test(await first()));
+  await until("it is the first of all", async () => /forgotten[\s\S]*No consumer/.test(await first()));
+  await page.locator(".groups .group-link").first().click();
+  await until("its page has the details", async () => /1 unprocessed message.*Start a consumer, because the resize waits/s.test(await page.locator(".problems").innerText()));
   await page.goto(`${url}/console#/group/orders/billing/coordination`);
   await new Member(url, "n", { group: "forgotten" }).beat();
-  await until("the problem clears", async () => /forgotten: undelivered/.test(await migration()) && !/no live member/.test(await migration()));
+  await until("the problem clears", async () => /forgotten: undelivered/.test(await migration()) && !/No consumer/.test(await migration()));
   // Deleting the group leaves its Redis consumer group, which still blocks the migration.
   await call(url, "DELETE", "streams/orders/groups/forgotten", { requestedBy: "test", reason: "test", force: true });
   await until("the blocker is still shown", async () => /forgotten \(unmanaged\).*Remove from Redis/s.test(await migration()));

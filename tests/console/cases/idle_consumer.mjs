@@ -16,7 +16,10 @@ export default async function ({ page, url, ask, until }) {
   const idle = startHeartbeats([lazy], 200);
   await page.goto(`${url}/console#/group/orders/billing`);
   const reasonText = async (reason) => (await page.locator(`.problems li[data-problem="${reason}"]`).allInnerTexts()).join(" ").replace(/\s+/g, " ");
-  await until("the duration and hint are shown", async () => /lazy.*for \d+ s.*not confirmed.*check it, or evict it/i.test(await reasonText("REBALANCING")));
+  await until("the duration and next step are shown", async () => /lazy.*for \d+ s.*not confirmed.*stop its process and evict it/i.test(await reasonText("REBALANCING")));
+  await page.getByRole("button", { name: "Evict the member" }).click();
+  assert.match(await page.locator("dialog").innerText(), /lazy is fenced immediately/);
+  await page.keyboard.press("Escape");
   await openTab(page, "Shards");
   const row = (await page.locator(".members tr", { hasText: "lazy" }).innerText()).replace(/\s+/g, " ");
   assert.match(row, /0 shards target 4 granted 0–3, not reading yet, for \d+ s/);
@@ -30,12 +33,14 @@ export default async function ({ page, url, ask, until }) {
   await ask("XADD orders:3");
   await call(url, "POST", "streams/orders/scale", { targetShardCount: 2, requestedBy: "test", reason: "test" });
   await openTab(page, "Overview");
-  await until("the stall is shown", async () => /"lazy" is not draining shards 2-3.*check the consumer first/.test(await reasonText("RESIZE_BLOCKED")));
+  await until("the stall is shown", async () => /"lazy" is not draining shards 2-3.*Look for a failing/.test(await reasonText("RESIZE_BLOCKED")));
   assert.equal(await page.locator('.problems li[data-problem="RESIZE_BLOCKED"]').count(), 1, "once for both shards");
-  await page.locator('[data-problem="RESIZE_BLOCKED"]').getByRole("link", { name: "Show the resize" }).click();
+  await page.locator('[data-problem="RESIZE_BLOCKED"]').getByRole("link", { name: "Show the keys" }).click();
+  await until("the keys have the focus", () => page.evaluate(() => /^Blocked and busy keys/i.test(document.activeElement.innerText)));
+  await page.locator('[data-problem="RESIZING"]').getByRole("link", { name: "Show the resize" }).click();
   await page.locator(".migration.active").waitFor();
   assert.match((await page.locator(".migration.active tbody tr").allInnerTexts()).join(" | ").replace(/\s+/g, " "), /^2, 3 [^|]*2 undelivered, 0 pending[^|]*$/);
   await page.goto(`${url}/console#/`);
-  await until("the overview shows the stall", async () => /the resize is blocked/.test(await page.locator("main").innerText()));
+  await until("the overview shows the stall", async () => /The resize is blocked/.test(await page.locator("main").innerText()));
   await heartbeats.stop();
 }

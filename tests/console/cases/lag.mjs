@@ -14,17 +14,17 @@ export default async function ({ page, url, ask, until }) {
   await says(/^Nothing is behind or stuck\s*Published.*Total lag\s+0\s.*Sampled\s+\d+ s ago/s);
 
   await ask("backlog");
-  await says(/^1 group is degraded\s*Published.*Total lag\s+14,093/s);
+  await says(/^1 group needs attention\s*Published.*Total lag\s+14,093/s);
   const first = page.locator(".groups tbody tr").first();
-  assert.match(await first.innerText(), /orders[\s\S]*stalled[\s\S]*shards 1-2 of member "worker-a": no progress[\s\S]*restart it[\s\S]*14,093/);
+  assert.match(await first.innerText(), /orders\s+A message is waiting\s+[\d.,]+\/s[\s\S]*14,093/);
   assert.equal(await first.locator(".badge").count(), 1);
   await first.locator(".group-link").click();
   await openTab(page, "Coordination");
   await until("the actor is one click away", async () => /Actor\s+\w+/.test(await page.locator(".coordination").innerText()));
-  assert.deepEqual(await page.locator(".group-head .badge").allInnerTexts(), ["stalled"]);
-  assert.match(await page.locator(".group-head").innerText(), /^stalled\s+Published.*Acknowledged.*Lag\s+14,093 \(14,093\sunread, 0\spending/s);
+  assert.deepEqual(await page.locator(".group-head .badge").allInnerTexts(), ["A message is waiting"]);
+  assert.match(await page.locator(".group-head").innerText(), /^A message is waiting\s+Published.*Acknowledged.*Lag\s+14,093 \(14,093\sunread, 0\spending/s);
   await openTab(page, "Shards");
-  await until("the map marks the shard", async () => /stalled\s+hot: 14,090/.test(await page.locator('#shard-1[data-flow="degraded"]').innerText()));
+  await until("the map marks the shard", async () => /stalled\s+hot: 14,090/.test(await page.locator('#shard-1[data-flow="hot"]').innerText()));
   assert.equal(await page.locator("#shard-0[data-flow]").count(), 0);
 
   const order = () => page.locator(".shard-lag tbody tr").evaluateAll((rows) => rows.map((row) => row.dataset.row).join());
@@ -36,6 +36,7 @@ export default async function ({ page, url, ask, until }) {
 
   await openTab(page, "Overview");
   await ask("DEL orders:0");
+  await page.locator(".group-head .badge.bad").waitFor();
   await page.getByRole("button", { name: "Repair shards" }).click();
   const dialog = page.locator("dialog");
   await dialog.getByLabel("Requested by").fill("ops");

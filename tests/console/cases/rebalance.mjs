@@ -21,7 +21,7 @@ export default async function ({ page, url, until }) {
     await openTab(page, "Overview");
   };
   await all("all shards are unowned", (found) => found.every((cell) => cell.state === "UNOWNED" && cell.note === "no consumer"));
-  await until("the reason is shown", async () => (await page.locator(".problems").innerText()).includes("start a consumer"));
+  await until("the reason is shown", async () => (await page.locator(".problems").innerText()).includes("Start a consumer"));
 
   const [a, b] = [new Member(url, "worker-a"), new Member(url, "worker-b")];
   await a.beat();
@@ -40,7 +40,7 @@ export default async function ({ page, url, until }) {
   const reason = page.locator('.problems li[data-problem="REBALANCING"]', { hasText: "has not released" });
   await until("the member and in-flight count are shown", async () => /worker-a/.test(await reason.innerText()) && /21 messages in flight/.test(await reason.innerText()));
   assert.match(await reason.innerText(), /fenced in/);
-  await until("the header shows the rebalance", async () => (await page.locator(".group-head").innerText()).includes("rebalancing"));
+  await until("the header shows the rebalance", async () => (await page.locator(".group-head").innerText()).includes("releasing shards"));
 
   a.finish();
   await a.beat();

@@ -15,7 +15,7 @@ export default async function ({ page, url, ask, until }) {
   await until("the cause is shown", async () => /NOREPLICAS.*reconnect enough replicas/.test(await page.locator(".group-page .error").innerText()));
   const { reason } = await call(url, "GET", "monitoring/health");
   assert.ok((await page.locator(".group-page .error").innerText()).includes(reason), "matches the health endpoint");
-  assert.match(await page.locator(".group-head").innerText(), /REDIS_UNAVAILABLE/);
+  assert.match(await page.locator(".group-head").innerText(), /The group is unavailable/);
   const expectPersistedState = async () => {
     await openTab(page, "Shards");
     await until("the persisted state is shown", async () => /last persisted state/.test(await page.locator(".group-page").innerText()));

@@ -1,7 +1,8 @@
 // Actions are shown only to users with write permission.
 
 import assert from "node:assert/strict";
-import { createStream, Member, settle } from "../lib/member.mjs";
+import { openTab } from "../lib/browser.mjs";
+import { call, createStream, Member, settle } from "../lib/member.mjs";
 
 const ACTIONS = ["Resize stream", "Delete group", "Evict worker-a"];
 
@@ -31,10 +32,22 @@ export default async function ({ page, url, until }) {
   await page.locator(".cells .cell").first().waitFor();
   assert.match(await page.locator("#user").innerText(), /eye READ/, "the session outlives a reload");
 
+  // The next step of a problem is a link for a reader, and a button for a writer.
+  await call(url, "POST", "streams/orders/groups/billing/pause", { requestedBy: "test", shards: [1] }, basic("ops"));
+  await openTab(page, "Overview");
+  const paused = page.locator('[data-problem="PAUSED"]');
+  await paused.getByRole("link", { name: "Show the shards" }).waitFor();
+  assert.equal(await paused.getByRole("button").count(), 0);
+  await openTab(page, "Shards");
+
   await page.getByRole("button", { name: "Log out" }).click();
   await logIn("ops", "pw-ops");
   await page.locator(".members .chip").first().waitFor();
   for (const name of ACTIONS) assert.equal(await page.getByRole("button", { name }).count(), 1, name);
+  await openTab(page, "Overview");
+  await paused.getByRole("button", { name: "Resume the group" }).click();
+  await page.locator("dialog").getByRole("button", { name: "Resume" }).click();
+  await paused.waitFor({ state: "detached" });
   await page.goto(`${url}/console#/audit`);
   await until("the trail is shown", async () => (await page.locator(".audit").innerText()).includes("create stream"));
 }

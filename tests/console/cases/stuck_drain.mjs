@@ -28,8 +28,8 @@ export default async function ({ page, url, until }) {
   const [, fenced, free] = /fenced in (\d+)s.*completes in (\d+)s/.exec(await reasonText());
   assert.ok(Math.abs(free - fenced - 8) <= 1, `${fenced} ${free}`);
   assert.match(await reasonText(), /the handoff completes in/);
-  // The hint appears only near the deadline.
-  assert.doesNotMatch(await reasonText(), /evict/i);
+  // The next step appears only near the deadline.
+  assert.doesNotMatch(await reasonText(), /SIGKILL/);
   const left = async () => Number(/fenced in (\d+)s/.exec(await reasonText())?.[1] ?? NaN);
   const before = await left();
   assert.ok(before <= 21, `${before} s`);
@@ -39,7 +39,7 @@ export default async function ({ page, url, until }) {
   assert.match(await reasonText(), new RegExp(`shards ${draining[0]}`));
   assert.match(await page.locator(".members tr", { hasText: "stubborn" }).innerText(), /2 shards[\s\S]*in flight[\s\S]*fenced in/);
 
-  await until("the hint is shown", async () => /to finish sooner, kill the consumer.*evicting it helps only/.test(await reasonText()));
+  await until("the next step is shown", async () => /To finish sooner, kill the consumer/.test(await reasonText()));
   assert.ok((await left()) <= 8);
 
   // The member is fenced.
@@ -67,7 +67,7 @@ export default async function ({ page, url, until }) {
     return assignments.revokeProgress.some((row) => row.silentSince) && { assignments, members };
   });
   for (const [view, json] of Object.entries(recording)) await page.route(`**/billing/${view}`, (route) => route.fulfill({ json }));
-  await until("the missing heartbeats are shown", async () => /"worker-b" has stopped sending heartbeats/.test(await page.locator(".problems").innerText()));
+  await until("the missing heartbeats are shown", async () => /last heartbeat of member "worker-b"/.test(await page.locator(".problems").innerText()));
   assert.doesNotMatch(await reasonText(), /fenced in|SIGKILL/);
   assert.match(await page.locator(".members tr", { hasText: "worker-b" }).innerText(), /no heartbeats: expires in/);
   await others.stop();

@@ -1,4 +1,4 @@
-// Groups with missing or corrupt metadata are listed first, with the API's error message.
+// Groups with missing or corrupt metadata are listed first, with the title of their problem.
 
 import assert from "node:assert/strict";
 import { call, createStream } from "../lib/member.mjs";
@@ -10,14 +10,14 @@ export default async function ({ page, url, ask, until }) {
   await ask("lost");
   await ask("corrupt");
   const first = page.locator(".groups tbody tr").first();
-  await until("the corrupt group is first", async () => (await first.innerText()).includes("corrupt") && (await first.innerText()).includes("GROUP_METADATA_CORRUPT"));
+  await until("the corrupt group is first", async () => (await first.innerText()).includes("corrupt") && (await first.innerText()).includes("The metadata is corrupt"));
   const listed = (await call(url, "GET", "monitoring/groups")).groups.find((group) => group.consumerGroup === "corrupt");
-  assert.ok((await first.innerText()).includes(listed.message), "the message is shown verbatim");
+  assert.ok(!(await first.innerText()).includes(listed.problems[0].detail), "the list has only the title");
   assert.match(await first.innerText(), /unknown/);
   await until("the missing group is listed", async () => (await page.locator(".missing").innerText()).includes("{orders:lost}"));
   await until("the instance is degraded", async () => (await page.locator(".instance").innerText()).includes("DEGRADED"));
   await page.locator(".missing a").click();
-  await until("the group page shows the error", async () => (await page.locator(".group-head").innerText()).includes("GROUP_METADATA_MISSING") && (await page.locator(".group-page .error").innerText()).includes("restore the key"));
+  await until("the group page shows the error", async () => (await page.locator(".group-head").innerText()).includes("The metadata is missing") && (await page.locator(".group-page .error").innerText()).includes("restore the key"));
   assert.equal(await page.locator(".tabs").isVisible(), false);
 
   await page.getByRole("button", { name: "Delete group" }).click();

@@ -14,13 +14,13 @@ export default async function ({ page, url, until }) {
   const other = startHeartbeats([new Member(url, "worker-b")], 200);
   await page.goto(`${url}/console`);
   const first = page.locator(".groups tbody tr").first();
-  await until("it comes first", async () => /billing[\s\S]*member misbehaving/i.test(await first.innerText()));
+  await until("it comes first", async () => /billing[\s\S]*former member still reads/i.test(await first.innerText()));
   const lines = await page.evaluate(() => Object.assign(document.querySelector(".groups tbody .number"), { textContent: "12,345,678,901" }).getClientRects().length);
   assert.equal(lines, 1, "numbers must not wrap");
   await first.locator(".group-link").click();
   const reason = page.locator('.problems li[data-problem="MEMBER_MISBEHAVING"]');
   await until("the member is named", async () => /"zombie".*granted to "worker-b", so two consumers may be reading.*stop its process/s.test(await reason.innerText()));
-  assert.match(await page.locator(".group-head").innerText(), /member misbehaving/i);
+  assert.match(await page.locator(".group-head").innerText(), /former member still reads/i);
   await openTab(page, "Shards");
   assert.match(await page.locator(".members tr", { hasText: "zombie" }).innerText(), /still reports 0–3/);
   await zombie.stop();

@@ -1,0 +1,58 @@
+// Renders a problem's next step, with a button or a link that the user's roles allow.
+
+import { h, button } from "./dom.js";
+import { canReadMessages, canWrite } from "./login.js";
+import { groupUrl } from "./urls.js";
+
+const SHARDS = { text: "Show the shards", url: (group) => groupUrl(group, "shards") };
+const MEMBERS = { ...SHARDS, text: "Show the members" };
+const RESIZE = { text: "Show the resize", url: (group) => groupUrl(group, "coordination") };
+const STREAMS = { text: "Show the streams", url: () => "#/streams" };
+const HEALTH = { text: "Show the health of Redis", url: () => "#/" };
+
+/**
+ * The control for each type of action. A user who may write gets the button `change`, if there is one.
+ * Everybody else gets the `link`.
+ */
+const CONTROLS = {
+  SHOW_KEYS: {
+    link: { text: "Show the keys", url: (group) => groupUrl(group, "", { show: "keys" }) },
+    needsMessages: true,
+  },
+  SHOW_MEMBERS: { link: MEMBERS },
+  SHOW_LAG: { link: SHARDS },
+  SHOW_DEAD_LETTERS: {
+    link: { text: "Show the dead letters", url: (group) => groupUrl(group, "dead-letters") },
+  },
+  SHOW_RESIZE: { link: RESIZE },
+  ROLL_BACK: { link: RESIZE },
+  SHOW_HEALTH: { link: HEALTH },
+  RUN_DOCTOR: { link: HEALTH, command: "rsc doctor" },
+  RESUME: { change: "Resume the group", link: SHARDS },
+  CANCEL_SEEK: { change: "Cancel the seek", link: SHARDS },
+  REPAIR_SHARDS: { change: "Repair shards", link: SHARDS },
+  SET_RETENTION: { link: STREAMS },
+  RESIZE: { change: "Plan the resize", link: STREAMS },
+  EVICT: { change: "Evict the member", link: MEMBERS },
+  REMOVE_FROM_REDIS: { change: "Remove that group", link: STREAMS },
+};
+
+/**
+ * Renders `step`, which may be missing. `onChange(action)` opens a dialog, and without it every step has a
+ * link. `id` keeps the focus on the control when the page is redrawn.
+ */
+export function nextStep(step, context) {
+  if (!step) return null;
+  return h("p", { class: "next-step" }, h("span", {}, `${step.text}.`), control(step.action, context));
+}
+
+function control(action, { group, session, onChange, id }) {
+  const { change, link, command, needsMessages } = CONTROLS[action.type] ?? CONTROLS.SHOW_LAG;
+  const properties = { "data-key": `step-${id}-${action.type}` };
+  const anchor = ({ text, url }) => h("a", { href: url(group), ...properties }, text);
+  if (change && !canWrite(session)) return [anchor(link), h("small", {}, "Changes need the WRITE role.")];
+  if (change && onChange) return button(change, () => onChange(action), { class: "small", ...properties });
+  if (needsMessages && !canReadMessages(session))
+    return [anchor(SHARDS), h("small", {}, "Keys need the MESSAGES role.")];
+  return [anchor(link), command ? h("small", {}, "For a full check, run ", h("code", {}, command)) : null];
+}
