@@ -65,8 +65,7 @@ export class ClientLog {
 
   /** Writes the line with the handler's error and returns `true`, if it is about a remembered failure. */
   writeFailure(line: Line): boolean {
-    const { shard, id, error, reason } = line.fields;
-    const text = error ?? reason;
+    const { shard, id, error: text } = line.fields;
     if (id === undefined || typeof text !== "string") return false;
     const index = this.#failures.findIndex(
       (failure) =>
@@ -127,6 +126,7 @@ function callLogger(logger: Logger, { level, message, fields }: Line): unknown {
     const { err, ...others } = fields;
     return logger[level]?.(`rsc: ${message}`, others, ...("err" in fields ? [err] : []));
   }
+  // winston has `log`, and takes the message first. pino can have `log` too, but only it has `bindings`.
   const takesMessageFirst = "log" in logger && !("bindings" in logger);
   if (!takesMessageFirst) return logger[level]?.({ ...fields }, message);
   // winston writes an error among the fields as `{}`.

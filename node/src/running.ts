@@ -20,8 +20,9 @@ function overlap(first: Scope, second: Scope): boolean {
 }
 
 /**
- * Records a call of `sidecar` with a scope for each message, and returns the function that ends it. Returns `undefined` if the call
- * must wait for one of another sidecar.
+ * Records a call of `sidecar` with a scope for each message, and returns the function that ends it.
+ *
+ * Returns `undefined` if the call must wait for one of another sidecar.
  */
 export function beginCall(sidecar: Sidecar, added: Scope[]): (() => void) | undefined {
   for (const [other, scopes] of running) {

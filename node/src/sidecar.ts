@@ -20,6 +20,7 @@ const READY_POLL_MS = 50;
 const CONNECTION_VARIABLE = /^RSC_(COORDINATOR|REDIS_|TOKEN|USER|PASSWORD)/;
 /** systemd sets these for the descriptors of this process. */
 const SOCKET_VARIABLE = /^LISTEN_/;
+const STANDARD_ERROR = 2;
 const NEWLINE = 10;
 /** A test runner's fake timers replace the one in `process`. */
 const { nextTick } = process;
@@ -236,9 +237,12 @@ export class Sidecar {
 function spawnChild(program: string): ChildProcess {
   const isInherited = (name: string) => !CONNECTION_VARIABLE.test(name) && !SOCKET_VARIABLE.test(name);
   const variables = Object.entries(process.env).filter(([name]) => isInherited(name));
+  const wills = CAN_HOLD_WILLS ? "pipe" : "ignore";
   return spawn(program, ["sidecar", "--child"], {
+    // `LISTEN_FDS` tells the child that it has inherited descriptor 3.
     env: { ...Object.fromEntries(variables), LISTEN_FDS: "1" },
-    stdio: [CAN_HOLD_WILLS ? "pipe" : "ignore", 2, "pipe", "pipe"],
+    // After the wills come the log for when this process has ended, the normal log, and the requests.
+    stdio: [wills, STANDARD_ERROR, "pipe", "pipe"],
   });
 }
 

@@ -14,7 +14,7 @@ const CLEANUP_MS = 5_000;
 /** The function that stops each running consumer, and when a signal has called it. */
 const consumers = new Map<() => void, number | undefined>();
 /** Whether a signal has arrived that would have ended the process without this module. */
-let owesExit = false;
+let mustEndProcess = false;
 
 /** The open producers, whose pending messages are published before this module ends the process. */
 export const closedBeforeExit = new Set<{ close(): Promise<void> }>();
@@ -24,7 +24,7 @@ function onSignal(signal: NodeJS.Signals): void {
   const isRepeated = [...consumers.values()].every((time) => time !== undefined && now - time > DEBOUNCE_MS);
   if (isRepeated) process.exit(128 + constants.signals[signal]);
   // A repetition would miss the application's listener if that was added with `once`.
-  if (!isDraining()) owesExit = !isHandledByApplication(signal);
+  if (!isDraining()) mustEndProcess = !isHandledByApplication(signal);
   for (const [stop, signalledAt] of consumers) {
     consumers.set(stop, signalledAt ?? now);
     stop();
@@ -44,7 +44,12 @@ function isHandledByApplication(signal: NodeJS.Signals): boolean {
   return process.listenerCount(signal) > 1 + version3 + version4;
 }
 
-/** Lets the process end as soon as it has nothing to do but listen, and ends it after `CLEANUP_MS`. */
+/**
+ * Lets the process end as soon as it has nothing to do but listen, and ends it after `CLEANUP_MS`.
+ *
+ * Nothing tells when the code after `run` has finished, so an immediate exit would cut its cleanup short. The
+ * time limit is for what never ends by itself, such as a database pool or a handler that outlasts the drain.
+ */
 function exitAfterCleanup(): void {
   // Node has no documented list of its servers. Without this one, the process ends with the timer.
   const handles = (process as { _getActiveHandles?(): unknown[] })._getActiveHandles?.() ?? [];
@@ -66,8 +71,8 @@ export function stopOnSignals(stop: () => void): () => void {
   return () => {
     consumers.delete(stop);
     if (consumers.size === 0) SIGNALS.forEach((signal) => process.off(signal, onSignal));
-    if (owesExit && !isDraining()) {
-      owesExit = false;
+    if (mustEndProcess && !isDraining()) {
+      mustEndProcess = false;
       exitAfterCleanup();
     }
   };

@@ -134,6 +134,15 @@ test("with handoffWait, such a handler keeps only its key", async (context) => {
   await second.printed("started a 2");
 });
 
+test("the process ends beside a job that outlasts the drain, and frees its key", async (context) => {
+  const { first, second } = await startPair(context, {
+    options: { handoffWait: "0s", drainTimeout: "100ms" },
+  });
+  first.signalGroup("SIGINT");
+  assert.equal(await first.exitCode(), 0);
+  await second.printed("started a 2");
+});
+
 test("a retained key continues after kill -9 of both processes", async (context) => {
   const { orders, first, second } = await startPair(context, { options: { handoffWait: "0s" } });
   first.signalGroup("SIGTERM");

@@ -27,7 +27,8 @@ async function misbehave({ data, signal }: Message<string>): Promise<void> {
   }
 }
 
-// The process then does not end while a handler outlasts the drain.
+// With this listener, the process waits for a handler that outlasts the drain after SIGTERM. SIGINT has none,
+// so the package ends the process.
 process.on("SIGTERM", () => {});
 
 await using producer = new Producer("invoices");

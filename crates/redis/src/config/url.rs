@@ -12,7 +12,7 @@ use crate::error::UrlError;
 const DEFAULT_PORT: u16 = 6379;
 const MASK: &str = "***";
 const PASSWORD_PARAMETERS: [&str; 2] = ["password", "pass"];
-/// Parameters of ioredis, redis-py, Celery, go-redis and Lettuce that only tune that library's connections.
+/// Parameters of libraries such as ioredis, redis-py and go-redis that only tune that library's connections.
 ///
 /// They are ignored, so that an application can give all its clients one URL. None of them changes which
 /// data a client reaches or whom it trusts. Names are compared without case and underscores.

@@ -60,7 +60,10 @@ pub enum Event<'a> {
     /// A request has got its reply, has got none, or was not sent.
     Answered(RequestId, Answer),
 
-    /// The application runs this many handlers. A binding learns that only after the consumer has started.
+    /// The application runs this many handlers.
+    ///
+    /// The default depends on whether the handler takes batches. In Python, a consumer can start before it is
+    /// given its handler, so the number is not known when the core is created.
     ConcurrencyChanged(u32),
     /// A handler asks for messages. `has_waited` says that it got none when it last asked.
     ///

@@ -35,8 +35,9 @@ pub(crate) async fn run_batches(driver: Arc<Driver>, max: usize, handler: Handle
     }
 }
 
-/// Starts a worker like [`run_batches`] that never drops its handler's future. If the core replaces the handler, the
-/// worker starts another one, and ends with its call.
+/// Starts a worker like [`run_batches`] that never drops its handler's future.
+///
+/// If the core replaces the handler, the worker starts another one, and ends with its call.
 pub(crate) fn spawn_unstoppable(
     driver: Arc<Driver>,
     max: usize,
