@@ -16,7 +16,7 @@ use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{GroupKey, shell_quote};
 use rsc_store::{MessageStore, ShardSample};
 
-use crate::lag::filling::describe_eviction;
+use crate::health::eviction::describe_eviction;
 use crate::stream::groups::load_stream_groups;
 use crate::stream::samples::{backlog, sample_now};
 use crate::stream::{history, managed_keys};

@@ -24,6 +24,7 @@ use tokio::time::Instant;
 use super::memory_holders::{self, Contents, GroupBacklog, RetentionKind, Usage};
 use super::sampler::{Sample, Sampler};
 use crate::data::DataOperations;
+use crate::health::eviction::describe_eviction;
 
 /// Default retention works from 80%, so a node that reaches this has messages that it cannot remove.
 const FILLING_PERCENT: u128 = 90;
@@ -324,18 +325,6 @@ fn shortage_problem(
     let detail = format!("Redis node {node} {usage}, and {effect}.");
     Problem::new(ProblemKind::RedisMemory, severity, ShardSet::new(), title, detail)
         .with_next_step(step, Action::ShowHealth)
-}
-
-/// Describes the risk from a node's eviction policy as a clause, if there is one.
-pub(crate) fn describe_eviction(node: &str, memory: &NodeMemory) -> Option<String> {
-    let policy = memory.evicting_policy.as_ref()?;
-    let when = match memory.usage {
-        MemoryUsage::Unlimited { .. } => "once it has a maxmemory and reaches it",
-        MemoryUsage::Limited { .. } | MemoryUsage::Hidden => "when it is full",
-    };
-    Some(format!(
-        "Redis node {node} has maxmemory-policy {policy}, so it can delete unprocessed messages {when}"
-    ))
 }
 
 /// Reports a node's eviction policy. It affects every stream, because metadata can be on any node.
