@@ -81,7 +81,7 @@ async fn seek_waits_until_the_record_expires() {
     let mut seek = command.stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(seek.stdout.take().unwrap()).lines().map(Result::unwrap);
     let _seek = ChildGuard::new(seek);
-    assert!(lines.any(|line| line.ends_with("waiting for 1 retained job of member \"old\" in shard 0")));
+    assert!(lines.any(|line| line.ends_with("waiting for 1 retained job of member \"old\" in shard 0.")));
     assert_eq!(fixture.pending_count(), 12);
 
     fixture.retain("1-0", ABANDONED_MS);

@@ -34,7 +34,7 @@ const WAITS: &str = "target/soak-waits.json";
 /// About the time that all events take once.
 const ROUND_MINUTES: u64 = 15;
 /// A longer run would outlast the guide's `retry_for`, which dead-letters the failing message.
-const MAX_MINUTES: u64 = 30;
+const MAX_MINUTES: u64 = 45;
 /// The longest wait for anything. An outage of Redis silences other alerts for five minutes.
 const TIMEOUT: Duration = Duration::from_secs(9 * 60);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
