@@ -136,7 +136,7 @@ pub(super) struct Sample {
     /// The reported activity of each shard that was examined.
     pub(super) activity: BTreeMap<u32, Activity>,
     pub(super) failures: Option<Failures>,
-    /// When a sample last showed an outage of Redis, an error or other owners.
+    /// When a sample last showed an outage of Redis, the end of an error, or other owners.
     pub(super) disrupted_at: Option<Instant>,
     /// When a sample first showed the running seek.
     pub(super) seeking_since: Instant,
@@ -594,7 +594,10 @@ impl Sample {
 
         let mut found = problems::find(key, self, settings.stall_timeout);
         found.extend(handlers::find(self));
-        if found.iter().any(Problem::is_error) {
+        // Only the end of an error starts a recovery. While it lasts, other shards may well be overloaded.
+        let has_ended =
+            |error: &Problem| !found.iter().any(|problem| problem.is_error() && problem.kind == error.kind);
+        if previous.is_some_and(|previous| previous.problems.iter().any(has_ended)) {
             self.disrupted_at = Some(self.at);
         }
         found.extend(delays::find(self, previous, settings.stall_timeout));

@@ -125,6 +125,26 @@ fn failing_key_does_not_hide_the_load() {
 }
 
 #[test]
+fn load_counts_as_catching_up_only_after_an_error_has_ended() {
+    const STALL_ENDS: u64 = 20;
+    let reports = |round| {
+        let overloaded = ShardReport { queued_id: Some(id(10 + round)), ..report("n", Vec::new()) };
+        [(0, report("m", Vec::new())), (1, overloaded)].into()
+    };
+    let shards = |round| {
+        let pending: &[u64] = if round < STALL_ENDS { &[5] } else { &[] };
+        [at(1_000, pending), at(10 + round, &[10 + round])]
+    };
+    let titles_after = |rounds| {
+        let sample = run(two_members(), rounds, reports, shards);
+        Vec::from_iter(all_problems(&sample).map(|problem| problem.title.clone()))
+    };
+    assert_eq!(titles_after(STALL_ENDS), ["No progress", "Consumers are behind"]);
+    assert_eq!(titles_after(STALL_ENDS + 2), ["Catching up"]);
+    assert_eq!(titles_after(STALL_ENDS + 10), ["Consumers are behind"]);
+}
+
+#[test]
 fn failing_key_does_not_hide_that_the_consumers_are_gone() {
     let mut sample = follow(None, SampledGroup::owned_by("m", 1), Some(one_failing_key("m")));
     for _ in 0..6 {

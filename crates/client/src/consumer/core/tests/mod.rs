@@ -243,7 +243,9 @@ impl Fixture {
                 Reply::Pending(ids.iter().map(row).collect())
             }
             Request::UpdateRecord(_) => Reply::RecordExisted(true),
-            Request::ListPending { after, .. } => Reply::Pending(self.pending.iter().filter(|row| row.id > *after).cloned().collect()),
+            Request::ListPending { after, .. } => {
+                Reply::Pending(self.pending.iter().filter(|row| row.id > *after).cloned().collect())
+            }
             Request::ReadRequests { ended } => {
                 self.requests.retain(|request| !ended.contains(request));
                 Reply::Requests { skipped: Vec::new(), requests: self.requests.clone() }
