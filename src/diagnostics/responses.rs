@@ -27,6 +27,8 @@ pub(crate) async fn group_list(
     query: &GroupQuery,
     allows: StreamFilter<'_>,
 ) -> Result<GroupList, CoordinatorError> {
+    let is_wanted = |stream: &str| query.stream.as_deref().is_none_or(|wanted| wanted == stream);
+    coordinator.refresh_lag(|stream| allows(stream) && is_wanted(stream)).await;
     let summarize = |group| {
         let mut summary = summary(coordinator, group);
         summary.problems.truncate(MAX_LISTED_PROBLEMS);

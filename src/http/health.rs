@@ -51,7 +51,8 @@ pub(crate) async fn check_health(state: &AppState, streams: &Streams) -> Health 
 async fn check(state: &AppState, streams: &Streams) -> (Health, InstanceState) {
     let coordinator = &state.coordinator;
     let allows = |stream: &str| streams.allows(stream);
-    let (groups, ready, replica_shortfalls) = tokio::join!(
+    let ((), groups, ready, replica_shortfalls) = tokio::join!(
+        coordinator.refresh_lag(allows),
         tokio::time::timeout(GROUPS_TIMEOUT, coordinator.queries().health(&allows)),
         check_ready(state),
         tokio::time::timeout(READY_TIMEOUT, coordinator.health().replica_shortfalls())
@@ -187,18 +188,20 @@ fn describe_filling(node: &FillingNode) -> String {
 fn replication_problem(unreplicated_groups: usize) -> Option<String> {
     (unreplicated_groups > 0).then(|| {
         format!(
-            "grants are withheld for {}: fewer replicas than redis.wait-replicas requires have \
-             acknowledged the latest commits; restore the replicas",
+            "grants are withheld for {}: with redis.wait-replicas, too few replicas have \
+             acknowledged the latest commits in time; restore the replicas",
             rsc_protocol::pluralize(unreplicated_groups as u64, "group")
         )
     })
 }
 
 fn describe_shortfalls(shortfalls: &[ReplicaShortfall]) -> Option<String> {
-    let (ReplicaShortfall { node, required, confirmed }, others) = shortfalls.split_first()?;
+    let (ReplicaShortfall { node, required, configured, confirmed, slow_replicas }, others) =
+        shortfalls.split_first()?;
     let others = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
-    Some(format!(
-        "streams wait for the replicas of {node}{others}: {confirmed} confirmed a write, but \
-         redis.wait-replicas requires {required}; restore the replicas"
-    ))
+    let shortfall =
+        rsc_protocol::instance::describe_shortfall(*required, *configured, *confirmed, slow_replicas);
+    let can_do_without_slow = !slow_replicas.is_empty() && confirmed >= configured;
+    let advice = if can_do_without_slow { "repair or stop a slow replica" } else { "restore the replicas" };
+    Some(format!("streams wait for the replicas of {node}{others}: {shortfall}; {advice}"))
 }

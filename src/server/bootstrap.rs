@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::Context;
 use rsc_coordinator::CoordinatorSettings;
 use rsc_protocol::audit::AuditSink;
+use rsc_protocol::deployment::{DeploymentClaim, DeploymentIdentity};
 use rsc_protocol::instance::StoreType;
 use rsc_protocol::keys::Keys;
 use rsc_store::{
@@ -21,6 +22,8 @@ use crate::server::tls;
 /// The shard count of a stream that is created without one.
 const DEFAULT_SHARD_COUNT: u32 = 12;
 const MIN_MAILBOX_CAPACITY: u32 = 10_000;
+/// Each has its own connection to Redis, and a hosted Redis may allow only a few in all.
+const MAX_ACTOR_THREADS: usize = 2;
 
 pub(crate) struct Stores {
     pub(crate) groups: Arc<dyn GroupStore>,
@@ -128,7 +131,7 @@ pub(crate) fn coordinator_settings(config: &Config, instance_id: &str) -> Coordi
         // Every member can have a heartbeat waiting.
         mailbox_capacity: count(coordination.max_members_per_group.max(MIN_MAILBOX_CAPACITY)),
         // The HTTP workers use the other half.
-        workers: (cores() / 2).max(1),
+        workers: (cores() / 2).clamp(1, MAX_ACTOR_THREADS),
         lag: rsc_coordinator::LagSettings {
             sample_interval: config.lag.sample_interval,
             stall_timeout: config.lag.stall_timeout,
@@ -137,7 +140,19 @@ pub(crate) fn coordinator_settings(config: &Config, instance_id: &str) -> Coordi
         default_shard_count: DEFAULT_SHARD_COUNT.min(config.streams.max_shard_count),
         max_shard_count: config.streams.max_shard_count,
         wait_replicas: config.redis.wait_replicas,
+        deployment: deployment_identity(config),
     }
+}
+
+/// Returns what clients compare with their own Redis, or `None` for the memory store.
+fn deployment_identity(config: &Config) -> Option<DeploymentIdentity> {
+    if config.store.store_type != StoreType::Redis {
+        return None;
+    }
+    let keys = Keys::new(config.store.key_prefix.as_str()).ok()?;
+    let claim = config.store.deployment_id.clone().map(|id| DeploymentClaim { key: keys.deployment(), id });
+    let database = redis_settings(config, keys, "").connection.selected_database();
+    Some(DeploymentIdentity { database, claim })
 }
 
 /// Returns the number of HTTP worker threads, by default half the cores. Group actors use the rest,

@@ -4,12 +4,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use rsc_coordinator::quiet_delay;
 use rsc_store::{GroupIndex, RedisStore, StoreError};
+use tokio::time::Instant;
 
 use crate::config::{Config, one_line};
 
 /// Redis can come back after the startup, lose the claim, or be replaced behind its address.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval grows to this while Redis keeps confirming the claim.
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The database belongs to a deployment that is not the configured one.
 #[derive(Debug, thiserror::Error)]
@@ -50,7 +54,10 @@ impl Claim {
     /// Fails if another deployment has claimed it. Without an ID, that is only logged, because this
     /// coordinator may have been there first.
     pub(super) async fn check(&self) -> anyhow::Result<()> {
-        let owner = self.claim_if_free().await;
+        self.compare(self.claim_if_free().await)
+    }
+
+    fn compare(&self, owner: Result<Option<String>, StoreError>) -> anyhow::Result<()> {
         let owner = owner.inspect_err(|error| tracing::debug!(%error, "failed to check the deployment"));
         match OtherDeployment::find(self.id.as_deref(), owner.unwrap_or_default().as_deref()) {
             Some(other) if self.id.is_some() => Err(other.with_hint()),
@@ -67,9 +74,15 @@ impl Claim {
         if self.id.is_none() {
             return std::future::pending().await;
         }
+        let mut confirmed_since = Instant::now();
         loop {
-            tokio::time::sleep(CHECK_INTERVAL).await;
-            if let Err(error) = self.check().await {
+            tokio::time::sleep(quiet_delay(confirmed_since.elapsed(), CHECK_INTERVAL, MAX_CHECK_INTERVAL))
+                .await;
+            let owner = self.claim_if_free().await;
+            if owner.is_err() {
+                confirmed_since = Instant::now();
+            }
+            if let Err(error) = self.compare(owner) {
                 return error;
             }
         }

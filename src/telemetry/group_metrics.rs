@@ -96,6 +96,7 @@ impl GroupMetrics {
     pub(crate) async fn text(&self, coordinator: &Coordinator) -> Arc<str> {
         let GroupMetrics { max_groups, max_details, .. } = *self;
         let collect = coordinator.in_background(move |coordinator| async move {
+            coordinator.refresh_lag(|_| true).await;
             let exposition = Exposition::new(max_details);
             let record = |overview: GroupOverview| {
                 record_group(&exposition.labels(), &overview, &coordinator.lag().group(&overview.key))

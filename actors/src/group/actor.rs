@@ -140,7 +140,8 @@ impl GroupActor {
         let group = self.group.clone();
         let handle = self.handle.clone();
         let txn = async move {
-            let report = txn::run(&shared, &group, &handle, &mut state, work).await;
+            let progress = handle.status.progress.clone();
+            let report = progress.track(txn::run(&shared, &group, &handle, &mut state, work)).await;
             (state, report)
         };
         ctx.spawn(

@@ -26,6 +26,8 @@ pub(super) struct Scheduler {
     own_lease: Option<Duration>,
     /// Due when a long poll times out, or when a peer's commit may have ended one.
     long_polls: Timer,
+    /// Whether a peer has committed since the last transaction started.
+    has_peer_committed: bool,
 }
 
 /// The reason why the tick timer was last scheduled.
@@ -55,8 +57,19 @@ impl Scheduler {
             state.grace.on_polled(at, &version);
         }
         drop(stats);
+        let has_peer_committed = std::mem::take(&mut self.has_peer_committed);
+        state.must_verify = has_peer_committed || self.would_satisfy_tick();
         self.long_polls.take_due();
         state.long_polls.mark_due(now);
+    }
+
+    /// Returns whether a transaction that starts now takes the place of a tick.
+    fn would_satisfy_tick(&self) -> bool {
+        match self.tick {
+            Timer::Off => false,
+            Timer::Scheduled(_) => matches!(self.tick_reason, TickReason::Forced),
+            Timer::Due => true,
+        }
     }
 
     /// Publishes the transaction's statistics, and the version that the version poll compares with.
@@ -93,6 +106,10 @@ impl Scheduler {
         stats.last_batch_size = Some(txn.batch_size);
         stats.last_transaction_at = redis_now.or(stats.last_transaction_at);
         stats.last_tick_at = redis_now.filter(|_| was_tick).or(stats.last_tick_at);
+        if txn.committed_at.is_some() {
+            // A commit compares the stored version, which is all that a poll would do.
+            stats.version_checked_at = now.checked_sub(txn.duration).max(stats.version_checked_at);
+        }
         stats.last_commit_at = txn.committed_at.or(stats.last_commit_at);
     }
 
@@ -129,6 +146,7 @@ impl Scheduler {
     /// Requests a transaction that re-evaluates the long polls.
     pub(super) fn recheck_long_polls(&mut self) {
         self.long_polls = Timer::Due;
+        self.has_peer_committed = true;
     }
 
     pub(super) fn next_wakeup(&self) -> Option<Instant> {

@@ -31,6 +31,9 @@ pub(crate) struct ActorState {
     pub(super) peer_wrote_at: Option<Instant>,
     /// When the store last declined a fast-path write.
     pub(super) fast_path_declined_at: Option<Instant>,
+    /// Whether something other than a request or the timeout of a long poll may have caused the
+    /// running transaction, which must then compare the cache with the store.
+    pub(super) must_verify: bool,
 }
 
 /// Whether this actor has locked the group mutex.
@@ -79,6 +82,7 @@ impl ActorState {
             lost_version: None,
             peer_wrote_at: None,
             fast_path_declined_at: None,
+            must_verify: true,
         }
     }
 

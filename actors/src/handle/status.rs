@@ -6,6 +6,7 @@ use parking_lot::{Mutex, MutexGuard};
 use rsc_core::{StoreVersion, is_successor};
 use rsc_protocol::instance::ActorState;
 use rsc_protocol::{ErrorCode, GroupKey, LiveRevision, MetadataVersion, StoreRevision, Timestamp};
+use rsc_store::Progress;
 use serde::Serialize;
 use tokio::time::Instant;
 
@@ -80,8 +81,8 @@ pub struct ActorStats {
     pub has_members: bool,
     /// The group's own lease, if it has one.
     pub(crate) own_lease: Option<Duration>,
-    /// When the version poll last selected the group.
-    pub(crate) poll_started: Option<Instant>,
+    /// When the version poll last selected the group, or the last transaction that committed began.
+    pub(crate) version_checked_at: Option<Instant>,
     pub(crate) metadata_version: Option<MetadataVersion>,
     pub(crate) last_transaction_at: Option<Timestamp>,
     pub(crate) last_transaction_duration: Option<Duration>,
@@ -106,6 +107,12 @@ pub struct ActorStats {
 }
 
 impl ActorStats {
+    /// Returns the revision of the metadata that the actor has cached.
+    #[must_use]
+    pub fn revision(&self) -> Option<StoreRevision> {
+        self.version.as_ref().map(|version| version.revision)
+    }
+
     /// Handles a result of the version poll. Returns whether the actor must reload the group.
     ///
     /// Lease renewals need no reload. Their version is saved so that the actor can later detect
@@ -126,11 +133,15 @@ impl ActorStats {
 
 /// Shared access to [`ActorStats`]. Survives actor restarts.
 #[derive(Debug, Default)]
-pub(crate) struct StatusCell(Mutex<ActorStats>);
+pub(crate) struct StatusCell {
+    stats: Mutex<ActorStats>,
+    /// Advances with each reply that Redis gives to one of the actor's transactions.
+    pub(crate) progress: Progress,
+}
 
 impl StatusCell {
     pub(crate) fn stats(&self) -> MutexGuard<'_, ActorStats> {
-        self.0.lock()
+        self.stats.lock()
     }
 
     /// The status of a running actor.
@@ -145,7 +156,7 @@ impl StatusCell {
             running: true,
             state,
             mailbox_depth,
-            revision: stats.version.as_ref().map(|version| version.revision),
+            revision: stats.revision(),
             live_revision: stats.version.as_ref().map(|version| version.live_revision),
             metadata_version: stats.metadata_version,
             last_transaction_at: stats.last_transaction_at,

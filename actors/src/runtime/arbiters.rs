@@ -18,7 +18,8 @@ impl ArbiterPool {
     /// Starts `count` arbiters, at least one, monitored by `watchdog`. Requires a running actix
     /// system.
     pub(crate) fn start(threads: Threads, count: usize, watchdog: &Arc<Watchdog>) -> Self {
-        let arbiters: Vec<Thread> = (0..count.max(1)).map(|_| Thread::start(threads)).collect();
+        let arbiters: Vec<Thread> =
+            (0..count.max(1)).map(|_| Thread::start_with_connection(threads)).collect();
         for (worker, arbiter) in arbiters.iter().enumerate() {
             arbiter.handle().spawn(monitor_arbiter(Arc::clone(watchdog), worker));
         }

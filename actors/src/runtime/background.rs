@@ -6,7 +6,7 @@ use tracing::Instrument;
 use super::threads::{Thread, Threads};
 use crate::error::{CoordinatorError, Result};
 
-/// A thread with its own Redis connections that serves no heartbeats. Dropping it stops it.
+/// A thread that serves no heartbeats, and does not use their Redis connections. Dropping it stops it.
 pub struct Background(Thread);
 
 impl Background {

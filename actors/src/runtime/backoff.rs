@@ -1,4 +1,4 @@
-//! Retry delays for contended mutexes.
+//! Growing delays: for contended mutexes, and for polls that find no change.
 
 use std::time::Duration;
 
@@ -32,4 +32,12 @@ impl MutexBackoff {
         tokio::time::sleep(delay).await;
         true
     }
+}
+
+/// Returns how long to wait before looking again at something that has not changed for `quiet`.
+///
+/// The result is at least `shortest`, and otherwise at most `longest`.
+#[must_use]
+pub fn quiet_delay(quiet: Duration, shortest: Duration, longest: Duration) -> Duration {
+    (quiet / 2).min(longest).max(shortest)
 }

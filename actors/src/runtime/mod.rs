@@ -1,4 +1,4 @@
-//! Threads, periodic jobs, timeouts and shutdown.
+//! Threads, periodic jobs and shutdown.
 
 mod arbiters;
 pub(crate) mod background;
@@ -7,7 +7,6 @@ mod job;
 mod shutdown;
 mod threads;
 pub mod time;
-pub mod timeout;
 pub(crate) mod watchdog;
 
 use std::sync::Arc;

@@ -22,14 +22,20 @@ impl Thread {
     /// Requires a running actix system.
     pub(super) fn start(threads: Threads) -> Self {
         match threads {
-            Threads::Dedicated => {
-                let arbiter = Arbiter::new();
-                // Round trips dominate a transaction's cost, so avoid a thread switch for each.
-                arbiter.spawn_fn(rsc_store::use_thread_local_connections);
-                Thread::Dedicated(arbiter)
-            }
+            Threads::Dedicated => Thread::Dedicated(Arbiter::new()),
             Threads::Current => Thread::Current(Arbiter::current()),
         }
+    }
+
+    /// Like [`Self::start`], but a dedicated thread gets its own connection to Redis.
+    ///
+    /// Round trips dominate a transaction's cost, so this avoids a thread switch for each.
+    pub(super) fn start_with_connection(threads: Threads) -> Self {
+        let thread = Self::start(threads);
+        if let Thread::Dedicated(arbiter) = &thread {
+            arbiter.spawn_fn(rsc_store::use_thread_local_connections);
+        }
+        thread
     }
 
     pub(super) fn handle(&self) -> ArbiterHandle {

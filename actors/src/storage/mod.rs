@@ -42,6 +42,11 @@ impl Storage {
         self.store.message_store().ok_or_else(CoordinatorError::no_messages)
     }
 
+    /// Returns how many calls to keep in flight. See [`MessageStore::concurrency`].
+    pub fn concurrency(&self, nearby: usize) -> usize {
+        self.store.message_store().map_or(nearby, |messages| messages.concurrency(nearby))
+    }
+
     /// Returns the store's current time. `name` is the group or stream to log on failure, if any.
     pub async fn redis_time(&self, name: &str) -> Result<Timestamp> {
         let failed = |error| CoordinatorError::store_logged(&error, "read Redis time", name);

@@ -17,7 +17,6 @@ use rsc_store::StoreError;
 use tokio::time::Instant;
 
 use super::Storage;
-use crate::runtime::timeout::report_progress;
 
 const MAX_CONCURRENT_READS: usize = 32;
 /// Bounds the memory for groups that are deleted, or no longer read, while they have records.
@@ -103,7 +102,8 @@ pub async fn poll_all(
         let records = poll(storage, group, shard).await?;
         Ok((!records.is_empty()).then_some((shard, records)))
     };
-    let polls = stream::iter(shards).map(poll_one).buffer_unordered(MAX_CONCURRENT_READS);
+    let polls =
+        stream::iter(shards).map(poll_one).buffer_unordered(storage.concurrency(MAX_CONCURRENT_READS));
     polls.try_filter_map(|found| std::future::ready(Ok(found))).try_collect().await
 }
 
@@ -114,7 +114,6 @@ pub async fn poll_all(
 pub async fn poll(storage: &Storage, group: &GroupKey, shard: u32) -> Result<Arc<RetainedKeys>, StoreError> {
     let Some(messages) = storage.store.message_store() else { return Ok(Arc::default()) };
     let records = Arc::new(messages.retained(group, shard).await?);
-    report_progress();
     let expired = storage.retained.observe(group, shard, &records);
     if expired.is_empty() {
         return Ok(records);
@@ -161,8 +160,11 @@ pub async fn remove_left_by(
         Ok(is_done)
     };
     let shards: Vec<u32> = group.read_set().iter().collect();
-    let results: Vec<Result<bool, StoreError>> =
-        stream::iter(shards).map(remove_from).buffer_unordered(MAX_CONCURRENT_READS).collect().await;
+    let results: Vec<Result<bool, StoreError>> = stream::iter(shards)
+        .map(remove_from)
+        .buffer_unordered(storage.concurrency(MAX_CONCURRENT_READS))
+        .collect()
+        .await;
     results.into_iter().try_fold(true, |are_all_done, is_done| Ok(is_done? && are_all_done))
 }
 

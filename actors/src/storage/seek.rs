@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use rsc_core::{CURSOR_MOVE_WINDOW_MS, ControlChange, Group, ShardSet};
 use rsc_protocol::controls::{Position, Seek};
 use rsc_protocol::keys::shard_key;
@@ -19,12 +20,13 @@ use tokio::time::Instant;
 use super::{Storage, retained};
 use crate::error::{CoordinatorError, Result};
 use crate::runtime::time::millis;
-use crate::runtime::timeout::report_progress;
 
 const MOVE_WINDOW: Duration = Duration::from_millis(CURSOR_MOVE_WINDOW_MS);
 /// The time for counting messages, once for the impact and once for `entries-read`.
 pub const COUNT_BUDGET: Duration = Duration::from_secs(2);
-/// The number of cursors moved after each confirmation of the seek.
+/// The number of shards that are counted at a time, if Redis is nearby.
+pub const CONCURRENT_COUNTS: usize = 4;
+/// The number of cursors moved after each confirmation of the seek, if Redis is nearby.
 const SHARDS_PER_STEP: usize = 32;
 
 /// A view of each shard whose key is a stream.
@@ -92,7 +94,7 @@ pub async fn advance(storage: &Storage, group: &GroupKey, seek: Seek) -> Result<
     }
     let shards: Vec<u32> = seek.cursors.keys().copied().collect();
     let mut count_budget = COUNT_BUDGET;
-    for step in shards.chunks(SHARDS_PER_STEP) {
+    for step in shards.chunks(storage.concurrency(SHARDS_PER_STEP)) {
         let step = step.iter().copied().collect();
         let started = Instant::now();
         let mut moves = plan_moves(storage, group, &seek, &step, started + count_budget).await?;
@@ -111,7 +113,6 @@ pub async fn advance(storage: &Storage, group: &GroupKey, seek: Seek) -> Result<
             tracing::info!(%group, seek_id = seek.seek_id, "cursor move missed its deadline");
             return Ok(None);
         }
-        report_progress();
     }
     Ok(Some(ControlChange::CursorsMoved(seek.seek_id)))
 }
@@ -125,7 +126,7 @@ async fn plan_moves(
     deadline: Instant,
 ) -> Result<BTreeMap<u32, CursorMove>> {
     let streams = read_streams(storage, group, shards).await?;
-    let mut moves = BTreeMap::new();
+    let mut moves = Vec::new();
     for (&shard, &resolved) in seek.cursors.iter().filter(|(shard, _)| shards.contains(**shard)) {
         // Retention may have deleted a removed shard just before the seek was stored.
         if !streams.contains_key(&shard)
@@ -139,18 +140,20 @@ async fn plan_moves(
             Position::Latest => (resolved.max(current), resolved),
             _ => (resolved, EntryId::MAX),
         };
-        let mut entries_read = None;
-        if let Some(stream) = streams.get(&shard)
-            && let Some(added) = stream.entries_added
-        {
-            let unread = CountRange { after: cursor, until: stream.last_generated_id, pending: false };
-            let (unread, is_complete) = count(storage, group, shard, stream, unread, deadline).await?;
-            entries_read = is_complete.then(|| added.saturating_sub(unread));
-        }
-        moves.insert(shard, CursorMove { cursor, entries_read, settle_until });
-        report_progress();
+        let stream = streams.get(&shard);
+        moves.push(async move {
+            let mut entries_read = None;
+            if let Some(stream) = stream
+                && let Some(added) = stream.entries_added
+            {
+                let unread = CountRange { after: cursor, until: stream.last_generated_id, pending: false };
+                let (unread, is_complete) = count(storage, group, shard, stream, unread, deadline).await?;
+                entries_read = is_complete.then(|| added.saturating_sub(unread));
+            }
+            Ok((shard, CursorMove { cursor, entries_read, settle_until }))
+        });
     }
-    Ok(moves)
+    stream::iter(moves).buffer_unordered(storage.concurrency(CONCURRENT_COUNTS)).try_collect().await
 }
 
 /// Returns whether the stored seek is still `seek` and ready, and `shards` are free.

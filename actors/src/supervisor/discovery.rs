@@ -108,10 +108,10 @@ async fn poll_active_groups(shared: &Shared) {
             return false;
         }
         let interval = version_poll_interval(stats.own_lease.unwrap_or(settings.lease()));
-        let last_poll = *stats.poll_started.get_or_insert(now);
+        let last_poll = *stats.version_checked_at.get_or_insert(now);
         let is_due = last_poll + interval <= next_run;
         if is_due {
-            stats.poll_started = Some(now);
+            stats.version_checked_at = Some(now);
         }
         is_due
     });

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rsc_core::{Command, Group, Loaded};
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
-use rsc_store::{GroupStore, MutexToken, WriteOutcome};
+use rsc_store::{GroupStore, MutexToken, WriteOutcome, report_progress};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -25,7 +25,6 @@ use crate::handle::message::{Reply, Request, WatchStream, count_reply};
 use crate::handle::registry::{GroupHandle, Registry};
 use crate::handle::wills::HeldWill;
 use crate::metrics;
-use crate::runtime::timeout::report_progress;
 use crate::runtime::watchdog::monitor_request_thread;
 use crate::runtime::{Job, Runtime, Threads};
 use crate::storage::Storage;
@@ -146,7 +145,7 @@ impl Actors {
                     let reply = if is_heartbeat {
                         reply.await
                     } else {
-                        Box::pin(report_mutex_waits(&handle, reply)).await
+                        Box::pin(report_actor_progress(&handle, reply)).await
                     };
                     return reply.unwrap_or_else(|_actor_crashed| {
                         let error = match shutdown.is_terminating() {
@@ -251,7 +250,7 @@ impl Actors {
                 return Err(CoordinatorError::not_found(group));
             }
         };
-        let reply = report_mutex_waits(&handle, reply).await;
+        let reply = report_actor_progress(&handle, reply).await;
         reply.map_err(|_actor_crashed| CoordinatorError::internal())?.map(drop)
     }
 
@@ -261,18 +260,20 @@ impl Actors {
     }
 }
 
-/// Awaits the `reply` to an admin request, and reports progress while the actor waits for the mutex.
+/// Awaits the `reply` to an admin request, and reports progress while the store replies to the actor.
 ///
-/// That wait has its own limit and error. An idle timeout would blame Redis, which is replying.
-async fn report_mutex_waits<T>(handle: &GroupHandle, reply: impl Future<Output = T>) -> T {
+/// That includes a wait for the mutex, which has its own limit and error.
+async fn report_actor_progress<T>(handle: &GroupHandle, reply: impl Future<Output = T>) -> T {
+    let observe = || (handle.status.progress.last_at(), handle.status.stats().mutex_waits);
     let mut reply = pin!(reply);
     loop {
-        let waits_before = handle.status.stats().mutex_waits;
-        if let Ok(reply) = tokio::time::timeout(PROGRESS_INTERVAL, &mut reply).await {
-            return reply;
-        }
-        if handle.status.stats().mutex_waits != waits_before {
+        let before = observe();
+        let result = tokio::time::timeout(PROGRESS_INTERVAL, &mut reply).await;
+        if observe() != before {
             report_progress();
+        }
+        if let Ok(reply) = result {
+            return reply;
         }
     }
 }

@@ -10,7 +10,7 @@ use rsc_actors::{Actors, CoordinatorSettings, Request, Response, TestHooks};
 use rsc_core::Command;
 use rsc_protocol::{GroupKey, HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse};
 use rsc_store::GroupStore;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, mpsc, oneshot};
 
 use crate::admin::task::AdminTasks;
 use crate::data::DataOperations;
@@ -33,6 +33,9 @@ use crate::resize::fence_check::FenceCheck;
 use crate::resize::watcher::Watches;
 use crate::stream::stream_lock::StreamLocks;
 use crate::will::EndedProcesses;
+
+/// How long a request waits for the samples of idle streams.
+const MAX_REFRESH_WAIT: Duration = Duration::from_millis(1_500);
 
 /// A handle to the coordinator. Cheap to clone and usable from any thread.
 ///
@@ -157,7 +160,10 @@ impl Coordinator {
         let runtime = self.actors.runtime();
         self.actors.start_jobs();
         runtime.start_job(HealthScan::new(Arc::clone(&self.queries)));
-        runtime.start_job(RetentionWorker::new(Arc::clone(&self.data)));
+        let sampler = Arc::clone(&self.sampler);
+        runtime.start_job(RetentionWorker::new(Arc::clone(&self.data), move |prefix| {
+            sampler.idle_shards(prefix)
+        }));
         if self.actors.catalog().storage.store.message_store().is_none() {
             return;
         }
@@ -188,7 +194,9 @@ impl Coordinator {
         let command = Command::Heartbeat { path_member_id: path_member_id.to_owned(), request };
         match self.actors.submit(group, Request::Command(command)).await? {
             Response::Heartbeat(response) => {
-                Ok(HeartbeatResponse { wait_replicas: self.settings().wait_replicas, ..*response })
+                let wait_replicas = self.settings().wait_replicas;
+                let deployment = self.settings().deployment.clone();
+                Ok(HeartbeatResponse { wait_replicas, deployment, ..*response })
             }
             _ => Err(CoordinatorError::internal()),
         }
@@ -227,6 +235,37 @@ impl Coordinator {
     /// Returns the handle that reports lag from memory.
     pub fn lag(&self) -> &Sampler {
         &self.sampler
+    }
+
+    /// Brings the lag samples of an idle stream up to date, for someone who is about to look at them.
+    ///
+    /// This reads Redis once in a sample interval at most, however many ask. If Redis is slow, it returns
+    /// early, and the samples give their age.
+    pub async fn refresh_lag_of(&self, stream_prefix: &str) {
+        if self.sampler.is_outdated(stream_prefix) {
+            self.refresh_streams(vec![stream_prefix.to_owned()]).await;
+        }
+    }
+
+    /// Like [`Self::refresh_lag_of`] for the streams that `includes` accepts, unless they are very many.
+    ///
+    /// Must run [in the background](Self::in_background), because it iterates over all groups.
+    pub async fn refresh_lag(&self, includes: impl Fn(&str) -> bool) {
+        let prefixes = self.sampler.outdated_streams(includes);
+        if !prefixes.is_empty() {
+            self.refresh_streams(prefixes).await;
+        }
+    }
+
+    async fn refresh_streams(&self, prefixes: Vec<String>) {
+        let sampler = Arc::clone(&self.sampler);
+        let (finished, receiver) = oneshot::channel();
+        // The task outlives a caller that stops waiting, so that the next caller gets its result.
+        self.actors.runtime().background.spawn(move || async move {
+            sampler.refresh(prefixes).await;
+            let _ = finished.send(());
+        });
+        let _ = tokio::time::timeout(MAX_REFRESH_WAIT, receiver).await;
     }
 
     /// Returns the handle that reports the state of the store.

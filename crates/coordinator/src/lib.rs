@@ -65,6 +65,7 @@ pub use resize::Resizes;
 pub use resize::commands::{RollbackOutcome, ScaleOutcome};
 pub use rsc_actors::error::{CoordinatorError, InDoubt};
 pub use rsc_actors::runtime::Threads;
+pub use rsc_actors::runtime::backoff::quiet_delay;
 pub use rsc_actors::{ActorStatus, CoordinatorSettings, LagSettings};
 pub use rsc_store::{DeadLetterAction, NodeMemory, TRACE_TARGET};
 pub use will::Will;

@@ -1,16 +1,19 @@
 //! Polls the memory of the Redis nodes (protocol: "Redis memory").
 //!
-//! Each reading has two uses. [`pressure`] trims a node that is short of memory at once. A separate
+//! Each reading has two uses. [`Pressure`] trims a node that is short of memory at once. A separate
 //! job reports what fills a node, because its many reads must not delay trimming.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use rsc_actors::runtime::Job;
+use rsc_actors::runtime::backoff::quiet_delay;
+use rsc_store::NodeMemory;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::data::DataOperations;
-use crate::data::pressure::{self, TrimOutcome};
+use crate::data::pressure::{Pressure, TrimOutcome, is_short};
 use crate::lag::filling::MemoryReading;
 
 /// At 1% of `maxmemory` a second, a node is full 20 s after default retention starts to shrink.
@@ -19,18 +22,31 @@ const MAX_DELAY: Duration = Duration::from_secs(3);
 /// After a check that found nothing to trim, the next one waits this many times as long as it took.
 const IDLE_DELAY_FACTOR: u32 = 10;
 const MAX_IDLE_DELAY: Duration = Duration::from_secs(10);
+/// The longest delay while the memory use stays the same.
+const MAX_QUIET_DELAY: Duration = Duration::from_secs(5);
+/// Even then, a burst that would fill an empty node in this time is noticed before the node is full.
+const BURST_FILL_TIME: Duration = Duration::from_secs(10);
 
 /// Costs one `INFO` per node, and further reads only while a node is short of memory.
 pub(crate) struct MemoryCheck {
     data: Arc<DataOperations>,
     reading: watch::Sender<MemoryReading>,
+    pressure: Pressure,
     last_trim: TrimOutcome,
+    /// The last reading that differed from the one stored here before it, and its time.
+    last_change: (MemoryReading, Instant),
 }
 
 impl MemoryCheck {
     pub(crate) fn new(data: Arc<DataOperations>) -> Self {
         let reading = watch::Sender::new(MemoryReading::new());
-        MemoryCheck { data, reading, last_trim: TrimOutcome::NothingToTrim }
+        MemoryCheck {
+            data,
+            reading,
+            pressure: Pressure::default(),
+            last_trim: TrimOutcome::NothingToTrim,
+            last_change: (MemoryReading::new(), Instant::now()),
+        }
     }
 
     /// Returns a receiver of the latest reading.
@@ -52,7 +68,10 @@ impl Job for MemoryCheck {
             .unwrap_or_default();
         self.data.headroom.forget_nodes_with_room(&nodes);
         self.reading.send_replace(nodes.clone());
-        self.last_trim = pressure::trim(&self.data, &nodes).await;
+        self.last_trim = self.pressure.trim(&self.data, &nodes).await;
+        if !is_about_equal(&self.last_change.0, &nodes) {
+            self.last_change = (nodes, Instant::now());
+        }
     }
 
     async fn wait(&self, last_pass: Duration) {
@@ -61,6 +80,46 @@ impl Job for MemoryCheck {
             TrimOutcome::NothingToTrim => (last_pass * IDLE_DELAY_FACTOR).clamp(MIN_DELAY, MAX_IDLE_DELAY),
             TrimOutcome::Trimmed | TrimOutcome::Failed => last_pass.clamp(MIN_DELAY, MAX_DELAY),
         };
-        tokio::time::sleep(delay).await;
+        let longest = self.reading.borrow().values().map(longest_delay).min().unwrap_or(MIN_DELAY);
+        let (_, changed_at) = self.last_change;
+        tokio::time::sleep(delay.max(quiet_delay(changed_at.elapsed(), MIN_DELAY, longest))).await;
+    }
+}
+
+/// Returns how long a node whose memory use does not change may go without a check.
+fn longest_delay(memory: &NodeMemory) -> Duration {
+    match *memory {
+        NodeMemory::Unlimited { .. } => MAX_QUIET_DELAY,
+        NodeMemory::Limited { used_bytes, max_bytes } if !is_short(memory) => {
+            let free_share = max_bytes.saturating_sub(used_bytes) as f64 / max_bytes as f64;
+            BURST_FILL_TIME.mul_f64(free_share).min(MAX_QUIET_DELAY)
+        }
+        // A node that hides its figures may be about to fill up.
+        NodeMemory::Limited { .. } | NodeMemory::Hidden { .. } => MIN_DELAY,
+    }
+}
+
+/// Returns whether the nodes and their limits are the same, and none has grown or shrunk by 1% of its limit.
+fn is_about_equal(before: &MemoryReading, now: &MemoryReading) -> bool {
+    let is_close = |pair: (&NodeMemory, &NodeMemory)| match pair {
+        (
+            NodeMemory::Limited { used_bytes: used_before, max_bytes: max_before },
+            NodeMemory::Limited { used_bytes, max_bytes },
+        ) => max_before == max_bytes && used_before.abs_diff(*used_bytes) < max_bytes / 100,
+        (NodeMemory::Unlimited { .. }, NodeMemory::Unlimited { .. }) => true,
+        (before, now) => before == now,
+    };
+    before.keys().eq(now.keys()) && before.values().zip(now.values()).all(is_close)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fuller_node_is_checked_more_often() {
+        let delay_ms =
+            |used_bytes| longest_delay(&NodeMemory::Limited { used_bytes, max_bytes: 100 }).as_millis();
+        assert_eq!([0, 50, 75, 81].map(delay_ms), [5_000, 5_000, 2_500, 1_000]);
     }
 }

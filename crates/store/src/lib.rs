@@ -11,6 +11,7 @@ mod api;
 mod fields;
 pub mod memory;
 mod metrics;
+mod progress;
 pub mod redis;
 
 pub use api::audit::AuditTrail;
@@ -21,7 +22,8 @@ pub use api::manifest::{Manifest, ManifestShard};
 pub use api::node_memory::{NodeMemory, RedisNodes};
 pub use api::pending::{KeyView, PendingEntry, PendingMessages, ShardPending, SkipOutcome, SkipStep};
 pub use api::sample::{
-    CounterScope, GroupCounters, GroupSample, SampleOptions, ShardCounters, ShardSample, StreamSample,
+    CounterOptions, CounterScope, GroupCounters, GroupSample, SampleOptions, ShardCounters, ShardSample,
+    StreamSample,
 };
 pub use api::shard_usage::{AcknowledgedRange, ShardSize};
 pub use api::stream_data::{
@@ -42,6 +44,7 @@ pub use api::types::{
     ReadResult, RenewOutcome, ReplicaShortfall, StoreError, WriteOutcome, unavailable_commands,
 };
 pub use memory::MemoryStore;
+pub use progress::{Progress, report_progress};
 pub use redis::{
     AclProbe, NodeRole, REQUIRED_COMMANDS, RedisAdmin, RedisNode, RedisSettings, RedisStore, confirmed,
 };

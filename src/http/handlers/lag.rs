@@ -30,6 +30,7 @@ pub(crate) async fn list(
         move |stream: &str| streams.allows(stream) && wanted.as_ref().is_none_or(|wanted| wanted == stream);
     let shows_message_data = may_see_messages(&request, &state);
     background_json(&state.coordinator, move |coordinator| async move {
+        coordinator.refresh_lag(&includes).await;
         let mut list = coordinator.lag().list(&includes, limit);
         diagnostics::add_problems(&coordinator, &mut list).await;
         if shows_message_data {
@@ -54,6 +55,7 @@ pub(crate) async fn group(
     GroupPath(group): GroupPath,
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
+    state.coordinator.refresh_lag_of(group.stream_prefix()).await;
     let mut lag = state.coordinator.lag().group(&group);
     let snapshot = match state.coordinator.queries().listed(&group).await {
         Ok(listed) => listed.snapshot,
@@ -71,6 +73,7 @@ pub(crate) async fn history(
     GroupPath(group): GroupPath,
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
+    state.coordinator.refresh_lag_of(group.stream_prefix()).await;
     let history = state.coordinator.lag().history(&group);
     // The history is still of use while Redis is unavailable.
     if let Err(error) = state.coordinator.queries().listed(&group).await

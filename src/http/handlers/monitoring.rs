@@ -86,6 +86,7 @@ pub(crate) async fn summary(
     GroupPath(group): GroupPath,
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
+    state.coordinator.refresh_lag_of(group.stream_prefix()).await;
     let listed = state.coordinator.queries().listed(&group).await?;
     let mut summary = diagnostics::summary(&state.coordinator, listed);
     add_message_data_if_allowed(&request, &state, &group, &mut summary.problems);
@@ -98,6 +99,7 @@ pub(crate) async fn members(
     GroupPath(group): GroupPath,
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
+    state.coordinator.refresh_lag_of(group.stream_prefix()).await;
     let snapshot = state.coordinator.queries().snapshot(&group).await?;
     let lag = state.coordinator.lag().summary(&group);
     let mut members = diagnostics::members(&snapshot, &lag);
@@ -111,6 +113,7 @@ pub(crate) async fn assignments(
     GroupPath(group): GroupPath,
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
+    state.coordinator.refresh_lag_of(group.stream_prefix()).await;
     let snapshot = state.coordinator.queries().verified_snapshot(&group).await?;
     let lag = state.coordinator.lag().summary(&group);
     let mut assignments = diagnostics::assignments(&snapshot, &lag);

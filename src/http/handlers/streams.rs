@@ -34,6 +34,7 @@ pub(crate) async fn list(
     let limit = query.limit()?;
     let include = move |prefix: &str| *prefix > *after && streams.allows(prefix);
     let list = state.coordinator.in_background(async move |coordinator| {
+        coordinator.refresh_lag(&include).await;
         let list = coordinator.data().list_streams(include, limit).await;
         list.map(|mut list| {
             list.streams.iter_mut().for_each(|stream| coordinator.lag().complete_stream(stream));

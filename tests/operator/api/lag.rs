@@ -583,9 +583,9 @@ async fn idle_streams_are_sampled_only_when_their_counters_change() {
     let api = daemon.api();
     let quiet = api.create_stream("quiet", 300).await;
     let orders = api.create_stream("orders", 2).await;
-    // A sample calls both commands, and a read of the counters only `XLEN`.
-    let samples = || redis.call_count("xinfo|stream");
-    wait_until("the counters are read", async || redis.call_count("xlen") >= samples() + 300).await;
+    // A sample calls both commands, and a read of the counters only `XINFO STREAM`.
+    let samples = || redis.call_count("xlen");
+    wait_until("the counters are read", async || redis.call_count("xinfo|stream") >= samples() + 300).await;
 
     let before = samples();
     add(&redis, "orders:1", 1).await;

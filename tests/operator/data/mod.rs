@@ -1,5 +1,6 @@
 //! Retention, stream deletion, dead letters and `rsc tail`.
 
+mod absent_groups;
 mod behind_pending;
 mod dead_letters;
 mod default_retention;

@@ -30,6 +30,12 @@ pub(super) async fn attempt(txn: &mut Txn<'_>, batch: &mut Batch<'_>) -> Option<
         return None;
     }
 
+    if write.is_none() && batch.requests.is_empty() && !txn.state.must_verify {
+        // Long polls have timed out. They repeat what their heartbeats have committed, so they promise
+        // nothing new, and each member's next heartbeat compares the cache with the store.
+        return Some(Ok(reply::success(txn, batch, Committed::new(decision, Some(base)))));
+    }
+
     let tolerance = millis(txn.state.lease(txn.env.settings)) / 100;
     let time_range = estimate.plus(-tolerance)..=estimate.plus(tolerance);
     let sent = txn.now();

@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use rsc_actors::error::{CoordinatorError, InDoubt, Result};
 use rsc_actors::runtime::Runtime;
-use rsc_actors::runtime::timeout::Progress;
-use rsc_store::confirmed;
+use rsc_store::{Progress, confirmed};
 use tokio::sync::oneshot;
 
 /// Runs admin operations on the arbiters.

@@ -68,8 +68,20 @@ pub(crate) async fn of_removal(
     }))
 }
 
+/// Warns about the messages that new `groups`, which share a stream, will not get.
+pub(crate) async fn of_creation(
+    storage: &Storage,
+    groups: &[Group],
+    start_position: Option<Position>,
+) -> Vec<String> {
+    let (mut warnings, missing_history) =
+        tokio::join!(Box::pin(of_further_shards(storage, groups)), Box::pin(of_missing_history(storage, groups, start_position)));
+    warnings.extend(missing_history);
+    warnings
+}
+
 /// Warns about messages in keys beyond the shard count of new `groups`, which share a stream.
-pub(crate) async fn of_creation(storage: &Storage, groups: &[Group]) -> Vec<String> {
+async fn of_further_shards(storage: &Storage, groups: &[Group]) -> Vec<String> {
     let Some(first @ Group { key, shard_count, .. }) = groups.first() else { return Vec::new() };
     let names: Vec<String> = groups.iter().map(|group| group.key.consumer_group().to_owned()).collect();
     let samples = sample_from(storage, key.stream_prefix(), *shard_count..*shard_count, &names).await;
@@ -87,13 +99,13 @@ pub(crate) async fn of_creation(storage: &Storage, groups: &[Group]) -> Vec<Stri
 }
 
 /// Warns if new `groups`, which share a stream, ask for messages that have been removed.
-pub(crate) async fn of_missing_history(
+async fn of_missing_history(
     storage: &Storage,
     groups: &[Group],
     start_position: Option<Position>,
 ) -> Option<String> {
     let first = groups.first()?;
-    // A failure to read the shards is among the warnings of `of_creation`.
+    // A failure to read the shards is among the warnings of `of_further_shards`.
     let streams = seek::read_streams(storage, &first.key, &first.read_set().to_set()).await.ok()?;
     let has_position = |group: &Group| {
         let cursor = |shard: &u32| seek::cursor_of(&group.key, *shard, &streams).ok();
@@ -179,6 +191,9 @@ async fn resize_warnings(catalog: &Catalog, prefix: &str, planned: Option<u32>) 
     let assigned = assigned_shards(&groups);
     let assigned_limit = assigned.last().map_or(0, |last| last.saturating_add(1));
     let samples = sample_from(&catalog.storage, prefix, 0..assigned_limit, &[]).await?;
+    // The resize creates these in the shards that it adds.
+    let failed = |error| CoordinatorError::store_logged(&error, "read a manifest", prefix);
+    let deleted = catalog.storage.store.manifest(prefix).await.map_err(failed)?.groups;
     let groups_on = |shard: u32| match samples.get(&shard) {
         Some(ShardSample::Stream(stream)) => Some(&stream.groups),
         _ => None,
@@ -221,10 +236,11 @@ async fn resize_warnings(catalog: &Catalog, prefix: &str, planned: Option<u32>) 
         }
         let absent: ShardSet =
             (0..target).filter(|shard| groups_on(*shard).is_none_or(|on| !on.contains_key(name))).collect();
-        if !absent.is_empty() {
+        if !absent.is_empty() && !deleted.contains(name) {
             warnings.push(format!(
                 "unmanaged consumer group {name:?} does not exist on {}, and misses the messages in {} of \
-                     {target} shards; create it there with XGROUP CREATE at ID 0, and update its consumers",
+                     {target} shards; create it there with XGROUP CREATE at ID 0, and update its consumers, \
+                     or remove it with rsc delete --from-redis",
                 absent.describe(),
                 absent.len()
             ));

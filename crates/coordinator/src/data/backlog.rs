@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use rsc_actors::error::{CoordinatorError, InDoubt, Result};
-use rsc_actors::runtime::timeout::report_progress;
 use rsc_core::{Group, ShardSet};
 use rsc_protocol::key_operations::SkippedBacklog;
 use rsc_protocol::key_requests::{BacklogRequest, Disposal, KeyRequest, MAX_REQUESTS_BYTES};
@@ -152,7 +151,6 @@ impl BacklogSkip {
         let name = self.group.consumer_group();
         let messages = self.data.storage.messages()?;
         let views = messages.shard_views(prefix, name, &group.read_set().to_set(), &ShardSet::new()).await;
-        report_progress();
         let confirmed: Option<LastIds> =
             limit.map(|limit| limit.iter().map(|last| (last.shard_index, last.id)).collect());
         let mut last_ids = LastIds::new();
@@ -198,7 +196,7 @@ impl BacklogSkip {
             let added = self.data.add_requests(&self.group, shard, &requests, MAX_REQUESTS_BYTES).await?;
             Ok((added == 0).then_some(shard))
         };
-        let refused = for_each_shard(last_ids.keys().copied().collect(), store_in).await?;
+        let refused = for_each_shard(&self.data, last_ids.keys().copied().collect(), store_in).await?;
         let full: ShardSet = refused.into_iter().flatten().collect();
         if full.is_empty() {
             return Ok(());
@@ -218,7 +216,7 @@ impl BacklogSkip {
         };
         let mut unfinished: Vec<u32> = last_ids.keys().copied().collect();
         loop {
-            unfinished = for_each_shard(unfinished, check).await?.into_iter().flatten().collect();
+            unfinished = for_each_shard(&self.data, unfinished, check).await?.into_iter().flatten().collect();
             let is_in_progress = unfinished.iter().any(|shard| owners.contains_key(shard));
             if !is_in_progress || Instant::now() >= deadline || self.data.runtime.shutdown.is_terminating() {
                 return Ok(unfinished);

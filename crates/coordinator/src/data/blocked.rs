@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rsc_actors::error::Result;
-use rsc_actors::runtime::timeout::report_progress;
 use rsc_core::ShardSet;
 use rsc_protocol::key_list::Coverage;
 use rsc_protocol::keys::shard_key;
@@ -46,11 +45,9 @@ impl Blocked {
         let failed = failed("read blocked keys", &stream_key);
         let Some(FieldText(key)) = key else {
             let report = store.blocked(group, shard).await.map_err(failed)?;
-            report_progress();
             return Ok(report.map(Blocked::of));
         };
         let view = store.key_view(group, shard, key).await.map_err(failed)?;
-        report_progress();
         let Some(mut report) = view.report else { return Ok(None) };
         let is_stored = matches!(report.key_list, Some(Coverage::Complete | Coverage::ShardBlocked));
         let is_certain = !view.rows.is_empty() || (is_stored && !view.is_cut_short);

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use rsc_actors::error::{CoordinatorError, InDoubt, Result};
-use rsc_actors::runtime::timeout::report_progress;
 use rsc_protocol::envelope::{self, dead_letter, field};
 use rsc_protocol::hash::shard_of;
 use rsc_protocol::keys::{dead_letter_key, shard_key};
@@ -240,7 +239,6 @@ impl Queue {
             _ => messages.preview_stream(&self.key, &range).await,
         };
         let page = page.map_err(failed("read dead letters", &self.key))?;
-        report_progress();
         match page.key_type.as_deref() {
             None | Some("stream") => Ok(page),
             Some(found) => Err(CoordinatorError::not_a_stream(&self.key, found)),
@@ -358,7 +356,6 @@ impl Queue {
                 return Err(no_room(progress.count));
             }
             tokio::time::sleep(ROOM_POLL_INTERVAL).await;
-            report_progress();
         }
     }
 

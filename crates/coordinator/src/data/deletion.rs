@@ -7,7 +7,6 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use rsc_actors::Request;
 use rsc_actors::error::{CoordinatorError, InDoubt, Result};
 use rsc_actors::runtime::time::millis;
-use rsc_actors::runtime::timeout::report_progress;
 use rsc_actors::storage::Storage;
 use rsc_core::{ShardSet, StoreVersion, lifecycle};
 use rsc_protocol::admin::DeleteGroupRequest;
@@ -15,7 +14,10 @@ use rsc_protocol::keys::{dead_letter_key, fence_key, shard_key};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::streams::{DeleteStreamRequest, DeleteStreamResponse, UnreadMessages};
 use rsc_protocol::{ErrorBody, ErrorCode, GroupKey};
-use rsc_store::{GroupView, MessageRange, MutexToken, ShardView, StreamDeletion, StreamSettings, StreamView};
+use rsc_store::{
+    GroupView, MessageRange, MutexToken, ShardView, StreamDeletion, StreamSettings, StreamView,
+    report_progress,
+};
 
 use super::DataOperations;
 use super::removal::reject_retained_jobs;
@@ -200,7 +202,7 @@ pub(super) async fn find_shards(
     candidates.extend(committed.iter());
     let mut shards = BTreeMap::new();
     let group = stream.groups.keys().next().map_or("", String::as_str);
-    for batch in Vec::from_iter(candidates.iter()).chunks(MAX_IN_FLIGHT) {
+    for batch in Vec::from_iter(candidates.iter()).chunks(storage.concurrency(MAX_IN_FLIGHT)) {
         let batch: ShardSet = batch.iter().copied().collect();
         let views = messages.shard_views(prefix, group, &batch, &batch).await.map_err(&failed)?;
         for (shard, view) in views {
@@ -358,7 +360,10 @@ pub(super) async fn finish(data: &DataOperations, prefix: &str, token: MutexToke
                 let fence = Some(fence_key(prefix, shard));
                 delete_key(&data.storage, prefix, &token, shard_key(prefix, shard), fence)
             });
-            stream::iter(deletions).buffer_unordered(MAX_IN_FLIGHT).try_collect::<()>().await?;
+            stream::iter(deletions)
+                .buffer_unordered(data.storage.concurrency(MAX_IN_FLIGHT))
+                .try_collect::<()>()
+                .await?;
             stream_lock::renew(&data.storage, prefix, &token).await?;
             data.storage.store.delete_manifest(prefix).await.map_err(failed("delete a manifest", prefix))?;
         }

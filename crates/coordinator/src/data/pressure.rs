@@ -10,12 +10,15 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use rsc_actors::error::Result;
 use rsc_actors::storage::index_cache::Index;
+use rsc_core::ShardSet;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::streams::DEFAULT_RETENTION_MEMORY_PERCENT;
 use rsc_store::{MessageStore, NodeMemory, ShardSize};
 
 use super::pressure_plan::{Candidate, oldest_counts};
+use super::pressure_watch::{Snapshot, Subject};
 use super::stream::{MAX_IN_FLIGHT, failed};
+use super::trim_pass::Trimmed;
 use super::worker::report;
 use super::{DataOperations, trim_pass};
 
@@ -30,39 +33,84 @@ const MAX_CANDIDATES: usize = 512;
 const MUTEX_NAME: &str = ".";
 
 /// The result of an attempt to free memory.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TrimOutcome {
     NothingToTrim,
+    /// Messages were trimmed, or the search for them goes on.
     Trimmed,
     Failed,
 }
 
-/// Trims acknowledged messages on those of `nodes` that are short of memory.
-pub(crate) async fn trim(data: &DataOperations, nodes: &BTreeMap<String, NodeMemory>) -> TrimOutcome {
-    try_trim(data, nodes).await.unwrap_or_else(|error| {
-        report("*", "trim", Err(error));
-        TrimOutcome::Failed
-    })
+/// Frees memory, and remembers an attempt that found nothing, so that it is repeated only after a change.
+#[derive(Default)]
+pub(crate) struct Pressure {
+    /// Whether the last attempt on a node that is short of memory found nothing.
+    found_nothing: bool,
+    /// The state of Redis before that attempt. It is read only for the second such attempt in a row.
+    before_attempt: Option<Snapshot>,
 }
 
-async fn try_trim(data: &DataOperations, nodes: &BTreeMap<String, NodeMemory>) -> Result<TrimOutcome> {
-    let messages = data.storage.messages()?;
-    if !nodes.values().any(is_short) {
-        return Ok(TrimOutcome::NothingToTrim);
+impl Pressure {
+    /// Trims acknowledged messages on those of `nodes` that are short of memory.
+    pub(crate) async fn trim(
+        &mut self,
+        data: &DataOperations,
+        nodes: &BTreeMap<String, NodeMemory>,
+    ) -> TrimOutcome {
+        if !nodes.values().any(is_short) {
+            *self = Pressure::default();
+            return TrimOutcome::NothingToTrim;
+        }
+        let outcome = self.try_trim(data, nodes).await.unwrap_or_else(|error| {
+            report("*", "trim", Err(error));
+            TrimOutcome::Failed
+        });
+        self.found_nothing = outcome == TrimOutcome::NothingToTrim;
+        if !self.found_nothing {
+            self.before_attempt = None;
+        }
+        outcome
     }
-    let mut candidates = BTreeMap::new();
-    for (node, sizes) in shards_on_short_nodes(data, nodes).await? {
-        candidates.insert(node, find_candidates(data, messages, sizes).await);
+
+    async fn try_trim(
+        &mut self,
+        data: &DataOperations,
+        nodes: &BTreeMap<String, NodeMemory>,
+    ) -> Result<TrimOutcome> {
+        let messages = data.storage.messages()?;
+        let failed = failed("measure shards", "*");
+        let mut settings = data.storage.store.all_stream_settings().await.map_err(&failed)?;
+        settings.retain(|_, settings| settings.is_default_retention);
+        let short_nodes = nodes.iter().filter(|(_, memory)| is_short(memory)).map(|(node, _)| node.clone());
+        let subject = Subject { nodes: short_nodes.collect(), prefixes: settings.into_keys().collect() };
+        if let Some(snapshot) = &self.before_attempt
+            && snapshot.is_current(messages, &subject).await
+        {
+            return Ok(TrimOutcome::NothingToTrim);
+        }
+
+        let by_node = shards_on_short_nodes(data, nodes, &subject.prefixes).await?;
+        if self.found_nothing {
+            let mut shards: BTreeMap<String, ShardSet> = BTreeMap::new();
+            for size in by_node.values().flatten() {
+                shards.entry(size.prefix.clone()).or_default().insert(size.shard);
+            }
+            self.before_attempt = Some(Snapshot::take(messages, subject, shards).await.map_err(&failed)?);
+        }
+        let mut candidates = BTreeMap::new();
+        for (node, sizes) in by_node {
+            candidates.insert(node, find_candidates(data, messages, sizes).await);
+        }
+        if candidates.values().all(Vec::is_empty) {
+            return Ok(TrimOutcome::NothingToTrim);
+        }
+        let Some(_guard) = data.runtime.shutdown.try_guard() else { return Ok(TrimOutcome::NothingToTrim) };
+        data.locks.locked(MUTEX_NAME, |_| free_nodes(data, candidates)).await
     }
-    if candidates.values().all(Vec::is_empty) {
-        return Ok(TrimOutcome::NothingToTrim);
-    }
-    let Some(_guard) = data.runtime.shutdown.try_guard() else { return Ok(TrimOutcome::NothingToTrim) };
-    data.locks.locked(MUTEX_NAME, |_| free_nodes(data, candidates)).await?;
-    Ok(TrimOutcome::Trimmed)
 }
 
-fn is_short(memory: &NodeMemory) -> bool {
+/// Returns whether default retention gives up messages on a node.
+pub(crate) fn is_short(memory: &NodeMemory) -> bool {
     match *memory {
         NodeMemory::Limited { used_bytes, max_bytes } => {
             used_bytes > max_bytes / 100 * DEFAULT_RETENTION_MEMORY_PERCENT
@@ -72,18 +120,16 @@ fn is_short(memory: &NodeMemory) -> bool {
     }
 }
 
-/// Returns the shards with default retention on each node that is short of memory.
+/// Returns the shards of the streams `prefixes` on each node that is short of memory.
 async fn shards_on_short_nodes(
     data: &DataOperations,
     nodes: &BTreeMap<String, NodeMemory>,
+    prefixes: &[String],
 ) -> Result<BTreeMap<String, Vec<ShardSize>>> {
     let messages = data.storage.messages()?;
     let failed = failed("measure shards", "*");
-    let mut settings = data.storage.store.all_stream_settings().await.map_err(&failed)?;
-    settings.retain(|_, settings| settings.is_default_retention);
-    let prefixes: Vec<String> = settings.into_keys().collect();
     let reachable: BTreeSet<String> = nodes.keys().cloned().collect();
-    let sizes = messages.shard_sizes(&prefixes, &reachable, data.storage.settings.max_shard_count).await;
+    let sizes = messages.shard_sizes(prefixes, &reachable, data.storage.settings.max_shard_count).await;
     let mut by_node: BTreeMap<String, Vec<ShardSize>> = BTreeMap::new();
     for size in sizes.map_err(&failed)? {
         if let Some(node) = messages.node_of(&shard_key(&size.prefix, size.shard))
@@ -101,6 +147,7 @@ async fn find_candidates(
     messages: &dyn MessageStore,
     mut sizes: Vec<ShardSize>,
 ) -> Vec<Candidate> {
+    sizes.retain(|size| size.length > 0);
     sizes.sort_by_key(|size| Reverse((size.memory_bytes, size.length)));
     let inspections = sizes.into_iter().map(|size| async move {
         let key = shard_key(&size.prefix, size.shard);
@@ -117,11 +164,12 @@ async fn find_candidates(
     found.take(MAX_CANDIDATES).collect().await
 }
 
-async fn free_nodes(data: &DataOperations, by_node: BTreeMap<String, Vec<Candidate>>) -> Result<()> {
+async fn free_nodes(data: &DataOperations, by_node: BTreeMap<String, Vec<Candidate>>) -> Result<TrimOutcome> {
     let failed = failed("free memory", "*");
     // Another instance may have freed the memory while this one waited for the mutex.
     let nodes = data.storage.messages()?.memory_by_node().await.map_err(&failed)?;
     let index = data.catalog.index.read(Duration::ZERO).await.map_err(&failed)?;
+    let mut outcome = TrimOutcome::NothingToTrim;
     for (node, candidates) in by_node {
         let needed_bytes = match nodes.get(&node).filter(|memory| is_short(memory)) {
             None => continue,
@@ -131,13 +179,21 @@ async fn free_nodes(data: &DataOperations, by_node: BTreeMap<String, Vec<Candida
             Some(_) => candidates.iter().map(Candidate::bytes).sum::<u64>().div_ceil(HIDDEN_DIVISOR),
         };
         tracing::debug!(node, needed_bytes, "trimming acknowledged messages to free memory");
-        free(data, &index, candidates, needed_bytes).await;
+        if free(data, &index, candidates, needed_bytes).await == TrimOutcome::Trimmed {
+            outcome = TrimOutcome::Trimmed;
+        }
     }
-    Ok(())
+    Ok(outcome)
 }
 
 /// Trims the oldest messages of `candidates` until about `needed_bytes` are free, or none is left.
-async fn free(data: &DataOperations, index: &Index, mut candidates: Vec<Candidate>, mut needed_bytes: u64) {
+async fn free(
+    data: &DataOperations,
+    index: &Index,
+    mut candidates: Vec<Candidate>,
+    mut needed_bytes: u64,
+) -> TrimOutcome {
+    let mut outcome = TrimOutcome::NothingToTrim;
     // Each round frees enough or drops a candidate.
     while needed_bytes > 0 && !candidates.is_empty() {
         let planned: Vec<(Candidate, u64)> = {
@@ -145,8 +201,13 @@ async fn free(data: &DataOperations, index: &Index, mut candidates: Vec<Candidat
             std::mem::take(&mut candidates).into_iter().zip(counts).collect()
         };
         let trimmed = trim_planned(data, index, &planned).await;
+        let has_nothing_left =
+            |stream: &Trimmed| stream.is_complete && stream.counts.values().all(|count| *count == 0);
+        if !trimmed.values().all(has_nothing_left) {
+            outcome = TrimOutcome::Trimmed;
+        }
         for (mut candidate, planned_count) in planned {
-            let by_shard = trimmed.get(&candidate.prefix);
+            let by_shard = trimmed.get(&candidate.prefix).map(|stream| &stream.counts);
             let count = by_shard.and_then(|by_shard| by_shard.get(&candidate.shard)).copied().unwrap_or(0);
             needed_bytes = needed_bytes.saturating_sub(candidate.bytes_of(count));
             candidate.remove(count);
@@ -156,14 +217,15 @@ async fn free(data: &DataOperations, index: &Index, mut candidates: Vec<Candidat
             }
         }
     }
+    outcome
 }
 
-/// Trims the planned number of messages from each shard. Returns the actual ones by stream and shard.
+/// Trims the planned number of messages from each shard. Returns the results by stream.
 async fn trim_planned(
     data: &DataOperations,
     index: &Index,
     planned: &[(Candidate, u64)],
-) -> BTreeMap<String, BTreeMap<u32, u64>> {
+) -> BTreeMap<String, Trimmed> {
     let mut streams: BTreeMap<String, BTreeMap<u32, u64>> = BTreeMap::new();
     for (candidate, count) in planned.iter().filter(|(_, count)| *count > 0) {
         streams.entry(candidate.prefix.clone()).or_default().insert(candidate.shard, *count);
@@ -176,7 +238,7 @@ async fn trim_planned(
             Ok(trimmed) => (prefix, trimmed),
             Err(error) => {
                 report(&prefix, "trim", Err(error));
-                (prefix, BTreeMap::new())
+                (prefix, Trimmed::default())
             }
         }
     });

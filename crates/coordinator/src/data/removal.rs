@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use rsc_actors::error::{CoordinatorError, InDoubt, Result};
-use rsc_actors::runtime::timeout::report_progress;
 use rsc_actors::storage::{Storage, retained};
 use rsc_actors::{Request, Response};
 use rsc_protocol::admin::{DeleteGroupRequest, GroupRemoval, GroupResponse};
@@ -139,7 +138,10 @@ async fn destroy(storage: &Storage, group: &GroupKey, shards: Vec<u32>, token: &
         let removals = deadlines.into_iter().map(|(shard, not_after)| async move {
             destroy_on(storage, prefix, shard, group.consumer_group(), not_after).await
         });
-        stream::iter(removals).buffer_unordered(MAX_IN_FLIGHT).try_collect::<()>().await?;
+        stream::iter(removals)
+            .buffer_unordered(storage.concurrency(MAX_IN_FLIGHT))
+            .try_collect::<()>()
+            .await?;
     }
     Ok(())
 }
@@ -154,6 +156,5 @@ async fn destroy_on(
     let key = shard_key(prefix, shard);
     let in_time = storage.messages()?.destroy_group(&key, &fence_key(prefix, shard), name, not_after).await;
     let in_time = in_time.map_err(failed("remove a consumer group with XGROUP DESTROY", &key))?;
-    report_progress();
     if in_time { Ok(()) } else { Err(CoordinatorError::store_timeout()) }
 }

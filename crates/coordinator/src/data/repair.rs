@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use rsc_actors::error::{CoordinatorError, InDoubt, Result};
-use rsc_actors::runtime::timeout::report_progress;
 use rsc_actors::storage::catalog::Catalog;
 use rsc_actors::storage::provision::provision;
 use rsc_core::{Group, ShardSet};
@@ -16,6 +15,7 @@ use rsc_store::{MutexToken, PendingOperation, PendingWork, ShardSample};
 use super::{DataOperations, pending};
 use crate::admin::validate::check_request;
 use crate::metrics;
+use crate::stream::absent_groups;
 use crate::stream::groups::load_stream_groups;
 use crate::stream::samples::sample_now;
 use crate::stream::stream_lock;
@@ -79,7 +79,12 @@ pub(super) async fn apply(catalog: &Catalog, prefix: &str, token: MutexToken) ->
         renewed.map_err(|error| error.with_in_doubt(in_doubt))?;
         let created = provision(&catalog.storage, &key, shards, layout).await;
         created.map_err(|error| error.with_in_doubt(InDoubt::Repair(prefix.to_owned())))?;
-        report_progress();
+    }
+    if !plan.created_shards.is_empty() {
+        let names: Vec<String> = groups.iter().map(|group| group.key.consumer_group().to_owned()).collect();
+        let shards = ShardSet::from(0..layout.map_or(0, |layout| layout.shard_count));
+        let extended = absent_groups::extend_deleted(&catalog.storage, prefix, &names, &shards).await;
+        extended.map_err(|error| error.with_in_doubt(InDoubt::Repair(prefix.to_owned())))?;
     }
     Ok(RepairResponse { dry_run: false, ..plan })
 }

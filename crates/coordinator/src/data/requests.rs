@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use rsc_actors::error::{CoordinatorError, InDoubt, Result};
-use rsc_actors::runtime::timeout::report_progress;
 use rsc_core::Group;
 use rsc_protocol::key_requests::KeyRequest;
 use rsc_protocol::keys::shard_key;
@@ -24,10 +23,11 @@ const FIRST_REPORT_WAIT: Duration = Duration::from_secs(3);
 
 /// Runs `work` for several shards at a time, and returns the results in their order.
 pub(super) async fn for_each_shard<T, Work: Future<Output = Result<T>>>(
+    data: &DataOperations,
     shards: Vec<u32>,
     work: impl FnMut(u32) -> Work,
 ) -> Result<Vec<T>> {
-    stream::iter(shards).map(work).buffered(MAX_IN_FLIGHT).try_collect().await
+    stream::iter(shards).map(work).buffered(data.storage.concurrency(MAX_IN_FLIGHT)).try_collect().await
 }
 
 impl DataOperations {
@@ -62,13 +62,12 @@ impl DataOperations {
                 "if it has just started, try again; otherwise its client does not support this operation";
             Ok(Some(CoordinatorError::new(ErrorCode::SkipNotSupported, message).with_hint(hint)))
         };
-        let refusals = for_each_shard(group.read_set().iter().collect(), check).await?;
+        let refusals = for_each_shard(self, group.read_set().iter().collect(), check).await?;
         Ok(refusals.into_iter().flatten().next())
     }
 
     pub(super) async fn read_key_view(&self, group: &GroupKey, shard: u32, key: &[u8]) -> Result<KeyView> {
         let view = self.storage.messages()?.key_view(group, shard, key).await;
-        report_progress();
         view.map_err(failed("read blocked keys", &shard_key(group.stream_prefix(), shard)))
     }
 
@@ -81,7 +80,6 @@ impl DataOperations {
         max_bytes: usize,
     ) -> Result<usize> {
         let added = self.storage.messages()?.add_requests(group, shard, requests, max_bytes).await;
-        report_progress();
         let added = added.map_err(failed("store a request", &shard_key(group.stream_prefix(), shard)));
         // Other shards may have their requests, whatever has become of this one.
         added.map_err(|error| error.with_in_doubt(InDoubt::KeyRequest))

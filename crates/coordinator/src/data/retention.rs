@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use futures_util::StreamExt;
 use rsc_actors::error::{CoordinatorError, InDoubt, Result};
-use rsc_actors::runtime::timeout::report_progress;
 use rsc_actors::storage::Storage;
 use rsc_actors::storage::catalog::Catalog;
 use rsc_protocol::ShardRef;
 use rsc_protocol::streams::{
     Retention, RetentionHoldReason, RetentionHolder, RetentionRequest, RetentionResponse,
 };
-use rsc_store::{MutexToken, StreamSettings, TrimHolder};
+use rsc_store::{MutexToken, StreamSettings, Trim, TrimHolder};
 
 use super::DataOperations;
 use super::stream::{Stream, failed};
@@ -31,7 +31,8 @@ impl DataOperations {
     /// `STREAM_NOT_FOUND`.
     pub async fn retention(&self, prefix: &str) -> Result<RetentionResponse> {
         let stream = Stream::load_existing(&self.catalog, prefix).await?;
-        preview(&self.storage, prefix, &stream, stream.settings.retention()).await
+        let retention = stream.settings.retention();
+        preview(&self.storage, prefix, stream, retention).await
     }
 
     /// Returns, by stream prefix and group, for how many milliseconds the oldest message that the group
@@ -48,9 +49,7 @@ impl DataOperations {
         let Some(stream) = stream.filter(|stream| stream.settings.is_default_retention) else {
             return self.held.of(prefix);
         };
-        let without_window = Retention { window_ms: Some(0), is_default: true };
-        let response = preview(&self.storage, prefix, &stream, without_window).await;
-        let mut holders = response.map(|response| response.held_by).unwrap_or_default();
+        let mut holders = find_holders(&self.storage, prefix, stream).await.unwrap_or_default();
         holders.retain(|holder| {
             holder.unmanaged
                 || matches!(holder.reason, RetentionHoldReason::Seeking | RetentionHoldReason::GroupMissing)
@@ -105,9 +104,10 @@ async fn preview_and_store(
 ) -> Result<(Retention, RetentionResponse)> {
     let RetentionRequest { requested_by, reason, dry_run, .. } = request;
     let stream = load_changeable(&data.catalog, prefix).await?;
-    let response = RetentionResponse { dry_run, ..preview(&data.storage, prefix, &stream, retention).await? };
+    let current = stream.settings.retention();
+    let response = RetentionResponse { dry_run, ..preview(&data.storage, prefix, stream, retention).await? };
     if dry_run {
-        return Ok((stream.settings.retention(), response));
+        return Ok((current, response));
     }
     let result = data.locks.locked(prefix, |token| store(&data.catalog, prefix, token, retention)).await;
     metrics::admin_operation("retention", &result);
@@ -148,36 +148,60 @@ async fn store(
     Ok(previous)
 }
 
-/// Reports what a window would trim now.
-async fn preview(
+/// Counts what a window would trim from the start of each shard.
+async fn count_trimmable(
     storage: &Storage,
     prefix: &str,
     stream: &Stream,
-    retention: Retention,
-) -> Result<RetentionResponse> {
-    let Retention { window_ms, is_default } = retention;
-    let mut response = RetentionResponse { window_ms, is_default, ..RetentionResponse::default() };
-    let Some(window_ms) = window_ms else { return Ok(response) };
+    window_ms: u64,
+) -> Result<Vec<(ShardTrim, Trim)>> {
     let count_only = |shard| ShardTrim {
         scope: scope(prefix, stream, shard, window_ms),
         limit: u64::MAX,
         not_after: None,
     };
-    let calls = trimmed_shards(stream).iter().map(count_only).collect();
-    let mut holders = BTreeMap::new();
-    for (ShardTrim { scope, limit, .. }, trim) in trim_shards(storage, stream, calls).await? {
+    trim_shards(storage, stream, trimmed_shards(stream).iter().map(count_only).collect()).await
+}
+
+fn holders_of(stream: &Stream, trims: &[(ShardTrim, Trim)]) -> Vec<RetentionHolder> {
+    let holders = trims.iter().filter_map(|(call, trim)| Some((call.scope.shard, trim.holder.clone()?)));
+    summarize_holders(stream, holders.collect())
+}
+
+/// Returns the groups that would hold back retention without any window.
+async fn find_holders(storage: &Storage, prefix: &str, stream: Stream) -> Result<Vec<RetentionHolder>> {
+    let stream = stream.with_absent_groups(storage, prefix).await?;
+    Ok(holders_of(&stream, &count_trimmable(storage, prefix, &stream, 0).await?))
+}
+
+/// Reports what a window would trim now.
+async fn preview(
+    storage: &Storage,
+    prefix: &str,
+    stream: Stream,
+    retention: Retention,
+) -> Result<RetentionResponse> {
+    let Retention { window_ms, is_default } = retention;
+    let mut response = RetentionResponse { window_ms, is_default, ..RetentionResponse::default() };
+    let Some(window_ms) = window_ms else { return Ok(response) };
+    let messages = storage.messages()?;
+    let stream = stream.with_absent_groups(storage, prefix).await?;
+    let trims = count_trimmable(storage, prefix, &stream, window_ms).await?;
+    response.held_by = holders_of(&stream, &trims);
+    let mut sweeps = Vec::new();
+    for (ShardTrim { scope, limit, .. }, trim) in trims {
         response.trimmable += trim.count;
         response.trimmable_is_at_least |= trim.more;
         if trim.is_blocked && trim.pending > 0 && !trim.more {
-            let swept = Sweeps::default().advance(storage.messages()?, &scope, limit, None).await;
-            let swept = swept.map_err(failed("count acknowledged messages", prefix))?;
-            report_progress();
-            response.trimmable += swept.count;
-            response.trimmable_is_at_least |= swept.more;
+            sweeps.push(async move { Sweeps::default().advance(messages, &scope, limit, None).await });
         }
-        holders.extend(trim.holder.map(|holder| (scope.shard, holder)));
     }
-    response.held_by = summarize_holders(stream, holders);
+    let mut sweeps = futures_util::stream::iter(sweeps).buffer_unordered(messages.concurrency(1));
+    while let Some(swept) = sweeps.next().await {
+        let swept = swept.map_err(failed("count acknowledged messages", prefix))?;
+        response.trimmable += swept.count;
+        response.trimmable_is_at_least |= swept.more;
+    }
     Ok(response)
 }
 

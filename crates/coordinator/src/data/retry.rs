@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use futures_util::{StreamExt, TryStreamExt, stream};
 use rsc_actors::error::{CoordinatorError, InDoubt, Result};
 use rsc_core::{Group, ShardSet};
 use rsc_protocol::GroupKey;
@@ -32,6 +33,8 @@ const MAX_TARGETS: usize = 100_000;
 const MAX_CONFIRMED: usize = 15_000;
 /// The number of messages that one script checks or stores.
 const BATCH_SIZE: usize = 1_000;
+/// The number of shards that are worked on at a time, if Redis is nearby. Each can have a long list of keys.
+const CONCURRENT_SHARDS: usize = 8;
 /// Retries that wait for an owner must leave room for a request to skip a backlog.
 const MAX_LIST_BYTES: usize = MAX_REQUESTS_BYTES / 4 * 3;
 
@@ -135,8 +138,16 @@ impl Retry {
         let mut unexamined = Unexamined::default();
         let mut room = MAX_TARGETS;
         let mut shards = Vec::new();
-        for shard in read_set {
-            let mut targets = self.select_in(shard, &mut unexamined).await?;
+        let select_in = |shard: u32| async move {
+            let mut unexamined = Unexamined::default();
+            let targets = self.select_in(shard, &mut unexamined).await?;
+            Ok::<_, CoordinatorError>((shard, targets, unexamined))
+        };
+        let concurrency = self.data.storage.concurrency(CONCURRENT_SHARDS);
+        let mut selections = stream::iter(read_set).map(select_in).buffered(concurrency);
+        while let Some((shard, mut targets, left_out)) = selections.try_next().await? {
+            unexamined.keys += left_out.keys;
+            unexamined.shards.extend(left_out.shards.iter());
             response.remaining += targets.len().saturating_sub(room) as u64;
             targets.truncate(room);
             room -= targets.len();
@@ -190,8 +201,13 @@ impl Retry {
         let mut progress_at = Instant::now();
         loop {
             let mut has_progress = false;
-            for shard in shards.iter_mut() {
-                let added = self.request_next(shard).await?;
+            let mut requests = Vec::new();
+            for shard in shards.iter() {
+                requests.push(self.request_next(shard));
+            }
+            let concurrency = self.data.storage.concurrency(CONCURRENT_SHARDS);
+            let counts: Vec<usize> = stream::iter(requests).buffered(concurrency).try_collect().await?;
+            for (shard, added) in shards.iter_mut().zip(counts) {
                 shard.requested += added;
                 has_progress |= added > 0;
             }

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use rsc_actors::error::{CoordinatorError, Result};
-use rsc_actors::runtime::timeout::report_progress;
 use rsc_actors::storage::Storage;
 use rsc_protocol::monitoring::EntryId;
 use rsc_store::{MessageRange, StreamMessage};
@@ -72,7 +71,6 @@ impl<'a> Scan<'a> {
         let Some(range) = self.rest else { return Ok(Vec::new()) };
         let page = self.storage.messages()?.preview_stream(self.key, &range).await;
         let page = page.map_err(failed("read messages", self.key))?;
-        report_progress();
         if let Some(found) = page.key_type.as_deref().filter(|found| *found != "stream") {
             return Err(CoordinatorError::not_a_stream(self.key, found));
         }

@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rsc_actors::error::{CoordinatorError, InDoubt, Result, may_have_executed};
-use rsc_actors::runtime::timeout::report_progress;
 use rsc_actors::storage::retained;
 use rsc_core::ShardSet;
 use rsc_protocol::envelope::{self, dead_letter};
@@ -317,7 +316,6 @@ impl Skip {
         let key = &self.dead_letter_key;
         let page = self.data.storage.messages()?.preview_stream(key, &MessageRange::only(id)).await;
         let page = page.map_err(failed("read a message", key))?;
-        report_progress();
         match page.key_type.as_deref() {
             None | Some("stream") => Ok(!page.messages.is_empty()),
             Some(found) => Err(CoordinatorError::not_a_stream(key, found)),
@@ -336,7 +334,6 @@ impl Skip {
         let _only_copy = self.data.skip_copy.lock().await;
         let page = store.read_stream(&stream_key, &MessageRange::only(id)).await;
         let mut page = page.map_err(failed("read a message", &stream_key))?;
-        report_progress();
         let Some(message) = page.messages.pop() else { return Ok(None) };
         if message.omitted_bytes.is_some() {
             return Err(too_large_to_copy(id).with_hint("acknowledge it with XACK, which keeps no copy"));
@@ -359,7 +356,6 @@ impl Skip {
         reserved.retain(|(name, _)| envelope::is_kept_in_dead_letter(name));
         fields.extend(reserved.into_iter().chain(own));
         let added = store.add_dead_letter(&self.dead_letter_key, fields).await;
-        report_progress();
         added.map(Some).map_err(|error| write_failed("store a dead letter", &self.dead_letter_key, error))
     }
 
@@ -399,7 +395,6 @@ impl Skip {
         let step = SkipStep::Acknowledge(PendingEntry { idle_ms, ..*entry });
         let store = self.data.storage.messages()?;
         let outcome = store.skip(&self.group, target.message.shard_index, target.message.id, step).await;
-        report_progress();
         Ok(outcome.map_err(failed("acknowledge a message", &self.stream_key(target)))? == SkipOutcome::Done)
     }
 

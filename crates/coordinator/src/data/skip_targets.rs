@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rsc_actors::error::{CoordinatorError, Result};
-use rsc_actors::runtime::timeout::report_progress;
 use rsc_actors::storage::retained;
 use rsc_core::Group;
 use rsc_protocol::hash::{key_hash, shard_of};
@@ -20,6 +19,7 @@ use rsc_store::{PendingEntry, ShardPending, StreamMessage};
 
 use super::DataOperations;
 use super::blocked::{Blocked, Unexamined};
+use super::requests::for_each_shard;
 use super::scan::{Budget, Scan};
 use super::selection::{matches_error, matches_key};
 use super::stream::failed;
@@ -124,7 +124,11 @@ pub(super) async fn by_selection(
 ) -> Result<Targets> {
     // The key can be in any shard, but its current one must not be left out for lack of time.
     let likely = selection.key.as_ref().and_then(|key| shard_of(key.as_ref(), group.shard_count));
-    let mut shards: Vec<u32> = group.read_set().iter().collect();
+    let if_pending = |shard: u32| async move {
+        Ok((read_pending(data, &group.key, shard, &[]).await?.count > 0).then_some(shard))
+    };
+    let with_pending = for_each_shard(data, group.read_set().iter().collect(), if_pending).await?;
+    let mut shards: Vec<u32> = with_pending.into_iter().flatten().collect();
     shards.sort_by_key(|shard| Some(*shard) != likely);
     let mut search = Search {
         data,
@@ -151,6 +155,10 @@ struct Search<'a> {
 
 impl Search<'_> {
     async fn search_shard(&mut self, shard: u32) -> Result<()> {
+        if self.budget.is_spent() {
+            self.targets.unexamined.shards.insert(shard);
+            return Ok(());
+        }
         let group = self.group;
         let found = read_pending(self.data, &group.key, shard, &[]).await?;
         if found.count == 0 {
@@ -158,8 +166,8 @@ impl Search<'_> {
         }
         let key = self.selection.key.as_ref();
         let blocked = match check_owner(group, shard, &found) {
-            Ok(()) if !self.budget.is_spent() => Blocked::read(self.data, &group.key, shard, key).await?,
-            _ => None,
+            Ok(()) => Blocked::read(self.data, &group.key, shard, key).await?,
+            Err(_unsupported) => None,
         };
         let Some(mut blocked) = blocked else {
             self.targets.unexamined.shards.insert(shard);
@@ -250,7 +258,6 @@ pub(super) async fn read_pending(
     ids: &[EntryId],
 ) -> Result<ShardPending> {
     let found = data.storage.messages()?.pending(group, shard, ids).await;
-    report_progress();
     found.map_err(failed("read pending entries", &shard_key(group.stream_prefix(), shard)))
 }
 

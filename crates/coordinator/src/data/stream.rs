@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use rsc_actors::error::{CoordinatorError, Result};
-use rsc_actors::runtime::timeout::report_progress;
 use rsc_actors::storage::catalog::Catalog;
 use rsc_actors::storage::{Storage, index};
-use rsc_core::Group;
+use rsc_core::{Group, ShardSet};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{ErrorCode, GroupKey};
-use rsc_store::{GroupView, MAX_COPIED_BYTES, StoreError, StreamSettings};
+use rsc_store::{GroupView, MAX_COPIED_BYTES, StoreError, StreamSettings, report_progress};
 
+use crate::stream::absent_groups;
 use crate::stream::groups::{candidates_for_stream, candidates_in};
 use crate::stream::managed_keys::ManagedKeys;
 
@@ -23,6 +23,8 @@ pub(super) struct Stream {
     /// The metadata of each group by name, or the reason why it is unusable.
     pub(super) groups: BTreeMap<String, Result<Group>>,
     pub(super) keys: ManagedKeys,
+    /// The shards that lack each unmanaged group. Empty until [`Self::with_absent_groups`] is called.
+    pub(super) absent_groups: BTreeMap<String, ShardSet>,
 }
 
 impl Stream {
@@ -84,7 +86,14 @@ impl Stream {
         let readable: Vec<&Group> = groups.values().flatten().collect();
         let mut keys = ManagedKeys::load(storage, prefix, &readable).await.map_err(&failed)?;
         keys.add_groups(groups.keys().chain(&settings.groups).cloned());
-        Ok(Stream { settings, groups, keys })
+        Ok(Stream { settings, groups, keys, absent_groups: BTreeMap::new() })
+    }
+
+    /// Adds the unmanaged groups for which retention must keep the messages of some shards.
+    pub(super) async fn with_absent_groups(mut self, storage: &Storage, prefix: &str) -> Result<Self> {
+        let groups: Vec<&Group> = self.readable_groups().collect();
+        self.absent_groups = absent_groups::find_unmanaged(storage, prefix, &groups).await?;
+        Ok(self)
     }
 
     /// Like [`Self::load`], but fails with `STREAM_NOT_FOUND` for an unknown stream.

@@ -7,6 +7,8 @@
 //! since. It takes the lead once it has caught up. That can take minutes in a long backlog, but a
 //! backlog is worked off from its start. So whenever there are fewer pending messages than in the last
 //! pass, a third sweep, the scout, starts over and passes as many pending messages as have gone.
+//! Listing reads every payload, so neither of them runs while Redis still has as many pending entries
+//! behind the first sweep as that one has counted.
 //!
 //! A sweep also remembers the keys of the pending messages that it has passed, because a key's older
 //! messages must not outlive its newer ones. When such a key turns up with an acknowledged message,
@@ -44,6 +46,20 @@ pub(super) struct Sweeps {
     scout_allowance: u64,
     /// The pending entries of the shard's groups at the start of the last pass.
     last_pending: u64,
+    behind_leader: BehindLeader,
+}
+
+/// The state in this pass of the messages that the leader has passed.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum BehindLeader {
+    /// None of them has been acknowledged since.
+    #[default]
+    Unchanged,
+    NotCounted,
+    /// Some may have been acknowledged. `entries` are still pending, if they could be counted.
+    Changed {
+        entries: Option<u64>,
+    },
 }
 
 impl Sweeps {
@@ -55,6 +71,11 @@ impl Sweeps {
     /// Returns the number of messages that were pending when they were listed.
     pub(super) fn passed_pending(&self) -> u64 {
         self.leader.passed.pending
+    }
+
+    /// Returns whether acknowledged messages may be left behind the leader, for later passes to find.
+    pub(super) fn is_searching(&self) -> bool {
+        matches!(self.behind_leader, BehindLeader::Changed { .. })
     }
 
     /// Lets the follower pass `allowance` pending messages, and one more for each that is certain to
@@ -71,6 +92,35 @@ impl Sweeps {
         }
         self.leader.rewind();
         self.follower.rewind();
+        self.behind_leader = BehindLeader::NotCounted;
+    }
+
+    /// Stops the follower and the scout if there is nothing that they could find.
+    async fn count_behind_leader(
+        &mut self,
+        store: &dyn MessageStore,
+        scope: &TrimScope,
+    ) -> Result<(), StoreError> {
+        let Passed { last_id, entries: passed, .. } = self.leader.passed;
+        let entries = if passed == 0 { Some(0) } else { store.pending_until(scope, last_id).await? };
+        if entries == Some(passed) {
+            let leader = std::mem::take(&mut self.leader);
+            *self = Sweeps { leader, last_pending: self.last_pending, ..Sweeps::default() };
+        } else {
+            self.behind_leader = BehindLeader::Changed { entries };
+        }
+        Ok(())
+    }
+
+    /// Returns whether the follower has passed every pending message that the leader has.
+    fn has_follower_caught_up(&self, has_more: bool) -> bool {
+        let follower = self.follower.passed;
+        // The last messages that the leader passed are usually deleted, so the follower stops before them.
+        let has_passed_all = matches!(
+            self.behind_leader,
+            BehindLeader::Changed { entries: Some(entries) } if follower.entries >= entries
+        );
+        follower.last_id >= self.position() || (has_passed_all && !has_more)
     }
 
     /// Lists the next page, and deletes up to `limit` of its messages. Without the deadline
@@ -82,6 +132,9 @@ impl Sweeps {
         limit: u64,
         not_after: Option<Timestamp>,
     ) -> Result<Swept, StoreError> {
+        if self.behind_leader == BehindLeader::NotCounted {
+            self.count_behind_leader(store, scope).await?;
+        }
         // The sweep with the oldest messages goes first.
         if self.scout_allowance > 0 && self.scout.passed.last_id < self.follower.passed.last_id {
             let pending_before = self.scout.passed.pending;
@@ -97,7 +150,7 @@ impl Sweeps {
             let swept = self.follower.advance(store, scope, limit, not_after).await?;
             let listed = self.follower.passed.pending.saturating_sub(pending_before);
             self.allowance = self.allowance.saturating_sub(listed);
-            if self.follower.passed.last_id >= self.position() {
+            if self.has_follower_caught_up(swept.more) {
                 self.leader = std::mem::take(&mut self.follower);
                 self.allowance = 0;
                 return Ok(swept);
@@ -130,6 +183,8 @@ struct Passed {
     last_id: EntryId,
     /// The number of its messages that were pending.
     pending: u64,
+    /// Their pending entries in all groups.
+    entries: u64,
 }
 
 /// A key of which a sweep has passed a pending message.
@@ -205,7 +260,7 @@ impl Sweep {
         scope: &TrimScope,
         messages: &[DeliveredMessage],
     ) -> Result<BTreeSet<EntryId>, StoreError> {
-        let acknowledged = messages.iter().filter(|message| !message.is_pending);
+        let acknowledged = messages.iter().filter(|message| message.pending_entries == 0);
         let keys = acknowledged.filter_map(|message| self.kept_keys.get(&self.hash_of(message)?));
         let mut ids: BTreeSet<EntryId> = keys.map(|key| key.first_pending).collect();
         if !ids.is_empty() {
@@ -228,7 +283,7 @@ impl Sweep {
             if ids.len() as u64 >= limit {
                 break;
             }
-            if message.is_pending {
+            if message.pending_entries > 0 {
                 self.keep(message);
             } else {
                 self.pass_acknowledged(message, finished, &mut ids);
@@ -254,6 +309,7 @@ impl Sweep {
             }
         }
         self.passed.pending += 1;
+        self.passed.entries += message.pending_entries;
     }
 
     /// Adds the messages to `deletable` that can go now that `message` is known to be acknowledged.

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use rsc_actors::error::Result;
-use rsc_actors::runtime::timeout::report_progress;
 use rsc_core::ShardSet;
 use rsc_protocol::GroupKey;
 use rsc_protocol::monitoring::EntryId;
@@ -16,6 +15,7 @@ use rsc_store::{MutexToken, StreamSettings, Trim, TrimHolder, TrimScope};
 use tokio::time::Instant;
 
 use super::DataOperations;
+use super::idle_streams::VisitedShards;
 use super::retention::summarize_holders;
 use super::stream::{Stream, failed};
 use super::sweep::Sweeps;
@@ -53,6 +53,12 @@ impl TrimProgress {
         self.0.lock().retain(|prefix, _| has_retention(prefix));
     }
 
+    fn is_searching(&self, prefix: &str, shards: &ShardSet) -> bool {
+        let streams = self.0.lock();
+        let mut sweeps = streams.get(prefix).into_iter().flat_map(|stream| &stream.sweeps);
+        sweeps.any(|(shard, sweeps)| shards.contains(*shard) && sweeps.is_searching())
+    }
+
     /// Returns the message of a shard up to which a sweep has left only pending ones.
     pub(super) fn swept_until(&self, prefix: &str, shard: u32) -> Option<EntryId> {
         self.0.lock().get(prefix)?.sweeps.get(&shard).map(Sweeps::position)
@@ -62,7 +68,7 @@ impl TrimProgress {
 /// The result of applying a stream's window.
 pub(super) enum Visit {
     /// `reads` counts the stream's shards and groups.
-    Finished { reads: usize },
+    Finished { reads: usize, visited: VisitedShards },
     /// More messages are outside the window than one visit removes.
     Unfinished,
 }
@@ -76,20 +82,31 @@ pub(super) async fn trim(data: &DataOperations, prefix: &str, index: &[Vec<Group
     if pass.batches == MAX_BATCHES {
         return Ok(Visit::Unfinished);
     }
-    Ok(Visit::Finished { reads: pass.visited.len() + index.len() })
+    let reads = pass.visited.len() + index.len();
+    Ok(Visit::Finished { reads, visited: VisitedShards { epoch: pass.epoch, shards: pass.visited } })
+}
+
+/// The result of [`trim_oldest`].
+#[derive(Default)]
+pub(super) struct Trimmed {
+    /// The messages removed from each shard. A resize can make them more than were asked for.
+    pub(super) counts: BTreeMap<u32, u64>,
+    /// Whether the pass has left no search unfinished, so that the same pass would find nothing new.
+    pub(super) is_complete: bool,
 }
 
 /// Trims `counts` acknowledged messages by shard, whatever their age, if the stream has default
-/// retention. Returns the numbers that it trimmed, which a resize can make higher.
+/// retention.
 pub(super) async fn trim_oldest(
     data: &DataOperations,
     prefix: &str,
     index: &[Vec<GroupKey>],
     counts: BTreeMap<u32, u64>,
-) -> Result<BTreeMap<u32, u64>> {
+) -> Result<Trimmed> {
     let mut pass = TrimPass::new(data, prefix, Goal::Oldest(counts));
     pass.run(index).await?;
-    Ok(pass.trimmed)
+    let is_complete = pass.stages.is_empty() && !data.trim_progress.is_searching(prefix, &pass.visited);
+    Ok(Trimmed { counts: pass.trimmed, is_complete })
 }
 
 /// The acknowledged messages that a pass removes from a stream.
@@ -110,6 +127,8 @@ struct TrimPass<'p> {
     /// The number of messages removed so far, by shard.
     trimmed: BTreeMap<u32, u64>,
     visited: ShardSet,
+    /// The newest layout of the stream when the pass began.
+    epoch: u64,
     batches: usize,
     holders: BTreeMap<u32, TrimHolder>,
 }
@@ -144,6 +163,7 @@ impl<'p> TrimPass<'p> {
             current: StageProgress::default(),
             trimmed: BTreeMap::new(),
             visited: ShardSet::new(),
+            epoch: 0,
             batches: 0,
             holders: BTreeMap::new(),
         }
@@ -165,6 +185,7 @@ impl<'p> TrimPass<'p> {
 
     async fn run_locked(&mut self, index: &[Vec<GroupKey>], token: MutexToken) -> Result<()> {
         let stream = Stream::reload(&self.data.catalog, self.prefix, index).await?;
+        let stream = stream.with_absent_groups(&self.data.storage, self.prefix).await?;
         // The stream mutex keeps this instance's other passes out until the progress is back.
         let streams = &self.data.trim_progress.0;
         let mut progress = streams.lock().remove(self.prefix).unwrap_or_default();
@@ -190,6 +211,7 @@ impl<'p> TrimPass<'p> {
         };
         let shards = trimmed_shards(stream);
         if self.batches == 0 {
+            self.epoch = stream.readable_groups().map(|group| group.ordering.layout.epoch).max().unwrap_or(0);
             let cleared_epoch = progress.cleared_epoch;
             self.stages =
                 trim_stages::plan(&self.data.storage, self.prefix, stream, &shards, window_ms, cleared_epoch)
@@ -328,7 +350,6 @@ impl<'p> TrimPass<'p> {
             let swept =
                 sweeps.entry(shard).or_default().advance(messages, &call.scope, limit, call.not_after);
             let swept = swept.await.map_err(failed("delete acknowledged messages", self.prefix))?;
-            report_progress();
             self.count(shard, swept.count);
             self.current.record(shard, swept.more);
             if swept.more {

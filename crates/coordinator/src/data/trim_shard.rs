@@ -2,7 +2,6 @@
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use rsc_actors::error::Result;
-use rsc_actors::runtime::timeout::report_progress;
 use rsc_actors::storage::Storage;
 use rsc_core::{Group, ShardSet};
 use rsc_protocol::Timestamp;
@@ -56,10 +55,9 @@ pub(super) async fn trim_shards(
 ) -> Result<Vec<(ShardTrim, Trim)>> {
     let trims = calls.into_iter().map(|call| async move {
         let trim = trim_shard(storage, stream, &call).await?;
-        report_progress();
         Ok((call, trim))
     });
-    stream::iter(trims).buffered(MAX_IN_FLIGHT).try_collect().await
+    stream::iter(trims).buffered(storage.concurrency(MAX_IN_FLIGHT)).try_collect().await
 }
 
 /// Trims one shard, and deletes it if a scale-in has left that to retention and it is now empty.
@@ -115,5 +113,7 @@ fn possible_readers(stream: &Stream, shard: u32) -> Vec<String> {
             names.push(name.clone());
         }
     }
+    let absent = stream.absent_groups.iter().filter(|(_, shards)| shards.contains(shard));
+    names.extend(absent.map(|(name, _)| name.clone()));
     names
 }

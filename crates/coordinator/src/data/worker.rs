@@ -12,9 +12,11 @@ use rsc_protocol::ErrorCode;
 use rsc_store::confirmed;
 use tokio::time::Instant;
 
+use super::idle_streams::IdleStreams;
 use super::trim_pass::{self, Visit};
 use super::{DataOperations, deletion, pending};
 use crate::metrics;
+use crate::stream::samples::IdleShards;
 
 /// [`trim_in_turn`] visits no further stream once it has read this many shards and groups.
 ///
@@ -31,11 +33,17 @@ type LastVisits = HashMap<String, Instant>;
 pub(crate) struct RetentionWorker {
     data: Arc<DataOperations>,
     last_visits: LastVisits,
+    idle: IdleStreams,
 }
 
 impl RetentionWorker {
-    pub(crate) fn new(data: Arc<DataOperations>) -> Self {
-        RetentionWorker { data, last_visits: LastVisits::new() }
+    /// `idle_shards` returns the lag samples of a stream if it is idle.
+    pub(crate) fn new(
+        data: Arc<DataOperations>,
+        idle_shards: impl Fn(&str) -> Option<IdleShards> + Send + Sync + 'static,
+    ) -> Self {
+        let idle = IdleStreams::new(Box::new(idle_shards), data.storage.settings.index_refresh_interval);
+        RetentionWorker { data, last_visits: LastVisits::new(), idle }
     }
 }
 
@@ -44,7 +52,7 @@ impl Job for RetentionWorker {
     const RUNS_AT_START: bool = true;
 
     async fn run_once(&mut self) {
-        confirmed(pass(&self.data, &mut self.last_visits)).await;
+        confirmed(pass(&self.data, &mut self.last_visits, &mut self.idle)).await;
     }
 
     async fn wait(&self, last_pass: Duration) {
@@ -57,7 +65,7 @@ impl Job for RetentionWorker {
     }
 }
 
-async fn pass(data: &Arc<DataOperations>, last_visits: &mut LastVisits) {
+async fn pass(data: &Arc<DataOperations>, last_visits: &mut LastVisits, idle: &mut IdleStreams) {
     let streams = match data.storage.store.all_stream_settings().await {
         Ok(streams) => streams,
         Err(error) => {
@@ -69,6 +77,7 @@ async fn pass(data: &Arc<DataOperations>, last_visits: &mut LastVisits) {
         |prefix: &str| streams.get(prefix).is_some_and(|stream| stream.retention_window_ms.is_some());
     data.held.retain(has_retention);
     data.trim_progress.retain(has_retention);
+    idle.retain(has_retention);
     last_visits.retain(|prefix, _| streams.get(prefix).is_some_and(|stream| stream.is_default_retention));
     let min_gap = data.storage.settings.index_refresh_interval.saturating_mul(MIN_INTERVALS_PER_VISIT);
     let mut held_back = Vec::new();
@@ -83,6 +92,8 @@ async fn pass(data: &Arc<DataOperations>, last_visits: &mut LastVisits) {
         if settings.deletion.is_some() {
             let finish = |token| deletion::finish(data, &prefix, token);
             report(&prefix, "delete_stream", data.locks.locked(&prefix, finish).await);
+        } else if idle.has_nothing_to_trim(&prefix, &settings) && data.held.of(&prefix).is_empty() {
+            tracing::trace!(prefix, "no message is outside the window");
         } else if settings.has_operator_window() {
             with_operator_window.push(prefix);
         } else if settings.is_default_retention {
@@ -99,11 +110,11 @@ async fn pass(data: &Arc<DataOperations>, last_visits: &mut LastVisits) {
     match data.catalog.index.read(Duration::ZERO).await {
         Ok(index) => {
             // Streams that are held back take turns of their own, so that their alerts clear soon.
-            trim_in_turn(data, &index, held_back, last_visits).await;
-            trim_in_turn(data, &index, due, last_visits).await;
+            trim_in_turn(data, &index, held_back, last_visits, idle).await;
+            trim_in_turn(data, &index, due, last_visits, idle).await;
             for prefix in with_operator_window {
-                let visit = trim_pass::trim(data, &prefix, &index.candidates_of(&prefix)).await;
-                report(&prefix, "trim", visit.map(drop));
+                let result = visit(data, &index, &prefix, idle).await;
+                report(&prefix, "trim", result.map(drop));
             }
         }
         Err(error) => tracing::warn!(%error, "failed to read the group index for retention"),
@@ -116,6 +127,7 @@ async fn trim_in_turn(
     index: &Index,
     mut prefixes: Vec<String>,
     last_visits: &mut LastVisits,
+    idle: &mut IdleStreams,
 ) {
     // In a fixed order, an instance that restarts often would never reach the last streams.
     prefixes.shuffle(&mut rand::rng());
@@ -125,10 +137,10 @@ async fn trim_in_turn(
         if total_reads >= DEFAULT_RETENTION_READS_PER_PASS {
             return;
         }
-        match trim_pass::trim(data, &prefix, &index.candidates_of(&prefix)).await {
+        match visit(data, index, &prefix, idle).await {
             // The stream keeps its place, and does not use up the turn of the others.
             Ok(Visit::Unfinished) => continue,
-            Ok(Visit::Finished { reads }) => total_reads += reads.max(1),
+            Ok(Visit::Finished { reads, .. }) => total_reads += reads.max(1),
             Err(error) => {
                 report(&prefix, "trim", Err(error));
                 total_reads += 1;
@@ -136,6 +148,14 @@ async fn trim_in_turn(
         }
         last_visits.insert(prefix, Instant::now());
     }
+}
+
+async fn visit(data: &DataOperations, index: &Index, prefix: &str, idle: &mut IdleStreams) -> Result<Visit> {
+    let visit = trim_pass::trim(data, prefix, &index.candidates_of(prefix)).await?;
+    if let Visit::Finished { visited, .. } = &visit {
+        idle.record_visit(prefix, visited.clone());
+    }
+    Ok(visit)
 }
 
 pub(super) fn report(prefix: &str, operation: &'static str, result: Result<()>) {

@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use rsc_actors::Request;
 use rsc_actors::error::{CoordinatorError, InDoubt, Result};
-use rsc_actors::runtime::timeout::report_progress;
 use rsc_actors::storage::catalog::Catalog;
 use rsc_actors::storage::index::{IndexEntry, resolve};
 use rsc_actors::storage::provision::{check_provision, denied, provision};
@@ -24,7 +23,7 @@ use rsc_protocol::names::check_stream_prefix;
 use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::streams::Retention;
 use rsc_protocol::{ErrorCode, GroupKey};
-use rsc_store::{MutexToken, ReadResult, StoreError, StreamSettings};
+use rsc_store::{MutexToken, ReadResult, StoreError, StreamSettings, report_progress};
 
 use super::controls::check_limits;
 use super::reserve::{self, Reservation, Template};
@@ -33,8 +32,8 @@ use crate::admin::validate::check_request;
 use crate::health::blocked;
 use crate::metrics;
 use crate::stream::groups::candidates_for_stream;
-use crate::stream::layouts;
 use crate::stream::stream_lock::{self, MutexKeepAlive};
+use crate::stream::{absent_groups, layouts};
 
 /// Bounds the work of one request: each group is reserved and provisioned separately.
 const MAX_GROUPS_PER_REQUEST: usize = 100;
@@ -186,15 +185,16 @@ pub(crate) fn group_response(created: &Created, warnings: Vec<String>) -> Result
 }
 
 async fn lock_and_create(admin: &GroupAdmin, plan: &CreatePlan) -> Result<Created> {
-    let token = admin.locks.lock(&plan.prefix).await?;
-    let result = create_locked(admin, plan, &token).await;
-    admin.locks.unlock(&plan.prefix, token).await;
-    result
+    admin.locks.locked(&plan.prefix, |token| async move { create_locked(admin, plan, &token).await }).await
 }
 
 async fn create_locked(admin: &GroupAdmin, plan: &CreatePlan, stream_token: &MutexToken) -> Result<Created> {
     let failed = |error| CoordinatorError::store_logged(&error, "access a stream's settings", &plan.prefix);
-    let stored = match admin.storage.store.stream_settings(&plan.prefix).await {
+    let (stored, others) = tokio::join!(
+        admin.storage.store.stream_settings(&plan.prefix),
+        existing_groups(&admin.catalog, plan)
+    );
+    let stored = match stored {
         Ok(stored) => stored,
         // Retention and deletion cannot run either while the key has another type.
         Err(StoreError::Rejected(error)) if error.code == "WRONGTYPE" => Some(StreamSettings::default()),
@@ -204,20 +204,28 @@ async fn create_locked(admin: &GroupAdmin, plan: &CreatePlan, stream_token: &Mut
     if settings.deletion.is_some() {
         return Err(CoordinatorError::deleting(&plan.prefix));
     }
-    let others = existing_groups(&admin.catalog, plan).await?;
+    let others = others?;
     let migration = migration_to_join(&others).map_err(|phase| {
         let message = format!("stream {} cannot gain a group while {phase}", plan.prefix);
         CoordinatorError::new(ErrorCode::ActiveMigrationExists, message).with_retry_hint()
     })?;
     let shard_count = others.first().map(|group| group.shard_count).or(plan.shard_count);
     let shard_count = shard_count.unwrap_or(admin.storage.settings.default_shard_count);
-    let ordering = initial_ordering(&admin.storage, plan, &others, shard_count).await?;
+    let is_new_stream = async {
+        let has_no_settings = stored.as_ref().is_none_or(|stored| stored.only_pending);
+        Ok::<_, CoordinatorError>(
+            others.is_empty()
+                && has_no_settings
+                && default_retention::has_only_new_keys(&admin.storage, &plan.groups, shard_count).await?,
+        )
+    };
+    let (ordering, is_new_stream) =
+        tokio::join!(Box::pin(initial_ordering(&admin.storage, plan, &others, shard_count)), is_new_stream);
+    let ordering = ordering?;
+    let is_new_stream = is_new_stream?;
     let seek = initial_seek(&admin.storage, plan, shard_count, &ordering, migration.as_ref()).await?;
     let controls = Controls { seek, ..plan.timing.clone() };
     let template = Template { shard_count, controls, ordering, migration };
-    let is_new_stream = others.is_empty()
-        && stored.as_ref().is_none_or(|stored| stored.only_pending)
-        && default_retention::has_only_new_keys(&admin.storage, &plan.groups, shard_count).await?;
     if is_new_stream {
         settings = settings.with_retention(Retention::OF_NEW_STREAM);
     }
@@ -286,7 +294,7 @@ async fn reserve_and_provision(
             .map(|reservation| (reservation.group.key.clone(), reservation.token.clone()))
             .collect(),
     };
-    let provisioned = mutexes.run(&admin.storage, provision_all(&admin.storage, &reservations)).await;
+    let provisioned = mutexes.run(&admin.storage, provision_all(&admin.storage, &reservations, others)).await;
     if let Err(error) = provisioned {
         return Err(reserve::roll_back(admin, reservations, error).await);
     }
@@ -371,26 +379,18 @@ async fn initial_ordering(
 ) -> Result<KeyOrder> {
     let prefix = &plan.prefix;
     let existing = others.iter().map(|group| group.ordering.layout).max_by_key(|layout| layout.epoch);
-    let (layout, first_epoch) = match existing {
-        Some(layout) => (layout, others.iter().map(|group| group.ordering.first_epoch).min().unwrap_or(0)),
-        None => {
-            let fences = match storage.store.message_store() {
-                Some(messages) => messages.fences(prefix, &ShardSet::from(0..shard_count), None, None).await,
-                // No earlier stream can have left a fence.
-                None => Ok(BTreeMap::new()),
-            };
-            let fences = fences.map_err(|cause| match plan.groups.first() {
-                Some(group) if cause.is_permission_denied() => denied(storage, group, &cause),
-                _ => CoordinatorError::store_logged(&cause, "read a shard fence", prefix),
-            })?;
-            let epoch = next_epoch(&[], &fences, storage.redis_time(prefix).await?);
-            // Shard fences that outlived the stream's groups still order its messages.
-            let has_history = fences.values().any(|fence| fence.layout.is_some());
-            let layout = ShardLayout { epoch, shard_count, previous_shard_count: shard_count };
-            (layout, if has_history { 0 } else { epoch })
+    let epochs = async {
+        match existing {
+            Some(layout) => {
+                Ok((layout, others.iter().map(|group| group.ordering.first_epoch).min().unwrap_or(0)))
+            }
+            None => first_layout(storage, plan, shard_count).await,
         }
     };
-    let replaying = layouts::replayable_shards(storage, prefix, others, shard_count).await?;
+    let (epochs, replaying) =
+        tokio::join!(epochs, layouts::replayable_shards(storage, prefix, others, shard_count));
+    let (layout, first_epoch) = epochs?;
+    let replaying = replaying?;
     let histories = others.iter().map(|group| &group.ordering.earlier_layouts);
     let earlier_layouts = histories.max_by_key(|history| history.len()).cloned().unwrap_or_default();
     Ok(KeyOrder {
@@ -400,6 +400,25 @@ async fn initial_ordering(
         replaying,
         ..KeyOrder::starting_at(layout)
     })
+}
+
+/// Returns the layout of a stream that has no groups, and the epoch at which a new group starts.
+async fn first_layout(storage: &Storage, plan: &CreatePlan, shard_count: u32) -> Result<(ShardLayout, u64)> {
+    let prefix = &plan.prefix;
+    let fences = match storage.store.message_store() {
+        Some(messages) => messages.fences(prefix, &ShardSet::from(0..shard_count), None, None).await,
+        // No earlier stream can have left a fence.
+        None => Ok(BTreeMap::new()),
+    };
+    let fences = fences.map_err(|cause| match plan.groups.first() {
+        Some(group) if cause.is_permission_denied() => denied(storage, group, &cause),
+        _ => CoordinatorError::store_logged(&cause, "read a shard fence", prefix),
+    })?;
+    let epoch = next_epoch(&[], &fences, storage.redis_time(prefix).await?);
+    // Shard fences that outlived the stream's groups still order its messages.
+    let has_history = fences.values().any(|fence| fence.layout.is_some());
+    let layout = ShardLayout { epoch, shard_count, previous_shard_count: shard_count };
+    Ok((layout, if has_history { 0 } else { epoch }))
 }
 
 /// Rejects a start position that would move the cursor of an existing Redis consumer group.
@@ -438,14 +457,21 @@ async fn move_to_start_position(admin: &GroupAdmin, group: &Group) {
     }
 }
 
-async fn provision_all(storage: &Storage, reservations: &[Reservation]) -> Result<()> {
+async fn provision_all(storage: &Storage, reservations: &[Reservation], others: &[Group]) -> Result<()> {
     for (position, Reservation { group, .. }) in reservations.iter().enumerate() {
         // The groups share their shards, so the first one raises all shard fences.
         let layout = (position == 0).then_some(group.ordering.layout);
         provision(storage, &group.key, &group.read_set().to_set(), layout).await?;
         report_progress();
     }
-    Ok(())
+    // Only the stream's first groups choose its shard count, which can be higher than it once was.
+    let Some(Reservation { group, .. }) = reservations.first().filter(|_| others.is_empty()) else {
+        return Ok(());
+    };
+    let names: Vec<String> =
+        reservations.iter().map(|reservation| reservation.group.key.consumer_group().to_owned()).collect();
+    let shards = ShardSet::from(0..group.shard_count);
+    absent_groups::extend_deleted(storage, group.key.stream_prefix(), &names, &shards).await
 }
 
 /// Returns the stream's existing groups, which all have the same shard count.

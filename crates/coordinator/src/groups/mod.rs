@@ -10,7 +10,6 @@ mod seek_plan;
 use std::sync::Arc;
 
 use rsc_actors::error::{CoordinatorError, Result};
-use rsc_actors::runtime::timeout::Progress;
 use rsc_actors::storage::Storage;
 use rsc_actors::storage::catalog::Catalog;
 use rsc_actors::{Actors, Reply, Request, Response};
@@ -22,6 +21,7 @@ use rsc_protocol::admin::{
 use rsc_protocol::controls::{Controls, ControlsResponse};
 use rsc_protocol::ordering::{GiveUpOrderRequest, GiveUpOrderResponse};
 use rsc_protocol::{GroupKey, ShardRef};
+use rsc_store::Progress;
 
 use self::controls::{ControlPlan, ControlRequest};
 use self::create::CreatePlan;
@@ -64,8 +64,7 @@ impl GroupAdmin {
         let start_position = request.start_position;
         let plan = CreatePlan::stream(&self.storage, stream_prefix, request)?;
         let created = create::create(self, plan).await?;
-        let mut warnings = warnings::of_creation(&self.storage, &created.groups).await;
-        warnings.extend(warnings::of_missing_history(&self.storage, &created.groups, start_position).await);
+        let warnings = warnings::of_creation(&self.storage, &created.groups, start_position).await;
         Ok(CreateStreamResponse { dry_run, ..create::stream_response(stream_prefix, &created, warnings) })
     }
 
@@ -82,8 +81,7 @@ impl GroupAdmin {
         let start_position = request.start_position;
         let plan = CreatePlan::group(&self.storage, group, request)?;
         let created = create::create(self, plan).await?;
-        let mut warnings = warnings::of_creation(&self.storage, &created.groups).await;
-        warnings.extend(warnings::of_missing_history(&self.storage, &created.groups, start_position).await);
+        let warnings = warnings::of_creation(&self.storage, &created.groups, start_position).await;
         Ok(GroupResponse { dry_run, ..create::group_response(&created, warnings)? })
     }
 

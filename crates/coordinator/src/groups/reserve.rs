@@ -4,13 +4,12 @@ use rsc_actors::MAX_UNKNOWN_OUTCOME_RETRIES;
 use rsc_actors::error::{CoordinatorError, Corruption, InDoubt, Result};
 use rsc_actors::runtime::backoff::MutexBackoff;
 use rsc_actors::runtime::time::millis;
-use rsc_actors::runtime::timeout::report_progress;
 use rsc_actors::storage::catalog::Catalog;
 use rsc_actors::storage::{Storage, index};
 use rsc_core::{Group, KeyOrder, LoadError, Loaded, Migration, StoreVersion, Tombstone, lifecycle};
 use rsc_protocol::controls::Controls;
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
-use rsc_store::{MutexToken, ReadResult, StoreError, WriteOutcome};
+use rsc_store::{MutexToken, ReadResult, StoreError, WriteOutcome, report_progress};
 use tokio::time::Instant;
 
 use super::GroupAdmin;

@@ -1,8 +1,9 @@
 //! Resolves the cursors of a requested seek and counts its impact (protocol: "Seek").
 
+use futures_util::{StreamExt, TryStreamExt, stream};
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::Storage;
-use rsc_actors::storage::seek::{self, COUNT_BUDGET, Streams};
+use rsc_actors::storage::seek::{self, CONCURRENT_COUNTS, COUNT_BUDGET, Streams};
 use rsc_core::{Group, ShardSet};
 use rsc_protocol::controls::{Position, Seek, SeekImpact};
 use rsc_protocol::monitoring::EntryId;
@@ -83,8 +84,12 @@ pub(crate) async fn impact(
     let mut impact = SeekImpact::default();
     let deadline = Instant::now() + COUNT_BUDGET;
     for (total, ranges) in [(&mut impact.skipped, skipped), (&mut impact.replayed, replayed)] {
+        let mut counts = Vec::new();
         for (shard, stream, range) in ranges {
-            let (entries, is_complete) = seek::count(storage, group, shard, stream, range, deadline).await?;
+            counts.push(seek::count(storage, group, shard, stream, range, deadline));
+        }
+        let mut counts = stream::iter(counts).buffer_unordered(storage.concurrency(CONCURRENT_COUNTS));
+        while let Some((entries, is_complete)) = counts.try_next().await? {
             *total += entries;
             impact.is_at_least |= !is_complete;
         }

@@ -150,7 +150,8 @@ impl Sampler {
         for (node, memory) in &nodes {
             let NodeMemory::Limited { used_bytes, max_bytes } = *memory else { continue };
             let percent = percent_used(used_bytes, max_bytes);
-            if percent < FILLING_PERCENT {
+            let outgrowing_bytes = self.outgrowing_bytes(messages, node, used_bytes, max_bytes).await;
+            if percent < FILLING_PERCENT && outgrowing_bytes.is_none() {
                 continue;
             }
             let mut usages = self.usages_on(messages, node).await;
@@ -188,6 +189,10 @@ impl Sampler {
                 format_bytes(used_bytes),
                 format_bytes(max_bytes)
             );
+            if let Some(bytes) = outgrowing_bytes {
+                message +=
+                    &format!("; it needs up to {} if consumers park their backlogs", format_bytes(bytes));
+            }
             if let Some(bytes) = other_bytes {
                 message += &format!(
                     "; {} of that is not in any coordinated stream, so look for other keys with redis-cli --memkeys",

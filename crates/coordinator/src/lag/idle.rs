@@ -1,22 +1,31 @@
-//! Watches many idle streams at little cost (protocol: "Lag and message flow", ADR 0011).
+//! Watches idle streams at little cost (protocol: "Lag and message flow", ADR 0011).
 //!
-//! Their counters are read in turn, and a stream is sampled only if they changed.
+//! Only their counters are read, less often the longer they stay the same, and a stream is sampled
+//! only if they have changed. A request for the samples has the counters read first.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::{StreamExt, stream};
+use rsc_actors::runtime::backoff::quiet_delay;
 use rsc_actors::runtime::time::millis;
 use rsc_core::ShardSet;
 use rsc_protocol::GroupKey;
-use rsc_store::ShardCounters;
+use rsc_store::{CounterOptions, ShardCounters};
+use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
+use super::rates::Interval;
 use super::sampler::{Sample, Sampler, Streams};
 use super::shard::ShardState;
 use crate::LagSettings;
+use crate::stream::samples::{IdleShards, MAX_CONCURRENT_READS, unix_millis};
 
-/// Up to this many idle shards are sampled like any other.
-const FEW_SHARDS: usize = 256;
+/// An idle stream is checked once in this many rounds at least.
+const MAX_ROUNDS_PER_CHECK: u32 = 4;
+/// A request about several streams does not wait for the counters of more shards than this.
+const MAX_REFRESHED_SHARDS: usize = 1_024;
 
 /// The work of one round, by stream prefix.
 pub(super) struct Plan {
@@ -26,33 +35,53 @@ pub(super) struct Plan {
     pub(super) idle: Vec<String>,
 }
 
-/// An idle stream. Sorts by the time of its last check.
+/// The reason why an idle stream is checked.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Occasion {
+    Round,
+    Request,
+}
+
+/// An idle stream. Sorts by the time of its next check.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct IdleStream<'s> {
-    checked_at: Instant,
+    due_at: Instant,
     shard_count: usize,
     prefix: &'s String,
 }
 
-/// Removes and returns the streams to check in this round: an equal share, which keeps the load even,
-/// and all that are overdue.
+/// Returns the longest time between two checks of a stream, which ends before its sample is stale.
+fn longest_delay(settings: &LagSettings) -> Duration {
+    let interval = settings.sample_interval;
+    (settings.stall_timeout * 2 / 3).min(interval * MAX_ROUNDS_PER_CHECK).max(interval)
+}
+
+/// Returns when an idle group has to be checked again.
+fn next_check(sample: &Sample, settings: &LagSettings) -> Instant {
+    // The rates are averages over a number of checks, and must reach zero in time.
+    if !sample.rates.are_zero() {
+        return sample.at + settings.sample_interval;
+    }
+    let quiet = sample.changed_at.map_or(Duration::MAX, |changed_at| sample.at - changed_at);
+    sample.at + quiet_delay(quiet, settings.sample_interval, longest_delay(settings))
+}
+
+/// Removes and returns the streams to check in this round: all that are due, and further ones up to an
+/// equal share, which keeps the load of many streams even.
 fn take_due(idle: &mut Vec<IdleStream<'_>>, settings: &LagSettings, now: Instant) -> Vec<String> {
     let interval = settings.sample_interval;
-    // Each stream is checked within this time, which is before its sample is stale.
-    let period = (settings.stall_timeout * 2 / 3).max(interval);
     let shard_count: usize = idle.iter().map(|stream| stream.shard_count).sum();
-    let share = (shard_count as f64 * interval.div_duration_f64(period)).ceil() as usize;
+    let share = (shard_count as f64 * interval.div_duration_f64(longest_delay(settings))) as usize;
     let mut due_streams = 0;
     let mut due_shards = 0;
     idle.sort_unstable();
     for stream in idle.iter() {
-        let age = now.saturating_duration_since(stream.checked_at);
-        let is_overdue = age >= period + interval / 2;
-        if due_shards >= share && !is_overdue {
+        let is_due = stream.due_at <= now + interval / 2;
+        due_shards += stream.shard_count;
+        if due_shards > share && !is_due {
             break;
         }
         due_streams += 1;
-        due_shards += stream.shard_count;
     }
     idle.drain(..due_streams).map(|stream| stream.prefix.clone()).collect()
 }
@@ -60,46 +89,118 @@ fn take_due(idle: &mut Vec<IdleStream<'_>>, settings: &LagSettings, now: Instant
 impl Sampler {
     /// Decides which streams this round reads.
     pub(super) fn plan(&self, streams: &Streams) -> Plan {
-        let (mut active, mut idle) = self.split(streams);
-        let shard_count: usize = idle.iter().map(|stream| stream.shard_count).sum();
-        if shard_count <= FEW_SHARDS {
-            active.extend(idle.iter().map(|stream| stream.prefix.clone()));
-            return Plan { active, idle: Vec::new() };
-        }
-        Plan { active, idle: take_due(&mut idle, &self.settings, Instant::now()) }
-    }
-
-    /// Returns the active and the idle streams.
-    fn split<'s>(&self, streams: &'s Streams) -> (Vec<String>, Vec<IdleStream<'s>>) {
         let mut active = Vec::new();
         let mut idle = Vec::new();
         for (prefix, keys) in streams {
             let samples = self.idle_samples(keys).unwrap_or_default();
-            match samples.iter().min_by_key(|sample| sample.at) {
-                Some(oldest) => idle.push(IdleStream {
-                    checked_at: oldest.at,
-                    shard_count: oldest.shards.len().max(1),
-                    prefix,
-                }),
-                None => active.push(prefix.clone()),
+            let due_at = samples.iter().map(|sample| next_check(sample, &self.settings)).min();
+            match due_at {
+                Some(due_at) if !self.has_newer_metadata(keys, &samples) => {
+                    idle.push(IdleStream { due_at, shard_count: samples[0].shards.len().max(1), prefix });
+                }
+                _ => active.push(prefix.clone()),
             }
         }
-        (active, idle)
+        Plan { active, idle: take_due(&mut idle, &self.settings, Instant::now()) }
     }
 
     /// Returns the latest samples of a stream's groups, if all of them are idle.
     fn idle_samples(&self, keys: &[GroupKey]) -> Option<Vec<Arc<Sample>>> {
         let idle_sample = |key| {
             let entry = self.groups.get(key).filter(|entry| entry.error.is_none())?;
-            entry.sample.clone().filter(|sample| is_idle(sample, self.settings.stall_timeout))
+            entry.sample.clone().filter(|sample| is_idle(sample))
         };
         keys.iter().map(idle_sample).collect()
     }
 
+    /// Returns whether the actor of one of the groups has seen a change that its sample lacks.
+    fn has_newer_metadata(&self, keys: &[GroupKey], samples: &[Arc<Sample>]) -> bool {
+        keys.iter().zip(samples).any(|(key, sample)| {
+            let cached = self.catalog.registry.stats(key).and_then(|actor| actor.revision());
+            cached > Some(sample.group.revision)
+        })
+    }
+
+    /// Returns those groups of a stream that a round has found.
+    fn groups_of(&self, prefix: &str) -> Vec<GroupKey> {
+        let mut keys = self.catalog.registry.groups_of(prefix);
+        keys.retain(|key| self.groups.contains_key(key));
+        keys
+    }
+
+    /// Describes the shards of a stream, if it is idle and its samples show its oldest message.
+    pub(crate) fn idle_shards(&self, prefix: &str) -> Option<IdleShards> {
+        let samples = self.idle_samples(&self.groups_of(prefix))?;
+        let mut shards = ShardSet::new();
+        let mut oldest_age = None;
+        for sample in &samples {
+            let now_ms = unix_millis(sample.redis_time?);
+            for (index, state) in &sample.shards {
+                shards.insert(*index);
+                if state.backlog.is_some_and(|backlog| backlog.length > 0) {
+                    let sampled_age =
+                        Duration::from_millis(now_ms.saturating_sub(state.first_id?.milliseconds));
+                    oldest_age = oldest_age.max(Some(sampled_age + sample.at.elapsed()));
+                }
+            }
+        }
+        Some(IdleShards {
+            epoch: samples.iter().map(|sample| sample.group.ordering.layout.epoch).max()?,
+            shards,
+            oldest_age,
+            sample_age: samples.iter().map(|sample| sample.at.elapsed()).max()?,
+        })
+    }
+
+    fn is_older_than_interval(&self, sample: &Sample) -> bool {
+        sample.at.elapsed() > self.settings.sample_interval
+    }
+
+    /// Returns whether a stream is idle, and has older samples than it would have otherwise.
+    pub(crate) fn is_outdated(&self, prefix: &str) -> bool {
+        let samples = self.idle_samples(&self.groups_of(prefix)).unwrap_or_default();
+        samples.iter().any(|sample| self.is_older_than_interval(sample))
+    }
+
+    /// Returns the [outdated](Self::is_outdated) streams that `includes` accepts, or none if they are too many.
+    pub(crate) fn outdated_streams(&self, includes: impl Fn(&str) -> bool) -> Vec<String> {
+        let mut prefixes = BTreeSet::new();
+        let mut shard_count = 0;
+        for entry in self.groups.iter().filter(|entry| includes(entry.key().stream_prefix())) {
+            let Some(sample) = entry.sample.as_deref() else { continue };
+            if self.is_older_than_interval(sample) && is_idle(sample) {
+                prefixes.insert(entry.key().stream_prefix().to_owned());
+                shard_count += sample.shards.len();
+            }
+            if shard_count > MAX_REFRESHED_SHARDS && prefixes.len() > 1 {
+                return Vec::new();
+            }
+        }
+        Vec::from_iter(prefixes)
+    }
+
+    /// Checks those of the streams that are [outdated](Self::is_outdated), and samples those that have changed.
+    pub(crate) async fn refresh(&self, prefixes: Vec<String>) {
+        let refresh_one = |prefix: String| async move {
+            let _turn = self.take_turn(&prefix).await;
+            let keys = self.groups_of(&prefix);
+            if self.is_outdated(&prefix) && !self.confirm_idle(&prefix, &keys, Occasion::Request).await {
+                self.sample_or_record_failure(&prefix, &keys).await;
+            }
+        };
+        stream::iter(prefixes).for_each_concurrent(MAX_CONCURRENT_READS, refresh_one).await;
+    }
+
+    /// Waits until no other task updates the samples of a stream.
+    pub(super) async fn take_turn(&self, prefix: &str) -> OwnedMutexGuard<()> {
+        let turn = Arc::clone(&self.turns.entry(prefix.to_owned()).or_default());
+        turn.lock_owned().await
+    }
+
     /// Renews the samples of an idle stream and returns true, if its counters show no change.
-    pub(super) async fn confirm_idle(&self, prefix: &str, keys: &[GroupKey]) -> bool {
+    pub(super) async fn confirm_idle(&self, prefix: &str, keys: &[GroupKey], occasion: Occasion) -> bool {
         let at = Instant::now();
-        let is_unchanged = self.is_unchanged(prefix, keys).await == Some(true);
+        let is_unchanged = self.is_unchanged(prefix, keys, occasion).await == Some(true);
         if is_unchanged {
             self.renew(keys, at);
         }
@@ -107,12 +208,17 @@ impl Sampler {
     }
 
     /// Compares a stream's counters with its samples. `None` means that it cannot tell.
-    async fn is_unchanged(&self, prefix: &str, keys: &[GroupKey]) -> Option<bool> {
+    async fn is_unchanged(&self, prefix: &str, keys: &[GroupKey], occasion: Occasion) -> Option<bool> {
         let store = &self.storage.store;
         let messages = store.message_store()?;
         let samples = self.idle_samples(keys)?;
         let shards: ShardSet = samples.iter().flat_map(|sample| sample.group.known.iter()).collect();
-        let counters = messages.shard_counters(prefix, &shards).await.ok()?;
+        // A sample lacks the last ID if reading it would copy a large message.
+        let mut states = samples.iter().flat_map(|sample| &sample.shards);
+        let with_last_id =
+            states.all(|(_, state)| state.backlog.is_none() || state.last_generated_id.is_some());
+        let counters =
+            messages.shard_counters(prefix, &shards, CounterOptions { with_last_id }).await.ok()?;
         self.spend((shards.len() / 2 + keys.len()) as u64).await;
         for (key, sample) in keys.iter().zip(&samples) {
             let matches = |(index, state): &(u32, ShardState)| {
@@ -123,7 +229,7 @@ impl Sampler {
             {
                 return Some(false);
             }
-            if may_have_other_dead_letters(sample)
+            if (occasion == Occasion::Request || may_have_other_dead_letters(sample))
                 && messages.dead_letter_count(key).await.ok()? != sample.dead_letters
             {
                 return Some(false);
@@ -147,7 +253,10 @@ impl Sampler {
 }
 
 fn renew_sample(sample: &mut Sample, at: Instant) {
-    sample.redis_time = sample.redis_time.map(|time| time.plus(millis(at - sample.at)));
+    let length = at - sample.at;
+    let nothing = Interval { length, published: Some(0), acknowledged: Some(0), dead_lettered: Some(0) };
+    sample.rates = sample.rates.followed_by(nothing);
+    sample.redis_time = sample.redis_time.map(|time| time.plus(millis(length)));
     sample.at = at;
     sample.waiting_since = at;
 }
@@ -158,13 +267,13 @@ fn may_have_other_dead_letters(sample: &Sample) -> bool {
     sample.dead_letters != Some(0) || sample.dead_letters_are_outdated
 }
 
-/// Returns whether a group has nothing to do, and has not changed for `quiet_period`.
-fn is_idle(sample: &Sample, quiet_period: Duration) -> bool {
+/// Returns whether a group has nothing to do or to report, and its last sample showed no change.
+fn is_idle(sample: &Sample) -> bool {
     sample.shards.iter().all(|(_, state)| state.head.is_none())
         && sample.problems.is_empty()
+        && sample.notices.is_empty()
         && !sample.group.is_in_transition()
-        && sample.rates.are_zero()
-        && sample.changed_at.is_none_or(|at| at.elapsed() > quiet_period)
+        && sample.changed_at != Some(sample.at)
 }
 
 /// Returns whether the counters prove that the group `name` still has no backlog and has read nothing.
@@ -173,7 +282,10 @@ fn is_at_rest(state: &ShardState, counters: Option<&ShardCounters>, name: &str) 
         return state.backlog.is_none() && counters.is_none();
     };
     // Trimming can keep the length the same while messages arrive.
-    let is_read = |unread| unread == Some(0) || shard.length == 0;
+    let is_read = |unread| match shard.last_generated_id {
+        Some(last_id) => state.last_generated_id == Some(last_id),
+        None => unread == Some(0) || shard.length == 0,
+    };
     let group = shard.groups.get(name);
     shard.length == backlog.length
         && group
@@ -191,25 +303,37 @@ mod tests {
     use crate::lag::sampler::{Readings, SampledGroup};
 
     #[test]
-    fn checks_every_stream_before_its_sample_is_stale() {
+    fn checks_every_stream_before_its_sample_is_stale_and_not_much_more_often() {
         let settings = LagSettings::default();
+        let delay = longest_delay(&settings);
         for stream_count in [1, 4, 200] {
             let started = Instant::now();
             let prefixes: Vec<String> = (0..stream_count).map(|number| number.to_string()).collect();
-            let mut idle: Vec<_> = prefixes
-                .iter()
-                .map(|prefix| IdleStream { checked_at: started, shard_count: 300, prefix })
-                .collect();
+            let checked = |prefix, at: Instant| IdleStream { due_at: at + delay, shard_count: 300, prefix };
+            let mut idle: Vec<_> = prefixes.iter().map(|prefix| checked(prefix, started)).collect();
+            let mut checks = 0;
             for round in 1..=120_u32 {
                 let now = started + settings.sample_interval * round;
-                let longest_gap = idle.iter().map(|stream| now - stream.checked_at).max().unwrap();
-                assert!(longest_gap <= Duration::from_secs(25), "{stream_count}: {longest_gap:?}");
+                assert!(idle.iter().all(|stream| stream.due_at >= now), "{stream_count}");
                 let due = take_due(&mut idle, &settings, now);
-                for prefix in prefixes.iter().filter(|prefix| due.contains(prefix)) {
-                    idle.push(IdleStream { checked_at: now, shard_count: 300, prefix });
-                }
+                checks += due.len();
+                idle.extend(
+                    prefixes.iter().filter(|prefix| due.contains(prefix)).map(|prefix| checked(prefix, now)),
+                );
             }
+            assert_eq!(checks, stream_count * 30);
         }
+    }
+
+    #[test]
+    fn checks_less_often_the_longer_nothing_has_changed() {
+        let changed_at = Instant::now();
+        let mut idle = Sample { changed_at: Some(changed_at), ..sample(None, changed_at, 0, None) };
+        let delays = [5, 20, 3_600].map(|quiet| {
+            renew_sample(&mut idle, changed_at + Duration::from_secs(quiet));
+            (next_check(&idle, &LagSettings::default()) - idle.at).as_secs()
+        });
+        assert_eq!(delays, [5, 10, 20]);
     }
 
     /// Samples one shard whose `unread` messages were published 45 s ago.

@@ -10,6 +10,7 @@ mod delays;
 mod drains;
 mod failing;
 pub(crate) mod filling;
+mod growth;
 mod history;
 mod idle;
 mod memory_holders;

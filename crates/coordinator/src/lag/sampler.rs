@@ -27,6 +27,7 @@ use super::drains::{self, StalledDrain, Unmanaged};
 use super::failing::Failures;
 use super::filling::MemoryReport;
 use super::history::{Figures, History};
+use super::idle::Occasion;
 use super::ordering::Wait;
 use super::problems;
 use super::rates::{Interval, Rates};
@@ -44,9 +45,11 @@ const TRIMMED_REPORT_TIMEOUTS: u32 = 10;
 /// The latest sample of every group that has an actor in this process.
 pub struct Sampler {
     pub(super) storage: Arc<Storage>,
-    catalog: Arc<Catalog>,
+    pub(super) catalog: Arc<Catalog>,
     pub(super) settings: LagSettings,
     pub(super) groups: DashMap<GroupKey, Entry>,
+    /// By stream prefix. Held while a round or a request updates the samples of the stream.
+    pub(super) turns: DashMap<String, Arc<tokio::sync::Mutex<()>>>,
     pub(super) memory: RwLock<MemoryReport>,
     /// Wakes the memory report, which uses the samples.
     pub(super) round_finished: Notify,
@@ -177,7 +180,7 @@ pub(super) struct SampledGroup {
     pub(super) revoked: ShardSet,
     /// The shards that the running migration removes.
     pub(super) removed: ShardSet,
-    ordering: KeyOrder,
+    pub(super) ordering: KeyOrder,
 }
 
 impl SampledGroup {
@@ -260,6 +263,7 @@ impl Sampler {
             settings: catalog.storage.settings.lag,
             catalog,
             groups: DashMap::new(),
+            turns: DashMap::new(),
             memory: RwLock::default(),
             round_finished: Notify::new(),
             spent_until: Mutex::new(Instant::now()),
@@ -284,21 +288,26 @@ impl Sampler {
             self.groups.entry(key.clone()).or_insert_with(Entry::new);
             streams.entry(key.stream_prefix().to_owned()).or_default().push(key);
         }
+        self.turns.retain(|prefix, _| streams.contains_key(prefix));
         let plan = self.plan(&streams);
         let sample = |(prefix, may_be_idle): (String, bool)| {
             let keys = streams.get(&prefix).map_or(&[][..], Vec::as_slice);
             async move {
-                if may_be_idle && self.confirm_idle(&prefix, keys).await {
-                    return;
-                }
-                if let Err(error) = self.sample_stream(&prefix, keys).await {
-                    keys.iter().for_each(|key| self.record_failure(key, &error));
+                let _turn = self.take_turn(&prefix).await;
+                if !(may_be_idle && self.confirm_idle(&prefix, keys, Occasion::Round).await) {
+                    self.sample_or_record_failure(&prefix, keys).await;
                 }
             }
         };
         let active = plan.active.into_iter().map(|prefix| (prefix, false));
         let due = active.chain(plan.idle.into_iter().map(|prefix| (prefix, true)));
         stream::iter(due).for_each_concurrent(MAX_CONCURRENT_READS, sample).await;
+    }
+
+    pub(super) async fn sample_or_record_failure(&self, prefix: &str, keys: &[GroupKey]) {
+        if let Err(error) = self.sample_stream(prefix, keys).await {
+            keys.iter().for_each(|key| self.record_failure(key, &error));
+        }
     }
 
     /// Samples each shard once for all groups of the stream.

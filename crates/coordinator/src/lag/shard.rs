@@ -26,7 +26,8 @@ pub(super) struct ShardState {
     pub(super) cursor: EntryId,
     /// The messages published and acknowledged since the previous sample, if the samples show them.
     pub(super) throughput: Option<Throughput>,
-    first_id: Option<EntryId>,
+    pub(super) first_id: Option<EntryId>,
+    pub(super) last_generated_id: Option<EntryId>,
     max_deleted_id: Option<EntryId>,
     /// Whether counting stopped early and nothing else shows the lag, so that its change is unknown.
     is_count_capped: bool,
@@ -158,6 +159,7 @@ impl ShardState {
             throughput,
             is_count_capped,
             first_id: stream.first_id,
+            last_generated_id: stream.last_generated_id,
             max_deleted_id: stream.max_deleted_id,
             head: head.map(Box::new),
             trimmed,

@@ -5,7 +5,6 @@
 
 use futures_util::future::try_join;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use rsc_actors::runtime::timeout::report_progress;
 use rsc_actors::storage::{Storage, retained};
 use rsc_core::{Group, ShardSet};
 use rsc_protocol::Timestamp;
@@ -43,7 +42,6 @@ pub(crate) async fn read(
     let read_shard = |shard: u32| async move {
         let view = messages.key_view(&group.key, shard, key.as_ref());
         let (view, retained) = try_join(view, retained::poll(storage, &group.key, shard)).await?;
-        report_progress();
         let owner = owners.get(&shard).copied();
         Ok::<_, StoreError>(ShardStatus::new(group, shard, owner, &view).with_retained(&retained, hash))
     };

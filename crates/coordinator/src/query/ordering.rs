@@ -29,7 +29,8 @@ pub(super) async fn measure(messages: &dyn MessageStore, group: &Group) -> Resul
         count_until(messages, key, shard, until, deadline)
     };
     let counts: Vec<_> = ordering.waiting_for(&fences).iter().map(count).collect();
-    let waiting_for = stream::iter(counts).buffered(MAX_CONCURRENT_SHARDS).try_collect().await?;
+    let waiting_for =
+        stream::iter(counts).buffered(messages.concurrency(MAX_CONCURRENT_SHARDS)).try_collect().await?;
     Ok(OrderStatus { next_epoch: ordering.next_epoch(&fences), waiting_for, ..OrderStatus::default() })
 }
 

@@ -76,7 +76,7 @@ pub(super) async fn list(
         group.read_set().iter().map(|shard| (shard, owner_of(shard))).collect();
     let mut shards = stream::iter(shards)
         .map(|(shard, owner)| list_shard(storage, messages, group, shard, owner))
-        .buffer_unordered(MAX_IN_FLIGHT);
+        .buffer_unordered(messages.concurrency(MAX_IN_FLIGHT));
     let mut all = PendingResponse::default();
     while let Some(shard) = shards.try_next().await? {
         all.pending = all.pending.saturating_add(shard.pending);

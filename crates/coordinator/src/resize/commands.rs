@@ -137,9 +137,9 @@ async fn check_and_scale(
         plan.warnings.extend(warnings);
         return Ok(ScaleOutcome::Planned(plan));
     }
-    let token = resizes.locks.lock(prefix).await?;
-    let result = scale_locked(resizes, prefix, only_group, target, request, &token).await;
-    resizes.locks.unlock(prefix, token).await;
+    let scale =
+        |token| async move { scale_locked(resizes, prefix, only_group, target, request, &token).await };
+    let result = resizes.locks.locked(prefix, scale).await;
     let ScaleRequest { requested_by, reason, .. } = request;
     metrics::admin_operation("scale", &result);
     match &result {
@@ -374,9 +374,8 @@ async fn lock_and_roll_back(
     request: &RollbackRequest,
 ) -> Result<RollbackOutcome> {
     let prefix = group.stream_prefix();
-    let token = resizes.locks.lock(prefix).await?;
-    let result = roll_back_locked(resizes, group, id, request, &token).await;
-    resizes.locks.unlock(prefix, token).await;
+    let roll_back = |token| async move { roll_back_locked(resizes, group, id, request, &token).await };
+    let result = resizes.locks.locked(prefix, roll_back).await;
     let RollbackRequest { requested_by, reason, dry_run } = request;
     if *dry_run {
         return result;

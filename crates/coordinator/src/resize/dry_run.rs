@@ -1,7 +1,6 @@
 //! Dry runs of scale requests.
 
 use rsc_actors::error::Result;
-use rsc_actors::runtime::timeout::report_progress;
 use rsc_actors::storage::provision::check_provision;
 use rsc_core::{Group, ShardSet, resize as planning};
 use rsc_protocol::ShardRef;
@@ -67,7 +66,6 @@ pub(super) async fn plan(
 async fn check_shards(resizes: &Resizes, groups: &[Group], shards: &ShardSet) -> Result<()> {
     for group in groups {
         check_provision(&resizes.storage, &group.key, shards).await?;
-        report_progress();
     }
     Ok(())
 }

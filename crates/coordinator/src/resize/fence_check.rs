@@ -2,22 +2,29 @@
 //!
 //! A Redis server that loses writes can lose a resize, a new shard or the raise of a fence without any
 //! heartbeat showing it. The next pass of the stream's watcher repairs them.
+//!
+//! It is the recent writes that get lost, so a stream is checked less often the longer its metadata has
+//! stayed the same.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 use rsc_actors::WatchStream;
 use rsc_actors::runtime::Job;
+use rsc_actors::runtime::backoff::quiet_delay;
 use rsc_core::{Group, ShardFence, ShardSet};
-use rsc_protocol::GroupKey;
+use rsc_protocol::{GroupKey, StoreRevision};
 use rsc_store::MessageStore;
+use tokio::time::Instant;
 
 use super::Resizes;
 use crate::stream::groups::load_group;
 
 /// Rounds are one index refresh interval apart, and at least this long.
 const MIN_INTERVAL: Duration = Duration::from_secs(5);
+/// A stream whose metadata stays the same is checked once in this many rounds at least.
+const MAX_ROUNDS_PER_CHECK: u32 = 6;
 /// The most groups, members and fences that one round reads for the groups that have members.
 const READS_WITH_MEMBERS: usize = 4_000;
 /// The same for the other groups. There can be very many, and no consumer waits for their repair.
@@ -54,32 +61,67 @@ impl Job for FenceCheck {
     }
 
     async fn wait(&self, _: Duration) {
-        tokio::time::sleep(self.resizes.storage.settings.index_refresh_interval.max(MIN_INTERVAL)).await;
+        tokio::time::sleep(round_interval(&self.resizes)).await;
     }
+}
+
+fn round_interval(resizes: &Resizes) -> Duration {
+    resizes.storage.settings.index_refresh_interval.max(MIN_INTERVAL)
+}
+
+/// The last check of a stream.
+struct LastCheck {
+    /// The revisions that the actors of its groups had cached.
+    revisions: Vec<Option<StoreRevision>>,
+    /// When a check first saw them.
+    changed_at: Instant,
+    due_at: Instant,
 }
 
 /// Checks streams in turn. Each round continues where the last one ended.
 struct Rotation {
     reads_per_round: usize,
     unchecked: BTreeSet<String>,
+    /// By stream prefix.
+    last_checks: HashMap<String, LastCheck>,
 }
 
 impl Rotation {
     fn new(reads_per_round: usize) -> Self {
-        Rotation { reads_per_round, unchecked: BTreeSet::new() }
+        Rotation { reads_per_round, unchecked: BTreeSet::new(), last_checks: HashMap::new() }
     }
 
     /// Runs one round. Once all streams have been checked, it starts again with those of `groups`.
     async fn advance(&mut self, resizes: &Arc<Resizes>, messages: &dyn MessageStore, groups: &[GroupKey]) {
         if self.unchecked.is_empty() {
             self.unchecked.extend(groups.iter().map(|group| group.stream_prefix().to_owned()));
+            self.last_checks.retain(|prefix, _| self.unchecked.contains(prefix));
         }
         let mut reads = 0;
         while reads < self.reads_per_round
             && let Some(prefix) = self.unchecked.pop_first()
         {
-            reads += check(resizes, messages, prefix).await;
+            if self.start_check_if_due(resizes, &prefix) {
+                reads += check(resizes, messages, prefix).await;
+            }
         }
+    }
+
+    /// Returns whether a stream is to be checked now, and if so schedules the next check.
+    fn start_check_if_due(&mut self, resizes: &Resizes, prefix: &str) -> bool {
+        let registry = &resizes.catalog.registry;
+        let revision = |group: &GroupKey| registry.stats(group)?.revision();
+        let revisions: Vec<_> = registry.groups_of(prefix).iter().map(revision).collect();
+        let now = Instant::now();
+        let changed_at = match self.last_checks.get(prefix).filter(|last| last.revisions == revisions) {
+            Some(last) if now < last.due_at => return false,
+            Some(last) => last.changed_at,
+            None => now,
+        };
+        let longest = round_interval(resizes) * MAX_ROUNDS_PER_CHECK;
+        let due_at = now + quiet_delay(now - changed_at, Duration::ZERO, longest);
+        self.last_checks.insert(prefix.to_owned(), LastCheck { revisions, changed_at, due_at });
+        true
     }
 }
 
@@ -98,6 +140,10 @@ async fn check(resizes: &Arc<Resizes>, messages: &dyn MessageStore, prefix: Stri
             groups.push(group);
         }
     }
+    let epochs = messages.fence_epochs(&prefix, &shards).await.unwrap_or_default();
+    if groups.iter().all(|group| has_expected_epochs(group, &epochs)) {
+        return reads + shards.len();
+    }
     match messages.fences(&prefix, &shards, None, None).await {
         Ok(fences) if has_lost_writes(&groups, &fences) || lacks_added_shard(&groups, &fences) => {
             resizes.watch(WatchStream { prefix, immediately: false });
@@ -106,6 +152,14 @@ async fn check(resizes: &Arc<Resizes>, messages: &dyn MessageStore, prefix: Stri
         Err(error) => tracing::debug!(prefix, %error, "failed to check the shard fences"),
     }
     reads + shards.len()
+}
+
+/// Returns whether every shard of a group has the fence of its layout, which rules out all that follows.
+fn has_expected_epochs(group: &Group, epochs: &BTreeMap<u32, u64>) -> bool {
+    let epoch = group.ordering.layout.epoch;
+    // Epoch 0 also stands for a missing fence, which proves nothing about a shard that was added.
+    (epoch > 0 || group.migrations.is_empty())
+        && group.read_set().iter().all(|shard| epochs.get(&shard) == Some(&epoch))
 }
 
 /// Returns whether a shard that a resize has added is gone, together with its fence.

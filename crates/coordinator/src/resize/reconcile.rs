@@ -5,24 +5,22 @@ use std::collections::BTreeMap;
 
 use futures_util::StreamExt;
 use rsc_actors::error::{CoordinatorError, Result};
-use rsc_actors::runtime::timeout::report_progress;
 use rsc_actors::storage::provision::provision;
 use rsc_actors::storage::{Storage, fences};
 use rsc_actors::{Actors, Request};
 use rsc_core::resize::{Action, DrainCheck, Plan, StreamView, plan_next};
 use rsc_core::{Command, Group, Migration, MigrationStep, ShardSet};
-use rsc_protocol::keys::shard_key;
 use rsc_protocol::resize::BlockReason;
 use rsc_protocol::resize::Retire;
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
-use rsc_store::{MutexToken, ShardDeletion};
+use rsc_store::{MutexToken, ShardDeletion, ShardView};
 
 use super::Resizes;
 use super::drain::{group_names, missing_groups, planner_checks};
 use crate::metrics;
 use crate::stream::groups::load_stream_groups;
 use crate::stream::stream_lock::{self, MutexKeepAlive};
-use crate::stream::{layouts, managed_keys};
+use crate::stream::{absent_groups, layouts, managed_keys};
 
 /// Limits how long a pass holds the stream mutex. The next pass continues the work.
 const MAX_ITERATIONS: usize = 64;
@@ -42,7 +40,7 @@ pub(super) struct PassResult {
 /// Stops at the first error. Committed steps remain, and the next pass resumes after them.
 pub(super) async fn reconcile(resizes: &Resizes, prefix: &str, token: &MutexToken) -> Result<PassResult> {
     let mutexes = MutexKeepAlive { stream: (prefix, token), groups: Vec::new() };
-    let result = mutexes.run(&resizes.storage, run_steps(resizes, prefix, token)).await;
+    let result = mutexes.run(&resizes.storage, Box::pin(run_steps(resizes, prefix, token))).await;
     metrics::migration_pass(if result.is_ok() { "done" } else { "failed" });
     result
 }
@@ -89,18 +87,19 @@ async fn run_steps(resizes: &Resizes, prefix: &str, token: &MutexToken) -> Resul
                 }
                 Action::RaiseFences { layout, shards } => {
                     fences.extend(fences::read(&resizes.storage, prefix, &shards, Some(layout), None).await?);
-                    report_progress();
                 }
                 Action::Provision { group, shards } => {
                     checks.clear();
                     fences.clear();
                     provision(&resizes.storage, &group, &shards, None).await?;
-                    report_progress();
                 }
                 Action::Step { group, resharding_id, step } => {
                     checks.clear();
                     if step == MigrationStep::Finish {
                         record_kept_shards(&resizes.storage, &groups, &group, now).await?;
+                    }
+                    if step == MigrationStep::Activate {
+                        extend_deleted_groups(&resizes.storage, &groups, &group).await?;
                     }
                     commit_step(&resizes.actors, &group, &resharding_id, step).await?;
                 }
@@ -123,14 +122,19 @@ pub(super) async fn commit_step(
     let name = step.name();
     let command = Command::Migrate { resharding_id: resharding_id.to_owned(), step };
     let result = actors.submit(group, Request::Command(command)).await.map(|_| ());
-    match &result {
-        Ok(()) => report_progress(),
-        Err(error) => {
-            let code = error.code.as_str();
-            tracing::debug!(%group, resharding_id, step = name, code, %error, "migration step failed");
-        }
+    if let Err(error) = &result {
+        let code = error.code.as_str();
+        tracing::debug!(%group, resharding_id, step = name, code, %error, "migration step failed");
     }
     result
+}
+
+/// Gives the deleted groups a position in the shards that a group's migration is about to publish.
+async fn extend_deleted_groups(storage: &Storage, groups: &[Group], key: &GroupKey) -> Result<()> {
+    let migration = groups.iter().find(|group| group.key == *key).and_then(Group::active_migration);
+    let Some(migration) = migration else { return Ok(()) };
+    let shards = ShardSet::from(0..migration.to_shard_count);
+    absent_groups::extend_deleted(storage, key.stream_prefix(), &group_names(groups), &shards).await
 }
 
 /// Records the shards that a group's migration has removed and kept, before the migration finishes.
@@ -165,13 +169,11 @@ async fn leave_to_retention(
     if !settings.is_some_and(|settings| settings.has_operator_window()) {
         return Ok(retained);
     }
-    for shard in shards.iter() {
-        let (_, length) =
-            storage.messages()?.time_and_length(&shard_key(prefix, shard)).await.map_err(failed)?;
-        if length > 0 {
+    let views = storage.messages()?.shard_views(prefix, "", shards, &ShardSet::new()).await;
+    for (shard, view) in views.map_err(failed)? {
+        if matches!(view, ShardView::Stream(stream) if stream.length > 0) {
             retained.insert(shard);
         }
-        report_progress();
     }
     if !retained.is_empty() {
         managed_keys::record_retired(storage, prefix, groups, &retained, Retire::Delete, now)
@@ -199,7 +201,8 @@ async fn delete(
         outcome.map(|outcome| (shard, outcome))
     });
     let mut checks = BTreeMap::new();
-    let mut outcomes = futures_util::stream::iter(deletions).buffer_unordered(MAX_CONCURRENT_DELETIONS);
+    let mut outcomes =
+        futures_util::stream::iter(deletions).buffer_unordered(storage.concurrency(MAX_CONCURRENT_DELETIONS));
     while let Some(outcome) = outcomes.next().await {
         let failed = |error| CoordinatorError::store_logged(&error, "delete an empty shard", prefix);
         let (shard, outcome) = outcome.map_err(failed)?;

@@ -1,13 +1,12 @@
 //! Finds and loads the groups of a stream.
 
 use rsc_actors::error::{CoordinatorError, Result};
-use rsc_actors::runtime::timeout::report_progress;
 use rsc_actors::storage::catalog::{Catalog, Presence};
 use rsc_actors::storage::index::resolve;
 use rsc_core::Group;
 use rsc_protocol::GroupKey;
 use rsc_protocol::keys::candidates;
-use rsc_store::StoreError;
+use rsc_store::{StoreError, report_progress};
 
 /// Returns the [`candidates`] of every metadata key that may belong to the stream, including groups
 /// that have a local actor but are missing from the index.

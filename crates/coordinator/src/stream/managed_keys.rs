@@ -4,7 +4,6 @@
 //! metadata lists the shards, but it is pruned and deleted while their keys remain. The manifest is
 //! therefore written before a scale-in finishes and before a group is deleted.
 
-use rsc_actors::runtime::timeout::report_progress;
 use rsc_actors::storage::{Storage, manifest};
 use rsc_core::{Group, ShardSet};
 use rsc_protocol::Timestamp;
@@ -120,16 +119,17 @@ pub(crate) async fn without_foreign_keys(
     let keys = ManagedKeys::load(storage, prefix, &Vec::from_iter(groups)).await?;
     let listed = keys.shards();
     let mut managed = ShardSet::new();
+    let to_view: ShardSet = shards.iter().filter(|shard| listed.contains(*shard)).collect();
+    let views = messages.shard_views(prefix, "", &to_view, &ShardSet::new()).await?;
     for (shard, fence) in messages.fences(prefix, shards, None, None).await? {
         let is_managed = if listed.contains(shard) {
-            matches!(view(messages, prefix, shard).await?, ShardView::Stream(stream) if keys.owns(shard, &stream))
+            matches!(views.get(&shard), Some(ShardView::Stream(stream)) if keys.owns(shard, stream))
         } else {
             fence.layout.is_some()
         };
         if is_managed {
             managed.insert(shard);
         }
-        report_progress();
     }
     Ok(managed)
 }

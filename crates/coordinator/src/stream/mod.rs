@@ -1,5 +1,6 @@
 //! Reads and locks that concern a whole stream, shared by the queries and the admin operations.
 
+pub(crate) mod absent_groups;
 pub(crate) mod dead_letter;
 pub(crate) mod groups;
 pub(crate) mod history;

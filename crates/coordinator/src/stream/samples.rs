@@ -1,9 +1,9 @@
 //! Samples the backlog of a stream's shards (protocol: "Lag and message flow").
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use rsc_actors::runtime::timeout::report_progress;
 use rsc_core::ShardSet;
 use rsc_protocol::Timestamp;
 use rsc_protocol::lag::Backlog;
@@ -33,7 +33,11 @@ pub(crate) async fn sample_shards<F: Future<Output = ()>>(
         Ok((shard, sample))
     };
     let shards: Vec<u32> = shards.iter().collect();
-    stream::iter(shards).map(sample).buffer_unordered(MAX_CONCURRENT_READS).try_collect().await
+    stream::iter(shards)
+        .map(sample)
+        .buffer_unordered(messages.concurrency(MAX_CONCURRENT_READS))
+        .try_collect()
+        .await
 }
 
 /// Like [`sample_shards`] for an admin operation, which does not wait for the sampler's budget.
@@ -43,8 +47,7 @@ pub(crate) async fn sample_now(
     shards: &ShardSet,
     groups: &[String],
 ) -> Result<BTreeMap<u32, ShardSample>, StoreError> {
-    sample_shards(messages, prefix, shards, groups, SampleOptions::default(), |_| async { report_progress() })
-        .await
+    sample_shards(messages, prefix, shards, groups, SampleOptions::default(), |_| async {}).await
 }
 
 /// Returns a group's backlog in a shard. A missing Redis consumer group has the whole shard to read.
@@ -72,4 +75,15 @@ pub(crate) fn backlog(stream: &StreamSample, group: &str) -> Backlog {
 /// Converts a time to the unit of an entry ID.
 pub(crate) fn unix_millis(time: Timestamp) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(0)
+}
+
+/// The shards of an idle stream, according to its lag samples.
+pub(crate) struct IdleShards {
+    /// The newest layout of the stream's groups.
+    pub(crate) epoch: u64,
+    pub(crate) shards: ShardSet,
+    /// The age that the oldest message has by now, or `None` if the shards are empty.
+    pub(crate) oldest_age: Option<Duration>,
+    /// The time since the samples were last confirmed.
+    pub(crate) sample_age: Duration,
 }

@@ -8,13 +8,15 @@ use rsc_actors::error::{CoordinatorError, Result, may_have_executed};
 use rsc_actors::runtime::Runtime;
 use rsc_actors::runtime::backoff::MutexBackoff;
 use rsc_actors::runtime::time::millis;
-use rsc_actors::runtime::timeout::report_progress;
 use rsc_actors::storage::Storage;
 use rsc_protocol::{ErrorCode, GroupKey, ShardSet, Timestamp};
-use rsc_store::MutexToken;
+use rsc_store::{MutexToken, Progress, report_progress};
 use tokio::time::Instant;
 
 use super::unlock::HeldMutex;
+
+/// The wait for a stream mutex allows for this many round trips of its holder, such as a resize.
+const HOLDER_ROUND_TRIPS: u32 = 64;
 
 /// Acquires and releases the mutexes of streams.
 #[derive(Clone)]
@@ -33,14 +35,17 @@ impl StreamLocks {
     ) -> Result<T> {
         let token = self.lock(prefix).await?;
         let mutexes = MutexKeepAlive { stream: (prefix, &token), groups: Vec::new() };
-        let result = mutexes.run(&self.storage, work(token.clone())).await;
+        // Boxed, because an admin operation is a large future, which each caller would otherwise copy.
+        let result = mutexes.run(&self.storage, Box::pin(work(token.clone()))).await;
         self.unlock(prefix, token).await;
         result
     }
 
-    /// Acquires the stream mutex, waiting up to the mutex acquire timeout.
+    /// Acquires the stream mutex, waiting up to the mutex acquire timeout, and longer for a distant Redis.
     pub(crate) async fn lock(&self, prefix: &str) -> Result<MutexToken> {
-        let deadline = Instant::now() + self.storage.settings.mutex_acquire_timeout;
+        let round_trip = self.storage.store.message_store().map(|messages| messages.round_trip());
+        let travel_time = round_trip.unwrap_or_default() * HOLDER_ROUND_TRIPS;
+        let deadline = Instant::now() + self.storage.settings.mutex_acquire_timeout + travel_time;
         let mut backoff = MutexBackoff::new();
         loop {
             match self.try_lock(prefix).await? {
@@ -125,7 +130,8 @@ impl MutexKeepAlive<'_> {
                     tokio::select! {
                         biased;
                         result = &mut work => return result,
-                        () = self.renew(storage) => {}
+                        // A renewal has its own tracker, because it does not show that `work` advances.
+                        () = Progress::start().track(self.renew(storage)) => {}
                     }
                 }
             }

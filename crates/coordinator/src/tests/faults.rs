@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{Range, RangeInclusive};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use rsc_core::{RoutingState, ScanReply, ScanRequest, ShardFence, ShardSet, StoreVersion, Tombstone, Write};
@@ -217,17 +218,19 @@ impl MetadataStore for FaultyStore {
         token: &MutexToken,
         expected: &StoreVersion,
         write: &Write,
+        max_wait: Duration,
     ) -> (WriteOutcome, Option<ReplicaShortfall>) {
-        let mut reported = Some(ReplicaShortfall { required: 1, confirmed: 0 });
+        let mut reported = Some(ReplicaShortfall::unknown(1));
         let commit = async {
-            let (outcome, shortfall) = self.inner.commit_replicated(group, token, expected, write).await;
+            let (outcome, shortfall) =
+                self.inner.commit_replicated(group, token, expected, write, max_wait).await;
             reported = shortfall;
             outcome
         };
         let outcome = self.write("commit_replicated", commit).await;
         // Like the real store, report a shortfall if there was no reply.
         let has_reply = !matches!(outcome, WriteOutcome::Unknown(_) | WriteOutcome::NotApplied(_));
-        (outcome, if has_reply { reported } else { Some(ReplicaShortfall { required: 1, confirmed: 0 }) })
+        (outcome, if has_reply { reported } else { Some(ReplicaShortfall::unknown(1)) })
     }
 
     async fn unlock(&self, group: &GroupKey, token: &MutexToken) -> Result<(), StoreError> {
@@ -321,7 +324,11 @@ impl GroupStore for FaultyStore {
     }
 }
 
-impl MessageStore for FaultyStore {}
+impl MessageStore for FaultyStore {
+    fn round_trip(&self) -> Duration {
+        Duration::ZERO
+    }
+}
 
 #[async_trait]
 impl RedisNodes for FaultyStore {
@@ -396,6 +403,7 @@ intercepted! {
     fn trim(scope: &TrimScope, limit: u64, not_after: Option<Timestamp>) -> Result<Trim, StoreError>;
     fn list_delivered(scope: &TrimScope, after: EntryId) -> Result<DeliveredPage, StoreError>;
     fn still_pending(scope: &TrimScope, ids: &[EntryId]) -> Result<Vec<EntryId>, StoreError>;
+    fn pending_until(scope: &TrimScope, last: EntryId) -> Result<Option<u64>, StoreError>;
     fn delete_acknowledged(
         scope: &TrimScope, ids: &[EntryId], not_after: Timestamp
     ) -> Result<Option<u64>, StoreError>;
@@ -424,7 +432,7 @@ intercepted! {
         stream_prefix: &str, shard: u32, groups: &[String], options: SampleOptions
     ) -> Result<ShardSample, StoreError>;
     fn shard_counters(
-        stream_prefix: &str, shards: &ShardSet
+        stream_prefix: &str, shards: &ShardSet, options: rsc_store::CounterOptions
     ) -> Result<BTreeMap<u32, ShardCounters>, StoreError>;
     fn dead_letter_count(group: &GroupKey) -> Result<Option<u64>, StoreError>;
     fn messages(stream_prefix: &str, shard: u32, range: &MessageRange) -> Result<MessagePage, StoreError>;
@@ -449,6 +457,7 @@ intercepted! {
     fn fences(
         stream_prefix: &str, shards: &ShardSet, raise_to: Option<ShardLayout>, group: Option<&str>
     ) -> Result<BTreeMap<u32, ShardFence>, StoreError>;
+    fn fence_epochs(stream_prefix: &str, shards: &ShardSet) -> Result<BTreeMap<u32, u64>, StoreError>;
     fn scan(group: &GroupKey, shard: u32, request: &ScanRequest) -> Result<ScanReply, StoreError>;
     fn create_fenced(group: &GroupKey, shards: &ShardSet, layout: ShardLayout) -> Result<(), StoreError>;
 }

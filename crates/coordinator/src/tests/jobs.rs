@@ -68,7 +68,7 @@ fn retention_trims_acknowledged_messages_outside_the_window() {
             server.exec(&["XADD", "orders:0", id, "a", "b"]);
         }
         server.exec(&["XGROUP", "SETID", "orders:0", "billing", "2-0"]);
-        RetentionWorker::new(Arc::clone(coordinator.data())).run_once().await;
+        RetentionWorker::new(Arc::clone(coordinator.data()), |_| None).run_once().await;
         assert_eq!(server.query::<u64>(&["XLEN", "orders:0"]), 1);
     });
 }
@@ -105,6 +105,95 @@ fn one_memory_poll_serves_the_report_and_default_retention() {
         check.run_once().await;
         reporting.run_once().await;
         assert!(coordinator.lag().node_memory().is_empty(), "old figures are not reported");
+    });
+}
+
+/// Appends `count` messages of 100 bytes to shard 0.
+fn publish(server: &RedisServer, count: u32) {
+    let script =
+        "for i = 1, ARGV[1] do redis.call('XADD', KEYS[1], '1-' .. i, 'a', string.rep('x', 100)) end";
+    server.exec(&["EVAL", script, "1", "orders:0", &count.to_string()]);
+}
+
+/// Sets `maxmemory` so that `percent` of it is used.
+fn fill(server: &RedisServer, percent: u64) {
+    let used_bytes: u64 = server.info("memory").unwrap()["used_memory"].parse().unwrap();
+    server.exec(&["CONFIG", "SET", "maxmemory", &(used_bytes * 100 / percent).to_string()]);
+}
+
+#[test]
+fn parked_messages_are_not_read_again_until_one_is_acknowledged() {
+    with_real_clock(async {
+        let server = RedisServer::start();
+        let store = FaultyStore::new(server.store());
+        let coordinator = start(long_lease("a"), &store);
+        create(&coordinator, &orders(), 1).await;
+        publish(&server, 2_000);
+        server.exec(&["XREADGROUP", "GROUP", "billing", "c", "STREAMS", "orders:0", ">"]);
+        server.exec(&["CONFIG", "SET", "maxmemory", "1"]);
+        let (mut check, _reporting) = memory_jobs(&coordinator);
+        for acknowledged in ["1-1000", "1-1999"] {
+            for _ in 0..4 {
+                check.run_once().await;
+            }
+            let calls = store.all_calls();
+            check.run_once().await;
+            assert_eq!(store.all_calls(), calls + 3, "the memory, the settings and the counters");
+
+            // A change elsewhere in the shard causes a pass, which does not list the backlog.
+            let pages = store.calls("list_delivered");
+            server.exec(&["XGROUP", "SETID", "orders:0", "billing", &acknowledged.replace("1-", "2-")]);
+            check.run_once().await;
+            assert!(store.calls("list_delivered") <= pages + 2);
+
+            server.exec(&["XACK", "orders:0", "billing", acknowledged]);
+            let length: u64 = server.query(&["XLEN", "orders:0"]);
+            check.run_once().await;
+            assert_eq!(server.query::<u64>(&["XLEN", "orders:0"]), length - 1);
+        }
+    });
+}
+
+#[test]
+fn backlog_that_would_not_fit_once_parked_is_reported_early() {
+    with_real_clock(async {
+        let server = RedisServer::start();
+        let coordinator = start(long_lease("a"), &server.store());
+        create(&coordinator, &orders(), 1).await;
+        MemberState::new("m1").heartbeat_ok(&coordinator, &orders()).await;
+        publish(&server, 30_000);
+        Sampling::new(Arc::clone(&coordinator.sampler)).run_once().await;
+        let (mut check, mut reporting) = memory_jobs(&coordinator);
+        for (percent, warnings) in [(20, 0), (70, 1)] {
+            fill(&server, percent);
+            check.run_once().await;
+            reporting.run_once().await;
+            assert_eq!(coordinator.lag().filling_nodes(|_| true).len(), warnings, "{percent}%");
+        }
+    });
+}
+
+#[test]
+fn idle_stream_is_read_again_when_someone_asks() {
+    with_real_clock(async {
+        let server = RedisServer::start();
+        let store = FaultyStore::new(server.store());
+        let mut settings = long_lease("a");
+        settings.lag.sample_interval = Duration::from_millis(10);
+        let coordinator = start(settings, &store);
+        create(&coordinator, &orders(), 256).await;
+        MemberState::new("m1").heartbeat_ok(&coordinator, &orders()).await;
+        Sampling::new(Arc::clone(&coordinator.sampler)).run_once().await;
+        let ask = async || {
+            sleep(Duration::from_millis(20)).await;
+            coordinator.sampler.refresh(vec!["orders".to_owned()]).await;
+            coordinator.lag().group(&orders()).total.map(|total| total.lag)
+        };
+        server.exec(&["CONFIG", "RESETSTAT"]);
+        assert_eq!(ask().await, Some(0));
+        assert_eq!((server.call_count("eval"), server.call_count("evalsha")), (1, 0));
+        server.exec(&["XADD", "orders:255", "*", "a", "b"]);
+        assert_eq!(ask().await, Some(1));
     });
 }
 

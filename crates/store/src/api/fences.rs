@@ -28,6 +28,17 @@ pub trait Fences: Send + Sync + 'static {
         group: Option<&str>,
     ) -> Result<BTreeMap<u32, ShardFence>, StoreError>;
 
+    /// Returns only the epoch of each shard's fence, or 0 if there is no fence, with one command for many
+    /// shards. Omits a fence whose epoch cannot be read.
+    ///
+    /// # Errors
+    /// Fails if Redis is unavailable.
+    async fn fence_epochs(
+        &self,
+        stream_prefix: &str,
+        shards: &ShardSet,
+    ) -> Result<BTreeMap<u32, u64>, StoreError>;
+
     /// Runs one request of a group's scan for held keys (protocol: "Held keys").
     ///
     /// A page ends after about 1 MiB of messages. A missing shard is empty.

@@ -102,11 +102,20 @@ pub struct GroupSample {
     pub trimmed_pending: u64,
 }
 
-/// A shard's counters from `XLEN` and `XINFO GROUPS`. Neither reads a message.
+/// Optional parts of [`ShardCounters`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CounterOptions {
+    /// Whether to read [`ShardCounters::last_generated_id`], for which Redis copies two messages.
+    pub with_last_id: bool,
+}
+
+/// A shard's length and consumer groups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardCounters {
     /// Number of messages.
     pub length: u64,
+    /// The highest ID ever added, if it was requested.
+    pub last_generated_id: Option<EntryId>,
     /// All Redis consumer groups.
     pub groups: BTreeMap<String, GroupCounters>,
 }

@@ -42,6 +42,10 @@ pub trait StreamData: Send + Sync + 'static {
     /// Returns those of the ascending `ids` that are pending in any group. Takes a page's worth at most.
     async fn still_pending(&self, scope: &TrimScope, ids: &[EntryId]) -> Result<Vec<EntryId>, StoreError>;
 
+    /// Counts the pending entries of all groups up to and including `last`, without reading a message.
+    /// Returns `None` if more than 2,000 entries follow it.
+    async fn pending_until(&self, scope: &TrimScope, last: EntryId) -> Result<Option<u64>, StoreError>;
+
     /// Deletes up to a page's worth of ascending `ids`, at least one, and returns how many existed.
     ///
     /// Returns `None`, and deletes none, after `not_after` on the shard server's clock, or if one of them
@@ -56,7 +60,7 @@ pub trait StreamData: Send + Sync + 'static {
     /// Estimates where a shard has acknowledged messages. Returns `None` if it has none.
     async fn acknowledged_range(&self, key: &str) -> Result<Option<AcknowledgedRange>, StoreError>;
 
-    /// Measures the shards of many streams on `nodes`. Omits empty shards.
+    /// Measures the shards of many streams on `nodes`.
     ///
     /// It finds them by name, in ranges of indexes that double until one has no stream. A key in the
     /// result may therefore belong to another application.

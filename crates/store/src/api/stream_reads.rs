@@ -9,7 +9,7 @@ use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{GroupKey, Timestamp};
 
 use crate::api::drain::DrainBlocker;
-use crate::api::sample::{SampleOptions, ShardCounters, ShardSample};
+use crate::api::sample::{CounterOptions, SampleOptions, ShardCounters, ShardSample};
 use crate::api::types::StoreError;
 
 /// Lock-free reads of shard streams.
@@ -46,6 +46,7 @@ pub trait StreamReads: Send + Sync + 'static {
         &self,
         stream_prefix: &str,
         shards: &ShardSet,
+        options: CounterOptions,
     ) -> Result<BTreeMap<u32, ShardCounters>, StoreError>;
 
     /// Returns the length of a group's dead-letter stream, or `None` if the key has another type.

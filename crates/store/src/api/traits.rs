@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use rsc_core::{RoutingState, ShardSet, StoreVersion, Tombstone, Write};
@@ -36,6 +37,20 @@ pub trait GroupStore: MetadataStore + GroupIndex + GroupHistory + StreamMetadata
 pub trait MessageStore:
     StreamAdmin + StreamData + StreamReads + Cursors + Fences + PendingMessages + RedisNodes
 {
+    /// Returns the shortest recent round trip to Redis, or zero if none has been measured.
+    fn round_trip(&self) -> Duration;
+
+    /// Returns how many calls to keep in flight, given the number that suits a Redis nearby.
+    ///
+    /// Calls to a distant Redis spend their time on the way, where they delay no other client.
+    fn concurrency(&self, nearby: usize) -> usize {
+        /// The time in which Redis works off the calls that suit a Redis nearby.
+        const WORK_MS: u128 = 16;
+        /// The calls arrive together, and the last one must still meet its command timeout.
+        const MAX_FACTOR: u128 = 8;
+        let factor = (1 + self.round_trip().as_millis() / WORK_MS).min(MAX_FACTOR);
+        nearby * factor as usize
+    }
 }
 
 /// Group metadata and the mutex that protects it.
@@ -88,7 +103,7 @@ pub trait MetadataStore: Send + Sync + 'static {
     /// Returns `false` if [`Self::try_renew_leases`] always declines.
     fn supports_fast_path(&self) -> bool;
 
-    /// Like [`Self::commit`], but also waits for the configured number of replicas.
+    /// Like [`Self::commit`], but also waits for the configured number of replicas, at most for `max_wait`.
     ///
     /// A shortfall is reported but does not undo the write.
     async fn commit_replicated(
@@ -97,6 +112,7 @@ pub trait MetadataStore: Send + Sync + 'static {
         token: &MutexToken,
         expected: &StoreVersion,
         write: &Write,
+        max_wait: Duration,
     ) -> (WriteOutcome, Option<ReplicaShortfall>);
 
     /// Releases the group mutex if `token` holds it. After an error the mutex expires by its TTL.

@@ -15,7 +15,7 @@ pub struct TrimScope {
     pub window_ms: u64,
     /// Messages whose ID has this time in milliseconds, or a later one, stay too.
     pub before_ms: Option<u64>,
-    /// The coordinated groups that may read the shard. Nothing is removed while one is missing.
+    /// The groups that may read the shard. Nothing is removed while one is missing.
     pub required: Vec<String>,
     /// A shard without consumer groups loses only messages from before this time.
     pub drained_at: Option<Timestamp>,
@@ -68,8 +68,8 @@ pub struct DeliveredPage {
 pub struct DeliveredMessage {
     /// Its ID.
     pub id: EntryId,
-    /// Whether it is pending in any group.
-    pub is_pending: bool,
+    /// The number of groups in which it is pending.
+    pub pending_entries: u64,
     /// Its `rsc-key`, or the hash of a long one. May be missing from a message above 1 MiB.
     pub key: Option<Vec<u8>>,
 }

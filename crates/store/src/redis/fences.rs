@@ -20,7 +20,9 @@ use tokio::time::Instant;
 use super::RedisStore;
 use super::reply::{bytes, list, number, optional, parse_id, row, unexpected};
 use super::scripts::SCRIPTS;
+use super::shard_batches::BatchScript;
 use crate::api::fences::Fences;
+use crate::api::traits::MessageStore;
 use crate::api::types::StoreError;
 
 /// Number of shards read concurrently.
@@ -73,6 +75,18 @@ impl Fences for RedisStore {
     ) -> Result<BTreeMap<u32, ShardFence>, StoreError> {
         let raise: Vec<String> = raise_to.into_iter().flat_map(layout_arguments).collect();
         self.read_fences(stream_prefix, shards, group.unwrap_or_default(), &raise).await
+    }
+
+    async fn fence_epochs(
+        &self,
+        stream_prefix: &str,
+        shards: &ShardSet,
+    ) -> Result<BTreeMap<u32, u64>, StoreError> {
+        let source = include_str!("lua/fence_epochs.lua");
+        let script = BatchScript { name: "fence", source, arguments: &[] };
+        let rows = self.read_shards(script, shards, |shard| fence_key(stream_prefix, shard)).await?;
+        let parse = |(shard, epoch)| Some((shard, lossy_text(epoch).ok()?.parse().ok()?));
+        Ok(rows.into_iter().filter_map(parse).collect())
     }
 
     async fn scan(
@@ -139,7 +153,7 @@ impl RedisStore {
         let reads = shards.iter().map(|shard| async move {
             Ok((shard, self.read_fence(stream_prefix, shard, group, raise).await?))
         });
-        stream::iter(reads).buffer_unordered(MAX_IN_FLIGHT).try_collect().await
+        stream::iter(reads).buffer_unordered(self.concurrency(MAX_IN_FLIGHT)).try_collect().await
     }
 
     async fn read_fence(

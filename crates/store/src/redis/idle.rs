@@ -2,21 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use redis::{Cmd, Value};
+use redis::Value;
 use rsc_core::ShardSet;
 use rsc_protocol::keys::shard_key;
-use rsc_redis::RedisClient;
 
 use super::RedisStore;
 use super::reply::{list, number, optional, parse_id, row, text, unexpected};
-use crate::api::sample::{GroupCounters, ShardCounters};
+use super::shard_batches::BatchScript;
+use crate::api::sample::{CounterOptions, GroupCounters, ShardCounters};
 use crate::api::types::StoreError;
 
-/// Shards per round trip.
-const BATCH_SIZE: usize = 125;
-/// Limits how long one script blocks Redis.
-const MAX_SHARDS_PER_SCRIPT: usize = 16;
-/// Sent with `EVAL`, because a pipeline cannot recover from `NOSCRIPT`.
 const COUNTERS_SCRIPT: &str = concat!(include_str!("lua/groups.lua"), include_str!("lua/counters.lua"));
 
 impl RedisStore {
@@ -24,25 +19,12 @@ impl RedisStore {
         &self,
         stream_prefix: &str,
         shards: &ShardSet,
+        options: CounterOptions,
     ) -> Result<BTreeMap<u32, ShardCounters>, StoreError> {
-        let shards: Vec<u32> = shards.iter().collect();
-        // On a cluster, the shards are in different slots.
-        let shards_per_script =
-            if matches!(self.client, RedisClient::Cluster(_)) { 1 } else { MAX_SHARDS_PER_SCRIPT };
-        let mut counters = BTreeMap::new();
-        for batch in shards.chunks(BATCH_SIZE) {
-            let chunks = batch.chunks(shards_per_script);
-            let commands: Vec<_> = chunks.clone().map(|chunk| counters_call(stream_prefix, chunk)).collect();
-            for (chunk, reply) in chunks.zip(self.monitoring_pipeline("counters", &commands).await?) {
-                let Ok(reply) = reply else { continue };
-                for (shard, value) in chunk.iter().zip(list(reply)?) {
-                    if let Some(parsed) = optional(value, parse_counters)? {
-                        counters.insert(*shard, parsed);
-                    }
-                }
-            }
-        }
-        Ok(counters)
+        let arguments = [if options.with_last_id { "1" } else { "0" }];
+        let script = BatchScript { name: "counters", source: COUNTERS_SCRIPT, arguments: &arguments };
+        let rows = self.read_shards(script, shards, |shard| shard_key(stream_prefix, shard)).await?;
+        rows.into_iter().map(|(shard, row)| Ok((shard, parse_counters(row)?))).collect()
     }
 
     pub(super) async fn read_length(&self, key: &str) -> Result<Option<u64>, StoreError> {
@@ -55,17 +37,10 @@ impl RedisStore {
     }
 }
 
-/// Returns the key that routes the script call for `shards`, and the call.
-fn counters_call(stream_prefix: &str, shards: &[u32]) -> (String, Cmd) {
-    let keys: Vec<String> = shards.iter().map(|shard| shard_key(stream_prefix, *shard)).collect();
-    let command = redis::cmd("EVAL").arg(COUNTERS_SCRIPT).arg(keys.len()).arg(&keys).to_owned();
-    (keys.into_iter().next().unwrap_or_default(), command)
-}
-
 fn parse_counters(value: Value) -> Result<ShardCounters, StoreError> {
-    let [length, groups] = row(value)?;
+    let [length, last_id, groups] = row(value)?;
     let groups = list(groups)?.into_iter().map(parse_group).collect::<Result<_, _>>()?;
-    Ok(ShardCounters { length: number(length)?, groups })
+    Ok(ShardCounters { length: number(length)?, last_generated_id: optional(last_id, parse_id)?, groups })
 }
 
 /// Parses a row of `XINFO GROUPS`.

@@ -12,6 +12,7 @@ mod audit;
 mod commit;
 mod cursors;
 mod deployment;
+mod distance;
 mod fences;
 mod idle;
 mod large;
@@ -25,6 +26,7 @@ mod routing;
 mod sample;
 mod scripts;
 mod settings;
+mod shard_batches;
 mod shard_usage;
 mod stream_admin;
 mod stream_data;
@@ -64,6 +66,7 @@ use crate::fields::{
     HashUpdate, TOMBSTONE_IDENTITY_LEN, initial_version, partial_create, tombstone_fields, wrong_index_type,
 };
 use crate::metrics::{self, Operation};
+use crate::progress::report_progress;
 
 /// Group metadata in Redis.
 #[derive(Debug)]
@@ -75,6 +78,7 @@ pub struct RedisStore {
     page_permits: Semaphore,
     oldest_messages: fences::OldestMessages,
     large_messages: large::LargeMessageCache,
+    distance: distance::Distance,
     command_timeout: Duration,
     connect_timeout: Duration,
     replication: Replication,
@@ -103,6 +107,7 @@ impl RedisStore {
             page_permits: Semaphore::new(stream_reads::MAX_CONCURRENT_PAGES),
             oldest_messages: fences::OldestMessages::default(),
             large_messages: large::LargeMessageCache::default(),
+            distance: distance::Distance::default(),
             command_timeout: settings.command_timeout,
             connect_timeout: settings.connection.connect_timeout,
             replication: Replication::new(settings),
@@ -122,7 +127,13 @@ impl RedisStore {
         command: &Cmd,
         deadline: Instant,
     ) -> Result<Value, CommandError> {
-        self.replication.command(&self.client, role, key, command, deadline).await
+        let sent = Instant::now();
+        let reply = self.replication.command(&self.client, role, key, command, deadline).await;
+        if reply.is_ok() {
+            self.distance.record(sent);
+            report_progress();
+        }
+        reply
     }
 
     /// Runs a script on the default connection for `keys[0]`.
@@ -292,7 +303,11 @@ impl GroupStore for RedisStore {
     }
 }
 
-impl MessageStore for RedisStore {}
+impl MessageStore for RedisStore {
+    fn round_trip(&self) -> Duration {
+        self.distance.round_trip()
+    }
+}
 
 #[async_trait]
 impl MetadataStore for RedisStore {
@@ -360,8 +375,9 @@ impl MetadataStore for RedisStore {
         token: &MutexToken,
         expected: &StoreVersion,
         write: &Write,
+        max_wait: Duration,
     ) -> (WriteOutcome, Option<ReplicaShortfall>) {
-        commit::commit_replicated(self, group, token, expected, write).await
+        commit::commit_replicated(self, group, token, expected, write, max_wait).await
     }
 
     async fn unlock(&self, group: &GroupKey, token: &MutexToken) -> Result<(), StoreError> {

@@ -9,9 +9,10 @@ use tokio::time::Instant;
 use super::RedisStore;
 use super::reply::text;
 use crate::api::types::{ProvisionError, StoreError};
+use crate::progress::report_progress;
 
 /// Shards per round trip. Each batch gets the full command timeout.
-const BATCH_SIZE: usize = 250;
+const BATCH_SIZE: usize = 256;
 
 /// Whether [`provision`] changes anything.
 #[derive(Clone, Copy)]
@@ -66,6 +67,7 @@ pub(super) async fn provision(
             .multi_key_pipeline(client, &commands, deadline)
             .await
             .map_err(|failure| ProvisionError::Store(failure.into_error()))?;
+        report_progress();
         let mut failures: Vec<(String, ServerError)> = Vec::new();
         let mut provisioned = Vec::new();
         for ((key, _), reply) in commands.into_iter().zip(replies) {

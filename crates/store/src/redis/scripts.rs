@@ -86,6 +86,7 @@ scripts! {
     trim: lua!("groups", "drain", "large", "retention", "trim"),
     list_delivered: lua!("groups", "drain", "large", "retention", "list_delivered"),
     still_pending: lua!("groups", "drain", "large", "retention", "still_pending"),
+    pending_until: lua!("groups", "drain", "large", "retention", "pending_until"),
     delete_acknowledged: lua!("groups", "drain", "large", "retention", "delete_acknowledged"),
     acknowledged: lua!("common", "groups", "drain", "large", "acknowledged"),
     delete_stream_key: lua!("common", "delete_stream_key"),

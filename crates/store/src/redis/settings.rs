@@ -36,12 +36,12 @@ impl RedisSettings {
         steps.saturating_mul(BYTES_PER_STEP)
     }
 
-    /// Creates settings with two connections, a 5 s mutex TTL and a 2 s command timeout.
+    /// Creates settings with one shared connection, a 5 s mutex TTL and a 2 s command timeout.
     #[must_use]
     pub fn new(url: impl Into<String>) -> Self {
         RedisSettings {
             connection: ConnectionSettings {
-                connections: 2,
+                connections: 1,
                 client_name: "rsc:rsc".to_owned(),
                 name_style: SettingNameStyle::ConfigKeys,
                 ..ConnectionSettings::new(url)

@@ -72,7 +72,7 @@ impl RedisStore {
         Ok(streams)
     }
 
-    /// Returns the sizes of those of `shards` that have messages.
+    /// Returns the sizes of `shards`.
     async fn sizes_of(&self, shards: &[Shard<'_>]) -> Result<Vec<ShardSize>, StoreError> {
         if shards.is_empty() {
             return Ok(Vec::new());
@@ -91,9 +91,7 @@ impl RedisStore {
         for (prefix, shard) in shards {
             let length = next_number().unwrap_or(0);
             let memory_bytes = next_number();
-            if length > 0 {
-                sizes.push(ShardSize { prefix: (*prefix).to_owned(), shard: *shard, length, memory_bytes });
-            }
+            sizes.push(ShardSize { prefix: (*prefix).to_owned(), shard: *shard, length, memory_bytes });
         }
         Ok(sizes)
     }

@@ -14,7 +14,7 @@ use super::reply::{bytes, list, number, parse_time, row, text, unexpected, varia
 use super::scripts::{SCRIPTS, Script};
 use super::{RedisStore, provision};
 use crate::api::drain::{DrainBlocker, DrainStatus, ShardDeletion};
-use crate::api::traits::StreamAdmin;
+use crate::api::traits::{MessageStore, StreamAdmin};
 use crate::api::types::{ProvisionError, StoreError};
 
 /// Number of shards checked concurrently.
@@ -74,7 +74,7 @@ impl StreamAdmin for RedisStore {
                 let status = check_shard(self, &shard_key(stream_prefix, shard), coordinated).await?;
                 Ok((shard, status))
             })
-            .buffer_unordered(MAX_IN_FLIGHT)
+            .buffer_unordered(self.concurrency(MAX_IN_FLIGHT))
             .try_collect()
             .await
     }
@@ -89,7 +89,7 @@ impl StreamAdmin for RedisStore {
             let reply = self.run::<&str>(&SCRIPTS.shard_time, &[&key], &[]).await;
             Ok((shard, parse_time(reply.map_err(CommandError::into_error)?)?))
         });
-        stream::iter(times).buffer_unordered(MAX_IN_FLIGHT).try_collect().await
+        stream::iter(times).buffer_unordered(self.concurrency(MAX_IN_FLIGHT)).try_collect().await
     }
 
     async fn delete_shard(

@@ -41,6 +41,10 @@ impl StreamData for RedisStore {
         list(reply)?.into_iter().map(parse_id).collect()
     }
 
+    async fn pending_until(&self, scope: &TrimScope, last: EntryId) -> Result<Option<u64>, StoreError> {
+        optional(self.run_in_scope(&SCRIPTS.pending_until, scope, None, last.to_string()).await?, number)
+    }
+
     async fn delete_acknowledged(
         &self,
         scope: &TrimScope,

@@ -17,20 +17,21 @@ use super::RedisStore;
 use super::reply::{bytes, list, number, optional, parse_id, row, text, unexpected};
 use super::scripts::SCRIPTS;
 use super::stream_admin::parse_blocker;
-use crate::api::sample::{SampleOptions, ShardCounters, ShardSample};
+use crate::api::sample::{CounterOptions, SampleOptions, ShardCounters, ShardSample};
 use crate::api::stream_data::MAX_COPIED_BYTES;
 use crate::api::stream_reads::{
     GroupView, HistoryPage, KeyMatches, MessagePage, MessageRange, ShardView, StreamMessage, StreamReads,
     StreamView, Undelivered,
 };
-use crate::api::traits::GroupHistory;
+use crate::api::traits::{GroupHistory, MessageStore};
 use crate::api::types::StoreError;
 use crate::metrics;
+use crate::progress::report_progress;
 
 /// Number of shards read concurrently.
 const MAX_IN_FLIGHT: usize = 16;
 /// Commands per round trip. Each batch gets the full command timeout.
-const BATCH_SIZE: usize = 250;
+const BATCH_SIZE: usize = 256;
 /// The size of a page, unless it consists of one larger message that must stay complete.
 const MAX_PAGE_BYTES: usize = 4 << 20;
 /// Pages that are read at the same time, including those of redrives and deletions, which no limit on
@@ -68,7 +69,7 @@ impl StreamReads for RedisStore {
                     .await?;
                 Ok((shard, parse_shard_view(reply)?))
             })
-            .buffer_unordered(MAX_IN_FLIGHT)
+            .buffer_unordered(self.concurrency(MAX_IN_FLIGHT))
             .try_collect()
             .await
     }
@@ -89,8 +90,9 @@ impl StreamReads for RedisStore {
         &self,
         stream_prefix: &str,
         shards: &ShardSet,
+        options: CounterOptions,
     ) -> Result<BTreeMap<u32, ShardCounters>, StoreError> {
-        self.read_counters(stream_prefix, shards).await
+        self.read_counters(stream_prefix, shards, options).await
     }
 
     async fn dead_letter_count(&self, group: &GroupKey) -> Result<Option<u64>, StoreError> {
@@ -244,7 +246,7 @@ impl RedisStore {
         let deadline = started + self.command_timeout;
         let replies = self.client.multi_key_pipeline(ConnectionRole::Bulk, commands, deadline).await;
         metrics::record_latency(name, started.elapsed());
-        replies.map_err(CommandError::into_error)
+        replies.inspect(|_| report_progress()).map_err(CommandError::into_error)
     }
 
     /// Reads a page, whose size the script limits before anything is sent.

@@ -63,10 +63,10 @@ fn parse_holder(holder: Value) -> Result<TrimHolder, StoreError> {
 
 pub(super) fn parse_delivered(reply: Value) -> Result<DeliveredPage, StoreError> {
     let parse_message = |message| {
-        let [id, is_pending, key] = row(message)?;
+        let [id, pending_entries, key] = row(message)?;
         Ok(DeliveredMessage {
             id: parse_id(id)?,
-            is_pending: number(is_pending)? != 0,
+            pending_entries: number(pending_entries)?,
             key: optional(key, bytes)?,
         })
     };

@@ -75,7 +75,10 @@ async fn assert_junk_stays_in_redis(fill_fence: &str) {
     store.key_view(&group, 0, b"").await.unwrap();
     let shards = ShardSet::from(0..1);
     store.shard_views("orders", "g", &shards, &shards).await.unwrap();
-    assert_eq!(store.shard_counters("orders", &shards).await.unwrap()[&0].groups["g"].pending, 1);
+    assert_eq!(
+        store.shard_counters("orders", &shards, Default::default()).await.unwrap()[&0].groups["g"].pending,
+        1
+    );
     probe_permissions(&store).await;
     assert_little_was_sent(&server);
 }
@@ -110,7 +113,12 @@ async fn rejects_an_oversized_list_of_consumer_groups() {
     ] {
         assert!(error.to_string().contains("too many consumer groups"), "{error}");
     }
-    assert_eq!(Vec::from_iter(store.shard_counters("orders", &shards).await.unwrap().into_keys()), [1]);
+    assert_eq!(
+        Vec::from_iter(
+            store.shard_counters("orders", &shards, Default::default()).await.unwrap().into_keys()
+        ),
+        [1]
+    );
     probe_permissions(&store).await;
     assert_little_was_sent(&server);
 }

@@ -314,5 +314,5 @@ async fn reads_the_counters_of_shards_in_different_slots() {
     let store = store(&cluster);
     let shards = ShardSet::from(0..8);
     store.provision("orders", "billing", &shards).await.unwrap();
-    assert_eq!(store.shard_counters("orders", &shards).await.unwrap().len(), 8);
+    assert_eq!(store.shard_counters("orders", &shards, Default::default()).await.unwrap().len(), 8);
 }

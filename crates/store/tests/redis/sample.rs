@@ -190,7 +190,10 @@ async fn reads_the_counters_of_many_shards_in_few_scripts_and_omits_unreadable_o
     run(&server, "XADD orders:2 * a b");
     run(&server, "XADD orders:19 * a b");
     run(&server, "XADD orders:19 * a b");
-    let counters = store(server.url()).shard_counters("orders", &ShardSet::from(0..20)).await.unwrap();
+    let counters = store(server.url())
+        .shard_counters("orders", &ShardSet::from(0..20), Default::default())
+        .await
+        .unwrap();
     let lengths: Vec<_> = counters.iter().map(|(shard, counters)| (*shard, counters.length)).collect();
     assert_eq!(lengths, [(0, 0), (2, 1), (19, 2)]);
     assert_eq!(server.call_count("eval"), 2);

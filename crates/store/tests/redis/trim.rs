@@ -68,7 +68,7 @@ async fn deletes_behind_a_pending_message_only_what_no_group_needs_by_then() {
     server.exec(&["XCLAIM", KEY, "billing", "c", "0", "1-1", "FORCE"]);
     server.exec(&["XCLAIM", KEY, "mail", "c", "0", "1-3", "FORCE"]);
     let page = store.list_delivered(&scope(0), EntryId::MIN).await.unwrap();
-    let pending = Vec::from_iter(page.messages.iter().map(|message| message.is_pending));
+    let pending = Vec::from_iter(page.messages.iter().map(|message| message.pending_entries > 0));
     assert_eq!((pending, page.more), (vec![true, false, true, false, false, false], false));
     assert_eq!(store.still_pending(&scope(0), &ids("1-2 1-3")).await.unwrap(), ids("1-3"));
 
@@ -101,7 +101,7 @@ async fn deleting_leaves_the_lag_that_redis_counts() {
         server.exec(&["XREADGROUP", "GROUP", "billing", "c", "COUNT", "600", "NOACK", "STREAMS", KEY, ">"])
     };
     let lag = async || {
-        let counters = store.shard_counters("orders", &[0].into()).await.unwrap();
+        let counters = store.shard_counters("orders", &[0].into(), Default::default()).await.unwrap();
         counters[&0].groups["billing"].unread
     };
     read();

@@ -1,8 +1,8 @@
 -- Lists some of the messages that are old enough for retention and that every consumer group has
 -- read. It writes nothing. Follows retention.lua.
 -- Argument: the ID after which to start
--- Returns { 1 if more may follow, messages }. Each message is { ID, 1 if it is pending in any group,
--- its key or nil }.
+-- Returns { 1 if more may follow, messages }. Each message is { ID, the number of groups in which it
+-- is pending, its key or nil }.
 
 local MAX_MESSAGES = 500
 local MAX_BYTES = 1048576
@@ -51,9 +51,9 @@ while start and #ids < max_messages and bytes < MAX_BYTES do
   batch_size = math.min(batch_size * 2, MAX_MESSAGES_PER_READ)
 end
 
-local is_pending = find_pending(ids)
+local pending_in = find_pending(ids)
 local rows = {}
 for i, message in ipairs(messages) do
-  rows[i] = { message[1], is_pending[message[1]] and 1 or 0, partition_key(message[2]) }
+  rows[i] = { message[1], pending_in[message[1]] or 0, partition_key(message[2]) }
 end
 return with_cache({ start and 1 or 0, rows })

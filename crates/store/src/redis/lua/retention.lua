@@ -66,9 +66,9 @@ local function is_within(id, stop)
   return sortable(id) < sortable(stop) or id == stop
 end
 
--- Returns a table that has those of the ascending `ids` that are pending in any group.
+-- Returns a table that has those of the ascending `ids` that are pending, with their number of groups.
 local function find_pending(ids)
-  local is_pending = {}
+  local pending_in = {}
   for _, group in ipairs(groups) do
     if group.pending > 0 and #ids > 0 then
       local entries = redis.call('XPENDING', key, group.name, ids[1], ids[#ids], #ids + 1)
@@ -80,11 +80,11 @@ local function find_pending(ids)
         end
       end
       for _, entry in ipairs(entries) do
-        is_pending[entry[1]] = true
+        pending_in[entry[1]] = (pending_in[entry[1]] or 0) + 1
       end
     end
   end
-  return is_pending
+  return pending_in
 end
 
 -- Records that messages from before a time in ms are gone. A damaged fence does not stop retention.

@@ -1,4 +1,6 @@
 //! An idle timeout, which distinguishes a long admin operation from an unresponsive Redis.
+//!
+//! Every reply from Redis counts as progress, so an operation may take any number of round trips.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -15,6 +17,12 @@ tokio::task_local! {
 #[derive(Clone, Debug)]
 pub struct Progress(Arc<Mutex<Instant>>);
 
+impl Default for Progress {
+    fn default() -> Self {
+        Self::start()
+    }
+}
+
 impl Progress {
     /// Starts measuring from now.
     pub fn start() -> Self {
@@ -26,6 +34,12 @@ impl Progress {
         PROGRESS.scope(self, operation).await
     }
 
+    /// Returns when the operation last made progress.
+    #[must_use]
+    pub fn last_at(&self) -> Instant {
+        *self.0.lock()
+    }
+
     /// Awaits `reply`. Returns `None` if the operation makes no progress for `idle_timeout`.
     pub async fn with_idle_timeout<T>(
         &self,
@@ -34,7 +48,7 @@ impl Progress {
     ) -> Option<T> {
         let mut reply = pin!(reply);
         loop {
-            let deadline = *self.0.lock() + idle_timeout;
+            let deadline = self.last_at() + idle_timeout;
             if deadline <= Instant::now() {
                 return None;
             }
