@@ -86,7 +86,12 @@ async fn does_not_list_a_long_backlog_in_every_pass_and_keeps_the_order_of_its_k
 
     fixture.exec(&format!("XACK orders:0 billing {}", backlog[25_000]));
     fixture.exec(&format!("XACK orders:0 billing {}", backlog[25_001]));
-    run_pass(0).await;
+    // The search for them begins now, and each pass lists 10,000 pending messages.
+    wait_until("the passes reach them", async || {
+        fixture.expect("retention orders --window 0s --reason r", 0, &[]).await;
+        fixture.length("orders:0") == BACKLOG
+    })
+    .await;
 
     // For a key that had only one pending message, the sweep need not go back.
     let only = fixture.handle("orders:0", "Cxz", 1);

@@ -217,9 +217,10 @@ impl Sampler {
         let mut states = samples.iter().flat_map(|sample| &sample.shards);
         let with_last_id =
             states.all(|(_, state)| state.backlog.is_none() || state.last_generated_id.is_some());
+        let shard_cost = if with_last_id { shards.len() } else { shards.len() / 2 };
+        self.spend((shard_cost + keys.len()) as u64).await;
         let counters =
             messages.shard_counters(prefix, &shards, CounterOptions { with_last_id }).await.ok()?;
-        self.spend((shards.len() / 2 + keys.len()) as u64).await;
         for (key, sample) in keys.iter().zip(&samples) {
             let matches = |(index, state): &(u32, ShardState)| {
                 is_at_rest(state, counters.get(index), key.consumer_group())

@@ -196,5 +196,5 @@ async fn reads_the_counters_of_many_shards_in_few_scripts_and_omits_unreadable_o
         .unwrap();
     let lengths: Vec<_> = counters.iter().map(|(shard, counters)| (*shard, counters.length)).collect();
     assert_eq!(lengths, [(0, 0), (2, 1), (19, 2)]);
-    assert_eq!(server.call_count("eval"), 2);
+    assert_eq!(server.call_count("eval"), 1);
 }
