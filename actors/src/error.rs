@@ -202,7 +202,8 @@ impl CoordinatorError {
 
     /// Returns the error for a change or a read that too few replicas have confirmed.
     pub fn unreplicated() -> Self {
-        let message = "fewer Redis replicas than redis.wait-replicas have confirmed the latest writes";
+        let message =
+            "with redis.wait-replicas, too few Redis replicas have confirmed the latest writes in time";
         Self::new(ErrorCode::RedisUnavailable, message).with_retry_hint()
     }
 

@@ -96,7 +96,7 @@ impl StoreType {
     }
 }
 
-/// A Redis master whose writes fewer than `redis.wait-replicas` replicas confirm.
+/// A Redis master whose writes too few replicas confirm in time.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -105,8 +105,32 @@ pub struct ReplicaShortfall {
     pub node: String,
     /// The value of `redis.wait-replicas`, or the number of in-sync replicas if that is higher.
     pub required: u32,
+    /// The value of `redis.wait-replicas`.
+    pub configured: u32,
     /// The number of replicas that confirmed a probe in time.
     pub confirmed: u32,
+    /// The addresses of the connected replicas that did not, as the master lists them.
+    pub slow_replicas: Vec<String>,
+}
+
+/// Describes a write that too few replicas have confirmed. The arguments are as in [`ReplicaShortfall`].
+#[must_use]
+pub fn describe_shortfall(
+    required: u32,
+    configured: u32,
+    confirmed: u32,
+    slow_replicas: &[String],
+) -> String {
+    let slow = match slow_replicas {
+        [] => String::new(),
+        [address] => format!("replica {address} is slow, so "),
+        addresses => format!("replicas {} are slow, so ", addresses.join(", ")),
+    };
+    let in_sync = if required > configured { ", and Sentinel can promote any in-sync replica" } else { "" };
+    format!(
+        "{slow}{confirmed} of the {required} replicas confirmed a write in time (redis.wait-replicas is \
+         {configured}{in_sync})"
+    )
 }
 
 /// A group that rejects heartbeats.

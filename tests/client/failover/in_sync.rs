@@ -25,10 +25,14 @@ fn connect(redis: &RedisSentinel) -> Deployment {
     Deployment::new(&settings).unwrap()
 }
 
-/// Writes with `wait-replicas = 1`.
+/// Writes with `wait-replicas = 1`, and waits for less time than a replica needs to leave the set.
 async fn write(deployment: &Deployment) -> Replicated {
+    write_within(deployment, Duration::from_millis(750)).await
+}
+
+async fn write_within(deployment: &Deployment, timeout: Duration) -> Replicated {
     let commands = [redis::cmd("INCR").arg("counter").to_owned()];
-    let wait = ReplicaWait::new(1, COMMAND_TIMEOUT);
+    let wait = ReplicaWait { replicas: 1, timeout };
     let deadline = Instant::now() + COMMAND_TIMEOUT;
     deployment
         .client
@@ -79,7 +83,7 @@ async fn dead_or_frozen_replica_pauses_writes_briefly_whatever_the_timeout() {
         fault(&redis, 1);
         let started = Instant::now();
         assert!(!is_confirmed(&deployment).await);
-        wait_until("one replica is enough", async || is_confirmed(&deployment).await).await;
+        assert!(write_within(&deployment, COMMAND_TIMEOUT).await.into_results()[0].is_ok());
 
         // The limit is four seconds. The fifth is for a busy machine, and ends a default publish.
         assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());

@@ -6,6 +6,7 @@
 mod in_sync;
 mod maintenance;
 mod servers;
+mod slow_replica;
 mod traffic;
 
 use std::sync::Arc;

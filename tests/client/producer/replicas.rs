@@ -13,10 +13,10 @@ async fn builder(primary: &RedisServer) -> ProducerBuilder {
 
 async fn wait_for_waits(primary: &RedisServer, count: u64) {
     let before = primary.call_count("wait");
-    wait_until("the producer resends", async || primary.call_count("wait") >= before + count).await;
+    wait_until("the producer goes on waiting", async || primary.call_count("wait") >= before + count).await;
 }
 
-/// Returns once the publish has been resent several times, and panics if it ends before.
+/// Returns once the publish has had several `WAIT`s, and panics if it ends before.
 async fn assert_waits<F: Future<Output: std::fmt::Debug>>(publish: F, primary: &RedisServer) {
     tokio::select! {
         outcome = publish => panic!("the publish did not wait for the replica: {outcome:?}"),
@@ -41,7 +41,13 @@ async fn frozen_replica_does_not_confirm_a_resend() {
     assert_waits(&mut second, &primary).await;
     primary.exec(&["CLIENT", "KILL", "TYPE", "normal"]);
     assert_waits(&mut second, &primary).await;
-    assert!(replication_error(&producer).contains("0 of the 1 replicas"), "{:?}", producer.health());
+    let reported = wait_until("health reports the shortfall", async || {
+        replication_error(&producer).contains("0 of the 1 replicas")
+    });
+    tokio::select! {
+        outcome = &mut second => panic!("the publish did not wait for the replica: {outcome:?}"),
+        () = reported => {}
+    }
 
     replica.resume();
     second.await.unwrap();

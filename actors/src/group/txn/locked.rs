@@ -113,14 +113,19 @@ async fn commit(
     }
     let (outcome, shortfall) = match lock.renew_if_needed(txn).await {
         Err(not_sent) => (not_sent, None),
-        Ok(()) if replicate => env.store.commit_replicated(group, &lock.token, &proposal.base, write).await,
+        Ok(()) if replicate => {
+            // A heartbeat can wait for the commit ahead and for its own, and has a third of a lease.
+            let max_wait = txn.state.lease(env.settings) / 6;
+            env.store.commit_replicated(group, &lock.token, &proposal.base, write, max_wait).await
+        }
         Ok(()) => (env.store.commit(group, &lock.token, &proposal.base, write).await, None),
     };
     lock::after_write(txn, &outcome);
     let mut committed = txn.check_commit(outcome, proposal, batch, lock.now)?;
     if replicate {
-        env.replication.track(group, shortfall);
-        txn.state.replication = shortfall.map_or(Replication::Confirmed, |_| Replication::Lagging);
+        env.replication.track(group, shortfall.as_ref());
+        txn.state.replication =
+            if shortfall.is_some() { Replication::Lagging } else { Replication::Confirmed };
         if shortfall.is_some() {
             reply::withhold_new_shards(txn, batch, &mut committed.decision);
             committed.is_unreplicated = true;

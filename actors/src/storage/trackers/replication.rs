@@ -16,7 +16,7 @@ pub struct ReplicationTracker(Mutex<BTreeMap<GroupKey, Instant>>);
 
 impl ReplicationTracker {
     /// Tracks the replication result of a group's latest commit.
-    pub(crate) fn track(&self, group: &GroupKey, shortfall: Option<ReplicaShortfall>) {
+    pub(crate) fn track(&self, group: &GroupKey, shortfall: Option<&ReplicaShortfall>) {
         let mut groups = self.0.lock();
         let changed = match shortfall {
             Some(_) => groups.insert(group.clone(), Instant::now()).is_none(),
@@ -24,7 +24,7 @@ impl ReplicationTracker {
         };
         metrics::unreplicated_groups(groups.len());
         match shortfall {
-            Some(ReplicaShortfall { required, confirmed }) => {
+            Some(ReplicaShortfall { required, confirmed, .. }) => {
                 metrics::replica_shortfall();
                 if changed {
                     tracing::warn!(%group, required, confirmed, "commit is under-replicated; withholding new grants");

@@ -12,7 +12,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use rsc_protocol::keys::shard_key;
-use rsc_redis::{CommandError, ConnectionRole, ErrorDetail, RedisClientError, ReplicationError};
+use rsc_redis::{CommandError, ConnectionRole, ErrorDetail, RedisClientError, ReplicaWait, ReplicationError};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
@@ -93,11 +93,25 @@ impl<'a> Outages<'a> {
                 Ok(reply) => {
                     if matches!(reply.stop, Stop::Retry(_)) {
                         self.suspect(shard, since);
+                    } else if reply.outcomes.iter().any(Result::is_ok) {
+                        self.note_write(shard);
                     }
                     return reply;
                 }
                 Err(_) => self.suspect(shard, since),
             }
+        }
+    }
+
+    /// Restarts the outage of a suspect that has accepted a write. Slow replicas delay the probe too.
+    fn note_write(&self, shard: u32) {
+        let mut by_server = self.by_server.lock();
+        if by_server.is_empty() {
+            return;
+        }
+        let server = self.redis.server_of(&shard_key(&self.shared.stream, shard));
+        if let Some(outage) = by_server.get_mut(&server) {
+            outage.since = self.shared.clock.now();
         }
     }
 
@@ -155,12 +169,14 @@ impl<'a> Outages<'a> {
         let invalid_id = "";
         let mut command = ::redis::cmd("XADD");
         command.arg(key).arg(invalid_id).arg("field").arg("value");
-        let replicas = self.shared.replication.required();
+        let wait = ReplicaWait {
+            replicas: self.shared.replication.required(),
+            timeout: self.shared.publish_timeout,
+        };
         let timeout = self.redis.command_timeout();
         // On the default connection, the probe would wait behind the batch that it is to judge.
         let role = ConnectionRole::Bulk;
-        let mut result =
-            self.redis.send_replicated_with_timeout(role, key, &[command], replicas, timeout).await;
+        let mut result = self.redis.send_replicated_with_timeout(role, key, &[command], wait, timeout).await;
         match result.replies.pop().unwrap_or_else(|| Err(CommandError::missing_reply())) {
             Err(CommandError::NotSent(RedisClientError::Misconfigured(_))) => return Ok(()),
             Err(CommandError::NotSent(error) | CommandError::Unknown(error)) => return Err(error),

@@ -121,10 +121,9 @@ impl Health {
     /// The result is cached for one second.
     pub async fn replica_shortfalls(&self) -> Vec<ReplicaShortfall> {
         let missing = self.replicas.check(&self.storage).await;
-        let describe = |(node, rsc_store::ReplicaShortfall { required, confirmed })| ReplicaShortfall {
-            node,
-            required,
-            confirmed,
+        let configured = self.storage.settings.wait_replicas;
+        let describe = |(node, rsc_store::ReplicaShortfall { required, confirmed, slow_replicas })| {
+            ReplicaShortfall { node, required, configured, confirmed, slow_replicas }
         };
         missing.into_iter().map(describe).collect()
     }

@@ -37,7 +37,8 @@ impl ReplicaChecker {
             }
             let mut missing = BTreeMap::new();
             for (node, shortfall) in probes {
-                let count = shortfall.map_or(0, |shortfall| shortfall.required - shortfall.confirmed);
+                let count =
+                    shortfall.as_ref().map_or(0, |shortfall| shortfall.required - shortfall.confirmed);
                 metrics::missing_replicas(&node, count);
                 missing.extend(shortfall.map(|shortfall| (node, shortfall)));
             }

@@ -31,6 +31,13 @@ pub(crate) struct MasterInfo<'a> {
     online_replicas: Vec<Replica<'a>>,
 }
 
+/// A place in one master's replication stream.
+#[derive(Debug)]
+pub(super) struct Position {
+    replication_id: String,
+    offset: u64,
+}
+
 #[derive(Debug)]
 struct Replica<'a> {
     host: &'a str,
@@ -66,6 +73,31 @@ impl<'a> MasterInfo<'a> {
     pub(crate) fn responsive_replicas(&self) -> usize {
         self.online_replicas.iter().filter(|replica| !replica.is_lagging()).count()
     }
+
+    /// Returns the position that follows every write before this reply.
+    pub(super) fn position(&self) -> Position {
+        Position { replication_id: self.replication_id.to_owned(), offset: self.offset }
+    }
+
+    /// Returns whether `position` is this master's. Another master's offsets stand for other writes.
+    pub(super) fn has_produced(&self, position: &Position) -> bool {
+        self.replication_id == position.replication_id
+    }
+
+    /// Counts the replicas that have acknowledged everything up to `position`, which is this master's.
+    pub(super) fn replicas_at(&self, position: &Position) -> u32 {
+        let count = self.online_replicas.iter().filter(|replica| replica.offset >= position.offset).count();
+        u32::try_from(count).unwrap_or(u32::MAX)
+    }
+
+    /// Returns the addresses of the replicas that have not reached `position`, or else of the silent ones.
+    pub(super) fn slow_replicas(&self, position: Option<&Position>) -> Vec<String> {
+        let is_slow = |replica: &&Replica<'_>| match position {
+            Some(position) => replica.offset < position.offset,
+            None => replica.is_lagging(),
+        };
+        self.online_replicas.iter().filter(is_slow).map(Replica::address).collect()
+    }
 }
 
 impl<'a> Replica<'a> {
@@ -81,6 +113,10 @@ impl<'a> Replica<'a> {
             offset: field("offset=")?.parse().ok()?,
             lag_seconds: field("lag=")?.parse().ok()?,
         })
+    }
+
+    fn address(&self) -> String {
+        format!("{}:{}", self.host, self.port)
     }
 
     fn is_lagging(&self) -> bool {
@@ -166,7 +202,7 @@ impl InSyncReplicas {
         let required_offset = self.track_offset(info.offset, sent_at, received_at);
         let mut listed = BTreeMap::<String, Listed>::new();
         for replica in &info.online_replicas {
-            let at_address = listed.entry(format!("{}:{}", replica.host, replica.port)).or_default();
+            let at_address = listed.entry(replica.address()).or_default();
             if replica.is_lagging() {
                 at_address.lagging += 1;
             } else if replica.offset > 0 && replica.offset < required_offset {
@@ -200,20 +236,6 @@ impl InSyncReplicas {
     /// Returns how many replicas must confirm a write, as of the latest reply.
     pub(super) fn required(&self) -> usize {
         (self.listed_count() + self.leave_times().count()).max(self.initial_count)
-    }
-
-    /// Predicts [`Self::required`] after a request that is sent at `now`, if the replicas do not change.
-    pub(super) fn required_at(&self, now: Instant) -> usize {
-        let missing = self.leave_times().filter(|leave_time| now < *leave_time).count();
-        let has_initial_count = self.initial_until.is_none_or(|until| now < until);
-        let initial_count = if has_initial_count { self.initial_count } else { 0 };
-        (self.listed_count() + missing).max(initial_count)
-    }
-
-    /// Returns the next time after `now` at which fewer replicas are required, if the replicas do not change.
-    pub(super) fn next_decrease(&self, now: Instant) -> Option<Instant> {
-        let required = self.required_at(now);
-        self.leave_times().chain(self.initial_until).filter(|time| self.required_at(*time) < required).min()
     }
 
     fn listed_count(&self) -> usize {
@@ -298,14 +320,8 @@ mod tests {
         let mut timeline = Timeline::new(0);
         timeline.required_after(0, &[A, B]);
         assert_eq!(timeline.required_after(60_000, &[B]), 2);
-        assert_eq!(timeline.set.next_decrease(timeline.at(60_000)), Some(timeline.at(63_000)));
         assert_eq!(timeline.required_after(62_999, &[A_LOADING, B]), 2);
-
-        // Time alone removes no replica.
-        assert_eq!(timeline.set.required_at(timeline.at(63_000)), 1);
-        assert_eq!(timeline.set.required(), 2);
         assert_eq!(timeline.required_after(63_000, &[A_LOADING, B]), 1);
-        assert_eq!(timeline.set.next_decrease(timeline.at(63_000)), None);
     }
 
     #[test]
@@ -346,9 +362,8 @@ mod tests {
     #[test]
     fn new_client_requires_the_sentinels_count_for_three_seconds() {
         let mut timeline = Timeline::new(2);
-        assert_eq!(timeline.set.required_at(timeline.at(5_000)), 2);
+        assert_eq!(timeline.set.required(), 2);
         assert_eq!(timeline.required_after(5_000, &[B]), 2);
-        assert_eq!(timeline.set.next_decrease(timeline.at(5_000)), Some(timeline.at(8_000)));
         assert_eq!(timeline.required_after(7_999, &[B]), 2);
         assert_eq!(timeline.required_after(8_000, &[B]), 1);
     }
@@ -359,6 +374,20 @@ mod tests {
         timeline.required_after(0, &[A, B]);
         timeline.replication_id = "new";
         assert_eq!(timeline.required_after(1, &[B]), 1);
+    }
+
+    #[test]
+    fn offsets_count_only_on_the_master_that_has_produced_them() {
+        let text = |id| {
+            format!("role:master\nmaster_replid:{id}\nslave0:{A_BEHIND}\nslave1:{B}\nmaster_repl_offset:42")
+        };
+        let old = text("old");
+        let master = MasterInfo::parse(&old).unwrap();
+        let position = master.position();
+        assert_eq!(master.replicas_at(&position), 1);
+        assert_eq!(master.slow_replicas(Some(&position)), ["::1:1"]);
+        assert!(master.has_produced(&position));
+        assert!(!MasterInfo::parse(&text("new")).unwrap().has_produced(&position));
     }
 
     #[test]

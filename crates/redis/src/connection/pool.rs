@@ -3,10 +3,10 @@
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 use parking_lot::Mutex;
 use redis::Cmd;
+use tokio::time::Instant;
 
 use super::dial::Dialer;
 use super::reconnect::{Connection, Deadlines, Target};
@@ -35,10 +35,10 @@ pub struct Node {
     rounds: Arc<Rounds>,
     /// Indexed by Redis key.
     blocking: Mutex<HashMap<String, Arc<Connection>>>,
-    dialer: Arc<Dialer>,
+    pub(crate) dialer: Arc<Dialer>,
     pub(crate) target: Target,
-    /// Whether too few replicas confirmed the last `WAIT` on this server.
-    pub(crate) replicas_lagging: AtomicBool,
+    /// When this server's replicas were last found to lag, unless they have caught up since.
+    pub(crate) replicas_lagged_at: Mutex<Option<Instant>>,
 }
 
 impl Node {
@@ -53,7 +53,7 @@ impl Node {
             blocking: Mutex::default(),
             dialer: Arc::clone(dialer),
             target: target.clone(),
-            replicas_lagging: AtomicBool::new(false),
+            replicas_lagged_at: Mutex::default(),
         }
     }
 

@@ -4,7 +4,6 @@
 //! thus apply in order, and a late one from a former master cannot replace the new master's set.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -12,10 +11,6 @@ use tokio::time::Instant;
 use super::in_sync::{InSyncReplicas, MasterInfo};
 use super::reconnect::{Connection, MasterResolver, Reply};
 use crate::values::text;
-
-/// The longest `WAIT` for replicas beyond `wait-replicas`. The loss of one shows only afterwards, and
-/// must not pause writes for four seconds.
-const MAX_WAIT: Duration = Duration::from_millis(750);
 
 /// Applies the master's replies to the set of its in-sync replicas.
 #[derive(Debug)]
@@ -93,13 +88,5 @@ impl ReplicaWatch {
     /// Returns the number of replicas that must have confirmed the writes before the latest reply.
     pub(super) fn required(&self) -> u32 {
         u32::try_from(self.state.lock().replicas.required()).unwrap_or(u32::MAX)
-    }
-
-    /// Returns for how many replicas to wait at `now`, and for how long at most.
-    pub(super) fn plan_wait(&self, now: Instant) -> (u32, Duration) {
-        let replicas = &self.state.lock().replicas;
-        let count = u32::try_from(replicas.required_at(now)).unwrap_or(u32::MAX);
-        let limit = replicas.next_decrease(now).map_or(MAX_WAIT, |time| MAX_WAIT.min(time - now));
-        (count, limit)
     }
 }

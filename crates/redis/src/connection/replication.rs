@@ -2,10 +2,16 @@
 //!
 //! `WAIT` covers the writes of its own connection and blocks that connection, so the waits of
 //! concurrent callers would add up. Each server therefore has one *round* in flight: a pipeline with
-//! the commands of all callers that were ready, followed by one `WAIT`.
+//! the commands of all callers that were ready, followed by one short `WAIT` and `INFO`.
 //!
-//! Behind sentinels, a round also needs every [in-sync replica](super::in_sync), and ends with `INFO`.
+//! A write that a slow replica has not confirmed stays for the next rounds, and is not sent again. One
+//! long `WAIT` would delay all other callers, and hide the loss of a replica or of the connection.
+//! Before Redis 7.2, a later `WAIT` also waits for everything that other clients have written since, so
+//! the replicas' offsets in `INFO` confirm such a write too.
+//!
+//! Behind sentinels, a write also needs every [in-sync replica](super::in_sync).
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
@@ -15,53 +21,37 @@ use redis::{Cmd, Value};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-use super::in_sync::MasterInfo;
+use super::in_sync::{MasterInfo, Position};
 use super::reconnect::{Connection, Deadlines, Reply, Target};
 use super::replica_watch::ReplicaWatch;
 use crate::error::{Cause, CommandError, ErrorDetail, RedisClientError, ReplicationError};
+use crate::values::text;
 
 /// How often the in-sync replicas are refreshed between rounds.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The arguments of `WAIT`.
+/// The `WAIT` of one round while the replicas respond. An idle server may take 100 ms to end it.
+const ROUND_WAIT: Duration = Duration::from_millis(20);
+
+/// How long a caller whose time is up waits for the last round, which tells it what was missing.
+const LAST_ROUND_GRACE: Duration = Duration::from_millis(200);
+
+/// The replicas that a write waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicaWait {
     /// The least number of replicas that must confirm a write. With 0, no `WAIT` is sent. Otherwise a
     /// master behind sentinels also needs every in-sync replica (protocol: "In-sync replicas").
     pub replicas: u32,
-    /// How long the server waits for them.
+    /// How long after the call they may confirm it. This can exceed the deadline for the master's reply.
+    ///
+    /// While `INFO` does not list that many responsive replicas, the master may have been replaced. The
+    /// write then gets only one `WAIT`, for a quarter of the time that the master has for its reply.
     pub timeout: Duration,
 }
 
 impl ReplicaWait {
-    /// Waits for a quarter of `command_timeout`, which leaves time for the round ahead.
-    #[must_use]
-    pub fn new(replicas: u32, command_timeout: Duration) -> Self {
-        ReplicaWait { replicas, timeout: command_timeout / 4 }
-    }
-
-    fn command(self) -> Cmd {
-        // A timeout of 0 would block forever.
-        let timeout_ms = u64::try_from(self.timeout.as_millis()).unwrap_or(u64::MAX).max(1);
-        redis::cmd("WAIT").arg(self.replicas).arg(timeout_ms).to_owned()
-    }
-
-    /// Interprets the reply to `WAIT`.
-    fn check(self, reply: Option<&Reply>, in_sync_replicas: u32) -> Result<(), ReplicationError> {
-        let required = self.replicas.max(in_sync_replicas);
-        let confirmed = match reply {
-            Some(Ok(Value::Int(count))) => u32::try_from(*count).unwrap_or(0),
-            Some(Err(error)) if error.rules_out_wait() => {
-                return Err(ReplicationError::WaitUnavailable(Box::new(error.clone())));
-            }
-            // For example, the server became a replica while it waited.
-            _ => 0,
-        };
-        if confirmed < required {
-            return Err(ReplicationError::Shortfall { required, confirmed });
-        }
-        Ok(())
-    }
+    /// Waits for no replica.
+    pub const NONE: Self = ReplicaWait { replicas: 0, timeout: Duration::ZERO };
 }
 
 /// The result of [`send_replicated`](crate::RedisClient::send_replicated).
@@ -106,6 +96,8 @@ pub(crate) struct Rounds {
     queue: Mutex<Queue>,
     /// Only for a master behind sentinels. It starts with the first round.
     watch: Option<ReplicaWatch>,
+    /// The number of responsive replicas after the last round. Before the first, enough are assumed.
+    responsive_replicas: AtomicUsize,
 }
 
 #[derive(Debug, Default)]
@@ -120,7 +112,12 @@ struct Queue {
 struct Request {
     id: u64,
     commands: Vec<Cmd>,
-    wait: ReplicaWait,
+    /// See [`ReplicaWait::replicas`].
+    replicas: u32,
+    /// When the caller stops waiting for the replicas.
+    confirm_by: Instant,
+    /// How long the master may take to answer one round.
+    reply_timeout: Duration,
     send_by: Instant,
     /// `send_by` on a clock that keeps running while the machine is suspended.
     send_by_wall_clock: SystemTime,
@@ -135,9 +132,90 @@ impl Request {
         self.send_by.saturating_duration_since(Instant::now()).min(by_wall_clock)
     }
 
+    /// Returns whether this many responsive replicas can still confirm the request, however slow they are.
+    fn can_be_confirmed_by(&self, responsive_replicas: usize) -> bool {
+        usize::try_from(self.replicas).is_ok_and(|replicas| replicas <= responsive_replicas)
+    }
+
+    /// Returns the longest `WAIT` that the request allows in a round that starts at `now`.
+    fn max_wait(&self, responsive_replicas: usize, now: Instant) -> Duration {
+        let wait =
+            if self.can_be_confirmed_by(responsive_replicas) { ROUND_WAIT } else { self.reply_timeout / 4 };
+        // A connection that waits must not look like one that was dropped.
+        let wait = self.max_silence.map_or(wait, |limit| wait.min(limit / 2));
+        wait.min(self.confirm_by.saturating_duration_since(now))
+    }
+
     fn finish(self, replies: NodeReplies) {
         // The caller may have given up.
         drop(self.reply.send(replies));
+    }
+}
+
+/// A request that the master has executed, and that waits for the replicas.
+struct Written {
+    request: Request,
+    replies: Vec<Reply>,
+    /// The [generation](Connection::generation) of the connection that has carried it.
+    generation: u64,
+    /// The master's position after the request. `None` during its own round, and without `INFO`.
+    position: Option<Position>,
+    /// The result of the last round that could have confirmed the request.
+    unconfirmed: Option<ReplicationError>,
+}
+
+impl Written {
+    fn finish(self) {
+        self.request.finish(NodeReplies { replies: Ok(self.replies), unconfirmed: self.unconfirmed });
+    }
+}
+
+/// The replies to a round's `WAIT` and `INFO`.
+struct Confirmations<'a> {
+    generation: u64,
+    wait_reply: Option<Reply>,
+    /// `None` if `INFO` is denied, or the server is no master.
+    master: Option<MasterInfo<'a>>,
+    in_sync_replicas: u32,
+}
+
+impl Confirmations<'_> {
+    /// Returns whether the round has used the connection and the master that executed `written`.
+    fn cover(&self, written: &Written) -> bool {
+        let is_same_master = match (&self.master, &written.position) {
+            (Some(master), Some(position)) => master.has_produced(position),
+            _ => true,
+        };
+        is_same_master && self.generation == written.generation
+    }
+
+    /// Returns the result of `WAIT`. It fails if the server has become a replica, for example.
+    fn wait_count(&self) -> Option<u32> {
+        match self.wait_reply {
+            Some(Ok(Value::Int(count))) => u32::try_from(count).ok(),
+            _ => None,
+        }
+    }
+
+    /// Checks that enough replicas have a write that the round [covers](Self::cover).
+    fn check(&self, written: &Written) -> Result<(), ReplicationError> {
+        if let Some(Err(error)) = &self.wait_reply
+            && error.rules_out_wait()
+        {
+            return Err(ReplicationError::WaitUnavailable(Box::new(error.clone())));
+        }
+        let configured = written.request.replicas;
+        let required = configured.max(self.in_sync_replicas);
+        let progress = self.master.as_ref().zip(written.position.as_ref());
+        let by_offset = progress.map_or(0, |(master, position)| master.replicas_at(position));
+        let confirmed = self.wait_count().map_or(0, |count| count.max(by_offset));
+        if confirmed >= required {
+            return Ok(());
+        }
+        let slow_replicas =
+            self.master.as_ref().map(|master| master.slow_replicas(written.position.as_ref()));
+        let slow_replicas = slow_replicas.unwrap_or_default();
+        Err(ReplicationError::Shortfall { required, configured, confirmed, slow_replicas })
     }
 }
 
@@ -147,7 +225,7 @@ impl Rounds {
             Target::Master(sentinels) => Some(ReplicaWatch::new(Arc::clone(sentinels))),
             Target::Server(_) => None,
         };
-        Rounds { connection, queue: Mutex::default(), watch }
+        Rounds { connection, queue: Mutex::default(), watch, responsive_replicas: usize::MAX.into() }
     }
 
     /// Sends `commands` in the next round.
@@ -159,12 +237,16 @@ impl Rounds {
     ) -> NodeReplies {
         let Some(send_by) = deadlines.send_deadline() else { return self.too_late() };
         let (reply, mut receiver) = oneshot::channel();
+        let now = Instant::now();
+        let confirm_by = now + wait.timeout;
         let mut request = Request {
             id: 0,
             commands,
-            wait,
+            replicas: wait.replicas,
+            confirm_by,
+            reply_timeout: deadlines.deadline().saturating_duration_since(now),
             send_by,
-            send_by_wall_clock: SystemTime::now() + send_by.saturating_duration_since(Instant::now()),
+            send_by_wall_clock: SystemTime::now() + send_by.saturating_duration_since(now),
             deadline: deadlines.deadline(),
             max_silence: deadlines.max_silence(),
             reply,
@@ -186,7 +268,7 @@ impl Rounds {
             if self.withdraw(id) {
                 return self.too_late();
             }
-            received = timeout_at(deadlines.deadline(), receiver).await;
+            received = timeout_at(deadlines.deadline().max(confirm_by + LAST_ROUND_GRACE), receiver).await;
         }
         let cause = match received {
             Ok(Ok(replies)) => return replies,
@@ -209,7 +291,8 @@ impl Rounds {
     }
 
     async fn send_rounds(self: Arc<Self>) {
-        while let Some(deadline) = self.latest_deadline() {
+        let mut waiting = Vec::new();
+        while let Some(deadline) = self.latest_deadline(&waiting) {
             // Connect first, so that the requests are sent right after their deadlines are checked.
             let connected = self.prepare(deadline).await;
             let queued = std::mem::take(&mut self.queue.lock().requests);
@@ -223,7 +306,10 @@ impl Rounds {
                     Ok(()) => round.push(request),
                 }
             }
-            self.send_round(round).await;
+            if connected.is_err() {
+                waiting.drain(..).for_each(Written::finish);
+            }
+            waiting = self.send_round(round, waiting).await;
         }
     }
 
@@ -258,39 +344,34 @@ impl Rounds {
         })
     }
 
-    /// Returns the latest deadline in the queue. If it is empty, the sending task must end.
-    fn latest_deadline(&self) -> Option<Instant> {
+    /// Returns the latest deadline for the next round. If nothing is queued or `waiting`, the sending task
+    /// must end.
+    fn latest_deadline(&self, waiting: &[Written]) -> Option<Instant> {
         let mut queue = self.queue.lock();
-        queue.has_sender = !queue.requests.is_empty();
-        queue.requests.iter().map(|request| request.deadline).max()
+        let deadline = reply_deadline(&queue.requests, waiting);
+        queue.has_sender = deadline.is_some();
+        deadline
     }
 
-    async fn send_round(&self, mut round: Vec<Request>) {
-        let Some(first) = round.first() else { return };
-        let mut wait = first.wait;
-        let mut deadline = first.deadline;
-        for request in &round {
-            wait.replicas = wait.replicas.max(request.wait.replicas);
-            wait.timeout = wait.timeout.min(request.wait.timeout);
-            deadline = deadline.max(request.deadline);
-        }
-        let max_silence = round.iter().filter_map(|request| request.max_silence).min();
-        // A connection that waits must not look like one that was dropped.
-        wait.timeout = max_silence.map_or(wait.timeout, |limit| wait.timeout.min(limit / 2));
+    /// Sends the commands of `round`, and returns the writes that go on waiting for the replicas.
+    async fn send_round(&self, mut round: Vec<Request>, mut waiting: Vec<Written>) -> Vec<Written> {
+        let Some(deadline) = reply_deadline(&round, &waiting) else { return Vec::new() };
         let sent_at = Instant::now();
-        if let Some((in_sync_replicas, limit)) = self.watch.as_ref().map(|watch| watch.plan_wait(sent_at))
-            && in_sync_replicas > wait.replicas
-        {
-            wait = ReplicaWait { replicas: in_sync_replicas, timeout: wait.timeout.min(limit) };
-        }
+        let responsive_before = self.responsive_replicas.load(Ordering::Relaxed);
+        let requests = || round.iter().chain(waiting.iter().map(|written| &written.request));
+        let replicas = requests().map(|request| request.replicas).fold(self.in_sync_replicas(), u32::max);
+        let timeout = requests().map(|request| request.max_wait(responsive_before, sent_at)).min();
+        let max_silence = requests().filter_map(|request| request.max_silence).min();
 
         let counts: Vec<usize> = round.iter().map(|request| request.commands.len()).collect();
         let mut commands: Vec<Cmd> =
             round.iter_mut().flat_map(|request| request.commands.drain(..)).collect();
         let own_commands_start = commands.len();
-        commands.push(wait.command());
-        commands.extend(self.watch.as_ref().map(|_| MasterInfo::command()));
-        let send_budget = || round.iter().map(Request::time_to_send).min().unwrap_or_default();
+        commands.extend([wait_command(replicas, timeout.unwrap_or_default()), MasterInfo::command()]);
+        let send_budget = || {
+            let time_to_send = round.iter().map(Request::time_to_send).min();
+            time_to_send.unwrap_or_else(|| deadline.saturating_duration_since(Instant::now()))
+        };
         let deadlines = Deadlines::with_send_budget(&send_budget, deadline).with_max_silence(max_silence);
         let result = self.connection.pipeline(&commands, deadlines).await;
 
@@ -298,20 +379,82 @@ impl Rounds {
             Ok(replies) => replies,
             Err(failure) => {
                 round.into_iter().for_each(|request| request.finish(Err(failure.clone()).into()));
-                return;
+                waiting.into_iter().for_each(Written::finish);
+                return Vec::new();
             }
         };
         let mut own_replies = replies.split_off(own_commands_start.min(replies.len())).into_iter();
         let wait_reply = own_replies.next();
+        let info_reply = own_replies.next();
+        let info = info_reply.clone().and_then(|reply| text(reply.ok()?).ok());
         // `WAIT` counts any replica. One that is new to the set must not stand in for a missing one.
-        if let Some((watch, info)) = self.watch.as_ref().zip(own_replies.next()) {
-            watch.observe(info, sent_at);
+        if let Some((watch, info_reply)) = self.watch.as_ref().zip(info_reply) {
+            watch.observe(info_reply, sent_at);
         }
-        let in_sync_replicas = self.watch.as_ref().map_or(0, ReplicaWatch::required);
+        let confirmations = Confirmations {
+            generation: self.connection.generation(),
+            wait_reply,
+            master: info.as_deref().and_then(MasterInfo::parse),
+            in_sync_replicas: self.in_sync_replicas(),
+        };
+        let responsive = confirmations.master.as_ref().map_or(0, MasterInfo::responsive_replicas);
+        self.responsive_replicas.store(responsive, Ordering::Relaxed);
+
         let mut replies = replies.into_iter();
-        for (request, count) in round.into_iter().zip(counts) {
-            let unconfirmed = request.wait.check(wait_reply.as_ref(), in_sync_replicas).err();
-            request.finish(NodeReplies { replies: Ok(replies.by_ref().take(count).collect()), unconfirmed });
+        waiting.extend(round.into_iter().zip(counts).map(|(request, count)| Written {
+            request,
+            replies: replies.by_ref().take(count).collect(),
+            generation: confirmations.generation,
+            position: None,
+            unconfirmed: None,
+        }));
+        // A write that has had only a short `WAIT` when the replicas stop responding still gets the long one.
+        settle(waiting, &confirmations, responsive.max(responsive_before))
+    }
+
+    fn in_sync_replicas(&self) -> u32 {
+        self.watch.as_ref().map_or(0, ReplicaWatch::required)
+    }
+}
+
+/// Returns the deadline for the reply to a round that starts now, or `None` if no round is needed.
+fn reply_deadline(new: &[Request], waiting: &[Written]) -> Option<Instant> {
+    let now = Instant::now();
+    let of_waiting = waiting.iter().map(|written| now + written.request.reply_timeout);
+    new.iter().map(|request| request.deadline).chain(of_waiting).max()
+}
+
+fn wait_command(replicas: u32, timeout: Duration) -> Cmd {
+    // A timeout of 0 would block forever.
+    let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX).max(1);
+    redis::cmd("WAIT").arg(replicas).arg(timeout_ms).to_owned()
+}
+
+/// Answers the writes that are confirmed or have no reason to wait any longer. Returns the others.
+fn settle(
+    writes: Vec<Written>,
+    confirmations: &Confirmations<'_>,
+    responsive_replicas: usize,
+) -> Vec<Written> {
+    let now = Instant::now();
+    let mut waiting = Vec::new();
+    for mut written in writes {
+        if !confirmations.cover(&written) {
+            written.finish();
+            continue;
+        }
+        written.unconfirmed = confirmations.check(&written).err();
+        let request = &written.request;
+        let has_time = now < request.confirm_by && !request.reply.is_closed();
+        let has_replicas =
+            confirmations.wait_count().is_some() && request.can_be_confirmed_by(responsive_replicas);
+        if written.unconfirmed.is_some() && has_time && has_replicas {
+            written.position =
+                written.position.or_else(|| confirmations.master.as_ref().map(MasterInfo::position));
+            waiting.push(written);
+        } else {
+            written.finish();
         }
     }
+    waiting
 }

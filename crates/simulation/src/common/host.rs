@@ -241,6 +241,7 @@ impl MetadataStore for SimHost {
         _: &MutexToken,
         _: &StoreVersion,
         _: &Write,
+        _: Duration,
     ) -> (WriteOutcome, Option<ReplicaShortfall>) {
         (WriteOutcome::NotApplied(not_simulated()), None)
     }

@@ -198,12 +198,22 @@ pub enum RenewOutcome {
 }
 
 /// Too few replicas confirmed a write, so a failover may lose it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaShortfall {
     /// `redis.wait-replicas`, or the number of in-sync replicas if that is higher.
     pub required: u32,
     /// The number of replicas that confirmed the write.
     pub confirmed: u32,
+    /// The addresses of the connected replicas that did not, as far as they are known.
+    pub slow_replicas: Vec<String>,
+}
+
+impl ReplicaShortfall {
+    /// The shortfall of a write about whose `required` replicas nothing is known.
+    #[must_use]
+    pub fn unknown(required: u32) -> Self {
+        ReplicaShortfall { required, confirmed: 0, slow_replicas: Vec::new() }
+    }
 }
 
 /// Problems that make a reachable store unusable.

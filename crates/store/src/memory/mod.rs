@@ -387,6 +387,7 @@ impl MetadataStore for MemoryStore {
         token: &MutexToken,
         expected: &StoreVersion,
         write: &Write,
+        _max_wait: Duration,
     ) -> (WriteOutcome, Option<ReplicaShortfall>) {
         (self.commit(group, token, expected, write).await, None)
     }

@@ -1,6 +1,7 @@
 //! The three commit paths: locked, replicated (`redis.wait-replicas`) and lock-free lease renewal.
 
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use rsc_core::{StoreVersion, Write};
 use rsc_protocol::{GroupKey, Timestamp};
@@ -99,6 +100,7 @@ pub(super) async fn commit_replicated(
     token: &MutexToken,
     expected: &StoreVersion,
     write: &Write,
+    max_wait: Duration,
 ) -> (WriteOutcome, Option<ReplicaShortfall>) {
     let required = store.replication.required();
     if required == 0 {
@@ -107,7 +109,7 @@ pub(super) async fn commit_replicated(
     let call = CommitCall::new(store, group, token, expected, write);
     let started = Instant::now();
     let deadline = started + store.command_timeout;
-    let send = |script| store.replication.commit(&store.client, &call.keys[0], script, deadline);
+    let send = |script| store.replication.commit(&store.client, &call.keys[0], script, max_wait, deadline);
     let by_hash = script_call("EVALSHA", &SCRIPTS.commit.sha, &call.keys(), &call.arguments);
     let span = metrics::span("commit_replicated", &call.keys[0]);
     let mut reply = send(by_hash).instrument(span.clone()).await;
@@ -121,7 +123,7 @@ pub(super) async fn commit_replicated(
         Ok((value, shortfall)) => (Ok(value), shortfall),
         Err(error) => {
             let error = store.diagnose(error, &call.keys()).await;
-            (Err(error), Some(ReplicaShortfall { required, confirmed: 0 }))
+            (Err(error), Some(ReplicaShortfall::unknown(required)))
         }
     };
     let outcome = store.write_outcome(reply, &call.keys[1], call.version);

@@ -22,6 +22,8 @@ use crate::api::types::ReplicaShortfall;
 
 /// `WAIT` timeout of a commit while the replicas are known to lag.
 const LAGGING_WAIT_TIMEOUT: Duration = Duration::from_millis(20);
+/// How long the replicas are known to lag. After that, commits find out whether they are merely slow.
+const LAGGING_FOR: Duration = Duration::from_secs(3);
 /// Health requests wait for a probe.
 const MAX_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -53,7 +55,9 @@ pub(super) struct Replication {
 
 impl Replication {
     pub(super) fn new(settings: &RedisSettings) -> Self {
-        let wait = ReplicaWait::new(settings.wait_replicas, settings.command_timeout);
+        // The rest of the command timeout is for the master's own reply.
+        let wait =
+            ReplicaWait { replicas: settings.wait_replicas, timeout: settings.command_timeout * 2 / 3 };
         Replication { wait, keys: settings.keys.clone() }
     }
 
@@ -118,14 +122,16 @@ impl Replication {
         client: &RedisClient,
         key: &str,
         script: Cmd,
+        max_wait: Duration,
         deadline: Instant,
     ) -> Result<(Value, Option<ReplicaShortfall>), CommandError> {
         // Heartbeats must not each wait in full for replicas that are away.
-        let limit = if client.replicas_lagging(key) { LAGGING_WAIT_TIMEOUT } else { Duration::MAX };
+        let is_lagging = client.replicas_lagged_ago(key).is_some_and(|ago| ago < LAGGING_FOR);
+        let limit = if is_lagging { LAGGING_WAIT_TIMEOUT } else { max_wait };
         let Replicated { mut replies, unconfirmed } =
             self.send(client, key, &[script], limit, deadline).await;
         let value = replies.pop().ok_or_else(CommandError::missing_reply)??;
-        Ok((value, unconfirmed.map(|error| self.shortfall(&error))))
+        Ok((value, unconfirmed.map(|error| self.shortfall(error))))
     }
 
     async fn send_one_confirmed(
@@ -170,7 +176,7 @@ impl Replication {
         }
     }
 
-    /// Sends `commands` and a `WAIT` of at most `limit`, and records whether the replicas lag.
+    /// Sends `commands`, waits for the replicas for at most `limit`, and records whether they lag.
     async fn send(
         &self,
         client: &RedisClient,
@@ -182,7 +188,9 @@ impl Replication {
         let wait = ReplicaWait { timeout: self.wait.timeout.min(limit), ..self.wait };
         let sent =
             client.send_replicated(ConnectionRole::Default, key, commands, wait, deadline.into()).await;
-        if sent.replies.last().is_some_and(Result::is_ok) {
+        // Replicas that miss a shortened wait may still be quick enough for a full one.
+        let is_conclusive = sent.unconfirmed.is_none() || wait == self.wait;
+        if is_conclusive && sent.replies.last().is_some_and(Result::is_ok) {
             client.set_replicas_lagging(key, sent.unconfirmed.is_some());
         }
         sent
@@ -195,12 +203,14 @@ impl Replication {
         script_call::<&str>("EVAL", include_str!("lua/marker.lua"), &[&marker], &[])
     }
 
-    fn shortfall(&self, error: &ReplicationError) -> ReplicaShortfall {
-        match *error {
-            ReplicationError::Shortfall { required, confirmed } => ReplicaShortfall { required, confirmed },
-            ReplicationError::WaitUnavailable(ref error) => {
+    fn shortfall(&self, error: ReplicationError) -> ReplicaShortfall {
+        match error {
+            ReplicationError::Shortfall { required, confirmed, slow_replicas, .. } => {
+                ReplicaShortfall { required, confirmed, slow_replicas }
+            }
+            ReplicationError::WaitUnavailable(error) => {
                 tracing::warn!(error = error.message, "WAIT was rejected; redis.wait-replicas requires it");
-                ReplicaShortfall { required: self.required(), confirmed: 0 }
+                ReplicaShortfall::unknown(self.required())
             }
         }
     }
@@ -218,7 +228,7 @@ impl RedisStore {
             let marker = [replication.marker(&key)];
             let sent = replication.send(&self.client, &key, &marker, MAX_PROBE_TIMEOUT, deadline).await;
             sent.replies.first()?.as_ref().ok()?;
-            let shortfall = sent.unconfirmed.map(|error| replication.shortfall(&error));
+            let shortfall = sent.unconfirmed.map(|error| replication.shortfall(error));
             Some((self.client.owner_name(&key)?, shortfall))
         });
         join_all(probes).await.into_iter().flatten().collect()
