@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use rsc_testkit::{Proxy, wait_until};
+use rsc_testkit::{Proxy, Stream, wait_until};
 use tokio::sync::Semaphore;
 
 use crate::support::{
@@ -31,7 +31,58 @@ async fn watches_256_shards_with_three_connections() {
     assert_eq!(redis.client_ports("rsc-consumer").await.len(), 3);
 }
 
-/// The message does not wait for the periodic read, which comes every 5 s.
+/// Two of the consumers read the same shard in different groups.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn consumers_of_a_process_share_three_connections_until_the_last_is_dropped() {
+    let (redis, daemon, _stream, log) = setup(1).await;
+    let _mail = Stream::create(&daemon.api(), "mail", 1, &["g", "audit"]).await;
+    let mut consumers = Vec::new();
+    for (stream, group) in [("orders", "g"), ("mail", "g"), ("mail", "audit")] {
+        let builder = consumer_builder(&daemon, &redis, &log, "a").stream(stream).group(group);
+        consumers.push(builder.start(recording_handler(&log)).await.unwrap());
+    }
+    let connections = async || redis.client_ports("rsc-consumer").await.len();
+    add_message(&redis, 0, 0).await;
+    redis.exec(&["XADD", "mail:0", "*", "number", "1"]);
+    log.wait_for_messages(3).await;
+    wait_until("one read blocks", async || redis.info("clients").unwrap()["blocked_clients"] == "1").await;
+    assert_eq!(connections().await, 3);
+
+    // This consumer has opened the connections.
+    consumers.remove(0).stop().await;
+    redis.exec(&["XADD", "mail:0", "*", "number", "2"]);
+    log.wait_for_messages(5).await;
+    assert_eq!(log.numbers()[3..], [2, 2]);
+
+    drop(consumers);
+    wait_until("the connections are closed", async || connections().await == 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn idle_shards_cost_no_commands_of_their_own() {
+    const SHARDS: u32 = 32;
+    let (redis, daemon, _stream, log) = setup(SHARDS).await;
+    let builder = consumer_builder(&daemon, &redis, &log, "a").max_retry_delay(ms(1_000));
+    let consumer = builder.start(recording_handler(&log)).await.unwrap();
+    add_messages(&redis, SHARDS, 0..64).await;
+    log.wait_for_messages(64).await;
+
+    // A shard with unfinished messages would be swept every second, and read every five.
+    let count =
+        || ["xreadgroup", "xinfo|consumers"].map(|command| redis.call_count(command)).iter().sum::<u64>();
+    wait_until("six seconds pass with hardly any command", async || {
+        let before = count();
+        tokio::time::sleep(ms(6_000)).await;
+        count() - before <= 2
+    })
+    .await;
+
+    add_messages(&redis, SHARDS, 64..96).await;
+    log.wait_for_messages(96).await;
+    consumer.stop().await;
+}
+
+/// The message does not wait for the periodic read, which comes after 5 s.
 #[tokio::test]
 async fn message_wakes_idle_shard() {
     let (redis, daemon, _stream, log) =
@@ -108,4 +159,30 @@ async fn takeover_copes_with_deleted_messages_and_slow_housekeeping() {
     assert_eq!(log.numbers(), [4_998, 4_999, 5_000]);
     wait_until_acked(&redis, 1).await;
     assert_eq!(pending_entries(&redis, 0).await, []);
+}
+
+mod exclusive {
+    use rsc_client::consumer::Consumer;
+    use rsc_testkit::{Daemon, RedisServer, Stream, wait_until};
+
+    use crate::support::{EventLog, ms, recording_handler, wait_for_heartbeats};
+
+    /// With the longest names, the progress of 2,000 shards alone would exceed the limit of a request body.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn heartbeats_stay_small_with_many_shards_and_long_names() {
+        const SHARDS: u32 = 2_000;
+        let redis = RedisServer::start();
+        let daemon = Daemon::redis(&redis).long_lease().start();
+        let name = "s".repeat(500);
+        Stream::create(&daemon.api(), &name, SHARDS, &["g"]).await;
+        let builder =
+            Consumer::builder().coordinator(daemon.url()).redis(redis.url()).stream(&name).group("g");
+        let builder = builder.command_timeout(ms(30_000));
+        let consumer = builder.start(recording_handler(&EventLog::default())).await.unwrap();
+
+        wait_until("all shards are owned", async || consumer.owned_shards().len() == SHARDS as usize).await;
+        wait_for_heartbeats(&consumer, 2).await;
+
+        assert!(!consumer.stop().await.unconfirmed);
+    }
 }

@@ -1,6 +1,6 @@
 //! Limits the memory that buffered messages use across all shards.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::session::{SessionId, Task};
@@ -23,6 +23,8 @@ pub(super) struct Budget {
     reserved: usize,
     /// In order of arrival.
     waiting: VecDeque<Loader>,
+    /// The loaders in `waiting`, which can be thousands.
+    is_waiting: BTreeSet<Loader>,
     /// The bytes in use when [`Self::observe`] was last called.
     last_used: usize,
     /// Since when the first waiting loader has seen no memory become free.
@@ -36,6 +38,7 @@ impl Budget {
             reservations: BTreeMap::new(),
             reserved: 0,
             waiting: VecDeque::new(),
+            is_waiting: BTreeSet::new(),
             last_used: 0,
             stalled_since: Duration::ZERO,
         }
@@ -63,13 +66,14 @@ impl Budget {
         if self.waiting.is_empty() {
             self.stalled_since = demand.now;
         }
-        if !self.waiting.contains(&loader) {
+        if self.is_waiting.insert(loader) {
             self.waiting.push_back(loader);
         }
         if self.next_to_serve(demand) != Some(loader) {
             return false;
         }
         self.waiting.pop_front();
+        self.is_waiting.remove(&loader);
         self.stalled_since = demand.now;
         self.reservations.insert(loader, bytes);
         self.reserved += bytes;
@@ -79,7 +83,9 @@ impl Budget {
     /// Ends a loader's reservation or its wait, if it has either.
     pub(super) fn release(&mut self, loader: Loader) {
         self.reserved -= self.reservations.remove(&loader).unwrap_or(0);
-        self.waiting.retain(|other| *other != loader);
+        if self.is_waiting.remove(&loader) {
+            self.waiting.retain(|other| *other != loader);
+        }
     }
 
     /// Returns the waiting loader that would get its reservation now.

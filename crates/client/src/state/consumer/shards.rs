@@ -50,8 +50,8 @@ impl Shards {
         reported: &BTreeSet<u32>,
     ) -> Changes {
         self.states.retain(|shard, state| *state != ShardState::Drained || !reported.contains(shard));
-        let is_assigned = |shard: u32| assigned.iter().any(|one| one.shard_index == shard);
-        let drained = self.drain_where(|shard| !is_assigned(shard));
+        let assigned: BTreeSet<u32> = assigned.iter().map(|shard| shard.shard_index).collect();
+        let drained = self.drain_where(|shard| !assigned.contains(&shard));
         Changes { started: Vec::new(), drained }
     }
 

@@ -2,6 +2,7 @@
 //!
 //! Only the first message of a key can run, so nothing here affects key order.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -78,18 +79,10 @@ pub(crate) struct Occupancy {
 #[derive(Debug)]
 struct ShardEntry {
     shard: Shard,
-    state: ShardState,
+    /// Whether it has a share of the memory. A closed shard has no messages, but handlers may still settle
+    /// theirs.
+    is_open: bool,
     is_in_rotation: bool,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ShardState {
-    /// It has a share of the memory.
-    Open,
-    /// It has no messages, but handlers may still settle theirs.
-    Closed,
-    /// Its ID is free for another shard.
-    Removed,
 }
 
 /// The scheduler of one consumer.
@@ -98,7 +91,11 @@ pub(crate) struct Scheduler {
     settings: Arc<Settings>,
     /// Indexed by [`ShardId`].
     shards: Vec<ShardEntry>,
+    /// The positions in `shards` whose IDs are free for another shard.
+    removed: BTreeSet<usize>,
     open_shards: usize,
+    /// The bytes that each shard may buffer.
+    share: usize,
     /// The sum of the shards' parked weights.
     parked_weight: usize,
     /// The sum of the shards' [charged bytes](super::ledger::Ledger::charged_bytes).
@@ -125,7 +122,9 @@ impl Scheduler {
             calls: RunningBatches::new(settings.concurrency as usize),
             settings,
             shards: Vec::new(),
+            removed: BTreeSet::new(),
             open_shards: 0,
+            share: 0,
             parked_weight: 0,
             charged_bytes: 0,
             rotation: Rotation::default(),
@@ -139,9 +138,11 @@ impl Scheduler {
     }
 
     pub(crate) fn add_shard(&mut self, index: u32, watermarks: Watermarks, now: Duration) -> ShardId {
-        let shard = Shard::new(Arc::clone(&self.settings), index, watermarks, now);
-        let entry = ShardEntry { shard, state: ShardState::Open, is_in_rotation: false };
-        let position = match self.shards.iter().position(|entry| entry.state == ShardState::Removed) {
+        let mut shard = Shard::new(Arc::clone(&self.settings), index, watermarks, now);
+        shard.buffer.ledger.share = self.share;
+        let entry = ShardEntry { shard, is_open: true, is_in_rotation: false };
+        self.open_shards += 1;
+        let position = match self.removed.pop_first() {
             Some(position) => {
                 self.shards[position] = entry;
                 position
@@ -161,7 +162,7 @@ impl Scheduler {
             shard.clear();
             shard.buffer.set_paused(true);
         });
-        self.shards[id.0].state = ShardState::Closed;
+        self.open_shards -= usize::from(std::mem::take(&mut self.shards[id.0].is_open));
         self.divide_memory();
     }
 
@@ -169,13 +170,19 @@ impl Scheduler {
     pub(crate) fn remove_shard(&mut self, id: ShardId) {
         let entry = &mut self.shards[id.0];
         entry.shard = Shard::new(Arc::clone(&self.settings), 0, Watermarks::default(), Duration::ZERO);
-        entry.state = ShardState::Removed;
+        self.open_shards -= usize::from(std::mem::take(&mut entry.is_open));
+        self.removed.insert(id.0);
     }
 
     /// Gives each shard an equal share, so that one whose keys wait cannot starve the others.
     fn divide_memory(&mut self) {
-        self.open_shards = self.shards.iter().filter(|entry| entry.state == ShardState::Open).count();
-        let share = self.settings.max_buffer_bytes / self.open_shards.max(1);
+        // Thousands of shards are assigned one by one. Rounding their number up by at most 3% spares most
+        // of them the visit to all others.
+        let step = self.open_shards.next_power_of_two().div_ceil(64);
+        let share = self.settings.max_buffer_bytes / self.open_shards.next_multiple_of(step).max(1);
+        if std::mem::replace(&mut self.share, share) == share {
+            return;
+        }
         for entry in &mut self.shards {
             entry.shard.buffer.ledger.share = share;
         }

@@ -121,8 +121,10 @@ impl Sessions {
 
     /// Marks all sessions of a shard as lost. An earlier one may still be storing its records.
     pub(in crate::consumer::core) fn lose(&mut self, step: &mut Step<'_>, index: u32) {
-        for session in self.iter_mut().filter(|session| session.state.index == index) {
-            session.lose(step);
+        for id in self.of_shard(index).collect::<Vec<_>>() {
+            if let Some(session) = self.get_mut(id) {
+                session.lose(step);
+            }
         }
     }
 
@@ -139,6 +141,20 @@ impl Sessions {
             entry.timer = None;
             step.consumer.touch(id);
         }
+    }
+
+    /// Has the shard read that has been waiting longest for a message.
+    pub(in crate::consumer::core) fn end_longest_wait(&mut self, step: &mut Step<'_>) {
+        let waiting =
+            self.iter_mut().filter_map(|session| Some((session.tasks.reader.waiting_since()?, session)));
+        if let Some((_, session)) = waiting.min_by_key(|(since, _)| *since) {
+            let (tasks, mut context) = session.open(step);
+            tasks.reader.become_idle(&mut context);
+        }
+    }
+
+    pub(in crate::consumer::core) fn is_empty(&self) -> bool {
+        self.by_shard.is_empty()
     }
 
     pub(in crate::consumer::core) fn next_timer(&self) -> Option<Duration> {
