@@ -3,6 +3,8 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use rsc_protocol::deployment::DeploymentIdentity;
+
 /// The maximum number of requests in one transaction.
 pub(crate) const MAX_BATCH_SIZE: usize = 1_000;
 pub(crate) const MAX_CONFLICT_RETRIES: u64 = 5;
@@ -39,6 +41,8 @@ pub struct CoordinatorSettings {
     pub max_shard_count: u32,
     /// The number of replicas that must confirm a write. Grants are withheld until they have.
     pub wait_replicas: u32,
+    /// What clients are told about the Redis database. `None` for the memory store.
+    pub deployment: Option<DeploymentIdentity>,
     /// Settings of the lag sampler.
     pub lag: LagSettings,
 }
@@ -81,6 +85,7 @@ impl CoordinatorSettings {
             default_shard_count: 12,
             max_shard_count: 10_000,
             wait_replicas: 0,
+            deployment: None,
             lag: LagSettings::default(),
         }
     }

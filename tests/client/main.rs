@@ -15,6 +15,7 @@ mod consumer;
 mod credentials;
 #[cfg(target_os = "linux")]
 mod delivery;
+mod deployments;
 mod examples;
 #[cfg(target_os = "linux")]
 mod failover;
@@ -27,5 +28,6 @@ mod production;
 mod readiness;
 mod server_versions;
 mod sidecar;
+mod single_coordinator;
 mod support;
 mod traces;

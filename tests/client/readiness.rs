@@ -1,7 +1,7 @@
 //! Clients that start with a wrong Redis address or database.
 
 use rsc_client::producer::Producer;
-use rsc_testkit::{Proxy, wait_until};
+use rsc_testkit::{Proxy, RedisServer, wait_until};
 
 use crate::support::{consumer_builder, recording_handler, setup, wait_for_heartbeats};
 
@@ -33,7 +33,8 @@ async fn clients_of_the_wrong_database_are_not_ready_and_take_no_shards() {
     let wrong_url = format!("{}?db=2", redis.url());
     let builder = consumer_builder(&daemon, &redis, &log, "b").redis(&wrong_url);
     let wrong = builder.start(recording_handler(&log)).await.unwrap();
-    let builder = Producer::builder().coordinator(daemon.url()).redis(&wrong_url);
+    let wrong_server = RedisServer::start();
+    let builder = Producer::builder().coordinator(daemon.url()).redis(wrong_server.url());
     let producer = builder.stream("orders").start().await.unwrap();
 
     let blames_database = |reason: Option<String>| reason.expect("it is ready").contains("database");

@@ -106,6 +106,8 @@ async fn shipped_rules(redis: &RedisServer, user: &str) -> Vec<String> {
         include_str!("../../docs/operations/redis.md").contains(&format!(">secret {rules}\n")),
         "{rules}"
     );
+    // Only a coordinator with a deployment ID makes clients use this selector.
+    let rules = rules.strip_suffix(" (~redis-stream:coord:deployment +get)").unwrap();
     let mut rules: Vec<String> = rules.split(' ').map(str::to_owned).collect();
     if !has_selectors(redis).await {
         rules = without_selectors(&rules);

@@ -42,7 +42,8 @@ pub enum StartError {
     /// The HTTP client could not be created.
     #[error("failed to create the HTTP client: {0}")]
     HttpClient(TransportError),
-    /// The coordinator permanently rejected the first routing request.
+    /// The coordinator permanently rejected the first routing request, or belongs to another deployment
+    /// than Redis.
     #[error(transparent)]
     Rejected(RequestError),
     /// The Redis settings are invalid.
@@ -125,6 +126,38 @@ pub enum RequestError {
     /// The routing does not list each shard exactly once.
     #[error("the routing's shard list does not match its shard count")]
     InconsistentRouting,
+    /// The response shows that the client's Redis is not the coordinator's.
+    #[error(transparent)]
+    OtherDeployment(#[from] OtherDeployment),
+}
+
+/// How a client's Redis differs from its coordinator's (protocol: "Deployments").
+#[derive(Clone, Debug, Error)]
+#[non_exhaustive]
+pub enum OtherDeployment {
+    /// They use databases with different numbers.
+    #[error(
+        "Redis does not belong to the coordinator's deployment: the client uses database {client}, and the \
+         coordinator database {coordinator}; check the coordinator's URL, and that the Redis URL ends with \
+         /{coordinator}"
+    )]
+    Database {
+        /// The number of the client's database.
+        client: i64,
+        /// The number of the coordinator's database.
+        coordinator: i64,
+    },
+    /// A deployment with another `store.deployment-id` has claimed the client's database.
+    #[error(
+        "Redis does not belong to the coordinator's deployment: its store.deployment-id is {redis:?}, and the \
+         coordinator's is {coordinator:?}; check the client's Redis and coordinator URLs"
+    )]
+    Claim {
+        /// The ID in the client's database.
+        redis: String,
+        /// The coordinator's ID.
+        coordinator: String,
+    },
 }
 
 impl RequestError {
@@ -136,10 +169,10 @@ impl RequestError {
             if status.is_client_error() && *status != StatusCode::TOO_MANY_REQUESTS)
     }
 
-    /// Returns whether the client has to be restarted with other credentials.
+    /// Returns whether the client has to be restarted with other credentials or addresses.
     #[must_use]
     pub fn is_fatal(&self) -> bool {
-        matches!(self, Self::Unauthorized { .. })
+        matches!(self, Self::Unauthorized { .. } | Self::OtherDeployment(_))
     }
 
     /// Returns the coordinator's error code, if there is one that this version knows.

@@ -26,7 +26,7 @@ mod trace_context;
 mod transport;
 
 pub use credentials::Credentials;
-pub use error::{RequestError, StartError, TokenError};
+pub use error::{OtherDeployment, RequestError, StartError, TokenError};
 #[cfg(feature = "https")]
 pub use http::install_crypto_provider;
 #[doc(inline)]

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::deployment::DeploymentIdentity;
 use crate::names::{MAX_NAME_BYTES, NameError, check_member_id};
 use crate::ordering::KeyWatermark;
 use crate::time::Timestamp;
@@ -402,6 +403,9 @@ pub struct HeartbeatResponse {
     /// The number of replicas that must confirm the member's writes. Absent if 0 (extension).
     #[serde(default, skip_serializing_if = "crate::routing::is_zero")]
     pub wait_replicas: u32,
+    /// The Redis database that the member must use. Absent if the coordinator has none (extension).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deployment: Option<DeploymentIdentity>,
     /// Human-readable explanation of the status; empty for `OK` (extension).
     #[serde(default)]
     pub reason: String,

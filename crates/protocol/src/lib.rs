@@ -25,6 +25,7 @@ pub mod auth;
 pub mod backoff;
 pub mod controls;
 mod counters;
+pub mod deployment;
 pub mod diagnostics;
 mod entry_id;
 pub mod envelope;

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::MetadataVersion;
+use crate::deployment::DeploymentIdentity;
 use crate::hash::redis_slot;
 use crate::keys::{shard_key, stream_key_pattern};
 use crate::names::GroupKey;
@@ -47,6 +48,9 @@ pub struct ProducerRouting {
     /// The number of replicas that must confirm the producer's writes. Absent if 0 (extension).
     #[serde(default, skip_serializing_if = "is_zero")]
     pub wait_replicas: u32,
+    /// The Redis database that the producer must use. Absent if the coordinator has none (extension).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deployment: Option<DeploymentIdentity>,
 }
 
 pub(crate) fn is_zero(count: &u32) -> bool {
@@ -95,6 +99,7 @@ impl ProducerRouting {
             layout: ShardLayout::initial(shard_count),
             fenced: false,
             wait_replicas: 0,
+            deployment: None,
         }
     }
 }

@@ -1,12 +1,12 @@
 //! The client, which routes commands by key in any deployment mode.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use redis::{Cmd, Value};
 use tokio::time::Instant;
 
+use crate::connection::claim::Claim;
 use crate::connection::pool::{ConnectionRole, Node};
 use crate::connection::reconnect::{Deadlines, Reply, pad_replies};
 use crate::connection::replication::{NodeReplies, ReplicaWait, Replicated};
@@ -48,7 +48,7 @@ impl RedisClient {
         commands: &[Cmd],
         deadlines: Deadlines<'_>,
     ) -> Vec<Result<Value, CommandError>> {
-        let wait = ReplicaWait::new(0, Duration::ZERO);
+        let wait = ReplicaWait::NONE;
         self.send_replicated(role, key, commands, wait, deadlines).await.replies
     }
 
@@ -137,16 +137,29 @@ impl RedisClient {
         }
     }
 
-    /// Returns whether too few replicas confirmed the last `WAIT` on the server that owns `key`.
-    pub fn replicas_lagging(&self, key: &str) -> bool {
-        self.cached_owner(key).is_some_and(|node| node.replicas_lagging.load(Ordering::Relaxed))
+    /// Returns how long ago the replicas of the server that owns `key` were found to lag, unless they have
+    /// caught up since.
+    pub fn replicas_lagged_ago(&self, key: &str) -> Option<Duration> {
+        let lagged_at = *self.cached_owner(key)?.replicas_lagged_at.lock();
+        lagged_at.map(|at| at.elapsed())
     }
 
-    /// Records the result of a `WAIT` on the server that owns `key`.
+    /// Records whether the replicas of the server that owns `key` lag.
     pub fn set_replicas_lagging(&self, key: &str, lagging: bool) {
         if let Some(node) = self.cached_owner(key) {
-            node.replicas_lagging.store(lagging, Ordering::Relaxed);
+            *node.replicas_lagged_at.lock() = lagging.then(Instant::now);
         }
+    }
+
+    /// Makes every later connection fail if its database has another claim than `claim`.
+    ///
+    /// A database without a claim passes. In a cluster, only the node that has the key can tell.
+    pub fn expect_claim(&self, claim: Option<Claim>) {
+        let dialer = match self {
+            RedisClient::Single(node) => &node.dialer,
+            RedisClient::Cluster(cluster) => &cluster.dialer,
+        };
+        *dialer.expected_claim.lock() = claim;
     }
 
     /// Returns the name of the server that owns `key`: its address, or its name at the sentinels.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 
 use crate::client::RedisClient;
 use crate::config::address::{Address, Endpoint};
@@ -15,6 +16,9 @@ use crate::connection::runtime::IoRuntime;
 use crate::error::{InvalidValue, Setting, SettingsError};
 use crate::topology::cluster::Cluster;
 use crate::topology::sentinel::Sentinels;
+
+/// A connection that has received nothing for this long is checked before it is used.
+const CHECK_AFTER_IDLE: Duration = Duration::from_secs(5);
 
 /// A Redis client together with the resources that it depends on.
 #[derive(Debug)]
@@ -39,11 +43,23 @@ impl Deployment {
     /// # Errors
     /// Fails if the settings are invalid or the I/O thread cannot be started.
     pub fn new(settings: &ConnectionSettings) -> Result<Self, SettingsError> {
+        Self::with_idle_check(settings, CHECK_AFTER_IDLE)
+    }
+
+    /// Like [`Self::new`], but checks a connection before its use only once it has received nothing for
+    /// `check_after_idle`. That saves a round trip for a caller that can recover a lost reply.
+    ///
+    /// # Errors
+    /// See [`Self::new`].
+    pub fn with_idle_check(
+        settings: &ConnectionSettings,
+        check_after_idle: Duration,
+    ) -> Result<Self, SettingsError> {
         let ResolvedSettings { servers: configured, login, tls, mappings } = settings.resolve()?;
         if settings.skips_verification() {
             tracing::warn!("redis certificate verification is disabled; the server is not authenticated");
         }
-        let io_runtime = IoRuntime::start()?;
+        let io_runtime = IoRuntime::start("rsc-redis")?;
         let runtime = io_runtime.handle().clone();
         let suppress_warnings = Arc::<AtomicBool>::default();
         let dialer = |login: Login, kind: ServerKind, tls: Option<Tls>| {
@@ -57,8 +73,10 @@ impl Deployment {
                 scripts: settings.scripts.clone(),
                 suppress_warnings: Arc::clone(&suppress_warnings),
                 name_style: settings.name_style,
+                check_after_idle,
                 last_failure: parking_lot::Mutex::default(),
                 has_connected: AtomicBool::default(),
+                expected_claim: parking_lot::Mutex::default(),
                 probe_cache: parking_lot::Mutex::default(),
             })
         };

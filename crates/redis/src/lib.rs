@@ -21,6 +21,7 @@ pub use config::environment::{RedisVariables, split_urls};
 pub use config::settings::{ConnectionSettings, RedisMode};
 pub use config::tls::{TlsSettings, Trust, client_config};
 pub use config::url::RedisUrl;
+pub use connection::claim::Claim;
 pub use connection::dial::{Dialer, ServerKind};
 pub use connection::pool::{ConnectionRole, Node};
 pub use connection::reconnect::{Connection, Deadlines, MasterResolver, Reply, Target};

@@ -31,7 +31,9 @@ impl Permissions {
                 .lines()
                 .find_map(|line| line.strip_prefix(&start)?.split_once(' '))
                 .with_context(|| format!("users.acl has no user {user}"))?;
-            rules.extend(split_rules(permissions));
+            let is_new = |rule: &&str| !rules.contains(rule);
+            let added: Vec<&str> = split_rules(permissions).filter(is_new).collect();
+            rules.extend(added);
         }
         Ok(Permissions(rules))
     }

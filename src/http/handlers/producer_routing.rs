@@ -44,8 +44,13 @@ fn respond(request: &HttpRequest, routing: &ProducerRouting) -> HttpResponse {
 fn entity_tag(routing: &ProducerRouting) -> EntityTag {
     let token = utf8_percent_encode(&routing.metadata_token, NON_ALPHANUMERIC);
     let layout = format!("{}-{}", routing.layout.epoch, routing.fenced);
+    // A copy of another deployment's data has its tokens too.
+    let deployment = routing.deployment.as_ref().map_or_else(String::new, |deployment| {
+        let id = deployment.claim.as_ref().map_or("", |claim| &claim.id);
+        format!("-{}-{}", deployment.database, utf8_percent_encode(id, NON_ALPHANUMERIC))
+    });
     EntityTag::new_strong(format!(
-        "{}-{}-{}-{token}-{layout}-{}",
+        "{}-{}-{}-{token}-{layout}-{}{deployment}",
         routing.metadata_version, routing.shard_count, routing.routing_cache_ttl_ms, routing.wait_replicas
     ))
 }
@@ -63,6 +68,7 @@ fn matches_if_none_match(request: &HttpRequest, tag: &EntityTag) -> bool {
 mod tests {
     use actix_web::http::header::IF_NONE_MATCH;
     use actix_web::test::TestRequest;
+    use rsc_protocol::deployment::DeploymentIdentity;
     use rsc_protocol::{GroupKey, MetadataVersion};
 
     use super::*;
@@ -88,6 +94,10 @@ mod tests {
             routing(3, 7, "", 30_000),
             routing(3, 7, "tok", 29_999),
             ProducerRouting { wait_replicas: 1, ..routing(3, 7, "tok", 30_000) },
+            ProducerRouting {
+                deployment: Some(DeploymentIdentity { database: 1, claim: None }),
+                ..routing(3, 7, "tok", 30_000)
+            },
         ] {
             assert_ne!(tag, entity_tag(&other), "{other:?}");
         }

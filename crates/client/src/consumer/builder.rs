@@ -10,13 +10,16 @@ use futures_util::FutureExt;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::names::check_member_id;
 use rsc_protocol::{GroupKey, envelope};
-use rsc_redis::{CommandError, ConnectionSettings, RedisClientError, RedisMode};
+use rsc_redis::{CommandError, ConnectionSettings, IoRuntime, RedisClientError, RedisMode};
 use tokio::runtime::Handle;
 
 use super::context::{Context, RedisActivity};
 use super::core::{Callback, Order, RetryPolicy, Settings};
 use super::failure_log::FailureLog;
 use super::handle::{Callbacks, Consumer, Receiver, Shard};
+use super::io::connections::ConsumerConnections;
+use super::io::request_slots::RequestSlots;
+use super::io::sentries::Sentries;
 use super::lease::MemberLease;
 use super::message::{BoxError, Handler, Message};
 use super::metrics::Metrics;
@@ -27,6 +30,7 @@ use super::runtime::{startup, worker};
 use crate::credentials::Credentials;
 use crate::error::StartError;
 use crate::transport::coordinator::{CoordinatorClient, CoordinatorSettings};
+use crate::transport::deployment::DeploymentCheck;
 use crate::transport::redis::Redis;
 use crate::transport::will::WillConnector;
 use crate::transport::will_socket::ShareSocket;
@@ -211,6 +215,9 @@ impl ConsumerBuilder {
     }
 
     /// Limits the connections to each Redis node, to at least 2. Default: 512.
+    ///
+    /// The consumers of a process share their connections, and this limit, if they have the same Redis
+    /// settings and the same limit.
     ///
     /// A single server needs three. In a cluster, two per node carry commands, and each of the others
     /// waits for messages on one shard. Those of all consumers in the process use at most half of its
@@ -482,7 +489,9 @@ impl ConsumerBuilder {
             "rsc-consumer".clone_into(&mut settings.client_name);
         }
         self.options.clamp_durations();
-        let (redis, runtime) = Redis::with_runtime(&settings, self.options.core.command_timeout)?;
+        let connections = ConsumerConnections::share(&settings, self.options.max_connections)?;
+        let redis = Redis::new(&connections.redis, self.options.core.command_timeout)?;
+        let runtime = IoRuntime::start("rsc-consumer")?;
         let is_connected = self.connect(&redis, &group).await?;
         let use_xackdel = (self.options.ack_mode != AckMode::Xack).into();
         self.options.core.consumer_group.clone_from(&self.group);
@@ -496,6 +505,10 @@ impl ConsumerBuilder {
             lease: Arc::new(MemberLease::new(self.options.core.member_id.clone(), clock)),
             redis,
             redis_activity: RedisActivity::default(),
+            request_slots: RequestSlots::default(),
+            deployment: DeploymentCheck::new(settings.selected_database()),
+            arrivals: Arc::clone(&connections.arrivals),
+            sentries: Sentries::default(),
             metrics: Metrics::new(&group, &self.options.core.member_id),
             group,
             options: self.options,
@@ -513,7 +526,15 @@ impl ConsumerBuilder {
         if !context.redis_activity.has_used_stream.load(Ordering::Relaxed) {
             context.redis_activity.set_outage(Some(startup::unchecked()));
         }
-        Ok(Receiver(Consumer::spawn(runtime, process, context, coordinator, will, self.callbacks)))
+        Ok(Receiver(Consumer::spawn(
+            runtime,
+            connections,
+            process,
+            context,
+            coordinator,
+            will,
+            self.callbacks,
+        )))
     }
 
     fn validate(&self) -> Result<(), StartError> {

@@ -7,16 +7,20 @@ use std::time::Duration;
 use ::redis::{Cmd, Value};
 use parking_lot::Mutex;
 use rsc_protocol::GroupKey;
-use rsc_redis::{CommandError, ConnectionRole, RedisClientError, Replicated, ReplicationError};
+use rsc_redis::{CommandError, ConnectionRole, RedisClientError, ReplicaWait, Replicated, ReplicationError};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
 use super::failure_log::FailureLog;
 use super::io::Commands;
+use super::io::arrivals::Arrivals;
+use super::io::request_slots::RequestSlots;
+use super::io::sentries::Sentries;
 use super::lease::MemberLease;
 use super::metrics::Metrics;
 use super::options::Options;
 use crate::clock::Clock;
+use crate::transport::deployment::DeploymentCheck;
 use crate::transport::permissions::Denial;
 use crate::transport::redis::Redis;
 
@@ -27,6 +31,11 @@ pub(crate) struct Context {
     pub(crate) clock: Clock,
     pub(crate) redis: Redis,
     pub(crate) redis_activity: RedisActivity,
+    pub(crate) deployment: DeploymentCheck,
+    pub(crate) request_slots: RequestSlots,
+    /// Shared with the consumers that have the same connections.
+    pub(crate) arrivals: Arc<Arrivals>,
+    pub(crate) sentries: Sentries,
     pub(crate) group: GroupKey,
     pub(crate) options: Options,
     pub(crate) lease: Arc<MemberLease>,
@@ -36,7 +45,7 @@ pub(crate) struct Context {
     pub(crate) wait_replicas: AtomicU32,
     pub(crate) failure_log: FailureLog,
     pub(crate) metrics: Metrics,
-    /// Runs heartbeats, reads, acknowledgements and the Redis connections.
+    /// Runs the heartbeats and the watchdog, and stops when the consumer is dropped.
     pub(crate) background: Handle,
     /// Runs handlers and callbacks.
     pub(crate) application: Handle,
@@ -71,7 +80,9 @@ impl Context {
     ) -> Replicated {
         let extra_timeouts = if role == ConnectionRole::Default { 0 } else { EXTRA_BULK_TIMEOUTS };
         let extra_time = self.options.core.command_timeout * extra_timeouts;
-        let result = self.redis.send_replicated(role, key, commands, replicas, send_within, extra_time).await;
+        // Sending a write again would only restart the wait for a slow replica.
+        let wait = ReplicaWait { replicas, timeout: self.lease.duration() };
+        let result = self.redis.send_replicated(role, key, commands, wait, send_within, extra_time).await;
         let is_denied = |reply: &Result<Value, CommandError>| matches!(reply, Err(CommandError::Rejected(error)) if error.is_command_unavailable());
         let lacks_wait = matches!(result.unconfirmed, Some(ReplicationError::WaitUnavailable(_)));
         if lacks_wait || result.replies.iter().any(is_denied) {

@@ -16,13 +16,14 @@ use tokio::time::{sleep, timeout};
 use super::context::Context;
 use super::core::{BatchLimits, Callback, ConsumerCore, Phase, SessionEnd, SessionStatus};
 use super::health::{self, Health, MemberHealth};
+use super::io::connections::ConsumerConnections;
 use super::runtime;
 use super::runtime::call::{self, Call};
 use super::runtime::callbacks::{self, RebalanceListener};
 use super::runtime::delivery::{self, Delivery};
 use super::runtime::member::{Member, Suspension};
 use super::runtime::process::SharedProcess;
-use crate::error::RequestError;
+use crate::error::{OtherDeployment, RequestError};
 use crate::state::Termination;
 use crate::transport::coordinator::CoordinatorClient;
 use crate::transport::will::WillConnector;
@@ -146,12 +147,21 @@ pub enum MemberRejected {
         /// The coordinator's response.
         cause: RequestError,
     },
+    /// The consumer's Redis is not the coordinator's. It has handled no message from there.
+    #[error("member {member_id} stopped: {cause}")]
+    OtherDeployment {
+        /// The member's ID.
+        member_id: String,
+        /// How the two differ.
+        cause: OtherDeployment,
+    },
 }
 
 impl Consumer {
     /// Starts the member's tasks on the background `runtime`.
     pub(super) fn spawn(
         runtime: IoRuntime,
+        connections: Arc<ConsumerConnections>,
         process: Arc<SharedProcess>,
         context: Context,
         coordinator: CoordinatorClient,
@@ -167,7 +177,7 @@ impl Consumer {
         }));
         // Only now can a callback find the consumer.
         if let Some(unstarted) = unstarted {
-            unstarted.spawn(will);
+            unstarted.spawn(connections, will);
         }
         consumer
     }
@@ -266,7 +276,7 @@ impl Consumer {
     /// Waits until the consumer has terminated, normally because of [`stop`](Self::stop).
     ///
     /// # Errors
-    /// Fails if the coordinator has permanently rejected the member.
+    /// Fails if the coordinator has permanently rejected the member, or uses another Redis.
     pub async fn terminated(&self) -> Result<(), MemberRejected> {
         let member = self.member();
         let member_id = self.member_id().to_owned();
@@ -275,6 +285,9 @@ impl Consumer {
             return Err(MemberRejected::Protocol { member_id, status, reason });
         }
         match member.status.lock().fatal_error.clone() {
+            Some(RequestError::OtherDeployment(cause)) => {
+                Err(MemberRejected::OtherDeployment { member_id, cause })
+            }
             Some(cause) => Err(MemberRejected::Credentials { member_id, cause }),
             None => Ok(()),
         }
@@ -344,7 +357,7 @@ impl Inner {
             }
         };
         let unconfirmed = tokio::select! {
-            _ = self.member.terminated() => self.member.status.lock().fatal_error.is_some(),
+            _ = self.member.terminated() => matches!(self.member.status.lock().fatal_error, Some(RequestError::Unauthorized { .. })),
             () = deadline => true,
         };
         if unconfirmed {

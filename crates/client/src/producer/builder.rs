@@ -18,11 +18,16 @@ use crate::clock::MAX_DURATION;
 use crate::credentials::Credentials;
 use crate::error::StartError;
 use crate::state::ProducerSettings;
+use crate::transport::connections::{Connections, Registry};
 use crate::transport::coordinator::{CoordinatorClient, CoordinatorSettings};
+use crate::transport::deployment::DeploymentCheck;
 use crate::transport::redis::Redis;
 
 /// The default `proto-max-bulk-len` of Redis.
 const MAX_MESSAGE_SIZE: usize = 512 * 1024 * 1024;
+
+/// The connections of the producers in this process.
+static CONNECTIONS: Registry<ConnectionSettings, Connections> = Registry::new();
 
 /// Configures and starts a [`Producer`]. Created by [`Producer::builder`].
 #[derive(Clone)]
@@ -127,7 +132,7 @@ impl ProducerBuilder {
         self
     }
 
-    /// Sets how long a message may wait for routing, for Redis or in its queue. Default: 5 s.
+    /// Sets how long a message may wait for routing, for Redis, its replicas or in its queue. Default: 5 s.
     ///
     /// A shorter outage of Redis leaves no outcome unknown, because the producer asks for a lost
     /// reply until this timeout plus the command timeout after the batch started. A publish call
@@ -163,6 +168,15 @@ impl ProducerBuilder {
         Ok(settings)
     }
 
+    /// Returns the connections of the process's producers with these `settings`, and a client for them.
+    pub(super) fn share_connections(
+        &self,
+        settings: &ConnectionSettings,
+    ) -> Result<(Redis, Arc<Connections>), StartError> {
+        let connections = CONNECTIONS.share(settings.clone(), Connections::new(settings)?);
+        Ok((Redis::new(&connections, self.command_timeout)?, connections))
+    }
+
     /// Starts the producer, and waits for the first Redis connection and routing response.
     ///
     /// If Redis or the coordinators are unreachable, the producer starts and keeps retrying.
@@ -172,8 +186,9 @@ impl ProducerBuilder {
     /// Requires a tokio runtime with timers enabled.
     ///
     /// # Errors
-    /// Fails if a setting is invalid, Redis rejects the configuration (wrong mode or password), or
-    /// the coordinator rejects the request (unknown stream or missing permission).
+    /// Fails if a setting is invalid, Redis rejects the configuration (wrong mode or password),
+    /// the coordinator rejects the request (unknown stream or missing permission), or the two belong to
+    /// different deployments.
     pub async fn start(self) -> Result<Producer, StartError> {
         let stream = self.stream.as_str();
         let group = self.group.as_deref();
@@ -183,7 +198,7 @@ impl ProducerBuilder {
         }
         let settings = self.check_settings()?;
         let coordinator = CoordinatorClient::new(&self.coordinator, stream, group)?;
-        let (redis, io_runtime) = Redis::with_runtime(&settings, self.command_timeout)?;
+        let (redis, connections) = self.share_connections(&settings)?;
         let routing = ProducerSettings { seed: rand::random(), ..self.routing };
         let connected = match redis.connect().await {
             Err(error @ RedisClientError::Misconfigured(_)) => return Err(error.into()),
@@ -191,8 +206,17 @@ impl ProducerBuilder {
         };
         let (inbox, inputs) = mpsc::unbounded_channel();
         let (fetch, fetches) = watch::channel(Fetch::default());
-        let shared =
-            Arc::new(Shared::new(stream, group, routing, self.max_message_size, self.command_timeout, inbox));
+        let deployment = DeploymentCheck::new(settings.selected_database());
+        let shared = Shared::new(
+            stream,
+            group,
+            routing,
+            self.max_message_size,
+            self.command_timeout,
+            deployment,
+            inbox,
+        );
+        let shared = Arc::new(shared);
         if let Err(error) = &connected {
             tracing::warn!(stream, %error, "Redis is unreachable; will retry on publish");
         }
@@ -200,8 +224,8 @@ impl ProducerBuilder {
         *shared.stream_error.lock() = Some(connected.err().unwrap_or_else(startup::unchecked));
         let redis = Arc::new(redis);
         let sender =
-            io_runtime.handle().spawn(sender::run(Arc::clone(&shared), Arc::clone(&redis), inputs, fetch));
-        let sender = (sender, io_runtime);
+            connections.runtime().spawn(sender::run(Arc::clone(&shared), Arc::clone(&redis), inputs, fetch));
+        let sender = (sender, connections);
         refresh::start(Arc::clone(&shared), coordinator, routing.request_timeout, fetches, sender)?;
         // Created first so that an early return drops it and stops the refresh thread.
         let producer = Producer(Arc::new(Handle { shared: Arc::clone(&shared) }));
@@ -210,7 +234,12 @@ impl ProducerBuilder {
         }
         // The coordinator comes first, because Redis reports a mistyped stream as a missing permission.
         if is_connected {
+            // Without an answer, the first batch repeats this.
+            let _ = shared.deployment.verify(&redis).await;
             startup::check(&shared, &redis).await;
+        }
+        if let Some(other) = shared.deployment.failure() {
+            return Err(StartError::Rejected(other.into()));
         }
         Ok(producer)
     }

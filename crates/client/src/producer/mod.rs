@@ -76,8 +76,8 @@ use shared::Shared;
 
 /// Publishes messages to the shards of one stream.
 ///
-/// Clones share one set of queues, threads and connections, which are released by
-/// [`close`](Self::close) or when the last clone is dropped.
+/// Clones share one set of queues, which is released by [`close`](Self::close) or when the last clone is
+/// dropped. All producers of a process that have the same Redis settings share their connections.
 #[derive(Clone)]
 pub struct Producer(Arc<Handle>);
 
@@ -158,9 +158,11 @@ impl Producer {
         self.0.shared.health()
     }
 
-    /// Waits until the coordinator rejects credentials that cannot be renewed.
+    /// Waits until the coordinator rejects credentials that cannot be renewed, or turns out to use
+    /// another Redis.
     ///
-    /// Publishing fails with [`PublishError::RoutingRejected`] once the cached routing expires.
+    /// In the first case, publishing fails with [`PublishError::RoutingRejected`] once the cached routing
+    /// expires. In the second, it fails at once with [`PublishError::Misconfigured`].
     pub async fn fatal_error(&self) -> RequestError {
         self.0.shared.fatal_error().await
     }

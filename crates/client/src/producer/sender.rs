@@ -62,6 +62,7 @@ pub(super) async fn run(
         startup::wait_until_usable(&shared, &redis).await;
         shared.permissions.watch(&redis).await
     });
+    let mut deployment_checks = pin!(shared.deployment.run(&redis).fuse());
     let mut is_open = true;
     while is_open || !sender.calls.is_empty() {
         let mut has_fired = false;
@@ -73,6 +74,9 @@ pub(super) async fn run(
             }
             () = &mut timer => has_fired = true,
             never = &mut permission_checks => match never {},
+            other = &mut deployment_checks => {
+                tracing::error!(stream = shared.stream, error = %other, "wrong Redis or coordinator; publishing nothing");
+            }
             never = &mut probes => match never {},
         }
         // Take everything else that is ready, so that it shares the next batches.
@@ -90,6 +94,9 @@ pub(super) async fn run(
                     // stream has shard 0.
                     if error.as_ref().is_some_and(|error| !error.is_permanent()) {
                         outages.suspect(0, shared.clock.now());
+                    }
+                    if let ProducerEvent::Routing { routing, .. } = &event {
+                        shared.deployment.expect(&redis, routing.deployment.as_ref());
                     }
                     shared.set_refresh_error(error);
                     sender.events.push(event);

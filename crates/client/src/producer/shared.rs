@@ -18,6 +18,7 @@ use super::replication::Replication;
 use crate::clock::Clock;
 use crate::error::RequestError;
 use crate::state::{ProducerAction, ProducerEvent, ProducerSettings, ProducerState};
+use crate::transport::deployment::DeploymentCheck;
 
 /// An input to the sender task.
 pub(super) enum Input {
@@ -35,6 +36,7 @@ pub(super) struct Shared {
     pub(super) max_message_size: usize,
     pub(super) metrics: Metrics,
     pub(super) permissions: Permissions,
+    pub(super) deployment: DeploymentCheck,
     /// Why the stream has not been found in Redis, until it is.
     pub(super) stream_error: Mutex<Option<RedisClientError>>,
     pub(super) replication: Arc<Replication>,
@@ -70,6 +72,7 @@ impl Shared {
         settings: ProducerSettings,
         max_message_size: usize,
         command_timeout: Duration,
+        deployment: DeploymentCheck,
         inbox: mpsc::UnboundedSender<Input>,
     ) -> Self {
         let max_batch_time = settings.publish_timeout + command_timeout;
@@ -80,6 +83,7 @@ impl Shared {
             clock: Clock::new(),
             metrics,
             permissions,
+            deployment,
             stream_error: Mutex::default(),
             replication,
             stream: stream.to_owned(),
@@ -168,7 +172,10 @@ impl Shared {
     }
 
     pub(super) async fn fatal_error(&self) -> RequestError {
-        self.until(|state, _| state.refresh_error.clone().filter(RequestError::is_fatal)).await
+        tokio::select! {
+            error = self.until(|state, _| state.refresh_error.clone().filter(RequestError::is_fatal)) => error,
+            other = self.deployment.failed() => other.into(),
+        }
     }
 
     /// Rejects new messages. The sender task and the refresh thread end after the queued ones.
@@ -193,7 +200,8 @@ impl Shared {
         let state = self.state.lock();
         let now = self.clock.now();
         let (sent_at, until) = state.machine.lease().unwrap_or((now, now));
-        let stream_error = self.stream_error.lock().clone();
+        let other_deployment = self.deployment.failure().map(|other| other.to_redis_error());
+        let stream_error = other_deployment.or_else(|| self.stream_error.lock().clone());
         Health {
             shard_count: state.machine.shard_count(now),
             valid_for: until.saturating_sub(now),

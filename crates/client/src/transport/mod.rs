@@ -1,7 +1,9 @@
 //! Connections to the coordinator and Redis.
 
 mod affinity;
+pub(crate) mod connections;
 pub(crate) mod coordinator;
+pub(crate) mod deployment;
 pub(crate) mod permissions;
 pub(crate) mod redis;
 mod tokens;

@@ -1,16 +1,18 @@
 //! Redis commands with the client's timeouts and send deadlines.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use ::redis::{Cmd, Value};
 use futures_util::future::select_ok;
 use parking_lot::Mutex;
 use rsc_redis::{
-    Cause, CommandError, ConnectionRole, ConnectionSettings, Deadlines, Deployment, IoRuntime, RedisClient,
-    RedisClientError, ReplicaWait, Replicated,
+    Cause, Claim, CommandError, ConnectionRole, Deadlines, RedisClient, RedisClientError, ReplicaWait,
+    Replicated,
 };
 use tokio::time::Instant;
 
+use super::connections::Connections;
 use crate::error::StartError;
 
 /// The number of shards in which a new client looks for its stream.
@@ -44,7 +46,7 @@ where
 /// A Redis client that routes each command by its key.
 #[derive(Debug)]
 pub(crate) struct Redis {
-    client: RedisClient,
+    client: Arc<RedisClient>,
     command_timeout: Duration,
     connect_timeout: Duration,
     /// How long a connection may stay silent while a reply is due. Only consumers have a limit.
@@ -52,18 +54,23 @@ pub(crate) struct Redis {
 }
 
 impl Redis {
-    /// Creates a client without connecting. The caller owns the runtime that drives the connections,
-    /// so tasks on that runtime can refer to the client without keeping the runtime alive.
-    pub(crate) fn with_runtime(
-        settings: &ConnectionSettings,
-        command_timeout: Duration,
-    ) -> Result<(Self, IoRuntime), StartError> {
+    /// Creates a client that works for as long as the caller keeps `connections`. Tasks on their runtime
+    /// can thus refer to the client without keeping that runtime alive.
+    pub(crate) fn new(connections: &Connections, command_timeout: Duration) -> Result<Self, StartError> {
         if command_timeout.is_zero() {
             return Err(StartError::invalid_setting("command_timeout", "must be greater than zero"));
         }
-        let connect_timeout = settings.connect_timeout;
-        let Deployment { client, io_runtime, .. } = Deployment::new(settings)?;
-        Ok((Redis { client, command_timeout, connect_timeout, max_silence: Mutex::default() }, io_runtime))
+        Ok(Redis {
+            client: Arc::clone(&connections.client),
+            command_timeout,
+            connect_timeout: connections.connect_timeout,
+            max_silence: Mutex::default(),
+        })
+    }
+
+    /// Returns the client that is shared within the process.
+    pub(crate) fn shared_client(&self) -> Arc<RedisClient> {
+        Arc::clone(&self.client)
     }
 
     /// Gives up on a connection after half of `lease` without data, whatever the command timeout.
@@ -117,20 +124,19 @@ impl Redis {
         send_within: &(dyn Fn() -> Duration + Send + Sync),
         extra_time: Duration,
     ) -> Vec<Result<Value, CommandError>> {
-        self.send_replicated(role, key, commands, 0, send_within, extra_time).await.replies
+        self.send_replicated(role, key, commands, ReplicaWait::NONE, send_within, extra_time).await.replies
     }
 
-    /// Like [`Self::send_on`], followed by a wait for this many replicas.
+    /// Like [`Self::send_on`], followed by a wait for replicas.
     pub(crate) async fn send_replicated(
         &self,
         role: ConnectionRole,
         key: &str,
         commands: &[Cmd],
-        replicas: u32,
+        wait: ReplicaWait,
         send_within: &(dyn Fn() -> Duration + Send + Sync),
         extra_time: Duration,
     ) -> Replicated {
-        let wait = ReplicaWait::new(replicas, self.command_timeout);
         let deadlines = Deadlines::with_send_budget(send_within, self.deadline() + extra_time);
         let deadlines = deadlines.with_max_silence(self.max_silence());
         self.client.send_replicated(role, key, commands, wait, deadlines).await
@@ -146,19 +152,18 @@ impl Redis {
         commands: &[Cmd],
         timeout: Duration,
     ) -> Vec<Result<Value, CommandError>> {
-        self.send_replicated_with_timeout(role, key, commands, 0, timeout).await.replies
+        self.send_replicated_with_timeout(role, key, commands, ReplicaWait::NONE, timeout).await.replies
     }
 
-    /// Like [`Self::send_with_timeout`], followed by a wait for this many replicas.
+    /// Like [`Self::send_with_timeout`], followed by a wait for replicas.
     pub(crate) async fn send_replicated_with_timeout(
         &self,
         role: ConnectionRole,
         key: &str,
         commands: &[Cmd],
-        replicas: u32,
+        wait: ReplicaWait,
         timeout: Duration,
     ) -> Replicated {
-        let wait = ReplicaWait::new(replicas, self.command_timeout);
         self.client.send_replicated(role, key, commands, wait, (Instant::now() + timeout).into()).await
     }
 
@@ -167,8 +172,13 @@ impl Redis {
         self.client.owner_name(key)
     }
 
+    /// See [`RedisClient::expect_claim`].
+    pub(crate) fn expect_claim(&self, claim: Option<Claim>) {
+        self.client.expect_claim(claim);
+    }
+
     pub(crate) fn is_cluster(&self) -> bool {
-        matches!(self.client, RedisClient::Cluster(_))
+        matches!(*self.client, RedisClient::Cluster(_))
     }
 
     /// See [`RedisClient::reserve_blocking`].

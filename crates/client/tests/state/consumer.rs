@@ -68,6 +68,7 @@ pub(crate) fn respond(
         key_watermark: None,
         watermark: None,
         wait_replicas: 0,
+        deployment: None,
         reason: "because".to_owned(),
     }))
 }

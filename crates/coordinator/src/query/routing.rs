@@ -143,7 +143,8 @@ impl Routing {
             match routing {
                 Some(routing) => {
                     let wait_replicas = self.storage.settings.wait_replicas;
-                    return Ok(Some(ProducerRouting { wait_replicas, ..routing }));
+                    let deployment = self.storage.settings.deployment.clone();
+                    return Ok(Some(ProducerRouting { wait_replicas, deployment, ..routing }));
                 }
                 None if groups.is_empty() => return problem.map_or(Ok(None), Err),
                 None => {

@@ -119,6 +119,7 @@ pub fn response_without_group(
         watermark: None,
         key_watermark: None,
         wait_replicas: 0,
+        deployment: None,
         reason: reason.to_owned(),
     };
     if status == Status::Retry {

@@ -18,9 +18,10 @@ use tokio_rustls::client::TlsStream;
 use crate::config::address::{Address, Endpoint};
 use crate::config::login::{Login, Password};
 use crate::config::tls::Tls;
+use crate::connection::claim::Claim;
 use crate::connection::probe;
 use crate::connection::probe::{CachedProbe, ProbeResult};
-use crate::connection::socket::{self, LastRead, Monitored};
+use crate::connection::socket::{self, FirstLine, LastRead, Monitored};
 use crate::error::{Cause, ErrorDetail, Hint, RedisClientError, ServerError, Setting, SettingNameStyle};
 use crate::values::text;
 
@@ -64,10 +65,14 @@ pub struct Dialer {
     pub suppress_warnings: Arc<AtomicBool>,
     /// How errors spell setting names.
     pub name_style: SettingNameStyle,
+    /// A connection that has received nothing for this long is checked before it is used.
+    pub(crate) check_after_idle: Duration,
     /// When one of the connections last broke or timed out. The others may have the same fault.
     pub(crate) last_failure: Mutex<Option<Instant>>,
     /// Whether a connection has ever been opened.
     pub(crate) has_connected: AtomicBool,
+    /// See [`RedisClient::expect_claim`](crate::RedisClient::expect_claim).
+    pub(crate) expected_claim: Mutex<Option<Claim>>,
     /// Recent probe results. A successful connection clears the entry for its address.
     pub(crate) probe_cache: Mutex<HashMap<Address, CachedProbe>>,
 }
@@ -121,7 +126,14 @@ impl Dialer {
     }
 
     async fn open_or_diagnose(&self, endpoint: &Endpoint) -> Result<Established, RedisClientError> {
-        let opened = self.open(endpoint).await;
+        let first_line = FirstLine::default();
+        let opened = self.open(endpoint, &first_line).await;
+        // redis-rs takes the refusal of a full server for the reply to `AUTH`, and reports a wrong password.
+        let refusal =
+            first_line.error().map(|message| ServerError::parse(message.to_owned(), self.name_style));
+        if let Some(refusal) = refusal.filter(ServerError::is_max_clients) {
+            return Err(refusal.with_server(endpoint).into_error());
+        }
         let Endpoint::Tcp(address) = endpoint else { return opened };
         match &opened {
             Ok(_) => {
@@ -179,19 +191,27 @@ impl Dialer {
         }
     }
 
-    async fn open(&self, endpoint: &Endpoint) -> Result<Established, RedisClientError> {
+    async fn open(
+        &self,
+        endpoint: &Endpoint,
+        first_line: &FirstLine,
+    ) -> Result<Established, RedisClientError> {
         let mut established = match (endpoint, &self.tls) {
-            (Endpoint::Tcp(address), None) => self.log_in(self.socket(address).await?, endpoint).await?,
+            (Endpoint::Tcp(address), None) => {
+                self.log_in(self.socket(address).await?, endpoint, first_line).await?
+            }
             (Endpoint::Tcp(address), Some(tls)) => {
                 let handshake = self.handshake(tls, address, self.socket(address).await?, endpoint);
-                self.log_in(self.within_timeout(endpoint, handshake).await??, endpoint).await?
+                self.log_in(self.within_timeout(endpoint, handshake).await??, endpoint, first_line).await?
             }
             (Endpoint::Unix(path), _) => {
-                self.log_in(self.step(endpoint, UnixStream::connect(path)).await?, endpoint).await?
+                self.log_in(self.step(endpoint, UnixStream::connect(path)).await?, endpoint, first_line)
+                    .await?
             }
         };
         let connection = &mut established.connection;
         self.within_timeout(endpoint, self.initialize(connection, endpoint)).await??;
+        self.within_timeout(endpoint, self.check_claim(connection, endpoint)).await??;
         // Not earlier: Redis disconnects an unauthenticated client that sends a long script, which
         // can discard its `NOAUTH` reply.
         self.step(endpoint, self.preload_scripts(connection)).await?;
@@ -271,7 +291,12 @@ impl Dialer {
         self.step(&endpoint, socket::connect(&addresses, self.connect_timeout)).await
     }
 
-    async fn log_in<S>(&self, socket: S, endpoint: &Endpoint) -> Result<Established, RedisClientError>
+    async fn log_in<S>(
+        &self,
+        socket: S,
+        endpoint: &Endpoint,
+        first_line: &FirstLine,
+    ) -> Result<Established, RedisClientError>
     where
         S: Unpin + AsyncRead + AsyncWrite + Send + 'static,
     {
@@ -283,7 +308,7 @@ impl Dialer {
             .set_response_timeout(None)
             .set_connection_timeout(None)
             .set_pipeline_buffer_size(MAX_QUEUED_REQUESTS);
-        let (socket, last_read) = Monitored::new(socket);
+        let (socket, last_read) = Monitored::new(socket, first_line.clone());
         let (connection, driver) =
             self.step(endpoint, MultiplexedConnection::new_with_config(&login, socket, config)).await?;
         Ok(Established { connection, driver: Driver(tokio::spawn(driver)), last_read })
@@ -349,6 +374,28 @@ impl Dialer {
             Some(role) => Err(ErrorDetail::at(endpoint, Cause::NotMaster(role)).unavailable()),
             None => Ok(()),
         }
+    }
+
+    /// Rejects a database of another deployment, to which the server's address may lead by now.
+    async fn check_claim(
+        &self,
+        connection: &mut MultiplexedConnection,
+        endpoint: &Endpoint,
+    ) -> Result<(), RedisClientError> {
+        let Some(claim) = self.expected_claim.lock().clone() else { return Ok(()) };
+        let reply = match claim.command().query_async::<Value>(connection).await {
+            Ok(reply) => reply,
+            // The claim is unknown until the server has loaded its data, or has finished a script.
+            Err(error) if matches!(error.code(), Some("LOADING" | "BUSY")) => {
+                return Err(self.connect_error(error, endpoint));
+            }
+            // For example, another cluster node has the key.
+            Err(error) if ServerError::is_reply(&error) => return Ok(()),
+            Err(error) => return Err(self.connect_error(error, endpoint)),
+        };
+        let Some(found) = claim.other_owner(&reply) else { return Ok(()) };
+        let cause = Cause::OtherDeployment { found, expected: claim.id };
+        Err(self.misconfigured(endpoint, cause, Hint::Check(&[Setting::Urls])))
     }
 
     /// Returns the text fields of `HELLO`, the fallback for `INFO` and `ROLE`. No ACL can deny it,

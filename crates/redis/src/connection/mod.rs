@@ -1,5 +1,6 @@
 //! Connections to a single server.
 
+pub(crate) mod claim;
 pub(crate) mod dial;
 pub(crate) mod in_sync;
 pub(crate) mod pool;

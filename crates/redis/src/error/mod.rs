@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::{fmt, io};
 
 use redis::RedisError;
+use rsc_protocol::instance::describe_shortfall;
 use thiserror::Error;
 
 pub use self::hint::{Hint, Setting, SettingNameStyle};
@@ -68,12 +69,16 @@ impl RedisClientError {
 #[derive(Clone, Debug, Error)]
 pub enum ReplicationError {
     /// Too few replicas confirmed the write in time. Writing again may succeed.
-    #[error("{confirmed} of the {required} replicas that redis.wait-replicas requires confirmed the write")]
+    #[error("{}", describe_shortfall(*required, *configured, *confirmed, slow_replicas))]
     Shortfall {
         /// The number of replicas that had to confirm.
         required: u32,
-        /// The number of replicas that did.
+        /// The value of `redis.wait-replicas`. Behind sentinels, more replicas can be required.
+        configured: u32,
+        /// The number of replicas that did confirm.
         confirmed: u32,
+        /// The addresses of the connected replicas that did not, as far as the master lists them.
+        slow_replicas: Vec<String>,
     },
     /// `WAIT` is unknown, disabled or denied.
     #[error("redis.wait-replicas requires the WAIT command: {0}")]
@@ -216,6 +221,8 @@ pub enum Cause {
     NotRedis { banner: Option<String> },
     #[error("connected to a {found} server")]
     WrongMode { found: &'static str },
+    #[error("the database belongs to the deployment {found:?}, but the coordinator to {expected:?}")]
+    OtherDeployment { found: String, expected: String },
     #[error("the server requires TLS")]
     TlsRequired,
     #[error("the server runs without TLS on this port")]

@@ -38,7 +38,7 @@ const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 /// A client for a Redis Cluster.
 #[derive(Debug)]
 pub struct Cluster {
-    dialer: Arc<Dialer>,
+    pub(crate) dialer: Arc<Dialer>,
     seeds: Vec<Address>,
     mappings: NodeMappings,
     connections: usize,

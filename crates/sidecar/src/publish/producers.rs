@@ -117,8 +117,16 @@ impl Producers {
         let mut task = JoinSet::new();
         task.spawn(async move {
             // Holding the `Arc` would count as a use.
-            let Ok(producer) = started.await.map(|producer| Producer::clone(&producer)) else { return };
-            fatal_error.send_replace(Some(producer.fatal_error().await));
+            let started = started.await.map(|producer| Producer::clone(&producer));
+            let error = match started {
+                Ok(producer) => producer.fatal_error().await,
+                Err(NoProducer::Start(error)) => match &*error {
+                    StartError::Rejected(cause) if cause.is_fatal() => cause.clone(),
+                    _ => return,
+                },
+                Err(_) => return,
+            };
+            fatal_error.send_replace(Some(error));
         });
         Entry { start, used_at: Instant::now(), _task: task }
     }
@@ -140,7 +148,7 @@ impl Producers {
         Ok(())
     }
 
-    /// Waits until the coordinator rejects credentials that cannot be renewed.
+    /// Waits until the coordinator rejects credentials that cannot be renewed, or uses another Redis.
     pub(super) async fn fatal_error(&self) -> RequestError {
         let mut changes = self.fatal_error.subscribe();
         loop {

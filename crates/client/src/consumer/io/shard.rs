@@ -1,6 +1,7 @@
 //! One session's access to Redis.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use ::redis::{Cmd, Value};
@@ -8,6 +9,7 @@ use parking_lot::Mutex;
 use rsc_protocol::backoff::Backoff;
 use rsc_protocol::keys::dead_letter_key;
 use rsc_redis::{CommandError, ConnectionRole, RedisClientError};
+use tokio::sync::Notify;
 
 use super::arrivals::Subscription;
 use super::requests::{self, Connection, only_reply};
@@ -26,6 +28,10 @@ pub(crate) struct ShardIo {
     pub(crate) lease: Arc<ShardLease>,
     /// Set if the fence's key had the wrong type when its script last ran.
     pub(crate) fence_damage: Mutex<Option<RedisClientError>>,
+    /// Whether Redis has lacked the shard or its group since the last successful read.
+    is_missing: AtomicBool,
+    /// Notified after a request that can leave a consumer name behind.
+    may_have_added_name: Notify,
 }
 
 /// Sends the commands of one request, for as long as its lease allows.
@@ -51,12 +57,24 @@ impl Connection for RequestConnection<'_> {
 
 impl ShardIo {
     pub(crate) fn new(context: Arc<Context>, lease: ShardLease) -> Self {
-        ShardIo { context, lease: Arc::new(lease), fence_damage: Mutex::default() }
+        ShardIo {
+            context,
+            lease: Arc::new(lease),
+            fence_damage: Mutex::default(),
+            is_missing: AtomicBool::new(false),
+            may_have_added_name: Notify::new(),
+        }
     }
 
     /// Executes a request, and notes for the watchdog and the health report how Redis has fared.
     pub(crate) async fn execute(&self, request: &Request, arrivals: Option<&Subscription>) -> Answer {
         let answer = self.send(request, arrivals).await;
+        if matches!(
+            request,
+            Request::Claim(_) | Request::StoreAttempts(_) | Request::AsOwner(_, OwnerStep::PollRecords(_))
+        ) {
+            self.may_have_added_name.notify_one();
+        }
         let activity = &self.context.redis_activity;
         match (&answer, request) {
             (
@@ -65,9 +83,12 @@ impl ShardIo {
             ) => activity.record_success(),
             (Ok(_), Request::AsOwner(_, OwnerStep::PollRecords(_))) => activity.record_success(),
             (Err(failure), _) if !is_shard_missing(failure) => activity.record_failure(),
+            // A wait for messages also succeeds without the shard, so the watchdog has to look for the others.
+            (Err(_), _) if !self.is_missing.swap(true, Ordering::Relaxed) => activity.record_failure(),
             _ => {}
         }
         match (&answer, request) {
+            (Ok(_), Request::Read { .. }) => self.is_missing.store(false, Ordering::Relaxed),
             (Ok(_), Request::AsOwner(..)) => *self.fence_damage.lock() = None,
             (Err(CommandError::NotSent(damage @ RedisClientError::WrongType(_))), Request::AsOwner(..)) => {
                 *self.fence_damage.lock() = Some(damage.clone());
@@ -79,10 +100,16 @@ impl ShardIo {
 
     async fn send(&self, request: &Request, arrivals: Option<&Subscription>) -> Answer {
         let context = &self.context;
+        // A wait for a message sends nothing, and can last for hours.
+        let _slot = match request {
+            Request::AwaitMessage { .. } => None,
+            _ => context.request_slots.acquire(&context.redis, &self.lease.stream_key).await,
+        };
+        context.deployment.verify(&context.redis).await?;
         let connection = RequestConnection { shard: self, request };
         match (request, arrivals) {
-            (Request::AwaitMessage { after, poll, max }, Some(arrivals)) => {
-                Ok(Reply::Arrived(arrivals.wait(*after, *poll, *max).await))
+            (Request::AwaitMessage { after, poll }, Some(arrivals)) => {
+                Ok(Reply::WaitEnded(arrivals.wait(*after, *poll).await))
             }
             (Request::CheckPermissions, _) => {
                 let Some(denial) = permissions::check_before_start(context, self.lease.index).await? else {
@@ -102,22 +129,28 @@ impl ShardIo {
     }
 
     /// Periodically deletes other consumer names that have been idle for a lease and have no pending
-    /// messages.
+    /// messages. It sends nothing while the shard has no other name.
     pub(crate) async fn remove_idle_consumers(&self) {
         let mut delays = Backoff::new(MIN_CLEANUP_DELAY, MAX_CLEANUP_DELAY);
         loop {
             tokio::time::sleep(delays.next_delay()).await;
-            if let Err(failure) = self.remove_consumers(self.lease.member.duration()).await {
-                let error = failure.into_error();
-                let shard = &self.lease.stream_key;
-                log!(debug, self.context.group, shard, %error, "failed to remove idle consumer names");
+            match self.remove_consumers(self.lease.member.duration()).await {
+                Ok(0) => self.may_have_added_name.notified().await,
+                Ok(_) => {}
+                Err(failure) => {
+                    let error = failure.into_error();
+                    let shard = &self.lease.stream_key;
+                    log!(debug, self.context.group, shard, %error, "failed to remove idle consumer names");
+                }
             }
         }
     }
 
-    async fn remove_consumers(&self, min_idle: Duration) -> Result<(), CommandError> {
+    /// Returns how many other names are left.
+    async fn remove_consumers(&self, min_idle: Duration) -> Result<usize, CommandError> {
         let context = &self.context;
         let shard = &self.lease.stream_key;
+        let _slot = context.request_slots.acquire(&context.redis, shard).await;
         let send = async |command: Cmd| {
             let send_within = || self.lease.shard_remaining();
             only_reply(
@@ -126,17 +159,20 @@ impl ShardIo {
         };
         let mut list = ::redis::cmd("XINFO");
         list.arg("CONSUMERS").arg(shard).arg(context.group.consumer_group());
-        for consumer in entries::parse_consumers(send(list).await?).map_err(CommandError::Unknown)? {
-            let is_idle = consumer.pending == 0 && Duration::from_millis(consumer.idle) >= min_idle;
-            if !is_idle || consumer.name == context.options.core.consumer_name {
+        let mut others = entries::parse_consumers(send(list).await?).map_err(CommandError::Unknown)?;
+        others.retain(|consumer| consumer.name != context.options.core.consumer_name);
+        let mut remaining = others.len();
+        for consumer in others {
+            if consumer.pending > 0 || Duration::from_millis(consumer.idle) < min_idle {
                 continue;
             }
             if send(context.commands(self.lease.index).remove_consumer(&consumer.name)).await?
                 == Value::Int(1)
             {
                 log!(debug, context.group, shard, name = consumer.name, "removed idle consumer name");
+                remaining -= 1;
             }
         }
-        Ok(())
+        Ok(remaining)
     }
 }

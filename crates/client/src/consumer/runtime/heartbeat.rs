@@ -1,5 +1,6 @@
 //! The member's heartbeat loop: feeds events to [`ConsumerState`] and executes its actions.
 
+use std::cmp::Reverse;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -37,6 +38,9 @@ const RETRIES_BEFORE_WARNING: u64 = 3;
 const RETRIES_BETWEEN_WARNINGS: u64 = 30;
 /// The member requests a rebalance timeout that exceeds its longest drain by this much.
 const REBALANCE_TIMEOUT_MARGIN: Duration = Duration::from_secs(60);
+/// The most rows in `shardProgress`. With the longest names, they fit beside 10,000 draining shards into
+/// the smallest body that a coordinator accepts (protocol: "Connection limits").
+const MAX_PROGRESS_ROWS: usize = 256;
 
 /// Sends heartbeats until the member terminates. Keeps a will beside them if there is a `connector`.
 pub(crate) async fn run(
@@ -84,7 +88,7 @@ async fn stay_in_group(
             commands.recv().await;
         }
     }
-    // A member whose credentials were rejected did not mean to stop, so its alerts go on.
+    // A member with a fatal error did not mean to stop, so its alerts go on.
     if member.status.lock().fatal_error.is_none() {
         member.context.metrics.not_running();
     }
@@ -155,7 +159,7 @@ impl<'a> HeartbeatLoop<'a> {
             let Some(wakeup) = self.state.next_wakeup() else { break };
             let delay = wakeup.saturating_sub(self.context.clock.now()).min(MAX_SLEEP);
             event = tokio::select! {
-                Some(command) = commands.recv() => self.on_command(command),
+                Some(command) = commands.recv() => self.on_commands(command, commands),
                 Completed { request, sent_at, result } = &mut self.in_flight => match result {
                     Ok(response) => self.on_response(&request, sent_at, response),
                     Err(error) if error.is_fatal() => {
@@ -168,6 +172,20 @@ impl<'a> HeartbeatLoop<'a> {
             };
         }
         self.termination.unwrap_or(Termination::Left)
+    }
+
+    /// Applies all commands that are waiting, except for the last one, whose event is returned.
+    ///
+    /// Each shard can send a command at the same time, and each turn of the loop looks at every shard.
+    fn on_commands(&mut self, first: Command, others: &mut UnboundedReceiver<Command>) -> Event {
+        let mut event = self.on_command(first);
+        while let Ok(command) = others.try_recv() {
+            if !matches!(event, Event::Tick) {
+                self.handle(event);
+            }
+            event = self.on_command(command);
+        }
+        event
     }
 
     fn on_command(&self, command: Command) -> Event {
@@ -213,6 +231,7 @@ impl<'a> HeartbeatLoop<'a> {
         }
         self.context.redis.set_lease(self.membership.lease);
         self.context.wait_replicas.store(response.wait_replicas, Ordering::Relaxed);
+        self.context.deployment.expect(&self.context.redis, response.deployment.as_ref());
         self.log_reason(request, &response);
         if self.logged_error.take().is_some() {
             log!(info, self.context.group, member = self.member.id(), "heartbeats recovered");
@@ -407,8 +426,7 @@ impl<'a> HeartbeatLoop<'a> {
         *self.sequence = request.sequence.unwrap_or(*self.sequence);
         self.log_poll_limit(sent_at);
         self.incarnation.on_request(&mut request);
-        request.shard_progress =
-            member.sessions().iter().filter_map(|session| shard_progress(self.context, session)).collect();
+        request.shard_progress = progress_rows(self.context, member.sessions());
         // Time out before the state machine does, so that the client fails over to another instance.
         let timeout = self.state.response_timeout().mul_f64(0.95)
             + Duration::from_millis(request.wait_ms.unwrap_or_default());
@@ -475,16 +493,25 @@ async fn wait_for_lost_shards(member: &Member) {
     }
 }
 
-fn shard_progress(context: &Context, session: &SessionStatus) -> Option<ShardProgress> {
+/// Returns the progress of the shards with the most pending messages, ordered by shard.
+fn progress_rows(context: &Context, mut sessions: Vec<SessionStatus>) -> Vec<ShardProgress> {
+    sessions.retain(|session| session.phase != Phase::Lost);
+    sessions.sort_by_key(|session| Reverse(session.in_flight + session.parked));
+    sessions.truncate(MAX_PROGRESS_ROWS);
+    sessions.sort_by_key(|session| session.shard);
+    sessions.iter().map(|session| shard_progress(context, session)).collect()
+}
+
+fn shard_progress(context: &Context, session: &SessionStatus) -> ShardProgress {
     let progress = session.progress;
-    (session.phase != Phase::Lost).then(|| ShardProgress {
+    ShardProgress {
         shard: ShardRef { shard_index: session.shard },
         stream_key: shard_key(context.group.stream_prefix(), session.shard),
         last_delivered_id: progress.last_delivered.map(|id| id.to_string()),
         last_acked_id: progress.last_acknowledged.map(|id| id.to_string()),
         pending_count: session.in_flight + session.parked,
         updated_at: Some(Timestamp::from_millis(i64::try_from(wall_millis()).unwrap_or_default())),
-    })
+    }
 }
 
 fn capacity(member: &Member) -> CapacityReport {

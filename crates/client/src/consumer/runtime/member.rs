@@ -10,7 +10,6 @@ use super::callbacks::RebalanceListener;
 use super::driver::Driver;
 use crate::consumer::context::Context;
 use crate::consumer::core::{ConsumerCore, Event, Obstacle, SessionStatus};
-use crate::consumer::io::arrivals::Arrivals;
 use crate::error::RequestError;
 use crate::state::Termination;
 use crate::transport::coordinator::CoordinatorClient;
@@ -35,7 +34,6 @@ pub(crate) struct Member {
     pub(crate) status: Mutex<MemberStatus>,
     pub(super) coordinator: CoordinatorClient,
     pub(super) listener: RebalanceListener,
-    pub(crate) arrivals: Arrivals,
     suspension: Mutex<Option<Suspension>>,
     termination: watch::Sender<Option<Termination>>,
 }
@@ -54,7 +52,7 @@ pub(crate) struct MemberStatus {
     /// The send time of the last successful heartbeat.
     pub(crate) last_success_at: Option<Duration>,
     pub(crate) last_error: Option<String>,
-    /// The error that terminated the member, if its credentials were rejected.
+    /// The error that terminated the member, if its credentials were rejected or its Redis is the wrong one.
     pub(crate) fatal_error: Option<RequestError>,
 }
 
@@ -69,7 +67,6 @@ impl Member {
             status: Mutex::default(),
             coordinator,
             listener,
-            arrivals: Arrivals::default(),
             suspension: Mutex::new(suspension),
             termination: watch::Sender::new(None),
         }

@@ -19,11 +19,12 @@ use super::startup;
 use crate::consumer::context::Context;
 use crate::consumer::core::{ConsumerCore, StoredAttempts, is_shard_missing};
 use crate::consumer::permissions;
+use crate::error::OtherDeployment;
 use crate::transport::coordinator::RoutingResponse;
-use crate::transport::permissions::{CHECK_INTERVAL, RECHECK_INTERVAL};
+use crate::transport::permissions::{CHECK_INTERVALS, RECHECK_INTERVAL};
 
 /// Redis is probed after a failed command, or when none has succeeded for this share of the lease.
-/// Idle readers send a command every half lease.
+/// The wait for the messages of idle shards ends every half lease, and counts as a command.
 const SILENCE: f64 = 0.6;
 /// The member leaves when probes have failed for this share of the lease.
 const OUTAGE: f64 = 0.75;
@@ -54,10 +55,26 @@ pub(crate) async fn run(member: Arc<Member>) {
         startup::wait_until_usable(&member).await;
         join(watch_permissions(&member), watch_redis(&member)).await
     };
+    let context = &member.context;
+    let watch_until_fatal = async {
+        tokio::select! {
+            _ = watch_access => {}
+            other = context.deployment.run(&context.redis) => stop_for_other_deployment(&member, other),
+        }
+    };
     tokio::select! {
         _ = member.terminated() => {}
-        _ = join(update_gauges(&member), watch_access) => {}
+        _ = join(update_gauges(&member), watch_until_fatal) => {}
     }
+}
+
+/// Leaves the group for good, so that the shards return to the members with the right Redis at once.
+fn stop_for_other_deployment(member: &Member, other: OtherDeployment) {
+    let context = &member.context;
+    log!(error, context.group, member = member.id(), error = %other, "wrong Redis or coordinator; stopping member");
+    context.redis_activity.set_outage(Some(other.to_redis_error()));
+    member.status.lock().fatal_error = Some(other.into());
+    member.begin_stop();
 }
 
 async fn update_gauges(member: &Member) {
@@ -82,8 +99,10 @@ async fn update_gauges(member: &Member) {
 async fn watch_permissions(member: &Member) {
     let context = &member.context;
     let activity = &context.redis_activity;
+    let mut intervals = CHECK_INTERVALS;
     loop {
         while let Some(denial) = activity.denial() {
+            intervals.reset();
             sleep(RECHECK_INTERVAL).await;
             refresh_wait_replicas(member).await;
             if let Ok(denial) = permissions::check(context, denial.shard).await {
@@ -93,7 +112,7 @@ async fn watch_permissions(member: &Member) {
                 member.send(Command::Rejoin);
             }
         }
-        let was_denied = timeout(CHECK_INTERVAL, activity.command_denied.notified()).await.is_ok();
+        let was_denied = timeout(intervals.next_delay(), activity.command_denied.notified()).await.is_ok();
         let mut shards: Vec<u32> = member.sessions().iter().map(|session| session.shard).collect();
         if !was_denied {
             // Shards rarely differ, so one stands for all. A member without any checks the first.

@@ -11,8 +11,8 @@ use rsc_protocol::keys::{fence_key, shard_key};
 use rsc_protocol::ordering::{PublishStatus, ShardLayout};
 use rsc_protocol::shell_quote;
 use rsc_redis::{
-    CommandError, ConnectionRole, ErrorDetail, RedisClientError, Replicated, ReplicationError, ServerError,
-    SettingNameStyle, unexpected,
+    CommandError, ConnectionRole, ErrorDetail, RedisClientError, ReplicaWait, Replicated, ReplicationError,
+    ServerError, SettingNameStyle, unexpected,
 };
 use thiserror::Error;
 
@@ -168,8 +168,10 @@ impl<'a> Request<'a> {
         Reply { shard: self.target.shard, publish_ids: self.publish_ids, outcomes, stop, timed_out, receipt }
     }
 
-    /// Fails while Redis denies a required command, even one that this batch could do without.
+    /// Fails while Redis may be another deployment's, or denies a required command, even one that this
+    /// batch could do without.
     async fn check_permissions(&self) -> Result<(), CommandError> {
+        self.shared.deployment.verify(self.redis).await?;
         match self.shared.permissions.check_unless_granted(self.redis, self.target.shard).await {
             Ok(Some(denial)) => Err(CommandError::NotSent(denial.to_error())),
             // The batch has its own way to deal with an error reply, such as that of a slot migration.
@@ -300,16 +302,15 @@ impl<'a> Request<'a> {
         let role = ConnectionRole::Default;
         let key = &self.target.stream_key;
         let commands = std::slice::from_ref(command);
+        let wait = ReplicaWait { replicas: self.replicas, timeout: self.time_to_end() };
         match limit {
             Limit::SendDeadline => {
                 let send_within = || self.time_to_send();
-                self.redis
-                    .send_replicated(role, key, commands, self.replicas, &send_within, Duration::ZERO)
-                    .await
+                self.redis.send_replicated(role, key, commands, wait, &send_within, Duration::ZERO).await
             }
             Limit::EndOfBatch => {
                 let timeout = self.time_to_end().min(self.redis.command_timeout());
-                self.redis.send_replicated_with_timeout(role, key, commands, self.replicas, timeout).await
+                self.redis.send_replicated_with_timeout(role, key, commands, wait, timeout).await
             }
         }
     }
