@@ -118,6 +118,27 @@ async fn full_or_silent_server_is_not_reported_as_other_service() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn full_server_is_reported_as_maxclients() {
+    let full = service(b"-ERR max number of clients reached\r\n", b"");
+    // With TLS, a full Redis closes the connection without a message.
+    let full_with_tls = listen(drop);
+    for url in [
+        format!("redis://{full}"),
+        format!("redis://{full}/1"),
+        format!("redis://anna:secret@{full}"),
+        format!("rediss://{full_with_tls}"),
+    ] {
+        let mut settings = ConnectionSettings::new(&url);
+        settings.connect_timeout = Duration::from_secs(8);
+        let deployment = Deployment::new(&settings).unwrap();
+        let error = deployment.client.connect(Instant::now() + Duration::from_secs(10)).await.unwrap_err();
+        let text = error.to_string();
+        assert!(text.contains("maxclients") && !text.contains("redis://"), "{url}: {text}");
+        assert!(!matches!(error, RedisClientError::Misconfigured(_)), "{url}: {text}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn reports_tls_mismatch() {
     // A TLS server replies to plaintext with an alert.
     let error = connect_error("redis", service(b"", b"\x15\x03\x01\x00\x02\x02\x46")).await;

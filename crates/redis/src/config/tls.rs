@@ -171,7 +171,7 @@ fn handshake_error(error: io::Error, address: &Address, style: SettingNameStyle)
     let detail = ErrorDetail::at(address, Cause::TlsHandshake(Arc::clone(&error)));
     let Some(tls_error) = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) else {
         let closed = matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe);
-        return detail.hint(closed.then_some(Hint::PORT_MAY_LACK_TLS), style).unavailable();
+        return detail.hint(closed.then_some(Hint::CLOSED_DURING_HANDSHAKE), style).unavailable();
     };
     let detail = match tls_error {
         rustls::Error::AlertReceived(_) => detail.hint(CHECK_CLIENT_CERTIFICATE, style),

@@ -36,9 +36,6 @@ const MIN_SEND_BUDGET: Duration = Duration::from_millis(2);
 /// Extra wait after a deadline. If the I/O thread was paused, the reply may already have arrived.
 const REPLY_GRACE: Duration = Duration::from_millis(5);
 
-/// A connection that has received nothing for this long is checked before it is used.
-const CHECK_AFTER_IDLE: Duration = Duration::from_secs(5);
-
 /// The check gets a quarter of the connect timeout, up to this. A false alarm costs a reconnect.
 const MAX_CHECK_TIME: Duration = Duration::from_millis(500);
 
@@ -392,7 +389,7 @@ impl Connection {
     fn is_trusted(&self, active: &Active) -> bool {
         let last_read = active.last_read.get();
         !active.driver.is_finished()
-            && last_read.elapsed() < CHECK_AFTER_IDLE
+            && last_read.elapsed() < self.dialer.check_after_idle
             && self.dialer.last_failure.lock().is_none_or(|failed_at| failed_at < last_read)
     }
 

@@ -23,10 +23,14 @@ pub struct IoRuntime {
 }
 
 impl IoRuntime {
-    pub(crate) fn start() -> Result<Self, SettingsError> {
+    /// Starts a runtime whose one thread has this name.
+    ///
+    /// # Errors
+    /// Fails if the thread cannot be started.
+    pub fn start(thread_name: &str) -> Result<Self, SettingsError> {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
-            .thread_name("rsc-redis")
+            .thread_name(thread_name)
             .enable_all()
             .build()
             .map_err(|error| SettingsError::Thread(Arc::new(error)))?;

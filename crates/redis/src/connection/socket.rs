@@ -3,7 +3,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -24,6 +24,8 @@ const HEAD_START: Duration = Duration::from_millis(250);
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(15);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_PROBES: u32 = 3;
+/// Enough for the error with which a server refuses a connection.
+const MAX_FIRST_LINE_BYTES: usize = 128;
 
 /// Looks up the host's current addresses.
 pub(crate) async fn resolve(address: &Address) -> io::Result<Vec<SocketAddr>> {
@@ -77,16 +79,35 @@ impl LastRead {
     }
 }
 
+/// The beginning of the first data that a socket received. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct FirstLine(Arc<OnceLock<String>>);
+
+impl FirstLine {
+    /// Returns the message, if the line is an error reply.
+    pub(crate) fn error(&self) -> Option<&str> {
+        self.0.get()?.strip_prefix('-')
+    }
+
+    fn record(&self, received: &[u8]) {
+        self.0.get_or_init(|| {
+            let beginning = String::from_utf8_lossy(&received[..received.len().min(MAX_FIRST_LINE_BYTES)]);
+            beginning.chars().take_while(|character| !character.is_control()).collect()
+        });
+    }
+}
+
 /// A stream that records when it receives data, which tells a slow reply from a missing one.
 pub(crate) struct Monitored<S> {
     stream: S,
     last_read: LastRead,
+    first_line: FirstLine,
 }
 
 impl<S> Monitored<S> {
-    pub(crate) fn new(stream: S) -> (Self, LastRead) {
+    pub(crate) fn new(stream: S, first_line: FirstLine) -> (Self, LastRead) {
         let last_read = LastRead(Arc::new(Mutex::new(Instant::now())));
-        (Monitored { stream, last_read: last_read.clone() }, last_read)
+        (Monitored { stream, last_read: last_read.clone(), first_line }, last_read)
     }
 }
 
@@ -100,6 +121,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Monitored<S> {
         let polled = Pin::new(&mut self.stream).poll_read(context, buffer);
         if buffer.filled().len() > filled {
             *self.last_read.0.lock() = Instant::now();
+            self.first_line.record(&buffer.filled()[filled..]);
         }
         polled
     }

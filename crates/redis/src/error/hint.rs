@@ -135,6 +135,9 @@ impl Hint {
     pub const CREDENTIALS: Self = Self::Check(&[Setting::Username, Setting::Password]);
     pub(crate) const PORT_MAY_LACK_TLS: Self =
         Self::Text("check that the server accepts TLS on this port, or use redis://");
+    /// A full server closes a connection before the TLS handshake, without a message.
+    pub(crate) const CLOSED_DURING_HANDSHAKE: Self =
+        Self::Text("check that the server has not reached maxclients, and that it accepts TLS on this port");
     pub(crate) const SERVER_IS_SILENT: Self =
         Self::Text("check that the server responds, and that it accepts TLS on this port");
 

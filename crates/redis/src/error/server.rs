@@ -141,6 +141,9 @@ impl ServerError {
     pub fn hint(&self) -> Option<Hint> {
         Some(match self.code.as_str() {
             _ if self.is_permission_denied() => Hint::GrantPermission,
+            _ if self.is_max_clients() => Hint::Text(
+                "redis has reached maxclients, its limit on connections: raise it, or close other connections",
+            ),
             "NOAUTH" | "WRONGPASS" => Hint::CREDENTIALS,
             "READONLY" => Hint::ConnectToMaster,
             "MOVED" | "ASK" => Hint::Check(&[super::Setting::Mode]),
