@@ -172,7 +172,8 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
                 then wait for the lease (15 s).
             read_ahead: The limit of buffered messages per shard. Default: 128, growing to 10000.
             max_buffer_bytes: The memory limit for messages (64 MiB).
-            max_connections: The limit per Redis node (512). A cluster needs one per shard.
+            max_connections: The limit per Redis node (512), which consumers with the same Redis settings
+                share. A cluster needs one per shard.
             stalled_after: The time after which slow or failing work is reported (30 s).
             command_timeout: The timeout of a Redis command (2 s).
         """

@@ -9,6 +9,7 @@ mod growth;
 mod handoff;
 mod http;
 mod idle;
+mod idle_stream;
 mod isolation;
 mod key_search;
 mod key_status;
@@ -61,6 +62,8 @@ enum Command {
         #[arg(long, default_value_t = 10_000)]
         groups: usize,
     },
+    /// Count the Redis commands of an idle stream with one coordinator and one worker.
+    IdleStream(Program),
     /// Check that monitoring many groups keeps heartbeats fast and memory low.
     Reads {
         #[command(flatten)]
@@ -192,6 +195,7 @@ fn main() -> anyhow::Result<()> {
         Command::Sizing { program, out, shapes } => sizing::run(&program.rsc, &out, &shapes),
         Command::Growth(program) => growth::run(&program),
         Command::Idle { program, groups } => idle::run(&program, groups),
+        Command::IdleStream(program) => idle_stream::run(&program),
         Command::Reads { program, groups } => reads::run(&program, groups),
         Command::Isolation { program, seconds } => isolation::run(&program, Duration::from_secs(seconds)),
         Command::Takeover(program) => takeover::run(&program),

@@ -132,12 +132,12 @@ fn longest_wait(log: &Path, since: Duration) -> Option<Duration> {
 }
 
 /// Starts a process that gets SIGKILL on drop.
-fn spawn(command: &mut Command) -> Result<ChildGuard> {
+pub(crate) fn spawn(command: &mut Command) -> Result<ChildGuard> {
     let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
     Ok(ChildGuard::new(child.context("failed to start rsc")?))
 }
 
-fn output(mut command: Command) -> Result<Vec<u8>> {
+pub(crate) fn output(mut command: Command) -> Result<Vec<u8>> {
     let output = command.output().context("failed to start rsc")?;
     ensure!(output.status.success(), "rsc failed: {}", String::from_utf8_lossy(&output.stderr));
     Ok(output.stdout)

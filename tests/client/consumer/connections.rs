@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use rsc_client::consumer::AckMode;
 use rsc_client::{ConnectionSettings, RedisMode, StartError};
-use rsc_testkit::{Daemon, Proxy, RedisCluster, Stream, wait_until};
+use rsc_testkit::{Daemon, Proxy, RedisCluster, RedisServer, Stream, wait_until};
 use tokio::sync::Semaphore;
 
 use crate::support::{
@@ -107,26 +107,24 @@ async fn replaces_dropped_connections_to_one_cluster_node() {
 async fn releases_shards_that_its_database_lacks() {
     let (redis, daemon, _stream, log) = setup_with(2, |daemon| daemon.lease(LEASE_MS, 60_000)).await;
     let right = consumer_builder(&daemon, &redis, &log, "a").start(recording_handler(&log)).await.unwrap();
-    let copy_shards = || {
-        for key in ["orders:0", "orders:1"] {
-            redis.exec(&["COPY", key, key, "DB", "2"]);
-        }
-    };
-    copy_shards();
-    let builder = consumer_builder(&daemon, &redis, &log, "b").redis(format!("{}?db=2", redis.url()));
+    let other = RedisServer::start();
+    for key in ["orders:0", "orders:1"] {
+        other.exec(&["XGROUP", "CREATE", key, "g", "$", "MKSTREAM"]);
+    }
+    let builder = consumer_builder(&daemon, &other, &log, "b");
     let wrong = builder.start(recording_handler(&log)).await.unwrap();
     let is_balanced = async || right.owned_shards().len() == 1 && wrong.owned_shards().len() == 1;
     wait_until("each owns one shard", is_balanced).await;
     let started = Instant::now();
 
-    redis.exec(&["SWAPDB", "2", "3"]);
+    other.exec(&["SWAPDB", "0", "1"]);
 
     wait_until("the shard is released", async || right.owned_shards().len() == 2).await;
 
     assert_within_two_leases(started);
     let health = wrong.health().await.to_string();
     assert!(health.contains("none of the assigned shards") && health.contains("database"), "{health}");
-    copy_shards();
+    other.exec(&["SWAPDB", "0", "1"]);
     wait_until("the consumer rejoins", is_balanced).await;
     tokio::join!(right.stop(), wrong.stop());
 }

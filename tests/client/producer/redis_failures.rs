@@ -71,7 +71,7 @@ async fn first_publish_after_idle_period_survives_dropped_connection() {
         producers.push((producer, proxy));
     }
 
-    // The idle time after which a connection is checked before use.
+    // The first periodic check of the permissions meets the dropped connection at about this time.
     tokio::time::sleep(Duration::from_secs(5)).await;
 
     for (producer, _) in &producers {
@@ -266,7 +266,7 @@ async fn rejects_invalid_settings() {
 }
 
 #[tokio::test]
-async fn close_and_drop_release_connections() {
+async fn producers_share_a_connection_until_the_last_is_closed_or_dropped() {
     let fixture = Fixture::new(RedisServer::start(), "1h").await;
     let connections = async || {
         let list: String = fixture.redis.command(&["CLIENT", "LIST"]).await;
@@ -276,15 +276,15 @@ async fn close_and_drop_release_connections() {
     let dropped = fixture.builder().start().await.unwrap();
     publish(&closed).await.unwrap();
     publish(&dropped).await.unwrap();
-    assert_eq!(connections().await, 2);
+    assert_eq!(connections().await, 1);
     let clone = closed.clone();
     closed.close().await;
-    wait_until("its connection is closed", async || connections().await == 1).await;
+    publish(&dropped).await.unwrap();
     assert!(matches!(publish(&clone).await, Err(PublishError::Closed)));
     assert!(clone.health().is_closed && !clone.health().can_route());
     drop(dropped);
-    wait_until("the other's is closed too", async || connections().await == 0).await;
-    assert_eq!(fixture.length().await, 2);
+    wait_until("the connection is closed", async || connections().await == 0).await;
+    assert_eq!(fixture.length().await, 3);
 }
 
 #[tokio::test(flavor = "multi_thread")]

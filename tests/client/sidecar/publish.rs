@@ -143,22 +143,24 @@ async fn starts_a_producer_only_for_a_stream_that_exists() {
 async fn replaces_unused_producers_beyond_the_limit() {
     const LIMIT: usize = 64;
     let fixture = Fixture::new(1).await;
-    let (_process, address) = start(&fixture, &[]).await;
+    let (_process, address) = start(&fixture, &["--status-listen", "127.0.0.1:0"]).await;
     for number in 0..LIMIT + 3 {
         Stream::create(&fixture.daemon.api(), &format!("s{number}"), 1, &["g"]).await;
         let mut connection = RawConnection::open(&address).await;
         assert_eq!(connection.request("POST", &format!("/publish/s{number}"), "[]").await.status, 200);
-        if number == 0 {
-            wait_until("the producer has connected", async || connections(&fixture).await == 1).await;
-        }
     }
-    wait_until("three producers have closed", async || connections(&fixture).await == LIMIT).await;
+    let status = fixture.address("status on http://").await;
+    wait_until("three producers have closed", async || open_producers(&status).await == LIMIT).await;
+    assert_eq!(fixture.redis.client_ports("rsc-sidecar").await.len(), 1);
     assert_eq!(post_to(&address, "s0", JSON, &format!("[{MESSAGE}]")).await.status, 200);
 }
 
-/// Counts the sidecar's connections to Redis.
-async fn connections(fixture: &Fixture) -> usize {
-    fixture.redis.command::<String>(&["CLIENT", "LIST"]).await.matches("name=rsc-sidecar").count()
+/// Counts the sidecar's producers. The gauges of a closed one have no value.
+async fn open_producers(status: &str) -> usize {
+    let metrics = RawConnection::open(status).await.request("GET", "/metrics", "").await.body;
+    let metrics = String::from_utf8(metrics).unwrap();
+    let gauges = metrics.lines().filter(|line| line.starts_with("rsc_client_producer_routing_valid_seconds"));
+    gauges.filter(|line| !line.ends_with("NaN")).count()
 }
 
 #[tokio::test]

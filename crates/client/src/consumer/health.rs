@@ -90,7 +90,8 @@ pub struct ShardHealth {
     /// The number of undelivered messages, if known. Before Redis 7.4 it is a lower bound: at most 100,
     /// and 1 on Redis 6.2.
     pub lag: Option<u64>,
-    /// Time since the last successful read, including empty reads.
+    /// Time since the last successful read, including empty reads. An idle shard is rarely read, because
+    /// the consumer waits for Redis to announce its next message.
     pub since_read: Duration,
     /// Time since a handler last started or finished.
     pub since_handled: Duration,
@@ -202,7 +203,7 @@ pub(super) fn member(member: &Member) -> MemberHealth {
             .map(|reason| format!("not in the group: {reason}"))
             .or(status.last_error),
         is_terminated: member.is_terminated(),
-        polling: member.arrivals.describe_polling(),
+        polling: member.context.arrivals.describe_polling(),
         has_used_stream: member.context.redis_activity.has_used_stream.load(Ordering::Relaxed),
         redis_error: member.context.redis_activity.error(),
         is_denied: member.context.redis_activity.denial().is_some(),
@@ -254,6 +255,7 @@ fn shard(
         parked: session.parked,
         is_at_parked_limit: driver.inspect(|core| core.is_at_parked_limit(session.id)),
         is_stalled: session.phase == Phase::Reading
+            && !session.awaits_message
             && since_read.min(since_handled) >= stalled_after
             && lag.is_some_and(|count| count > 0)
             && !driver.inspect(|core| core.waits_for_long_call(session.id, now)),

@@ -8,7 +8,6 @@ use rsc_redis::{ConnectionSettings, RedisClientError};
 use super::builder::ProducerBuilder;
 use crate::error::{RequestError, StartError};
 use crate::transport::coordinator::CoordinatorClient;
-use crate::transport::redis::Redis;
 
 /// The stream that is looked up to check a coordinator. It need not exist.
 const ANY_STREAM: &str = "rsc-connection-check";
@@ -32,7 +31,7 @@ impl ProducerFactory {
     pub fn new(builder: ProducerBuilder) -> Result<Self, StartError> {
         let redis = builder.check_settings()?;
         let coordinator = CoordinatorClient::new(&builder.coordinator, ANY_STREAM, None)?;
-        Redis::with_runtime(&redis, builder.command_timeout)?;
+        builder.share_connections(&redis)?;
         Ok(ProducerFactory { builder, redis, coordinator })
     }
 
@@ -56,7 +55,7 @@ impl ProducerFactory {
     /// # Errors
     /// Fails if one of them rejects the settings, such as a password.
     pub async fn unreachable_reason(&self) -> Result<Option<String>, StartError> {
-        let (redis, _runtime) = Redis::with_runtime(&self.redis, self.builder.command_timeout)?;
+        let (redis, _connections) = self.builder.share_connections(&self.redis)?;
         match redis.connect().await {
             Ok(()) => {}
             Err(error @ RedisClientError::Misconfigured(_)) => return Err(error.into()),

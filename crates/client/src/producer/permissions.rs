@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use super::replication::Replication;
 use crate::transport::permissions::{
-    CHECK_INTERVAL, Check, Command, Denial, KEY, RECHECK_INTERVAL, check_wait,
+    CHECK_INTERVALS, Check, Command, Denial, KEY, RECHECK_INTERVAL, check_wait,
 };
 use crate::transport::redis::Redis;
 
@@ -104,12 +104,16 @@ impl Permissions {
 
     /// Repeats the check, because an application may publish nothing while its health is bad.
     pub(super) async fn watch(&self, redis: &Redis) -> Infallible {
-        let mut checked_at = Instant::now();
+        let mut intervals = CHECK_INTERVALS;
+        let mut check_at = Instant::now() + intervals.next_delay();
         loop {
             sleep(RECHECK_INTERVAL).await;
             let denial = self.denial();
-            if denial.is_some() || checked_at.elapsed() >= CHECK_INTERVAL {
-                checked_at = Instant::now();
+            if denial.is_some() {
+                intervals.reset();
+            }
+            if denial.is_some() || Instant::now() >= check_at {
+                check_at = Instant::now() + intervals.next_delay();
                 // Without an answer, the last result stays.
                 let _ = self.check(redis, denial.map_or(0, |denial| denial.shard)).await;
             }

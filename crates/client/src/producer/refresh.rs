@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rsc_protocol::routing::{ProducerRouting, SHARD_HASH};
-use rsc_redis::IoRuntime;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::shared::{Input, Shared};
 use crate::error::{RequestError, StartError};
 use crate::state::ProducerEvent;
+use crate::transport::connections::Connections;
 use crate::transport::coordinator::{CoordinatorClient, RoutingResponse};
 
 /// A request for routing.
@@ -21,13 +21,13 @@ pub(super) struct Fetch {
     pub(super) etag: Option<String>,
 }
 
-/// Spawns the thread. When the `sender` task ends, the thread stops that task's runtime and exits.
+/// Spawns the thread. When the `sender` task ends, the thread releases the connections and exits.
 pub(super) fn start(
     shared: Arc<Shared>,
     coordinator: CoordinatorClient,
     request_timeout: Duration,
     mut fetches: watch::Receiver<Fetch>,
-    (sender, io_runtime): (JoinHandle<()>, IoRuntime),
+    (sender, connections): (JoinHandle<()>, Arc<Connections>),
 ) -> Result<(), StartError> {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(StartError::Thread)?;
@@ -47,7 +47,7 @@ pub(super) fn start(
         });
         // Do not wait for a hung DNS lookup.
         runtime.shutdown_background();
-        drop((coordinator, io_runtime));
+        drop((coordinator, connections));
         shared.thread_ended();
     };
     std::thread::Builder::new()

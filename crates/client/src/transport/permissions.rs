@@ -8,6 +8,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use ::redis::{Cmd, Script, from_redis_value};
+use rsc_protocol::backoff::Backoff;
 use rsc_redis::{CommandError, ErrorDetail, Hint, RedisClientError, SettingNameStyle, unexpected};
 
 use super::redis::Redis;
@@ -15,8 +16,9 @@ use super::redis::Redis;
 const SOURCE: &str = include_str!("permissions.lua");
 static SCRIPT: LazyLock<Script> = LazyLock::new(|| Script::new(SOURCE));
 
-/// The delay between two checks while no command fails.
-pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The delays between the checks while no command fails. A command that is denied starts a check at once.
+pub(crate) const CHECK_INTERVALS: Backoff = Backoff::new(Duration::from_secs(5), MAX_CHECK_INTERVAL);
+pub(crate) const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The delay between two checks while a command is missing.
 pub(crate) const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Stands for the key in [`Command::arguments`].

@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use rsc_client::consumer::core::{
     Answer, Entry, KeyPages, OwnerCheck, OwnerStep, PendingEntry, ReadCheck, RecordUpdate, Reply, Request,
-    StoredAttempts,
+    StoredAttempts, WaitEnd,
 };
 use rsc_protocol::envelope;
 use rsc_protocol::monitoring::EntryId;
@@ -88,7 +88,7 @@ impl Streams {
                 Reply::Done
             }
             Request::UpdateRecord(update) => self.update_record(client, update)?,
-            Request::AwaitMessage { .. } => Reply::Arrived(false),
+            Request::AwaitMessage { .. } => Reply::WaitEnded(WaitEnd::Unwatched),
             Request::AcknowledgeDeleted(_) | Request::CheckPermissions | Request::CheckReplicas(_) => {
                 Reply::Done
             }

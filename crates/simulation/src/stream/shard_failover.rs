@@ -57,5 +57,6 @@ impl StreamWorld {
         }
         self.log(|_| format!("REDIS LOSES the consumers' writes to shard {shard} since {since}"));
         self.observe_lost_state(shard);
+        self.interrupt_watchers(|_, watched| watched == shard, self.params.latency);
     }
 }

@@ -15,6 +15,7 @@
 //! | `calls` | When a call starts, when it is cancelled, and what becomes of an overdue one |
 //! | `attempt`, `retry`, `evidence` | What follows from the outcome of an attempt, and who is to blame for a crash |
 //! | `stored_attempts` | What the next owner learns of a message's attempts |
+//! | `idle` | When a shard without unfinished messages is read, although nothing has arrived |
 //! | `process` | What the consumers of one process may do beside each other |
 //! | `lease`, `budget` | Until when a message may be processed, and when there is memory to read it |
 //!
@@ -42,6 +43,7 @@ mod budget;
 mod calls;
 mod event;
 mod evidence;
+mod idle;
 mod lease;
 #[cfg(any(test, feature = "mutants"))]
 pub mod mutants;
@@ -70,11 +72,10 @@ pub use self::process::{ConsumerId, Process};
 pub(crate) use self::request::is_shard_missing;
 pub use self::request::{
     Answer, DeadLetter, KeyPages, OwnerCheck, OwnerStep, ReadCheck, RecordResult, RecordUpdate, Reply,
-    Request, RequestId,
+    Request, RequestId, WaitEnd,
 };
 pub(crate) use self::retry::RetryPolicy;
 pub use self::schedule::{BatchLimits, Progress};
-pub(crate) use self::session::MAX_WAIT;
 use self::session::Sessions;
 pub use self::session::{SessionEnd, SessionId, SessionStatus};
 pub use self::settings::{Order, Settings};
@@ -140,7 +141,9 @@ impl ConsumerCore {
             }
         }
         let next_timeout = step.consumer.scheduler.next_timeout();
-        let timers = [sessions.next_timer(), calls.review_at, next_timeout, *ask_again_at, stall_ends_at];
+        let idle_check = (!sessions.is_empty()).then(|| step.consumer.next_idle_check());
+        let timers =
+            [sessions.next_timer(), calls.review_at, next_timeout, *ask_again_at, stall_ends_at, idle_check];
         if let Some(due) = timers.into_iter().flatten().min()
             && wakes_at.is_none_or(|announced| due < announced)
         {
@@ -167,6 +170,10 @@ fn apply(step: &mut Step<'_>, sessions: &mut Sessions, calls: &mut Calls, event:
         Event::Tick => {
             step.consumer.scheduler.end_timed_out(step.now);
             sessions.touch_due(step);
+            if step.consumer.next_idle_check() <= step.now {
+                step.consumer.idle_checks.checked_at = step.now;
+                sessions.end_longest_wait(step);
+            }
             if calls.has_waiting_suspect || calls.review_at.is_some_and(|due| due <= step.now) {
                 calls.review(step, sessions);
             }
@@ -181,7 +188,10 @@ fn apply(step: &mut Step<'_>, sessions: &mut Sessions, calls: &mut Calls, event:
         Event::ShardsConfirmed { shards, watermarks } => {
             shards.iter().for_each(|shard| sessions.confirm(step, *shard, watermarks));
         }
-        Event::ShardAssigned { shard, watermarks } => sessions.assign(step, shard, watermarks),
+        Event::ShardAssigned { shard, watermarks } => {
+            step.consumer.idle_checks.changed_at = step.now;
+            sessions.assign(step, shard, watermarks);
+        }
         Event::ShardRevoked { shard, obstacle } => sessions.revoke(step, shard, obstacle),
         Event::ShardLost { shard } => sessions.lose(step, shard),
         Event::Suspended => sessions.iter_mut().for_each(|session| session.cancel_handlers(step)),

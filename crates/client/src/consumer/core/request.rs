@@ -47,10 +47,10 @@ pub enum Request {
     Read { count: usize, known_up_to: EntryId },
     /// Reads the group's last delivered ID. `Cursor`.
     ReadCursor,
-    /// Waits for a message after `after`, without taking it. `Arrived`.
+    /// Waits for a message after `after`, without taking it. `WaitEnded`.
     ///
-    /// The wait lasts for at most `max`, or only for `poll` if the shard cannot be watched.
-    AwaitMessage { after: EntryId, poll: Duration, max: Duration },
+    /// The wait has no time limit, but lasts only for `poll` if the shard cannot be watched.
+    AwaitMessage { after: EntryId, poll: Duration },
     /// Lists up to `count` pending messages in the range `(after, last]` that have been idle for
     /// `min_idle`. `Pending`.
     ListPending { after: EntryId, last: EntryId, min_idle: Duration, count: usize },
@@ -155,8 +155,7 @@ pub enum Reply {
     },
     /// `None` if the shard lacks the group.
     Cursor(Option<EntryId>),
-    /// Whether a message was seen.
-    Arrived(bool),
+    WaitEnded(WaitEnd),
     /// In ID order.
     Pending(Vec<PendingEntry>),
     Entries(Vec<Entry>),
@@ -176,6 +175,17 @@ pub enum Reply {
     Epoch(Option<u64>),
     /// If the record did not exist, nothing has changed.
     RecordExisted(bool),
+}
+
+/// The reason why a [`Request::AwaitMessage`] has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WaitEnd {
+    Message,
+    /// The shard is not being watched, and has to be polled.
+    Unwatched,
+    /// The connection that watches the shard has failed, during this wait or since the previous one. That is
+    /// how a failover or a restart shows, in which Redis may have lost writes.
+    Interrupted,
 }
 
 /// The state of the shard directly after a read.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::action::Action;
 use super::attempt::Rules;
 use super::budget::{Budget, Demand};
+use super::idle::IdleChecks;
 use super::lease::Membership;
 use super::process::{ConsumerId, Process};
 use super::schedule::{OverdueKeys, Scheduler};
@@ -25,6 +26,7 @@ pub(super) struct Shared {
     pub(super) coordinator_expiry: Duration,
     pub(super) scheduler: Scheduler,
     pub(super) budget: Budget,
+    pub(super) idle_checks: IdleChecks,
     pub(super) random: Jitter,
     pub(super) sent_requests: u64,
     /// The handlers that wait for messages.
@@ -56,6 +58,7 @@ impl Shared {
             coordinator_expiry: Duration::ZERO,
             scheduler: Scheduler::new(Arc::clone(&settings)),
             budget: Budget::new(settings.max_buffer_bytes),
+            idle_checks: IdleChecks::default(),
             random: Jitter::new(&settings.consumer_name),
             sent_requests: 0,
             idle_handlers: 0,
@@ -90,6 +93,10 @@ impl Shared {
         if self.touched.last() != Some(&session) {
             self.touched.push(session);
         }
+    }
+
+    pub(super) fn next_idle_check(&self) -> Duration {
+        self.idle_checks.next(self.membership.lease)
     }
 
     pub(super) fn rules(&self, now: Duration) -> Rules {

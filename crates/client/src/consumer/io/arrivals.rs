@@ -1,8 +1,9 @@
 //! Wakes the readers of idle shards when a message arrives (ADR 0009).
 //!
 //! A watcher blocks in `XREAD`, which takes no messages, so it never delays a handoff and its reply
-//! may be lost. One watcher serves all shards of a single server. A cluster needs one per shard,
-//! up to the [limits](super::watch_limits). A shard that is not being watched is polled.
+//! may be lost. On a single server, one watcher serves all shards of the consumers that share their
+//! connections. A cluster needs one per shard, up to the [limits](super::watch_limits). A shard that is not
+//! being watched is polled.
 
 use std::collections::HashMap;
 use std::mem::discriminant;
@@ -11,26 +12,31 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use rsc_protocol::monitoring::EntryId;
-use rsc_redis::{CommandError, ServerError};
+use rsc_redis::{CommandError, ErrorDetail, RedisClient, ServerError};
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::watch_limits::WatchLimits;
 use crate::consumer::context::Context;
-use crate::consumer::core::MAX_WAIT;
+use crate::consumer::core::WaitEnd;
 use crate::consumer::entries;
 use crate::transport::redis::is_transient_code;
 
 /// `BLOCK 0` would block forever.
 const MIN_BLOCK: Duration = Duration::from_millis(1);
+/// The longest command of a [sentry](super::sentries), unless half a lease is shorter.
+const MAX_SENTRY_BLOCK: Duration = Duration::from_secs(10);
+/// The longest command of any other watcher.
+const MAX_BLOCK: Duration = Duration::from_secs(60);
 /// The delay before watching again after a failure, or when no connection is free.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// The watchers of one consumer.
+/// The watchers of the consumers that share their connections.
 #[derive(Default)]
 pub(crate) struct Arrivals {
-    shared: Mutex<Weak<WatcherTask>>,
+    /// Indexed by the shard's key in a cluster. Otherwise there is one, under `None`.
+    watchers: Mutex<HashMap<Option<String>, Weak<WatcherTask>>>,
     limits: Arc<WatchLimits>,
 }
 
@@ -38,23 +44,31 @@ pub(crate) struct Arrivals {
 pub(crate) struct Subscription {
     task: Arc<WatcherTask>,
     key: String,
-    interest: Arc<watch::Sender<Interest>>,
+    reader: Arc<Reader>,
+}
+
+/// A consumer's reader of one shard.
+struct Reader {
+    context: Arc<Context>,
+    interest: watch::Sender<Interest>,
 }
 
 #[derive(Clone, Copy, Default)]
 struct Interest {
-    /// The ID after which the reader expects messages. The watcher clears it when one arrives.
+    /// The ID after which the reader expects messages. The watcher clears it when one arrives, or it fails.
     after: Option<EntryId>,
     /// Whether the current `XREAD` includes the shard.
     is_watched: bool,
+    /// Whether the watcher has failed since the reader last heard of that.
+    was_interrupted: bool,
 }
 
 struct Watcher {
-    context: Arc<Context>,
     limits: Arc<WatchLimits>,
     /// The key that selects the server and the connection.
     key: String,
-    shards: Mutex<HashMap<String, Arc<watch::Sender<Interest>>>>,
+    /// The readers of each shard. There are several if the process consumes a stream in several groups.
+    shards: Mutex<HashMap<String, Vec<Arc<Reader>>>>,
     changed: Notify,
 }
 
@@ -62,27 +76,38 @@ struct Watcher {
 struct WatcherTask {
     watcher: Arc<Watcher>,
     task: AbortHandle,
+    client: Arc<RedisClient>,
+}
+
+/// The readers that one `XREAD` serves.
+struct Watched {
+    /// Each shard, and the lowest ID after which one of its readers expects messages.
+    shards: Vec<(String, EntryId)>,
+    consumers: Vec<Arc<Context>>,
+    /// Whether no reader is left out.
+    is_complete: bool,
 }
 
 impl Arrivals {
-    pub(crate) fn subscribe(&self, context: &Arc<Context>, key: &str) -> Subscription {
-        let mut shared = self.shared.lock();
+    /// Returns the watcher for `key`. A new one runs on the current runtime, which is that of the connections.
+    fn watcher(&self, context: &Context, key: &str) -> Arc<WatcherTask> {
         // In a cluster, one command cannot read keys from different slots.
-        let task = shared.upgrade().filter(|_| !context.redis.is_cluster()).unwrap_or_else(|| {
-            let watcher = Arc::new(Watcher {
-                context: Arc::clone(context),
-                limits: Arc::clone(&self.limits),
-                key: key.to_owned(),
-                shards: Mutex::default(),
-                changed: Notify::new(),
-            });
-            let task = context.background.spawn(Arc::clone(&watcher).run()).abort_handle();
-            Arc::new(WatcherTask { watcher, task })
+        let scope = context.redis.is_cluster().then(|| key.to_owned());
+        let mut watchers = self.watchers.lock();
+        if let Some(task) = watchers.get(&scope).and_then(Weak::upgrade) {
+            return task;
+        }
+        let watcher = Arc::new(Watcher {
+            limits: Arc::clone(&self.limits),
+            key: key.to_owned(),
+            shards: Mutex::default(),
+            changed: Notify::new(),
         });
-        *shared = Arc::downgrade(&task);
-        let interest = Arc::default();
-        task.watcher.shards.lock().insert(key.to_owned(), Arc::clone(&interest));
-        Subscription { task, key: key.to_owned(), interest }
+        let task = tokio::spawn(Arc::clone(&watcher).run()).abort_handle();
+        let task = Arc::new(WatcherTask { watcher, task, client: context.redis.shared_client() });
+        watchers.retain(|_, other| other.strong_count() > 0);
+        watchers.insert(scope, Arc::downgrade(&task));
+        task
     }
 
     /// Returns why shards are polled and what to do about it, if any is.
@@ -92,24 +117,41 @@ impl Arrivals {
 }
 
 impl Subscription {
-    /// Waits for a message after `after`, and returns whether the watcher saw one.
-    ///
-    /// Waits for at most `max`, or only for `poll` while the shard is not being watched.
-    pub(super) async fn wait(&self, after: EntryId, poll: Duration, max: Duration) -> bool {
-        self.interest.send_modify(|interest| interest.after = Some(after));
+    /// Registers a consumer's reader of the shard with this `key`.
+    pub(crate) fn new(context: &Arc<Context>, key: &str) -> Self {
+        let task = context.arrivals.watcher(context, key);
+        let reader = Arc::new(Reader { context: Arc::clone(context), interest: watch::Sender::default() });
+        task.watcher.shards.lock().entry(key.to_owned()).or_default().push(Arc::clone(&reader));
+        Subscription { task, key: key.to_owned(), reader }
+    }
+
+    /// Waits for a message after `after`. While the shard is not being watched, it waits only for `poll`.
+    pub(super) async fn wait(&self, after: EntryId, poll: Duration) -> WaitEnd {
+        let interest = &self.reader.interest;
+        interest.send_modify(|interest| interest.after = (!interest.was_interrupted).then_some(after));
         self.task.watcher.changed.notify_one();
-        let mut interest = self.interest.subscribe();
-        let _ = timeout(poll.min(max), interest.wait_for(|interest| interest.after.is_none())).await;
-        let _ = timeout(max.saturating_sub(poll), interest.wait_for(|interest| !interest.is_watched)).await;
-        self.interest.borrow().after.is_none()
+        let mut changes = interest.subscribe();
+        let _ = timeout(poll, changes.wait_for(|interest| interest.after.is_none())).await;
+        let _ = changes.wait_for(|interest| !interest.is_watched).await;
+
+        let ended = *interest.borrow();
+        if ended.was_interrupted {
+            interest.send_modify(|interest| interest.was_interrupted = false);
+            WaitEnd::Interrupted
+        } else if ended.after.is_none() {
+            WaitEnd::Message
+        } else {
+            WaitEnd::Unwatched
+        }
     }
 }
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        // The shard's next session may have subscribed already.
         let mut shards = self.task.watcher.shards.lock();
-        if shards.get(&self.key).is_some_and(|interest| Arc::ptr_eq(interest, &self.interest)) {
+        let Some(readers) = shards.get_mut(&self.key) else { return };
+        readers.retain(|reader| !Arc::ptr_eq(reader, &self.reader));
+        if readers.is_empty() {
             shards.remove(&self.key);
         }
     }
@@ -118,35 +160,33 @@ impl Drop for Subscription {
 impl Drop for WatcherTask {
     fn drop(&mut self) {
         self.task.abort();
-        self.watcher.context.redis.close_blocking(&self.watcher.key);
+        self.client.close_blocking(&self.watcher.key);
     }
 }
 
 impl Watcher {
     async fn run(self: Arc<Self>) {
-        let redis = &self.context.redis;
-        let mut reservation = self.limits.reservation(&self.context, &self.key);
+        let mut reservation = self.limits.reservation(&self.key);
         let mut last_kind = None;
         let mut last_arrival = Instant::now();
         loop {
-            let (idle, is_complete) = self.watch_idle_shards();
-            if idle.is_empty() {
+            let watched = self.watch_idle_shards();
+            // The consumer with the shortest lease has to be the first to notice a dropped connection.
+            let Some(context) = watched.consumers.iter().min_by_key(|context| context.lease.duration())
+            else {
                 self.changed.notified().await;
                 continue;
-            }
-            if !reservation.renew() {
+            };
+            if !reservation.renew(context) {
                 self.unwatch_all();
                 sleep(RETRY_DELAY).await;
                 continue;
             }
-            // A shard that was just woken will probably be idle again soon, so return in time to
-            // include it.
-            let block =
-                if is_complete { MAX_WAIT } else { last_arrival.elapsed().clamp(MIN_BLOCK, MAX_WAIT) };
-            match self.read(&idle, redis.limit_block(block).max(MIN_BLOCK)).await {
+            match self.read(context, &watched, last_arrival.elapsed()).await {
                 Ok(arrivals) => {
                     last_kind = None;
                     reservation.confirm();
+                    watched.consumers.iter().for_each(|consumer| consumer.redis_activity.record_success());
                     if !arrivals.is_empty() {
                         last_arrival = Instant::now();
                     }
@@ -154,14 +194,14 @@ impl Watcher {
                 }
                 Err(failure) => {
                     // The readers poll meanwhile, and report errors that also affect them.
-                    self.unwatch_all();
-                    let kind = self.is_own_failure(&failure).await.then_some(discriminant(&failure));
+                    self.interrupt_all();
+                    let kind = self.is_own_failure(context, &failure).await.then_some(discriminant(&failure));
                     let earlier_kind = std::mem::replace(&mut last_kind, kind);
                     // A single failure on a working server can also be the end of a restart or failover.
                     if kind.is_some() && kind == earlier_kind {
                         match failure {
-                            CommandError::NotSent(_) => reservation.record_refusal(),
-                            failure => reservation.record_failed_read(&failure.into_error()),
+                            CommandError::NotSent(_) => reservation.record_refusal(context),
+                            failure => reservation.record_failed_read(context, &failure.into_error()),
                         }
                     }
                     sleep(RETRY_DELAY).await;
@@ -171,7 +211,7 @@ impl Watcher {
     }
 
     /// Returns whether only the watcher fails, while the readers can use the server.
-    async fn is_own_failure(&self, failure: &CommandError) -> bool {
+    async fn is_own_failure(&self, context: &Context, failure: &CommandError) -> bool {
         match failure {
             CommandError::Rejected(error) => {
                 let affects_readers = is_transient_code(&error.code) || error.code == "WRONGTYPE";
@@ -184,55 +224,106 @@ impl Watcher {
         }
         // Over TLS, a full server only closes the socket, so ask on a connection that is already open.
         // No ACL can deny `HELLO`. Where it is disabled, the error reply serves equally well.
-        let reply = self.context.redis.command(&self.key, &redis::cmd("HELLO")).await;
+        let reply = context.redis.command(&self.key, &redis::cmd("HELLO")).await;
         matches!(reply, Ok(_) | Err(CommandError::Rejected(_)))
     }
 
-    /// Marks the shards that expect messages as watched. Returns them, and whether that is all.
-    fn watch_idle_shards(&self) -> (Vec<(String, EntryId)>, bool) {
-        let shards = self.shards.lock();
-        let mut idle = Vec::new();
-        for (key, interest) in &*shards {
-            // No reader waits for this change.
-            interest.send_if_modified(|interest| {
-                interest.is_watched = interest.after.is_some();
-                idle.extend(interest.after.map(|after| (key.clone(), after)));
-                false
-            });
+    /// Marks the readers that expect messages as watched, and returns them.
+    fn watch_idle_shards(&self) -> Watched {
+        let mut watched = Watched { shards: Vec::new(), consumers: Vec::new(), is_complete: true };
+        for (key, readers) in &*self.shards.lock() {
+            let mut lowest: Option<EntryId> = None;
+            for reader in readers {
+                let Some(after) = reader.mark_watched() else {
+                    watched.is_complete = false;
+                    continue;
+                };
+                lowest = Some(lowest.map_or(after, |lowest| lowest.min(after)));
+                if !watched.consumers.iter().any(|consumer| Arc::ptr_eq(consumer, &reader.context)) {
+                    watched.consumers.push(Arc::clone(&reader.context));
+                }
+            }
+            watched.shards.extend(lowest.map(|after| (key.clone(), after)));
         }
-        let is_complete = idle.len() == shards.len();
-        (idle, is_complete)
+        watched
     }
 
     fn unwatch_all(&self) {
-        for interest in self.shards.lock().values() {
-            interest.send_if_modified(|interest| std::mem::take(&mut interest.is_watched));
+        for reader in self.shards.lock().values().flatten() {
+            reader.interest.send_if_modified(|interest| std::mem::take(&mut interest.is_watched));
+        }
+    }
+
+    /// Has every reader look at its shard. One whose shard has caused the failure does not wait again, and so
+    /// no longer keeps the other shards from being watched.
+    fn interrupt_all(&self) {
+        for reader in self.shards.lock().values().flatten() {
+            reader.interest.send_replace(Interest { was_interrupted: true, ..Interest::default() });
         }
     }
 
     fn wake(&self, key: &str, id: EntryId) {
-        let Some(interest) = self.shards.lock().get(key).cloned() else { return };
-        interest.send_modify(|interest| {
-            // The reader may have read the message since the command was sent.
-            if interest.after.is_some_and(|after| id > after) {
-                *interest = Interest::default();
-            }
-        });
+        for reader in self.shards.lock().get(key).into_iter().flatten() {
+            reader.interest.send_modify(|interest| {
+                // The reader may have read the message since the command was sent.
+                if interest.after.is_some_and(|after| id > after) {
+                    *interest = Interest::default();
+                }
+            });
+        }
     }
 
-    /// Returns the first new message of each shard that has one.
+    /// Returns the first new message of each shard that has one. The last one came `quiet_for` ago.
     async fn read(
         &self,
-        shards: &[(String, EntryId)],
-        block: Duration,
+        context: &Context,
+        watched: &Watched,
+        quiet_for: Duration,
     ) -> Result<Vec<(String, EntryId)>, CommandError> {
+        let redis = &context.redis;
+        let sentry = context.sentries.of_server(redis.server_of(&self.key));
+        let sentry_block = redis.limit_block(MAX_SENTRY_BLOCK).max(MIN_BLOCK);
+        let block = if !watched.is_complete {
+            // A shard that was just woken will probably be idle again soon, so return in time to include it.
+            quiet_for.clamp(MIN_BLOCK, sentry_block)
+        } else if sentry.claim(&self.key, sentry_block) {
+            sentry_block
+        } else {
+            quiet_for.clamp(sentry_block, MAX_BLOCK)
+        };
         let mut command = redis::cmd("XREAD");
         command.arg("COUNT").arg(1).arg("BLOCK").arg(block.as_millis().to_string()).arg("STREAMS");
         let (keys, ids): (Vec<&str>, Vec<EntryId>) =
-            shards.iter().map(|(key, id)| (key.as_str(), *id)).unzip();
+            watched.shards.iter().map(|(key, id)| (key.as_str(), *id)).unzip();
         command.arg(keys).arg(ids);
-        let reply = self.context.redis.blocking(&self.key, &command, block).await?;
-        let streams = entries::parse_streams(reply).map_err(CommandError::Unknown)?;
+
+        let sent_at = Instant::now();
+        let reply = tokio::select! {
+            reply = redis.blocking(&self.key, &command, block) => reply,
+            () = sentry.timed_out.notified() => {
+                redis.close_blocking(&self.key);
+                let detail = ErrorDetail::other("another connection to the server has got no reply");
+                return Err(CommandError::Unknown(detail.unavailable()));
+            }
+        };
+        if matches!(reply, Err(CommandError::Unknown(_))) && sent_at.elapsed() > block {
+            sentry.timed_out.notify_waiters();
+        }
+        let streams = entries::parse_streams(reply?).map_err(CommandError::Unknown)?;
         Ok(streams.into_iter().filter_map(|(key, entries)| Some((key, entries.first()?.position))).collect())
+    }
+}
+
+impl Reader {
+    /// Marks the reader as watched if it expects messages, and returns the ID after which it does.
+    fn mark_watched(&self) -> Option<EntryId> {
+        let mut after = None;
+        // The reader does not wait for this change.
+        self.interest.send_if_modified(|interest| {
+            after = interest.after;
+            interest.is_watched = after.is_some();
+            false
+        });
+        after
     }
 }

@@ -73,7 +73,7 @@ fn open_file_limit() -> u64 {
     u64::MAX
 }
 
-/// The limits on the watchers of one consumer.
+/// The limits on the watchers of the consumers that share their connections.
 #[derive(Default)]
 pub(super) struct WatchLimits {
     state: Mutex<State>,
@@ -92,15 +92,14 @@ struct State {
 /// One watcher's claim to a connection.
 pub(super) struct Reservation<'a> {
     limits: &'a WatchLimits,
-    context: &'a Context,
     key: &'a str,
     descriptor: Option<Descriptor>,
 }
 
 impl WatchLimits {
     /// Returns an empty reservation for the watcher of `key`.
-    pub(super) fn reservation<'a>(&'a self, context: &'a Context, key: &'a str) -> Reservation<'a> {
-        Reservation { limits: self, context, key, descriptor: None }
+    pub(super) fn reservation<'a>(&'a self, key: &'a str) -> Reservation<'a> {
+        Reservation { limits: self, key, descriptor: None }
     }
 
     /// Returns why shards are polled and what to do about it, if any is.
@@ -112,11 +111,11 @@ impl WatchLimits {
 
 impl Reservation<'_> {
     /// Returns whether the watcher may use a connection for its next command.
-    pub(super) fn renew(&mut self) -> bool {
-        let Context { redis, options, clock, .. } = self.context;
+    pub(super) fn renew(&mut self, context: &Context) -> bool {
+        let Context { redis, options, clock, .. } = context;
         self.descriptor = self.descriptor.take().or_else(Descriptor::acquire);
         if self.descriptor.is_none() {
-            self.start_polling(Cause::OpenFiles);
+            self.start_polling(context, Cause::OpenFiles);
             return false;
         }
         let was_refused = clock.now() < self.limits.state.lock().fallback_until;
@@ -127,7 +126,7 @@ impl Reservation<'_> {
         };
         let is_reserved = redis.reserve_blocking(self.key, limit);
         if !is_reserved {
-            self.start_polling(cause);
+            self.start_polling(context, cause);
         }
         is_reserved
     }
@@ -137,24 +136,24 @@ impl Reservation<'_> {
         self.limits.state.lock().polled.remove(self.key);
     }
 
-    /// Records that a working server has refused the connection, and lowers the consumer's limit.
-    pub(super) fn record_refusal(&mut self) {
-        self.limits.state.lock().fallback_until = self.context.clock.now() + FALLBACK_DURATION;
-        self.start_polling(Cause::Refused);
+    /// Records that a working server has refused the connection, and lowers the limit.
+    pub(super) fn record_refusal(&mut self, context: &Context) {
+        self.limits.state.lock().fallback_until = context.clock.now() + FALLBACK_DURATION;
+        self.start_polling(context, Cause::Refused);
     }
 
     /// Records that a working server has failed the watcher's command with `error`.
-    pub(super) fn record_failed_read(&self, error: &RedisClientError) {
-        self.report(Cause::ReadFails, Some(error));
+    pub(super) fn record_failed_read(&self, context: &Context, error: &RedisClientError) {
+        self.report(context, Cause::ReadFails, Some(error));
     }
 
-    fn start_polling(&mut self, cause: Cause) {
+    fn start_polling(&mut self, context: &Context, cause: Cause) {
         self.descriptor = None;
-        self.context.redis.close_blocking(self.key);
-        self.report(cause, None);
+        context.redis.close_blocking(self.key);
+        self.report(context, cause, None);
     }
 
-    fn report(&self, cause: Cause, error: Option<&RedisClientError>) {
+    fn report(&self, context: &Context, cause: Cause, error: Option<&RedisClientError>) {
         let mut state = self.limits.state.lock();
         state.polled.insert(self.key.to_owned(), cause);
         let is_new = state.logged.insert(cause);
@@ -162,7 +161,7 @@ impl Reservation<'_> {
         if is_new {
             log!(
                 warn,
-                self.context.group,
+                context.group,
                 cause = cause.description(),
                 error = error.map(tracing::field::display),
                 hint = cause.hint(),

@@ -121,7 +121,7 @@ impl Background {
             }
             Job::CancelCallback(session) => drop(self.callbacks.remove(&session)),
             Job::StartWatching(session, shard) => {
-                let arrivals = Arc::new(member.arrivals.subscribe(&member.context, &shard.lease.stream_key));
+                let arrivals = Arc::new(Subscription::new(&member.context, &shard.lease.stream_key));
                 let cleanup = self.tasks.spawn(async move {
                     shard.remove_idle_consumers().await;
                     None

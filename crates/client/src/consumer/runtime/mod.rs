@@ -1,8 +1,8 @@
 //! Drives a consumer's [core](super::core) with tokio.
 //!
-//! The heartbeat loop, the background task, the will and the watchdog run on a dedicated thread. Workers
-//! and callbacks run on the application runtime, so they cannot delay a heartbeat. All of them reach the
-//! core through the [`driver`].
+//! The heartbeat loop, the will and the watchdog run on a dedicated thread. The background task runs on the
+//! thread of the Redis connections, which consumers share. Workers and callbacks run on the application
+//! runtime, so they cannot delay a heartbeat. All of them reach the core through the [`driver`].
 
 mod background;
 pub(super) mod call;
@@ -21,6 +21,7 @@ pub(super) mod worker;
 use std::sync::Arc;
 
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+use tokio::task::JoinSet;
 
 use self::background::Job;
 use self::callbacks::RebalanceListener;
@@ -28,6 +29,7 @@ use self::driver::Driver;
 use self::member::{Command, Member};
 use self::process::SharedProcess;
 use super::context::Context;
+use super::io::connections::ConsumerConnections;
 use crate::transport::coordinator::CoordinatorClient;
 use crate::transport::will::WillConnector;
 
@@ -51,10 +53,16 @@ impl UnstartedMember {
         UnstartedMember { member: Arc::new(Member::new(driver, coordinator, listener)), jobs, commands }
     }
 
-    pub(super) fn spawn(self, will: Option<WillConnector>) {
+    pub(super) fn spawn(self, connections: Arc<ConsumerConnections>, will: Option<WillConnector>) {
         let UnstartedMember { member, jobs, commands } = self;
         let runtime = &member.context.background;
-        runtime.spawn(background::run(Arc::clone(&member), jobs));
+        let mut background_task = JoinSet::new();
+        background_task.spawn_on(background::run(Arc::clone(&member), jobs), connections.redis.runtime());
+        // The end of the consumer's own runtime cancels that task, and releases the connections.
+        runtime.spawn(async move {
+            let _owned = (background_task, connections);
+            std::future::pending::<()>().await;
+        });
         runtime.spawn(heartbeat::run(Arc::clone(&member), will, commands));
         runtime.spawn(watchdog::run(Arc::clone(&member)));
     }

@@ -45,7 +45,10 @@ impl StreamWorld {
             Action::WakeConsumer(id) => self.wake_neighbour(consumer, id),
 
             Action::AddSession { session, shard, lease } => {
-                state.sessions.insert(session, Session { shard, lease: *lease, has_lost_state: false });
+                state.sessions.insert(
+                    session,
+                    Session { shard, lease: *lease, has_lost_state: false, was_interrupted: false },
+                );
             }
             Action::UpdateLease(session, lease) => {
                 state.sessions.entry(session).and_modify(|session| session.lease = *lease);

@@ -5,7 +5,7 @@
 
 use std::rc::Rc;
 
-use rsc_client::consumer::core::{Answer, Event, Reply, Request, RequestId};
+use rsc_client::consumer::core::{Answer, Event, Reply, Request, RequestId, WaitEnd};
 use rsc_protocol::monitoring::EntryId;
 use rsc_redis::{CommandError, ErrorDetail};
 
@@ -48,10 +48,8 @@ impl StreamWorld {
         };
         let shard = session.shard;
         match &*request {
-            Request::AwaitMessage { after, poll, max } => {
-                let is_watched = state.options.watches_shards;
-                let limit = to_millis(if is_watched { *max } else { *poll.min(max) });
-                return self.await_message(consumer, id, shard, is_watched.then_some(*after), limit);
+            Request::AwaitMessage { after, poll } => {
+                return self.await_message(consumer, id, shard, *after, to_millis(*poll));
             }
             Request::AddDeadLetters { letters, .. } => {
                 *awaited = Awaited::DeadLetters(
@@ -116,6 +114,8 @@ impl StreamWorld {
         let process = self.consumers[consumer].process;
         self.log(|_| format!("process {process} cannot reach Redis for {length}"));
         self.processes[process].offline_until = self.now + length;
+        // A watcher notices a silent server only when its command should have ended.
+        self.interrupt_watchers(|owner, _| owner == process, self.params.timing.lease / 2);
     }
 
     fn fail_request(
@@ -128,24 +128,44 @@ impl StreamWorld {
         self.schedule_for(consumer, delay, ConsumerEvent::Answered(id, Err(kind(unavailable()))));
     }
 
-    /// Waits for at most `limit`, or until the shard has a message after `after`, if that is given.
-    fn await_message(
-        &mut self,
-        consumer: usize,
-        id: RequestId,
-        shard: u32,
-        after: Option<EntryId>,
-        limit: i64,
-    ) {
-        let arrived = |has_arrived| ConsumerEvent::Answered(id, Ok(Reply::Arrived(has_arrived)));
+    /// Waits until the shard has a message after `after`, or only for `poll` if it cannot be watched.
+    fn await_message(&mut self, consumer: usize, id: RequestId, shard: u32, after: EntryId, poll: i64) {
+        let state = &self.consumers[consumer];
+        let was_interrupted = state.sessions.get(&id.session).is_some_and(|session| session.was_interrupted);
+        let is_online = self.processes[state.process].offline_until <= self.now;
         let stream = self.streams.keys.get(&shard);
-        if after.zip(stream).is_some_and(|(after, stream)| stream.has_entries_after(after.milliseconds)) {
-            return self.schedule_for(consumer, 1, arrived(true));
-        }
-        if after.is_some() {
+        let (end, delay) = if was_interrupted {
+            (WaitEnd::Interrupted, 0)
+        } else if !state.options.watches_shards || !is_online {
+            (WaitEnd::Unwatched, poll)
+        } else if stream.is_some_and(|stream| stream.has_entries_after(after.milliseconds)) {
+            (WaitEnd::Message, 0)
+        } else {
             self.consumers[consumer].requests.insert(id, Awaited::Message { shard });
+            return;
+        };
+        self.schedule_for(consumer, delay + 1, ConsumerEvent::Answered(id, Ok(Reply::WaitEnded(end))));
+    }
+
+    /// Breaks the connections that watch shards, as selected by their process and shard. A consumer that
+    /// waits for a message hears of it within `max_delay`.
+    pub(crate) fn interrupt_watchers(&mut self, is_affected: impl Fn(usize, u32) -> bool, max_delay: i64) {
+        let mut waiting = Vec::new();
+        for (index, consumer) in self.consumers.iter_mut().enumerate() {
+            for session in consumer.sessions.values_mut() {
+                session.was_interrupted |= is_affected(consumer.process, session.shard);
+            }
+            for (id, awaited) in &consumer.requests {
+                if matches!(awaited, Awaited::Message { shard } if is_affected(consumer.process, *shard)) {
+                    waiting.push((index, *id));
+                }
+            }
         }
-        self.schedule_for(consumer, limit + 1, arrived(false));
+        for (consumer, id) in waiting {
+            let delay = self.rng.between(0, max_delay);
+            let reply = Reply::WaitEnded(WaitEnd::Interrupted);
+            self.schedule_for(consumer, delay, ConsumerEvent::Answered(id, Ok(reply)));
+        }
     }
 
     /// Wakes the consumers that wait for a message of this shard.
@@ -161,7 +181,11 @@ impl StreamWorld {
         }
         for (consumer, id) in waiting {
             let delay = self.rng.between(0, self.params.latency);
-            self.schedule_for(consumer, delay, ConsumerEvent::Answered(id, Ok(Reply::Arrived(true))));
+            self.schedule_for(
+                consumer,
+                delay,
+                ConsumerEvent::Answered(id, Ok(Reply::WaitEnded(WaitEnd::Message))),
+            );
         }
     }
 
@@ -191,6 +215,10 @@ impl StreamWorld {
     pub(super) fn on_answer(&mut self, consumer: usize, id: RequestId, answer: Answer) {
         let Some(awaited) = self.consumers[consumer].requests.remove(&id) else { return };
         match (awaited, &answer) {
+            (_, Ok(Reply::WaitEnded(WaitEnd::Interrupted))) => {
+                let sessions = &mut self.consumers[consumer].sessions;
+                sessions.entry(id.session).and_modify(|session| session.was_interrupted = false);
+            }
             (Awaited::DeadLetters(messages), Ok(_)) => {
                 for message in messages {
                     self.observe_dead_letter_reply(consumer, id.session, message);

@@ -76,6 +76,8 @@ pub(crate) struct Session {
     pub(crate) lease: Lease,
     /// Whether Redis has lost some of the shard's state since the session began.
     pub(crate) has_lost_state: bool,
+    /// Whether the connection that watches the shard has failed, and the core has yet to hear of it.
+    pub(crate) was_interrupted: bool,
 }
 
 /// Something that happens in a consumer's process, and so waits while that is paused.

@@ -51,7 +51,6 @@ use self::drain::{Drain, Drained};
 use self::fence::Fence;
 use self::fetcher::Fetcher;
 use self::handoff::Handoff;
-pub(crate) use self::reader::MAX_WAIT;
 use self::reader::Reader;
 use self::reporter::Reporter;
 use self::skipper::Skipper;

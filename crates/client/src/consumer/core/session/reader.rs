@@ -19,10 +19,10 @@ use super::sweep::Sweep;
 use super::takeover::Takeover;
 use crate::consumer::core::lease::Phase;
 use crate::consumer::core::notice::{Notice, Work};
-use crate::consumer::core::request::{Answer, READ_MARGIN, ReadCheck, Reply, Request, wrong_reply};
+use crate::consumer::core::request::{Answer, READ_MARGIN, ReadCheck, Reply, Request, WaitEnd, wrong_reply};
 use crate::consumer::core::retry::Attempts;
 use crate::consumer::core::schedule::{Isolation, ReadPlan, Slot};
-use crate::consumer::core::{Order, RECHECK_INTERVAL};
+use crate::consumer::core::{Order, RECHECK_INTERVAL, idle};
 use crate::consumer::entries::{Entry, PendingEntry};
 
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
@@ -30,8 +30,6 @@ const MAX_BACKOFF: Duration = Duration::from_secs(2);
 /// An idle shard that is not being watched is polled at an interval that grows within this range.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The longest wait for a message, after which an idle shard is read again.
-pub(crate) const MAX_WAIT: Duration = Duration::from_secs(5);
 /// How often the reader looks for the reason why it may not read.
 const BLOCKED_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum time between two warnings about the limit on parked messages.
@@ -108,7 +106,9 @@ enum State {
     },
     VerifyingEpochs(Vec<Slot>, Source),
     ReadingCursor,
-    AwaitingMessage,
+    AwaitingMessage {
+        since: Duration,
+    },
     CheckingAwaited(AwaitedCheck),
 }
 
@@ -174,6 +174,14 @@ impl Reader {
         matches!(self.state, State::Idle)
     }
 
+    /// Returns since when the reader has been waiting for a message, if it is.
+    pub(super) fn waiting_since(&self) -> Option<Duration> {
+        match self.state {
+            State::AwaitingMessage { since } => Some(since),
+            _ => None,
+        }
+    }
+
     pub(super) fn has_taken_over(&self) -> bool {
         self.has_taken_over
     }
@@ -198,6 +206,12 @@ impl Reader {
                 self.choose_work(context);
             }
             State::AwaitingMemory { load, count, bytes } => self.load(context, load, count, bytes),
+            State::AwaitingMessage { since }
+                if !self.is_shard_idle(context) && context.has_reached(self.next_look(context, since)) =>
+            {
+                self.become_idle(context);
+                self.choose_work(context);
+            }
             _ => {}
         }
     }
@@ -205,7 +219,10 @@ impl Reader {
     /// Ends a wait, because the shard is no longer being read. Work that has begun runs to its end.
     pub(super) fn pause(&mut self, context: &mut Context<'_>) {
         use State::{AwaitingMemory, AwaitingMessage, BackingOff, ReadingCursor};
-        if matches!(self.state, BackingOff { .. } | AwaitingMemory { .. } | ReadingCursor | AwaitingMessage) {
+        if matches!(
+            self.state,
+            BackingOff { .. } | AwaitingMemory { .. } | ReadingCursor | AwaitingMessage { .. }
+        ) {
             self.become_idle(context);
         }
     }
@@ -238,7 +255,8 @@ impl Reader {
         std::mem::take(&mut self.miscounted)
     }
 
-    fn become_idle(&mut self, context: &mut Context<'_>) {
+    /// Ends the current step, after which the reader chooses its next work.
+    pub(super) fn become_idle(&mut self, context: &mut Context<'_>) {
         context.abort(Task::Reader);
         context.release_memory(Task::Reader);
         self.state = State::Idle;
@@ -421,13 +439,14 @@ impl Reader {
                 self.on_read(context, entries, &check, count, confirmed_count);
             }
             (State::ReadingCursor, Ok(Reply::Cursor(cursor))) => {
+                // Another read precedes the wait. It finds a message that a late read has just moved the
+                // cursor past, which Redis would not announce.
                 self.cursor = cursor;
-                self.await_message(context);
+                if cursor.is_none() {
+                    self.state = State::BackingOff { until: context.now + self.poll_interval.next_delay() };
+                }
             }
-            (State::AwaitingMessage, Ok(Reply::Arrived(has_arrived))) => {
-                // The next read sets the cursor again, unless another client has moved it.
-                self.cursor = self.cursor.filter(|_| !has_arrived);
-            }
+            (State::AwaitingMessage { .. }, Ok(Reply::WaitEnded(end))) => self.on_wait_ended(context, end),
             _ => return Err(wrong_reply()),
         }
         Ok(())
@@ -553,6 +572,7 @@ impl Reader {
     fn accept(&mut self, context: &mut Context<'_>, mut slots: Vec<Slot>, source: Source) {
         if !slots.is_empty() {
             self.expects_messages = true;
+            context.consumer.idle_checks.changed_at = context.now;
             self.grow_batch(context, slots.iter().filter(|slot| slot.entry.has_payload).count());
             context.session.read_at = context.now;
             report_keyless(context, &slots);
@@ -607,22 +627,39 @@ impl Reader {
             return;
         }
         match self.cursor {
-            Some(_) => self.await_message(context),
+            Some(after) => {
+                let request = Request::AwaitMessage { after, poll: self.poll_interval.next_delay() };
+                self.send(context, request, State::AwaitingMessage { since: context.now });
+            }
             None => self.send(context, Request::ReadCursor, State::ReadingCursor),
         }
     }
 
-    /// Waits until the shard may have a new message, or other work is due.
-    fn await_message(&mut self, context: &mut Context<'_>) {
-        let poll = self.poll_interval.next_delay();
-        let due_at = self.sweep.due_at.min(self.retained.next_poll().unwrap_or(Duration::MAX));
-        // Reading regularly also detects a moved cursor and an unreachable Redis.
-        let max = MAX_WAIT.min(due_at.saturating_sub(context.now)).min(context.consumer.membership.lease / 2);
-        match self.cursor {
-            Some(after) => {
-                self.send(context, Request::AwaitMessage { after, poll, max }, State::AwaitingMessage)
+    /// Returns whether only a new message can give the shard work. The consumer's [checks](idle) then take
+    /// the place of its own regular reads and sweeps.
+    fn is_shard_idle(&self, context: &Context<'_>) -> bool {
+        !context.shard().has_unfinished() && self.retained.next_poll().is_none()
+    }
+
+    /// Returns when other work ends a wait for a message that began at `since`.
+    fn next_look(&self, context: &Context<'_>, since: Duration) -> Duration {
+        // Reading regularly also detects a moved cursor and lost writes.
+        let read_at = since + idle::shortest_interval(context.consumer.membership.lease);
+        read_at.min(self.sweep.due_at).min(self.retained.next_poll().unwrap_or(Duration::MAX))
+    }
+
+    fn on_wait_ended(&mut self, context: &mut Context<'_>, end: WaitEnd) {
+        match end {
+            WaitEnd::Message => {
+                // The next read sets the cursor again, unless another client has moved it.
+                self.cursor = None;
+                // A sweep has usually become due meanwhile, and must not delay the message.
+                self.has_just_swept = true;
+                context.session.read_at = context.now;
             }
-            None => self.state = State::BackingOff { until: context.now + poll.min(max) },
+            // No regular sweep would find the messages that a failover has made pending again.
+            WaitEnd::Interrupted if self.is_shard_idle(context) => self.scan = Some(PendingScan::full()),
+            WaitEnd::Interrupted | WaitEnd::Unwatched => {}
         }
     }
 

@@ -23,6 +23,8 @@ pub struct SessionStatus {
     pub has_ended: bool,
     /// Whether a read or a claim is in progress.
     pub is_loading: bool,
+    /// Whether every message has been read, and the session waits for Redis to announce the next one.
+    pub awaits_message: bool,
     /// The time of the last successful read, including empty reads.
     pub read_at: Duration,
     /// Why replicas did not confirm the last read, claim or acknowledgement that Redis executed.
@@ -74,6 +76,7 @@ impl Session {
             is_in_callback: matches!(self.tasks.stage, Stage::Assigning { .. } | Stage::Notifying),
             has_ended: self.tasks.stage == Stage::Ended,
             is_loading: self.tasks.is_loading(),
+            awaits_message: self.tasks.reader.waiting_since().is_some(),
             read_at: state.read_at,
             unconfirmed: state.unconfirmed.clone(),
             progress: shard.progress,

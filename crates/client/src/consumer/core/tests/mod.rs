@@ -2,6 +2,7 @@
 //!
 //! The stream world of `rsc-simulation` tests the core under faults.
 
+mod idle;
 mod requests;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -42,6 +43,10 @@ struct Fixture {
     key_list: KeyPages,
     /// The messages that a former owner has left pending.
     pending: Vec<PendingEntry>,
+    /// The session of each read.
+    reads: Vec<SessionId>,
+    /// The latest wait for a message.
+    wait: Option<RequestId>,
     wakes_at: Option<Duration>,
     /// The requests and callbacks that have no answer yet, because they take no time.
     events: VecDeque<Event<'static>>,
@@ -90,6 +95,8 @@ impl World {
             requests: Vec::new(),
             key_list: std::mem::take(&mut self.key_list),
             pending: std::mem::take(&mut self.pending),
+            reads: Vec::new(),
+            wait: None,
             wakes_at: None,
             events: VecDeque::new(),
             actions: Vec::new(),
@@ -180,9 +187,12 @@ impl Fixture {
                         ServerError::parse("OOM command not allowed".to_owned(), SettingNameStyle::default());
                     self.events.push_back(Event::Answered(id, Err(CommandError::Rejected(error))));
                 }
+                Action::Send(id, request) if matches!(*request, Request::AwaitMessage { .. }) => {
+                    self.wait = Some(id)
+                }
                 Action::Send(id, request) => {
                     let reply = self.reply(id.session, &request);
-                    self.events.extend(reply.map(|reply| Event::Answered(id, Ok(reply))));
+                    self.events.push_back(Event::Answered(id, Ok(reply)));
                 }
                 action => self.actions.push(action),
             }
@@ -193,9 +203,8 @@ impl Fixture {
         self.full_at.is_some() && matches!(request, Request::AddDeadLetters { is_forced: false, .. })
     }
 
-    fn reply(&mut self, session: SessionId, request: &Request) -> Option<Reply> {
-        let reply = match request {
-            Request::AwaitMessage { .. } => return None,
+    fn reply(&mut self, session: SessionId, request: &Request) -> Reply {
+        match request {
             Request::AsOwner(check, step) => {
                 self.owners.insert(session, format!("{}:{}", check.name, check.new_count));
                 match step {
@@ -215,6 +224,7 @@ impl Fixture {
                 }
             }
             Request::Read { count, .. } => {
+                self.reads.push(session);
                 let numbers = self.read + 1..=self.keys.len().min(self.read + count);
                 self.read = *numbers.end();
                 let check =
@@ -249,8 +259,7 @@ impl Fixture {
             Request::ReadKeyList => Reply::KeyList(self.key_list.clone()),
             Request::ReadCursor => Reply::Cursor(Some(EntryId::MIN)),
             _ => Reply::Done,
-        };
-        Some(reply)
+        }
     }
 
     fn entry(&self, number: usize) -> Entry {

@@ -1,0 +1,56 @@
+//! When a shard is read although no message has arrived.
+
+use std::collections::BTreeSet;
+
+use super::*;
+
+impl World {
+    /// Returns the session of each read during `time`.
+    fn reads_during(&mut self, consumer: usize, time: Duration) -> Vec<SessionId> {
+        let earlier = self.consumers[&consumer].reads.len();
+        self.wait(consumer, time);
+        self.consumers[&consumer].reads[earlier..].to_vec()
+    }
+}
+
+#[test]
+fn idle_shards_are_read_in_turn_at_a_rate_that_does_not_depend_on_their_number() {
+    let reads_with = |shards: u32| {
+        let mut world = World::default();
+        let consumer = world.start("");
+        for shard_index in 1..shards {
+            let shard = AssignedShard { shard_index, fencing_token: None };
+            world.handle(consumer, Event::ShardAssigned { shard, watermarks: &Watermarks::default() });
+        }
+        world.wait(consumer, 60 * SECOND);
+        world.reads_during(consumer, 20 * Membership::default().lease)
+    };
+    let of_few = reads_with(12);
+    assert_eq!((of_few.len(), reads_with(256).len()), (20, 20));
+    assert_eq!(of_few.iter().collect::<BTreeSet<_>>().len(), 12);
+}
+
+#[test]
+fn shard_with_an_unfinished_message_is_not_idle() {
+    let mut world = World::default();
+    let consumer = world.start("a");
+    world.wait(consumer, 60 * SECOND);
+    assert!(world.reads_during(consumer, 60 * SECOND).len() >= 12);
+}
+
+#[test]
+fn interrupted_wait_finds_a_message_that_a_failover_has_made_pending_again() {
+    let mut world = World::default();
+    let consumer = world.start("a");
+    let ticket = world.take(consumer, CallKind::Pull).unwrap();
+    world.end(consumer, ticket, &Outcome::Handled);
+
+    let fixture = world.consumers.get_mut(&consumer).unwrap();
+    let id = fixture.entry(1).position;
+    fixture.pending.push(PendingEntry { id, consumer: String::new(), idle: 0, count: 1 });
+    let wait = fixture.wait.unwrap();
+    world.handle(consumer, Event::Answered(wait, Ok(Reply::WaitEnded(WaitEnd::Interrupted))));
+
+    world.wait(consumer, SECOND);
+    assert!(world.take(consumer, CallKind::Pull).is_some());
+}
