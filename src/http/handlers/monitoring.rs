@@ -87,6 +87,7 @@ pub(crate) async fn summary(
     GroupPath(group): GroupPath,
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
+    state.coordinator.refresh_lag_of(group.stream_prefix()).await;
     let listed = state.coordinator.queries().listed(&group).await?;
     let mut summary = diagnostics::summary(&state.coordinator, listed);
     add_message_data_if_allowed(&request, &state, &group, &mut summary.problems);
@@ -99,6 +100,7 @@ pub(crate) async fn members(
     GroupPath(group): GroupPath,
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
+    state.coordinator.refresh_lag_of(group.stream_prefix()).await;
     let snapshot = state.coordinator.queries().snapshot(&group).await?;
     let lag = state.coordinator.lag().summary(&group);
     let mut members = diagnostics::members(&snapshot, &lag);
@@ -112,6 +114,7 @@ pub(crate) async fn assignments(
     GroupPath(group): GroupPath,
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
+    state.coordinator.refresh_lag_of(group.stream_prefix()).await;
     let snapshot = state.coordinator.queries().verified_snapshot(&group).await?;
     let lag = state.coordinator.lag().summary(&group);
     let mut assignments = diagnostics::assignments(&snapshot, &lag);

@@ -182,13 +182,18 @@ impl Sampler {
         let mut findings = Vec::new();
         for (node, memory) in fullest_first {
             findings.extend(eviction_finding(node, memory));
-            let Some(condition) = shortage(memory, rejected_at.contains_key(node)) else { continue };
+            let outgrowing_bytes = self.outgrowing_bytes(messages, node, memory).await;
+            let predicted = outgrowing_bytes.map(|_| MemoryCondition::Filling);
+            let Some(condition) = shortage(memory, rejected_at.contains_key(node)).or(predicted) else {
+                continue;
+            };
             let usages = self.usages_on(messages, node).await;
             let shards = usages.iter().filter(|usage| matches!(usage.contents, Contents::Shards(_)));
             // The only master has every stream, also those that have not been sampled.
             let streams =
                 (nodes.len() > 1).then(|| shards.map(|usage| usage.stream_prefix.clone()).collect());
-            let problem = shortage_problem(node, memory, condition, other_bytes(memory, &usages));
+            let problem =
+                shortage_problem(node, memory, condition, other_bytes(memory, &usages), outgrowing_bytes);
             let largest_streams = self.largest_streams(data, memory, usages).await;
             let report = MemoryProblem { node: node.clone(), condition, problem, largest_streams };
             findings.push(Finding { report, streams });
@@ -294,11 +299,14 @@ fn shortage(memory: &NodeMemory, has_rejected: bool) -> Option<MemoryCondition> 
 }
 
 /// Describes a node that is full or filling up, and has `other_bytes` outside the streams.
+///
+/// `outgrowing_bytes` is the memory that it would need if consumers parked their backlogs.
 fn shortage_problem(
     node: &str,
     memory: &NodeMemory,
     condition: MemoryCondition,
     other_bytes: Option<u64>,
+    outgrowing_bytes: Option<u64>,
 ) -> Problem {
     let (severity, title, effect) = match (condition, &memory.evicting_policy) {
         (MemoryCondition::Full, _) => {
@@ -322,7 +330,13 @@ fn shortage_problem(
         }
         None => "Shrink the largest streams, or raise maxmemory".to_owned(),
     };
-    let detail = format!("Redis node {node} {usage}, and {effect}.");
+    let detail = match outgrowing_bytes.filter(|_| condition == MemoryCondition::Filling) {
+        Some(bytes) => {
+            let needed = format_bytes(bytes);
+            format!("Redis node {node} {usage}, and needs up to {needed} if consumers park their backlogs.")
+        }
+        None => format!("Redis node {node} {usage}, and {effect}."),
+    };
     Problem::new(ProblemKind::RedisMemory, severity, ShardSet::new(), title, detail)
         .with_next_step(step, Action::ShowHealth)
 }

@@ -10,6 +10,7 @@ mod delays;
 mod drains;
 mod failing;
 pub(crate) mod filling;
+mod growth;
 mod handlers;
 mod history;
 mod idle;
