@@ -74,8 +74,10 @@ pub(crate) async fn of_creation(
     groups: &[Group],
     start_position: Option<Position>,
 ) -> Vec<String> {
-    let (mut warnings, missing_history) =
-        tokio::join!(Box::pin(of_further_shards(storage, groups)), Box::pin(of_missing_history(storage, groups, start_position)));
+    let (mut warnings, missing_history) = tokio::join!(
+        Box::pin(of_further_shards(storage, groups)),
+        Box::pin(of_missing_history(storage, groups, start_position))
+    );
     warnings.extend(missing_history);
     warnings
 }
