@@ -22,7 +22,7 @@ use crate::stream::samples::{backlog, sample_now};
 use crate::stream::{history, managed_keys};
 
 /// A master that does not reply must not delay a creation on the others.
-const EVICTION_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
+const EVICTION_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 type Samples = BTreeMap<u32, ShardSample>;
 
@@ -73,8 +73,24 @@ pub(crate) async fn of_removal(
     }))
 }
 
+/// Warns about the messages that new `groups`, which share a stream, will not get or may lose.
+pub(crate) async fn of_creation(
+    storage: &Storage,
+    groups: &[Group],
+    start_position: Option<Position>,
+) -> Vec<String> {
+    let (mut warnings, missing_history, eviction) = tokio::join!(
+        Box::pin(of_further_shards(storage, groups)),
+        Box::pin(of_missing_history(storage, groups, start_position)),
+        Box::pin(of_eviction(storage))
+    );
+    warnings.extend(missing_history);
+    warnings.extend(eviction);
+    warnings
+}
+
 /// Warns about messages in keys beyond the shard count of new `groups`, which share a stream.
-pub(crate) async fn of_creation(storage: &Storage, groups: &[Group]) -> Vec<String> {
+async fn of_further_shards(storage: &Storage, groups: &[Group]) -> Vec<String> {
     let Some(first @ Group { key, shard_count, .. }) = groups.first() else { return Vec::new() };
     let names: Vec<String> = groups.iter().map(|group| group.key.consumer_group().to_owned()).collect();
     let samples = sample_from(storage, key.stream_prefix(), *shard_count..*shard_count, &names).await;
@@ -92,7 +108,7 @@ pub(crate) async fn of_creation(storage: &Storage, groups: &[Group]) -> Vec<Stri
 }
 
 /// Warns if a Redis master may evict a new group's messages or metadata. Best effort.
-pub(crate) async fn of_eviction(storage: &Storage) -> Option<String> {
+async fn of_eviction(storage: &Storage) -> Option<String> {
     let messages = storage.store.message_store()?;
     let nodes = tokio::time::timeout(EVICTION_CHECK_TIMEOUT, messages.memory_by_node()).await.ok()?.ok()?;
     let risk = nodes.iter().find_map(|(node, memory)| describe_eviction(node, memory))?;
@@ -100,13 +116,13 @@ pub(crate) async fn of_eviction(storage: &Storage) -> Option<String> {
 }
 
 /// Warns if new `groups`, which share a stream, ask for messages that have been removed.
-pub(crate) async fn of_missing_history(
+async fn of_missing_history(
     storage: &Storage,
     groups: &[Group],
     start_position: Option<Position>,
 ) -> Option<String> {
     let first = groups.first()?;
-    // A failure to read the shards is among the warnings of `of_creation`.
+    // A failure to read the shards is among the warnings of `of_further_shards`.
     let streams = seek::read_streams(storage, &first.key, &first.read_set().to_set()).await.ok()?;
     let has_position = |group: &Group| {
         let cursor = |shard: &u32| seek::cursor_of(&group.key, *shard, &streams).ok();
@@ -192,6 +208,9 @@ async fn resize_warnings(catalog: &Catalog, prefix: &str, planned: Option<u32>) 
     let assigned = assigned_shards(&groups);
     let assigned_limit = assigned.last().map_or(0, |last| last.saturating_add(1));
     let samples = sample_from(&catalog.storage, prefix, 0..assigned_limit, &[]).await?;
+    // The resize creates these in the shards that it adds.
+    let failed = |error| CoordinatorError::store_logged(&error, "read a manifest", prefix);
+    let deleted = catalog.storage.store.manifest(prefix).await.map_err(failed)?.groups;
     let groups_on = |shard: u32| match samples.get(&shard) {
         Some(ShardSample::Stream(stream)) => Some(&stream.groups),
         _ => None,
@@ -234,10 +253,11 @@ async fn resize_warnings(catalog: &Catalog, prefix: &str, planned: Option<u32>) 
         }
         let absent: ShardSet =
             (0..target).filter(|shard| groups_on(*shard).is_none_or(|on| !on.contains_key(name))).collect();
-        if !absent.is_empty() {
+        if !absent.is_empty() && !deleted.contains(name) {
             warnings.push(format!(
                 "unmanaged consumer group {name:?} does not exist on {}, and misses the messages in {} of \
-                     {target} shards; create it there with XGROUP CREATE at ID 0, and update its consumers",
+                     {target} shards; create it there with XGROUP CREATE at ID 0, and update its consumers, \
+                     or remove it with rsc delete --from-redis",
                 absent.describe(),
                 absent.len()
             ));
