@@ -136,7 +136,8 @@ async fn hung_consumer_shows_in_every_view() {
 
     let billing = stream.group();
     let lag = sample(&api, billing, |lag| {
-        lag.problems.iter().any(Problem::is_error) && lag.total.unwrap().pending == 10
+        // On a slow machine, a stale sample is an error too.
+        !lag.stale && lag.problems.iter().any(Problem::is_error) && lag.total.unwrap().pending == 10
     })
     .await;
     let (total, stalled) = (lag.total.unwrap(), &lag.problems[0]);
