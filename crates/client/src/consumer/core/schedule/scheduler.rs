@@ -93,6 +93,8 @@ pub(crate) struct Scheduler {
     shards: Vec<ShardEntry>,
     /// The positions in `shards` whose IDs are free for another shard.
     removed: BTreeSet<usize>,
+    /// The shard index and the position in `shards` of all others.
+    by_index: BTreeSet<(u32, usize)>,
     open_shards: usize,
     /// The bytes that each shard may buffer.
     share: usize,
@@ -123,6 +125,7 @@ impl Scheduler {
             settings,
             shards: Vec::new(),
             removed: BTreeSet::new(),
+            by_index: BTreeSet::new(),
             open_shards: 0,
             share: 0,
             parked_weight: 0,
@@ -152,6 +155,7 @@ impl Scheduler {
                 self.shards.len() - 1
             }
         };
+        self.by_index.insert((index, position));
         self.divide_memory();
         ShardId(position)
     }
@@ -169,6 +173,7 @@ impl Scheduler {
     /// Frees the ID of a closed shard, none of whose messages may be with a handler.
     pub(crate) fn remove_shard(&mut self, id: ShardId) {
         let entry = &mut self.shards[id.0];
+        self.by_index.remove(&(entry.shard.index, id.0));
         entry.shard = Shard::new(Arc::clone(&self.settings), 0, Watermarks::default(), Duration::ZERO);
         self.open_shards -= usize::from(std::mem::take(&mut entry.is_open));
         self.removed.insert(id.0);
@@ -223,6 +228,13 @@ impl Scheduler {
     /// Returns all shards, including the closed ones.
     pub(crate) fn shards(&self) -> impl Iterator<Item = &Shard> {
         self.shards.iter().map(|entry| &entry.shard)
+    }
+
+    /// Returns the shards with this index. There are several while earlier sessions have calls.
+    pub(crate) fn shards_with_index(&self, index: u32) -> impl Iterator<Item = &Shard> {
+        self.by_index
+            .range((index, 0)..=(index, usize::MAX))
+            .map(|(_, position)| &self.shards[*position].shard)
     }
 
     /// Returns the memory that the loaded messages use, in bytes.

@@ -115,7 +115,7 @@ impl RetainedWatch {
 /// but this one must not run the key beside it.
 fn running_in_this_consumer(context: &Context<'_>) -> RetainedMessages {
     let mut running = RetainedMessages::new();
-    for earlier in context.consumer.scheduler.shards().filter(|shard| shard.index == context.session.index) {
+    for earlier in context.consumer.scheduler.shards_with_index(context.session.index) {
         for call in earlier.retained_calls.values().filter(|call| call.is_running()) {
             running.extend(call.ids().map(|id| (id, call.key_hash)));
         }
