@@ -276,6 +276,7 @@ impl StreamWorld {
 
     fn observe_discard(&mut self, group: usize, shard: u32, id: u64) {
         self.counts.discarded += 1;
+        self.order.discarded(group, id);
         // The key may now end with an older message that was repeated.
         self.handling.keys.remove(&(group, shard, self.streams.key_hashes.get(&id).copied()));
     }

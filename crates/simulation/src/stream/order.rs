@@ -29,6 +29,7 @@ impl Publish {
 #[derive(Debug)]
 struct History {
     group: usize,
+    /// The IDs of the messages that were processed or discarded.
     seen: BTreeSet<u64>,
     /// The message IDs of each key, in the order of their first processing.
     by_key: BTreeMap<usize, Vec<u64>>,
@@ -113,6 +114,13 @@ impl OrderCheck {
             && history.seen.insert(id)
         {
             history.by_key.entry(key).or_default().push(id);
+        }
+    }
+
+    /// Records that the group has discarded a message. If a failover undoes that, its run counts as a repeat.
+    pub(crate) fn discarded(&mut self, group: usize, id: u64) {
+        if let Some(history) = self.open.get_mut(&group) {
+            history.seen.insert(id);
         }
     }
 
