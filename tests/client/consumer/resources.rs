@@ -46,7 +46,7 @@ async fn consumers_of_a_process_share_three_connections_until_the_last_is_droppe
     redis.exec(&["XADD", "mail:0", "*", "number", "1"]);
     log.wait_for_messages(3).await;
     wait_until("one read blocks", async || redis.info("clients").unwrap()["blocked_clients"] == "1").await;
-    assert_eq!(connections().await, 3);
+    wait_until("three connections are open", async || connections().await == 3).await;
 
     // This consumer has opened the connections.
     consumers.remove(0).stop().await;

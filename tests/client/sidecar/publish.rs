@@ -151,7 +151,9 @@ async fn replaces_unused_producers_beyond_the_limit() {
     }
     let status = fixture.address("status on http://").await;
     wait_until("three producers have closed", async || open_producers(&status).await == LIMIT).await;
-    assert_eq!(fixture.redis.client_ports("rsc-sidecar").await.len(), 1);
+    // A slow response makes a producer probe Redis, on a second connection.
+    let is_shared = async || fixture.redis.client_ports("rsc-sidecar").await.len() <= 2;
+    wait_until("the producers share their connections", is_shared).await;
     assert_eq!(post_to(&address, "s0", JSON, &format!("[{MESSAGE}]")).await.status, 200);
 }
 

@@ -7,7 +7,7 @@ pub(crate) mod controls;
 pub(crate) mod create;
 pub(crate) mod describe;
 mod dev;
-pub(crate) mod distant_redis;
+mod distant_redis;
 mod events;
 pub(crate) mod exit_codes;
 pub(crate) mod health;
