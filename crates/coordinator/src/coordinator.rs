@@ -248,8 +248,6 @@ impl Coordinator {
     }
 
     /// Like [`Self::refresh_lag_of`] for the streams that `includes` accepts, unless they are very many.
-    ///
-    /// Must run [in the background](Self::in_background), because it iterates over all groups.
     pub async fn refresh_lag(&self, includes: impl Fn(&str) -> bool) {
         let prefixes = self.sampler.outdated_streams(includes);
         if !prefixes.is_empty() {

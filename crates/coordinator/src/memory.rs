@@ -36,8 +36,10 @@ pub(crate) struct MemoryCheck {
     last_trim: TrimOutcome,
     /// The nodes whose eviction policy has been logged.
     evicting_nodes: BTreeSet<String>,
-    /// The last reading that differed from the one stored here before it, and its time.
-    last_change: (MemoryReading, Instant),
+    /// The reading with which later ones are compared, so that slow growth adds up to a change.
+    baseline: MemoryReading,
+    /// When a reading last differed from the baseline, and replaced it.
+    changed_at: Instant,
 }
 
 impl MemoryCheck {
@@ -49,7 +51,8 @@ impl MemoryCheck {
             pressure: Pressure::default(),
             last_trim: TrimOutcome::NothingToTrim,
             evicting_nodes: BTreeSet::new(),
-            last_change: (MemoryReading::new(), Instant::now()),
+            baseline: MemoryReading::new(),
+            changed_at: Instant::now(),
         }
     }
 
@@ -88,8 +91,9 @@ impl Job for MemoryCheck {
         self.warn_of_eviction(&nodes);
         self.reading.send_replace(nodes.clone());
         self.last_trim = self.pressure.trim(&self.data, &nodes).await;
-        if !is_about_equal(&self.last_change.0, &nodes) {
-            self.last_change = (nodes, Instant::now());
+        if !is_about_equal(&self.baseline, &nodes) {
+            self.baseline = nodes;
+            self.changed_at = Instant::now();
         }
     }
 
@@ -100,8 +104,8 @@ impl Job for MemoryCheck {
             TrimOutcome::Trimmed | TrimOutcome::Failed => last_pass.clamp(MIN_DELAY, MAX_DELAY),
         };
         let longest = self.reading.borrow().values().map(longest_delay).min().unwrap_or(MIN_DELAY);
-        let (_, changed_at) = self.last_change;
-        tokio::time::sleep(delay.max(quiet_delay(changed_at.elapsed(), MIN_DELAY, longest))).await;
+        let while_unchanged = quiet_delay(self.changed_at.elapsed(), MIN_DELAY, longest);
+        tokio::time::sleep(delay.max(while_unchanged)).await;
     }
 }
 

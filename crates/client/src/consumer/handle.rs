@@ -360,7 +360,10 @@ impl Inner {
             }
         };
         let unconfirmed = tokio::select! {
-            _ = self.member.terminated() => matches!(self.member.status.lock().fatal_error, Some(RequestError::Unauthorized { .. })),
+            _ = self.member.terminated() => {
+                // A member with rejected credentials could not tell the coordinator that it has left.
+                matches!(self.member.status.lock().fatal_error, Some(RequestError::Unauthorized { .. }))
+            }
             () = deadline => true,
         };
         if unconfirmed {

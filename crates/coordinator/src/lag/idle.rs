@@ -167,7 +167,8 @@ impl Sampler {
         let mut prefixes = BTreeSet::new();
         let mut shard_count = 0;
         for entry in self.groups.iter().filter(|entry| includes(entry.key().stream_prefix())) {
-            let Some(sample) = entry.sample.as_deref() else { continue };
+            // Each round retries a failed stream, and a request would only wait for that.
+            let Some(sample) = entry.sample.as_deref().filter(|_| entry.error.is_none()) else { continue };
             if self.is_older_than_interval(sample) && is_idle(sample) {
                 prefixes.insert(entry.key().stream_prefix().to_owned());
                 shard_count += sample.shards.len();

@@ -392,6 +392,7 @@ impl Rounds {
             watch.observe(info_reply, sent_at);
         }
         let confirmations = Confirmations {
+            // Only this task reopens the connection, so it is still the one that has carried the round.
             generation: self.connection.generation(),
             wait_reply,
             master: info.as_deref().and_then(MasterInfo::parse),

@@ -83,8 +83,14 @@ impl ShardIo {
             ) => activity.record_success(),
             (Ok(_), Request::AsOwner(_, OwnerStep::PollRecords(_))) => activity.record_success(),
             (Err(failure), _) if !is_shard_missing(failure) => activity.record_failure(),
-            // A wait for messages also succeeds without the shard, so the watchdog has to look for the others.
-            (Err(_), _) if !self.is_missing.swap(true, Ordering::Relaxed) => activity.record_failure(),
+            (Err(_), _) => {
+                // Waits for messages succeed even if Redis has lost every shard, so silence would not alert
+                // the watchdog. One failure makes it probe the other shards.
+                let was_missing = self.is_missing.swap(true, Ordering::Relaxed);
+                if !was_missing {
+                    activity.record_failure();
+                }
+            }
             _ => {}
         }
         match (&answer, request) {

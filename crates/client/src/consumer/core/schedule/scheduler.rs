@@ -171,7 +171,7 @@ impl Scheduler {
             shard.clear();
             shard.buffer.set_paused(true);
         });
-        self.open_shards -= usize::from(std::mem::take(&mut self.shards[id.0].is_open));
+        self.mark_closed(id);
         self.divide_memory();
     }
 
@@ -180,8 +180,16 @@ impl Scheduler {
         let entry = &mut self.shards[id.0];
         self.by_index.remove(&(entry.shard.index, id.0));
         entry.shard = Shard::new(Arc::clone(&self.settings), 0, Watermarks::default(), Duration::ZERO);
-        self.open_shards -= usize::from(std::mem::take(&mut entry.is_open));
+        self.mark_closed(id);
         self.removed.insert(id.0);
+    }
+
+    fn mark_closed(&mut self, id: ShardId) {
+        let entry = &mut self.shards[id.0];
+        if entry.is_open {
+            entry.is_open = false;
+            self.open_shards -= 1;
+        }
     }
 
     /// Gives each shard an equal share, so that one whose keys wait cannot starve the others.
