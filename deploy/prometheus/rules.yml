@@ -176,7 +176,7 @@ groups:
           )
       - alert: RscResizeStuck
         expr: |
-          max by (stream) (rsc:group_problem{kind="RESIZE_BLOCKED"} unless on (stream, group) rsc:paged_group)
+          max by (stream) (rsc:group_problem{kind="RESIZE_BLOCKED", severity="ERROR"} unless on (stream, group) rsc:paged_group)
           unless on () rsc:outage
         for: 5m
         labels:
@@ -213,7 +213,7 @@ groups:
         expr: |
           max by (stream, group, kind) (
             rsc:group_problem{kind=~"MEMBER_MISBEHAVING|CORRECTION|DEAD_LETTERS"}
-            or rsc:group_problem{kind=~"FAILING|STALLED", severity="WARNING"}
+            or rsc:group_problem{kind=~"FAILING|STALLED|RESIZE_BLOCKED", severity="WARNING"}
             or (rsc_group_problem{kind="NO_CONSUMER"} unless on (stream, group) rsc_group_lag_sample_age_seconds)
             or (
               rsc_group_problem{kind="RESIZING"}

@@ -269,6 +269,16 @@ tests:
         eval_time: 45m
         exp_samples:
           - { labels: '{alertname="RscResizeStuck"}', value: 1 }
+  # A resize waits only for failing keys.
+  - interval: 15s
+    input_series:
+      - *up
+      - { series: 'rsc_group_problem{instance="a",stream="orders",group="billing",kind="RESIZE_BLOCKED",severity="WARNING"}', values: '_x8 1x200 stale' }
+    promql_expr_test:
+      - expr: *fired
+        eval_time: 45m
+        exp_samples:
+          - { labels: '{alertname="RscGroupNeedsAttention"}', value: 1 }
   # The metadata of two groups is lost, and restored after ten minutes.
   - interval: 15s
     input_series:

@@ -134,7 +134,7 @@ export class Consumer<T = unknown> implements AsyncDisposable {
       const messages = deliveries.map((delivery) => decode<T>(delivery, signal));
       return this.#handle(sidecar, log, handler, toArgument(messages));
     };
-    const afterDrain = handleSignals ? stopOnSignals(() => this.stop()) : undefined;
+    const afterDrain = handleSignals ? stopOnSignals(() => this.stop(), log) : undefined;
     // Otherwise the handler would get the `AsyncLocalStorage` of the first client in the process.
     this.#running = this.#consume(log, AsyncResource.bind(receiver), maxMessages).finally(afterDrain);
     return this.#running;

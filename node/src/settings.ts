@@ -267,7 +267,9 @@ export class Settings {
   }
 
   #set(flag: string, name: string, value: unknown, kind: Kind = "string"): void {
-    this.#names.set(flag, name);
+    // Without a CA file, the child trusts what Node trusts.
+    const isNodeTrusted = value === undefined && flag.endsWith("-ca-file");
+    this.#names.set(flag, isNodeTrusted ? "NODE_EXTRA_CA_CERTS" : name);
     if (value !== undefined) this.flags.push(`${flag}=${format(name, value, kind)}`);
   }
 }

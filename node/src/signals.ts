@@ -5,6 +5,8 @@ import { Server } from "node:net";
 import { constants } from "node:os";
 import { setTimeout } from "node:timers";
 
+import type { ClientLog } from "./log.js";
+
 const SIGNALS = ["SIGINT", "SIGTERM"] as const;
 /** Signals within this time count as one, because `npm start` repeats the one that a terminal sends. */
 const DEBOUNCE_MS = 100;
@@ -50,13 +52,16 @@ function isHandledByApplication(signal: NodeJS.Signals): boolean {
  * Nothing tells when the code after `run` has finished, so an immediate exit would cut its cleanup short. The
  * time limit is for what never ends by itself, such as a database pool or a handler that outlasts the drain.
  */
-function exitAfterCleanup(): void {
+function exitAfterCleanup(log: ClientLog): void {
   // Node has no documented list of its servers. Without this one, the process ends with the timer.
   const handles = (process as { _getActiveHandles?(): unknown[] })._getActiveHandles?.() ?? [];
   for (const handle of handles) if (handle instanceof Server) handle.unref();
   // The servers of a cluster's worker listen through this channel.
   process.channel?.unref?.();
   const exit = async () => {
+    const message =
+      "ending the process before its work has ended; to end it yourself, listen to SIGTERM and SIGINT";
+    log.write({ level: "warn", message, fields: { waited_ms: CLEANUP_MS } });
     await Promise.allSettled([...closedBeforeExit].map((producer) => producer.close()));
     process.exit();
   };
@@ -64,7 +69,7 @@ function exitAfterCleanup(): void {
 }
 
 /** Calls `stop` at the first signal, and exits at the second. Returns the function to call after the drain. */
-export function stopOnSignals(stop: () => void): () => void {
+export function stopOnSignals(stop: () => void, log: ClientLog): () => void {
   // This listener goes first, because one that was added with `once` is gone when it has run.
   if (consumers.size === 0) SIGNALS.forEach((signal) => process.prependListener(signal, onSignal));
   consumers.set(stop, undefined);
@@ -73,7 +78,7 @@ export function stopOnSignals(stop: () => void): () => void {
     if (consumers.size === 0) SIGNALS.forEach((signal) => process.off(signal, onSignal));
     if (mustEndProcess && !isDraining()) {
       mustEndProcess = false;
-      exitAfterCleanup();
+      exitAfterCleanup(log);
     }
   };
 }

@@ -118,7 +118,11 @@ test("Redis and the coordinator are verified with the CAs that Node trusts", asy
   const ca = `${cwd}/ca.pem`;
   await publish({ NODE_EXTRA_CA_CERTS: ca });
   await publish({ SSL_CERT_FILE: ca, NODE_OPTIONS: "--use-openssl-ca" });
-  await assert.rejects(publish({ SSL_CERT_FILE: ca }), /certificate/);
+  await assert.rejects(publish({ SSL_CERT_FILE: ca }), (error: Error) => {
+    assert.match(error.message, /certificate.*NODE_EXTRA_CA_CERTS/);
+    assert.doesNotMatch(error.message, /-ca-file/);
+    return true;
+  });
   await assert.rejects(publish({ NODE_EXTRA_CA_CERTS: ca }, `${cwd}/other.pem`), /certificate/);
 });
 

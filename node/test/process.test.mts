@@ -269,3 +269,18 @@ test("the servers of a deployment end with a test that is killed", async () => {
   child.kill("SIGKILL");
   await waitFor(() => servers.every(hasEnded));
 });
+
+for (const [ending, action, expected] of [
+  ["an exit", "process.exit()", /^(?!.*"level":"(INFO|DEBUG)")/s],
+  ["cleanup that is cut off", "process.kill(process.pid)", /WARN rsc: ending the process.*SIGTERM/],
+] as const) {
+  test(`${ending} logs only warnings and errors`, async (context) => {
+    const { orders } = await deploy(context, LONG_LEASE);
+    await orders.publish("a", "first");
+    const script = `
+      setInterval(() => {}, 1000);
+      new (require("redis-stream-coordinator").Consumer)("orders", "billing").run(() => { ${action}; });`;
+    const { stderr } = await promisify(execFile)(process.execPath, ["--eval", script], { timeout: 60_000 });
+    assert.match(stderr, expected);
+  });
+}

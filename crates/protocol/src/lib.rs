@@ -86,6 +86,22 @@ pub fn format_bytes(count: u64) -> String {
     }
 }
 
+/// Formats a duration as the console does: `45 s`, `6 min 44 s`, `2 h` or `3 d 1 h`.
+#[must_use]
+pub fn format_duration(duration: std::time::Duration) -> String {
+    let seconds = duration.as_secs();
+    let minutes = seconds / 60;
+    let hours = minutes / 60;
+    match (hours, minutes % 60, seconds % 60) {
+        (0, 0, seconds) => format!("{seconds} s"),
+        (0, minutes, 0) => format!("{minutes} min"),
+        (0, minutes, seconds) => format!("{minutes} min {seconds} s"),
+        (..48, 0, _) => format!("{hours} h"),
+        (..48, minutes, _) => format!("{hours} h {minutes} min"),
+        _ => format!("{} d {} h", hours / 24, hours % 24),
+    }
+}
+
 /// Quotes `word` so that both a shell and `redis-cli` parse it as one argument.
 #[must_use]
 pub fn shell_quote(word: &str) -> String {

@@ -56,7 +56,7 @@ pub struct ShardReport {
     /// none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub blocked: Option<BlockedMessages>,
-    /// Present while keys of the owner wait, and none of its handlers becomes free.
+    /// Present while keys of the owner wait, because its handlers' calls hang or time out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub handlers_taken: Option<TakenHandlers>,
     /// Whether the owner has a handler without work, so that `keys` do not wait for capacity.
@@ -97,11 +97,11 @@ pub struct BlockedMessages {
     pub oldest_id: EntryId,
 }
 
-/// The handlers of a consumer in which a key is ready, and no call starts (protocol: "Reports").
+/// The handlers of a consumer in which a key is ready, and that make no progress (protocol: "Reports").
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TakenHandlers {
-    /// The handlers that are in a call. It is 0 if the application has stopped asking for messages.
+    /// The number of handlers. It is 0 if the application has stopped asking for messages.
     pub count: u64,
     /// Milliseconds for which that has been so.
     pub waited_ms: u64,

@@ -41,7 +41,7 @@ export function oldestOf(backlog) {
   if (!backlog) return amount(null);
   if (backlog.lag === 0) return h("span", { class: "muted" }, "none");
   if (!backlog.oldestUnackedAgeMs) return amount(null);
-  return h("span", { class: "number" }, duration(backlog.oldestUnackedAgeMs));
+  return h("span", { class: "number duration" }, duration(backlog.oldestUnackedAgeMs));
 }
 
 /** Renders the age of the sample. It keeps counting if the coordinator stops responding. */

@@ -122,6 +122,38 @@ async fn error_of_failing_keys_needs_the_messages_role() {
 }
 
 #[tokio::test]
+async fn outage_without_pending_messages_is_an_error_until_its_owner_reports_a_success() {
+    let redis = RedisServer::start();
+    let daemon = daemon(&redis).start();
+    let api = daemon.api();
+    let stream = Stream::create(&api, "orders", 3, &["billing"]).await;
+    let member = Member::without_instance_id(&api, stream.group(), "m1");
+    heartbeat_until_stable(&api, stream.group(), &mut [member]).await;
+    let store_streak = async |keys: u64| {
+        let report = json!({"memberId": "m1", "failureStreak": keys});
+        run(&redis, &format!("HSET orders:fence:{{orders:1}} report:billing {report}")).await;
+    };
+    let has_outage = |lag: &GroupLag| lag.problems.iter().any(|it| it.kind == Kind::Failing && it.is_error());
+    sample(&api, stream.group(), |lag| lag.dead_letters == Some(0)).await;
+
+    store_streak(5).await;
+    add(&redis, "orders:1", 5).await;
+    run(&redis, "XREADGROUP GROUP billing m1 NOACK STREAMS orders:1 >").await;
+    add(&redis, &rsc_protocol::keys::dead_letter_key(stream.group()), 5).await;
+    sample(&api, stream.group(), has_outage).await;
+    // The error outlasts both the rate of dead letters and the stall timeout.
+    let seen_at = Instant::now();
+    sample(&api, stream.group(), |lag| {
+        assert!(has_outage(lag), "{lag:?}");
+        seen_at.elapsed().as_secs() >= 2
+    })
+    .await;
+
+    store_streak(0).await;
+    sample(&api, stream.group(), |lag| !has_outage(lag)).await;
+}
+
+#[tokio::test]
 async fn hung_consumer_shows_in_every_view() {
     let redis = RedisServer::start();
     let daemon = daemon(&redis).start();

@@ -123,7 +123,7 @@ async fn shows_the_wait_and_gives_up_one_resize_at_a_time() {
         kinds == [(ProblemKind::Stalled, "0".to_owned())]
     })
     .await;
-    expect(&cli, "lag orders g", 0, &["waiting", "newer messages wait for this", "rsc give-up-order"]).await;
+    expect(&cli, "lag orders g", 0, &["waiting", "newer messages wait for this"]).await;
     wait_until("the wait is scraped", async || api.metric("rsc_group_order_wait_shards").await == 1.0).await;
 
     let path = format!("{}/give-up-order", group_path(group));

@@ -1,6 +1,7 @@
 //! Logs on standard error.
 
 use std::io::IsTerminal;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::Context;
 use clap::ValueEnum;
@@ -14,6 +15,9 @@ use tracing_subscriber::{EnvFilter, Layer, Registry, fmt};
 
 use super::escape::escaped;
 use super::log_writer::{self, JsonLines, LogWriter};
+
+/// See [`keep_only_warnings`].
+static KEEPS_ONLY_WARNINGS: AtomicBool = AtomicBool::new(false);
 
 /// How log lines are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
@@ -32,9 +36,20 @@ pub enum LogFormat {
 pub fn init_logging(format: LogFormat, filter: &str) -> anyhow::Result<()> {
     let filter = EnvFilter::try_new(filter).context("invalid log filter")?;
     // The consumer opens a span for every message, whose fields would be formatted but never printed.
-    let events = filter_fn(|metadata| !metadata.is_span());
+    let events = filter_fn(|metadata| {
+        let is_dropped =
+            KEEPS_ONLY_WARNINGS.load(Ordering::Relaxed) && *metadata.level() > tracing::Level::WARN;
+        !metadata.is_span() && !is_dropped
+    });
     let lines = log_layer(format, &filter)?.with_filter(events.and(filter));
     tracing_subscriber::registry().with(lines).try_init().context("failed to initialize logging")
+}
+
+/// Limits the log of [`init_logging`] to warnings and errors from now on.
+pub fn keep_only_warnings() {
+    KEEPS_ONLY_WARNINGS.store(true, Ordering::Relaxed);
+    // The result of the filter is cached for each place that logs.
+    tracing::callsite::rebuild_interest_cache();
 }
 
 /// Starts the log writer, and returns a layer that writes each event to it as one line.

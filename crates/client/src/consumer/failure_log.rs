@@ -76,7 +76,7 @@ pub(crate) fn log(context: &Context, event: Event, line: &Line<'_>) {
                 id = line.entry.id,
                 messages = line.batch_size,
                 deliveries = line.deliveries,
-                retry_in_ms = line.retry_in.map(|delay| delay.as_millis()),
+                retry_in_ms = line.retry_in.map(|delay| u64::try_from(delay.as_millis()).unwrap_or(u64::MAX)),
                 error,
                 "{text}"
             )

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use rsc_core::ShardSet;
 use rsc_protocol::pending::KeyState;
-use rsc_protocol::pluralize;
 use rsc_protocol::problems::{Action, NextStep, Problem, ProblemKind, Severity, sentence};
+use rsc_protocol::{format_duration, pluralize};
 
 use super::problems::stall_of;
 use super::reports::{Job, queue_age};
@@ -98,7 +98,7 @@ fn delays_of<'s>(
     if head_age > timeout && head_state == Some(KeyState::Delayed) {
         add(Cause::Delayed, head_age, None);
     }
-    if head_age > timeout && sample.wait.delayed.contains(index) {
+    if head_age > timeout && sample.wait.delayed.contains(index) && !waits_for_blocked_keys(sample) {
         add(Cause::KeyOrder, head_age, None);
     }
     // All messages of a blocked shard wait for its first one, so the causes above are theirs too.
@@ -120,6 +120,15 @@ fn delays_of<'s>(
     delays
 }
 
+/// Returns whether only single keys wait after a resize, and their own older messages are blocked.
+///
+/// Their newer messages would wait without the resize too, and are no lag.
+fn waits_for_blocked_keys(sample: &Sample) -> bool {
+    let is_blocked =
+        |shard: u32| sample.activity.get(&shard).is_some_and(|activity| activity.is_head_blocked);
+    sample.group.ordering.group_wait_cause().is_none() && sample.wait.blocking.iter().all(is_blocked)
+}
+
 /// Returns whether the lag falls so fast that it will be gone within `timeout`.
 fn is_catching_up(sample: &Sample, previous: &Sample, timeout: Duration) -> bool {
     let lag_of = |sample: &Sample| sample.total.lag.saturating_sub(sample.blocked_messages);
@@ -131,8 +140,8 @@ fn is_catching_up(sample: &Sample, previous: &Sample, timeout: Duration) -> bool
 
 fn describe(sample: &Sample, cause: Cause, late: &[LateShard<'_>]) -> Problem {
     let shards: ShardSet = late.iter().map(|shard| shard.index).collect();
-    let seconds = late.iter().map(|shard| shard.age.as_secs()).max().unwrap_or(0);
-    let behind = format!("{} up to {seconds}s behind", shards.describe_with_verb());
+    let age = format_duration(late.iter().map(|shard| shard.age).max().unwrap_or_default());
+    let behind = format!("{} up to {age} behind", shards.describe_with_verb());
     let job = late.iter().filter_map(|shard| shard.job).min_by_key(|job| job.since);
     let (title, detail, next_step) = match cause {
         Cause::Load => {
@@ -152,7 +161,7 @@ fn describe(sample: &Sample, cause: Cause, late: &[LateShard<'_>]) -> Problem {
         Cause::KeyOrder => (
             "Behind after a resize",
             format!("{behind}, waiting for older messages from before a resize"),
-            None,
+            Some(NextStep::new("Find out why the older messages wait", Action::ShowLag)),
         ),
         Cause::LongJob => (
             "A long job is running",
@@ -169,7 +178,7 @@ fn describe(sample: &Sample, cause: Cause, late: &[LateShard<'_>]) -> Problem {
                 "Declined messages wait",
                 format!(
                     "message {id} in shard {index} was declined or interrupted, and such messages have waited \
-                     for up to {seconds}s"
+                     for up to {age}"
                 ),
                 Some(NextStep::new("Skip a message that will never be accepted", Action::ShowKeys)),
             )

@@ -20,7 +20,7 @@ pub(super) struct StalledDrain {
     pub(super) consumer_group: String,
     pub(super) is_coordinated: bool,
     pub(super) shards: ShardSet,
-    /// Its last progress, in Redis time.
+    /// Its last progress or the start of the resize, whichever is later, in Redis time.
     pub(super) since: Timestamp,
 }
 
@@ -54,15 +54,13 @@ pub(super) fn find(
         let idle_for = sample.at - heads.iter().map(|(_, since)| *since).max()?;
         // Keeping the earlier time avoids the jitter of converting it again.
         let earlier = earlier_drains.iter().find(|drain| drain.consumer_group == name);
-        let since =
-            earlier.map(|drain| drain.since).or(sample.redis_time.map(|now| now.plus(-millis(idle_for))))?;
+        let now = sample.redis_time?;
+        let last_progress = earlier.map_or(now.plus(-millis(idle_for)), |drain| drain.since);
+        let resizing_since = sample.group.resizing_since.unwrap_or_default();
+        let since = last_progress.max(resizing_since);
+        let is_overdue = idle_for >= timeout && resizing_since.plus(millis(timeout)) <= now;
         let shards = heads.iter().map(|(shard, _)| *shard).collect();
-        (idle_for >= timeout).then(|| StalledDrain {
-            consumer_group: name.to_owned(),
-            is_coordinated,
-            shards,
-            since,
-        })
+        is_overdue.then(|| StalledDrain { consumer_group: name.to_owned(), is_coordinated, shards, since })
     };
     let removed = &sample.group.removed;
     let mut own = if removed.is_empty() { Vec::new() } else { stuck_shards(sample, timeout) };

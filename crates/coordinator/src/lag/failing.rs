@@ -9,8 +9,8 @@ use rsc_actors::LagSettings;
 use rsc_actors::runtime::time::millis;
 use rsc_core::ShardSet;
 use rsc_protocol::pending::{EARLIER_ERROR, OUTAGE_KEYS, ShardReport};
-use rsc_protocol::pluralize;
 use rsc_protocol::problems::{Action, Problem, ProblemKind, Severity, sentence};
+use rsc_protocol::{format_duration, pluralize};
 use tokio::time::Instant;
 
 use super::reports::is_failing;
@@ -51,7 +51,12 @@ impl Failures {
             sample.activity.iter().filter_map(|(shard, activity)| Some((*shard, activity.failing.as_ref()?)))
         };
         let first_failure = failing().map(|(_, failing)| failing.since).min().unwrap_or(sample.at);
-        let is_lasting = failing().any(|(_, failing)| sample.at - failing.since >= settings.sample_interval);
+        // Calls that have taken all handlers before they timed out are no brief failure.
+        let had_taken_handlers = previous.is_some_and(|previous| {
+            previous.activity.values().any(|activity| activity.handlers_taken.is_some())
+        });
+        let is_lasting = failing()
+            .any(|(_, failing)| had_taken_handlers || sample.at - failing.since >= settings.sample_interval);
         let members_in_outage = members_in_outage(sample);
         if !is_lasting && members_in_outage.is_empty() {
             return None;
@@ -88,7 +93,9 @@ impl Failures {
         let verb = if self.keys == 1 { "is" } else { "are" };
         let count = format!("{} {verb} failing", pluralize(self.keys, "key"));
         let place = self.shards.describe();
-        let history = format!("failures in {place} began {}s ago", elapsed.as_secs());
+        let history = format!("failures in {place} began {} ago", format_duration(elapsed));
+        // An outage has no failing key if each failure is dead-lettered, or is that of a whole batch.
+        let is_dead_lettering = sample.has_new_dead_letters() || sample.total.pending == 0;
         let mut member_id = None;
         let (severity, title, detail) = match &self.harm {
             Harm::None => {
@@ -104,13 +111,18 @@ impl Failures {
                     [only] => format!("member {:?}", member_id.insert(only.clone())),
                     _ => pluralize(members.len() as u64, "member"),
                 };
-                let result = if self.keys == 0 { "their messages are given up".to_owned() } else { count };
+                let result = match self.keys {
+                    0 if is_dead_lettering => "their messages are given up".to_owned(),
+                    0 => "whole batches fail or time out".to_owned(),
+                    _ => count,
+                };
                 let detail = format!("no call has succeeded in {members} since the latest failures began");
                 (Severity::Error, "Key after key is failing".to_owned(), format!("{detail}, and {result}"))
             }
         };
         let (step, action) = match self.keys {
-            0 => ("Fix the cause of the error", Action::ShowDeadLetters),
+            0 if is_dead_lettering => ("Fix the cause of the error", Action::ShowDeadLetters),
+            0 => ("Fix the cause of the error in the consumer's log", Action::ShowMembers),
             1 => ("Fix the cause of the error, or skip the message", Action::ShowKeys),
             _ => ("Fix the cause of the error", Action::ShowKeys),
         };

@@ -1,11 +1,12 @@
 //! Describes the members whose keys wait for a free handler (protocol: "Problems"). Performs no I/O.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use rsc_core::ShardSet;
 use rsc_protocol::pending::TakenHandlers;
-use rsc_protocol::pluralize;
 use rsc_protocol::problems::{Action, Problem, ProblemKind, Severity, sentence};
+use rsc_protocol::{format_duration, pluralize};
 
 use super::sampler::Sample;
 
@@ -38,10 +39,11 @@ fn describe(sample: &Sample, members: &BTreeMap<&str, TakenHandlers>, severity: 
             ("No handler asks for messages".to_owned(), "Check the member's log, and restart it if it hangs")
         }
         1 => ("The only handler is taken".to_owned(), timeouts),
+        2 => ("Both handlers are taken".to_owned(), timeouts),
         count => (format!("All {count} handlers are taken"), timeouts),
     };
-    let seconds = handlers.waited_ms / 1_000;
-    let mut detail = format!("other keys have waited {seconds}s for a free handler in member {member_id:?}");
+    let waited = format_duration(Duration::from_millis(handlers.waited_ms));
+    let mut detail = format!("other keys have waited {waited} for a free handler in member {member_id:?}");
     if members.len() > 1 {
         detail += &format!(", and also wait in {}", pluralize(members.len() as u64 - 1, "other member"));
     }

@@ -274,6 +274,8 @@ fn is_idle(sample: &Sample) -> bool {
     sample.shards.iter().all(|(_, state)| state.head.is_none())
         && sample.problems.is_empty()
         && sample.notices.is_empty()
+        // The report of an outage follows its dead letters, and changes no counter.
+        && !sample.has_new_dead_letters()
         && !sample.group.is_in_transition()
         && sample.changed_at != Some(sample.at)
 }

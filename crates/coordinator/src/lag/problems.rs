@@ -6,16 +6,14 @@ use std::time::Duration;
 use rsc_core::ShardSet;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::lag::Backlog;
-use rsc_protocol::pending::KeyState;
 use rsc_protocol::problems::{Action, NextStep, Problem, ProblemKind as Kind, Severity, sentence};
-use rsc_protocol::{GroupKey, pluralize};
+use rsc_protocol::{GroupKey, format_duration, pluralize};
 use tokio::time::Instant;
 
 use super::drains::StalledDrain;
 use super::reports::Activity;
 use super::sampler::Sample;
 use super::shard::{Fault, Head, ShardState};
-use crate::stream::shell_arguments;
 
 /// The shards that share one problem have the same value of this.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -97,7 +95,7 @@ pub(super) fn find(key: &GroupKey, sample: &Sample, timeout: Duration) -> Vec<Pr
     if let Some(failures) = &sample.failures {
         let problem = failures.describe(sample);
         let blocks = problem.shards.iter().any(|shard| wait.blocking.contains(shard));
-        problems.push(if blocks { with_order_wait(key, problem) } else { problem });
+        problems.push(if blocks { with_order_wait(problem) } else { problem });
     }
     problems.extend(drains.iter().map(|drain| stalled_scale_in(sample, drain)));
     problems.extend(stalled_seek(sample, timeout));
@@ -131,16 +129,13 @@ fn describe(key: &GroupKey, sample: &Sample, row: &Row<'_>, states: &[(u32, &Sha
         next_step: Some(next_step),
         ..Problem::new(kind, row.severity, shards, title, sentence(&format!("in {place}, {clause}")))
     };
-    if row.blocks { with_order_wait(key, problem) } else { problem }
+    if row.blocks { with_order_wait(problem) } else { problem }
 }
 
-/// Adds that other shards wait for the problem's shards, and the override.
-fn with_order_wait(key: &GroupKey, problem: Problem) -> Problem {
-    let detail = format!(
-        "{} (newer messages wait for this, unless you run rsc give-up-order {})",
-        problem.detail.trim_end_matches('.'),
-        shell_arguments(key)
-    );
+/// Adds that other shards wait for the problem's shards.
+fn with_order_wait(problem: Problem) -> Problem {
+    let detail =
+        format!("{} (newer messages wait for this, to keep key order)", problem.detail.trim_end_matches('.'));
     Problem { detail: sentence(&detail), ..problem }
 }
 
@@ -149,9 +144,8 @@ pub(super) fn stuck_shards(sample: &Sample, timeout: Duration) -> Vec<(u32, Inst
     let stuck_since = |(index, state): &(u32, ShardState)| {
         let head = state.head.as_deref()?;
         let activity = sample.activity.get(index);
-        let is_failing = activity.is_some_and(|activity| activity.head_state == Some(KeyState::Failing));
         // The report that names such a reason restarts the stall timeout, but the shard does not drain.
-        if is_failing || activity.is_some_and(Activity::is_hung) {
+        if activity.is_some_and(|activity| activity.is_head_retried() || activity.is_hung()) {
             return (sample.at - head.seen_at >= timeout).then_some((*index, head.seen_at));
         }
         stall_of(sample, *index, head, timeout).map(|_| (*index, head.since))
@@ -238,12 +232,12 @@ fn describe_stall(
 ) -> Description {
     let backlog = describe_backlog(states);
     let heads = || states.iter().filter_map(|(index, state)| Some((*index, state.head.as_deref()?)));
-    let seconds = heads().map(|(_, head)| (sample.at - head.since).as_secs()).min().unwrap_or(0);
+    let elapsed = format_duration(heads().map(|(_, head)| sample.at - head.since).min().unwrap_or_default());
     let oldest = match heads().filter_map(|(index, head)| Some((head.pending_id?, index))).min() {
         Some((id, index)) => format!("message {id} in {}", shard_key(key.stream_prefix(), index)),
         None => "the oldest message".to_owned(),
     };
-    let no_progress = format!("{oldest} has made no progress for {seconds}s, with {backlog}");
+    let no_progress = format!("{oldest} has made no progress for {elapsed}, with {backlog}");
     let check_log = NextStep::new("Check the consumer's log, and restart it if it hangs", Action::ShowKeys);
     match stall {
         Stall::Stranded => Description {
@@ -260,7 +254,7 @@ fn describe_stall(
         Stall::NoConsumer => Description {
             kind: Kind::NoConsumer,
             title: "No consumer",
-            clause: format!("there has been no consumer and no progress for {seconds}s, with {backlog}"),
+            clause: format!("there has been no consumer and no progress for {elapsed}, with {backlog}"),
             next_step: NextStep::new(
                 if sample.group.has_members {
                     "Find out why no member reads these shards"
@@ -273,7 +267,7 @@ fn describe_stall(
         Stall::Paused => Description {
             kind: Kind::Stalled,
             title: "A pause holds up other shards",
-            clause: format!("reading has been paused for {seconds}s, with {backlog}"),
+            clause: format!("reading has been paused for {elapsed}, with {backlog}"),
             next_step: NextStep::new("Resume the group", Action::Resume),
         },
         Stall::Hung => {
@@ -307,7 +301,7 @@ fn stalled_seek(sample: &Sample, timeout: Duration) -> Option<Problem> {
     let elapsed = sample.at - sample.seeking_since;
     (elapsed > sample.group.rebalance_timeout.saturating_add(timeout)).then(|| {
         let detail =
-            format!("The seek of {} has not finished after {}s.", shards.describe(), elapsed.as_secs());
+            format!("The seek of {} has not finished after {}.", shards.describe(), format_duration(elapsed));
         Problem::new(Kind::Stalled, Severity::Error, shards.clone(), "The seek does not finish", detail)
             .with_next_step("Check the coordinator's log, or cancel the seek", Action::CancelSeek)
     })
@@ -316,6 +310,20 @@ fn stalled_seek(sample: &Sample, timeout: Duration) -> Option<Problem> {
 /// Reports a stalled drain on the group that causes it, or on every group if that is unmanaged.
 fn stalled_scale_in(sample: &Sample, drain: &StalledDrain) -> Problem {
     let StalledDrain { consumer_group: name, is_coordinated, shards, since } = drain;
+    let waits_only_for_retries = |shard: u32| {
+        sample.activity.get(&shard).is_some_and(Activity::is_head_retried)
+            && !sample.holds_up_other_keys(shard)
+    };
+    if *is_coordinated && shards.iter().all(waits_only_for_retries) {
+        let title = "The resize waits for blocked keys";
+        let detail = format!(
+            "Failing or declined keys still have messages in {}, but no other key waits for them.",
+            shards.describe()
+        );
+        let problem = Problem::new(Kind::ResizeBlocked, Severity::Warning, shards.clone(), title, detail)
+            .with_next_step("Fix the cause, or skip the keys' messages", Action::ShowKeys);
+        return Problem { since: Some(*since), ..problem };
+    }
     let group = &sample.group;
     let owner = if *is_coordinated { shards.iter().find_map(|shard| group.owner(shard)) } else { None };
     let (reader, step, action) = match owner {

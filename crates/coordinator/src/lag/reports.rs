@@ -7,8 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use rsc_core::ShardSet;
+use rsc_protocol::format_duration;
 use rsc_protocol::key_list::Coverage;
-use rsc_protocol::lag::{Backlog, Rate};
+use rsc_protocol::lag::Backlog;
 use rsc_protocol::monitoring::{EntryId, FieldText};
 use rsc_protocol::pending::{KeyReport, KeyState, OUTAGE_KEYS, ShardReport, TakenHandlers};
 use tokio::time::Instant;
@@ -36,7 +37,7 @@ pub(super) struct Activity {
     /// The messages that no free handler could start.
     pub(super) blocked_messages: u64,
     /// Whether the shard's oldest message is one of them.
-    is_head_blocked: bool,
+    pub(super) is_head_blocked: bool,
     /// Whether any key of the shard may be waiting for another one.
     pub(super) is_shard_blocked: bool,
     /// The oldest message that waits only for its turn.
@@ -188,6 +189,11 @@ impl Activity {
         Some((self.longest_key.as_ref()?, waiting))
     }
 
+    /// Returns whether the handler has failed or declined the shard's oldest message.
+    pub(super) fn is_head_retried(&self) -> bool {
+        matches!(self.head_state, Some(KeyState::Failing | KeyState::Delayed))
+    }
+
     /// Returns whether a handler has run for longer than any job should.
     pub(super) fn is_hung(&self) -> bool {
         self.job.as_ref().is_some_and(|job| job.is_hung)
@@ -226,10 +232,10 @@ impl Job {
         }
     }
 
-    /// Returns `message 17-0 in shard 3 has been running for 45s`.
+    /// Returns `message 17-0 in shard 3 has been running for 45 s`.
     pub(super) fn describe(&self, now: Instant) -> String {
-        let seconds = (now - self.since).as_secs();
-        format!("message {} in shard {} has been running for {seconds}s", self.id, self.shard)
+        let elapsed = format_duration(now - self.since);
+        format!("message {} in shard {} has been running for {elapsed}", self.id, self.shard)
     }
 }
 
@@ -257,7 +263,7 @@ pub(super) fn shards_to_examine(sample: &Sample, previous: Option<&Sample>, time
     let slow_members: BTreeSet<&str> = slow.filter_map(|(shard, _)| group.owner(*shard)).collect();
     // An outage leaves no message pending if each failure is dead-lettered.
     let has_new_dead_letters = match previous {
-        Some(_) => sample.rates.dead_letter().is_some_and(|Rate(rate)| rate > 0.0),
+        Some(_) => sample.has_new_dead_letters(),
         None => sample.dead_letters.is_some_and(|count| count > 0),
     };
     let examined = sample.shards.iter().filter(|(shard, state)| {

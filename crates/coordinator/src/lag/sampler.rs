@@ -15,7 +15,7 @@ use rsc_actors::storage::Storage;
 use rsc_actors::storage::catalog::Catalog;
 use rsc_actors::storage::retained::{RetainedShards, poll};
 use rsc_core::{Group, KeyOrder, Settings, ShardSet};
-use rsc_protocol::lag::Backlog;
+use rsc_protocol::lag::{Backlog, Rate};
 use rsc_protocol::pending::ShardReport;
 use rsc_protocol::problems::Problem;
 use rsc_protocol::{GroupKey, StoreRevision, Timestamp};
@@ -184,6 +184,8 @@ pub(super) struct SampledGroup {
     pub(super) revoked: ShardSet,
     /// The shards that the running migration removes.
     pub(super) removed: ShardSet,
+    /// When the running migration began, in Redis time.
+    pub(super) resizing_since: Option<Timestamp>,
     pub(super) ordering: KeyOrder,
 }
 
@@ -213,6 +215,7 @@ impl SampledGroup {
             instances: instances.collect(),
             revoked,
             removed: group.active_migration().map(|migration| migration.removed()).unwrap_or_default(),
+            resizing_since: group.active_migration().map(|migration| migration.created_at),
             ordering: group.ordering.clone(),
         }
     }
@@ -234,6 +237,7 @@ impl SampledGroup {
             instances: BTreeMap::new(),
             revoked: ShardSet::new(),
             removed: ShardSet::new(),
+            resizing_since: None,
             ordering: KeyOrder::starting_at(rsc_protocol::ordering::ShardLayout::initial(shard_count)),
         }
     }
@@ -612,6 +616,11 @@ impl Sample {
         found.extend(delays::find(self, previous, settings.stall_timeout));
         found.sort_by_key(|problem| problem.kind);
         (self.problems, self.notices) = found.into_iter().partition(Problem::is_error);
+    }
+
+    /// Returns whether the latest samples have seen the number of dead letters rise.
+    pub(super) fn has_new_dead_letters(&self) -> bool {
+        self.rates.dead_letter().is_some_and(|Rate(rate)| rate > 0.0)
     }
 
     /// Returns whether messages of other keys wait for as long as a message of the shard does.

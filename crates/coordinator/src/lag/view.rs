@@ -8,7 +8,7 @@ use rsc_core::ShardSet;
 use rsc_protocol::lag::{GroupLag, LagHistory, LagList, Rate, ShardLag};
 use rsc_protocol::problems::{Action, Problem, ProblemKind, Severity, sentence};
 use rsc_protocol::streams::StreamSummary;
-use rsc_protocol::{GroupKey, pluralize};
+use rsc_protocol::{GroupKey, format_duration, pluralize};
 use tokio::time::Instant;
 
 use super::history::History;
@@ -172,12 +172,12 @@ fn dead_letters(sample: &Sample) -> Option<Problem> {
 }
 
 fn stale_problem(entry: &Entry) -> Problem {
-    let seconds = entry.age().as_secs();
+    let age = format_duration(entry.age());
     let (cause, step) = match &entry.error {
         Some(error) => (format!(": {error}"), "Check Redis and the coordinator's permissions"),
         None => (String::new(), "Check that Redis responds quickly, or raise lag.max-reads-per-second"),
     };
-    let detail = sentence(&format!("lag has not been sampled for {seconds}s{cause}"));
+    let detail = sentence(&format!("lag has not been sampled for {age}{cause}"));
     Problem::new(ProblemKind::SampleStale, Severity::Error, ShardSet::new(), "The sample is stale", detail)
         .with_next_step(step, Action::RunDoctor)
 }

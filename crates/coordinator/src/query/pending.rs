@@ -122,7 +122,8 @@ async fn list_shard(
 ) -> Result<PendingResponse, StoreError> {
     let ShardPending { now_ms, count, mut entries, report, skips } =
         messages.pending(&group.key, shard, &[]).await?;
-    let report = report.unwrap_or_default();
+    // The keys in the report of a shard without pending messages have been finished since.
+    let report = report.filter(|_| count > 0).unwrap_or_default();
     let is_current = owner.as_deref().is_some_and(|owner| report.is_from(owner, group.instance_id_of(owner)));
     let reported: BTreeMap<EntryId, KeyReport> = report.keys.into_iter().map(|row| (row.id, row)).collect();
     let retained = if count > 0 { retained::poll(storage, &group.key, shard).await? } else { Arc::default() };

@@ -3,7 +3,7 @@
 //! - Descriptor 3 is a Unix socket that carries lines in both directions: a `Request` from the parent, or an
 //!   `Event` to it. Its end means that the parent has ended, with all its handlers.
 //! - Standard error carries the log as JSON lines, which the parent passes to the application's logger.
-//! - Standard output is the parent's own standard error. It gets the log once the parent has ended.
+//! - Standard output is the parent's own standard error. It gets the warnings and errors once the parent has ended.
 //! - Standard input is a Unix socket that only holds the wills, or `/dev/null` if the parent cannot hold them.
 
 mod consumer;
@@ -27,7 +27,7 @@ use futures_util::FutureExt;
 use listenfd::ListenFd;
 use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::Mutex;
-use rsc_cli::process::logging::LogFormat;
+use rsc_cli::process::logging::{LogFormat, keep_only_warnings};
 use rsc_cli::stream::status::install_recorder;
 use rsc_client::group::Group;
 use rsc_client::producer::{Producer, PublishError};
@@ -129,7 +129,8 @@ async fn serve(socket: StdUnixStream) -> anyhow::Result<ExitCode> {
             Err(error) => anyhow::bail!("invalid request from the parent at column {}", error.column()),
         }
     }
-    // The parent was the reader of standard error.
+    // The parent was the reader of standard error, and applied the application's log level.
+    keep_only_warnings();
     let _ = rustix::stdio::dup2_stderr(io::stdout());
     child.finish().await;
     Ok(ExitCode::SUCCESS)

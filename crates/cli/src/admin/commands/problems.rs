@@ -58,9 +58,13 @@ fn lines<'p>(prefix: &str, names: Names<'_>, problems: impl IntoIterator<Item = 
     lines
 }
 
-/// Returns the escaped text of a step, which ends with its command.
+/// Returns the escaped text of a step, which ends with its command unless it has named that already.
 fn describe_step(step: &NextStep, names: Names<'_>) -> String {
-    escaped(&format!("next step: {}: {}", step.text, command(&step.action, names)))
+    let command = command(&step.action, names);
+    if step.text.contains(&command) {
+        return escaped(&format!("next step: {}", step.text));
+    }
+    escaped(&format!("next step: {}: {command}", step.text))
 }
 
 /// Returns the command that performs `action`.

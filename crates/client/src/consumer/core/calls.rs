@@ -264,14 +264,20 @@ impl Calls {
             return;
         }
         overdue.asked_at = Some(step.now);
-        // A batch's timeout counts for none of its messages.
-        if let (Cancellation::TimedOut(_), [Some(attempt)]) = (overdue.reason, &call.attempts[..]) {
-            let failure =
-                attempt.expected_failure(overdue.reason.to_string().into(), &step.consumer.rules(step.now));
-            step.consumer.scheduler.show_failure(&attempt.taken, failure);
-            if let Some(session) = sessions.by_shard_id_mut(attempt.taken.shard()) {
-                let slot = &attempt.taken.slot;
-                session.context(step).note_failure(&slot.entry, slot.failure.is_none());
+        let reason = overdue.reason;
+        if let Cancellation::TimedOut(timeout) = reason {
+            step.consumer.saturation.add_unsuccessful_call(timeout, step.now);
+            if let [Some(attempt)] = &call.attempts[..] {
+                let failure =
+                    attempt.expected_failure(reason.to_string().into(), &step.consumer.rules(step.now));
+                step.consumer.scheduler.show_failure(&attempt.taken, failure);
+                if let Some(session) = sessions.by_shard_id_mut(attempt.taken.shard()) {
+                    let slot = &attempt.taken.slot;
+                    session.context(step).note_failure(&slot.entry, slot.failure.is_none());
+                }
+            } else {
+                // A batch's timeout is a failure of none of its messages.
+                note_failed_batch(step, sessions, call.attempts());
             }
         }
         let settings = &step.consumer.settings;
@@ -305,6 +311,12 @@ impl Calls {
                 ..OutcomeScope::of(tickets.iter().filter_map(attempt_of))
             },
         };
+        if scope.messages > 1 && matches!(outcome, Outcome::Failed { .. }) {
+            let has_own_outcome = |ticket: &&Ticket| {
+                self.calls.get(&ticket.call).is_some_and(|call| call.imposed_outcome().is_none())
+            };
+            note_failed_batch(step, sessions, tickets.iter().filter(has_own_outcome).filter_map(attempt_of));
+        }
         for ticket in tickets {
             let Some(call) = self.calls.get_mut(&ticket.call) else { continue };
             if let Some(attempt) = call.attempts.get_mut(ticket.index).and_then(Option::take) {
@@ -580,6 +592,21 @@ fn take_from_scheduler(step: &mut Step<'_>, limits: BatchLimits) -> Option<(Call
     Some((CallId(call.number), messages.into_iter().map(|taken| Some(Attempt::new(taken, call))).collect()))
 }
 
+/// Notes a failed batch for the reports, in which it counts for at most one key.
+fn note_failed_batch<'a>(
+    step: &mut Step<'_>,
+    sessions: &mut Sessions,
+    attempts: impl Iterator<Item = &'a Attempt>,
+) {
+    let mut is_counted = false;
+    for attempt in attempts {
+        let Some(session) = sessions.by_shard_id_mut(attempt.taken.shard()) else { continue };
+        let slot = &attempt.taken.slot;
+        let may_join = !is_counted && slot.failure.is_none();
+        is_counted |= session.context(step).note_batch_failure(&slot.entry, may_join);
+    }
+}
+
 fn end_attempt(
     step: &mut Step<'_>,
     sessions: &mut Sessions,
@@ -602,9 +629,18 @@ fn end_attempt(
     let had_failed = attempt.taken.slot.failure.is_some();
     let mut report = |notice| context.actions.push(Action::Report { shard, notice });
     let next = attempt.end(outcome, scope, &rules, &mut context.consumer.scheduler, &mut report);
+    if scope.is_first {
+        let call_time = attempt.elapsed(context.now);
+        match outcome {
+            Outcome::Handled => context.consumer.saturation.add_success(call_time, context.now),
+            // A timeout is noted with its cancellation, because the call may never end.
+            Outcome::Failed { kind: FailureKind::Timeout, .. } => {}
+            _ => context.consumer.saturation.add_unsuccessful_call(call_time, context.now),
+        }
+    }
     let slot = &attempt.taken.slot;
     match outcome {
-        Outcome::Handled => context.note_success(&slot.entry, attempt.elapsed(context.now)),
+        Outcome::Handled => context.note_success(&slot.entry),
         Outcome::Failed { .. } if scope.messages == 1 => context.note_failure(&slot.entry, !had_failed),
         // One crash ends many calls, so it counts only for a message that keeps crashing.
         Outcome::Crashed(_) if slot.attempts.must_run_alone() => context.note_failure(&slot.entry, true),

@@ -257,12 +257,12 @@ fn apply(step: &mut Step<'_>, sessions: &mut Sessions, calls: &mut Calls, event:
 fn observe_handlers(step: &mut Step<'_>, calls: &Calls) {
     let consumer = &mut *step.consumer;
     let handlers = HandlerUse {
-        has_waiting_key: consumer.idle_handlers == 0 && consumer.scheduler.has_work(),
+        has_waiting_key: consumer.idle_handlers == 0 && consumer.scheduler.has_work_besides_retries(),
         taken: calls.taken_handlers(),
-        started_calls: consumer.scheduler.started_calls(),
+        configured: consumer.settings.concurrency as usize,
     };
-    if consumer.saturation.observe(handlers, step.now) {
-        step.actions.push(Action::Report { shard: 0, notice: Notice::HandlersTaken(handlers.taken) });
+    if let Some(count) = consumer.saturation.observe(handlers, step.now) {
+        step.actions.push(Action::Report { shard: 0, notice: Notice::HandlersTaken(count) });
     }
 }
 

@@ -79,6 +79,7 @@ fn log_notice(context: &Context, shard: &str, notice: Notice) {
         }
         Notice::HandlersTaken(0) => log!(warn, group, member, "no handler asks for messages; all keys wait"),
         Notice::HandlersTaken(1) => log!(warn, group, member, "the only handler is taken; other keys wait"),
+        Notice::HandlersTaken(2) => log!(warn, group, member, "both handlers are taken; other keys wait"),
         Notice::HandlersTaken(handlers) => {
             log!(warn, group, member, "all {handlers} handlers are taken; other keys wait");
         }

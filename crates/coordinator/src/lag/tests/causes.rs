@@ -2,7 +2,7 @@
 
 use rsc_protocol::key_list::Coverage;
 use rsc_protocol::pending::{BlockedMessages, EARLIER_ERROR, FailingKeys, TakenHandlers};
-use rsc_protocol::problems::ProblemKind::{NoConsumer, Rebalancing};
+use rsc_protocol::problems::ProblemKind::{NoConsumer, Rebalancing, ResizeBlocked};
 use rsc_protocol::problems::Severity::{self, Error, Info, Warning};
 
 use super::*;
@@ -87,11 +87,11 @@ fn failing_keys_of_all_members_are_one_problem_without_their_error() {
             .map(|(shard, member)| (shard, ShardReport { failing, ..report(member, keys.clone()) }))
             .into()
     };
-    for rounds in [2, 40] {
+    for (rounds, age) in [(2, "5 s"), (40, "3 min 15 s")] {
         let sample = run(two_members(), rounds, reports, |_| [at(1_000, &pending), at(1_000, &pending)]);
         let problem = only_problem(&sample);
         assert_eq!((problem.severity, problem.title.as_str()), (Warning, "1000 keys are failing"));
-        let start = format!("Failures in shards 0-1 began {}s ago", (rounds - 1) * 5);
+        let start = format!("Failures in shards 0-1 began {age} ago");
         assert!(problem.detail.starts_with(&start), "{problem:?}");
         assert!(!format!("{problem:?}").contains("HTTP"));
         assert_eq!(sample.failures.unwrap().common_error.unwrap(), "HTTP 503");
@@ -189,6 +189,13 @@ fn outage_whose_messages_are_all_dead_lettered_is_an_error() {
 }
 
 #[test]
+fn outage_of_batches_does_not_point_to_dead_letters() {
+    let waiting = ShardReport { failure_streak: 5, ..report("m", vec![key_row(5, KeyState::Busy)]) };
+    let sample = follow(None, SampledGroup::owned_by("m", 1), Some(waiting));
+    assert!(only_problem(&sample).detail.contains("whole batches fail"));
+}
+
+#[test]
 fn outage_and_blocked_messages_outlast_a_handoff() {
     let mut sample: Option<Sample> = None;
     for round in 0..30 {
@@ -254,7 +261,7 @@ fn handler_that_works_and_then_declines_does_not_hang() {
 fn long_job_is_named_and_does_not_hide_the_load() {
     let sample = run(SampledGroup::owned_by("m", 1), 8, hung, |_| [at(1_000, &[5])]);
     let problem = only_problem(&sample);
-    assert!(problem.detail.starts_with("Message 5-0 in shard 0 has been running for 35s"), "{problem:?}");
+    assert!(problem.detail.starts_with("Message 5-0 in shard 0 has been running for 35 s"), "{problem:?}");
 
     let sample = run(SampledGroup::owned_by("m", 1), 8, hung, |round| [at(5 + round, &[5])]);
     let titles = Vec::from_iter(all_problems(&sample).map(|problem| problem.title.as_str()));
@@ -324,4 +331,60 @@ fn an_outage_and_the_first_new_owner_restart_the_stall_timeout() {
     assert_eq!(first_stall(&[5], |_| "m"), Some(11));
     assert_eq!(first_stall(&[5, 10, 15], |_| "m"), Some(11));
     assert_eq!(first_stall(&[], |round| if round % 8 < 4 { "m" } else { "n" }), Some(10));
+}
+
+#[test]
+fn streak_of_a_former_owner_ends_with_the_stall_timeout() {
+    let left_behind = || Some(ShardReport { failure_streak: 5, ..one_failing_key("m") });
+    let mut sample = follow(None, SampledGroup::owned_by("m", 1), left_behind());
+    for _ in 0..7 {
+        sample = follow(Some(&sample), SampledGroup::owned_by("n", 1), left_behind());
+    }
+    assert!(sample.failures.is_none());
+}
+
+#[test]
+fn timeouts_that_end_a_wait_for_handlers_are_a_problem_at_once() {
+    let reports = |round| {
+        let handlers_taken = Some(TakenHandlers { count: 16, waited_ms: 6_000, is_stuck: false });
+        let waiting = ShardReport { handlers_taken, ..report("m", Vec::new()) };
+        [(0, if round == 0 { waiting } else { report("m", vec![failed(5, "timed out")]) })].into()
+    };
+    let sample = run(SampledGroup::owned_by("m", 1), 2, reports, |_| [only_failing_key()]);
+    assert_eq!(severities(&sample), [(Failing, Warning)]);
+}
+
+#[test]
+fn scale_in_that_waits_for_blocked_keys_is_an_error_only_if_other_keys_wait() {
+    let resizing_since = Timestamp::from_millis(100_000);
+    let blocked_resize = |rounds, report: &ShardReport| {
+        let mut group = SampledGroup::owned_by("m", 1);
+        group.removed.insert(0);
+        group.resizing_since = Some(resizing_since);
+        let sample = run(group, rounds, |_| [(0, report.clone())].into(), |_| [only_failing_key()]);
+        let problem = all_problems(&sample).find(|problem| problem.kind == ResizeBlocked);
+        problem.map(|problem| (problem.severity, problem.since))
+    };
+    let failing = one_failing_key("m");
+    let declined = report("m", vec![key_row(5, KeyState::Delayed)]);
+    let blocking = ShardReport { key_list: Some(Coverage::ShardBlocked), ..failing.clone() };
+    let unexplained = report("m", Vec::new());
+    for (report, severity) in
+        [(failing, Warning), (declined, Warning), (blocking, Error), (unexplained, Error)]
+    {
+        assert_eq!(blocked_resize(25, &report), None, "the resize is too recent");
+        assert_eq!(blocked_resize(30, &report), Some((severity, Some(resizing_since))));
+    }
+}
+
+#[test]
+fn held_messages_are_behind_only_if_the_older_ones_are_not_blocked() {
+    let is_behind_after_resize = |older: ShardReport| {
+        let reports = |_| [(0, older.clone()), (1, report("m", vec![key_row(8, KeyState::Held)]))].into();
+        let shards = |_| [only_failing_key(), at(1_000, &[8])];
+        let sample = sample_reporting(SampledGroup::owned_by("m", 2), 20, |_| group_wait(), reports, shards);
+        sample.notices.iter().any(|problem| problem.title == "Behind after a resize")
+    };
+    assert!(!is_behind_after_resize(one_failing_key("m")));
+    assert!(is_behind_after_resize(report("m", vec![key_row(5, KeyState::Busy)])));
 }

@@ -145,7 +145,8 @@ fn sample_at<const N: usize>(
     };
     let samples = (0..).zip(shards.map(stream)).collect();
     let at = previous.map_or_else(Instant::now, |previous| previous.at + Duration::from_secs(5));
-    let readings = Readings { at, shards: &samples, coordinated: &[], wait, dead_letters: None };
+    let coordinated = &["g".to_owned()];
+    let readings = Readings { at, shards: &samples, coordinated, wait, dead_letters: None };
     Sample::next(previous, &group_key(), Arc::clone(group), readings, &LagSettings::default())
 }
 
@@ -328,10 +329,7 @@ fn reports_the_blocking_shard_and_starts_other_timeouts_when_the_wait_ends() {
     let waiting = run(10);
     assert_eq!(kinds(&waiting), on(Stalled, "0"));
     let detail = &all_problems(&waiting).next().unwrap().detail;
-    assert!(
-        detail.contains("newer messages wait") && detail.contains("rsc give-up-order orders g"),
-        "{detail}"
-    );
+    assert!(detail.contains("newer messages wait") && !detail.contains("rsc "), "{detail}");
     assert_eq!((waiting.at - waiting.waiting_since).as_secs(), 45);
     assert_eq!(kinds(&run(15)), []);
     assert_eq!(kinds(&run(16)), on(Stalled, "1"));

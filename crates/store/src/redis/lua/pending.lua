@@ -11,8 +11,19 @@ local summary = redis.pcall('XPENDING', shard, group)
 if summary.err and not string.find(summary.err, 'NOGROUP') and not string.find(summary.err, 'WRONGTYPE') then
   return summary
 end
-if summary.err or summary[1] == 0 then
+if summary.err then
   return { time_ms(), 0, {}, false, '' }
+end
+
+-- A damaged fence has neither field.
+local fields = {}
+if redis.call('TYPE', fence).ok == 'hash' then
+  fields = redis.call('HMGET', fence, 'report:' .. group, 'skip:' .. group)
+end
+local report = fields[1] and #fields[1] <= tonumber(ARGV[2]) and fields[1] or false
+-- The report can show an outage although nothing is pending, if every failure is dead-lettered.
+if summary[1] == 0 then
+  return { time_ms(), 0, {}, report, '' }
 end
 
 local entries = {}
@@ -28,11 +39,5 @@ for i = 3, #ARGV do
   add_entries(ARGV[i], ARGV[i], 1)
 end
 
--- A damaged fence has neither field.
-local fields = {}
-if redis.call('TYPE', fence).ok == 'hash' then
-  fields = redis.call('HMGET', fence, 'report:' .. group, 'skip:' .. group)
-end
-local report = fields[1] and #fields[1] <= tonumber(ARGV[2]) and fields[1] or false
 local skips = pending_skips(shard, group, fields[2])
 return { time_ms(), summary[1], entries, report, table.concat(skips, ' ') }

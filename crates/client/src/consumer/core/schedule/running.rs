@@ -64,7 +64,7 @@ struct Observation {
 pub(super) struct RunningBatches {
     /// By their number, so the oldest is first.
     running: BTreeMap<u64, RunningBatch>,
-    pub(super) started: u64,
+    started: u64,
     /// The number of running calls of [`Lane::Retry`].
     retries: usize,
     handlers: Handlers,

@@ -308,6 +308,11 @@ impl Scheduler {
         self.awaits_lone_call || Lane::ALL.into_iter().any(|lane| self.has_work_in(lane))
     }
 
+    /// Returns whether a key is ready whose next message has not failed.
+    pub(crate) fn has_work_besides_retries(&self) -> bool {
+        self.has_work_in(Lane::Fresh) || self.has_work_in(Lane::Backlog)
+    }
+
     fn has_work_in(&self, lane: Lane) -> bool {
         match lane {
             Lane::Fresh => !self.rotation.is_empty(),
@@ -487,11 +492,6 @@ impl Scheduler {
             self.awaits_lone_call.then_some(now + ASKED_WITHIN)
         };
         Occupancy { busy_until, alone_until }
-    }
-
-    /// Returns the number of calls that have started.
-    pub(crate) fn started_calls(&self) -> u64 {
-        self.calls.started
     }
 
     /// Notes that a batch with retries was handled.

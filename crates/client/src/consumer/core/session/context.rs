@@ -133,16 +133,20 @@ impl<'a> Context<'a> {
         ProcessMessage { shard: self.session.index, id }
     }
 
-    /// Notes for the reports that a call of this length has handled a message.
-    pub(in crate::consumer::core) fn note_success(&mut self, entry: &Entry, call_time: Duration) {
+    /// Notes for the reports that a message was handled.
+    pub(in crate::consumer::core) fn note_success(&mut self, entry: &Entry) {
         self.consumer.successes += 1;
-        self.consumer.saturation.add_success(call_time);
         self.session.failed_keys.add_success(entry);
     }
 
     /// Notes for the reports that a message has failed. `is_first` says that it has not done so before.
     pub(in crate::consumer::core) fn note_failure(&mut self, entry: &Entry, is_first: bool) {
         self.session.failed_keys.add_failure(entry, is_first, self.consumer.successes, self.now);
+    }
+
+    /// See [`FailedKeys::add_batch_failure`].
+    pub(in crate::consumer::core) fn note_batch_failure(&mut self, entry: &Entry, may_join: bool) -> bool {
+        self.session.failed_keys.add_batch_failure(entry, may_join, self.consumer.successes, self.now)
     }
 
     /// Returns the shard's messages.

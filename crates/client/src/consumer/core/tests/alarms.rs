@@ -22,6 +22,24 @@ impl World {
         self.end(consumer, ticket, outcome);
     }
 
+    /// Lets the next batch of up to `messages` fail, or time out, and returns its size.
+    fn fail_batch(&mut self, consumer: usize, messages: usize, times_out: bool) -> usize {
+        let limits = BatchLimits { messages, per_key: 1 };
+        let mut actions =
+            self.handle(consumer, Event::HandlerFree { limits, kind: CallKind::Handler, has_waited: false });
+        if let Some(call) = prepared(&actions) {
+            actions = self.handle(consumer, Event::HandlerReady(call));
+        }
+        let tickets: Vec<Ticket> = actions.chunks(1).filter_map(ticket).collect();
+        if times_out {
+            self.wait(consumer, TIMEOUT);
+            self.handle(consumer, Event::CancellationDelivered(tickets[0].call));
+        }
+        let outcome = Outcome::Failed { error: "failed".into(), kind: FailureKind::Error };
+        self.handle(consumer, Event::CallEnded { messages: &tickets, outcome: &outcome });
+        tickets.len()
+    }
+
     /// Starts a consumer that takes over the shard of `former`, in which the first messages have failed once.
     fn take_over(&mut self, former: usize, keys: &str, failed: u64) -> usize {
         let fixture = &self.consumers[&former];
@@ -125,4 +143,62 @@ fn busy_handlers_are_not_reported_and_usual_jobs_are_not_stuck() {
         }
         assert_eq!(stuck, expected);
     }
+}
+
+#[test]
+fn success_in_another_shard_ends_the_streak_of_an_idle_one() {
+    let mut world = World { max_deliveries: Some(1), ..World::default() };
+    let consumer = world.start("abcde");
+    (0..5).for_each(|_| world.fail(consumer));
+    world.wait(consumer, 300 * SECOND);
+    let streaks = |world: &World| -> Vec<u64> {
+        let reports = world.consumers[&consumer].reports.values();
+        reports.map(|report| ShardReport::decode(report.as_bytes()).unwrap().failure_streak).collect()
+    };
+    assert_eq!(streaks(&world), [FULL_STREAK]);
+
+    world.consumers.get_mut(&consumer).unwrap().read = 4;
+    let shard = AssignedShard { shard_index: 1, fencing_token: None };
+    world.handle(consumer, Event::ShardAssigned { shard, watermarks: &Watermarks::default() });
+    world.end_next(consumer, &Outcome::Handled);
+    world.wait(consumer, 2 * SECOND);
+    assert!(streaks(&world).iter().all(|streak| *streak == 0));
+}
+
+#[test]
+fn failed_batches_of_new_keys_are_an_outage() {
+    for times_out in [false, true] {
+        let mut world = World::default();
+        let consumer = world.start(&String::from_iter(('a'..='z').chain('A'..='Z')));
+        // The halves of the batches get turns too, but have no call of a single message yet.
+        let mut full_batches = 0;
+        while full_batches < OUTAGE_KEYS {
+            let size = world.fail_batch(consumer, 8, times_out);
+            assert!(size > 1);
+            full_batches += usize::from(size == 8);
+        }
+        assert_eq!(world.settled_report(consumer).failure_streak, FULL_STREAK);
+    }
+}
+
+#[test]
+fn halves_of_a_failed_batch_do_not_count_again() {
+    for times_out in [false, true] {
+        let mut world = World::default();
+        let consumer = world.start(&String::from_iter(('a'..='z').chain('A'..='F')));
+        assert_eq!(world.fail_batch(consumer, 32, times_out), 32);
+        (0..4).for_each(|_| assert!(world.fail_batch(consumer, 32, times_out) > 1));
+        assert_eq!(world.settled_report(consumer).failure_streak, 1);
+    }
+}
+
+#[test]
+fn retries_that_wait_for_a_handler_are_not_reported() {
+    let mut world = World::default();
+    let consumer = world.start("abcd");
+    world.fail(consumer);
+    world.fail(consumer);
+    (0..2).for_each(|_| assert!(world.take(consumer, CallKind::Pull).is_some()));
+    world.wait(consumer, 60 * SECOND);
+    assert_eq!(world.settled_report(consumer).handlers_taken, None);
 }

@@ -33,6 +33,8 @@ struct Fixture {
     owners: BTreeMap<SessionId, String>,
     /// The last report that was stored.
     report: String,
+    /// The last one of each session.
+    reports: BTreeMap<SessionId, String>,
     /// The end of the consumer name that was last stored for each message, by its number.
     stored: BTreeMap<u64, String>,
     /// The numbers of the messages in each batch of dead letters.
@@ -89,6 +91,7 @@ impl World {
             read: self.pending.len(),
             owners: BTreeMap::new(),
             report: String::new(),
+            reports: BTreeMap::new(),
             stored: BTreeMap::new(),
             dead_letters: Vec::new(),
             full_at: None,
@@ -219,6 +222,7 @@ impl Fixture {
                             pages.iter().map(|(number, json)| (*number, KeyPage::decode(json.as_bytes()))),
                         );
                         self.report.clone_from(report);
+                        self.reports.insert(session, report.clone());
                         Reply::Done
                     }
                     _ => Reply::Done,
