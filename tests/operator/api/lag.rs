@@ -623,12 +623,16 @@ async fn idle_streams_are_sampled_only_when_their_counters_change() {
     let orders = api.create_stream("orders", 2).await;
     // A sample calls both commands, and a read of the counters only `XINFO STREAM`.
     let samples = || redis.call_count("xlen");
-    wait_until("the counters are read", async || redis.call_count("xinfo|stream") >= samples() + 300).await;
+    let counter_reads = || redis.call_count("xinfo|stream").saturating_sub(samples());
+    wait_until("the counters are read", async || counter_reads() >= 300).await;
 
-    let before = samples();
+    let samples_before = samples();
+    let reads_before = counter_reads();
     add(&redis, "orders:1", 1).await;
     assert_eq!(problem(&api, &orders, Kind::NoConsumer).await.shards.to_string(), "1");
-    assert!(samples() - before < 300, "the idle stream was sampled");
+    wait_until("the counters are read five times", async || counter_reads() >= reads_before + 5 * 300).await;
+    // A read of the counters that times out on a busy machine is followed by a sample.
+    assert!(samples() - samples_before < 3 * 300, "the idle stream was sampled");
     add(&redis, "quiet:7", 1).await;
     problem(&api, &quiet, Kind::NoConsumer).await;
 }
