@@ -41,7 +41,7 @@ pub struct CoordinatorSettings {
     pub max_shard_count: u32,
     /// The number of replicas that must confirm a write. Grants are withheld until they have.
     pub wait_replicas: u32,
-    /// What clients are told about the Redis database. `None` for the memory store.
+    /// The Redis database that clients must use. `None` for the memory store.
     pub deployment: Option<DeploymentIdentity>,
     /// Settings of the lag sampler.
     pub lag: LagSettings,

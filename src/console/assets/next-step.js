@@ -12,7 +12,7 @@ const HEALTH = { text: "Show the health of Redis", url: () => "#/" };
 
 /**
  * The control for each type of action. A user who may write gets the button `change`, if there is one.
- * Everybody else gets the `link`.
+ * Other users get the `link`.
  */
 const CONTROLS = {
   SHOW_KEYS: {

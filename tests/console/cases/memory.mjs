@@ -1,4 +1,5 @@
-// A Redis node that is filling up, is full or may evict shows on the front page with its largest stream, and on the group's page.
+// A Redis node that is filling up, is full or may evict shows on the front page with its largest stream,
+// and on the group's page.
 
 import assert from "node:assert/strict";
 import { createStream } from "../lib/member.mjs";

@@ -63,7 +63,7 @@ pub(crate) fn apply(
 
 /// Fails unless both servers answer, if they are the default ones.
 ///
-/// A client waits for a server that it was told about. If a default one is missing, the likely cause is a
+/// A client waits for a server in its settings. If a default one is missing, the likely cause is a
 /// forgotten variable, and no wait would help.
 pub(crate) async fn check(coordinator: &CoordinatorClient, redis: &Redis) -> Result<(), StartError> {
     if !coordinator.is_default() {

@@ -1,4 +1,4 @@
-//! What a shard's report says about outages, taken handlers and blocked messages.
+//! Tests a shard's report of outages, taken handlers and blocked messages.
 
 use rsc_protocol::pending::{BlockedMessages, OUTAGE_KEYS};
 
