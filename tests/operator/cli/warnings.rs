@@ -27,7 +27,7 @@ async fn warns_about_repeatedly_fenced_member() {
 
     let instance = format!("stop its process (instance id {:?})", stubborn.instance_id.as_ref().unwrap());
     let parts = [
-        "member \"reader1\" was fenced ",
+        "Member \"reader1\" was fenced ",
         " times since 20",
         "may be reading shards 0-5, while shards 3-5 are granted to \"reader2\", so two consumers may be reading",
         "Waiting or evicting will not help: ",
@@ -61,7 +61,7 @@ async fn wait_until_warning_clears(cli: &Cli, survivor: &mut Member) {
     wait_until("the warning clears", async || {
         survivor.heartbeat().await;
         let output = cli.run(&["describe", "orders", "g"]).await.expect_success().stdout;
-        output.starts_with("orders/g is stable: 1 member reads 6 shards\n\n")
+        output.starts_with("orders/g is stable: 1 member reads 6 shards\n")
     })
     .await;
 }
@@ -83,7 +83,7 @@ async fn all_commands_warn_about_zombie() {
         ("describe orders g", "is stable but needs attention"),
         ("describe orders g --shard 3", two),
         ("describe orders g --member hung", two),
-        ("groups", two),
+        ("groups", "A former member still reads"),
         ("describe orders g", two),
         ("evict orders g hung --reason again --dry-run", two),
         ("events orders g", "warning: a process of"),
@@ -110,7 +110,7 @@ async fn warns_about_duplicate_member_id() {
         one.heartbeat().await;
         other.heartbeat().await;
         let output = cli.run(&["describe", "orders", "g"]).await.expect_success().stdout;
-        output.contains("member id \"twin\" is used by more than one process")
+        output.contains("Member id \"twin\" is used by more than one process")
     })
     .await;
     wait_until_warning_clears(&cli, &mut one).await;
@@ -145,11 +145,11 @@ async fn renewed_hold_has_no_deadline() {
         report_all_shards(&mut bad).await;
         let output =
             cli.run(&["scale", "orders", "2", "--reason", "r", "--wait", "--timeout", "100ms"]).await.stderr;
-        output.contains("orders/g: MEMBER_MISBEHAVING") && output.contains("member \"bad\" was fenced")
+        output.contains("orders/g: MEMBER_MISBEHAVING") && output.contains("Member \"bad\" was fenced")
     })
     .await;
     let output = cli.run(&["migrations", "orders"]).await.expect_success().stdout;
-    assert!(output.contains("member \"bad\" was fenced"), "{output}");
+    assert!(output.contains("Member \"bad\" was fenced"), "{output}");
     let output = cli.run(&["describe", "orders", "g", "--all"]).await.expect_success().stdout;
     let without_time = output.lines().filter(|line| line.contains("HELD") && line.trim_end().ends_with('-'));
     assert_eq!(without_time.count(), 6, "{output}");
