@@ -15,13 +15,7 @@ parser = argparse.ArgumentParser()
 parser.add_argument("api", choices=["sync", "async"])
 for name in "command", "stream", "group", "--log", "--member-id", "--redis-url", "--user":
     parser.add_argument(name)
-for name in (
-    "--retry-delay",
-    "--retry-for",
-    "--handoff-wait",
-    "--handler-timeout",
-    "--drain-timeout",
-):
+for name in "--retry-delay", "--retry-for", "--handoff-wait":
     parser.add_argument(name, type=lambda text: int(text.removesuffix("ms")) / 1000)
 parser.add_argument("--redis-mode", default="standalone")
 parser.add_argument("--coordinator", action="append")
@@ -98,8 +92,6 @@ options: dict[str, Any] = {
     "retry_delay": arguments.retry_delay,
     "retry_for": arguments.retry_for,
     "handoff_wait": arguments.handoff_wait,
-    "handler_timeout": arguments.handler_timeout,
-    "drain_timeout": arguments.drain_timeout,
     **{f"on_{event}": callback(event) for event in ("assigned", "revoked", "lost")},
 }
 # Without these flags, the client reads the variables of `rsc init`.

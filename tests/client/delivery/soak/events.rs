@@ -10,8 +10,8 @@ use rsc_testkit::wait_for;
 use super::Soak;
 use super::traffic::{Dependency, Order, UPSTREAM_TIMEOUT};
 use super::workers::{KINDS, Kind};
-use crate::delivery::harness::now_us;
-use crate::production::STREAM;
+use crate::delivery::harness::{Outcome, now_us};
+use crate::production::{GROUP, STREAM};
 
 /// The page for an outage of the handlers.
 pub(super) const OUTAGE_PAGE: &str = "RscMessagesNotFlowing FAILING";
@@ -25,6 +25,12 @@ pub(super) const LASTING_ALERTS: [&str; 3] =
 const LONG_JOB: Duration = Duration::from_secs(110);
 /// Longer than a lease.
 const RETAINED_JOB: Duration = Duration::from_secs(20);
+/// After this many failures, a message has the longest default delay: between 24 and 30 s.
+const FAILURES_UNTIL_LONGEST_DELAY: usize = 8;
+/// An attempt that follows such a failure sooner than this is the result of the operator's retry.
+const REQUESTED_RETRY_WITHIN: Duration = Duration::from_secs(20);
+/// More than a consumer buffers for a failing key, so that a part of the backlog waits in Redis.
+const SKIPPED_BACKLOG: usize = 300;
 const BUSY_KEYS: usize = 50;
 /// The keys of each shard whose calls time out. A worker has two shards, and so 40 such keys.
 const TIMING_OUT_PER_SHARD: usize = 20;
@@ -43,6 +49,10 @@ pub(super) enum Event {
     Deploy,
     /// One message fails permanently.
     BadMessage,
+    /// A customer's endpoint returns after an outage, and the operator retries its key.
+    OperatorRetry,
+    /// A customer's endpoint stays down, and the operator skips its key's backlog.
+    BacklogSkip,
     /// Every worker gets a job that takes much longer than the stall timeout.
     LongJobs,
     /// A worker of each kind is stopped during a long job.
@@ -66,9 +76,11 @@ pub(super) enum Event {
 }
 
 /// The failovers come last, because an outage of Redis silences other alerts for five minutes.
-pub(super) const ROUND: [Event; 12] = [
+pub(super) const ROUND: [Event; 14] = [
     Event::Deploy,
     Event::BadMessage,
+    Event::BacklogSkip,
+    Event::OperatorRetry,
     Event::LongJobs,
     Event::DeployDuringJobs,
     Event::BusyKeys,
@@ -87,6 +99,8 @@ impl Event {
         match self {
             Event::Deploy => "Deploy".to_owned(),
             Event::BadMessage => "Dead letter".to_owned(),
+            Event::OperatorRetry => "Key retried".to_owned(),
+            Event::BacklogSkip => "Backlog skipped".to_owned(),
             Event::LongJobs => format!("Jobs of {} s", LONG_JOB.as_secs()),
             Event::DeployDuringJobs => "Deploy during jobs".to_owned(),
             Event::BusyKeys => format!("{BUSY_KEYS} busy keys"),
@@ -119,6 +133,8 @@ impl Soak {
         match event {
             Event::Deploy => self.deploy().await,
             Event::BadMessage => self.bad_message().await,
+            Event::OperatorRetry => self.operator_retry().await,
+            Event::BacklogSkip => self.backlog_skip().await,
             Event::LongJobs => self.long_jobs().await,
             Event::DeployDuringJobs => self.deploy_during_jobs().await,
             Event::BusyKeys => self.publish_busy_keys().await,
@@ -169,6 +185,52 @@ impl Soak {
         let key = &self.traffic.ledger().keys[&0];
         let sequences = self.traffic.publish(&[Order { is_invalid: true, ..Order::new(key) }]).await;
         self.bad_messages.extend(sequences);
+    }
+
+    /// Publishes `count` messages for a customer whose endpoint is down, and returns their sequence numbers
+    /// once the first has failed `failures` times.
+    async fn publish_for_broken_endpoint(&mut self, key: &str, count: usize, failures: usize) -> Range<u32> {
+        self.until_balanced().await;
+        self.begin_outage(Dependency::Endpoint);
+        let order = Order { dependency: Dependency::Endpoint, ..Order::new(key) };
+        let sequences = self.traffic.publish(&vec![order; count]).await;
+        let first = sequences.start;
+        self.until("the key keeps failing", async |soak| {
+            let calls = soak.workers.calls_of(first);
+            calls.iter().filter(|call| call.outcome == Outcome::Failed).count() >= failures
+        })
+        .await;
+        sequences
+    }
+
+    async fn operator_retry(&mut self) {
+        let key = "returning";
+        let first = self.publish_for_broken_endpoint(key, 3, FAILURES_UNTIL_LONGEST_DELAY).await.start;
+        self.end_outage(Dependency::Endpoint);
+        self.production.operate(&["retry", STREAM, GROUP, "--key", key]);
+        self.catch_up().await;
+
+        let calls = self.workers.calls_of(first);
+        let [.., failure, success] = calls[..] else {
+            panic!("the retried message had the attempts {calls:?}")
+        };
+        let delay = Duration::from_micros(success.started_us.saturating_sub(failure.ended_us()));
+        println!("the retried message ran {delay:.1?} after its last failure");
+        if delay >= REQUESTED_RETRY_WITHIN {
+            self.violations.push(format!("the operator's retry left a delay of {delay:.1?}"));
+        }
+    }
+
+    /// The verdict checks that exactly the backlog became dead letters, and that no handler got its rest.
+    async fn backlog_skip(&mut self) {
+        let key = "departed";
+        let backlog = self.publish_for_broken_endpoint(key, SKIPPED_BACKLOG, 3).await;
+        self.production.operate(&["skip", STREAM, GROUP, "--key", key, "--backlog"]);
+        self.skipped_backlogs.push(backlog);
+        // These do not need the endpoint. They can be handled only after the whole backlog is gone.
+        self.traffic.publish(&[Order::new(key), Order::new(key)]).await;
+        self.catch_up().await;
+        self.end_outage(Dependency::Endpoint);
     }
 
     async fn long_jobs(&mut self) {

@@ -1,4 +1,6 @@
-//! Runs the deployment of the production guide through deploys and faults, without an operator.
+//! Runs the deployment of the production guide through deploys and faults.
+//!
+//! It must recover from each fault by itself. An operator only retries one key and skips another's backlog.
 //!
 //! The `events` happen one after another under steady `traffic`. The `verdict` then compares the
 //! workers' logs with what was published, measures the `waits` of healthy keys, and compares the
@@ -33,7 +35,7 @@ const REPORT: &str = "target/soak-report.md";
 const WAITS: &str = "target/soak-waits.json";
 /// About the time that all events take once.
 const ROUND_MINUTES: u64 = 15;
-/// A longer run would outlast the guide's `retry_for`, which dead-letters the failing message.
+/// A longer run would have more dead letters than the verdict reads.
 const MAX_MINUTES: u64 = 45;
 /// The longest wait for anything. An outage of Redis silences other alerts for five minutes.
 const TIMEOUT: Duration = Duration::from_secs(9 * 60);
@@ -58,6 +60,8 @@ struct Soak {
     events: Vec<(Event, RangeInclusive<u64>)>,
     /// The sequence numbers of the messages that fail permanently.
     bad_messages: Vec<u32>,
+    /// The sequence numbers of each backlog that the operator has skipped.
+    skipped_backlogs: Vec<Range<u32>>,
     /// The sequence numbers of the message that fails until the end, and of those behind it.
     blocked_messages: Range<u32>,
     /// The times at which Redis failed over or the stream was resized.
@@ -80,6 +84,7 @@ impl Soak {
             root: root.to_owned(),
             events: Vec::new(),
             bad_messages: Vec::new(),
+            skipped_backlogs: Vec::new(),
             blocked_messages: 0..0,
             excluded_us: Vec::new(),
             timeline: Timeline::default(),
@@ -162,7 +167,8 @@ impl Soak {
         let confirmed = (0..).zip(statuses).filter(|(_, status)| *status == Status::Confirmed);
         let mut expected: Vec<u32> = confirmed.map(|(sequence, _)| sequence).collect();
         expected.retain(|sequence| {
-            !self.bad_messages.contains(sequence) && !self.blocked_messages.contains(sequence)
+            let is_skipped = self.skipped_backlogs.iter().any(|backlog| backlog.contains(sequence));
+            !is_skipped && !self.bad_messages.contains(sequence) && !self.blocked_messages.contains(sequence)
         });
         self.until("the workers have caught up", async |soak| {
             let handled = soak.workers.handled();

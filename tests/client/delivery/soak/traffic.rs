@@ -31,6 +31,8 @@ pub(super) enum Dependency {
     Database,
     /// Calls time out while it is broken.
     Upstream,
+    /// One customer's endpoint. Calls fail at once while it is broken.
+    Endpoint,
     /// A part of the handler's own code.
     Code,
 }
@@ -44,7 +46,7 @@ impl Dependency {
     fn time_to_fail(self) -> Duration {
         match self {
             Dependency::Upstream => UPSTREAM_TIMEOUT,
-            Dependency::Database | Dependency::Code => Duration::ZERO,
+            Dependency::Database | Dependency::Endpoint | Dependency::Code => Duration::ZERO,
         }
     }
 }

@@ -8,7 +8,9 @@ use super::prometheus::{Episode, FIRING, GROUP_ERRORS};
 use super::traffic::{Dependency, Ledger};
 use super::waits::{MAX_WAIT, Waits};
 use super::{Soak, now};
-use crate::delivery::harness::{Findings, HandlerCall, MAX_SHOWN, Outcome, Status, check, find_bug};
+use crate::delivery::harness::{
+    Findings, HandlerCall, MAX_SHOWN, Outcome, Published, Status, check, find_bug,
+};
 use crate::production::{GROUP, MAXMEMORY, STREAM};
 
 /// Prometheus can show a condition this many seconds late: it scrapes, and then evaluates the rules.
@@ -48,7 +50,9 @@ impl Soak {
         }
         let waits = self.check_waits(&ledger);
         self.finish_bad_messages();
-        let mut findings = check(&self.workers.ended, &ledger.published);
+        let mut published = ledger.published.clone();
+        self.finish_skipped_backlogs(&mut published);
+        let mut findings = check(&self.workers.ended, &published);
         self.violations.append(&mut findings.violations);
         findings.violations = std::mem::take(&mut self.violations);
         let report = self.report(&findings, &ledger, &waits, &episodes);
@@ -106,14 +110,18 @@ impl Soak {
     }
 
     fn check_dead_letters(&mut self) {
-        let list = self.production.operate(&["dlq", "list", STREAM, GROUP, "--details", "--output", "json"]);
+        let command = ["dlq", "list", STREAM, GROUP, "--details", "--limit", "1000", "--output", "json"];
+        let list = self.production.operate(&command);
         let list: DeadLetterList = serde_json::from_str(&list).unwrap();
         let fields = list.messages.iter().flat_map(|dead_letter| &dead_letter.entry.fields);
         let values = fields.filter(|(name, _)| name.0 == b"sequence").map(|(_, value)| &value.0);
         let sequences: Vec<u32> =
             values.map(|value| str::from_utf8(value).unwrap().parse().unwrap()).collect();
-        if sequences != self.bad_messages {
-            self.violations.push(format!("the dead letters are {sequences:?}, not {:?}", self.bad_messages));
+        let mut expected = self.bad_messages.clone();
+        expected.extend(self.skipped_backlogs.iter().cloned().flatten());
+        expected.sort_unstable();
+        if sequences != expected {
+            self.violations.push(format!("the dead letters are {sequences:?}, not {expected:?}"));
         }
     }
 
@@ -179,6 +187,23 @@ impl Soak {
         }
     }
 
+    /// Checks that the first message of each skipped backlog only failed, and lets its last attempt count as
+    /// its end for the order check. The others count as unpublished, so that any attempt is a violation.
+    fn finish_skipped_backlogs(&mut self, published: &mut Published) {
+        for backlog in &self.skipped_backlogs {
+            let sessions = self.workers.ended.iter_mut().flat_map(|history| &mut history.sessions);
+            let calls = sessions.flat_map(|session| &mut session.calls);
+            let calls: Vec<&mut HandlerCall> = calls.filter(|call| call.sequence == backlog.start).collect();
+            if calls.iter().any(|call| call.outcome != Outcome::Failed) {
+                self.violations.push(format!("a skipped message had the attempts {calls:?}"));
+            }
+            if let Some(last) = calls.into_iter().max_by_key(|call| call.started_us) {
+                last.outcome = Outcome::Handled;
+            }
+            published.statuses[backlog.start as usize + 1..backlog.end as usize].fill(Status::Failed);
+        }
+    }
+
     fn describe(&self, episode: &Episode) -> String {
         let Episode { name, first, last } = episode;
         format!("{name} from second {} to {}", first - self.started, last - self.started)
@@ -214,9 +239,11 @@ impl Soak {
         let percentiles =
             [500, 990, 999, 1_000].map(|per_mille| format!("{:.2?}", waits.percentile(per_mille)));
         let excluded_us: u64 = self.excluded_us.iter().map(|span| span.end - span.start).sum();
+        let accepted = published.statuses.iter().filter(|status| status.is_accepted()).count();
+        let skipped: usize = self.skipped_backlogs.iter().map(ExactSizeIterator::len).sum();
         let figures = [
             ("seconds", (now() - self.started).to_string()),
-            ("messages", findings.messages.to_string()),
+            ("messages", accepted.to_string()),
             ("MiB published, maxmemory", format!("{}, {}", ledger.payload_bytes >> 20, MAXMEMORY >> 20)),
             ("measured waits of healthy keys", waits.0.len().to_string()),
             ("median, 99th and 99.9th percentile, longest", percentiles.join(", ")),
@@ -224,6 +251,7 @@ impl Soak {
             ("lost", findings.lost.to_string()),
             ("out of key order", (findings.reordered + findings.overtaking).to_string()),
             ("bad messages", self.bad_messages.len().to_string()),
+            ("skipped by the operator", skipped.to_string()),
             ("redelivered after a handler failure", findings.after_failure.to_string()),
             ("redelivered after a crash", findings.after_kill.to_string()),
             ("handled twice", findings.handled_again.to_string()),

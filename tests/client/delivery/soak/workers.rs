@@ -1,17 +1,21 @@
-//! The application's consumers, with the settings of the production guide.
+//! The application's consumers, with the default settings plus `retry_for` and `handoff_wait`.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
+use std::time::Duration;
 
 use rsc_testkit::{free_port, rsc_path};
 
 use crate::delivery::harness::{
     Application, ConsumerProcess, HandlerCall, Outcome, ProcessHistory, id, python_consumer,
 };
-use crate::production::guide;
 use crate::production::{GROUP, Production, STREAM};
+
+/// Longer than any run, so that the message that fails throughout is never dead-lettered.
+const RETRY_FOR: Duration = Duration::from_secs(2 * 60 * 60);
+const HANDOFF_WAIT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Kind {
@@ -91,9 +95,8 @@ impl Workers {
                 command
             }
         };
-        for setting in ["retry_for", "handoff_wait", "handler_timeout", "drain_timeout"] {
-            let seconds = guide::number_after(&format!("{setting}="));
-            command.arg(format!("--{}", setting.replace('_', "-"))).arg(format!("{}ms", seconds * 1_000));
+        for (flag, duration) in [("--retry-for", RETRY_FOR), ("--handoff-wait", HANDOFF_WAIT)] {
+            command.arg(flag).arg(format!("{}ms", duration.as_millis()));
         }
         production.connect(&mut command);
         let log = self.root.join(format!("{name}.log"));
@@ -124,6 +127,18 @@ impl Workers {
             shards.into_iter().flat_map(pending_in).collect()
         };
         self.ended.push(worker.process.kill(pending_of).await);
+    }
+
+    /// Returns the calls that the running workers have made for a message, oldest first.
+    pub(super) fn calls_of(&self, sequence: u32) -> Vec<HandlerCall> {
+        let mut calls: Vec<HandlerCall> = Vec::new();
+        for worker in &self.running {
+            worker.process.visit_sessions(|session| {
+                calls.extend(session.calls.iter().filter(|call| call.sequence == sequence));
+            });
+        }
+        calls.sort_by_key(|call| call.started_us);
+        calls
     }
 
     /// Returns when each message was handled, in microseconds, by sequence number.
