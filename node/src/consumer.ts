@@ -44,11 +44,11 @@ export interface StopReport {
   drained: number[];
   /** Shards that were lost or whose drain timed out. Their running messages stay pending. */
   abandoned: number[];
-  /** Whether the member has not left: no coordinator answered, or a handler is still running. */
+  /** Whether the consumer has not left: no coordinator answered, or a handler is still running. */
   unconfirmed: boolean;
 }
 
-/** A member of a consumer group. Different keys run concurrently, and each key in order. */
+/** A consumer in a group. Different keys run concurrently, and each key in order. */
 export class Consumer<T = unknown> implements AsyncDisposable {
   readonly stream: string;
   readonly group: string;

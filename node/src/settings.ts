@@ -88,7 +88,7 @@ export interface ConsumerOptions extends ConnectionOptions {
   handoffWait?: Duration;
   /**
    * Whether other consumers take over as soon as this process ends (true). Set it to `false` if a handler's
-   * work can outlive the process, as in a child process. They then wait for the lease (15 s).
+   * work can outlive the process, as in a child process. They then wait until it times out (15 s).
    */
   will?: boolean;
   /** Whether the messages of a key (the default) or of a whole shard are handled one at a time. */

@@ -51,7 +51,7 @@ class StopReport:
     unfinished: list[int]
     """Shards from either list whose callback was still running."""
     unconfirmed: bool
-    """Whether the member has not left: no coordinator answered, or a handler is still running."""
+    """Whether the consumer has not left: no coordinator answered, or a handler still runs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,21 +62,21 @@ class ShardHealth:
     lag: int | None
     """The number of undelivered messages, if known. Before Redis 7.4, it is a lower bound."""
     in_flight: int
-    """The number of messages read but not yet acknowledged, without the parked ones."""
+    """The number of messages read but not yet acknowledged, without those that wait in Redis."""
     is_stalled: bool
     """Whether the shard has a backlog and makes no progress, other than because of a long job."""
     parked: int
     """The number of messages that wait in Redis for their turn, mostly behind a blocked key."""
     is_at_parked_limit: bool
-    """Whether the shard is not read because the consumer may park no more messages."""
+    """Whether the shard is not read because too many messages wait behind blocked keys."""
 
 
 @dataclass(frozen=True, slots=True)
 class ConsumerHealth:
-    """The health of a consumer's membership and shards."""
+    """The health of a consumer and its shards."""
 
     is_ok: bool
-    """Whether there is a lease, no handler hangs, and no shard has a problem."""
+    """Whether the consumer is active in its group, no handler hangs, and no shard has a problem."""
     description: str
     """`ok`, or one line per problem. A further line says if idle shards are polled."""
     lease_remaining: float
@@ -159,7 +159,7 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
                 have written. Default: such messages have no key, and are handled one at a time.
             on_assigned: Runs before a shard's first message is read.
             on_revoked: Runs after a shard's last message. The next owner waits for it.
-            on_lost: Runs instead of `on_revoked` if the lease expired or the drain timed out.
+            on_lost: Runs instead of `on_revoked` if the consumer or its drain timed out.
             handler_timeout: A handler that runs for longer has failed (5 min).
             retry_delay: The first delay after a failure (0.25 s). It doubles with each attempt.
             max_retry_delay: The longest delay after a failure (30 s).
@@ -175,11 +175,11 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
                 `on_revoked` does not. Default: the whole shard waits until they end.
             will: Whether other consumers take over as soon as this process ends. Set it to `False`
                 if a handler's work can outlive the process, as in a `spawn` process pool. They
-                then wait for the lease (15 s).
+                then wait until this consumer times out (15 s).
             read_ahead: The limit of buffered messages per shard. Default: 128, growing to 10000.
             max_buffer_bytes: The memory limit for messages (64 MiB).
-            max_connections: The limit per Redis node (512), which consumers with the same Redis settings
-                share. A cluster needs one per shard.
+            max_connections: The limit per Redis node (512), which consumers with the same Redis
+                settings share. A cluster needs one per shard.
             stalled_after: The time after which slow or failing work is reported (30 s).
             command_timeout: The timeout of a Redis command (2 s).
         """
@@ -233,7 +233,7 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
 
     @property
     def member_id(self) -> str | None:
-        """The member ID while the consumer is running."""
+        """The consumer's ID while it is running."""
         return self._native.member_id() if self._native else None
 
     @property

@@ -28,7 +28,7 @@ class _Worker:
 
 
 class Consumer(BaseConsumer[None]):
-    """A member of a consumer group. All methods are thread-safe.
+    """A consumer in a group. All methods are thread-safe.
 
     Pass a handler to `run` or `run_batches`, or pull messages with `receive` or a `for` loop.
     """
@@ -65,7 +65,7 @@ class Consumer(BaseConsumer[None]):
             handle_signals: Whether to apply `stop_on_signals`.
 
         Raises:
-            RejectedError: The coordinator permanently rejected the member.
+            RejectedError: The coordinator permanently rejected the consumer.
         """
         return self._run(handler, None, handle_signals)
 
@@ -95,7 +95,7 @@ class Consumer(BaseConsumer[None]):
 
         Raises:
             ClosedError: The consumer is stopping.
-            RejectedError: The coordinator permanently rejected the member.
+            RejectedError: The coordinator permanently rejected the consumer.
         """
         limits = (
             check.count("max_messages", max_messages),

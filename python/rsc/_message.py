@@ -233,7 +233,7 @@ class Message:
 
     @property
     def member_id(self) -> str:
-        """The ID of the member that received the message."""
+        """The ID of the consumer that received the message."""
         return self._raw.member_id()
 
     @property
@@ -268,14 +268,14 @@ class Message:
     def is_current(self) -> bool:
         """False once the shard is lost, its drain has timed out or the handler has timed out.
 
-        The message is then delivered again, whatever the handler returns. A handler that retains
+        The message is then delivered again, whatever the handler returns. A handler that keeps
         its key after `handoff_wait` stays current.
         """
         return self._raw.is_current()
 
     @property
     def lease_remaining(self) -> float:
-        """Seconds left on the lease. Heartbeats renew it, so this is not a handler deadline."""
+        """Seconds until the consumer times out. Heartbeats extend it, so it is no deadline."""
         return self._raw.lease_remaining()
 
     @overload

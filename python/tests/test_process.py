@@ -51,7 +51,7 @@ PRELUDE = """
         logging.basicConfig(level=logging.INFO)
         signal.signal(signal.SIGINT, signal.default_int_handler)
 """
-DRAINING = "revoked=[0]"
+DRAINING = "releasing=[0]"
 # Servers written in C call `fork` with the GIL held, and run none of Python's hooks.
 FORKS = {"python": "os.fork", "c": "ctypes.PyDLL(None).fork"}
 

@@ -244,7 +244,11 @@ async fn consumer_waits_for_a_damaged_fence() {
     let consumer =
         consumer_builder(&fixture.daemon, redis, log, "a").start(recording_handler(log)).await.unwrap();
     wait_until("health names the fence", async || {
-        consumer.health().await.to_string().contains("orders:fence:{orders:0} is not a shard fence")
+        consumer
+            .health()
+            .await
+            .to_string()
+            .contains("orders:fence:{orders:0} is not a shard's ownership record")
     })
     .await;
     assert_eq!(log.numbers(), [0; 0]);

@@ -27,7 +27,7 @@ pub enum StartError {
         /// The requirement that was not met.
         reason: &'static str,
     },
-    /// The stream, group or member name is invalid (protocol: "Terminology").
+    /// The stream, group or consumer name is invalid (protocol: "Terminology").
     #[error(transparent)]
     InvalidName(#[from] NameError),
     /// A coordinator URL is invalid.

@@ -171,8 +171,8 @@ async fn serve(arguments: &SidecarArguments) -> anyhow::Result<ExitCode> {
     let reports = tokio::select! {
         reports = stopping => reports,
         () = signals.next() => anyhow::bail!(
-            "aborted by a second signal; shards are reassigned when the lease expires, and running \
-             requests may have been published"
+            "aborted by a second signal; shards are reassigned when this consumer times out, and \
+             running requests may have been published"
         ),
     };
     if reports.is_empty() {

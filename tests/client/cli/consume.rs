@@ -222,7 +222,7 @@ async fn exits_1_on_duplicate_member_id() {
     let output = if one.has_exited() { one.wait().await } else { other.wait().await };
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(1), "{stderr}");
-    assert!(stderr.contains("error: the coordinator rejected member same: INVALID_REQUEST"), "{stderr}");
+    assert!(stderr.contains("error: the coordinator rejected consumer same: INVALID_REQUEST"), "{stderr}");
 }
 
 #[tokio::test]

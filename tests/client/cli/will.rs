@@ -178,7 +178,7 @@ async fn assert_lease_applies_behind(configure: impl Fn(&Fixture, u16, &str) -> 
     fixture.assert_stays_active("owner").await;
     assert_eq!(member(&fixture, "owner").await["hasWill"], false);
     assert_takeover(&fixture, owner, "LEASE_EXPIRED").await;
-    assert_eq!(fixture.stderr().matches("no will registered").count(), 1, "{}", fixture.stderr());
+    assert_eq!(fixture.stderr().matches("crash detection is off").count(), 1, "{}", fixture.stderr());
 }
 
 fn with_configuration(fixture: &Fixture, program: &str, flag: &str, text: &str) -> Command {

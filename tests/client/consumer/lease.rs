@@ -106,7 +106,7 @@ async fn handler_outliving_lease_is_not_acked_and_delays_rejoin() {
     network.set_partitioned(false);
     // The coordinator is reachable, but joining would declare that all old work has stopped.
     wait_until("health reports the running handler", async || {
-        consumer.health().await.to_string().contains("rejoin is waiting for a handler")
+        consumer.health().await.to_string().contains("waiting for a handler on lost shard")
     })
     .await;
     assert!(consumer.health().await.member.lease_remaining.is_zero());
@@ -165,7 +165,7 @@ struct PauseAtDrain(Duration);
 
 impl io::Write for PauseAtDrain {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        if String::from_utf8_lossy(line).contains("revoked=[0]") {
+        if String::from_utf8_lossy(line).contains("releasing=[0]") {
             std::thread::sleep(self.0);
         }
         Ok(line.len())

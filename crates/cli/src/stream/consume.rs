@@ -130,7 +130,7 @@ async fn consume(arguments: &ConsumeArguments) -> anyhow::Result<ExitCode> {
     log.begin_shutdown();
     let stopped = tokio::select! {
         stopped = consumer.stop() => stopped,
-        () = signals.next() => anyhow::bail!("aborted by a second signal; shards are reassigned when the lease expires"),
+        () = signals.next() => anyhow::bail!("aborted by a second signal; shards are reassigned when this consumer times out"),
     };
     let exit_code = log.summarize(&[stopped]);
     ended?;

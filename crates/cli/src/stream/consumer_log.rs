@@ -169,7 +169,7 @@ impl ConsumerLog {
         let mut summary = format!("handled {handled}; released {released}, abandoned {abandoned}");
         if is_unconfirmed {
             summary.push_str(
-                "; release not confirmed by the coordinator, so shards are reassigned when the lease expires",
+                "; release not confirmed by the coordinator, so shards are reassigned when this consumer times out",
             );
         }
         match self.format {

@@ -108,7 +108,7 @@ impl ConsumerBuilder {
 
     /// Adds a coordinator URL, such as `http://127.0.0.1:8080`.
     ///
-    /// Call once per instance, in any order. Members of a group that have the same URLs prefer the
+    /// Call once per instance, in any order. Consumers of a group that have the same URLs prefer the
     /// same instance. They use another one while it fails.
     pub fn coordinator(mut self, url: impl Into<String>) -> Self {
         self.coordinator.urls.push(url.into());
@@ -157,7 +157,7 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Sets the member ID. Default: the host name plus a random suffix.
+    /// Sets the consumer's ID, which `rsc describe` shows. Default: the host name plus a random suffix.
     ///
     /// Two running consumers must never share an ID. Keeping the ID across restarts moves fewer
     /// shards after a crash.
@@ -166,7 +166,8 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Registers no will, so that the shards wait for the lease after a crash (protocol: "Last will").
+    /// Turns crash detection off. After a crash, the shards then move only when the consumer times out,
+    /// which takes 15 s by default (protocol: "Last will").
     ///
     /// Use it if the handlers' work runs in another process, which can outlive this one.
     pub fn without_will(mut self) -> Self {
@@ -263,7 +264,7 @@ impl ConsumerBuilder {
     /// Sets how long a handler may run. Default: 5 min.
     ///
     /// After that it is cancelled, which counts as a failure. Until then, a shard that moves to another
-    /// member waits for the handler, unless [`handoff_wait`](Self::handoff_wait) is set. The consumer
+    /// consumer waits for the handler, unless [`handoff_wait`](Self::handoff_wait) is set. The consumer
     /// requests a rebalance timeout that allows this, and logs a warning if it gets a shorter one.
     pub fn handler_timeout(mut self, duration: Duration) -> Self {
         self.options.core.handler_timeout = duration;
@@ -282,16 +283,16 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Sets how long a shard that moves to another member waits for running handlers. Default: until
+    /// Sets how long a shard that moves to another consumer waits for running handlers. Default: until
     /// they have ended.
     ///
-    /// After that the shard moves, and each running handler *retains* its key: the new owner processes
+    /// After that the shard moves, and each running handler keeps its own key: the new owner processes
     /// all other keys, and continues with that key once the handler has ended. This also applies when
-    /// the consumer is stopping (protocol: "Retained keys"). A handler that ignores its cancellation retains
+    /// the consumer is stopping (protocol: "Retained keys"). A handler that ignores its cancellation keeps
     /// its key too, for up to the rebalance timeout.
     ///
     /// A shard still waits for a message without a key, and with [`Order::Shard`].
-    /// [`on_revoked`](Self::on_revoked) can run before a retained handler has ended.
+    /// [`on_revoked`](Self::on_revoked) can run before such a handler has ended.
     pub fn handoff_wait(mut self, duration: Duration) -> Self {
         self.options.core.handoff_wait = Some(duration);
         self
@@ -351,7 +352,7 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Sets a callback that runs after a revoked shard's last message is acknowledged.
+    /// Sets a callback that runs when the consumer gives up a shard, after its last acknowledgement.
     ///
     /// The shard is not handed to its next owner until the callback returns.
     pub fn on_revoked<F, R>(mut self, callback: F) -> Self
@@ -363,9 +364,10 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Sets a callback that runs when a shard is lost to lease expiry, fencing or a drain timeout.
+    /// Sets a callback that runs when a shard is lost without an orderly handoff.
     ///
-    /// Another member may already own the shard. Each `on_assigned` call is followed by exactly one
+    /// That happens if the consumer times out, is removed from the group, or reaches its drain timeout.
+    /// Another consumer may already own the shard. Each `on_assigned` call is followed by exactly one
     /// `on_revoked` or `on_lost` call.
     pub fn on_lost<F, R>(mut self, callback: F) -> Self
     where
@@ -395,7 +397,7 @@ impl ConsumerBuilder {
     /// Sets the timeout of a Redis command. Default: 2 s.
     ///
     /// A command that returns messages gets four times as long. A connection that receives nothing
-    /// for half a lease is replaced regardless.
+    /// for half of the time after which a consumer times out (15 s by default) is replaced regardless.
     pub fn command_timeout(mut self, duration: Duration) -> Self {
         self.options.core.command_timeout = duration;
         self
@@ -520,7 +522,7 @@ impl ConsumerBuilder {
     ///
     /// [`concurrency`](Self::concurrency) and [`handler_timeout`](Self::handler_timeout) do not
     /// limit how many new messages the application holds, or for how long. However, a delivery that is
-    /// older than `handler_timeout` stops being current when its shard is revoked.
+    /// older than `handler_timeout` stops being current when its shard has to move.
     ///
     /// Batches of retries are limited to three quarters of the batches that the application can work on
     /// at once. That is `concurrency` if it is above 1, and otherwise what it was seen to run when it

@@ -39,8 +39,8 @@ pub(super) type Callbacks = HashMap<Callback, Arc<dyn Fn(Shard) -> BoxFuture<'st
 /// A running consumer. Clones refer to the same consumer.
 ///
 /// Call [`stop`](Self::stop) to shut down gracefully. Dropping the last clone loses the shards.
-/// They are reassigned only when the process ends or the lease expires. A handler that has retained its key
-/// is cancelled, and keeps the key until it ends.
+/// They are reassigned only when the process ends or the consumer times out (15 s by default). A handler
+/// that has outlasted `handoff_wait` is cancelled, and keeps its key until it ends.
 #[derive(Clone)]
 pub struct Consumer(Arc<Inner>);
 
@@ -116,26 +116,26 @@ impl Receiver {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StopReport {
-    /// Shards whose in-flight work finished, including that of retained keys.
+    /// Shards whose in-flight work finished, including handlers that outlasted `handoff_wait`.
     pub drained: Vec<u32>,
     /// Shards that were lost or whose drain timed out. Their in-flight messages stay pending.
     pub abandoned: Vec<u32>,
     /// Shards from either list whose callback was still running. If it was `on_revoked`, the shard
-    /// is reassigned only after the lease expires.
+    /// is reassigned only after the consumer times out.
     pub unfinished: Vec<u32>,
-    /// Whether the coordinator has not confirmed that the member left. If so, its remaining shards may
-    /// be reassigned only after its lease expires.
+    /// Whether the coordinator has not confirmed that the consumer left. If so, its remaining shards may
+    /// be reassigned only after it times out.
     pub unconfirmed: bool,
 }
 
-/// The coordinator permanently rejected the member.
+/// The coordinator permanently rejected the consumer.
 #[derive(Clone, Debug, Error)]
 #[non_exhaustive]
 pub enum MemberRejected {
     /// The heartbeat is invalid or its protocol version is unsupported.
-    #[error("the coordinator rejected member {member_id}: {}: {reason}", status.as_str())]
+    #[error("the coordinator rejected consumer {member_id}: {}: {reason}", status.as_str())]
     Protocol {
-        /// The member's ID.
+        /// The consumer's ID.
         member_id: String,
         /// `INVALID_REQUEST` or `UNSUPPORTED_PROTOCOL`.
         status: Status,
@@ -143,17 +143,17 @@ pub enum MemberRejected {
         reason: String,
     },
     /// The credentials are missing or invalid, and cannot be renewed.
-    #[error("member {member_id} stopped: {cause}")]
+    #[error("consumer {member_id} stopped: {cause}")]
     Credentials {
-        /// The member's ID.
+        /// The consumer's ID.
         member_id: String,
         /// The coordinator's response.
         cause: RequestError,
     },
     /// The consumer's Redis is not the coordinator's. It has handled no message from there.
-    #[error("member {member_id} stopped: {cause}")]
+    #[error("consumer {member_id} stopped: {cause}")]
     OtherDeployment {
-        /// The member's ID.
+        /// The consumer's ID.
         member_id: String,
         /// How the two differ.
         cause: OtherDeployment,
@@ -189,7 +189,7 @@ impl Consumer {
         &self.0.member
     }
 
-    /// Returns the consumer's member ID.
+    /// Returns the consumer's ID.
     #[must_use]
     pub fn member_id(&self) -> &str {
         self.member().id()
@@ -227,8 +227,8 @@ impl Consumer {
     }
 
     /// Like [`suspend`](Self::suspend), but releases each shard only when its running handlers have
-    /// finished, exceeded `handler_timeout` or retained their keys. Use it if cancelling a handler does not
-    /// stop its work.
+    /// finished, exceeded `handler_timeout` or outlasted `handoff_wait`. Use it if cancelling a handler
+    /// does not stop its work.
     pub fn drain_and_suspend(&self, reason: impl Into<String>) {
         self.member().suspend(Suspension { reason: reason.into(), cancels_handlers: false });
     }
@@ -253,15 +253,15 @@ impl Consumer {
 
     /// Finishes the running handlers, releases all shards and leaves the group.
     ///
-    /// With [`handoff_wait`](super::ConsumerBuilder::handoff_wait), the member leaves first, and this then
-    /// waits for the handlers that have retained their keys.
+    /// With [`handoff_wait`](super::ConsumerBuilder::handoff_wait), the consumer leaves first, and this then
+    /// waits for the handlers that are still running.
     ///
     /// Waits up to `drain_timeout` plus about ten seconds, even if handlers or callbacks block their
     /// threads. Concurrent calls wait for the same shutdown.
     ///
     /// A handler that cannot be cancelled, or an unsettled delivery, keeps its shard after this returns.
-    /// The member leaves when it ends, unless the consumer has been dropped by then. With `handoff_wait`, it
-    /// keeps only its key, for up to the rebalance timeout.
+    /// The consumer leaves when that ends, unless it has been dropped by then. With `handoff_wait`, the
+    /// handler keeps only its key, for up to the rebalance timeout.
     ///
     /// A handler or callback may call this directly, but not through a task that it awaits. The
     /// shutdown does not wait for that caller, and a handler's message stays pending.
@@ -279,7 +279,7 @@ impl Consumer {
     /// Waits until the consumer has terminated, normally because of [`stop`](Self::stop).
     ///
     /// # Errors
-    /// Fails if the coordinator has permanently rejected the member, or uses another Redis.
+    /// Fails if the coordinator has permanently rejected the consumer, or uses another Redis.
     pub async fn terminated(&self) -> Result<(), MemberRejected> {
         let member = self.member();
         let member_id = self.member_id().to_owned();
@@ -305,7 +305,7 @@ impl Consumer {
     /// Runs until the process receives SIGTERM or SIGINT, then stops.
     ///
     /// # Errors
-    /// Fails if the coordinator permanently rejects the member.
+    /// Fails if the coordinator permanently rejects the consumer.
     pub async fn run_until_signal(&self) -> Result<StopReport, MemberRejected> {
         let result = tokio::select! {
             () = shutdown_signal() => {
@@ -370,7 +370,7 @@ impl Inner {
             log!(
                 warn,
                 self.member.context.group,
-                "leave not confirmed; shards are reassigned when the lease expires"
+                "leave not confirmed; shards are reassigned when this consumer times out"
             );
         }
         self.wait_for_retained_handlers().await;
@@ -449,7 +449,7 @@ pub struct Shard {
 }
 
 impl Shard {
-    /// Creates a shard, to test a callback without a consumer. Its member ID is `test`.
+    /// Creates a shard, to test a callback without a consumer. Its consumer ID is `test`.
     ///
     /// ```
     /// use rsc_client::FencingToken;
@@ -488,7 +488,7 @@ impl Shard {
         self.fencing_token
     }
 
-    /// Returns the ID of the member that the shard was assigned to.
+    /// Returns the ID of the consumer that the shard was assigned to.
     #[must_use]
     pub fn member_id(&self) -> &str {
         &self.member_id

@@ -22,31 +22,32 @@ const MAX_COUNTED: u64 = 100;
 /// Fewer are counted if they are likely to exceed this size.
 const MAX_COUNTED_BYTES: u64 = 256 << 10;
 
-/// The health of a consumer's membership and shards.
+/// The health of a consumer and its shards.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Health {
-    /// The consumer's membership in its group.
+    /// The consumer's standing in its group.
     pub member: MemberHealth,
     /// One entry per shard being read or drained.
     pub shards: Vec<ShardHealth>,
 }
 
-/// The health of a consumer's membership.
+/// The health of a consumer in its group.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct MemberHealth {
-    /// The member ID.
+    /// The consumer's ID.
     pub member_id: String,
-    /// Time until the lease expires; zero without a lease, while the consumer is suspended, and while
-    /// Redis is unusable or denies a required command.
+    /// Time until the consumer times out, unless the coordinator answers another heartbeat. It is zero
+    /// outside the group, while the consumer is suspended, and while Redis is unusable
+    /// or denies a required command.
     pub lease_remaining: Duration,
     /// Time since the last successful heartbeat was sent, if any.
     pub since_heartbeat: Option<Duration>,
-    /// The reason for which the member has left, the error from the last heartbeat, or the reason
+    /// The reason for which the consumer has left, the error from the last heartbeat, or the reason
     /// given in its response.
     pub last_error: Option<String>,
-    /// Whether the member has stopped or was permanently rejected.
+    /// Whether the consumer has stopped or was permanently rejected.
     pub is_terminated: bool,
     /// The cause and the remedy, if idle shards are polled, as for lack of connections. That delays their
     /// messages by up to 100 ms, but does not affect [`Health::is_ok`].
@@ -95,12 +96,12 @@ pub struct ShardHealth {
     pub since_read: Duration,
     /// Time since a handler last started or finished.
     pub since_handled: Duration,
-    /// The number of messages read but not yet acknowledged, without the parked ones.
+    /// The number of messages read but not yet acknowledged, without those that wait in Redis.
     pub in_flight: u64,
     /// The number of messages that wait in Redis for their turn, mostly behind a blocked key.
     pub parked: u64,
     /// Whether the shard is not read because blocked or held keys have used up the consumer's limit on
-    /// parked messages.
+    /// messages that wait in Redis.
     pub is_at_parked_limit: bool,
     /// Whether the shard has a backlog and has been neither read nor handled for `stalled_after`.
     /// A shard that waits for a running handler is not stalled until that handler reaches
@@ -108,8 +109,8 @@ pub struct ShardHealth {
     pub is_stalled: bool,
     /// The oldest message that is being retried, once it has been failing for `stalled_after`.
     pub failing: Option<FailingMessage>,
-    /// The error from querying `lag`, the damage to the shard's fence, or the reason why replicas have
-    /// not confirmed the shard's last write.
+    /// The error from querying `lag`, the damage to the shard's ownership record, or the reason why
+    /// replicas have not confirmed the shard's last write.
     pub last_error: Option<RedisClientError>,
 }
 
@@ -132,8 +133,8 @@ impl Health {
         self.member.not_ready_reason().is_none()
     }
 
-    /// Returns whether the member has a lease, and no shard is unreachable, stalled, at the limit on
-    /// parked messages or has a failing message.
+    /// Returns whether the consumer is active in its group, and no shard is unreachable, stalled, at the
+    /// limit on waiting messages or has a failing message.
     #[must_use]
     pub fn is_ok(&self) -> bool {
         let is_ok = |shard: &ShardHealth| {
@@ -156,7 +157,7 @@ impl fmt::Display for Health {
         let member = &self.member;
         if member.lease_remaining.is_zero() {
             let reason = member.last_error.as_deref().unwrap_or("no heartbeat response yet");
-            lines.push(format!("{}: no lease: {reason}", member.member_id));
+            lines.push(format!("{}: not active in the group: {reason}", member.member_id));
         }
         for shard in &self.shards {
             if shard.is_at_parked_limit {

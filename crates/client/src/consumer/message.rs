@@ -214,7 +214,7 @@ impl Message {
         super::failure_log::printable_key(&self.entry)
     }
 
-    /// Returns the ID of the member handling the message.
+    /// Returns the ID of the consumer handling the message.
     #[must_use]
     pub fn member_id(&self) -> &str {
         &self.lease.member.member_id
@@ -270,19 +270,21 @@ impl Message {
     }
 
     /// Returns whether this consumer may still process the message: it owns the shard, or has
-    /// [retained](super::ConsumerBuilder::handoff_wait) the key.
+    /// kept the key after [`handoff_wait`](super::ConsumerBuilder::handoff_wait).
     #[must_use]
     pub fn is_current(&self) -> bool {
         self.lease.is_current(self.entry.position)
     }
 
-    /// Returns the time left on the lease. The consumer renews it, so this is not a handler deadline.
+    /// Returns the time until the consumer times out and loses the message.
+    ///
+    /// Every heartbeat extends it, so this is not a handler deadline.
     #[must_use]
     pub fn lease_remaining(&self) -> Duration {
         self.lease.remaining(self.entry.position)
     }
 
-    /// Returns the length of a lease that has just been renewed.
+    /// Returns how long the consumer may go without an answered heartbeat before it times out.
     #[must_use]
     pub fn lease_duration(&self) -> Duration {
         self.lease.member.duration()

@@ -32,7 +32,7 @@ pub struct MessageBuilder {
 impl Message {
     /// Creates a builder of a message, to test a handler without Redis, a consumer or a runtime.
     ///
-    /// By default the message is a first delivery from `test:0`, and its lease lasts ten years.
+    /// By default the message is a first delivery from `test:0`, and stays current for ten years.
     ///
     /// ```
     /// use rsc_client::consumer::{BoxError, Message, Permanent};
@@ -106,7 +106,7 @@ impl MessageBuilder {
         self
     }
 
-    /// Sets the ID of the member that handles the message. Default: `test`.
+    /// Sets the ID of the consumer that handles the message. Default: `test`.
     pub fn member_id(mut self, id: impl Into<String>) -> Self {
         self.member_id = id.into();
         self

@@ -27,9 +27,9 @@
 //! - Messages with the same key are handled one at a time, in order, including through retries,
 //!   handoffs and crashes. Messages with different keys run in parallel.
 //! - Delivery is at least once. A successfully handled message is repeated only after a crash,
-//!   lease expiry, drain timeout or lost Redis reply, or if another message of its batch failed.
-//! - Messages are read, claimed and acknowledged only while the lease is valid (protocol: "Client
-//!   requirements").
+//!   a lost shard, a drain timeout or a lost Redis reply, or if another message of its batch failed.
+//! - A consumer whose heartbeats go unanswered *times out*, after 15 s by default. It then stops reading
+//!   and acknowledging before another consumer gets its shards (protocol: "Client requirements").
 //! - Heartbeats, reads and acknowledgements run on a dedicated thread that handlers cannot block.
 //!
 //! # Metrics

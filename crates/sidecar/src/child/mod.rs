@@ -104,7 +104,7 @@ async fn serve(socket: StdUnixStream) -> anyhow::Result<ExitCode> {
     let wills = SharedWills::new(io::stdin()).inspect_err(|error| {
         let is_unwanted = Errno::from_io_error(error) == Some(Errno::NOTSOCK);
         if !is_unwanted && error.kind() != io::ErrorKind::Unsupported {
-            tracing::warn!(%error, "failed to share wills with the parent; registering none");
+            tracing::warn!(%error, "crash detection is off: failed to share its sockets with the parent");
         }
     });
     let mut child = Child {

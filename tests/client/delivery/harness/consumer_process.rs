@@ -20,7 +20,7 @@ use super::process::{handles_sigterm, peak_rss_kb};
 
 /// Identifies the warning for acknowledgements that were skipped or late.
 const UNACKNOWLEDGED_WARNING: &str = "handled messages not acknowledged";
-const LOST_KEY_WARNING: &str = "retained key lost";
+const LOST_KEY_WARNING: &str = "running handler lost its key";
 
 /// A running consumer. It is killed on drop.
 pub(crate) struct ConsumerProcess {

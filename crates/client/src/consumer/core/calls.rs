@@ -618,7 +618,7 @@ fn end_attempt(
     let mut context = session.context(step);
     if matches!(outcome, Outcome::Handled) && !context.may_store_result(attempt.id()) {
         context.report(Notice::AttemptEnded(HandlerOutcome::Done, attempt.elapsed(context.now)));
-        context.report(Notice::Unacknowledged { messages: 1, reason: "lease expired" });
+        context.report(Notice::Unacknowledged { messages: 1, reason: "the consumer timed out" });
         return session::settle(&mut context, attempt, IMMEDIATELY);
     }
     if matches!(outcome, Outcome::Crashed(_)) {

@@ -141,8 +141,12 @@ impl<C: Connection> Shard<'_, C> {
             // Another client has overwritten the fence.
             (Err(CommandError::Rejected(error)), _) if error.code == "NOFENCE" => {
                 let key = self.commands.fence.clone();
-                let damage =
-                    WrongTypeError { key, found: None, expected: "a shard fence", hint: KeyHint::Delete };
+                let damage = WrongTypeError {
+                    key,
+                    found: None,
+                    expected: "a shard's ownership record",
+                    hint: KeyHint::Delete,
+                };
                 Err(CommandError::NotSent(damage.into()))
             }
             (Err(failure), _) => Err(failure),
@@ -220,7 +224,7 @@ pub(super) fn only_reply(mut replies: Vec<Result<Value, CommandError>>) -> Resul
 }
 
 fn malformed_records() -> CommandError {
-    CommandError::Unknown(unexpected("malformed reply about retained keys"))
+    CommandError::Unknown(unexpected("malformed reply about the keys of running handlers"))
 }
 
 fn parse_pending(reply: Result<Value, CommandError>) -> Result<Vec<PendingEntry>, CommandError> {

@@ -95,7 +95,7 @@ impl Background {
             Job::AbortMember if member.is_terminated() => {}
             // If the member kept sending heartbeats, it could own a shard that it never reads.
             Job::AbortMember => {
-                log!(error, member.context.group, member = member.id(), "consumer panicked; aborting member");
+                log!(error, member.context.group, consumer = member.id(), "consumer panicked; aborting it");
                 member.abort();
             }
             Job::Send(id, request, shard) => {

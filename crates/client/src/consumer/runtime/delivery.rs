@@ -138,7 +138,7 @@ impl Delivery {
     /// The acknowledgement is sent in the background, and always before the key can run elsewhere.
     ///
     /// # Errors
-    /// Fails if the lease has expired or the shard was lost. The message is then delivered again.
+    /// Fails if the consumer has timed out or the shard was lost. The message is then delivered again.
     pub fn ack(mut self) -> Result<(), ShardLost> {
         let has_lease = !self.lease_remaining().is_zero();
         self.settle(&Outcome::Handled);

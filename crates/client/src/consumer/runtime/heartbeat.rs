@@ -59,8 +59,8 @@ pub(crate) async fn run(
             log!(
                 error,
                 member.context.group,
-                member = member.id(),
-                "heartbeat loop panicked; aborting member"
+                consumer = member.id(),
+                "heartbeat loop panicked; aborting the consumer"
             );
             member.abort();
         }
@@ -195,11 +195,11 @@ impl<'a> HeartbeatLoop<'a> {
             }
             Command::TooManyOverdue => {
                 let limit = self.context.options.core.max_overdue;
-                let member = self.member.id();
+                let consumer = self.member.id();
                 log!(
                     error,
                     self.context.group,
-                    member,
+                    consumer,
                     limit,
                     "too many overdue handlers; releasing all shards"
                 );
@@ -234,7 +234,7 @@ impl<'a> HeartbeatLoop<'a> {
         self.context.deployment.expect(&self.context.redis, response.deployment.as_ref());
         self.log_reason(request, &response);
         if self.logged_error.take().is_some() {
-            log!(info, self.context.group, member = self.member.id(), "heartbeats recovered");
+            log!(info, self.context.group, consumer = self.member.id(), "heartbeats recovered");
         }
         self.incarnation.on_response(request, &response);
         Event::Response(Box::new(response))
@@ -253,7 +253,7 @@ impl<'a> HeartbeatLoop<'a> {
             log!(
                 warn,
                 self.context.group,
-                member = self.member.id(),
+                consumer = self.member.id(),
                 ?rebalance_timeout,
                 cancelled_after = ?membership.max_drain_time(),
                 handler_timeout = ?options.handler_timeout,
@@ -266,7 +266,7 @@ impl<'a> HeartbeatLoop<'a> {
     }
 
     fn on_error(&mut self, request: HeartbeatRequest, error: RequestError) -> Event {
-        let member = self.member.id();
+        let consumer = self.member.id();
         self.context.metrics.heartbeat_failed();
         self.member.status.lock().last_error = Some(error.to_string());
         let retry_after =
@@ -274,10 +274,10 @@ impl<'a> HeartbeatLoop<'a> {
         // Log the first failure, and after that only errors with a new code.
         let is_new = self.logged_error.as_ref().and_then(RequestError::code_name) != error.code_name();
         if error.is_permanent() && is_new {
-            log!(error, self.context.group, member, %error, "heartbeat rejected; retrying");
+            log!(error, self.context.group, consumer, %error, "heartbeat rejected; retrying");
             self.logged_error = Some(error);
         } else if self.logged_error.is_none() || (is_new && error.code_name().is_some()) {
-            log!(warn, self.context.group, member, %error, "heartbeat failed; retrying");
+            log!(warn, self.context.group, consumer, %error, "heartbeat failed; retrying");
             self.logged_error = Some(error);
         }
         Event::Failed { request_id: request.request_id, retry_after }
@@ -286,7 +286,7 @@ impl<'a> HeartbeatLoop<'a> {
     fn on_fatal_error(&self, error: RequestError) {
         let member = self.member;
         self.context.metrics.heartbeat_failed();
-        log!(error, self.context.group, member = member.id(), %error, "credentials rejected; stopping member");
+        log!(error, self.context.group, consumer = member.id(), %error, "credentials rejected; stopping the consumer");
         let mut status = member.status.lock();
         status.last_error = Some(error.to_string());
         status.fatal_error = Some(error);
@@ -298,12 +298,12 @@ impl<'a> HeartbeatLoop<'a> {
     fn log_reason(&mut self, request: &HeartbeatRequest, response: &HeartbeatResponse) {
         self.retries = if response.status == Status::Retry { self.retries + 1 } else { 0 };
         if self.retries % RETRIES_BETWEEN_WARNINGS == RETRIES_BEFORE_WARNING {
-            let member = self.member.id();
+            let consumer = self.member.id();
             let reason = &response.reason;
             log!(
                 warn,
                 self.context.group,
-                member,
+                consumer,
                 retries = self.retries,
                 reason,
                 "coordinator keeps requesting retries"
@@ -318,7 +318,7 @@ impl<'a> HeartbeatLoop<'a> {
         if response.reason.is_empty() || is_repeat {
             return;
         }
-        let member = self.member.id();
+        let consumer = self.member.id();
         let status = response.status.as_str();
         let reason = &response.reason;
         match response.status {
@@ -326,18 +326,25 @@ impl<'a> HeartbeatLoop<'a> {
                 log!(
                     error,
                     self.context.group,
-                    member,
+                    consumer,
                     reason,
                     "group does not exist; waiting for its creation"
                 );
             }
             Status::UnknownMemberId | Status::FencedMemberEpoch => {
-                log!(warn, self.context.group, member, status, reason, "membership lost")
+                log!(
+                    warn,
+                    self.context.group,
+                    consumer,
+                    status,
+                    reason,
+                    "consumer was removed from the group"
+                )
             }
             Status::Retry => {
-                log!(debug, self.context.group, member, status, reason, "coordinator requested a retry")
+                log!(debug, self.context.group, consumer, status, reason, "coordinator requested a retry")
             }
-            _ => log!(info, self.context.group, member, status, reason, "heartbeat response"),
+            _ => log!(info, self.context.group, consumer, status, reason, "heartbeat response"),
         }
     }
 
@@ -381,15 +388,15 @@ impl<'a> HeartbeatLoop<'a> {
                 Action::Abandon(shard) => driver.handle(core::Event::ShardLost { shard }),
                 Action::Terminated(termination) => {
                     if let Termination::Rejected { status, reason } = &termination {
-                        let member = self.member.id();
+                        let consumer = self.member.id();
                         let status = status.as_str();
                         log!(
                             error,
                             self.context.group,
-                            member,
+                            consumer,
                             status,
                             reason,
-                            "member permanently rejected"
+                            "consumer permanently rejected"
                         );
                     }
                     self.termination = Some(termination);
@@ -400,21 +407,21 @@ impl<'a> HeartbeatLoop<'a> {
 
     fn log_assignment(&self, actions: &[Action]) {
         let mut assigned = Vec::new();
-        let mut revoked = Vec::new();
+        let mut releasing = Vec::new();
         for action in actions {
             match action {
                 Action::Start(shard) => assigned.push(shard.shard_index),
-                Action::Drain(shard) => revoked.push(*shard),
+                Action::Drain(shard) => releasing.push(*shard),
                 Action::Send(_) | Action::Abandon(_) | Action::Terminated(_) => {}
             }
         }
-        if !assigned.is_empty() || !revoked.is_empty() {
+        if !assigned.is_empty() || !releasing.is_empty() {
             log!(
                 info,
                 self.context.group,
-                member = self.member.id(),
+                consumer = self.member.id(),
                 ?assigned,
-                ?revoked,
+                ?releasing,
                 "assignment changed"
             );
         }
@@ -446,7 +453,7 @@ impl<'a> HeartbeatLoop<'a> {
             log!(
                 warn,
                 self.context.group,
-                member = self.member.id(),
+                consumer = self.member.id(),
                 hint = "if this repeats, raise the timeout of the proxy in front of the coordinators",
                 "long polls went unanswered; takeovers may be slower for up to a minute"
             );
@@ -485,8 +492,14 @@ async fn wait_for_lost_shards(member: &Member) {
         if poll == REJOIN_POLLS_BEFORE_REPORT {
             let work = if session.progress.running > 0 { "handler" } else { "read" };
             let shard = shard_key(member.context.group.stream_prefix(), session.shard);
-            let description = format!("rejoin is waiting for a {work} on lost shard {shard}");
-            log!(warn, member.context.group, member = member.id(), reason = description, "rejoin is blocked");
+            let description = format!("waiting for a {work} on lost shard {shard} before joining again");
+            log!(
+                warn,
+                member.context.group,
+                consumer = member.id(),
+                reason = description,
+                "cannot join the group yet"
+            );
             member.status.lock().last_error = Some(description);
         }
         tokio::time::sleep(REJOIN_POLL_INTERVAL).await;

@@ -113,7 +113,7 @@ impl Member {
             log!(
                 error,
                 self.context.group,
-                member = self.id(),
+                consumer = self.id(),
                 reason,
                 "consumer suspended; releasing all shards"
             );
@@ -124,7 +124,7 @@ impl Member {
     pub(crate) fn resume(&self) {
         let previous = self.suspension.lock().take();
         if previous.is_some() {
-            log!(info, self.context.group, member = self.id(), "consumer resumed; joining the group");
+            log!(info, self.context.group, consumer = self.id(), "consumer resumed; joining the group");
             self.send(Command::Rejoin);
         }
     }

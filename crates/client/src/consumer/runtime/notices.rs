@@ -20,12 +20,14 @@ pub(super) fn report(context: &Context, shard: u32, notice: Notice) {
 /// Reports a notice that is rare enough to have a line in the log.
 fn log_notice(context: &Context, shard: &str, notice: Notice) {
     let Context { group, metrics, .. } = context;
-    let member = &context.lease.member_id;
+    let consumer = &context.lease.member_id;
     match notice {
         Notice::AttemptEnded(..) | Notice::MessagesRead(_) | Notice::MessagesClaimed { .. } => {}
-        Notice::ShardAssigned => log!(debug, group, member, shard, "shard assigned"),
-        Notice::ShardDrained => log!(debug, group, member, shard, "shard drained"),
-        Notice::ShardLost => log!(warn, group, member, shard, "shard lost; stopped reading"),
+        Notice::ShardAssigned => log!(debug, group, consumer, shard, "shard assigned"),
+        Notice::ShardDrained => log!(debug, group, consumer, shard, "shard drained"),
+        // The line about the wrong Redis stands for all shards.
+        Notice::ShardLost if context.deployment.failure().is_some() => {}
+        Notice::ShardLost => log!(warn, group, consumer, shard, "shard lost; stopped reading"),
         Notice::DrainTimedOut => log!(warn, group, shard, "drain timed out; cancelling handlers"),
         Notice::MessagesDeleted { first_id, messages, is_first } => {
             metrics.deleted(messages);
@@ -43,8 +45,8 @@ fn log_notice(context: &Context, shard: &str, notice: Notice) {
         Notice::KeylessMessage => {
             log!(info, group, shard, "messages without a key run one at a time per shard")
         }
-        Notice::ParkedLimit(parked) => {
-            log!(warn, group, shard, parked, "too many messages behind blocked keys; the shard waits");
+        Notice::ParkedLimit(messages) => {
+            log!(warn, group, shard, messages, "too many messages behind blocked keys; the shard waits");
         }
         Notice::Skipped(id) => log!(warn, group, shard, %id, "message skipped by an operator"),
         Notice::SkippingBacklog(entry) => {
@@ -77,23 +79,25 @@ fn log_notice(context: &Context, shard: &str, notice: Notice) {
             let harm = if are_all_handlers_taken { "other keys wait too" } else { "its key is blocked" };
             log!(warn, group, shard, key, id = %entry.id, threshold_ms, "handler is still running; {harm}");
         }
-        Notice::HandlersTaken(0) => log!(warn, group, member, "no handler asks for messages; all keys wait"),
-        Notice::HandlersTaken(1) => log!(warn, group, member, "the only handler is taken; other keys wait"),
-        Notice::HandlersTaken(2) => log!(warn, group, member, "both handlers are taken; other keys wait"),
+        Notice::HandlersTaken(0) => {
+            log!(warn, group, consumer, "no handler asks for messages; all keys wait")
+        }
+        Notice::HandlersTaken(1) => log!(warn, group, consumer, "the only handler is taken; other keys wait"),
+        Notice::HandlersTaken(2) => log!(warn, group, consumer, "both handlers are taken; other keys wait"),
         Notice::HandlersTaken(handlers) => {
-            log!(warn, group, member, "all {handlers} handlers are taken; other keys wait");
+            log!(warn, group, consumer, "all {handlers} handlers are taken; other keys wait");
         }
         Notice::OverdueCall(entry) => {
             let key = printable_key(&entry);
             log!(warn, group, shard, key, id = %entry.id, "handler is overdue; its key is blocked until it returns");
         }
-        Notice::KeysRetained(keys) => log!(info, group, shard, keys, "running handlers retain their keys"),
+        Notice::KeysRetained(keys) => log!(info, group, shard, keys, "running handlers keep their keys"),
         Notice::RetainedKeyLost { id, reason, succeeded } => {
             metrics.unacknowledged(succeeded);
-            log!(warn, group, shard, %id, reason, "retained key lost; its messages may be redelivered");
+            log!(warn, group, shard, %id, reason, "running handler lost its key; its messages may be redelivered");
         }
-        Notice::RecordsExpired(records) => {
-            log!(warn, group, shard, records, "former owner stopped renewing its retained keys")
+        Notice::RecordsExpired(handoffs) => {
+            log!(warn, group, shard, handoffs, "previous consumer timed out; taking over its running keys")
         }
     }
 }
@@ -132,7 +136,7 @@ fn log_failed_request(context: &Context, shard: &str, request: FailedRequest) {
         (Work::DeadLetter(_), failure) => name_dead_letter_key(context, failure).to_string(),
         (Work::UpdateRecords, failure) => failure.into_error().to_string(),
         // Redis is not to blame for a command that an expired lease has blocked.
-        (_, CommandError::NotSent(_)) if has_lease_expired => "lease expired".to_owned(),
+        (_, CommandError::NotSent(_)) if has_lease_expired => "the consumer timed out".to_owned(),
         (_, failure) => failure.into_error().to_string(),
     };
     match work {
@@ -149,11 +153,11 @@ fn log_failed_request(context: &Context, shard: &str, request: FailedRequest) {
         // The loss of the shard has a line of its own.
         Work::Acknowledge | Work::Fetch if has_lease_expired => {}
         Work::Acknowledge => log!(warn, group, shard, %error, "acknowledgement failed; retrying"),
-        Work::Fetch => log!(warn, group, shard, error, "failed to fetch parked messages; retrying"),
+        Work::Fetch => log!(warn, group, shard, error, "failed to fetch waiting messages; retrying"),
         Work::StoreAttempts => log!(debug, group, shard, %error, "failed to store attempts"),
         Work::Report => log!(debug, group, shard, %error, "failed to report blocked keys"),
-        Work::StoreRecords => log!(warn, group, shard, error, "failed to retain keys; retrying"),
-        Work::UpdateRecords => log!(warn, group, shard, %error, "failed to update retained keys; retrying"),
+        Work::StoreRecords => log!(warn, group, shard, error, "failed to reserve running keys; retrying"),
+        Work::UpdateRecords => log!(warn, group, shard, %error, "failed to update running keys; retrying"),
     }
 }
 

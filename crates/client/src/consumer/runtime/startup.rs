@@ -81,7 +81,7 @@ pub(super) async fn wait_until_usable(member: &Member) {
             && logged_summary.replace(*summary) != Some(*summary)
         {
             let error = describe_error(error);
-            log!(error, context.group, member = member.id(), error, "{summary}");
+            log!(error, context.group, consumer = member.id(), error, "{summary}");
         }
         activity.set_outage(obstacle.map(|obstacle| obstacle.error));
         member.send(if activity.error().is_some() { Command::Leave } else { Command::Rejoin });
@@ -91,7 +91,7 @@ pub(super) async fn wait_until_usable(member: &Member) {
         }
     }
     if logged_summary.is_some() {
-        log!(info, context.group, member = member.id(), "Redis is usable; joining the group");
+        log!(info, context.group, consumer = member.id(), "Redis is usable; joining the group");
     }
 }
 

@@ -71,7 +71,7 @@ pub(crate) async fn run(member: Arc<Member>) {
 /// Leaves the group for good, so that the shards return to the members with the right Redis at once.
 fn stop_for_other_deployment(member: &Member, other: OtherDeployment) {
     let context = &member.context;
-    log!(error, context.group, member = member.id(), error = %other, "wrong Redis or coordinator; stopping member");
+    log!(error, context.group, consumer = member.id(), error = %other, "wrong Redis or coordinator; stopping the consumer");
     context.redis_activity.set_outage(Some(other.to_redis_error()));
     member.status.lock().fatal_error = Some(other.into());
     member.begin_stop();
@@ -178,7 +178,7 @@ async fn watch_redis(member: &Member) {
                     log!(
                         info,
                         context.group,
-                        member = member.id(),
+                        consumer = member.id(),
                         "Redis is usable again; rejoining the group"
                     );
                     member.send(Command::Rejoin);
@@ -197,7 +197,7 @@ async fn watch_redis(member: &Member) {
         }
         let error = explain(failure);
         if failing_for >= lease.mul_f64(OUTAGE) && !context.redis_activity.set_outage(Some(error.clone())) {
-            log!(error, context.group, member = member.id(), %error, "cannot use Redis; releasing all shards");
+            log!(error, context.group, consumer = member.id(), %error, "cannot use Redis; releasing all shards");
             member.send(Command::Leave);
         }
     }

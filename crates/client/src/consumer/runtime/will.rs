@@ -74,7 +74,9 @@ impl WillKeeper {
                 }
                 // The heartbeats report an outage. Only a failure that lasts is news.
                 Err(error) if backoff.delay_after(backoff.retries()) == MAX_BACKOFF => self.warn_once(&error),
-                Err(error) => log!(debug, self.member.context.group, %error, "failed to register the will"),
+                Err(error) => {
+                    log!(debug, self.member.context.group, %error, "failed to set up crash detection")
+                }
             }
             if self.member.is_terminated() {
                 // No heartbeat finds another instance any more.
@@ -92,7 +94,7 @@ impl WillKeeper {
     async fn hold(&mut self, will: OpenWill, instance: usize) {
         let member = &self.member;
         if std::mem::take(&mut self.has_warned) {
-            log!(info, member.context.group, member = member.id(), "will registered");
+            log!(info, member.context.group, consumer = member.id(), "crash detection is on");
         }
         self.incarnation.has_will.store(true, Ordering::Relaxed);
         tokio::select! {
@@ -109,9 +111,9 @@ impl WillKeeper {
             log!(
                 warn,
                 member.context.group,
-                member = member.id(),
+                consumer = member.id(),
                 %error,
-                "no will registered; after a crash the shards wait for the lease"
+                "crash detection is off; after a crash the shards wait until this consumer times out"
             );
         }
     }

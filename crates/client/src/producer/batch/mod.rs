@@ -345,7 +345,8 @@ impl Target {
                 {
                     Some(layout) => Stop::Fenced(layout),
                     None => {
-                        let mut error = server_error(&format!("ERR key {key} does not hold a valid fence"));
+                        let mut error =
+                            server_error(&format!("ERR key {key} does not hold a valid shard layout"));
                         error.diagnosis = Some(Arc::new(Diagnosis::DamagedFence(key.clone())));
                         self.classify(CommandError::Rejected(error))
                     }

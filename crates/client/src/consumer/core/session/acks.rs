@@ -79,7 +79,7 @@ impl Acknowledger {
             // The process may have paused after the lease check, so a new owner may already have
             // claimed these messages.
             Ok(_) => {
-                let reason = "Redis replied after the lease expired";
+                let reason = "Redis replied after the consumer had timed out";
                 context.report(Notice::Unacknowledged { messages: count, reason });
             }
             Err(failure) if is_shard_missing(&failure) || mutant!(UnansweredAckForgotten) => {
@@ -100,7 +100,7 @@ impl Acknowledger {
         context.abort(Task::Acknowledger);
         let messages = context.shard().unacknowledged().len();
         if messages > 0 {
-            let reason = if context.has_lease() { "drain timed out" } else { "lease expired" };
+            let reason = if context.has_lease() { "drain timed out" } else { "the consumer timed out" };
             context.report(Notice::Unacknowledged { messages, reason });
         }
     }

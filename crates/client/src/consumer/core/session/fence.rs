@@ -133,7 +133,9 @@ pub(super) fn on_answer(
     };
     if !has_lease {
         // The value may be that of the rightful owner.
-        return Some(Err(CommandError::NotSent(ErrorDetail::other("the lease has ended").unavailable())));
+        return Some(Err(CommandError::NotSent(
+            ErrorDetail::other("the consumer no longer owns the shard").unavailable(),
+        )));
     }
     match fence.compare(&value, check.confirmed_count) {
         _ if check.confirmed_count == 0 => fence.is_first_owner = value.is_empty(),

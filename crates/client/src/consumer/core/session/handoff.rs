@@ -167,7 +167,7 @@ impl Handoff {
             context.report(Notice::DrainTimedOut);
         }
         if !has_record_lease(context) {
-            return self.lose(context, "the lease expired");
+            return self.lose(context, "the consumer timed out");
         }
         for (position, key) in &self.keys {
             if context.now >= key.cancel_at && context.lease().retained_keys[*position] == Retained::Running {
@@ -239,7 +239,7 @@ impl Handoff {
         // An earlier try may have removed the record although its reply was lost.
         let may_have_removed = is_repeat && self.ready.len() == self.keys.len();
         if !has_existed && !may_have_removed {
-            return self.lose(context, "its record is missing");
+            return self.lose(context, "Redis no longer reserves the key");
         }
         for position in std::mem::take(&mut self.ready) {
             self.complete(context, position);
