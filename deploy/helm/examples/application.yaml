@@ -20,9 +20,9 @@ spec:
       labels:
         app.kubernetes.io/name: billing
     spec:
-      # --handler-timeout (5 min), 10 s to leave the group, 20 s for the running publish requests,
+      # --handler-timeout (15 s), 10 s to leave the group, 20 s for the running publish requests,
       # and 10 s for the application.
-      terminationGracePeriodSeconds: 340
+      terminationGracePeriodSeconds: 55
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext:
@@ -49,16 +49,17 @@ spec:
               drop: [ALL]
       containers:
         - name: sidecar
-          image: redis-stream-coordinator:0.5.0
+          image: redis-stream-coordinator:0.6.0
           args:
             - sidecar
             - --group=billing
             - --forward=orders=http://127.0.0.1:3000/orders
             - --listen=127.0.0.1:9000
             - --retry-for=1h
-            # A request of up to 5 min finishes during a rollout, and only its own key waits for it.
+            # A running request finishes during a rollout, and only its own key waits for it.
             - --handoff-wait=1s
-            - --handler-timeout=5m
+            # For long jobs, raise this together with terminationGracePeriodSeconds.
+            - --handler-timeout=15s
             - --status-listen=0.0.0.0:9100
           # The application's .env file from `rsc init`.
           envFrom:
