@@ -46,7 +46,7 @@ groups:
         annotations:
           summary: Redis has reached its memory limit
           description: Consumers keep working, but nothing can be published. Run rsc health to see the largest streams, or raise maxmemory.
-          runbook_url: docs/runbooks/redis-commands-rejected.md#redis-is-full
+          runbook_url: docs/runbooks/redis-full.md
       - alert: RscRedisCommandsRejected
         expr: |
           sum (
@@ -96,7 +96,7 @@ groups:
         annotations:
           summary: A Redis node uses {{ $value | humanizePercentage }} of its memory limit
           description: Publishing stops when it is full. Run rsc health to see the largest streams and what holds them back.
-          runbook_url: docs/runbooks/redis-commands-rejected.md#redis-is-filling-up
+          runbook_url: docs/runbooks/redis-full.md
 
       # Lost data. One loss usually affects many groups, so these alerts name none.
       - alert: RscGroupUnavailable
