@@ -4,17 +4,18 @@ import assert from "node:assert/strict";
 import { execFile, spawn } from "node:child_process";
 import { once } from "node:events";
 import { mkdir, readFile, writeFile } from "node:fs/promises";
-import { createServer } from "node:http";
+import { createServer, type RequestListener } from "node:http";
 import type { AddressInfo } from "node:net";
 import { json } from "node:stream/consumers";
-import { before, test } from "node:test";
+import { before, test, type TestContext } from "node:test";
 import { pathToFileURL } from "node:url";
 import { promisify } from "node:util";
 
+import type { Handler } from "redis-stream-coordinator";
 import { Deployment } from "redis-stream-coordinator/testing";
 
 import { callRedis } from "../dist/servers.js";
-import { waitFor } from "./support.mjs";
+import { LONG_LEASE, readGroup, readKeyStates, waitFor } from "./support.mjs";
 
 const run = promisify(execFile);
 // With this variable, a test would report to this file's runner.
@@ -25,13 +26,38 @@ async function readExamples(guide: string): Promise<string[]> {
   return [...text.matchAll(/^```ts\n([^]*?)^```/gm)].map(([, code]) => code!);
 }
 
+/** Runs a compiled example until the test ends. Its requests to the billing service go to `url`. */
+async function start(context: TestContext, example: string, url = "") {
+  const compiled = await readFile(`build/guide/${example}.mjs`, "utf8");
+  const source = compiled.replace("https://billing.example", url);
+  const child = spawn(process.execPath, ["--input-type=module", "--eval", source]);
+  context.after(() => child.kill("SIGKILL"));
+  const program = { child, output: "" };
+  child.stdout.on("data", (chunk) => (program.output += chunk));
+  child.stderr.on("data", (chunk) => (program.output += chunk));
+  return program;
+}
+
+/** Runs an HTTP server until the test ends, and returns its URL. */
+async function serve(context: TestContext, listener: RequestListener): Promise<string> {
+  const server = createServer(listener).listen(0, "127.0.0.1");
+  context.after(() => server.close());
+  await once(server, "listening");
+  return `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
+}
+
 before(async () => {
   await mkdir("build/guide", { recursive: true });
-  for (const [index, code] of (await readExamples("node")).entries()) {
-    // Another program may be using the example's port.
-    await writeFile(`build/guide/${index}.mts`, code.replace("listen(9100,", "listen(0,"));
+  for (const guide of ["node", "failures", "long-jobs", "shutdown", "crashes", "batches"]) {
+    for (const [index, code] of (await readExamples(guide)).entries()) {
+      // Another program may be using the example's port.
+      await writeFile(`build/guide/${guide}-${index}.mts`, code.replace("listen(9100,", "listen(0,"));
+    }
   }
-  await writeFile("build/guide/webhooks.mts", (await readExamples("webhooks")).join("\n"));
+  // The examples of each of these guides form one program.
+  for (const guide of ["testing", "webhooks"]) {
+    await writeFile(`build/guide/${guide}.mts`, (await readExamples(guide)).join("\n"));
+  }
   const compilerOptions = { strict: true, target: "es2022", module: "nodenext", types: ["node"] };
   await writeFile("build/guide/tsconfig.json", JSON.stringify({ compilerOptions }));
   await run("node_modules/.bin/tsc", ["--project", "build/guide"]).catch(({ stdout }) => assert.fail(stdout));
@@ -39,14 +65,14 @@ before(async () => {
 
 for (const [name, index] of [
   ["first", 0],
-  ["web server", 2],
+  ["web server", 1],
 ] as const) {
   test(`the ${name} example consumes until SIGTERM`, async (context) => {
     await using deployment = await Deployment.start();
     const orders = await deployment.createStream("orders", "billing");
     await deployment.createStream("invoices");
     await orders.publish("customer-1", { amount: 1 });
-    const child = spawn(process.execPath, [`build/guide/${index}.mjs`], {
+    const child = spawn(process.execPath, [`build/guide/node-${index}.mjs`], {
       stdio: ["ignore", "ignore", "inherit"],
     });
     context.after(() => child.kill("SIGKILL"));
@@ -76,22 +102,19 @@ test("the tutorial's consumer handles a payment and rejects a refund", async (co
   assert.deepEqual(await once(child, "exit"), [0, null]);
 });
 
-test("the guide's tests pass", async () => {
-  const { stdout } = await run(process.execPath, ["--test-reporter=tap", "build/guide/3.mjs"]);
+test("the testing guide's tests pass", async () => {
+  const { stdout } = await run(process.execPath, ["--test-reporter=tap", "build/guide/testing.mjs"]);
   assert.match(stdout, /^# pass 3$/m);
 });
 
 test("the webhook guide disables a dead endpoint and resends its events", async (context) => {
   let isUp = false;
   const delivered: unknown[] = [];
-  const endpoint = createServer(async (request, response) => {
+  const url = await serve(context, async (request, response) => {
     const event = await json(request);
     if (isUp) delivered.push(event);
     response.writeHead(isUp ? 200 : 503).end();
-  }).listen(0, "127.0.0.1");
-  context.after(() => endpoint.close());
-  await once(endpoint, "listening");
-  const url = `http://127.0.0.1:${(endpoint.address() as AddressInfo).port}`;
+  });
 
   await using deployment = await Deployment.start();
   await deployment.createStream("webhooks", "dispatch", { shards: 1 });
@@ -118,4 +141,105 @@ test("the webhook guide disables a dead endpoint and resends its events", async 
   await waitFor(async () => (await guide.describe("acme")) === "Events are being delivered.");
   child.kill("SIGTERM");
   assert.deepEqual(await once(child, "exit"), [0, null]);
+});
+
+test("the failures guide gives up, postpones and retries", async (context) => {
+  const statuses = [429, 503];
+  const url = await serve(context, (_request, response) => response.writeHead(statuses.shift() ?? 204).end());
+  await using deployment = await Deployment.start();
+  const orders = await deployment.createStream("orders", "billing");
+  await orders.publish("alice", { number: 1, amount: -3 });
+  await orders.publish("alice", { number: 2, amount: 12 });
+
+  const consumer = await start(context, "failures-0", url);
+  await waitFor(() => orders.isConsumed());
+
+  const errors = (await orders.deadLetters()).map((letter) => letter.lastError);
+  assert.deepEqual(errors, ["Permanent: negative amount"]);
+  await waitFor(() => consumer.output.includes("answered 503"));
+  assert.doesNotMatch(consumer.output, /answered 429/);
+});
+
+test("the failures guide retries a key at once", async () => {
+  await using deployment = await Deployment.start();
+  const orders = await deployment.createStream("orders", "billing");
+  await orders.publish("alice", {});
+  const guide = await import(pathToFileURL("build/guide/failures-1.mjs").href);
+  const consumer = orders.consumer({ retryDelay: "1h", maxRetryDelay: "1h" });
+  const failOnce: Handler = ({ deliveryCount }) => {
+    if (deliveryCount === 1) throw new Error("unreachable");
+  };
+  void consumer.run(failOnce, { handleSignals: false });
+  await waitFor(async () => `${await readKeyStates(deployment.urls.coordinator)}` === "FAILING");
+
+  await guide.retryNow("alice");
+  await waitFor(() => orders.isConsumed());
+});
+
+test("the long jobs guide keeps a job in the old process", async (context) => {
+  await using deployment = await Deployment.start({ config: LONG_LEASE });
+  const reports = await deployment.createStream("reports", "render", { shards: 1 });
+  await reports.publish("long", { pages: 250 });
+  const old = await start(context, "long-jobs-0");
+  await waitFor(() => old.output.includes("long: rendered page 0"));
+
+  old.child.kill("SIGTERM");
+  const next = await start(context, "long-jobs-0");
+  // The old process could still take the next message until it has noticed the signal.
+  await waitFor(async () => {
+    const { members } = await readGroup(deployment.urls.coordinator, "reports", "render");
+    return members.some(({ state }) => state === "LEAVING" || state === "EXPIRED");
+  });
+  await reports.publish("short", { pages: 2 });
+
+  await waitFor(() => next.output.includes("short: rendered page 1"));
+  assert.doesNotMatch(next.output, /long: rendered/);
+  assert.equal(old.child.exitCode, null);
+});
+
+test("the shutdown guide finishes its running handler", async (context) => {
+  await using deployment = await Deployment.start();
+  const orders = await deployment.createStream("orders", "billing");
+  await orders.publish("alice", {});
+  const consumer = await start(context, "shutdown-0");
+  await waitFor(() => consumer.output.includes("started alice"));
+
+  consumer.child.kill("SIGTERM");
+  assert.deepEqual(await once(consumer.child, "close"), [0, null]);
+  assert.match(consumer.output, /finished alice[^]*stopped/);
+  assert.ok(await orders.isConsumed());
+});
+
+test("the crashes guide repeats a charge with the same idempotency key", async (context) => {
+  let hasCrashed = false;
+  const keys: unknown[] = [];
+  const url = await serve(context, (request, response) => {
+    keys.push(request.headers["idempotency-key"]);
+    if (hasCrashed) response.writeHead(204).end();
+  });
+  await using deployment = await Deployment.start();
+  const payments = await deployment.createStream("payments", "billing");
+  await payments.publish("alice", { id: "payment-1", amount: 12 });
+  const first = await start(context, "crashes-0", url);
+  await waitFor(() => keys.length > 0);
+  await waitFor(async () => {
+    const { members } = await readGroup(deployment.urls.coordinator, "payments");
+    return members.some(({ hasWill }) => hasWill);
+  });
+
+  first.child.kill("SIGKILL");
+  await once(first.child, "exit");
+  hasCrashed = true;
+  await start(context, "crashes-0", url);
+  await waitFor(() => payments.isConsumed());
+  assert.deepEqual(keys.slice(0, 2), ["payment-1", "payment-1"]);
+});
+
+test("the batches guide handles its order", async (context) => {
+  await using deployment = await Deployment.start();
+  const orders = await deployment.createStream("orders", "warehouse");
+  await orders.publish("alice", { amount: 12 });
+  const consumer = await start(context, "batches-0");
+  await waitFor(() => consumer.output.includes("inserted [12]"));
+  await waitFor(() => orders.isConsumed());
 });

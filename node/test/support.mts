@@ -39,8 +39,10 @@ export function hasEnded(pid: number): boolean {
   }
 }
 
-export async function readGroup(coordinator: string) {
-  const response = await fetch(`${coordinator}/coord/v1/monitoring/streams/orders/groups/billing/members`);
+export async function readGroup(coordinator: string, stream = "orders", group = "billing") {
+  const response = await fetch(
+    `${coordinator}/coord/v1/monitoring/streams/${stream}/groups/${group}/members`,
+  );
   return (await response.json()) as { members: { memberId: string; state: string; hasWill?: boolean }[] };
 }
 

@@ -2,25 +2,33 @@
 
 import json
 import os
+import queue
 import re
+import shlex
 import signal
 import subprocess
 import sys
 import threading
 import time
 from collections.abc import Callable
-from http.server import BaseHTTPRequestHandler, HTTPServer
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
 import pytest
 from servers import REDIS_SERVER, ROOT, RSC, Servers, wait_until
-from support import Program, Stream
+from support import Program, Stream, running
 
+import rsc
 from rsc.testing import Deployment
 
 GUIDE = "docs/guides/python.md"
 TUTORIAL = "docs/getting-started.md"
+BATCHES = "docs/guides/batches.md"
+CRASHES = "docs/guides/crashes.md"
+FAILURES = "docs/guides/failures.md"
+LONG_JOBS = "docs/guides/long-jobs.md"
+SHUTDOWN = "docs/guides/shutdown.md"
 WEBHOOKS = "docs/guides/webhooks.md"
 
 
@@ -35,6 +43,34 @@ def start(servers: Servers, source: str, stream: Stream) -> Program:
     source = source.replace('"orders"', repr(stream.name))
     command = sys.executable, "-u", "-c", source
     return Program(*servers.spawn(*command, RSC_COORDINATOR=coordinator, RSC_REDIS_URL=redis))
+
+
+def serve(servers: Servers, answer: Callable[[BaseHTTPRequestHandler, Any], int]) -> str:
+    """Starts an HTTP server and returns its URL. `answer` returns each request's status."""
+
+    class Endpoint(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+            self.send_response(answer(self, body))
+            self.end_headers()
+
+        def do_PUT(self) -> None:
+            self.do_POST()
+
+    endpoint = servers.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), Endpoint))
+    threading.Thread(target=endpoint.serve_forever, daemon=True).start()
+    servers.callback(endpoint.shutdown)
+    return f"http://127.0.0.1:{endpoint.server_port}"
+
+
+def publish_one(stream: Stream, key: str, data: object) -> None:
+    with stream.producer() as producer:
+        producer.publish(key, data)
+
+
+@pytest.fixture(autouse=True)
+def without_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
 
 
 def test_readme_example_handles_its_order(
@@ -104,7 +140,7 @@ def test_tutorial_leads_from_a_handler_to_a_redriven_message(servers: Servers) -
     [
         ("python/README.md", 0, "customer-7 {'amount': 12}"),
         (GUIDE, 0, "customer-7 {'amount': 12}"),
-        (GUIDE, 2, "[{'amount': 12}]"),
+        (GUIDE, 2, "customer-7 {'amount': 12}"),
         (GUIDE, 3, "customer-7 {'amount': 12}"),
     ],
 )
@@ -150,27 +186,19 @@ def test_webhook_guide_disables_a_dead_endpoint_and_resends_its_events(
     is_up = threading.Event()
     delivered: list[object] = []
 
-    class Endpoint(BaseHTTPRequestHandler):
-        def do_POST(self) -> None:
-            event = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-            status = 200 if is_up.is_set() else 503
-            if status == 200:
-                delivered.append(event)
-            self.send_response(status)
-            self.end_headers()
+    def answer(_request: BaseHTTPRequestHandler, event: object) -> int:
+        if not is_up.is_set():
+            return 503
+        delivered.append(event)
+        return 200
 
-    endpoint = servers.enter_context(HTTPServer(("127.0.0.1", 0), Endpoint))
-    threading.Thread(target=endpoint.serve_forever, daemon=True).start()
-    servers.callback(endpoint.shutdown)
-    url = f"http://127.0.0.1:{endpoint.server_port}"
-
+    url = serve(servers, answer)
     stream = new_stream(name="webhooks", group="dispatch")
     for hours in (25, 13, 0):
         entry_id = f"{int((time.time() - hours * 3600) * 1000)}-0"
         stream.redis.xadd("webhooks:0", {"rsc-key": "acme", "data": hours}, entry_id)
     source = "".join(snippet(WEBHOOKS, index) for index in range(4))
     source = source.replace("https://acme.example/hooks", url)
-    monkeypatch.setenv("no_proxy", "127.0.0.1")
     monkeypatch.setenv("RSC_COORDINATOR", stream.urls["coordinator"])
     guide: dict[str, Any] = {}
     exec(source, guide)
@@ -187,3 +215,118 @@ def test_webhook_guide_disables_a_dead_endpoint_and_resends_its_events(
 
     dispatcher.process.send_signal(signal.SIGTERM)
     dispatcher.finish()
+
+
+def test_failures_guide_gives_up_postpones_and_retries(
+    servers: Servers, new_stream: Callable[..., Stream]
+) -> None:
+    statuses = [429, 503]
+    url = serve(servers, lambda _request, _order: statuses.pop(0) if statuses else 204)
+    stream = new_stream(group="billing")
+    publish_one(stream, "alice", {"number": 1, "amount": -3})
+    publish_one(stream, "alice", {"number": 2, "amount": 12})
+
+    consumer = start(servers, snippet(FAILURES, 0).replace("https://billing.example", url), stream)
+    wait_until(stream.is_consumed)
+
+    [dead_letter] = stream.dead_letters()
+    assert b"negative amount" in dead_letter[b"rsc-error"]
+    consumer.wait_for("HTTP Error 503")
+    assert "HTTP Error 429" not in consumer.output()
+
+
+def test_failures_guide_retries_a_key_at_once(
+    servers: Servers, new_stream: Callable[..., Stream]
+) -> None:
+    def handle(message: rsc.Message) -> None:
+        if message.delivery_count == 1:
+            raise ValueError("unreachable")
+
+    stream = new_stream(group="billing")
+    publish_one(stream, "alice", {})
+    with running(stream.consumer(retry_delay=3600, max_retry_delay=3600), handle):
+        wait_until(lambda: stream.key_states() == {"alice": "FAILING"})
+        output = start(servers, f"{snippet(FAILURES, 1)}retry_now('alice')", stream).finish()
+        assert "retrying alice after: ValueError: unreachable" in output
+        wait_until(stream.is_consumed)
+
+
+def test_long_jobs_guide_keeps_a_job_in_the_old_process(
+    servers: Servers, new_stream: Callable[..., Stream]
+) -> None:
+    stream = new_stream(name="reports", group="render")
+    publish_one(stream, "long", {"pages": 250})
+    old = start(servers, snippet(LONG_JOBS, 0), stream)
+    old.wait_for("long: rendered page 0")
+
+    old.process.send_signal(signal.SIGTERM)
+    new = start(servers, snippet(LONG_JOBS, 0), stream)
+    wait_until(lambda: "LEFT" in (row["termination"] for row in stream.member_rows().values()))
+    publish_one(stream, "short", {"pages": 2})
+
+    new.wait_for("short: rendered page 1")
+    assert "long: rendered" not in new.output()
+    assert old.process.poll() is None
+    old.process.kill()
+
+
+def test_shutdown_guide_finishes_its_running_handler(
+    servers: Servers, new_stream: Callable[..., Stream]
+) -> None:
+    stream = new_stream(group="billing")
+    publish_one(stream, "alice", {})
+    consumer = start(servers, snippet(SHUTDOWN, 0), stream)
+    consumer.wait_for("started alice")
+
+    consumer.process.send_signal(signal.SIGTERM)
+    assert re.search("finished alice.*stopped", consumer.finish(), re.DOTALL)
+    assert stream.is_consumed()
+
+
+def test_crashes_guide_repeats_a_charge_with_the_same_idempotency_key(
+    servers: Servers, new_stream: Callable[..., Stream]
+) -> None:
+    keys: queue.Queue[str] = queue.Queue()
+    has_crashed = threading.Event()
+
+    def answer(request: BaseHTTPRequestHandler, _payment: object) -> int:
+        keys.put(request.headers["Idempotency-Key"])
+        has_crashed.wait(45)
+        return 204
+
+    stream = new_stream(group="billing")
+    publish_one(stream, "alice", {"id": "payment-1", "amount": 12})
+    source = snippet(CRASHES, 0).replace("https://billing.example", serve(servers, answer))
+    source = source.replace('"payments"', repr(stream.name))
+    first = start(servers, source, stream)
+    assert keys.get(timeout=45) == "payment-1"
+    wait_until(lambda: any(row.get("hasWill") for row in stream.member_rows().values()))
+
+    first.process.kill()
+    first.finish(-signal.SIGKILL)
+    has_crashed.set()
+    start(servers, source, stream)
+    assert keys.get(timeout=45) == "payment-1"
+    wait_until(stream.is_consumed)
+
+
+def test_batches_guide_handles_its_order(
+    servers: Servers, new_stream: Callable[..., Stream]
+) -> None:
+    stream = new_stream(group="warehouse")
+    publish_one(stream, "alice", {"amount": 12})
+    start(servers, snippet(BATCHES, 0), stream).wait_for("inserted [12]")
+    wait_until(stream.is_consumed)
+
+
+@pytest.mark.parametrize("page", [FAILURES, LONG_JOBS, SHUTDOWN])
+def test_documented_sidecar_forwards_a_message(servers: Servers, stream: Stream, page: str) -> None:
+    [command] = re.findall(r"^rsc (sidecar [^`]*)", (ROOT / page).read_text(), re.MULTILINE)
+    url = serve(servers, lambda _request, _message: 204)
+    names = f"--group {stream.group} --forward {stream.name}={url}"
+    arguments = shlex.split(re.sub(r"--group \S+ --forward \S+ \\", names, command))
+    urls = ["--coordinator", stream.urls["coordinator"], "--redis-url", stream.urls["redis"]]
+    publish_one(stream, "alice", {})
+
+    servers.spawn(RSC, *arguments, *urls)
+    wait_until(stream.is_consumed)

@@ -15,8 +15,8 @@ struct Order {
     number: u64,
 }
 
-/// `Ok` acknowledges the whole batch. After an error, each message comes again in a batch of its own,
-/// so that only the faulty ones are retried.
+/// `Ok` acknowledges the whole batch. After an error, the batch is halved until the faulty messages are
+/// alone, so that only those count as failed.
 async fn insert(batch: Vec<Message>) -> Result<(), BoxError> {
     let mut rows: Vec<u64> = Vec::new();
     for message in &batch {

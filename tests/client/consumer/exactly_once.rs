@@ -9,8 +9,8 @@ use rsc_testkit::wait_until;
 use crate::support::{add_message, consumer_builder, ms, number, setup, wait_until_acked};
 
 fn documented_script() -> redis::Script {
-    let guide = include_str!("../../../docs/guides/consuming.md");
-    redis::Script::new(guide.split_once("r#\"").unwrap().1.split_once("\"#").unwrap().0)
+    let guide = include_str!("../../../docs/guides/crashes.md");
+    redis::Script::new(guide.split_once("```lua\n").unwrap().1.split_once("```").unwrap().0)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
