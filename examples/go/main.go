@@ -12,6 +12,7 @@ import (
 	"os"
 	"os/signal"
 	"syscall"
+	"time"
 )
 
 type message[Data any] struct {
@@ -29,6 +30,9 @@ type invoice struct {
 	Order  string `json:"order"`
 	Amount int64  `json:"amount"`
 }
+
+// The sidecar answers a publish within 12 s, even while Redis is down.
+var client = &http.Client{Timeout: 15 * time.Second}
 
 func setting(name, fallback string) string {
 	if value := os.Getenv(name); value != "" {
@@ -57,7 +61,7 @@ func publish[Data any](stream string, messages ...message[Data]) error {
 	}
 	request.Header.Set("Content-Type", "application/json")
 	request.Header.Set("Authorization", authorization())
-	response, err := http.DefaultClient.Do(request)
+	response, err := client.Do(request)
 	if err != nil {
 		return err
 	}

@@ -9,6 +9,7 @@ import java.net.URI;
 import java.net.http.HttpClient;
 import java.net.http.HttpRequest;
 import java.net.http.HttpResponse;
+import java.time.Duration;
 import java.util.Objects;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
@@ -30,6 +31,7 @@ public class App {
 
     static void publish(String stream, String messages) throws IOException, InterruptedException {
         var request = HttpRequest.newBuilder(URI.create(SIDECAR_URL + "/publish/" + stream))
+            .timeout(Duration.ofSeconds(15)) // the sidecar answers within 12 s, even while Redis is down
             .header("Content-Type", "application/json")
             .header("Authorization", AUTHORIZATION)
             .POST(HttpRequest.BodyPublishers.ofString(messages));
