@@ -174,6 +174,11 @@ impl Reader {
         matches!(self.state, State::Idle)
     }
 
+    /// Returns whether the reader waits for its turn to load messages.
+    pub(super) fn is_awaiting_memory(&self) -> bool {
+        matches!(self.state, State::AwaitingMemory { .. })
+    }
+
     /// Returns since when the reader has been waiting for a message, if it is.
     pub(super) fn waiting_since(&self) -> Option<Duration> {
         match self.state {

@@ -60,7 +60,11 @@ impl Reporter {
         }
         context.session.report_at = context.now + INTERVAL;
         context.wake_at(context.session.report_at);
-        if !reader.has_taken_over() || self.is_idle(context) || is_drained(context) || !context.has_lease() {
+        if !reader.has_taken_over()
+            || self.is_idle(context, reader)
+            || is_drained(context)
+            || !context.has_lease()
+        {
             return;
         }
         self.rounds = self.rounds.wrapping_add(1);
@@ -73,11 +77,11 @@ impl Reporter {
     }
 
     /// Returns whether the shard has nothing to report, and Redis says so.
-    fn is_idle(&self, context: &Context<'_>) -> bool {
+    fn is_idle(&self, context: &Context<'_>, reader: &Reader) -> bool {
         !context.shard().has_unfinished()
             && self.requests.is_empty()
             && context.session.key_list.is_empty()
-            && context.session.stored_report == empty_report(context, Coverage::Complete).encode()
+            && context.session.stored_report == idle_report(context, reader).encode()
     }
 
     /// Gives up the round in progress.
@@ -211,6 +215,18 @@ pub(super) fn empty_report(context: &Context<'_>, coverage: Coverage) -> ShardRe
         key_list: Some(coverage),
         ..ShardReport::default()
     }
+}
+
+/// Returns the report of a shard that needs no more rounds until it has messages.
+///
+/// A shard that waits in line for memory needs none either. Thousands of new shards do that together, and
+/// their rounds would delay the reads that the line is waiting for.
+fn idle_report(context: &Context<'_>, reader: &Reader) -> ShardReport {
+    if !reader.is_awaiting_memory() {
+        return empty_report(context, Coverage::Complete);
+    }
+    let coverage = if reader.scanned_up_to().is_some() { Coverage::Partial } else { Coverage::Complete };
+    ShardReport { has_unread: context.shard().buffer.has_unread(), ..empty_report(context, coverage) }
 }
 
 /// Keeps the messages from the handlers that a [`Request::ReadRequests`] has found skipped, singly or with

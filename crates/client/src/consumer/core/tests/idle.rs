@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use rsc_protocol::key_list::Coverage;
+
 use super::*;
 
 impl World {
@@ -28,6 +30,27 @@ fn idle_shards_are_read_in_turn_at_a_rate_that_does_not_depend_on_their_number()
     let of_few = reads_with(12);
     assert_eq!((of_few.len(), reads_with(256).len()), (20, 20));
     assert_eq!(of_few.iter().collect::<BTreeSet<_>>().len(), 12);
+}
+
+#[test]
+fn new_shard_that_waits_for_memory_reports_once_and_then_sends_nothing() {
+    let mut world = World::default();
+    let consumer = world.start("");
+    // The first shards use up the memory with their reservations.
+    world.consumers.get_mut(&consumer).unwrap().is_scan_held = true;
+    for shard_index in 1..200 {
+        let shard = AssignedShard { shard_index, fencing_token: None };
+        world.handle(consumer, Event::ShardAssigned { shard, watermarks: &Watermarks::default() });
+    }
+
+    world.wait(consumer, 20 * SECOND);
+
+    let fixture = &world.consumers[&consumer];
+    let (last, report) = fixture.reports.last_key_value().unwrap();
+    assert_eq!(fixture.reports.len(), 200);
+    assert_eq!(ShardReport::decode(report.as_bytes()).unwrap().key_list, Some(Coverage::Partial));
+    // One belongs to the takeover, and the other to the report.
+    assert_eq!(fixture.request_reads.iter().filter(|session| *session == last).count(), 2);
 }
 
 #[test]

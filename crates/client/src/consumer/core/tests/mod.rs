@@ -48,6 +48,10 @@ struct Fixture {
     pending: Vec<PendingEntry>,
     /// The session of each read.
     reads: Vec<SessionId>,
+    /// The session of each read of the operators' requests.
+    request_reads: Vec<SessionId>,
+    /// Whether requests for the pending messages stay unanswered.
+    is_scan_held: bool,
     /// The latest wait for a message.
     wait: Option<RequestId>,
     wakes_at: Option<Duration>,
@@ -100,6 +104,8 @@ impl World {
             key_list: std::mem::take(&mut self.key_list),
             pending: std::mem::take(&mut self.pending),
             reads: Vec::new(),
+            request_reads: Vec::new(),
+            is_scan_held: false,
             wait: None,
             wakes_at: None,
             events: VecDeque::new(),
@@ -194,6 +200,8 @@ impl Fixture {
                 Action::Send(id, request) if matches!(*request, Request::AwaitMessage { .. }) => {
                     self.wait = Some(id)
                 }
+                Action::Send(_, request)
+                    if self.is_scan_held && matches!(*request, Request::ListPending { .. }) => {}
                 Action::Send(id, request) => {
                     let reply = self.reply(id.session, &request);
                     self.events.push_back(Event::Answered(id, Ok(reply)));
@@ -261,6 +269,7 @@ impl Fixture {
                 Reply::Pending(self.pending.iter().filter(|row| row.id > *after).cloned().collect())
             }
             Request::ReadRequests { ended } => {
+                self.request_reads.push(session);
                 self.requests.retain(|request| !ended.contains(request));
                 Reply::Requests { skipped: Vec::new(), requests: self.requests.clone() }
             }
