@@ -80,10 +80,14 @@ fn runs_exercise_resizing_without_violation() {
     }
 }
 
+/// Every change to the consumer changes what a seed does, so this goes on until it has seen each event.
 #[test]
 fn runs_exercise_consumers_without_violation() {
     let mut sum = Counters::default();
-    for seed in 1_000..1_000 + SEEDS {
+    for (tried, seed) in (1_000..1_100).enumerate() {
+        if tried >= SEEDS as usize && unseen_consumer_events(&sum).is_empty() {
+            break;
+        }
         for faults in [FaultMix::Network, FaultMix::Crash, FaultMix::All] {
             let plan = StreamPlan { seed, faults, mutant: None };
             let outcome = run_stream(plan, false);
@@ -91,7 +95,12 @@ fn runs_exercise_consumers_without_violation() {
             sum.add(&outcome.counts);
         }
     }
-    for (label, count) in [
+    let unseen = unseen_consumer_events(&sum);
+    assert!(unseen.is_empty(), "no {unseen:?} in {sum:?}");
+}
+
+fn unseen_consumer_events(sum: &Counters) -> Vec<&'static str> {
+    let counts = [
         ("retained jobs", sum.retained_jobs),
         ("acknowledgements by a former owner", sum.retained_acks),
         ("expired records", sum.expired_records),
@@ -105,9 +114,8 @@ fn runs_exercise_consumers_without_violation() {
         ("dead letters", sum.dead_letters),
         ("skipped backlogs", sum.skipped),
         ("discarded backlogs", sum.discarded),
-    ] {
-        assert!(count > 0, "no {label} in {sum:?}");
-    }
+    ];
+    counts.into_iter().filter(|(_, count)| *count == 0).map(|(label, _)| label).collect()
 }
 
 /// Redis loses the read of a message whose call is overdue, and the session then reads it again.
