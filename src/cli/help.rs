@@ -190,6 +190,7 @@ pub(super) mod tests {
             pages.extend(docs.join(folder).read_dir().unwrap().map(|entry| entry.unwrap().path()));
         }
         let text: String = pages.iter().map(|page| std::fs::read_to_string(page).unwrap()).collect();
+        let text = text.replace("\\\n", " ");
         let commands: Vec<&str> = text.lines().filter(|line| line.starts_with("rsc ")).collect();
         assert!(commands.len() > 50, "only {} commands found", commands.len());
         for command in commands {

@@ -20,9 +20,9 @@ spec:
       labels:
         app.kubernetes.io/name: billing
     spec:
-      # --handler-timeout (15 s), 10 s to leave the group, 20 s for the running publish requests,
+      # --handler-timeout (20 s), 10 s to leave the group, 20 s for the running publish requests,
       # and 10 s for the application.
-      terminationGracePeriodSeconds: 55
+      terminationGracePeriodSeconds: 60
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext:
@@ -59,7 +59,7 @@ spec:
             # A running request finishes during a rollout, and only its own key waits for it.
             - --handoff-wait=1s
             # For long jobs, raise this together with terminationGracePeriodSeconds.
-            - --handler-timeout=15s
+            - --handler-timeout=20s
             - --status-listen=0.0.0.0:9100
           # The application's .env file from `rsc init`.
           envFrom:

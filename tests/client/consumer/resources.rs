@@ -28,7 +28,8 @@ async fn watches_256_shards_with_three_connections() {
     .await;
     add_messages(&redis, 256, 256..768).await;
     log.wait_for_messages(512).await;
-    assert_eq!(redis.client_ports("rsc-consumer").await.len(), 3);
+    wait_until("three connections are open", async || redis.client_ports("rsc-consumer").await.len() == 3)
+        .await;
 }
 
 /// Two of the consumers read the same shard in different groups.

@@ -39,7 +39,8 @@ pub struct ConsumerArguments {
     /// crash [default: host name plus a random suffix]
     #[arg(long, value_name = "ID", help_heading = CONSUMING)]
     member_id: Option<String>,
-    /// After a crash, keep the shards until the lease ends; use it if a handler's work can outlive the process
+    /// After a crash, keep the shards until the lease ends, as the sidecar always does; use it if a
+    /// handler's work can outlive the process
     #[arg(long, help_heading = CONSUMING)]
     pub no_will: bool,
     /// Move a message to STREAM:GROUP:dlq once it has been failing for this long, such as 1h

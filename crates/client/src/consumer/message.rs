@@ -201,7 +201,7 @@ impl Message {
         std::str::from_utf8(self.entry.reserved(envelope::TRACESTATE)?).ok()
     }
 
-    /// Returns the error of the previous attempt. Its text does not survive a handoff.
+    /// Returns the error of the previous attempt. After a shard has moved, it can be shortened or missing.
     #[must_use]
     pub fn last_error(&self) -> Option<&str> {
         self.last_error.as_deref()

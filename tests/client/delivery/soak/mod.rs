@@ -207,7 +207,7 @@ impl Soak {
 /// Runs one round of events for every 15 of `SOAK_MINUTES`. Writes [`REPORT`] and [`WAITS`].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes half an hour: make soak"]
-async fn healthy_keys_keep_flowing_without_an_operator() {
+async fn healthy_keys_keep_flowing() {
     let minutes: u64 = std::env::var("SOAK_MINUTES").map_or(30, |text| text.parse().unwrap());
     assert!(minutes <= MAX_MINUTES, "SOAK_MINUTES is above {MAX_MINUTES}");
     let root = tempfile::tempdir().unwrap().keep();
