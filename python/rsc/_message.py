@@ -243,7 +243,7 @@ class Message:
 
     @property
     def last_error(self) -> str | None:
-        """The error of the previous attempt. After a shard has moved, it can be shortened or missing."""
+        """The error of the previous attempt. It can be shortened or missing after a shard moves."""
         return self._raw.last_error()
 
     @property
