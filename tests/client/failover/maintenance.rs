@@ -128,6 +128,8 @@ async fn every_sentinel_can_lead_a_plain_failover() {
     for sentinel in [0, 1, 2].repeat(2) {
         trial.fail_over(sentinel).await;
         trial.wait_for_replicas().await;
+        wait_until("the sentinels are up to date", async || trial.production.sentinels_know_both_replicas())
+            .await;
     }
     trial.finish().await;
 }

@@ -1,7 +1,7 @@
 //! A replica that confirms every write, but late (protocol: "Replicas").
 
 use std::io::{self, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -15,39 +15,47 @@ use crate::support::{EventLog, consumer_builder, ms, number, wait_until_acked};
 /// More than a health probe waits, and than a quarter of a client's command timeout.
 const DELAY: Duration = ms(600);
 
-/// Connects the next client of the returned port to `master`, and delays what that client sends.
-fn delay_one_connection(master: u16) -> u16 {
+/// Connects the clients of the returned port to `master`, and delays what they send.
+///
+/// A replica of Redis 8 opens a second connection for its first copy of the data.
+fn delay_connections(master: u16) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
-    thread::spawn(move || -> io::Result<()> {
-        let (mut replica, _) = listener.accept()?;
-        let mut master = TcpStream::connect(("127.0.0.1", master))?;
-        let mut from_master = master.try_clone()?;
-        let mut to_replica = replica.try_clone()?;
-        thread::spawn(move || io::copy(&mut from_master, &mut to_replica));
-        let (sender, delayed) = mpsc::channel::<(Instant, Vec<u8>)>();
-        thread::spawn(move || {
-            delayed.iter().try_for_each(|(due, bytes)| {
-                thread::sleep(due.saturating_duration_since(Instant::now()));
-                master.write_all(&bytes)
-            })
-        });
-        let mut buffer = [0; 4_096];
-        loop {
-            let count = replica.read(&mut buffer)?;
-            if count == 0 || sender.send((Instant::now() + DELAY, buffer[..count].to_vec())).is_err() {
-                return Ok(());
-            }
+    thread::spawn(move || {
+        for replica in listener.incoming().flatten() {
+            thread::spawn(move || forward_late(replica, master));
         }
     });
     port
+}
+
+fn forward_late(mut replica: TcpStream, master: u16) -> io::Result<()> {
+    let mut master = TcpStream::connect(("127.0.0.1", master))?;
+    let mut from_master = master.try_clone()?;
+    let mut to_replica = replica.try_clone()?;
+    thread::spawn(move || io::copy(&mut from_master, &mut to_replica));
+    let (sender, delayed) = mpsc::channel::<(Instant, Vec<u8>)>();
+    thread::spawn(move || {
+        for (due, bytes) in delayed {
+            thread::sleep(due.saturating_duration_since(Instant::now()));
+            master.write_all(&bytes)?;
+        }
+        master.shutdown(Shutdown::Both)
+    });
+    let mut buffer = [0; 4_096];
+    loop {
+        let count = replica.read(&mut buffer)?;
+        if count == 0 || sender.send((Instant::now() + DELAY, buffer[..count].to_vec())).is_err() {
+            return Ok(());
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_writer_waits_for_it_and_health_names_it() {
     let master = RedisServer::start();
     let replica = RedisServer::start();
-    replica.exec(&["REPLICAOF", "127.0.0.1", &delay_one_connection(master.port()).to_string()]);
+    replica.exec(&["REPLICAOF", "127.0.0.1", &delay_connections(master.port()).to_string()]);
     master.write_replicated(&["INCR", "marker"], 1);
     master.write_replicated(&["INCR", "marker"], 1);
     Stream::create(&Daemon::redis(&master).long_lease().start().api(), "orders", 1, &["g"]).await;

@@ -243,6 +243,17 @@ impl Production {
         if reply.trim() == "OK" { Ok(()) } else { Err(reply) }
     }
 
+    /// Returns whether every sentinel has seen both replicas in that role.
+    ///
+    /// A sentinel that still remembers a replica as a master demotes it at once if another one promotes it.
+    pub(crate) fn sentinels_know_both_replicas(&self) -> bool {
+        self.sentinel_ports.iter().all(|port| {
+            let reply = self.redis_cli(*port, "default", "ADMIN_PASSWORD", &["SENTINEL", "REPLICAS", "rsc"]);
+            reply.matches("role-reported\nslave\n").count() == 2
+                && reply.matches("master-link-status\nok\n").count() == 2
+        })
+    }
+
     /// Returns a Redis server's `INFO`, which has no fields while the server is down.
     fn info(&self, index: usize) -> Variables {
         let text = self.redis_cli(self.redis_ports[index], "admin", &self.admin_password(), &["INFO"]);
