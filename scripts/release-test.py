@@ -53,7 +53,8 @@ def test_environment_has_no_compiler():
 
 def test_checksums_match():
     files = [path for path in RELEASE.iterdir() if path.suffix != ".sha256"]
-    assert len(files) == 4
+    # The archive, two wheels, and the Node package with the one for its binary.
+    assert len(files) == 5
     for file in files:
         digest = hashlib.sha256(file.read_bytes()).hexdigest()
         assert Path(f"{file}.sha256").read_text().split() == [digest, file.name]
