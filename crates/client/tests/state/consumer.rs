@@ -405,6 +405,18 @@ fn leaving_member_terminates_when_unknown_or_expired() {
     );
 }
 
+/// A process that was paused can find the response before it notices that the join has timed out.
+#[test]
+fn response_that_arrives_after_its_own_lease_starts_nothing() {
+    let mut consumer = consumer();
+    let join = sent(&consumer.handle(at(0.0), Event::Tick)).expect("joins immediately");
+
+    let actions = consumer.handle(at(15.0), respond(&join, Status::Ok, 5, 10, &[1]));
+
+    assert!(started(&actions).is_empty(), "{actions:?}");
+    assert_eq!(sent(&actions).expect("joins again").member_epoch, HeartbeatEpoch::JOIN);
+}
+
 #[test]
 fn retries_failed_request_and_keeps_lease() {
     let mut consumer = member(&[1]);

@@ -351,6 +351,10 @@ impl ConsumerState {
     ) {
         self.renew_lease(now, request, response);
         if self.phase != Phase::Leaving {
+            // A process that was paused can get the response when its shards have new owners.
+            if self.lease.is_expired(now) {
+                return self.lose_membership(now, actions);
+            }
             self.phase = Phase::Member;
             let changes = self.shards.apply(&response.assignment.assigned_shards, &request.reported);
             self.restart_long_poll(now, request, response, &changes);
