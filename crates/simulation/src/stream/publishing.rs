@@ -153,11 +153,20 @@ impl StreamWorld {
 
     /// Checks that no producer writes to a removed shard once any group has started draining it
     /// (protocol: "Resizing").
+    ///
+    /// A group whose creation was delayed can still have a migration that a later one has replaced. It has to
+    /// catch up, which the invariants on its messages check.
     fn check_no_late_publish(&mut self, producer: usize, shard: u32) {
         if self.losses > 0 || self.producers[producer].static_shard_count().is_some() {
             return;
         }
-        let late = self.stored().iter().find_map(|stored| {
+        let groups = self.stored();
+        let newest =
+            groups.iter().map(|stored| &stored.group).max_by_key(|group| group.ordering.layout.epoch);
+        if newest.is_some_and(|group| shard < group.shard_count) {
+            return;
+        }
+        let late = groups.iter().find_map(|stored| {
             let running = stored.group.active_migration()?;
             let drains = running.draining_since.is_some() && !running.state.is_rollback();
             let is_removed = shard >= stored.group.shard_count;

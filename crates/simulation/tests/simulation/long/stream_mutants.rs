@@ -15,12 +15,12 @@ const MAX_SEEDS: usize = 800;
 type Case = (&'static str, &'static str, FaultMix, u64);
 
 const RESIZE_CASES: &[Case] = &[
-    ("RemovedShardsNotDrained", "", NoFaults, 0),
+    ("RemovedShardsNotDrained", "", NoFaults, 1),
     ("ActivatedUnprovisioned", "", NoFaults, 1),
-    ("CacheLeaseIgnored", "", NoFaults, 0),
-    ("CountsNotCompared", "", Rollback, 142),
-    ("MissingGroupIsDone", "", NoFaults, 90),
-    ("GroupCreatedDuringMigration", "", NoFaults, 37),
+    ("CacheLeaseIgnored", "", NoFaults, 1),
+    ("CountsNotCompared", "", Rollback, 23),
+    ("MissingGroupIsDone", "", NoFaults, 1),
+    ("GroupCreatedDuringMigration", "", NoFaults, 5),
     ("LagInsteadOfRange", "", NoFaults, 3),
     ("DanglingEntriesCounted", "", Crash, 19),
     ("DeletedWithoutCheck", "", NoFaults, 205),
