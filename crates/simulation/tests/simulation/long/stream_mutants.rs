@@ -22,10 +22,10 @@ const RESIZE_CASES: &[Case] = &[
     ("MissingGroupIsDone", "", NoFaults, 1),
     ("GroupCreatedDuringMigration", "", NoFaults, 5),
     ("LagInsteadOfRange", "", NoFaults, 3),
-    ("DanglingEntriesCounted", "", Crash, 19),
-    ("DeletedWithoutCheck", "", NoFaults, 205),
-    ("StaleDrainCheckUsed", "", NoFaults, 11),
-    ("MissingMetadataIgnored", "", Rollback, 42),
+    ("DanglingEntriesCounted", "", Crash, 23),
+    ("DeletedWithoutCheck", "", NoFaults, 9),
+    ("StaleDrainCheckUsed", "", NoFaults, 1),
+    ("MissingMetadataIgnored", "", Rollback, 44),
 ];
 
 const ROUTING_LEASE_CASES: &[Case] = &[
