@@ -86,6 +86,10 @@ fn span_of_batch(messages: &[Message]) -> Span {
 }
 
 fn link(span: &Span, message: &Message) {
+    // Searching the envelope is the handler thread's first access to that memory, which makes it slow.
+    if span.is_disabled() {
+        return;
+    }
     if let Some(traceparent) = message.traceparent() {
         trace_context::link(span, traceparent, message.tracestate());
     }
