@@ -281,9 +281,9 @@ pub(super) async fn new_migration(
 async fn prepare(resizes: &Resizes, prefix: &str, groups: &[Group], spec: MigrationSpec) -> Result<String> {
     let id = spec.resharding_id.clone();
     let now = resizes.storage.redis_time(prefix).await?;
+    let step = MigrationStep::prepare(&spec, groups, false);
     for group in groups {
-        let step = MigrationStep::Prepare { spec: Box::new(spec.clone()), catch_up: false };
-        if let Err(error) = commit_step(&resizes.actors, &group.key, &id, step).await {
+        if let Err(error) = commit_step(&resizes.actors, &group.key, &id, step.clone()).await {
             let is_undone = undo_prepare(&resizes.actors, groups, &id, now, &error).await;
             let in_doubt = (!is_undone).then(|| InDoubt::ResizeStart(prefix.to_owned()));
             return Err(error.with_in_doubt(in_doubt));

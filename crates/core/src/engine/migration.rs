@@ -24,9 +24,9 @@ pub(crate) fn apply(txn: &mut GroupTxn<'_>, id: &str, step: &MigrationStep) -> R
     let result = match step {
         _ if txn.group.is_correcting() => Err(StepError::Correcting),
         _ if txn.group.provisioning_pending => Err(StepError::GroupNotReady),
-        MigrationStep::Prepare { spec, catch_up } => {
+        MigrationStep::Prepare { spec, catch_up, draining } => {
             check_running(txn, spec, *catch_up)?;
-            prepare(txn, spec, *catch_up)
+            prepare(txn, spec, *catch_up, draining)
         }
         MigrationStep::Provisioned => provisioned(txn, id),
         MigrationStep::Activate => activate(txn, id),
@@ -95,7 +95,7 @@ fn is_older(migration: &Migration, spec: &MigrationSpec) -> bool {
 }
 
 /// Adds the migration to the group and makes it the running one.
-fn prepare(txn: &mut GroupTxn<'_>, spec: &MigrationSpec, catch_up: bool) -> Applied {
+fn prepare(txn: &mut GroupTxn<'_>, spec: &MigrationSpec, catch_up: bool, others_drain: &ShardSet) -> Applied {
     let id = &spec.resharding_id;
     let now = txn.now;
     let running = txn.group.active_migration();
@@ -104,8 +104,12 @@ fn prepare(txn: &mut GroupTxn<'_>, spec: &MigrationSpec, catch_up: bool) -> Appl
     }
     // An older migration is still running if it only drains, or if this group lost writes. Inherit
     // its removed shards, including retired ones, whose final drain check has not run.
-    let draining = running.map(Migration::removed).unwrap_or_default();
+    let mut draining = running.map(Migration::removed).unwrap_or_default();
     let inherits_shards = !draining.is_empty();
+    // A group that lost the whole older migration may have messages in its shards too. Without those
+    // shards in the read set, its watermark would pass the messages.
+    draining.extend(others_drain.iter().filter(|shard| *shard >= txn.group.shard_count));
+    let has_removed_shards = !draining.is_empty();
     if !catch_up && txn.group.migration(id).is_some() {
         return Err(StepError::DuplicateId);
     }
@@ -137,7 +141,7 @@ fn prepare(txn: &mut GroupTxn<'_>, spec: &MigrationSpec, catch_up: bool) -> Appl
     txn.group.migrations.insert(id.clone(), migration);
     txn.group.active_resharding_id = Some(id.clone());
     prune_finished(txn);
-    if inherits_shards {
+    if has_removed_shards {
         txn.change_read_set();
     }
     Ok(true)

@@ -121,6 +121,9 @@ pub enum MigrationStep {
         spec: Box<MigrationSpec>,
         /// Another group already has this migration, so it replaces an older running one.
         catch_up: bool,
+        /// The removed shards that any group of the stream still reads. This group may have lost the
+        /// migration that removed them.
+        draining: ShardSet,
     },
     /// Notes that the Redis consumer group exists on every shard.
     Provisioned,
@@ -152,6 +155,14 @@ pub enum MigrationStep {
 }
 
 impl MigrationStep {
+    /// Returns the [`Prepare`](Self::Prepare) step for each of a stream's `groups`.
+    #[must_use]
+    pub fn prepare(spec: &MigrationSpec, groups: &[Group], catch_up: bool) -> Self {
+        let running = groups.iter().filter_map(Group::active_migration);
+        let draining = running.flat_map(|migration| migration.draining().iter()).collect();
+        MigrationStep::Prepare { spec: Box::new(spec.clone()), catch_up, draining }
+    }
+
     /// Returns the step's name for logs and errors.
     #[must_use]
     pub fn name(&self) -> &'static str {

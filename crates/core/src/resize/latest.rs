@@ -61,10 +61,6 @@ impl LatestMigration {
         Action::Step { group: group.key.clone(), resharding_id: self.id().to_owned(), step }
     }
 
-    pub(crate) fn prepare(&self, group: &Group) -> Action {
-        self.step(group, MigrationStep::Prepare { spec: Box::new(self.spec.clone()), catch_up: true })
-    }
-
     /// Returns all shards of the old count, the new count and every group's read set.
     pub(crate) fn every_shard(&self, groups: &[Group]) -> ShardSet {
         let max_count = self.spec.from_shard_count.max(self.spec.to_shard_count);
@@ -108,7 +104,7 @@ impl LatestMigration {
 
     pub(crate) fn prepare_missing(&self, groups: &[Group]) -> Vec<Action> {
         let missing = groups.iter().filter(|group| self.progress_in(group).is_none());
-        missing.map(|group| self.prepare(group)).collect()
+        missing.map(|group| self.step(group, MigrationStep::prepare(&self.spec, groups, true))).collect()
     }
 
     /// Extends the read sets to the largest shard count of any group.

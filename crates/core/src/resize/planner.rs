@@ -90,7 +90,7 @@ fn plan_repair(view: &StreamView<'_>, latest: Option<&LatestMigration>, newest: 
     let prepare = |group: &Group| Action::Step {
         group: group.key.clone(),
         resharding_id: spec.resharding_id.clone(),
-        step: MigrationStep::Prepare { spec: Box::new(spec.clone()), catch_up: true },
+        step: MigrationStep::prepare(&spec, view.groups, true),
     };
     Plan::run(view.groups.iter().map(prepare).collect())
 }

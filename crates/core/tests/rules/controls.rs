@@ -62,7 +62,7 @@ fn prepare_named(fixture: &mut Fixture, id: &str, to_shard_count: u32) -> Option
         repairs: false,
         layouts: Layouts::new(group.shard_count, to_shard_count, group.ordering.layout.epoch + 2),
     };
-    let step = MigrationStep::Prepare { spec: spec.into(), catch_up: false };
+    let step = MigrationStep::prepare(&spec, &[], false);
     rejection(fixture, Command::Migrate { resharding_id: id.into(), step })
 }
 

@@ -231,7 +231,7 @@ impl StreamWorld {
                 let prepare = |group: &Group| Action::Step {
                     group: group.key.clone(),
                     resharding_id: spec.resharding_id.clone(),
-                    step: MigrationStep::Prepare { spec: Box::new(spec.clone()), catch_up: false },
+                    step: MigrationStep::prepare(&spec, groups, false),
                 };
                 Ok(groups.iter().map(prepare).collect())
             }

@@ -125,6 +125,44 @@ fn inherits_draining_shards_of_older_migration() {
     assert_eq!(stream.states(&newer), [Some(MigrationState::Deprecated); 3]);
 }
 
+/// Returns a stream that went from 2 to 5 shards and back, and whose shards 2 to 4 still have messages. Also
+/// returns the checkpoint of the group search from before that.
+fn draining_after_rollback() -> (Stream, usize) {
+    let mut stream = Stream::new(2, &THREE_GROUPS);
+    let checkpoint = stream.groups[2].checkpoint();
+    let older = stream.scale(5);
+    stream.traffic();
+    stream.roll_back(&older).unwrap();
+    stream.drive();
+    stream.advance(ROUTING_WAIT);
+    stream.drive();
+    assert_eq!((stream.counts(), stream.read_sets()), (vec![2; 3], vec![vec![0, 1, 2, 3, 4]; 3]));
+    (stream, checkpoint)
+}
+
+/// Without those shards, the group's watermark would pass their messages.
+#[test]
+fn group_that_lost_a_whole_drain_reads_it_before_the_next_layout() {
+    for is_rolled_back in [false, true] {
+        let (mut stream, checkpoint) = draining_after_rollback();
+        let newer = stream.scale(3);
+        if is_rolled_back {
+            stream.roll_back(&newer).unwrap();
+        }
+        stream.groups[2].lose_writes_since(checkpoint);
+        assert_eq!(stream.read_sets()[2], [0, 1]);
+
+        let lost_layout = stream.groups[2].group().ordering.layout;
+        let mut driver = Driver::default();
+        while stream.groups[2].group().ordering.layout == lost_layout {
+            driver.step(&mut stream).unwrap();
+        }
+        assert_eq!(stream.read_sets()[2], [0, 1, 2, 3, 4], "rolled back: {is_rolled_back}");
+        run_with_traffic(&mut stream, &mut driver, 500);
+        stream.assert_settled(if is_rolled_back { 2 } else { 3 });
+    }
+}
+
 #[test]
 fn rollback_keeps_inherited_shards() {
     let (mut stream, _) = prepared_with_groups(&THREE_GROUPS, 5, 3, Retire::Keep);
@@ -204,7 +242,7 @@ fn ignores_migration_cancelled_before_publishing() {
     stream.lose_writes(1, 100);
     let mut spec = stream.spec(8);
     spec.from_shard_count = 4;
-    let prepare = MigrationStep::Prepare { spec: Box::new(spec.clone()), catch_up: false };
+    let prepare = MigrationStep::prepare(&spec, &[], false);
     stream.step_in(1, &spec.resharding_id, prepare.clone()).unwrap();
     let rejected = stream.step_in(0, &spec.resharding_id, prepare);
     assert_eq!(rejected, Err(ErrorCode::ActiveMigrationExists));

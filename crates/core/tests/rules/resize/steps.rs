@@ -9,7 +9,7 @@ use rsc_protocol::resize::MigrationState;
 use rsc_protocol::{Epoch, ErrorCode, MetadataVersion};
 
 fn prepare(spec: &MigrationSpec, compare: bool) -> MigrationStep {
-    MigrationStep::Prepare { spec: Box::new(spec.clone()), catch_up: compare }
+    MigrationStep::prepare(spec, &[], compare)
 }
 
 /// A migration from 2 to 4 shards, prepared in both groups.

@@ -28,7 +28,7 @@ fn resize(fixture: &mut Fixture, to_shard_count: u32, epoch: u64) {
         repairs: false,
     };
     let migrate = |step| Command::Migrate { resharding_id: id.clone(), step };
-    fixture.run(&[migrate(MigrationStep::Prepare { spec: spec.into(), catch_up: false })]);
+    fixture.run(&[migrate(MigrationStep::prepare(&spec, &[], false))]);
     fixture.run(
         &[MigrationStep::Provisioned, MigrationStep::Activate, MigrationStep::Fenced(epoch)].map(migrate),
     );

@@ -287,9 +287,9 @@ impl Stream {
     /// Prepares a migration in all groups, or in none.
     pub fn prepare(&mut self, spec: &MigrationSpec) -> Result<(), ErrorCode> {
         let keys: Vec<GroupKey> = self.groups.iter().map(|fixture| fixture.key.clone()).collect();
+        let step = MigrationStep::prepare(spec, &self.loaded(), false);
         for key in &keys {
-            let step = MigrationStep::Prepare { spec: Box::new(spec.clone()), catch_up: false };
-            if let Err((code, _)) = self.step(key, &spec.resharding_id, step) {
+            if let Err((code, _)) = self.step(key, &spec.resharding_id, step.clone()) {
                 let note = Box::new(self.rollback_note());
                 for key in &keys {
                     let step =
