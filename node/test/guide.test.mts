@@ -51,7 +51,7 @@ before(async () => {
   for (const guide of ["node", "failures", "long-jobs", "shutdown", "crashes", "batches"]) {
     for (const [index, code] of (await readExamples(guide)).entries()) {
       // Another program may be using the example's port.
-      await writeFile(`build/guide/${guide}-${index}.mts`, code.replace("listen(9100,", "listen(0,"));
+      await writeFile(`build/guide/${guide}-${index}.mts`, code.replace("listen(9100", 'listen(0, "127.0.0.1"'));
     }
   }
   // The examples of each of these guides form one program.
@@ -111,9 +111,11 @@ test("the webhook guide disables a dead endpoint and resends its events", async 
   let isUp = false;
   const delivered: unknown[] = [];
   const url = await serve(context, async (request, response) => {
+    if (request.method === "GET") return response.end();
     const event = await json(request);
     if (isUp) delivered.push(event);
-    response.writeHead(isUp ? 200 : 503).end();
+    // Following the redirect would lose the event.
+    response.writeHead(isUp ? 200 : 302, { location: "/" }).end();
   });
 
   await using deployment = await Deployment.start();
@@ -132,7 +134,7 @@ test("the webhook guide disables a dead endpoint and resends its events", async 
 
   const child = spawn(process.execPath, ["build/guide/dispatcher.mjs"], { stdio: "ignore" });
   context.after(() => child.kill("SIGKILL"));
-  await waitFor(async () => /^2 events are waiting.*503/.test(await guide.describe("acme")));
+  await waitFor(async () => /^2 events are waiting.*302/.test(await guide.describe("acme")));
   await guide.disableIfDead("acme");
   await waitFor(async () => `${await guide.failedEvents("acme")}` === "25,13,0");
   isUp = true;

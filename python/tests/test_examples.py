@@ -28,6 +28,7 @@ BATCHES = "docs/guides/batches.md"
 CRASHES = "docs/guides/crashes.md"
 FAILURES = "docs/guides/failures.md"
 LONG_JOBS = "docs/guides/long-jobs.md"
+PRODUCTION = "docs/production.md"
 SHUTDOWN = "docs/guides/shutdown.md"
 WEBHOOKS = "docs/guides/webhooks.md"
 
@@ -52,6 +53,11 @@ def serve(servers: Servers, answer: Callable[[BaseHTTPRequestHandler, Any], int]
         def do_POST(self) -> None:
             body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
             self.send_response(answer(self, body))
+            self.send_header("Location", "/")  # for a status that redirects
+            self.end_headers()
+
+        def do_GET(self) -> None:
+            self.send_response(200)
             self.end_headers()
 
         def do_PUT(self) -> None:
@@ -188,7 +194,7 @@ def test_webhook_guide_disables_a_dead_endpoint_and_resends_its_events(
 
     def answer(_request: BaseHTTPRequestHandler, event: object) -> int:
         if not is_up.is_set():
-            return 503
+            return 302  # following it would lose the event
         delivered.append(event)
         return 200
 
@@ -205,7 +211,7 @@ def test_webhook_guide_disables_a_dead_endpoint_and_resends_its_events(
     assert guide["describe"]("acme") == "The status is not available."
 
     dispatcher = start(servers, f"{source}dispatch()", stream)
-    wait_until(lambda: re.match("2 events are waiting.*503", guide["describe"]("acme")))
+    wait_until(lambda: re.match("2 events are waiting.*302", guide["describe"]("acme")))
     guide["disable_if_dead"]("acme")
     wait_until(lambda: guide["failed_events"]("acme") == [25, 13, 0])
     is_up.set()
@@ -308,6 +314,23 @@ def test_crashes_guide_repeats_a_charge_with_the_same_idempotency_key(
     start(servers, source, stream)
     assert keys.get(timeout=45) == "payment-1"
     wait_until(stream.is_consumed)
+
+
+def test_production_guide_sends_an_idempotency_key(
+    servers: Servers, new_stream: Callable[..., Stream]
+) -> None:
+    keys: list[str] = []
+
+    def answer(request: BaseHTTPRequestHandler, _order: object) -> int:
+        keys.append(request.headers["Idempotency-Key"])
+        return 204
+
+    stream = new_stream(group="billing")
+    publish_one(stream, "alice", {"id": "order-1"})
+    source = snippet(PRODUCTION, 0).replace("https://billing.example", serve(servers, answer))
+    start(servers, source, stream)
+    wait_until(stream.is_consumed)
+    assert set(keys) == {"order-1"}
 
 
 def test_batches_guide_handles_its_order(
