@@ -381,10 +381,14 @@ async fn handles_the_highest_id_and_escapes_its_output() {
     fixture.redis.exec(&["XADD", "orders:0", &id, "rsc-key", key]);
     let mut consumer = fixture.consume(&["--member-id", "m\u{202e}", "--max-retry-delay", "50ms"]);
     wait_until("the message is handled", async || fixture.events("handled").len() == 1).await;
-    // On Redis 6.2, the permission checks at startup also count as failed calls.
+    // On Redis 6.2, each of the periodic permission checks counts as one failed call of both commands.
     let failed_pending_reads = || {
-        let statistics = &fixture.redis.info("commandstats").unwrap()["cmdstat_xpending"];
-        statistics.split_once("failed_calls=").unwrap().1.to_owned()
+        let statistics = fixture.redis.info("commandstats").unwrap();
+        let failed_calls = |name: &str| -> i64 {
+            let count = statistics.get(name).and_then(|line| line.split_once("failed_calls="));
+            count.map_or(0, |(_, count)| count.parse().unwrap())
+        };
+        failed_calls("cmdstat_xpending") - failed_calls("cmdstat_xclaim")
     };
     let failed_at_startup = failed_pending_reads();
     let reads = || fixture.redis.call_count("xreadgroup") + fixture.redis.call_count("xread");
