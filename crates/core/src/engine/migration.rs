@@ -24,9 +24,9 @@ pub(crate) fn apply(txn: &mut GroupTxn<'_>, id: &str, step: &MigrationStep) -> R
     let result = match step {
         _ if txn.group.is_correcting() => Err(StepError::Correcting),
         _ if txn.group.provisioning_pending => Err(StepError::GroupNotReady),
-        MigrationStep::Prepare { spec, catch_up, draining } => {
+        MigrationStep::Prepare { spec, catch_up, older_shards } => {
             check_running(txn, spec, *catch_up)?;
-            prepare(txn, spec, *catch_up, draining)
+            prepare(txn, spec, *catch_up, older_shards)
         }
         MigrationStep::Provisioned => provisioned(txn, id),
         MigrationStep::Activate => activate(txn, id),
@@ -95,7 +95,7 @@ fn is_older(migration: &Migration, spec: &MigrationSpec) -> bool {
 }
 
 /// Adds the migration to the group and makes it the running one.
-fn prepare(txn: &mut GroupTxn<'_>, spec: &MigrationSpec, catch_up: bool, others_drain: &ShardSet) -> Applied {
+fn prepare(txn: &mut GroupTxn<'_>, spec: &MigrationSpec, catch_up: bool, older_shards: &ShardSet) -> Applied {
     let id = &spec.resharding_id;
     let now = txn.now;
     let running = txn.group.active_migration();
@@ -108,7 +108,7 @@ fn prepare(txn: &mut GroupTxn<'_>, spec: &MigrationSpec, catch_up: bool, others_
     let inherits_shards = !draining.is_empty();
     // A group that lost the whole older migration may have messages in its shards too. Without those
     // shards in the read set, its watermark would pass the messages.
-    draining.extend(others_drain.iter().filter(|shard| *shard >= txn.group.shard_count));
+    draining.extend(older_shards.iter().filter(|shard| *shard >= txn.group.shard_count));
     let has_removed_shards = !draining.is_empty();
     if !catch_up && txn.group.migration(id).is_some() {
         return Err(StepError::DuplicateId);

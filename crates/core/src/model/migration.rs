@@ -121,9 +121,9 @@ pub enum MigrationStep {
         spec: Box<MigrationSpec>,
         /// Another group already has this migration, so it replaces an older running one.
         catch_up: bool,
-        /// The removed shards that any group of the stream still reads. This group may have lost the
-        /// migration that removed them.
-        draining: ShardSet,
+        /// The shards beyond both counts that any group of the stream still reads. This group may have lost
+        /// the migration that added or removed them.
+        older_shards: ShardSet,
     },
     /// Notes that the Redis consumer group exists on every shard.
     Provisioned,
@@ -158,9 +158,13 @@ impl MigrationStep {
     /// Returns the [`Prepare`](Self::Prepare) step for each of a stream's `groups`.
     #[must_use]
     pub fn prepare(spec: &MigrationSpec, groups: &[Group], catch_up: bool) -> Self {
-        let running = groups.iter().filter_map(Group::active_migration);
-        let draining = running.flat_map(|migration| migration.draining().iter()).collect();
-        MigrationStep::Prepare { spec: Box::new(spec.clone()), catch_up, draining }
+        // An activation or a rollback adds the shards of both counts by itself.
+        let max_count = spec.from_shard_count.max(spec.to_shard_count);
+        let mut older_shards = ShardSet::new();
+        for group in groups {
+            older_shards.extend(group.migration_read_set().iter().filter(|shard| *shard >= max_count));
+        }
+        MigrationStep::Prepare { spec: Box::new(spec.clone()), catch_up, older_shards }
     }
 
     /// Returns the step's name for logs and errors.

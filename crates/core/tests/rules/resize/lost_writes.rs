@@ -125,42 +125,83 @@ fn inherits_draining_shards_of_older_migration() {
     assert_eq!(stream.states(&newer), [Some(MigrationState::Deprecated); 3]);
 }
 
-/// Returns a stream that went from 2 to 5 shards and back, and whose shards 2 to 4 still have messages. Also
-/// returns the checkpoint of the group search from before that.
-fn draining_after_rollback() -> (Stream, usize) {
-    let mut stream = Stream::new(2, &THREE_GROUPS);
-    let checkpoint = stream.groups[2].checkpoint();
-    let older = stream.scale(5);
-    stream.traffic();
-    stream.roll_back(&older).unwrap();
-    stream.drive();
-    stream.advance(ROUTING_WAIT);
-    stream.drive();
-    assert_eq!((stream.counts(), stream.read_sets()), (vec![2; 3], vec![vec![0, 1, 2, 3, 4]; 3]));
-    (stream, checkpoint)
+/// A stream that went from 2 to 5 shards and back, and whose shards 2 to 4 still have messages.
+struct DrainingRollback {
+    stream: Stream,
+    /// The checkpoint of the group mail from before the resize.
+    mail_before_resize: usize,
+    /// The checkpoint of the group billing from when it had 5 shards.
+    billing_before_rollback: usize,
 }
 
-/// Without those shards, the group's watermark would pass their messages.
-#[test]
-fn group_that_lost_a_whole_drain_reads_it_before_the_next_layout() {
-    for is_rolled_back in [false, true] {
-        let (mut stream, checkpoint) = draining_after_rollback();
-        let newer = stream.scale(3);
-        if is_rolled_back {
-            stream.roll_back(&newer).unwrap();
-        }
-        stream.groups[2].lose_writes_since(checkpoint);
-        assert_eq!(stream.read_sets()[2], [0, 1]);
-
-        let lost_layout = stream.groups[2].group().ordering.layout;
-        let mut driver = Driver::default();
-        while stream.groups[2].group().ordering.layout == lost_layout {
-            driver.step(&mut stream).unwrap();
-        }
-        assert_eq!(stream.read_sets()[2], [0, 1, 2, 3, 4], "rolled back: {is_rolled_back}");
-        run_with_traffic(&mut stream, &mut driver, 500);
-        stream.assert_settled(if is_rolled_back { 2 } else { 3 });
+impl DrainingRollback {
+    fn new() -> Self {
+        let mut stream = Stream::new(2, &GROUPS);
+        let mail_before_resize = stream.groups[1].checkpoint();
+        let older = stream.scale(5);
+        stream.traffic();
+        let billing_before_rollback = stream.groups[0].checkpoint();
+        stream.roll_back(&older).unwrap();
+        stream.drive();
+        stream.advance(ROUTING_WAIT);
+        stream.drive();
+        assert_eq!((stream.counts(), stream.read_sets()), (vec![2; 2], vec![vec![0, 1, 2, 3, 4]; 2]));
+        DrainingRollback { stream, mail_before_resize, billing_before_rollback }
     }
+
+    fn lose_resize_in_mail(&mut self) {
+        self.stream.groups[1].lose_writes_since(self.mail_before_resize);
+        assert_eq!(self.stream.read_sets()[1], [0, 1]);
+    }
+
+    /// Asserts that mail reads all five shards when it publishes its next layout. Otherwise its watermark
+    /// would pass their messages.
+    fn assert_mail_catches_up(mut self, count: u32) {
+        let layout = |stream: &Stream| stream.groups[1].group().ordering.layout;
+        let lost_layout = layout(&self.stream);
+        let mut driver = Driver::default();
+        let has_published = (0..100).any(|_| {
+            driver.step(&mut self.stream).unwrap();
+            layout(&self.stream) != lost_layout
+        });
+        assert!(has_published);
+        assert_eq!(self.stream.read_sets()[1], [0, 1, 2, 3, 4]);
+        run_with_traffic(&mut self.stream, &mut driver, 500);
+        self.stream.assert_settled(count);
+    }
+}
+
+#[test]
+fn group_that_lost_a_whole_drain_reads_its_shards_in_the_next_resize() {
+    let mut case = DrainingRollback::new();
+    case.stream.scale(3);
+    case.lose_resize_in_mail();
+    case.assert_mail_catches_up(3);
+}
+
+#[test]
+fn group_that_lost_a_whole_drain_reads_its_shards_in_the_next_rollback() {
+    let mut case = DrainingRollback::new();
+    let newer = case.stream.scale(3);
+    case.stream.roll_back(&newer).unwrap();
+    case.lose_resize_in_mail();
+    case.assert_mail_catches_up(2);
+}
+
+#[test]
+fn group_that_lost_a_whole_drain_reads_the_shards_of_another_groups_stale_count() {
+    let mut case = DrainingRollback::new();
+    let newer = case.stream.scale(3);
+    case.stream.groups[0].lose_writes_since(case.billing_before_rollback);
+    let mut driver = Driver::default();
+    let is_prepared = (0..100).any(|_| {
+        driver.step(&mut case.stream).unwrap();
+        case.stream.states(&newer)[0].is_some()
+    });
+    assert!(is_prepared);
+    assert_eq!(case.stream.counts(), [5, 3]);
+    case.lose_resize_in_mail();
+    case.assert_mail_catches_up(3);
 }
 
 #[test]
@@ -284,6 +325,38 @@ mod exhaustive {
                         actions += 1;
                     }
                     assert!(actions > 10);
+                }
+            }
+        }
+    }
+
+    /// Loses writes of billing, makes `steps` steps, and loses writes of mail. No group may then have a layout
+    /// after that of the 5 shards unless it reads them.
+    fn lose_twice_during_drain(billing_writes: usize, steps: usize, mail_writes: usize) {
+        let mut stream = DrainingRollback::new().stream;
+        let five_shards = stream.groups[0].group().active_migration().unwrap().layouts.forward;
+        stream.scale(3);
+        stream.lose_writes(0, billing_writes);
+        let mut driver = Driver::default();
+        for step in 0..steps + 20 {
+            if step == steps {
+                stream.lose_writes(1, mail_writes);
+            }
+            // A step that was planned before the loss can be rejected.
+            driver.step(&mut stream).ok();
+            for group in stream.loaded() {
+                let is_past = group.ordering.layout.epoch > five_shards.epoch;
+                assert!(!is_past || group.read_set().len() == 5, "{billing_writes}, {steps}, {mail_writes}");
+            }
+        }
+    }
+
+    #[test]
+    fn no_layout_passes_unread_shards_after_two_losses() {
+        for billing_writes in 0..14 {
+            for steps in 0..6 {
+                for mail_writes in 0..14 {
+                    lose_twice_during_drain(billing_writes, steps, mail_writes);
                 }
             }
         }
