@@ -51,7 +51,10 @@ before(async () => {
   for (const guide of ["node", "failures", "long-jobs", "shutdown", "crashes", "batches"]) {
     for (const [index, code] of (await readExamples(guide)).entries()) {
       // Another program may be using the example's port.
-      await writeFile(`build/guide/${guide}-${index}.mts`, code.replace("listen(9100", 'listen(0, "127.0.0.1"'));
+      await writeFile(
+        `build/guide/${guide}-${index}.mts`,
+        code.replace("listen(9100", 'listen(0, "127.0.0.1"'),
+      );
     }
   }
   // The examples of each of these guides form one program.
