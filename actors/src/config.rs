@@ -20,7 +20,7 @@ pub struct CoordinatorSettings {
     /// Identifies this process in mutex tokens and in [`crate::ActorStatus`].
     pub instance_id: String,
     /// Heartbeat interval, lease, rebalance timeout, retention, member limit, routing cache lease.
-    pub timing: rsc_core::Settings,
+    pub timing: rsc_group_core::Settings,
     /// The leases that a group may set for itself, in milliseconds.
     pub group_lease_ms: RangeInclusive<u64>,
     /// Minimum time between maintenance ticks of a group.
@@ -74,7 +74,7 @@ impl CoordinatorSettings {
     pub fn new(instance_id: impl Into<String>) -> Self {
         CoordinatorSettings {
             instance_id: instance_id.into(),
-            timing: rsc_core::Settings::default(),
+            timing: rsc_group_core::Settings::default(),
             group_lease_ms: 2_000..=300_000,
             tick_interval: Duration::from_secs(1),
             mutex_ttl: Duration::from_secs(5),
@@ -121,7 +121,7 @@ impl CoordinatorSettings {
     }
 
     /// Returns the lease of `group`, or the default if the group is not known.
-    pub fn lease_of(&self, group: Option<&rsc_core::Group>) -> Duration {
+    pub fn lease_of(&self, group: Option<&rsc_group_core::Group>) -> Duration {
         let own = group.and_then(|group| group.controls.member_lease_ttl_ms);
         own.map_or(self.lease(), Duration::from_millis)
     }

@@ -4,7 +4,7 @@ use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
 
-use rsc_core::{CommandError, LoadError};
+use rsc_group_core::{CommandError, LoadError};
 use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_store::{StoreError, unavailable_commands};
 

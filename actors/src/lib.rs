@@ -1,6 +1,6 @@
 //! One actor per consumer group, and a supervisor.
 //!
-//! [`Actors`] is the entry point. The protocol rules live in `rsc-core` (the *engine*), which does
+//! [`Actors`] is the entry point. The protocol rules live in `rsc-group-core` (the *engine*), which does
 //! no I/O, and the Redis scripts in `rsc-store`. This crate connects them. Redis is the source of
 //! truth, so any number of coordinator instances (*peers*) can serve the same group. Creation,
 //! resizing, stream data, lag and queries are in `rsc-coordinator`, which builds on this crate.

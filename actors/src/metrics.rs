@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
-use rsc_core::{DecisionStats, Violation};
+use rsc_group_core::{DecisionStats, Violation};
 use rsc_protocol::Status;
 use rsc_store::WriteOutcome;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use rsc_coordinator::GroupSnapshot;
-use rsc_core::{Group, Hold, Member, Violation};
+use rsc_group_core::{Group, Hold, Member, Violation};
 use rsc_protocol::ShardSet;
 use rsc_protocol::diagnostics::{
     Assignments, HoldRow, PendingRow, RevokeRow, ShardRow, ShardState, UnownedRow, ViolationRow,

@@ -1,7 +1,7 @@
 //! Predicts when members are fenced or expire and when holds end (protocol: "Shard handoff").
 
 use rsc_coordinator::GroupSnapshot;
-use rsc_core::{Group, Hold, Member};
+use rsc_group_core::{Group, Hold, Member};
 use rsc_protocol::Timestamp;
 
 /// A drain is not overdue before this much of its timeout remains, as in the `RscRebalanceStuck` alert.

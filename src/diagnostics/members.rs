@@ -1,7 +1,7 @@
 //! Builds the `/members` response.
 
 use rsc_coordinator::GroupSnapshot;
-use rsc_core::Member;
+use rsc_group_core::Member;
 use rsc_protocol::diagnostics::{GrantRow, MemberRow, Members, RevokingRow};
 use rsc_protocol::lag::GroupLag;
 

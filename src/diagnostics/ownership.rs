@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use rsc_cli::process::time::{ago, due};
 use rsc_coordinator::GroupSnapshot;
-use rsc_core::{Group, Member, Warning, WarningKind};
+use rsc_group_core::{Group, Member, Warning, WarningKind};
 use rsc_protocol::diagnostics::{HoldCause, ShardRow, ShardState};
 use rsc_protocol::problems::{Action, Problem, ProblemKind, Severity, capitalized, sentence};
 use rsc_protocol::{ShardSet, pluralize};

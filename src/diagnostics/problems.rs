@@ -3,7 +3,7 @@
 //! The metadata shows who reads which shard, and the lag sample shows whether that works.
 
 use rsc_coordinator::{CoordinatorError, GroupSnapshot};
-use rsc_core::Group;
+use rsc_group_core::Group;
 use rsc_protocol::lag::GroupLag;
 use rsc_protocol::problems::{Action, NextStep, Problem, ProblemKind, Severity, capitalized, sentence};
 use rsc_protocol::{ErrorCode, ShardSet, pluralize};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use rsc_coordinator::GroupSnapshot;
-use rsc_core::{Group, Hold, Member};
+use rsc_group_core::{Group, Hold, Member};
 use rsc_protocol::diagnostics::{ShardRow, ShardState};
 use rsc_protocol::retained::Record;
 use rsc_protocol::{ShardSet, Timestamp};

@@ -1,7 +1,7 @@
 //! Tests diagnostics for group states that are hard to reach through the API.
 
 use rsc_coordinator::GroupSnapshot;
-use rsc_core::{
+use rsc_group_core::{
     Grant, Group, Hold, HoldCause, LeaseState, Member, Revoking, Settings, ShardSet, UnconfirmedGrants,
     Warning, WarningKind, lifecycle,
 };
@@ -448,7 +448,7 @@ fn counts_in_flight_messages_per_goal() {
     join(&mut group, "a", &[]);
     // Shard 99 has been removed.
     for (shard, in_flight) in [(1, 3), (99, 4)] {
-        let revoking = rsc_core::Revoking { state: rsc_protocol::RevokingState::Draining, in_flight };
+        let revoking = rsc_group_core::Revoking { state: rsc_protocol::RevokingState::Draining, in_flight };
         member(&mut group, "a").revoking.insert(shard, revoking);
     }
     let reported = problems(&group);

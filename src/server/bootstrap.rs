@@ -113,7 +113,7 @@ pub(crate) fn coordinator_settings(config: &Config, instance_id: &str) -> Coordi
     let coordination = &config.coordination;
     CoordinatorSettings {
         instance_id: instance_id.to_owned(),
-        timing: rsc_core::Settings {
+        timing: rsc_group_core::Settings {
             heartbeat_interval_ms: millis(coordination.heartbeat_interval),
             member_lease_ttl_ms: millis(coordination.member_lease_ttl),
             rebalance_timeout_ms: millis(coordination.rebalance_timeout),
@@ -122,7 +122,7 @@ pub(crate) fn coordinator_settings(config: &Config, instance_id: &str) -> Coordi
             max_members_per_group: count(coordination.max_members_per_group),
             routing_cache_ttl_ms: millis(config.producer.routing_cache_ttl),
             publish_margin_ms: millis(config.producer.publish_margin),
-            ..rsc_core::Settings::default()
+            ..rsc_group_core::Settings::default()
         },
         group_lease_ms: millis(coordination.min_group_lease_ttl)..=millis(coordination.max_group_lease_ttl),
         tick_interval: coordination.tick_interval,
@@ -216,7 +216,7 @@ mod tests {
     #[test]
     fn default_timing_matches_core() {
         let settings = coordinator_settings(&Config::default(), "i");
-        assert_eq!(settings.timing, rsc_core::Settings::default());
+        assert_eq!(settings.timing, rsc_group_core::Settings::default());
         assert_eq!((settings.default_shard_count, settings.max_shard_count), (12, 10_000));
     }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use metrics::gauge;
 use moka::future::Cache;
 use rsc_coordinator::{Coordinator, GroupOverview, GroupSnapshot, MemoryUsage};
-use rsc_core::{Group, HoldCause, Member};
+use rsc_group_core::{Group, HoldCause, Member};
 use rsc_protocol::admin::{GroupState, MemberState};
 use rsc_protocol::diagnostics::ShardState;
 use rsc_protocol::lag::GroupLag;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix::{Actor, ActorContext, ActorFutureExt, AsyncContext, Context, Handler, SpawnHandle, WrapFuture};
-use rsc_core::Loaded;
+use rsc_group_core::Loaded;
 use rsc_protocol::GroupKey;
 use rsc_protocol::admin::GroupState;
 use tokio::sync::Mutex;

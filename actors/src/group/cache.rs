@@ -2,7 +2,7 @@
 //!
 //! The cache only saves loading and decoding. Every transaction checks its version against Redis.
 
-use rsc_core::{
+use rsc_group_core::{
     Changes, Group, Loaded, Settings, StoreVersion, Validator, Write, WriteKind, catch_up, changelog_fields,
 };
 use rsc_protocol::{MetadataVersion, Timestamp};

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use rsc_core::{Group, mutant};
+use rsc_group_core::{Group, mutant};
 use rsc_protocol::Timestamp;
 use tokio::time::Instant;
 

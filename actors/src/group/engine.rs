@@ -1,8 +1,8 @@
-//! Calls the protocol engine in `rsc-core`, containing its panics and checking its results.
+//! Calls the protocol engine in `rsc-group-core`, containing its panics and checking its results.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use rsc_core::{
+use rsc_group_core::{
     Command, Context, Decision, Group, Loaded, LongPolls, Validator, WriteKind, decide_with_long_polls,
     validate_transition,
 };
@@ -104,7 +104,7 @@ fn check_invariants(before: &Group, decision: &Decision, now: Timestamp, validat
 
 /// Logs and counts the transitions of a committed decision.
 pub(crate) fn log_transitions(decision: &Decision) {
-    use rsc_core::Transition as T;
+    use rsc_group_core::Transition as T;
     metrics::decided(&decision.stats);
     let group = &decision.group.key;
     let version = decision.group.metadata_version.0;

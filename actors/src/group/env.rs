@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 use rand::RngExt;
-use rsc_core::{Command, Context, Decision, Loaded};
+use rsc_group_core::{Command, Context, Decision, Loaded};
 use rsc_protocol::GroupKey;
 use rsc_store::{GroupIndex, MetadataStore};
 use tokio::time::Instant;

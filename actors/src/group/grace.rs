@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use rsc_core::{Group, StoreVersion, is_successor, mutant};
+use rsc_group_core::{Group, StoreVersion, is_successor, mutant};
 use rsc_protocol::Timestamp;
 use tokio::time::Instant;
 

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use rsc_core::{Command, Group, ParkedHeartbeat};
+use rsc_group_core::{Command, Group, ParkedHeartbeat};
 use rsc_protocol::HeartbeatResponse;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -29,7 +29,7 @@ struct Caller {
 #[derive(Default)]
 pub(crate) struct LongPollQueue {
     /// The requests and their last responses, for the engine to compare against.
-    pub(crate) parked: rsc_core::LongPolls,
+    pub(crate) parked: rsc_group_core::LongPolls,
     callers: BTreeMap<String, Caller>,
     deadlines: BTreeSet<(Instant, String)>,
 }

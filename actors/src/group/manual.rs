@@ -9,7 +9,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
-use rsc_core::{Command, Loaded, StoreVersion};
+use rsc_group_core::{Command, Loaded, StoreVersion};
 use rsc_protocol::GroupKey;
 use rsc_store::{GroupIndex, MetadataStore};
 use tokio::sync::oneshot;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rsc_core::{Command, Loaded};
+use rsc_group_core::{Command, Loaded};
 use tokio::time::Instant;
 
 use super::state::{ActorState, MutexState};

@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use actix::Recipient;
-use rsc_core::Command;
+use rsc_group_core::Command;
 use tokio::sync::mpsc;
 
 use crate::handle::message::{ActorEnded, WatchStream};
@@ -37,5 +37,5 @@ pub trait TestHooks: Send + Sync {
     fn before_decision(&self, commands: &[Command]);
 
     /// Runs if applying a peer's changes gave another result than a full load.
-    fn on_cache_mismatch(&self, cached: &rsc_core::Loaded, stored: &rsc_core::Loaded);
+    fn on_cache_mismatch(&self, cached: &rsc_group_core::Loaded, stored: &rsc_group_core::Loaded);
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rsc_core::{AnomalyTracker, Settings};
+use rsc_group_core::{AnomalyTracker, Settings};
 use rsc_protocol::MetadataVersion;
 use rsc_store::{MutexToken, MutexTokens};
 use tokio::time::Instant;

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use rsc_core::{Command, Group, ShardSet};
+use rsc_group_core::{Command, Group, ShardSet};
 use rsc_protocol::GroupKey;
 use rsc_protocol::backoff::Backoff;
 use rsc_protocol::controls::Seek;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use actix::Recipient;
 use parking_lot::Mutex;
-use rsc_core::Command;
+use rsc_group_core::Command;
 use rsc_protocol::admin::DeleteGroupRequest;
 use tokio::sync::oneshot;
 use tracing::Span;

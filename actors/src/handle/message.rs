@@ -1,6 +1,6 @@
 //! Messages to and from group actors.
 
-use rsc_core::{Command, Settings, response_without_group};
+use rsc_group_core::{Command, Settings, response_without_group};
 use rsc_protocol::admin::{DeleteGroupRequest, GroupResponse};
 use rsc_protocol::heartbeat::HeartbeatRequest;
 use rsc_protocol::{GroupKey, HeartbeatResponse, Status};
@@ -27,7 +27,7 @@ pub enum Response {
     /// The final state of the deleted group.
     Deleted(Box<GroupResponse>),
     /// The result of an eviction.
-    Evicted(rsc_core::Evicted),
+    Evicted(rsc_group_core::Evicted),
     /// Any other command was applied.
     Done,
 }

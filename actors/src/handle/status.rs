@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use rsc_core::{StoreVersion, is_successor};
+use rsc_group_core::{StoreVersion, is_successor};
 use rsc_protocol::instance::ActorState;
 use rsc_protocol::{ErrorCode, GroupKey, LiveRevision, MetadataVersion, StoreRevision, Timestamp};
 use rsc_store::Progress;

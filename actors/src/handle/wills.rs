@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use rsc_core::Group;
+use rsc_group_core::Group;
 use rsc_protocol::{GroupKey, StoreRevision};
 
 use crate::metrics;

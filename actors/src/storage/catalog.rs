@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use rsc_core::{Group, LoadError};
+use rsc_group_core::{Group, LoadError};
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{ReadResult, StoreError};
 
@@ -45,7 +45,7 @@ impl Catalog {
         let found = self.storage.store.read(group).await.map_err(failed)?;
         Ok(match found {
             ReadResult::Metadata { now, fields, invalid_mutex_type: invalid_mutex, .. } => {
-                match rsc_core::load(group, &fields, &self.storage.settings.timing) {
+                match rsc_group_core::load(group, &fields, &self.storage.settings.timing) {
                     Ok(loaded) => {
                         self.request_tick_if_overdue(&loaded.group, now);
                         let invalid_mutex =

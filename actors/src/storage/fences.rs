@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use rsc_core::{ShardFence, ShardSet};
+use rsc_group_core::{ShardFence, ShardSet};
 use rsc_protocol::ordering::ShardLayout;
 
 use super::Storage;

@@ -3,7 +3,7 @@
 //! An entry is a metadata key. Names may contain colons, so `{a:b:c}` can belong to stream `a` or
 //! stream `a:b`. Only the stored metadata identifies the owner.
 
-use rsc_core::{Group, LoadError, Loaded, RawFields};
+use rsc_group_core::{Group, LoadError, Loaded, RawFields};
 use rsc_protocol::GroupKey;
 use rsc_store::{ReadResult, StoreError};
 
@@ -89,10 +89,10 @@ fn decode(
     invalid_mutex: Option<String>,
 ) -> IndexEntry {
     let timing = &storage.settings.timing;
-    let result = match rsc_core::load(&candidate, fields, timing) {
+    let result = match rsc_group_core::load(&candidate, fields, timing) {
         Err(LoadError::Collision { stream_prefix, consumer_group }) => {
             match GroupKey::new(stream_prefix, consumer_group) {
-                Ok(owner) => rsc_core::load(&owner, fields, timing).map_err(|error| (owner, error)),
+                Ok(owner) => rsc_group_core::load(&owner, fields, timing).map_err(|error| (owner, error)),
                 Err(_) => return IndexEntry::InvalidKey,
             }
         }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rsc_core::MAX_INDEX_AGE;
+use rsc_group_core::MAX_INDEX_AGE;
 use rsc_protocol::GroupKey;
 use rsc_protocol::keys::candidates;
 use rsc_store::{GroupStore, StoreError};

@@ -2,7 +2,7 @@
 //!
 //! A group's shards and dead letters outlive its metadata, so a deletion records them first.
 
-use rsc_core::Group;
+use rsc_group_core::Group;
 use rsc_protocol::resize::Retire;
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{Manifest, ManifestShard, StoreError};

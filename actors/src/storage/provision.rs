@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rsc_core::ShardSet;
+use rsc_group_core::ShardSet;
 use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_store::{ProvisionError, StoreError, unavailable_commands};

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
-use rsc_core::{Group, ShardSet};
+use rsc_group_core::{Group, ShardSet};
 use rsc_protocol::retained::{ExpiredRecord, ExpiryWatch, RetainedKeys};
 use rsc_protocol::{GroupKey, pluralize};
 use rsc_store::StoreError;

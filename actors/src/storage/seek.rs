@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use rsc_core::{CURSOR_MOVE_WINDOW_MS, ControlChange, Group, ShardSet};
+use rsc_group_core::{CURSOR_MOVE_WINDOW_MS, ControlChange, Group, ShardSet};
 use rsc_protocol::controls::{Position, Seek};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::EntryId;
@@ -168,6 +168,6 @@ async fn stored_group(storage: &Storage, group: &GroupKey) -> Result<Option<Grou
     else {
         return Ok(None);
     };
-    let loaded = rsc_core::load(group, &fields, &storage.settings.timing);
+    let loaded = rsc_group_core::load(group, &fields, &storage.settings.timing);
     Ok(loaded.ok().map(|loaded| loaded.group))
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use rsc_core::{KeyOrder, KeyScan, ShardFence, ShardSet, WatermarkRaise};
+use rsc_group_core::{KeyOrder, KeyScan, ShardFence, ShardSet, WatermarkRaise};
 use rsc_protocol::GroupKey;
 use rsc_protocol::backoff::Backoff;
 use tokio::time::Instant;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use rsc_core::LoadError;
+use rsc_group_core::LoadError;
 use rsc_protocol::GroupKey;
 use rsc_store::{ReadResult, StoreError};
 use tokio::time::Instant;
@@ -166,7 +166,7 @@ async fn discover(shared: &Arc<Shared>, entry: &Entry) {
 async fn check_unindexed(shared: &Shared, group: &GroupKey) {
     match shared.storage.store.read(group).await {
         Ok(ReadResult::Metadata { fields, .. }) => {
-            match rsc_core::load(group, &fields, &shared.storage.settings.timing) {
+            match rsc_group_core::load(group, &fields, &shared.storage.settings.timing) {
                 Ok(_) => match shared.storage.store.index_add(group).await {
                     Ok(()) => tracing::info!(%group, "restored index entry"),
                     Err(error) => tracing::warn!(%group, %error, "failed to restore index entry"),

@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use rsc_core::{Command, Group, Loaded};
+use rsc_group_core::{Command, Group, Loaded};
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
 use rsc_store::{GroupStore, MutexToken, WriteOutcome, report_progress};
 use tokio::sync::mpsc;

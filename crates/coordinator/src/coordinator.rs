@@ -7,7 +7,7 @@ use std::time::Duration;
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::runtime::Threads;
 use rsc_actors::{Actors, CoordinatorSettings, Request, Response, TestHooks};
-use rsc_core::Command;
+use rsc_group_core::Command;
 use rsc_protocol::{GroupKey, HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse};
 use rsc_store::GroupStore;
 use tokio::sync::{Notify, mpsc, oneshot};

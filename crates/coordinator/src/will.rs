@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::retained;
 use rsc_actors::{Actors, HeldWill, Request};
-use rsc_core::Command;
+use rsc_group_core::Command;
 use rsc_protocol::backoff::Backoff;
 use rsc_protocol::will::WillRequest;
 use rsc_protocol::{ErrorCode, GroupKey};

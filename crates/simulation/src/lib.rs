@@ -1,6 +1,6 @@
 //! Deterministic simulation of the coordinator protocol.
 //!
-//! The production engine (`rsc-core`), group transactions (`rsc-actors`) and client state machines
+//! The production engine (`rsc-group-core`), group transactions (`rsc-actors`) and client state machines
 //! run against a simulated network, clock and Redis. A seed determines every delay and fault, so
 //! any failure can be replayed. See `docs/internals/simulation.md`.
 //!

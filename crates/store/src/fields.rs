@@ -1,6 +1,6 @@
 //! Encoding of the metadata and tombstone hashes, shared by both stores (protocol: "Redis storage").
 
-use rsc_core::{Field, RawFields, StoreVersion, Tombstone, Write};
+use rsc_group_core::{Field, RawFields, StoreVersion, Tombstone, Write};
 use rsc_protocol::{Epoch, LiveRevision, MetadataVersion, StoreRevision, Timestamp};
 use rsc_redis::{KeyHint, WrongTypeError};
 use serde::Deserialize;
@@ -136,7 +136,7 @@ pub(crate) fn wrong_index_type(key: &str) -> StoreError {
 
 #[cfg(test)]
 mod tests {
-    use rsc_core::WriteKind;
+    use rsc_group_core::WriteKind;
 
     use super::*;
 

@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use metrics::{Counter, Histogram, counter, histogram};
-use rsc_core::WriteKind;
+use rsc_group_core::WriteKind;
 
 use crate::api::types::{Conflict, LockResult, RenewOutcome, StoreError, WriteOutcome};
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 
-use rsc_core::{RawFields, Tombstone};
+use rsc_group_core::{RawFields, Tombstone};
 use rsc_protocol::monitoring::{EntryId, FieldText};
 use rsc_protocol::{Timestamp, pluralize};
 use serde::{Deserialize, Serialize};

@@ -1,6 +1,6 @@
 //! Reads and classifies a metadata key by name.
 
-use rsc_core::{LoadError, Loaded, RawFields, Tombstone};
+use rsc_group_core::{LoadError, Loaded, RawFields, Tombstone};
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{MetadataStore, ReadResult, StoreError};
 use serde::Deserialize;
@@ -79,7 +79,7 @@ fn load_metadata(
     let owner =
         declared_group(&fields).and_then(|names| candidates.iter().find(|pair| **pair == names).cloned());
     let Some(group) = owner.as_ref().or(candidates.first()) else { return KeyState::InvalidKey };
-    match rsc_core::load(group, &fields, &redis.timing) {
+    match rsc_group_core::load(group, &fields, &redis.timing) {
         Ok(loaded) => KeyState::Valid(Box::new(StoredGroup { loaded, fields, has_ttl, now })),
         Err(error) => KeyState::Unreadable { owner, error, fields, now },
     }

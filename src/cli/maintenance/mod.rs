@@ -15,7 +15,7 @@ use anyhow::Context;
 use clap::Args;
 use rsc_cli::args::UsageError;
 use rsc_cli::process::log_writer::print_line;
-use rsc_core::Settings;
+use rsc_group_core::Settings;
 use rsc_protocol::GroupKey;
 use rsc_protocol::instance::StoreType;
 use rsc_protocol::keys::Keys;

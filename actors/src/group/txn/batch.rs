@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use rsc_core::{Command, Decision, Loaded, Settings, StoreVersion};
+use rsc_group_core::{Command, Decision, Loaded, Settings, StoreVersion};
 use rsc_protocol::Status;
 use tracing::Span;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rsc_core::{Settings, StoreVersion, mutant};
+use rsc_group_core::{Settings, StoreVersion, mutant};
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{StoreError, WriteOutcome};
 use tokio::time::Instant;

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use rsc_core::{Command, StoreVersion, Tombstone, lifecycle};
+use rsc_group_core::{Command, StoreVersion, Tombstone, lifecycle};
 use rsc_protocol::Timestamp;
 use rsc_protocol::admin::{DeleteGroupRequest, GroupResponse};
 use rsc_store::confirmed;

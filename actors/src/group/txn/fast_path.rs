@@ -4,7 +4,7 @@
 //! only if the group is unlocked, its version is unchanged, and the estimate is within a hundredth
 //! of a lease. That error is safe because members stop a tenth of a lease early (ADR 0003).
 
-use rsc_core::{Group, Loaded, Write, mutant};
+use rsc_group_core::{Group, Loaded, Write, mutant};
 use rsc_protocol::HeartbeatEpoch;
 use rsc_store::{RenewOutcome, WriteOutcome};
 

@@ -1,6 +1,6 @@
 //! Acquires and releases the group mutex. Acquiring it loads the metadata in the same round trip.
 
-use rsc_core::{LoadError, RawFields, StoreVersion, Tombstone};
+use rsc_group_core::{LoadError, RawFields, StoreVersion, Tombstone};
 use rsc_protocol::Timestamp;
 use rsc_store::{Conflict, LockResult, MutexToken, ReadResult, WriteOutcome};
 use tokio::time::Instant;
@@ -175,18 +175,20 @@ pub(super) async fn unlock_if_held(txn: &mut Txn<'_>) {
 }
 
 fn decode_into_cache(txn: &mut Txn<'_>, fields: &RawFields) -> LoadResult {
-    let loaded = rsc_core::load(txn.group, fields, txn.timing()).map_err(|error| match error {
+    let loaded = rsc_group_core::load(txn.group, fields, txn.timing()).map_err(|error| match error {
         LoadError::Collision { .. } => UnusableKey::Collision,
-        error => UnusableKey::Corrupt { cause: error.into(), version: rsc_core::read_version(fields).ok() },
+        error => {
+            UnusableKey::Corrupt { cause: error.into(), version: rsc_group_core::read_version(fields).ok() }
+        }
     })?;
-    txn.state.cache.replace(loaded, rsc_core::has_changelog(fields));
+    txn.state.cache.replace(loaded, rsc_group_core::has_changelog(fields));
     Ok(())
 }
 
 /// Checks that applying a peer's changes gave the same result as a full load.
 async fn verify_cache(txn: &mut Txn<'_>) {
     if let Ok(ReadResult::Metadata { fields, .. }) = txn.env.store.read(txn.group).await
-        && let Ok(stored) = rsc_core::load(txn.group, &fields, txn.timing())
+        && let Ok(stored) = rsc_group_core::load(txn.group, &fields, txn.timing())
         && let Some(cached) = txn.state.cache.valid()
         && cached.store_version == stored.store_version
     {
@@ -194,7 +196,7 @@ async fn verify_cache(txn: &mut Txn<'_>) {
         if *cached != stored {
             txn.env.host.on_cache_mismatch(cached, &stored);
             tracing::error!(group = %txn.group, "cache differs from stored metadata");
-            txn.state.cache.replace(stored, rsc_core::has_changelog(&fields));
+            txn.state.cache.replace(stored, rsc_group_core::has_changelog(&fields));
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Applies a batch under the group mutex.
 
-use rsc_core::{Command, Decision, Write, WriteKind, mutant};
+use rsc_group_core::{Command, Decision, Write, WriteKind, mutant};
 
 use super::batch::{Batch, Committed, Proposal};
 use super::context::Txn;

@@ -1,6 +1,6 @@
 //! Builds a transaction's replies.
 
-use rsc_core::{Decision, Reply as EngineReply};
+use rsc_group_core::{Decision, Reply as EngineReply};
 use rsc_protocol::heartbeat::{HeartbeatRequest, ShardRef};
 use rsc_protocol::{HeartbeatEpoch, HeartbeatResponse, Status};
 use tokio::sync::oneshot;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rsc_core::{StoreVersion, Tombstone};
+use rsc_group_core::{StoreVersion, Tombstone};
 use rsc_protocol::heartbeat::MAX_COUNTER;
 use rsc_protocol::{Epoch, GroupKey, LiveRevision, MetadataVersion, StoreRevision, Timestamp};
 

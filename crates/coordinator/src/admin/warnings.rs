@@ -9,7 +9,7 @@ use std::time::Duration;
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::catalog::Catalog;
 use rsc_actors::storage::{Storage, seek};
-use rsc_core::{Group, ShardSet};
+use rsc_group_core::{Group, ShardSet};
 use rsc_protocol::controls::Position;
 use rsc_protocol::lag::Backlog;
 use rsc_protocol::monitoring::EntryId;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use rsc_actors::error::{CoordinatorError, InDoubt, Result};
-use rsc_core::{Group, ShardSet};
+use rsc_group_core::{Group, ShardSet};
 use rsc_protocol::key_operations::SkippedBacklog;
 use rsc_protocol::key_requests::{BacklogRequest, Disposal, KeyRequest, MAX_REQUESTS_BYTES};
 use rsc_protocol::keys::{dead_letter_key, shard_key};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rsc_actors::error::Result;
-use rsc_core::ShardSet;
+use rsc_group_core::ShardSet;
 use rsc_protocol::key_list::Coverage;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::{EntryId, FieldText};

@@ -8,7 +8,7 @@ use rsc_actors::Request;
 use rsc_actors::error::{CoordinatorError, InDoubt, Result};
 use rsc_actors::runtime::time::millis;
 use rsc_actors::storage::Storage;
-use rsc_core::{ShardSet, StoreVersion, lifecycle};
+use rsc_group_core::{ShardSet, StoreVersion, lifecycle};
 use rsc_protocol::admin::DeleteGroupRequest;
 use rsc_protocol::keys::{dead_letter_key, fence_key, shard_key};
 use rsc_protocol::monitoring::EntryId;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use rsc_actors::error::Result;
 use rsc_actors::storage::index_cache::Index;
-use rsc_core::ShardSet;
+use rsc_group_core::ShardSet;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::streams::DEFAULT_RETENTION_MEMORY_PERCENT;
 use rsc_store::{MemoryUsage, MessageStore, NodeMemory, ShardSize};

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use rsc_core::ShardSet;
+use rsc_group_core::ShardSet;
 use rsc_store::{CounterOptions, MessageStore, ShardCounters, StoreError};
 use tokio::time::Instant;
 

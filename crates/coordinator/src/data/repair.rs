@@ -5,7 +5,7 @@ use std::sync::Arc;
 use rsc_actors::error::{CoordinatorError, InDoubt, Result};
 use rsc_actors::storage::catalog::Catalog;
 use rsc_actors::storage::provision::provision;
-use rsc_core::{Group, ShardSet};
+use rsc_group_core::{Group, ShardSet};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::lag::{GroupRepair, RepairRequest, RepairResponse};
 use rsc_protocol::names::check_stream_prefix;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use rsc_actors::error::{CoordinatorError, InDoubt, Result};
-use rsc_core::Group;
+use rsc_group_core::Group;
 use rsc_protocol::key_requests::KeyRequest;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::{ErrorCode, GroupKey};

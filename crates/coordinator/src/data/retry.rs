@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use rsc_actors::error::{CoordinatorError, InDoubt, Result};
-use rsc_core::{Group, ShardSet};
+use rsc_group_core::{Group, ShardSet};
 use rsc_protocol::GroupKey;
 use rsc_protocol::key_operations::{RetryRequest, RetryResponse};
 use rsc_protocol::key_requests::{KeyRequest, MAX_REQUESTS_BYTES};

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use rsc_actors::error::{CoordinatorError, InDoubt, Result, may_have_executed};
 use rsc_actors::storage::retained;
-use rsc_core::ShardSet;
+use rsc_group_core::ShardSet;
 use rsc_protocol::envelope::{self, dead_letter};
 use rsc_protocol::keys::{dead_letter_key, shard_key};
 use rsc_protocol::monitoring::{EntryId, FieldText};

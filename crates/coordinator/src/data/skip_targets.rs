@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::retained;
-use rsc_core::Group;
+use rsc_group_core::Group;
 use rsc_protocol::hash::{key_hash, shard_of};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::{EntryId, FieldText};

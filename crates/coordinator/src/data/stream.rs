@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::catalog::Catalog;
 use rsc_actors::storage::{Storage, index};
-use rsc_core::{Group, ShardSet};
+use rsc_group_core::{Group, ShardSet};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_store::{GroupView, MAX_COPIED_BYTES, StoreError, StreamSettings, report_progress};

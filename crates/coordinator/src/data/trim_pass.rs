@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use rsc_actors::error::Result;
-use rsc_core::ShardSet;
+use rsc_group_core::ShardSet;
 use rsc_protocol::GroupKey;
 use rsc_protocol::monitoring::EntryId;
 use rsc_store::{MutexToken, StreamSettings, Trim, TrimHolder, TrimScope};

@@ -3,7 +3,7 @@
 use futures_util::{StreamExt, TryStreamExt, stream};
 use rsc_actors::error::Result;
 use rsc_actors::storage::Storage;
-use rsc_core::{Group, ShardSet};
+use rsc_group_core::{Group, ShardSet};
 use rsc_protocol::Timestamp;
 use rsc_protocol::resize::Retire;
 use rsc_protocol::streams::RetentionHoldReason;

@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use rsc_actors::error::Result;
 use rsc_actors::storage::Storage;
-use rsc_core::ShardSet;
+use rsc_group_core::ShardSet;
 
 use super::stream::Stream;
 use crate::stream::samples::unix_millis;

@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use rsc_actors::CoordinatorSettings;
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::catalog::Presence;
-use rsc_core::{CommandError, ControlChange, ControlError, ShardSet};
+use rsc_group_core::{CommandError, ControlChange, ControlError, ShardSet};
 use rsc_protocol::controls::{
     CancelSeekRequest, Controls, ControlsResponse, Pause, PauseRequest, ResumeRequest, SeekImpact,
     SeekRequest, SettingsRequest,

@@ -4,7 +4,7 @@
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::Storage;
 use rsc_actors::storage::provision::denied;
-use rsc_core::ShardSet;
+use rsc_group_core::ShardSet;
 use rsc_protocol::GroupKey;
 use rsc_protocol::monitoring::EntryId;
 use rsc_store::{ShardView, StoreError};

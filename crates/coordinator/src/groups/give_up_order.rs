@@ -1,7 +1,7 @@
 //! Validates a request to give up key order for one resize (protocol: "Key order").
 
 use rsc_actors::error::{CoordinatorError, Result};
-use rsc_core::WatermarkRaise;
+use rsc_group_core::WatermarkRaise;
 use rsc_protocol::ordering::{GiveUpOrderRequest, GiveUpOrderResponse};
 use rsc_protocol::{ErrorCode, GroupKey};
 

@@ -13,7 +13,7 @@ use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::Storage;
 use rsc_actors::storage::catalog::Catalog;
 use rsc_actors::{Actors, Reply, Request, Response};
-use rsc_core::{Command, Evicted};
+use rsc_group_core::{Command, Evicted};
 use rsc_protocol::admin::{
     CreateGroupRequest, CreateStreamRequest, CreateStreamResponse, DeleteGroupRequest, EvictRequest,
     EvictResponse, GroupResponse,

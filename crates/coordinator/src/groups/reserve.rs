@@ -6,7 +6,7 @@ use rsc_actors::runtime::backoff::MutexBackoff;
 use rsc_actors::runtime::time::millis;
 use rsc_actors::storage::catalog::Catalog;
 use rsc_actors::storage::{Storage, index};
-use rsc_core::{Group, KeyOrder, LoadError, Loaded, Migration, StoreVersion, Tombstone, lifecycle};
+use rsc_group_core::{Group, KeyOrder, LoadError, Loaded, Migration, StoreVersion, Tombstone, lifecycle};
 use rsc_protocol::controls::Controls;
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
 use rsc_store::{MutexToken, ReadResult, StoreError, WriteOutcome, report_progress};
@@ -222,7 +222,7 @@ async fn inspect_key(catalog: &Catalog, group: &GroupKey, own_token: &str) -> Re
             Err(CoordinatorError::corrupt(group, Corruption::WrongType(found)))
         }
         ReadResult::Metadata { now, fields, .. } => {
-            match rsc_core::load(group, &fields, &catalog.storage.settings.timing) {
+            match rsc_group_core::load(group, &fields, &catalog.storage.settings.timing) {
                 Ok(loaded)
                     if loaded.group.metadata_token == own_token && loaded.group.provisioning_pending =>
                 {
@@ -358,7 +358,7 @@ async fn activate_via_actor(admin: &GroupAdmin, group: &GroupKey) -> Result<Grou
     admin.actors.activate_via_actor(group).await?;
     let loaded = match admin.storage.store.read(group).await.map_err(|error| store_error(group, &error))? {
         ReadResult::Metadata { fields, .. } => {
-            rsc_core::load(group, &fields, &admin.storage.settings.timing).ok()
+            rsc_group_core::load(group, &fields, &admin.storage.settings.timing).ok()
         }
         ReadResult::Missing { .. } | ReadResult::WrongType { .. } => None,
     };

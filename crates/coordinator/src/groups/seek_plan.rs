@@ -4,7 +4,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::Storage;
 use rsc_actors::storage::seek::{self, CONCURRENT_COUNTS, COUNT_BUDGET, Streams};
-use rsc_core::{Group, ShardSet};
+use rsc_group_core::{Group, ShardSet};
 use rsc_protocol::controls::{Position, Seek, SeekImpact};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{ErrorCode, GroupKey};

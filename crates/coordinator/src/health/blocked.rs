@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::catalog::Presence;
-use rsc_core::Group;
+use rsc_group_core::Group;
 use rsc_protocol::{ErrorCode, GroupKey};
 
 use super::Health;

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use rsc_core::ShardSet;
+use rsc_group_core::ShardSet;
 use rsc_protocol::pending::KeyState;
 use rsc_protocol::problems::{Action, NextStep, Problem, ProblemKind, Severity, sentence};
 use rsc_protocol::{format_duration, pluralize};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use rsc_actors::runtime::time::millis;
-use rsc_core::ShardSet;
+use rsc_group_core::ShardSet;
 use rsc_protocol::{GroupKey, Timestamp};
 use tokio::time::Instant;
 

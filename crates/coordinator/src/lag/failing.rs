@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use rsc_actors::LagSettings;
 use rsc_actors::runtime::time::millis;
-use rsc_core::ShardSet;
+use rsc_group_core::ShardSet;
 use rsc_protocol::pending::{EARLIER_ERROR, OUTAGE_KEYS, ShardReport};
 use rsc_protocol::problems::{Action, Problem, ProblemKind, Severity, sentence};
 use rsc_protocol::{format_duration, pluralize};

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rsc_actors::runtime::Job;
-use rsc_core::ShardSet;
+use rsc_group_core::ShardSet;
 use rsc_protocol::keys::{dead_letter_key, shard_key};
 use rsc_protocol::lag::Backlog;
 use rsc_protocol::memory::{LargeStream, MemoryCondition, MemoryProblem};

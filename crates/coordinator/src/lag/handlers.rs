@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use rsc_core::ShardSet;
+use rsc_group_core::ShardSet;
 use rsc_protocol::pending::TakenHandlers;
 use rsc_protocol::problems::{Action, Problem, ProblemKind, Severity, sentence};
 use rsc_protocol::{format_duration, pluralize};

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use rsc_actors::runtime::backoff::quiet_delay;
 use rsc_actors::runtime::time::millis;
-use rsc_core::ShardSet;
+use rsc_group_core::ShardSet;
 use rsc_protocol::GroupKey;
 use rsc_store::{CounterOptions, ShardCounters};
 use tokio::sync::OwnedMutexGuard;

@@ -1,6 +1,6 @@
 //! Finds the shards that take part in a wait for key order (protocol: "Key order").
 
-use rsc_core::{KeyOrder, ShardSet};
+use rsc_group_core::{KeyOrder, ShardSet};
 use rsc_protocol::GroupKey;
 use rsc_store::MessageStore;
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use rsc_core::ShardSet;
+use rsc_group_core::ShardSet;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::lag::Backlog;
 use rsc_protocol::problems::{Action, NextStep, Problem, ProblemKind as Kind, Severity, sentence};

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use rsc_core::ShardSet;
+use rsc_group_core::ShardSet;
 use rsc_protocol::format_duration;
 use rsc_protocol::key_list::Coverage;
 use rsc_protocol::lag::Backlog;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use rsc_actors::storage::retained::RetainedShards;
-use rsc_core::ShardSet;
+use rsc_group_core::ShardSet;
 use rsc_protocol::monitoring::EntryId;
 use tokio::time::Instant;
 

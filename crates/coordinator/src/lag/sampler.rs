@@ -14,7 +14,7 @@ use rsc_actors::runtime::time::millis;
 use rsc_actors::storage::Storage;
 use rsc_actors::storage::catalog::Catalog;
 use rsc_actors::storage::retained::{RetainedShards, poll};
-use rsc_core::{Group, KeyOrder, Settings, ShardSet};
+use rsc_group_core::{Group, KeyOrder, Settings, ShardSet};
 use rsc_protocol::lag::{Backlog, Rate};
 use rsc_protocol::pending::ShardReport;
 use rsc_protocol::problems::Problem;

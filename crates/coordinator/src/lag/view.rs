@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use rsc_actors::runtime::time::millis;
-use rsc_core::ShardSet;
+use rsc_group_core::ShardSet;
 use rsc_protocol::lag::{GroupLag, LagHistory, LagList, Rate, ShardLag};
 use rsc_protocol::problems::{Action, Problem, ProblemKind, Severity, sentence};
 use rsc_protocol::streams::StreamSummary;

@@ -7,7 +7,7 @@ use rsc_actors::runtime::time::{duration_between, millis};
 use rsc_actors::storage::catalog::{Catalog, Presence};
 use rsc_actors::storage::retained::{self, RetainedShards};
 use rsc_actors::{ActorStatus, unhealthy_response, version_poll_interval};
-use rsc_core::{Group, ShardSet};
+use rsc_group_core::{Group, ShardSet};
 use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::monitoring::{EntryId, HistoryEntry};
 use rsc_protocol::{GroupKey, Timestamp};

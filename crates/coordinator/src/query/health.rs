@@ -13,7 +13,7 @@ use rsc_actors::ActorStatus;
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::runtime::Job;
 use rsc_actors::storage::index_cache::Entry;
-use rsc_core::Group;
+use rsc_group_core::Group;
 use rsc_protocol::GroupKey;
 use rsc_protocol::problems::Severity;
 

@@ -6,7 +6,7 @@
 use futures_util::future::try_join;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use rsc_actors::storage::{Storage, retained};
-use rsc_core::{Group, ShardSet};
+use rsc_group_core::{Group, ShardSet};
 use rsc_protocol::Timestamp;
 use rsc_protocol::hash::key_hash;
 use rsc_protocol::key_list::{Coverage, ListedKey};

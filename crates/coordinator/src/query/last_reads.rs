@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use parking_lot::Mutex;
-use rsc_core::Group;
+use rsc_group_core::Group;
 use rsc_protocol::GroupKey;
 use rsc_protocol::admin::{GroupResponse, GroupState};
 

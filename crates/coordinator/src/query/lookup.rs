@@ -8,7 +8,7 @@ use rsc_actors::storage::index::{IndexEntry, resolve};
 use rsc_actors::storage::index_cache::Entry;
 use rsc_actors::storage::trackers::write_errors::Scope;
 use rsc_actors::unhealthy_response;
-use rsc_core::Group;
+use rsc_group_core::Group;
 use rsc_protocol::GroupKey;
 use rsc_store::StoreError;
 

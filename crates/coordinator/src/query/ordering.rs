@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use rsc_core::Group;
+use rsc_group_core::Group;
 use rsc_protocol::GroupKey;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::{BlockingShard, OrderStatus};

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use moka::future::Cache;
 use rsc_actors::storage::{Storage, retained};
-use rsc_core::Group;
+use rsc_group_core::Group;
 use rsc_protocol::envelope;
 use rsc_protocol::hash::key_hash;
 use rsc_protocol::monitoring::{EntryId, FieldText};

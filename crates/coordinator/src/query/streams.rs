@@ -11,7 +11,7 @@ use moka::future::Cache;
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::Storage;
 use rsc_actors::storage::catalog::{Catalog, Presence};
-use rsc_core::{Group, ShardSet};
+use rsc_group_core::{Group, ShardSet};
 use rsc_protocol::key_operations::KeyStatus;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::{

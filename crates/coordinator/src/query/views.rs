@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use rsc_actors::error::CoordinatorError;
 use rsc_actors::unhealthy_response;
-use rsc_core::Group;
+use rsc_group_core::Group;
 use rsc_protocol::ShardRef;
 use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::hash::redis_slot;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use rsc_actors::error::{CoordinatorError, InDoubt, Result};
 use rsc_actors::storage::provision::{check_provision, provision};
 use rsc_actors::{Actors, WatchStream};
-use rsc_core::resize::{creation_time, next_epoch};
-use rsc_core::{Group, Layouts, Migration, MigrationSpec, MigrationStep, ShardSet};
+use rsc_group_core::resize::{creation_time, next_epoch};
+use rsc_group_core::{Group, Layouts, Migration, MigrationSpec, MigrationStep, ShardSet};
 use rsc_protocol::names::check_stream_prefix;
 use rsc_protocol::resize::{
     MigrationKind, MigrationResponse, MigrationState, NOOP, Retire, RollbackNote, RollbackRequest, ScalePlan,

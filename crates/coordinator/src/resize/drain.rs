@@ -7,8 +7,8 @@ use std::time::Duration;
 use moka::future::Cache;
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::Storage;
-use rsc_core::resize::DrainCheck;
-use rsc_core::{Group, ShardSet};
+use rsc_group_core::resize::DrainCheck;
+use rsc_group_core::{Group, ShardSet};
 use rsc_protocol::resize::BlockReason;
 use rsc_store::{DrainBlocker, DrainStatus};
 

@@ -2,7 +2,7 @@
 
 use rsc_actors::error::Result;
 use rsc_actors::storage::provision::check_provision;
-use rsc_core::{Group, ShardSet, resize as planning};
+use rsc_group_core::{Group, ShardSet, resize as planning};
 use rsc_protocol::ShardRef;
 use rsc_protocol::resize::{MigrationKind, ScalePlan, ScaleRequest};
 

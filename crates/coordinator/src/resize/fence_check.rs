@@ -13,7 +13,7 @@ use std::time::Duration;
 use rsc_actors::WatchStream;
 use rsc_actors::runtime::Job;
 use rsc_actors::runtime::backoff::quiet_delay;
-use rsc_core::{Group, ShardFence, ShardSet};
+use rsc_group_core::{Group, ShardFence, ShardSet};
 use rsc_protocol::{GroupKey, StoreRevision};
 use rsc_store::MessageStore;
 use tokio::time::Instant;

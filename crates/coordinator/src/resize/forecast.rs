@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::Storage;
-use rsc_core::{Group, ScanLimits, ShardSet};
+use rsc_group_core::{Group, ScanLimits, ShardSet};
 use rsc_protocol::lag::Backlog;
 use rsc_store::ShardSample;
 

@@ -1,6 +1,6 @@
 //! Describes how a scale request affects key order (protocol: "Key order").
 
-use rsc_core::Group;
+use rsc_group_core::Group;
 
 /// A warning names at most this many members of a group.
 const MAX_MEMBERS: usize = 10;

@@ -2,8 +2,8 @@
 
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::Storage;
-use rsc_core::resize::can_replace_migration;
-use rsc_core::{CommandError, ControlError, Group, Migration};
+use rsc_group_core::resize::can_replace_migration;
+use rsc_group_core::{CommandError, ControlError, Group, Migration};
 use rsc_protocol::resize::{MigrationState, Retire, ScaleRequest};
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp, pluralize};
 

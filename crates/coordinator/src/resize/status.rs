@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use rsc_actors::error::Result;
-use rsc_core::resize::{Action, Plan, StreamView, plan_next};
-use rsc_core::{Group, Migration, MigrationStep};
+use rsc_group_core::resize::{Action, Plan, StreamView, plan_next};
+use rsc_group_core::{Group, Migration, MigrationStep};
 use rsc_protocol::resize::{DrainRow, MigrationResponse, MigrationsResponse};
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::DrainStatus;
@@ -72,7 +72,7 @@ async fn explain(
     let now = resizes.storage.redis_time(prefix).await?;
     // Assume that no shard fence has to be raised. The plan still shows a layout that is not fenced.
     let shards = groups.iter().flat_map(|group| group.known_shards().iter().collect::<Vec<_>>());
-    let fences = shards.chain([0]).map(|shard| (shard, rsc_core::ShardFence::default())).collect();
+    let fences = shards.chain([0]).map(|shard| (shard, rsc_group_core::ShardFence::default())).collect();
     let view = StreamView {
         fences: &fences,
         groups: &groups,

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::Storage;
 use rsc_actors::storage::provision::provision;
-use rsc_core::{Group, ShardSet};
+use rsc_group_core::{Group, ShardSet};
 use rsc_protocol::GroupKey;
 use rsc_store::{CounterOptions, ShardCounters};
 

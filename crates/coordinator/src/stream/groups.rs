@@ -3,7 +3,7 @@
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::catalog::{Catalog, Presence};
 use rsc_actors::storage::index::resolve;
-use rsc_core::Group;
+use rsc_group_core::Group;
 use rsc_protocol::GroupKey;
 use rsc_protocol::keys::candidates;
 use rsc_store::{StoreError, report_progress};

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::{Storage, fences};
-use rsc_core::resize::used_shard_limit;
-use rsc_core::{Group, ShardFence, ShardSet};
+use rsc_group_core::resize::used_shard_limit;
+use rsc_group_core::{Group, ShardFence, ShardSet};
 use rsc_protocol::keys::fence_key;
 use rsc_protocol::{ErrorCode, Timestamp};
 

@@ -5,7 +5,7 @@
 //! therefore written before a scale-in finishes and before a group is deleted.
 
 use rsc_actors::storage::{Storage, manifest};
-use rsc_core::{Group, ShardSet};
+use rsc_group_core::{Group, ShardSet};
 use rsc_protocol::Timestamp;
 use rsc_protocol::resize::Retire;
 use rsc_store::{Manifest, ManifestShard, MessageStore, ShardDeletion, ShardView, StoreError, StreamView};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use rsc_core::ShardSet;
+use rsc_group_core::ShardSet;
 use rsc_protocol::Timestamp;
 use rsc_protocol::lag::Backlog;
 use rsc_store::{MessageStore, SampleOptions, ShardSample, StoreError, StreamSample};

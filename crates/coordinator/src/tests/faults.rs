@@ -7,7 +7,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use rsc_core::{RoutingState, ScanReply, ScanRequest, ShardFence, ShardSet, StoreVersion, Tombstone, Write};
+use rsc_group_core::{
+    RoutingState, ScanReply, ScanRequest, ShardFence, ShardSet, StoreVersion, Tombstone, Write,
+};
 use rsc_protocol::instance::StoreType;
 use rsc_protocol::key_requests::KeyRequest;
 use rsc_protocol::monitoring::EntryId;

@@ -20,7 +20,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rsc_actors::runtime::Job;
 use rsc_actors::{Registry, TestHooks};
-use rsc_core::{Command, Group, Loaded};
+use rsc_group_core::{Command, Group, Loaded};
 use rsc_protocol::admin::{CreateGroupRequest, CreateStreamRequest, DeleteGroupRequest, GroupResponse};
 use rsc_protocol::instance::ActorState;
 use rsc_protocol::keys::Keys;
@@ -117,12 +117,12 @@ const MUTEX_TTL: Duration = Duration::from_secs(20);
 /// module may rely on them.
 pub(crate) fn settings(instance_id: &str) -> CoordinatorSettings {
     CoordinatorSettings {
-        timing: rsc_core::Settings {
+        timing: rsc_group_core::Settings {
             heartbeat_interval_ms: 100,
             member_lease_ttl_ms: 2_000,
             rebalance_timeout_ms: 4_000,
             stale_member_retention_ms: 60_000,
-            ..rsc_core::Settings::default()
+            ..rsc_group_core::Settings::default()
         },
         tick_interval: Duration::from_millis(50),
         mutex_ttl: Duration::from_secs(1),
@@ -168,7 +168,11 @@ pub(crate) async fn live_members_in(store: &MemoryStore) -> usize {
     let ReadResult::Metadata { fields, .. } = store.read(&orders()).await.unwrap() else {
         panic!("the group has no metadata");
     };
-    rsc_core::load(&orders(), &fields, &rsc_core::Settings::default()).unwrap().group.live_members().count()
+    rsc_group_core::load(&orders(), &fields, &rsc_group_core::Settings::default())
+        .unwrap()
+        .group
+        .live_members()
+        .count()
 }
 
 pub(crate) fn key(prefix: &str, group: &str) -> GroupKey {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use rsc_actors::manual::{ManualActor, Response, version_poll_interval};
 use rsc_actors::{CoordinatorError, CoordinatorSettings};
-use rsc_core::{Command, Group, WriteKind};
+use rsc_group_core::{Command, Group, WriteKind};
 use rsc_protocol::GroupKey;
 use rsc_store::{Conflict, RenewOutcome, WriteOutcome};
 use serde::{Deserialize, Serialize};

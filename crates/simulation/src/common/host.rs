@@ -12,7 +12,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use parking_lot::{Mutex, MutexGuard};
 use rsc_actors::manual::Host;
-use rsc_core::{Command, Context, Decision, Loaded, RoutingState, StoreVersion, Tombstone, Write};
+use rsc_group_core::{Command, Context, Decision, Loaded, RoutingState, StoreVersion, Tombstone, Write};
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{
     ErrorDetail, GroupIndex, LockResult, MetadataStore, MutexToken, ReadResult, RenewOutcome,

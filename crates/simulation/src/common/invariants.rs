@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use rsc_core::{
+use rsc_group_core::{
     Correction, Decision, Group, Hold, Loaded, RawFields, Termination, Transition, validate_transition,
 };
 use rsc_protocol::Timestamp;
@@ -29,7 +29,7 @@ pub(crate) fn check_commit(before: &Group, decision: &Decision, now: Timestamp, 
     // Adopting a shard that the member already owns or reports does not count as a new grant.
     let is_new = |(shard, id): &(u32, String)| {
         let owned = before.members.get(id).is_some_and(|former| former.is_live() && former.owns(*shard));
-        let reported = |member: &rsc_core::Member| {
+        let reported = |member: &rsc_group_core::Member| {
             member.current.contains(*shard) || member.revoking.contains_key(shard)
         };
         !owned && !after.members.get(id).is_some_and(reported)
@@ -54,9 +54,9 @@ pub(crate) fn engine_time(before: &Group, after: &Group, now: Timestamp) -> Time
 pub(crate) fn check_round_trip(
     decision: &Decision,
     fields: &RawFields,
-    settings: &rsc_core::Settings,
+    settings: &rsc_group_core::Settings,
 ) -> Option<String> {
-    match rsc_core::load(&decision.group.key, fields, settings) {
+    match rsc_group_core::load(&decision.group.key, fields, settings) {
         Ok(loaded) if loaded.group == decision.group => None,
         Ok(_) => Some("storage-round-trip: the loaded group differs from the committed one".to_owned()),
         Err(error) => Some(format!("storage-round-trip: failed to load the metadata: {error}")),

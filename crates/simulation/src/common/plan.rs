@@ -1,12 +1,12 @@
 //! Run inputs shared by both simulations: fault mixes and timing.
 
 use clap::ValueEnum;
-use rsc_core::mutants::Mutant as CoreMutant;
-use rsc_core::{PartialWrites, Settings};
+use rsc_group_core::mutants::Mutant as CoreMutant;
+use rsc_group_core::{PartialWrites, Settings};
 
 use super::rng::Rng;
 
-/// The mutants (deliberately disabled rules of `rsc-core`) that only a resize exposes.
+/// The mutants (deliberately disabled rules of `rsc-group-core`) that only a resize exposes.
 pub(crate) const RESIZE_MUTANTS: &[CoreMutant] = &[
     CoreMutant::RemovedShardsNotDrained,
     CoreMutant::ActivatedUnprovisioned,
@@ -95,7 +95,7 @@ impl FaultMix {
 /// The timing of a run, in milliseconds.
 #[derive(Clone, Debug)]
 pub struct Timing {
-    /// Settings passed to `rsc-core`.
+    /// Settings passed to `rsc-group-core`.
     pub core: Settings,
     /// Heartbeat interval.
     pub heartbeat: i64,

@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 use std::rc::Rc;
 
-use rsc_core::{
+use rsc_group_core::{
     Command, Context, Group, KeyOrder, LEASE_FIELD_PREFIX, Loaded, RawFields, Settings, StoreVersion, Write,
     changes_since, decide, lifecycle,
 };
@@ -171,7 +171,7 @@ impl Redis {
         key: &GroupKey,
         shards: u32,
         ordering: KeyOrder,
-        migration: Option<rsc_core::Migration>,
+        migration: Option<rsc_group_core::Migration>,
         settings: &Settings,
     ) {
         let creation = lifecycle::create(key, shards, self.timestamp(at), "created", None, settings).with(

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use rsc_actors::manual::Response;
-use rsc_core::{Command, Group};
+use rsc_group_core::{Command, Group};
 use rsc_protocol::HeartbeatRequest;
 
 use super::invariants;

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use rsc_core::{Command, ControlChange};
+use rsc_group_core::{Command, ControlChange};
 
 use super::single_reader::{ClockJump, WriteLoss};
 use super::world::{Event, MEMBERS, World};

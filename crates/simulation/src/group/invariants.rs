@@ -2,7 +2,7 @@
 //!
 //! Each violation message starts with the name of the invariant.
 
-use rsc_core::{Decision, Group, Member, Reply, Termination, Transition};
+use rsc_group_core::{Decision, Group, Member, Reply, Termination, Transition};
 use rsc_protocol::admin::GroupState;
 use rsc_protocol::{HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, Status, Timestamp};
 
@@ -287,7 +287,7 @@ pub(crate) fn has_converged(group: &Group, processes: &[Process], at: i64) -> bo
 
 #[cfg(test)]
 mod tests {
-    use rsc_core::{Command, Context, Loaded, StoreVersion, decide, lifecycle};
+    use rsc_group_core::{Command, Context, Loaded, StoreVersion, decide, lifecycle};
     use rsc_protocol::GroupKey;
 
     use super::*;

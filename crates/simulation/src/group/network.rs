@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use rsc_core::{Command, Decision};
+use rsc_group_core::{Command, Decision};
 use rsc_protocol::{HeartbeatRequest, HeartbeatResponse};
 
 use super::coordinators::{Coordinator, Heartbeat};

@@ -1,7 +1,7 @@
 //! The inputs of a run: seed, clients, faults and mutant.
 
 use clap::ValueEnum;
-use rsc_core::mutants::Mutant as CoreMutant;
+use rsc_group_core::mutants::Mutant as CoreMutant;
 
 use crate::common::plan::{FaultMix, RESIZE_MUTANTS, ScriptMutant};
 
@@ -35,7 +35,7 @@ impl ModelMutant {
 /// A deliberately disabled safety rule that the simulation must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Mutant {
-    /// A rule in `rsc-core` or `rsc-actors`.
+    /// A rule in `rsc-group-core` or `rsc-actors`.
     Core(CoreMutant),
     /// A check in a simulated Lua script.
     Script(ScriptMutant),

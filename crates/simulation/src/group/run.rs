@@ -30,7 +30,7 @@ pub struct Outcome {
 pub fn run(plan: Plan, with_trace: bool) -> Outcome {
     let mut world = World::new(plan, with_trace);
     if let Some(Mutant::Core(mutant)) = plan.mutant {
-        rsc_core::mutants::activate(Some(mutant));
+        rsc_group_core::mutants::activate(Some(mutant));
     }
     let faults_end = world.timing.fault_period;
     world.run_until(faults_end);
@@ -43,7 +43,7 @@ pub fn run(plan: Plan, with_trace: bool) -> Outcome {
     if world.violation.is_none() {
         check_steady_state(&mut world);
     }
-    rsc_core::mutants::activate(None);
+    rsc_group_core::mutants::activate(None);
     Outcome {
         violation: world.violation,
         trace: world.trace.unwrap_or_default(),

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use rsc_core::KeyOrder;
+use rsc_group_core::KeyOrder;
 use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::{GroupKey, HeartbeatResponse};
 

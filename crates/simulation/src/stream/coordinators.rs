@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use rsc_actors::manual::Response;
-use rsc_core::{Command, Group, KeyScan};
+use rsc_group_core::{Command, Group, KeyScan};
 use rsc_protocol::HeartbeatRequest;
 use rsc_protocol::retained::ExpiryWatch;
 

@@ -1,12 +1,12 @@
 //! The resize driver of one coordinator.
 //!
-//! Each pass takes the stream mutex, reads all groups, asks the planner in `rsc-core` for the next
+//! Each pass takes the stream mutex, reads all groups, asks the planner in `rsc-group-core` for the next
 //! actions, runs them in order, and repeats until none is left.
 
 use std::collections::{BTreeMap, VecDeque};
 
-use rsc_core::resize::{self, Action, DrainCheck, Plan, StreamView};
-use rsc_core::{Command, Group, MigrationStep, ShardFence};
+use rsc_group_core::resize::{self, Action, DrainCheck, Plan, StreamView};
+use rsc_group_core::{Command, Group, MigrationStep, ShardFence};
 use rsc_protocol::Timestamp;
 
 use super::coordinators::Sender;

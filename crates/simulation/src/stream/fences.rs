@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-use rsc_core::resize::used_shard_limit;
-use rsc_core::{Group, ScanReply, ScanRequest, ScannedMessage, ShardFence, ShardSet};
+use rsc_group_core::resize::used_shard_limit;
+use rsc_group_core::{Group, ScanReply, ScanRequest, ScannedMessage, ShardFence, ShardSet};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::ShardLayout;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use rsc_core::ShardSet;
+use rsc_group_core::ShardSet;
 
 use super::streams::Streams;
 

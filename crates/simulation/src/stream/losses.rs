@@ -127,7 +127,7 @@ impl StreamWorld {
             self.lose_raise(shard);
         } else if let Some(stream) = self.streams.keys.get_mut(&shard) {
             let layout = stream.fence.layout;
-            stream.fence = rsc_core::ShardFence::default();
+            stream.fence = rsc_group_core::ShardFence::default();
             stream.before_raise = None;
             stream.owners.clear();
             stream.retained.clear();

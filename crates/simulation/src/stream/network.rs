@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use rsc_core::Command;
+use rsc_group_core::Command;
 use rsc_protocol::{HeartbeatRequest, HeartbeatResponse};
 
 use super::consumer::ConsumerEvent;

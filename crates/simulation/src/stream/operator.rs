@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 
-use rsc_core::resize::{self, Action, Plan};
-use rsc_core::{
+use rsc_group_core::resize::{self, Action, Plan};
+use rsc_group_core::{
     Command, ControlChange, Group, KeyOrder, Layouts, Migration, MigrationSpec, MigrationStep, ShardSet,
 };
 use rsc_protocol::Timestamp;

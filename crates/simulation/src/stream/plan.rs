@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use rsc_client::consumer::core::Order;
 use rsc_client::consumer::core::mutants::Mutant as ConsumerMutant;
-use rsc_core::ScanLimits;
-use rsc_core::mutants::Mutant as CoreMutant;
+use rsc_group_core::ScanLimits;
+use rsc_group_core::mutants::Mutant as CoreMutant;
 use rsc_protocol::mutants::Mutant as ProtocolMutant;
 
 use crate::common::clock::millis;
@@ -92,7 +92,7 @@ const CONSUMER_MUTANTS: &[ConsumerMutant] = &[
 /// A deliberately disabled safety rule that the stream world must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StreamMutant {
-    /// A rule in `rsc-core`.
+    /// A rule in `rsc-group-core`.
     Core(CoreMutant),
     /// A rule in the consumer's core.
     Consumer(ConsumerMutant),
@@ -116,11 +116,11 @@ impl StreamMutant {
 
     /// Switches this mutant of the production code on for the current thread, and all others off.
     pub(crate) fn activate(mutant: Option<StreamMutant>) {
-        rsc_core::mutants::activate(None);
+        rsc_group_core::mutants::activate(None);
         rsc_client::consumer::core::mutants::activate(None);
         rsc_protocol::mutants::activate(None);
         match mutant {
-            Some(StreamMutant::Core(mutant)) => rsc_core::mutants::activate(Some(mutant)),
+            Some(StreamMutant::Core(mutant)) => rsc_group_core::mutants::activate(Some(mutant)),
             Some(StreamMutant::Consumer(mutant)) => {
                 rsc_client::consumer::core::mutants::activate(Some(mutant))
             }

@@ -2,8 +2,8 @@
 
 use std::rc::Rc;
 
-use rsc_core::Group;
-use rsc_core::resize::{DrainCheck, stream_routing};
+use rsc_group_core::Group;
+use rsc_group_core::resize::{DrainCheck, stream_routing};
 use rsc_protocol::resize::MigrationState;
 
 use super::plan::StreamModelMutant;
@@ -211,7 +211,7 @@ impl StreamWorld {
     }
 
     /// Checks that a finished migration leaves no unacknowledged message in its retired shards.
-    fn check_retired_are_drained(&self, removed: &rsc_core::ShardSet) -> Option<String> {
+    fn check_retired_are_drained(&self, removed: &rsc_group_core::ShardSet) -> Option<String> {
         // Late writes are legitimate in these runs, so only the final check applies.
         if self.losses > 0 || self.params.has_static_producer {
             return None;

@@ -221,7 +221,7 @@ fn restart_members(world: &mut StreamWorld) -> bool {
 /// Returns the first convergence condition that does not hold yet.
 fn unmet_condition(world: &StreamWorld) -> Option<String> {
     let stored = world.stored();
-    let groups: Vec<rsc_core::Group> = stored.iter().map(|stored| stored.group.clone()).collect();
+    let groups: Vec<rsc_group_core::Group> = stored.iter().map(|stored| stored.group.clone()).collect();
     let count = groups.first().map_or(0, |group| group.shard_count);
     if let Some(unmet) =
         unread_message(world, "crash-loop-ends", count, |id| world.poison_message == Some(id))

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use rsc_core::ShardFence;
-use rsc_core::resize::DrainCheck;
+use rsc_group_core::ShardFence;
+use rsc_group_core::resize::DrainCheck;
 use rsc_protocol::hash::key_hash;
 use rsc_protocol::key_requests::KeyRequest;
 use rsc_protocol::retained::RetainedKeys;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use rsc_core::{CURSOR_MOVE_WINDOW_MS, Command, ControlChange, Group, KeyOrder, KeyScan, ShardFence};
+use rsc_group_core::{CURSOR_MOVE_WINDOW_MS, Command, ControlChange, Group, KeyOrder, KeyScan, ShardFence};
 use rsc_protocol::controls::Seek;
 use rsc_protocol::retained::RetainedKeys;
 

@@ -5,8 +5,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use rsc_client::state::{Batch, BatchOutcome};
-use rsc_core::resize::{DrainCheck, next_epoch};
-use rsc_core::{KeyOrder, Migration, ScanReply, ScanRequest, ShardFence};
+use rsc_group_core::resize::{DrainCheck, next_epoch};
+use rsc_group_core::{KeyOrder, Migration, ScanReply, ScanRequest, ShardFence};
 use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::retained::{ExpiredRecord, RetainedKeys};
 use rsc_protocol::routing::ProducerRouting;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use rsc_client::state::{
     Action as Wish, ConsumerState, Event, Identity, Settings as ClientSettings, ShardState,
 };
-use rsc_core::{
+use rsc_group_core::{
     Command, Context, Group, RawFields, Reply, Settings, StoreVersion, decide, is_successor, lifecycle, load,
     validate_transition,
 };
@@ -108,10 +108,10 @@ impl World {
         load(&self.key, &state.fields, &self.settings).expect("stored metadata loads").group
     }
 
-    fn store(&self, state: &mut State, write: &rsc_core::Write) {
+    fn store(&self, state: &mut State, write: &rsc_group_core::Write) {
         state.history.push(state.fields.clone());
         state.writes += 1;
-        let before = rsc_core::read_version(&state.fields).unwrap_or_default();
+        let before = rsc_group_core::read_version(&state.fields).unwrap_or_default();
         state.own = write.apply(&mut state.fields, &before, &format!("w{}", state.writes));
     }
 
@@ -359,7 +359,7 @@ fn handoff_is_safe_with_one_rollback() {
 
 #[test]
 fn model_catches_mutants() {
-    use rsc_core::mutants::{Mutant, activate};
+    use rsc_group_core::mutants::{Mutant, activate};
     // Search on this thread, because mutants are thread-local.
     let found = |mutant: Mutant, steps: i64| {
         activate(Some(mutant));

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use async_trait::async_trait;
-use rsc_core::{ScanReply, ScanRequest, ShardFence, ShardSet};
+use rsc_group_core::{ScanReply, ScanRequest, ShardFence, ShardSet};
 use rsc_protocol::GroupKey;
 use rsc_protocol::ordering::ShardLayout;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use async_trait::async_trait;
-use rsc_core::ShardSet;
+use rsc_group_core::ShardSet;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{GroupKey, Timestamp};
 

@@ -9,7 +9,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use rsc_core::{RoutingState, ShardSet, StoreVersion, Tombstone, Write};
+use rsc_group_core::{RoutingState, ShardSet, StoreVersion, Tombstone, Write};
 use rsc_protocol::instance::StoreType;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{GroupKey, Timestamp};

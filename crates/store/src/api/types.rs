@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use rsc_core::{Changes, RawFields, StoreVersion, Tombstone};
+use rsc_group_core::{Changes, RawFields, StoreVersion, Tombstone};
 use rsc_protocol::Timestamp;
 use rsc_redis::Cause;
 /// A failed store operation.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use rsc_core::RawFields;
+use rsc_group_core::RawFields;
 use rsc_protocol::Timestamp;
 use rsc_protocol::monitoring::EntryId;
 

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use parking_lot::{Mutex, MutexGuard};
-use rsc_core::{RawFields, RoutingState, StoreVersion, Tombstone, Write, WriteKind, changes_since};
+use rsc_group_core::{RawFields, RoutingState, StoreVersion, Tombstone, Write, WriteKind, changes_since};
 use rsc_protocol::instance::StoreType;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, Timestamp};
@@ -433,7 +433,7 @@ impl MetadataStore for MemoryStore {
 
     async fn read_version(&self, group: &GroupKey) -> Result<Option<StoreVersion>, StoreError> {
         Ok(match self.read(group).await? {
-            ReadResult::Metadata { fields, .. } => rsc_core::read_version(&fields).ok(),
+            ReadResult::Metadata { fields, .. } => rsc_group_core::read_version(&fields).ok(),
             ReadResult::Missing { .. } | ReadResult::WrongType { .. } => None,
         })
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use async_trait::async_trait;
-use rsc_core::RawFields;
+use rsc_group_core::RawFields;
 
 use super::keyspace::Content;
 use super::{MemoryStore, mutex_holder};

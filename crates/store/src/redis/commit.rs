@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use rsc_core::{StoreVersion, Write};
+use rsc_group_core::{StoreVersion, Write};
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_redis::CommandError;
 use tokio::time::Instant;

@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use redis::Value;
-use rsc_core::{ScanReply, ScanRequest, ScannedMessage, ShardFence, ShardSet};
+use rsc_group_core::{ScanReply, ScanRequest, ScannedMessage, ShardFence, ShardSet};
 use rsc_protocol::GroupKey;
 use rsc_protocol::hash::key_hash;
 use rsc_protocol::heartbeat::MAX_COUNTER;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use redis::Value;
-use rsc_core::ShardSet;
+use rsc_group_core::ShardSet;
 use rsc_protocol::keys::shard_key;
 
 use super::RedisStore;

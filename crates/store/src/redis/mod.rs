@@ -42,7 +42,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use redis::{Cmd, ToRedisArgs, Value};
-use rsc_core::{RoutingState, StoreVersion, Tombstone, Write, WriteKind};
+use rsc_group_core::{RoutingState, StoreVersion, Tombstone, Write, WriteKind};
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_redis::{CommandError, ConnectionRole, Deployment, IoRuntime, RedisClient, SettingsError};
@@ -448,7 +448,7 @@ impl MetadataStore for RedisStore {
         let metadata = self.keys.metadata(group);
         let command = redis::cmd("HMGET").arg(&metadata).arg(&FIELDS).to_owned();
         let values = self.run_command("read_version", &metadata, &command).await?;
-        Ok(rsc_core::read_version(&reply::parse_hmget(&FIELDS, values)?).ok())
+        Ok(rsc_group_core::read_version(&reply::parse_hmget(&FIELDS, values)?).ok())
     }
 
     async fn read_routing(&self, group: &GroupKey) -> Result<Option<RoutingState>, StoreError> {

@@ -1,7 +1,7 @@
 //! Creates shard streams and their consumer groups (protocol: "Resizing").
 
 use redis::Value;
-use rsc_core::ShardSet;
+use rsc_group_core::ShardSet;
 use rsc_protocol::keys::shard_key;
 use rsc_redis::{ConnectionRole, RedisClient, ServerError};
 use tokio::time::Instant;

@@ -1,7 +1,7 @@
 //! Parses script replies. A malformed reply is [`StoreError::Unexpected`].
 
 use redis::Value;
-use rsc_core::{Changes, RawFields};
+use rsc_group_core::{Changes, RawFields};
 use rsc_protocol::Timestamp;
 use rsc_protocol::monitoring::EntryId;
 pub(super) use rsc_redis::{text, unexpected};

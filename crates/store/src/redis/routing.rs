@@ -1,6 +1,6 @@
 //! Reads a group's routing state without its members.
 
-use rsc_core::{ROUTING_FIELDS, RoutingState, load_routing};
+use rsc_group_core::{ROUTING_FIELDS, RoutingState, load_routing};
 use rsc_protocol::GroupKey;
 use rsc_redis::CommandError;
 use tokio::time::Instant;

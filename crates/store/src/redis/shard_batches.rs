@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use redis::Value;
-use rsc_core::ShardSet;
+use rsc_group_core::ShardSet;
 use rsc_redis::RedisClient;
 
 use super::reply::{list, unexpected};

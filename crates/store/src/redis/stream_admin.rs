@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use async_trait::async_trait;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use redis::Value;
-use rsc_core::ShardSet;
+use rsc_group_core::ShardSet;
 use rsc_protocol::Timestamp;
 use rsc_protocol::keys::{fence_key, shard_key};
 use rsc_redis::{CommandError, ConnectionRole};

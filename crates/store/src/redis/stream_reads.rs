@@ -6,7 +6,7 @@ use std::ops::Range;
 use async_trait::async_trait;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use redis::{Cmd, Value};
-use rsc_core::ShardSet;
+use rsc_group_core::ShardSet;
 use rsc_protocol::keys::{dead_letter_key, fence_key, shard_key};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{GroupKey, Timestamp};

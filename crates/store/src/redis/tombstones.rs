@@ -3,7 +3,7 @@
 //! A TTL would let a full Redis evict them under the `volatile-*` policies. Their keys are listed
 //! in a set instead, which coordinators check periodically.
 
-use rsc_core::Tombstone;
+use rsc_group_core::Tombstone;
 use rsc_protocol::GroupKey;
 
 use super::RedisStore;

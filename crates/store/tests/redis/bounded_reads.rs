@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use rsc_core::{ScanRequest, ShardFence, ShardSet};
+use rsc_group_core::{ScanRequest, ShardFence, ShardSet};
 use rsc_protocol::GroupKey;
 use rsc_protocol::hash::key_hash;
 use rsc_protocol::monitoring::EntryId;

@@ -6,7 +6,7 @@ use crate::support::stores::settings;
 use crate::support::{
     commit_until_applied, create_group, eventually, expect_applied, full_write, group, lock_and_load, token,
 };
-use rsc_core::ShardSet;
+use rsc_group_core::ShardSet;
 use rsc_protocol::{GroupKey, StoreRevision};
 use rsc_store::{
     Conflict, DrainStatus, GroupIndex, HealthCheck, LockResult, MetadataStore, ReadResult, RedisMode,
@@ -190,14 +190,14 @@ async fn survives_master_failover_and_failback() {
     cluster.kill(master);
     // The outcome depends on whether the commit is sent before the disconnect is detected.
     let failed =
-        store.commit(&group, &token(), &rsc_core::StoreVersion::default(), &full_write("{}", 2)).await;
+        store.commit(&group, &token(), &rsc_group_core::StoreVersion::default(), &full_write("{}", 2)).await;
     assert!(
         matches!(failed, WriteOutcome::NotApplied(_) | WriteOutcome::Unknown(StoreError::Unavailable(_))),
         "{failed:?}"
     );
     // Without a connection, the commit is certainly not sent.
     let failed =
-        store.commit(&group, &token(), &rsc_core::StoreVersion::default(), &full_write("{}", 2)).await;
+        store.commit(&group, &token(), &rsc_group_core::StoreVersion::default(), &full_write("{}", 2)).await;
     assert!(matches!(failed, WriteOutcome::NotApplied(_)), "{failed:?}");
     cluster.wait_for_failover(slot, master);
     commit_until_applied(&store, &group, 2).await;
@@ -226,7 +226,7 @@ async fn hung_master_yields_unknown_outcome_without_resend() {
     .await;
     let (holder, lock_result) = lock_and_load(&store, &group, None).await;
     let LockResult::Loaded { fields, .. } = lock_result else { panic!("{lock_result:?}") };
-    let version = rsc_core::read_version(&fields).unwrap();
+    let version = rsc_group_core::read_version(&fields).unwrap();
     let (slot, master) = (cluster.slot_of(&key(&group)), cluster.master_of(&key(&group)));
     cluster.node(master).write_replicated(&["SET", "{orders:billing}", "x"], 1);
     cluster.pause(master);

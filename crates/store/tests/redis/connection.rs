@@ -327,7 +327,7 @@ async fn mutex_serialises_concurrent_instances() {
                     let token = token();
                     match store.lock_and_load(&group, &token, None, None).await.unwrap() {
                         LockResult::Loaded { fields, .. } => {
-                            let version = rsc_core::read_version(&fields).unwrap();
+                            let version = rsc_group_core::read_version(&fields).unwrap();
                             let write = full_write("{}", version.revision.0 + 1);
                             expect_applied(store.commit(&group, &token, &version, &write).await);
                             written += 1;

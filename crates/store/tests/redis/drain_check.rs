@@ -2,7 +2,7 @@
 //! "Resizing").
 
 use crate::support::stores::store;
-use rsc_core::ShardSet;
+use rsc_group_core::ShardSet;
 use rsc_protocol::resize::BlockReason::{self, GroupMissing, Pending, Undelivered, WrongType};
 use rsc_store::{DrainBlocker, DrainStatus, RedisStore, StoreError, StreamAdmin};
 use rsc_testkit::{RedisServer, free_port};

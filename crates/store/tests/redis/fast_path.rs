@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use rsc_core::StoreVersion;
+use rsc_group_core::StoreVersion;
 use rsc_protocol::Timestamp;
 use rsc_store::{HealthCheck, MetadataStore, RedisStore, RenewOutcome};
 
@@ -36,7 +36,7 @@ async fn matches_locked_commit_without_taking_mutex() {
     let write = lease_write(&[("m1", "{\"lease\":2}")]);
     expect_applied(store.commit(&group("orders"), &token, &version, &write).await);
     let committed = stored_fields(&server);
-    let without_version = |mut fields: rsc_core::RawFields| {
+    let without_version = |mut fields: rsc_group_core::RawFields| {
         fields.retain(|name, _| !["liveRevision", "writeId"].contains(&name.as_str()));
         fields
     };

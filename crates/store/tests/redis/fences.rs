@@ -1,7 +1,7 @@
 //! The fence script raises fences and finds the epoch of a group's oldest unacknowledged message.
 //! The scan script lists the keys of the others.
 
-use rsc_core::{ScanReply, ScanRequest, ScannedMessage, ShardFence, ShardSet};
+use rsc_group_core::{ScanReply, ScanRequest, ScannedMessage, ShardFence, ShardSet};
 use rsc_protocol::hash::key_hash;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::ShardLayout;

@@ -1,6 +1,6 @@
 //! At `maxmemory`, existing groups keep working, and nothing new can be created.
 
-use rsc_core::{ShardSet, Tombstone};
+use rsc_group_core::{ShardSet, Tombstone};
 use rsc_store::{
     AuditTrail, GroupHistory, GroupIndex, HealthCheck, MetadataStore, ProvisionError, RedisStore,
     RenewOutcome, StoreError, StreamAdmin, StreamMetadata, WriteOutcome,

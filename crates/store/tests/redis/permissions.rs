@@ -4,7 +4,7 @@ use crate::support::stores::{
     HISTORY, METADATA, MUTEX, TOMBSTONE, largest_write, settings, store, stored_fields,
 };
 use crate::support::{create_group, expect_applied, group, lock_and_load, token};
-use rsc_core::{ShardSet, Tombstone};
+use rsc_group_core::{ShardSet, Tombstone};
 use rsc_protocol::monitoring::EntryId;
 use rsc_store::{
     Fences, GroupHistory, GroupIndex, HealthCheck, LockResult, MessageRange, MetadataStore, RedisStore,

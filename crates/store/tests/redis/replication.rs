@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rsc_core::ShardSet;
+use rsc_group_core::ShardSet;
 use rsc_store::{MetadataStore, ProvisionError, RedisSettings, RedisStore, StreamAdmin, confirmed};
 use rsc_testkit::RedisServer;
 

@@ -1,7 +1,7 @@
 //! Lag samples, on servers with and without the `lag` of `XINFO GROUPS`.
 
 use crate::support::stores::store;
-use rsc_core::ShardSet;
+use rsc_group_core::ShardSet;
 use rsc_store::{
     CounterScope, DrainStatus, GroupSample, ShardSample, ShardView, StreamAdmin, StreamReads, StreamSample,
 };

@@ -7,7 +7,7 @@ use crate::support::stores::{settings, store};
 use crate::support::{
     create_group, eventually, expect_applied, full_write, group, lease_write, lock_and_load, token,
 };
-use rsc_core::{ShardSet, StoreVersion, Tombstone};
+use rsc_group_core::{ShardSet, StoreVersion, Tombstone};
 use rsc_protocol::{GroupKey, LiveRevision, StoreRevision};
 use rsc_store::{
     DrainStatus, GroupIndex, HealthCheck, LockResult, MetadataStore, ProvisionError, RedisMode, RedisStore,

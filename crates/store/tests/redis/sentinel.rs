@@ -198,5 +198,5 @@ async fn detects_write_lost_in_failover() {
     eventually("the new master replies", || async { store.ping().await.is_ok() }).await;
     let (_, lock_result) = lock_and_load(&store, &group, Some(&lost)).await;
     let LockResult::Loaded { fields, .. } = lock_result else { panic!("{lock_result:?}") };
-    assert_eq!(rsc_core::read_version(&fields).unwrap(), version);
+    assert_eq!(rsc_group_core::read_version(&fields).unwrap(), version);
 }

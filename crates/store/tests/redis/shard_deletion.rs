@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use crate::support::stores::{store, store_with_timeout};
-use rsc_core::ShardSet;
+use rsc_group_core::ShardSet;
 use rsc_protocol::resize::BlockReason;
 use rsc_store::{DrainBlocker, DrainStatus, HealthCheck, RedisStore, ShardDeletion, StoreError, StreamAdmin};
 use rsc_testkit::{Proxy, RedisServer};

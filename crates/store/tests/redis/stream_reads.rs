@@ -1,7 +1,7 @@
 //! Monitoring reads of shard streams.
 
 use crate::support::stores::store;
-use rsc_core::ShardSet;
+use rsc_group_core::ShardSet;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::resize::BlockReason;
 use rsc_store::{

@@ -7,7 +7,7 @@ use crate::support::stores::{
     METADATA, MUTEX, largest_write, scripts_obey_min_replicas, store, store_with_timeout, stored_fields,
 };
 use crate::support::{create_group, eventually, expect_applied, group, lock_and_load, token};
-use rsc_core::StoreVersion;
+use rsc_group_core::StoreVersion;
 use rsc_protocol::{GroupKey, LiveRevision, StoreRevision};
 use rsc_store::{
     Conflict, HealthCheck, LockResult, MetadataStore, MutexToken, RedisStore, StoreError, WriteOutcome,

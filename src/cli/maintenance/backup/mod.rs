@@ -223,7 +223,7 @@ async fn read_group(
             }
             SavedGroup::new(group.stream_prefix(), group.consumer_group(), stored.now, stored.fields)
         }
-        KeyState::Unreadable { error: error @ rsc_core::LoadError::Oversized { .. }, .. } => {
+        KeyState::Unreadable { error: error @ rsc_group_core::LoadError::Oversized { .. }, .. } => {
             if may_match() {
                 warnings.push(Warning::incomplete(format!("skipped {key}: {error}")));
             }

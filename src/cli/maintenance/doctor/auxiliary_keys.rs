@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rsc_core::Group;
+use rsc_group_core::Group;
 use rsc_protocol::shell_quote;
 
 use super::query::{FailureBudget, key_type};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use rsc_core::{Group, LoadError};
+use rsc_group_core::{Group, LoadError};
 use rsc_protocol::{GroupKey, SNAPSHOT_STORAGE_FORMAT, shell_quote};
 use rsc_store::{GroupIndex, StoreError};
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use humantime::format_duration;
-use rsc_core::ShardSet;
+use rsc_group_core::ShardSet;
 use rsc_protocol::{GroupKey, shell_quote};
 use rsc_store::{StoreError, StreamData, StreamMetadata, TrimScope};
 

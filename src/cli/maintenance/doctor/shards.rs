@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rsc_core::{Group, ShardSet};
+use rsc_group_core::{Group, ShardSet};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::shell_quote;
 use rsc_store::{DrainBlocker, ShardView, StoreError, StreamReads};

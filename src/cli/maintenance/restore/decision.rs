@@ -1,6 +1,6 @@
 //! Decides whether a backup may overwrite the stored state.
 
-use rsc_core::{LoadError, Loaded, RawFields, Tombstone};
+use rsc_group_core::{LoadError, Loaded, RawFields, Tombstone};
 use rsc_protocol::{GroupKey, MetadataVersion, Timestamp};
 
 use super::validate;
@@ -20,7 +20,7 @@ pub(super) fn classify_current(redis: &RedisContext, backup: &Backup<'_>, fields
         return Current::Same;
     }
     let group = &backup.group;
-    match rsc_core::load(group, fields, &redis.timing) {
+    match rsc_group_core::load(group, fields, &redis.timing) {
         Ok(loaded) => Current::Valid(Box::new(loaded)),
         Err(LoadError::Collision { stream_prefix, consumer_group }) => {
             Current::KeyCollision(format!("{stream_prefix}:{consumer_group}"))
@@ -157,7 +157,7 @@ fn decide_overwrite(
 
 #[cfg(test)]
 mod tests {
-    use rsc_core::{Settings, StoreVersion, lifecycle};
+    use rsc_group_core::{Settings, StoreVersion, lifecycle};
     use rsc_protocol::{GroupKey, LiveRevision, StoreRevision, Timestamp};
 
     use super::*;

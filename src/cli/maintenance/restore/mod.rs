@@ -14,7 +14,7 @@ use anyhow::Context;
 use clap::Args;
 use rsc_cli::args::{Output, UsageError};
 use rsc_cli::process::stdio;
-use rsc_core::Tombstone;
+use rsc_group_core::Tombstone;
 use rsc_protocol::GroupKey;
 use rsc_protocol::heartbeat::MAX_COUNTER;
 use rsc_protocol::streams::Retention;
@@ -152,7 +152,7 @@ async fn restore(
         return None;
     }
     let fields = saved.fields();
-    let loaded = match (&saved.unusable, rsc_core::load(&group, &fields, &redis.timing)) {
+    let loaded = match (&saved.unusable, rsc_group_core::load(&group, &fields, &redis.timing)) {
         (None, Ok(loaded)) => loaded,
         (Some(unusable), _) => {
             let message = format!("the metadata was already corrupt when it was backed up: {unusable}");

@@ -1,6 +1,6 @@
 //! Validates backed-up metadata, which may have been edited or corrupted.
 
-use rsc_core::Group;
+use rsc_group_core::Group;
 use rsc_protocol::{Timestamp, pluralize};
 
 use crate::cli::maintenance::RedisContext;
@@ -62,7 +62,7 @@ fn find_violation(group: &Group, max_shard_count: u32) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use rsc_core::{Settings, lifecycle};
+    use rsc_group_core::{Settings, lifecycle};
     use rsc_protocol::GroupKey;
 
     use super::*;

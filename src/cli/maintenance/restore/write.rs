@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use rsc_core::{RawFields, lifecycle};
+use rsc_group_core::{RawFields, lifecycle};
 use rsc_protocol::{GroupKey, Timestamp, shell_quote};
 use rsc_store::{GroupIndex, LockResult, MetadataStore, MutexToken, StoreError};
 
@@ -228,7 +228,7 @@ async fn lock_and_load(
 }
 
 /// Applies the write that starts the metadata correction to the backed-up fields.
-fn restored_fields(backup: &Backup<'_>, write: &rsc_core::Write, restore_id: &str) -> RawFields {
+fn restored_fields(backup: &Backup<'_>, write: &rsc_group_core::Write, restore_id: &str) -> RawFields {
     let mut fields = backup.fields.clone();
     write.apply(&mut fields, &backup.loaded.store_version, &uuid::Uuid::new_v4().simple().to_string());
     fields.insert(RESTORE_ID.to_owned(), restore_id.as_bytes().to_vec());
@@ -257,7 +257,7 @@ async fn write(
     call.arg(fields.len() * 2).arg(entries.len() * 2).arg(history);
     // Keep the version fields in the first `HSET`.
     let (first, rest): (Vec<_>, Vec<_>) =
-        fields.iter().partition(|(name, _)| !name.starts_with(rsc_core::LEASE_FIELD_PREFIX));
+        fields.iter().partition(|(name, _)| !name.starts_with(rsc_group_core::LEASE_FIELD_PREFIX));
     for (name, value) in first.into_iter().chain(rest) {
         call.arg(name).arg(value.as_slice());
     }

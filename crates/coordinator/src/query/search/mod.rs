@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::Storage;
-use rsc_core::{Group, ShardSet};
+use rsc_group_core::{Group, ShardSet};
 use rsc_protocol::keys::dead_letter_key;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::search::SearchResponse;

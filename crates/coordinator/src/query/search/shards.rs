@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use rsc_core::{KeyOrder, ShardSet};
+use rsc_group_core::{KeyOrder, ShardSet};
 use rsc_protocol::hash::shard_of;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::ShardLayout;

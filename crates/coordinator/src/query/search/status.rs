@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use rsc_core::ScanRequest;
+use rsc_group_core::ScanRequest;
 use rsc_protocol::GroupKey;
 use rsc_protocol::envelope;
 use rsc_protocol::keys::{dead_letter_key, shard_key};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rsc_core::Group;
+use rsc_group_core::Group;
 use rsc_protocol::GroupKey;
 use rsc_protocol::resize::{MigrationState, Retire, RollbackRequest, ScaleRequest};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rsc_core::Group;
+use rsc_group_core::Group;
 use rsc_protocol::instance::ActorState;
 use rsc_protocol::{Epoch, HeartbeatEpoch, MetadataVersion, Status, StoreRevision};
 

@@ -38,7 +38,7 @@ fn renews_lease_in_one_store_call() {
             (before.store_revision, before.metadata_version),
             (after.store_revision, after.metadata_version)
         );
-        let live = |group: &rsc_core::Group| group.members["m1"].lease.clone();
+        let live = |group: &rsc_group_core::Group| group.members["m1"].lease.clone();
         assert_eq!(live(&after).sequence, Some(member.sequence));
         assert!(live(&after).member_lease_expires_at >= live(&before).member_lease_expires_at);
         assert_eq!(after, stored_group(&coordinator, &orders()).await);

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::future::join_all;
-use rsc_core::Command;
+use rsc_group_core::Command;
 use rsc_protocol::Status;
 
 use crate::Coordinator;

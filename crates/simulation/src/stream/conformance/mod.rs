@@ -7,7 +7,7 @@ mod requests;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rsc_core::{ScanRequest, ShardSet};
+use rsc_group_core::{ScanRequest, ShardSet};
 use rsc_protocol::GroupKey;
 use rsc_protocol::keys::{fence_key, shard_key};
 use rsc_protocol::ordering::{PUBLISH_LUA, ShardLayout};

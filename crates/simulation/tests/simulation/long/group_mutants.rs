@@ -1,6 +1,6 @@
 //! Checks that each mutant of the group world causes a violation in a run that passes without it.
 
-use rsc_core::mutants::Mutant as CoreMutant;
+use rsc_group_core::mutants::Mutant as CoreMutant;
 use rsc_simulation::common::plan::{FaultMix, ScriptMutant};
 use rsc_simulation::group::plan::Mutant::{Core, Model, Script};
 use rsc_simulation::group::plan::{ClientMix, ModelMutant, Mutant, Plan};

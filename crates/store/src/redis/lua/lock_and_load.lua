@@ -3,7 +3,7 @@
 -- ARGV: 1 token, 2 token to take over or '', 3 mutex TTL in ms, 4 '1' if the caller has a cached
 -- version, 5-7 that version, 8 maximum size in bytes
 --
--- Both constants must match the changelog in rsc-core.
+-- Both constants must match the changelog in rsc-group-core.
 local CHANGELOG_SIZE = 32
 local HEADER_FIELDS = { 'revision', 'liveRevision', 'writeId', 'schemaVersion', 'layoutVersion', 'updatedAt' }
 

@@ -1,6 +1,6 @@
 //! Lock-free reads, the group index, special characters in names, and provisioning.
 
-use rsc_core::ShardSet;
+use rsc_group_core::ShardSet;
 use rsc_protocol::GroupKey;
 use rsc_protocol::instance::StoreType;
 use rsc_store::{LockResult, ReadResult};
@@ -69,7 +69,7 @@ pub(crate) async fn supports_special_characters_in_names(fixture: &Backend) {
             }
             let (token, lock_result) = lock_and_load(&*fixture.store, &group, None).await;
             let LockResult::Loaded { fields, .. } = lock_result else { panic!("{lock_result:?}") };
-            let version = rsc_core::read_version(&fields).unwrap();
+            let version = rsc_group_core::read_version(&fields).unwrap();
             let mut write =
                 full_write(&format!("{{\"name\":\"{}\"}}", key.escape_default()), version.revision.0 + 1);
             write.leases = vec![(format!("{stream_prefix}{{}}:🙂"), "{\"live\":\"🙂\"}".into())];

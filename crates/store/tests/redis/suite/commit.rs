@@ -1,6 +1,6 @@
 //! Loading and committing: version checks, written fields and conflicts.
 
-use rsc_core::{Delta, StoreVersion, Write, WriteKind};
+use rsc_group_core::{Delta, StoreVersion, Write, WriteKind};
 use rsc_protocol::{LiveRevision, StoreRevision, Timestamp};
 use rsc_store::{Conflict, LockResult, WriteOutcome};
 
@@ -10,7 +10,7 @@ use crate::support::{
 };
 
 #[track_caller]
-fn loaded(lock_result: LockResult) -> rsc_core::RawFields {
+fn loaded(lock_result: LockResult) -> rsc_group_core::RawFields {
     match lock_result {
         LockResult::Loaded { fields, .. } => fields,
         other => panic!("not loaded: {other:?}"),

@@ -1,6 +1,6 @@
 //! Drain checks and deletion of shards without messages.
 
-use rsc_core::ShardSet;
+use rsc_group_core::ShardSet;
 use rsc_store::{DrainStatus, ShardDeletion};
 
 use crate::support::backend::Backend;

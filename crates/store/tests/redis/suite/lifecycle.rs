@@ -1,6 +1,6 @@
 //! Creation, deletion, tombstones.
 
-use rsc_core::{StoreVersion, Tombstone};
+use rsc_group_core::{StoreVersion, Tombstone};
 use rsc_protocol::{Epoch, GroupKey, LiveRevision, MetadataVersion, StoreRevision, Timestamp};
 use rsc_store::{Conflict, LockResult, ReadResult, StoreError, WriteOutcome};
 

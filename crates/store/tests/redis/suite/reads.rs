@@ -1,6 +1,6 @@
 //! Monitoring reads of missing streams and of the group history.
 
-use rsc_core::ShardSet;
+use rsc_group_core::ShardSet;
 use rsc_protocol::monitoring::EntryId;
 use rsc_store::{MessagePage, MessageRange, ShardView, StoreError};
 

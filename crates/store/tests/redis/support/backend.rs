@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use redis::Commands;
 use redis::streams::StreamRangeReply;
-use rsc_core::RawFields;
+use rsc_group_core::RawFields;
 use rsc_protocol::keys::Keys;
 use rsc_store::memory::Content;
 use rsc_store::{GroupStore, MemoryStore, MessageStore, RedisSettings, RedisStore};

@@ -6,7 +6,7 @@ pub(crate) mod stores;
 use std::future::Future;
 use std::time::Duration;
 
-use rsc_core::{StoreVersion, Write, WriteKind};
+use rsc_group_core::{StoreVersion, Write, WriteKind};
 use rsc_protocol::{GroupKey, StoreRevision, Timestamp};
 use rsc_store::{GroupStore, LockResult, MetadataStore, MutexToken, RedisStore, WriteOutcome};
 use tokio::time::Instant;
@@ -90,7 +90,7 @@ pub(crate) async fn commit_until_applied(store: &RedisStore, group: &GroupKey, r
         let lock_token = token();
         let Ok(lock_result) = store.lock_and_load(group, &lock_token, None, None).await else { return false };
         let LockResult::Loaded { fields, .. } = lock_result else { return false };
-        let version = rsc_core::read_version(&fields).unwrap();
+        let version = rsc_group_core::read_version(&fields).unwrap();
         let write = full_write(&format!("{{\"storeRevision\":{revision}}}"), revision);
         matches!(store.commit(group, &lock_token, &version, &write).await, WriteOutcome::Applied(_))
     })

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rsc_core::{RawFields, Write};
+use rsc_group_core::{RawFields, Write};
 use rsc_store::{RedisSettings, RedisStore};
 
 use super::full_write;
